@@ -68,6 +68,12 @@ impl SelectPlan {
         self.aggregates.as_ref().is_some_and(|aggregates| aggregates.group_by.is_some())
     }
 
+    /// The columns that are equal within a group; none without GROUP BY.
+    fn group_columns(&self) -> &[ColumnRef] {
+        let group_by = self.aggregates.as_ref().and_then(|all| all.group_by.as_deref());
+        group_by.unwrap_or_default()
+    }
+
     /// Whether all partitions are named, and not a range of them.
     pub(crate) fn names_partitions(&self) -> bool {
         matches!(self.restrictions.partition, PartitionRestriction::Keys(_))

@@ -6,10 +6,12 @@ use helenus_storage::model::{PartitionKey, RowRef, Slice};
 use helenus_storage::{Flow, Sink};
 
 use cql_lite::types::functions::aggregates::Aggregate;
+use cql_lite::types::order::equal;
 
 use crate::error::Result;
 use crate::query::restriction::RowFilter;
 use crate::query::row::{CurrentRow, Recycled};
+use crate::schema::ColumnKind;
 
 use super::SelectPlan;
 use super::evaluate::{BoundTerms, Evaluator};
@@ -242,7 +244,7 @@ impl RowSink<'_, '_> {
 
     fn offer_to_group(&mut self, position: Option<&[u8]>, row: &[u8]) -> Result<Flow> {
         let group = self.group_of(row);
-        if self.progress.group.as_ref() != Some(&group) {
+        if !self.is_in_group(&group) {
             if self.progress.group.is_some() {
                 self.end_group()?;
                 if self.progress.is_too_large {
@@ -260,13 +262,26 @@ impl RowSink<'_, '_> {
         Ok(Flow::Continue)
     }
 
+    /// Whether a row with these values belongs to the current group. Partitions differ by their bytes,
+    /// clustering values by what they mean: 1.0 and 1.00 are one, and their rows lie among each other.
+    fn is_in_group(&self, values: &Cells) -> bool {
+        let Some(current) = &self.progress.group else { return false };
+        let mut pairs = self.plan.group_columns().iter().zip(current.iter().zip(values));
+        pairs.all(|(column, (a, b))| {
+            let clustering = self.plan.table.clustering.get(column.index);
+            match (column.kind, clustering, a, b) {
+                (ColumnKind::Clustering, Some(column), Some(a), Some(b)) => equal(&column.ty, a, b),
+                _ => a == b,
+            }
+        })
+    }
+
     fn group_of(&self, row: &[u8]) -> Vec<Option<Vec<u8>>> {
-        let columns = self.plan.aggregates.as_ref().and_then(|a| a.group_by.as_ref());
         let value = |column: &crate::query::restriction::ColumnRef| {
             let value = self.progress.current.value(&self.plan.shape, row, *column);
             value.map(<[u8]>::to_vec)
         };
-        columns.map(|columns| columns.iter().map(value).collect()).unwrap_or_default()
+        self.plan.group_columns().iter().map(value).collect()
     }
 
     fn begin_group(&mut self, group: Vec<Option<Vec<u8>>>, row: &[u8]) -> Result<()> {

@@ -35,3 +35,14 @@ SELECT d, v FROM s
 => 1.00 | 2
 SELECT v FROM s WHERE k = 1 AND d = 1
 => 2
+-- spellings of one clustering value are one group; those of a partition key are two partitions
+CREATE TABLE g (k decimal, d decimal, c int, PRIMARY KEY (k, d, c))
+INSERT INTO g (k, d, c) VALUES (1, 1.0, 1)
+INSERT INTO g (k, d, c) VALUES (1, 1.00, 2)
+INSERT INTO g (k, d, c) VALUES (1, 1.0, 3)
+SELECT d, count(*) FROM g WHERE k = 1 GROUP BY d
+=> 1.0 | 3
+INSERT INTO g (k, d, c) VALUES (1.0, 1.0, 1)
+SELECT d FROM g GROUP BY k, d
+=> 1.0
+=> 1.0
