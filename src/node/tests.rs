@@ -114,8 +114,8 @@ pub(super) fn run_with(
 ) -> crate::error::Result<ResultBody> {
     let services = node.services();
     let schema = node.metadata().schema();
-    let prepared = Arc::new(prepare(&schema, None, text, None)?);
-    let ask = Ask { options: &options, keyspace: None, metadata_id: None, trace: None };
+    let prepared = Arc::new(prepare(&schema, options.keyspace, text, None)?);
+    let ask = Ask { options: &options, keyspace: options.keyspace, metadata_id: None, trace: None };
     let mut out = BytesMut::new();
     let mut writer = ResponseWriter::new(&mut out, ProtocolVersion::V5, 0);
     let mut execution = Execution::begin(services, &schema, &prepared, ask, &mut writer)?;

@@ -1,13 +1,12 @@
 //! DESCRIBE, answered by the server: rows of names, types and the CQL that makes them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use cql_lite::ast::{Describe, DescribeTarget, QualifiedName};
 use cql_lite::types::frames::CollectionBuilder;
 use cql_lite::types::names::{maybe_quote, maybe_quote_type};
-use cql_lite::types::text::to_literal;
-use cql_lite::types::{CqlType, UdtType, frames};
+use cql_lite::types::{CqlType, UdtType};
 use cql_lite::wire::{ColumnSpec, EncodedColumns, ResponseWriter};
 
 use crate::error::{Error, Result};
@@ -279,7 +278,7 @@ fn any(
     Ok(())
 }
 
-/// `DESCRIBE CLUSTER`: from what the node tells of itself in `system.local`.
+/// `DESCRIBE CLUSTER`: from what the node tells of itself in `system.local`, and from the ring.
 fn cluster(
     services: &Services,
     schema: &Schema,
@@ -303,8 +302,8 @@ fn cluster(
         spec("partitioner", CqlType::Text),
         spec("snitch", CqlType::Text),
     ];
-    let owned = in_use.and_then(|name| schema.keyspace(name)).is_some_and(|ks| !is_system(ks));
-    if owned {
+    let owned = in_use.and_then(|name| schema.keyspace(name)).filter(|ks| !is_system(ks));
+    if owned.is_some() {
         let nodes = Box::new(CqlType::List(Box::new(CqlType::Text)));
         specs.push(spec("range_ownership", CqlType::Map(Box::new(CqlType::Text), nodes)));
     }
@@ -312,20 +311,28 @@ fn cluster(
     writer.cell(Some(text("cluster_name").as_bytes()));
     writer.cell(Some(short.as_bytes()));
     writer.cell(Some(b"SimpleSnitch"));
-    if owned {
-        let address = to_literal(&CqlType::Inet, value("broadcast_address")).unwrap_or_default();
-        let mut nodes = CollectionBuilder::new();
-        nodes.element(address.trim_matches('\'').as_bytes());
-        let nodes = nodes.finish();
-        let mut ranges = CollectionBuilder::new();
-        if let Some(tokens) = value("tokens") {
-            for token in frames::set_elements(tokens)? {
-                ranges.entry(token?, &nodes);
-            }
-        }
-        writer.cell(Some(&ranges.finish()));
+    if let Some(keyspace) = owned {
+        writer.cell(Some(&range_ownership(services, keyspace)?));
     }
     writer.end_row();
     writer.finish_rows(None);
     Ok(())
+}
+
+/// A map from the token that ends each range of the ring to the addresses of the range's replicas.
+fn range_ownership(services: &Services, keyspace: &Keyspace) -> Result<Vec<u8>> {
+    let state = services.metadata.state();
+    let placement = services.coordinator.placement(&state, keyspace.id)?;
+    // The keys are texts, and in the order of texts.
+    let ends: BTreeMap<String, i64> =
+        state.ring.ranges().map(|range| (range.end.to_string(), range.end)).collect();
+    let mut ranges = CollectionBuilder::new();
+    for (key, end) in ends {
+        let mut addresses = CollectionBuilder::new();
+        for node in placement.replicas(end).natural.iter().filter_map(|at| placement.node(*at)) {
+            addresses.element(node.target.address.ip().to_string().as_bytes());
+        }
+        ranges.entry(key.as_bytes(), &addresses.finish());
+    }
+    Ok(ranges.finish())
 }

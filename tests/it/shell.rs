@@ -83,6 +83,10 @@ fn statements_come_from_pipes_files_and_the_command_line() {
 
     let printed = fine(&shell(&[&address, "-e", "DESCRIBE TABLE app.users"], None));
     assert!(printed.contains("CREATE TABLE app.users ("), "{printed}");
+    let printed = fine(&shell(&[&address, "-k", "app", "-e", "DESCRIBE CLUSTER"], None));
+    let ends = printed.lines().filter_map(|line| line.strip_suffix("  [127.0.0.1]"));
+    let ends: Vec<i64> = ends.map(|token| token.trim().parse().unwrap()).collect();
+    assert!(ends.len() == 16 && ends.is_sorted(), "{printed}");
     let printed = fine(&shell(&[&address, "--protocol-version", "4", "-e", "SHOW VERSION"], None));
     assert!(printed.contains("Native protocol v4 with LZ4]"), "{printed}");
 }

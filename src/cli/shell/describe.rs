@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use cql_lite::types::frames::{list_elements, map_entries};
 use cql_lite::wire::{Query, Request, Response, ResultBody, Rows};
 
 use super::execute::plain;
@@ -39,6 +40,19 @@ pub(super) fn describe(session: &mut Session, text: &str) -> Result<(), Failure>
     session.sink.answer(&text)
 }
 
+/// A line for each range, in the order of the ring: its last token and its replicas. None if that is
+/// no map of lists.
+fn range_lines(map: &[u8]) -> Option<String> {
+    let mut ranges = map_entries(map).ok()?;
+    ranges.sort_by_cached_key(|(token, _)| String::from_utf8_lossy(token).parse::<i128>().ok());
+    let line = |(token, replicas)| {
+        let replicas = list_elements(replicas).ok()?.map(|one| one.map(String::from_utf8_lossy));
+        let replicas = replicas.collect::<Result<Vec<_>, _>>().ok()?.join(", ");
+        Some(format!(" {:>39}  [{replicas}]\n", String::from_utf8_lossy(token)))
+    };
+    ranges.into_iter().map(line).collect()
+}
+
 /// The rows of all pages, by the names of the columns.
 #[derive(Default)]
 struct Described {
@@ -51,7 +65,10 @@ impl Described {
         let columns = page.metadata.columns.as_deref().unwrap_or_default();
         self.names = columns.iter().map(|column| column.name.clone()).collect();
         for row in page.iter() {
-            let texts = columns.iter().zip(row).map(|(column, bytes)| plain(&column.ty, bytes));
+            let texts = columns.iter().zip(row).map(|(column, bytes)| {
+                let ranges = bytes.filter(|_| column.name == "range_ownership");
+                ranges.and_then(range_lines).unwrap_or_else(|| plain(&column.ty, bytes))
+            });
             self.rows.push(texts.collect());
         }
     }
@@ -75,7 +92,8 @@ impl Described {
             first("snitch")
         ));
         if self.has("range_ownership") {
-            out.push_str(&format!("\nRange ownership:\n{}\n", first("range_ownership")));
+            out.push_str("\nRange ownership:\n");
+            out.push_str(&first("range_ownership"));
         }
         out.push('\n');
         out

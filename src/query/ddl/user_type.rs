@@ -160,21 +160,27 @@ fn with_field(
              create a circular reference"
         )));
     }
-    let in_key = |table: &&Arc<Table>| {
-        table.partition_key.iter().any(|c| c.ty.references_udt(&old.keyspace, &old.name))
-    };
-    let users: Vec<String> = keyspace
-        .tables
-        .values()
-        .filter(in_key)
-        .map(|table| format!("{}.{}", maybe_quote(&table.keyspace), maybe_quote(&table.name)))
-        .collect();
-    if !users.is_empty() {
-        return Err(Error::invalid(format!(
+    let refuse_in = |key: &str, columns: fn(&Table) -> &[Column]| {
+        let uses = |column: &Column| column.ty.references_udt(&old.keyspace, &old.name);
+        let users: Vec<String> = keyspace
+            .tables
+            .values()
+            .filter(|table| columns(table).iter().any(uses))
+            .map(|table| format!("{}.{}", maybe_quote(&table.keyspace), maybe_quote(&table.name)))
+            .collect();
+        if users.is_empty() {
+            return Ok(());
+        }
+        Err(Error::invalid(format!(
             "Cannot add new field {field} of type {ty} to user type {type_shown} as the type is \
-             being used in partition key by the following tables: {}",
+             being used in {key} by the following tables: {}",
             users.join(", ")
-        )));
+        )))
+    };
+    refuse_in("partition key", |table| &table.partition_key)?;
+    if field_type.contains_duration() {
+        // CREATE TABLE refuses such a key, so what DESCRIBE says could not be made again.
+        refuse_in("clustering key", |table| &table.clustering)?;
     }
     new.fields.push((field.to_owned(), field_type));
     Ok(new)

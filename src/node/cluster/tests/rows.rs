@@ -1,6 +1,7 @@
 //! Rows on whole clusters: writes to another data centre travel once, and reach everybody there
 //! whatever becomes of the node that passes them on; hints outlive the node that has made them.
 
+use cql_lite::types::frames::{list_elements, map_entries};
 use cql_lite::wire::{Consistency, ErrorKind, QueryOptions, ResultBody};
 
 use helenus_platform::murmur3;
@@ -378,4 +379,21 @@ fn what_is_for_a_node_that_has_not_the_partition_any_more_goes_to_who_has_it() {
     take(20..40);
     lab.run_until("it is not needed for that", |lab| lab.rows_on(2) == 40);
     lab.run_until("nothing is kept", |_| node.hints().unwrap().kept().is_empty());
+}
+
+#[test]
+fn every_node_describes_the_whole_ring_with_all_replicas() {
+    let lab = far_cluster(1, 2, [2, 1]);
+    let described = |at| {
+        let options = QueryOptions { keyspace: Some("k"), ..QueryOptions::default() };
+        match run_with(&lab.node(at), "DESCRIBE CLUSTER", options).unwrap() {
+            ResultBody::Rows(rows) => rows.iter().next().unwrap()[3].unwrap().to_vec(),
+            other => panic!("{other:?}"),
+        }
+    };
+    let ownership = described(0);
+    let ranges = map_entries(&ownership).unwrap();
+    assert_eq!(ranges.len(), lab.node(0).metadata().state().ring.ranges().len());
+    assert!(ranges.iter().all(|(_, replicas)| list_elements(replicas).unwrap().count() == 3));
+    assert_eq!(described(3), ownership);
 }

@@ -210,3 +210,9 @@ CREATE ROLE r
 !! You have to be logged in and not anonymous to perform this request
 CREATE TABLE m (k int PRIMARY KEY, v text MASKED WITH DEFAULT)
 !! Cannot mask columns because dynamic data masking is not enabled. You can enable it with the dynamic_data_masking_enabled property on cassandra.yaml
+-- a duration, which has no order, does not get into a key by its type either
+CREATE TYPE ordered (a int)
+CREATE TABLE by_ordered (k int, c frozen<ordered>, PRIMARY KEY (k, c))
+ALTER TYPE ordered ADD d duration
+!! Cannot add new field d of type duration to user type ks.ordered as the type is being used in clustering key by the following tables: ks.by_ordered
+ALTER TYPE ordered ADD d int
