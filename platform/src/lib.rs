@@ -7,6 +7,7 @@ pub mod checksum;
 pub mod clock;
 pub mod codec;
 pub mod counts;
+pub mod cpu;
 pub mod disk;
 pub mod fork;
 pub mod murmur3;

@@ -80,13 +80,6 @@ impl Shared {
     }
 }
 
-/// Lets threads run that wait for this one's core. Who computes for longer than a few tenths of a
-/// millisecond calls this in between: by itself, Linux lets them wait for its next tick, which comes
-/// every 1 to 10 ms.
-pub fn give_way() {
-    std::thread::yield_now();
-}
-
 /// Figures of a pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PoolFigures {

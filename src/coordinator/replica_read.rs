@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_platform::clock::Clock;
-use helenus_platform::pool::{PoolError, give_way};
+use helenus_platform::pool::PoolError;
 use helenus_storage::replica::{ReplicaRead, digest};
 use helenus_storage::{Budget, Engine, Error, ErrorKind, Place, Read};
 
@@ -22,10 +22,6 @@ use crate::internode::{Answer, Failure, Incoming, Received, ReplyWriter};
 
 /// Work of a read on its connection's task, some ten microseconds.
 const TURN_UNITS: u64 = 256;
-/// Work that a read does on a worker of the pool before it looks around.
-const POOL_STEP_UNITS: u64 = 100_000;
-/// Work after which such a worker lets those run that wait for its core, some 0.2 ms.
-const POOL_PIECE_UNITS: u64 = 4_000;
 /// Pieces of work that wait for a worker, from which on a read that needs one is refused: each may
 /// hold a page.
 const BACKLOG: usize = 256;
@@ -176,13 +172,8 @@ pub(super) fn step(engine: &Engine, read: &mut ReplicaRead, after: Read) -> Resu
     if let Read::NeedsBlocks(blocks) = after {
         engine.fetch_replica(blocks, read)?;
     }
-    for _ in 1..POOL_STEP_UNITS / POOL_PIECE_UNITS {
-        match engine.read_replica(read, &mut Budget::new(POOL_PIECE_UNITS))? {
-            Read::Yield => give_way(),
-            next => return Ok(next),
-        }
-    }
-    engine.read_replica(read, &mut Budget::new(POOL_PIECE_UNITS))
+    let piece = |units| engine.read_replica(read, &mut Budget::new(units));
+    Workers::in_pieces(piece, |read| matches!(read, Ok(Read::Yield)))
 }
 
 fn put_answer(out: &mut impl helenus_platform::codec::Put, asked: Asked, page: &[u8]) {

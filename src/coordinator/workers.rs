@@ -1,7 +1,13 @@
 //! Threads that requests may keep for longer than a turn.
 
+use helenus_platform::cpu::give_way;
 use helenus_platform::pool::{Pool, PoolFigures};
 use helenus_platform::runtime::Runtime;
+
+/// Work that a request does on a worker before it looks around, and others have their turn.
+const ROUND_UNITS: u64 = 100_000;
+/// Work after which it lets those run that wait for its core: a hundred partitions of a scan, 0.1 ms.
+const PIECE_UNITS: u64 = 500;
 
 /// Two pools: a disk that hangs keeps only those waiting who need it, and not who merges what other
 /// nodes have answered instead.
@@ -26,6 +32,19 @@ impl Workers {
     /// For what takes long, and begins with what is in memory.
     pub fn compute(&self) -> &Pool {
         &self.compute
+    }
+
+    /// One round of long work on the calling worker: `piece` is given units of work again and again,
+    /// while `goes_on` says so of what it returns. Gives what it has returned last.
+    pub fn in_pieces<T>(mut piece: impl FnMut(u64) -> T, goes_on: impl Fn(&T) -> bool) -> T {
+        for _ in 1..ROUND_UNITS / PIECE_UNITS {
+            let outcome = piece(PIECE_UNITS);
+            if !goes_on(&outcome) {
+                return outcome;
+            }
+            give_way();
+        }
+        piece(PIECE_UNITS)
     }
 
     /// Whether so many pieces of clients' work wait for one of the pools. For the disk, as much work of

@@ -8,7 +8,8 @@ use cql_lite::wire::{
     Batch, DetachedResponse, ErrorBody, ErrorKind, Execute, Prepare, Query, ResponseWriter,
     StatementSource, Values,
 };
-use helenus_platform::pool::{PoolError, give_way};
+use helenus_platform::cpu::give_way;
+use helenus_platform::pool::PoolError;
 use helenus_platform::signal::Signal;
 use helenus_storage::Budget;
 use helenus_storage::model::LogPosition;
@@ -18,6 +19,7 @@ use super::running::Ticket;
 use super::slow::Watched;
 use super::statements::StatementCache;
 use crate::cluster::gossiping::GossipService;
+use crate::coordinator::Workers;
 use crate::error::{Error, Result};
 use crate::query::{Ask, Execution, Prepared, Step, prepare as prepare_statement};
 use crate::server::{Answer, Handled, Handler, Position, RequestContext, Reserved, overloaded};
@@ -29,10 +31,8 @@ const SMALL_UNITS: u64 = 256;
 /// Pieces of work that wait for a worker, from which on connections take less: more only make the
 /// later ones wait longer, and what each of them has read so far takes memory.
 const BACKLOG: usize = 256;
-/// Work that a request does on a worker of the pool before it looks around.
-const POOL_STEP_UNITS: u64 = 100_000;
-/// Work after which such a worker lets those run that wait for its core, some 0.2 ms.
-const POOL_PIECE_UNITS: u64 = 4_000;
+/// Rows of a page that is more than the work of a turn, unless they are tiny.
+const LONG_PAGE_ROWS: i32 = 1_000;
 
 impl Handler for Node {
     fn query(
@@ -153,6 +153,7 @@ impl Handler for Node {
                     prepared,
                     others: statements.len() - 1,
                     values,
+                    is_long: false,
                 });
                 self.run(context, execution, out, asked)
             }
@@ -208,7 +209,10 @@ impl Node {
         let schema = self.metadata().schema();
         match Execution::begin(services, &schema, prepared, ask, out) {
             Ok(execution) => {
-                let asked = Asked { prepared, others: 0, values: &ask.options.values };
+                let options = ask.options;
+                let is_long =
+                    options.paging_state.is_some() && options.page_size >= Some(LONG_PAGE_ROWS);
+                let asked = Asked { prepared, others: 0, values: &options.values, is_long };
                 self.run(context, execution, out, Some(asked))
             }
             Err(error) => {
@@ -234,8 +238,10 @@ impl Node {
         // the one before it was: better now than when much of it is done.
         let is_starved = context.memory.is_some_and(|memory| memory.is_starved());
         // While requests wait for a worker, another scan waits its turn there, and does not take the
-        // time of those on this thread that need little.
-        let only_small = is_starved || self.workers().compute().waiting() > 0;
+        // time of those on this thread that need little. Nor does what would end up there anyway.
+        let only_small = is_starved
+            || asked.is_some_and(|asked| asked.is_long)
+            || self.workers().compute().waiting() > 0;
         let units = context.budget.units.min(if only_small { SMALL_UNITS } else { u64::MAX });
         let mut budget = Budget::new(units.max(1));
         let step = execution.step(services, out, &mut budget);
@@ -373,6 +379,8 @@ pub(super) struct Asked<'a> {
     /// Further statements of the same batch.
     pub(super) others: usize,
     pub(super) values: &'a Values<'a>,
+    /// It asks for a page of many rows, after one that was full.
+    is_long: bool,
 }
 
 /// A request that could not be answered on its connection's task.
@@ -480,16 +488,13 @@ impl Waiting {
             Step::Yield => {
                 self.execution
                     .note(|| "Going on on a worker: the turn's budget is spent".to_owned());
+                // A worker that is woken often gets the core of the thread that has woken it, which
+                // has other connections to serve.
+                give_way();
             }
             Step::Wait(_) | Step::Done { .. } => {}
         }
-        for _ in 1..POOL_STEP_UNITS / POOL_PIECE_UNITS {
-            match self.step(POOL_PIECE_UNITS)? {
-                Step::Yield => give_way(),
-                step => return Ok(step),
-            }
-        }
-        self.step(POOL_PIECE_UNITS)
+        Workers::in_pieces(|units| self.step(units), |step| matches!(step, Ok(Step::Yield)))
     }
 
     fn step(&mut self, units: u64) -> Result<Step> {

@@ -27,7 +27,7 @@ pub struct Limits {
     /// Requests that a connection executes before it lets others run.
     pub turn_requests_max: usize,
     /// Work that it does before it lets others run; see [`TurnBudget`](super::TurnBudget). A unit
-    /// is about 50 ns.
+    /// is 50 ns inside a partition, and up to 200 ns in a scan of many small ones.
     pub turn_units: u64,
     /// Requests of a connection that are executed apart from it.
     pub pending_max: usize,

@@ -7,8 +7,8 @@
 //! cargo test --release --test load -- --full --only scan --binary PATH
 //! ```
 //!
-//! Scenarios are `idle`, `active`, `unread`, `storm`, `overload` and `scan`. Each prints its figures
-//! and PASS or FAIL; the small size judges only what does not depend on the machine's speed.
+//! Scenarios are `idle`, `active`, `unread`, `storm`, `overload`, `scan` and `crowded`. Each prints
+//! its figures and PASS or FAIL; the small size judges only what does not depend on the machine's speed.
 //! The node is a process of its own. Generator and node share the machine, so times are for
 //! comparing within a run.
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
@@ -329,7 +329,46 @@ fn overload(report: &mut Report, runtime: &tokio::runtime::Runtime) {
     }
 }
 
-/// One client reads the whole table page by page, again and again, beside point reads.
+/// Reads the whole table page by page, again and again, and counts its bytes.
+fn scan_until(node: &Node, ended: &AtomicBool, scanned: &AtomicU64) {
+    let mut client = Client::open(node.address);
+    let mut state: Option<Vec<u8>> = None;
+    while !ended.load(Ordering::SeqCst) {
+        let page = client.ask(&query("SELECT * FROM load.t", 1, 5000, state.as_deref())).unwrap();
+        scanned.fetch_add(page.len() as u64, Ordering::Relaxed);
+        state = paging_state(&page);
+    }
+}
+
+/// A scan makes way for point reads, but goes on when these would take all that the node has.
+fn crowded(report: &mut Report, runtime: &tokio::runtime::Runtime) {
+    let rows = report.settings.size(200_000, 5_000);
+    let seconds = report.settings.size(5, 1) as f64;
+    let node = node_with_rows(&report.settings, rows);
+    let rate_while = |meanwhile: &mut dyn FnMut()| {
+        let (ended, scanned, began) = (AtomicBool::new(false), AtomicU64::new(0), Instant::now());
+        std::thread::scope(|scope| {
+            scope.spawn(|| scan_until(&node, &ended, &scanned));
+            meanwhile();
+            ended.store(true, Ordering::SeqCst);
+        });
+        scanned.into_inner() as f64 / 1e6 / began.elapsed().as_secs_f64()
+    };
+    let alone = rate_while(&mut || std::thread::sleep(Duration::from_secs_f64(seconds)));
+    let mut reads = 0;
+    let beside = rate_while(&mut || {
+        let (_, tally) = press(runtime, node.address, 64, &work(&node, rows, 16, seconds));
+        reads = tally.good.load(Ordering::Relaxed);
+    });
+    let figures = format!(
+        "a scan reads {alone:.0} MB/s alone, {beside:.1} MB/s beside {:.0} point reads a second",
+        reads as f64 / seconds,
+    );
+    let goes_on = !report.judges_times() || beside >= alone / 25.0;
+    report.line("crowded", &figures, &[("others are served", reads > 0), ("it goes on", goes_on)]);
+}
+
+/// One client scans beside point reads.
 fn scan(report: &mut Report, _: &tokio::runtime::Runtime) {
     let rows = report.settings.size(1_000_000, 5_000);
     let seconds = report.settings.size(5, 1) as f64;
@@ -344,16 +383,7 @@ fn scan(report: &mut Report, _: &tokio::runtime::Runtime) {
     for _ in 0..rounds {
         let one = probe(&node, rows, seconds);
         alone.extend(one.times);
-        let other = probe_beside(&node, rows, seconds, |ended| {
-            let mut client = Client::open(node.address);
-            let mut state: Option<Vec<u8>> = None;
-            while !ended.load(Ordering::SeqCst) {
-                let request = query("SELECT * FROM load.t", 1, 5000, state.as_deref());
-                let page = client.ask(&request).unwrap();
-                scanned.fetch_add(page.len() as u64, Ordering::Relaxed);
-                state = paging_state(&page);
-            }
-        });
+        let other = probe_beside(&node, rows, seconds, |ended| scan_until(&node, ended, &scanned));
         beside.extend(other.times);
         errors += one.errors + other.errors;
         // After the first round all caches are full.
@@ -402,13 +432,14 @@ fn main() {
     helenus_platform::open_files::raise_open_files_max();
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let scenarios: [(&str, Scenario); 6] = [
+    let scenarios: [(&str, Scenario); 7] = [
         ("idle", idle),
         ("active", active),
         ("unread", unread),
         ("storm", storm),
         ("overload", overload),
         ("scan", scan),
+        ("crowded", crowded),
     ];
     println!("load average {}", load_average());
     let mut report = Report { settings, failed: Vec::new() };

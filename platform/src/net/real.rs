@@ -16,6 +16,7 @@ use tokio::io::{AsyncReadExt, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::{Listener, Network, Stream};
+use crate::cpu::give_way;
 use crate::runtime::BoxFuture;
 
 /// Silence after which the system asks whether the other side is still there, and how long it waits
@@ -94,9 +95,10 @@ impl Listener for RealListener {
 /// fills it makes the next one ask for twice as much, up to the maximum.
 const READ_BYTES_MIN: usize = 4 << 10;
 const READ_BYTES_MAX: usize = 64 << 10;
-/// Most bytes of one write, which takes the system some 0.1 ms. After as many, the task makes way for
-/// others: nobody looks whether other sockets have something to read while a single task writes on.
-const WRITE_BYTES_MAX: usize = 128 << 10;
+/// Most bytes of one write, which takes the system up to 0.1 ms. After as many, the task makes way
+/// for others: nobody looks whether other sockets have something to read while a single task writes on,
+/// or while the thread that would look waits for this one's core.
+const WRITE_BYTES_MAX: usize = 64 << 10;
 
 struct RealStream {
     socket: TcpStream,
@@ -137,6 +139,7 @@ impl Stream for RealStream {
 
     fn poll_write(&mut self, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         if std::mem::take(&mut self.wrote_much) {
+            give_way();
             // Ready at its second poll; the first one sees to it that the task is woken.
             ready!(pin!(tokio::task::yield_now()).poll(context));
         }
