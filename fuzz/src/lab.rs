@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use cql_lite::wire::frame::HEADER_BYTES;
@@ -11,15 +12,16 @@ use cql_lite::wire::{
     Response, ResponseWriter, ResultBody, decode_response,
 };
 use helenus::config::{Config, DurabilityMode};
-use helenus::node::{Node, OpenError, World};
+use helenus::node::{Node, OpenError, Serving, World};
 use helenus::server::{Client, Handled, Handler, RequestContext, Tables, TurnBudget, Work};
 use helenus_platform::clock::ManualClock;
 use helenus_platform::disk::{Disk, MemoryDisk};
+use helenus_platform::net::MemoryNetwork;
 use helenus_platform::random::SeededRandom;
-use helenus_platform::runtime::SimRuntime;
+use helenus_platform::runtime::{BoxFuture, Runtime, SimRuntime};
 
 /// 2026-01-01, in microseconds since the epoch.
-const START_MICROS: i64 = 1_767_225_600_000_000;
+pub(crate) const START_MICROS: i64 = 1_767_225_600_000_000;
 /// Polls after which a request counts as stuck.
 const POLLS_MAX: u64 = 1_000_000;
 const VERSION: ProtocolVersion = ProtocolVersion::V5;
@@ -29,6 +31,8 @@ pub(crate) struct Lab {
     pub(crate) disk: Arc<MemoryDisk>,
     runtime: SimRuntime,
     clock: Arc<ManualClock>,
+    /// Goes on over restarts: a node takes a proposal whose id it has seen before for done.
+    random: Arc<SeededRandom>,
     node: Option<Node>,
 }
 
@@ -36,14 +40,15 @@ impl Lab {
     pub(crate) fn new() -> Lab {
         let clock = Arc::new(ManualClock::new(START_MICROS));
         let runtime = SimRuntime::new(1, clock.clone());
-        Lab { disk: Arc::new(MemoryDisk::new()), runtime, clock, node: None }
+        let random = Arc::new(SeededRandom::new(1));
+        Lab { disk: Arc::new(MemoryDisk::new()), runtime, clock, random, node: None }
     }
 
     pub(crate) fn open(&mut self) -> Result<(), OpenError> {
         let world = World {
             disk: self.disk.clone(),
             clock: self.clock.clone(),
-            random: Arc::new(SeededRandom::new(1)),
+            random: self.random.clone(),
             runtime: Arc::new(self.runtime.clone()),
         };
         let config = Config {
@@ -53,6 +58,8 @@ impl Lab {
             memtable_flush_bytes: 64 << 10,
             memtable_total_bytes: 1 << 20,
             block_cache_bytes: 1 << 20,
+            // Its worker blocks until another one has flushed, and here all share one thread.
+            auto_snapshot: false,
             ..Config::default()
         };
         self.node = Some(Node::open(world, config)?);
@@ -63,11 +70,33 @@ impl Lab {
         self.node.as_ref().expect("the node is open")
     }
 
+    /// Has the node serve clients, on a network of its own.
+    pub(crate) fn serve(&self) -> (MemoryNetwork, Serving) {
+        let node = self.node().clone();
+        self.block_on(async move {
+            let network = MemoryNetwork::new();
+            let serving = node.serve(&network, SocketAddr::from(([127, 0, 0, 1], 9042))).await;
+            (network, serving.expect("the address is free"))
+        })
+    }
+
+    /// Runs the node until `future` is done.
+    pub(crate) fn block_on<T: Send + 'static>(
+        &self,
+        future: impl Future<Output = T> + Send + 'static,
+    ) -> T {
+        self.runtime.block_on(POLLS_MAX, future).expect("a request comes to its end")
+    }
+
+    pub(crate) fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        self.runtime.sleep(duration)
+    }
+
     /// Flushes every memtable.
     pub(crate) fn flush(&self) {
         let engine = self.node().engine();
         let position = engine.flush(None).expect("a flush can be asked for");
-        let wait = std::time::Duration::from_millis(5);
+        let wait = Duration::from_millis(5);
         while !engine.is_flushed(None, position) {
             self.runtime.run_for(wait);
         }
@@ -148,8 +177,7 @@ impl Lab {
             }
         };
         if let Some(future) = pending {
-            let answer = self.runtime.block_on(POLLS_MAX, future);
-            frame = answer.expect("a request comes to its end").frame;
+            frame = self.block_on(future).frame;
         }
         let header = FrameHeader::parse(&frame).expect("an answer has a header");
         let opcode = Opcode::from_byte(header.opcode).expect("an answer's opcode is known");

@@ -33,6 +33,7 @@ pub fn all() -> Vec<(&'static str, Vec<Vec<u8>>)> {
         ("pages", crate::pages::seeds()),
         ("commands", crate::commands::seeds()),
         ("kept", files(&KEPT)),
+        ("client", crate::client::seeds()),
     ]
 }
 
@@ -70,7 +71,7 @@ const STATEMENTS: [&str; 26] = [
     "/* c */ USE \"A b\"\"c\";",
 ];
 
-fn requests(version: ProtocolVersion) -> Vec<(Opcode, BytesMut)> {
+pub(crate) fn requests(version: ProtocolVersion) -> Vec<(Opcode, BytesMut)> {
     let mut values = ValuesBuilder::positional();
     for value in [BoundValue::Bytes(&[0, 0, 0, 1]), BoundValue::Null, BoundValue::Unset] {
         values.push(value).expect("three values");
