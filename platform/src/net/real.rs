@@ -16,7 +16,7 @@ use tokio::io::{AsyncReadExt, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::{Listener, Network, Stream};
-use crate::cpu::give_way;
+use crate::cpu::give_way_sparingly;
 use crate::runtime::BoxFuture;
 
 /// Silence after which the system asks whether the other side is still there, and how long it waits
@@ -139,7 +139,7 @@ impl Stream for RealStream {
 
     fn poll_write(&mut self, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         if std::mem::take(&mut self.wrote_much) {
-            give_way();
+            give_way_sparingly();
             // Ready at its second poll; the first one sees to it that the task is woken.
             ready!(pin!(tokio::task::yield_now()).poll(context));
         }
