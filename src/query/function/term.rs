@@ -104,7 +104,13 @@ pub(crate) fn compile_term(
         let part = Receiver::new(format!("arg{index}({})", function.name()), ty);
         compiled.push(compiler.compile(argument, &part)?);
     }
-    Ok(Term::Call(Box::new(Call { function, arguments: compiled })))
+    Ok(called(function, compiled, receiver))
+}
+
+/// A call whose result is for `receiver`.
+fn called(function: Function, arguments: Vec<Term>, receiver: &Receiver) -> Term {
+    let returns = function.returns().clone();
+    Term::Call(Box::new(Call { function, arguments })).retyped(&returns, &receiver.ty)
 }
 
 /// Compiles `CAST(term AS type)`.
@@ -123,7 +129,7 @@ pub(crate) fn compile_cast(
     check_result(&function, &receiver.name, &receiver.ty)?;
     let part = Receiver::new(format!("arg0({})", function.name()), from);
     let arguments = vec![compiler.compile(&written.term, &part)?];
-    Ok(Term::Call(Box::new(Call { function, arguments })))
+    Ok(called(function, arguments, receiver))
 }
 
 /// The type of an argument on its own.
@@ -174,7 +180,7 @@ pub(crate) fn compile_arithmetic(
     match (compiled, function) {
         (Some(term), Some(function)) => {
             check_result(&function, &receiver.name, &receiver.ty)?;
-            Ok(term)
+            Ok(term.retyped(function.returns(), &receiver.ty))
         }
         _ => compiler.compile(&chain.first, receiver),
     }
@@ -192,5 +198,5 @@ pub(crate) fn compile_negation(
     let ty = function.arguments().first().cloned().unwrap_or(CqlType::Empty);
     let part = Receiver::new(format!("arg0({})", function.name()), ty);
     let arguments = vec![compiler.compile(&negate.operand, &part)?];
-    Ok(Term::Call(Box::new(Call { function, arguments })))
+    Ok(called(function, arguments, receiver))
 }

@@ -311,7 +311,8 @@ impl<'a> TermCompiler<'a> {
                 hint.type_name, hint.term, receiver.name, receiver.ty
             )));
         }
-        self.compile(&hint.term, &Receiver::new(receiver.name.clone(), hinted))
+        let hinted = Receiver::new(receiver.name.clone(), hinted);
+        Ok(self.compile(&hint.term, &hinted)?.retyped(&hinted.ty, &receiver.ty))
     }
 }
 

@@ -96,6 +96,13 @@ impl Term {
                 }
             },
             Term::Composite { ty, parts } => composite(ty, parts, environment),
+            Term::Retyped { term, ty } => match term.evaluate(environment)? {
+                Bound::Bytes(bytes) => {
+                    validate(ty, &bytes)?;
+                    Ok(Bound::Bytes(normalize(ty, &bytes)?).into_owned())
+                }
+                absent => Ok(absent),
+            },
             Term::Json(column) => json_value(column, environment),
             Term::Call(call) => {
                 let mut arguments = Vec::with_capacity(call.arguments.len());

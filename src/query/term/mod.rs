@@ -38,6 +38,14 @@ pub(crate) enum Term {
     },
     /// A call of a function.
     Call(Box<Call<Term>>),
+    /// A term of one type where another is wanted that has the same layout, but rules of its own: an
+    /// int may be empty and a date may not, sets of ints and of blobs are in different orders.
+    Retyped {
+        /// What gives the value.
+        term: Box<Term>,
+        /// The type that is wanted.
+        ty: CqlType,
+    },
     /// A column's value in the object of INSERT JSON.
     Json(Arc<JsonColumn>),
 }
@@ -69,8 +77,17 @@ impl Term {
     pub(crate) fn marker(&self) -> Option<usize> {
         match self {
             Term::Marker { index, .. } => Some(*index),
+            Term::Retyped { term, .. } => term.marker(),
             _ => None,
         }
+    }
+
+    /// This term, which is of type `own`, as one of a type that is compatible with that.
+    pub(crate) fn retyped(self, own: &CqlType, wanted: &CqlType) -> Term {
+        if own.unfrozen() == wanted.unfrozen() {
+            return self;
+        }
+        Term::Retyped { term: Box::new(self), ty: wanted.clone() }
     }
 
     fn is_constant(&self) -> bool {

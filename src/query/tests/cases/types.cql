@@ -46,3 +46,14 @@ INSERT INTO g (k, d, c) VALUES (1.0, 1.0, 1)
 SELECT d FROM g GROUP BY k, d
 => 1.0
 => 1.0
+-- a value of a compatible type is held to the rules of the type that receives it
+CREATE TABLE r (k int PRIMARY KEY, d date, s frozen<set<blob>>)
+INSERT INTO r (k, d) VALUES (1, blobAsInt(0x))
+!! Expected 4 byte long for date (0)
+INSERT INTO r (k, d) VALUES (1, (int) blobAsInt(0x))
+!! Expected 4 byte long for date (0)
+INSERT INTO r (k, d) VALUES (1, CAST(blobAsInt(0x) AS int))
+!! Expected 4 byte long for date (0)
+INSERT INTO r (k, d, s) VALUES (1, blobAsInt(0x80000000), (set<int>) {-1, 1})
+SELECT d, s FROM r
+=> '1970-01-01' | {0x00000001, 0xffffffff}
