@@ -135,7 +135,12 @@ impl<'a> Evaluator<'a> {
                     values.push(self.value(part, next)?);
                 }
                 let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();
-                Ok(Some(Cow::Owned(assemble(ty, &values)?)))
+                let bytes = assemble(ty, &values)?;
+                // A tuple has the types of its parts; those of the others are merely compatible.
+                if !matches!(ty.unfrozen(), CqlType::Tuple(_)) {
+                    cql_lite::types::validate(ty, &bytes)?;
+                }
+                Ok(Some(Cow::Owned(bytes)))
             }
             Selector::Field { base, index, .. } => {
                 let value = self.value(base, next)?;

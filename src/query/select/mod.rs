@@ -10,6 +10,7 @@ mod cell_info;
 mod columns;
 mod evaluate;
 mod execute;
+mod literal;
 mod paging;
 mod prepare;
 mod selector;

@@ -152,8 +152,7 @@ impl SelectorCompiler<'_, '_> {
             }
             ast::Selector::Parenthesized(sequence) => self.tuple(sequence, wanted),
             ast::Selector::List(sequence) | ast::Selector::Set(sequence) => {
-                let is_list = matches!(selector, ast::Selector::List(_));
-                self.elements(sequence, is_list, wanted, selector)
+                self.elements(sequence, wanted, selector)
             }
             ast::Selector::MapOrUdt(map) => self.map(map, wanted, selector),
             ast::Selector::Path(path) => {
@@ -390,60 +389,6 @@ impl SelectorCompiler<'_, '_> {
         Ok(Selector::Composite { ty, parts })
     }
 
-    fn elements(
-        &mut self,
-        sequence: &ast::SelectorSequence,
-        is_list: bool,
-        wanted: Option<&CqlType>,
-        written: &ast::Selector,
-    ) -> Result<Selector> {
-        let element = match wanted.map(CqlType::unfrozen) {
-            Some(CqlType::List(element) | CqlType::Set(element) | CqlType::Vector(element, _)) => {
-                Some((**element).clone())
-            }
-            _ => None,
-        };
-        let mut parts = Vec::with_capacity(sequence.elements.len());
-        for part in &sequence.elements {
-            parts.push(self.compile(part, element.as_ref())?);
-        }
-        let ty = match wanted {
-            Some(ty) => ty.clone(),
-            None => {
-                let first = parts.first().ok_or_else(|| no_type(&written.to_string()))?;
-                let element = Box::new(first.ty());
-                let ty = if is_list { CqlType::List(element) } else { CqlType::Set(element) };
-                ty.frozen()
-            }
-        };
-        Ok(Selector::Composite { ty, parts })
-    }
-
-    fn map(
-        &mut self,
-        map: &ast::SelectorMap,
-        wanted: Option<&CqlType>,
-        written: &ast::Selector,
-    ) -> Result<Selector> {
-        let types = match wanted.map(CqlType::unfrozen) {
-            Some(CqlType::Map(key, value)) => Some(((**key).clone(), (**value).clone())),
-            _ => None,
-        };
-        let mut parts = Vec::with_capacity(2 * map.entries.len());
-        for (key, value) in &map.entries {
-            parts.push(self.compile(key, types.as_ref().map(|(key, _)| key))?);
-            parts.push(self.compile(value, types.as_ref().map(|(_, value)| value))?);
-        }
-        let ty = match (wanted, parts.as_slice()) {
-            (Some(ty), _) => ty.clone(),
-            (None, [key, value, ..]) => {
-                CqlType::Map(Box::new(key.ty()), Box::new(value.ty())).frozen()
-            }
-            (None, _) => return Err(no_type(&written.to_string())),
-        };
-        Ok(Selector::Composite { ty, parts })
-    }
-
     fn path_step(
         &mut self,
         base: Selector,
@@ -504,7 +449,7 @@ fn collection_parts(
     }
 }
 
-fn no_type(written: &str) -> Error {
+pub(super) fn no_type(written: &str) -> Error {
     Error::invalid(format!(
         "Cannot infer type for term {written} in selection clause (try using a cast to force a \
          type)"

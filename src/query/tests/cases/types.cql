@@ -57,3 +57,19 @@ INSERT INTO r (k, d) VALUES (1, CAST(blobAsInt(0x) AS int))
 INSERT INTO r (k, d, s) VALUES (1, blobAsInt(0x80000000), (set<int>) {-1, 1})
 SELECT d, s FROM r
 => '1970-01-01' | {0x00000001, 0xffffffff}
+-- what a SELECT puts together has parts of the types that it says
+CREATE TYPE pair (a int, b text)
+CREATE TABLE m (k int PRIMARY KEY, b bigint, f float)
+INSERT INTO m (k, b, f) VALUES (1, 2, 0.5)
+SELECT [1, b], {k: 3, 2: f}, (pair) {a: k}, (map<int, int>) {}, (set<int>) {} FROM m
+=> [1, 2] | {1: 3.0, 2: 0.5} | {a: 1, b: null} | {} | {}
+SELECT {max(k): min(b), 5: count(*)} FROM m WHERE k = 1
+=> {1: 2, 5: 1}
+SELECT [k, f] FROM m
+!! f is not of the expected type: int
+SELECT (int) [k] FROM m
+!! [k] is not of the expected type: int
+SELECT (vector<float, 2>) [f] FROM m
+!! [f] is not of the expected type: vector<float, 2>
+SELECT (pair) {c: k} FROM m
+!! Unknown field 'c' in value of user defined type pair
