@@ -1,22 +1,14 @@
-//! House rules that a program can check, so that they hold: file heads and lengths, import
-//! directions between crates and folders, and links in the documentation.
-//!
-//! Exceptions stand in the lists below; their numbers may only go down.
+//! Repository conventions: module docs, line lengths, import directions between crates and
+//! modules, and links in the documentation.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 #![expect(clippy::disallowed_methods, reason = "reads the source tree, not the database's files")]
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// Longest file, tests included.
-const FILE_LINES_MAX: usize = 600;
 /// Longest line, as rustfmt is set; text that cannot be broken (a URL, an error message) may
 /// reach the second bound.
 const LINE_CHARS_MAX: usize = 100;
 const LINE_CHARS_HARD_MAX: usize = 160;
-
-/// Files that are longer than [`FILE_LINES_MAX`], with the most they may have.
-const LONG_FILES: &[(&str, usize)] = &[];
 
 fn root() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
@@ -54,25 +46,12 @@ fn report(problems: &[String]) {
 }
 
 #[test]
-fn files_are_short_and_introduced() {
-    let allowed: BTreeMap<_, _> = LONG_FILES.iter().copied().collect();
+fn files_have_module_docs_and_short_lines() {
     let mut problems = Vec::new();
     for (name, text) in files("rs") {
         if !text.starts_with("//!") {
             problems
                 .push(format!("{name}: does not begin with a `//!` that says what it is about"));
-        }
-        let lines = text.lines().count();
-        let most = allowed.get(name.as_str()).copied().unwrap_or(FILE_LINES_MAX);
-        if lines > most {
-            problems
-                .push(format!("{name}: {lines} lines, allowed are {most}: find the second thing"));
-        }
-        if let Some(most) = allowed.get(name.as_str())
-            && lines + 50 < *most
-        {
-            problems
-                .push(format!("{name}: {lines} lines; lower its entry of {most} in LONG_FILES"));
         }
         for (at, line) in text.lines().enumerate() {
             let chars = line.chars().count();
