@@ -14,11 +14,11 @@ use super::{STATEMENTS_MAX, parts};
 
 macro_rules! cases {
     ($($name:literal)*) => {
-        [$(include_str!(concat!("../../../src/query/tests/cases/", $name, ".cql"))),*]
+        [$(include_str!(concat!("../../../tests/conformance/cases/", $name, ".txt"))),*]
     };
 }
 
-/// The scripts of the language's own tests.
+/// The conformance cases that seed the corpus.
 const CASES: [&str; 12] = cases! {
     "basics" "cell_info" "collections" "counters" "ddl" "describe" "functions" "lwt" "modify"
     "restrictions" "select" "types"
@@ -39,10 +39,9 @@ const TRIES: usize = 20;
 static KNOWN: LazyLock<Vec<String>> =
     LazyLock::new(|| CASES.into_iter().flat_map(statements).collect());
 
-/// Without what they must answer.
 fn statements(case: &str) -> Vec<String> {
-    let lines = case.lines().filter(|line| line.starts_with(char::is_alphabetic));
-    lines.map(str::to_owned).collect()
+    let lines = case.lines().filter_map(|line| line.strip_prefix("cql "));
+    lines.map(|statement| statement.replace("$ks", "ks")).collect()
 }
 
 /// Words, and each other character by itself, with the spaces that follow.

@@ -1,4 +1,4 @@
-//! A node of one engine in memory, and the reader of scripts.
+//! A single in-memory node for statement tests.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -245,92 +245,4 @@ impl Node {
             }
         }
     }
-
-    /// Runs a case; the error says what was different.
-    pub(super) fn check(&self, case: &Case) -> std::result::Result<(), String> {
-        let answer = match (self.run(&case.statement), &case.error) {
-            (Err(error), Some(wanted)) if error.message == *wanted => return Ok(()),
-            (Err(error), Some(wanted)) => {
-                return Err(format!("    got !! {}\n wanted !! {wanted}", error.message));
-            }
-            (Err(error), None) => return Err(format!("    got !! {}", error.message)),
-            (Ok(answer), Some(wanted)) => {
-                return Err(format!("    got {answer:?}\n wanted !! {wanted}"));
-            }
-            (Ok(answer), None) => answer,
-        };
-        if let ResultBody::SetKeyspace(name) = &answer.body {
-            self.use_keyspace(name);
-        }
-        if let Some(wanted) = &case.columns {
-            let columns = answer.rows().and_then(|rows| rows.metadata.columns.clone());
-            let got: Vec<String> = columns
-                .unwrap_or_default()
-                .iter()
-                .map(|column| format!("{} {}", column.name, column.ty))
-                .collect();
-            if got.join(" | ") != *wanted {
-                return Err(format!("    got ?? {}\n wanted ?? {wanted}", got.join(" | ")));
-            }
-        }
-        if case.warnings.iter().any(|warning| !answer.warnings.contains(warning)) {
-            return Err(format!(
-                "    got ## {:?}\n wanted ## {:?}",
-                answer.warnings, case.warnings
-            ));
-        }
-        let Some(wanted) = &case.rows else { return Ok(()) };
-        let line = |row: &Vec<String>| row.join(" | ").replace('\n', "\\n");
-        let got: Vec<String> = answer.literals().iter().map(line).collect();
-        if got != *wanted {
-            let list = |rows: &[String]| rows.join("\n        => ");
-            return Err(format!("    got => {}\n wanted => {}", list(&got), list(wanted)));
-        }
-        Ok(())
-    }
-}
-
-/// A statement and what it must answer.
-#[derive(Debug, Default)]
-pub(super) struct Case {
-    pub(super) line: usize,
-    pub(super) statement: String,
-    error: Option<String>,
-    rows: Option<Vec<String>>,
-    columns: Option<String>,
-    warnings: Vec<String>,
-}
-
-/// Reads a script.
-pub(super) fn cases(script: &str) -> Vec<Case> {
-    let mut cases: Vec<Case> = Vec::new();
-    for (index, line) in script.lines().enumerate() {
-        if line.is_empty() || line.starts_with("--") {
-            continue;
-        }
-        let case = cases.last_mut();
-        if let (Some(rest), Some(case)) = (line.strip_prefix("=>"), case) {
-            let rows = case.rows.get_or_insert_default();
-            match rest.trim() {
-                "" => {}
-                "*" => case.rows = None,
-                row => rows.push(row.to_owned()),
-            }
-            continue;
-        }
-        let case = cases.last_mut();
-        match (line.get(..2), case) {
-            (Some("!!"), Some(case)) => case.error = Some(line[2..].trim_start().to_owned()),
-            (Some("??"), Some(case)) => case.columns = Some(line[2..].trim().to_owned()),
-            (Some("##"), Some(case)) => case.warnings.push(line[2..].trim().to_owned()),
-            (Some("  "), Some(case)) => {
-                case.statement.push(' ');
-                case.statement.push_str(line.trim());
-            }
-            _ => {
-                cases.push(Case { line: index + 1, statement: line.to_owned(), ..Case::default() })
-            }
-        }
-    }
-    cases
 }

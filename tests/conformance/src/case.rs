@@ -1,0 +1,167 @@
+//! The case file format.
+
+use std::collections::HashMap;
+use std::fmt;
+
+use crate::Result;
+
+const INDENT: &str = "    ";
+
+/// A sequence of statements that runs in its own keyspace.
+#[derive(Debug)]
+pub struct Case {
+    /// The name on the `case` line.
+    pub name: String,
+    /// The statements, in execution order.
+    pub steps: Vec<Step>,
+}
+
+/// A statement with its options and expected outcome.
+#[derive(Debug, Default)]
+pub struct Step {
+    pub(crate) cql: String,
+    /// The line after which the recorded outcome belongs, counted from 1.
+    pub(crate) last_line: usize,
+    pub(crate) bind: Option<String>,
+    pub(crate) page_size: Option<i32>,
+    pub(crate) elapse_seconds: i32,
+    pub(crate) header: bool,
+    pub(crate) message: bool,
+    pub(crate) warnings: bool,
+    pub(crate) unordered: bool,
+    pub(crate) volatile: bool,
+    pub(crate) retry: bool,
+    pub(crate) recorded: Outcome,
+    /// Set if Helenus deliberately differs from the recorded outcome.
+    pub difference: Option<Difference>,
+}
+
+/// A deliberate difference from Cassandra.
+#[derive(Debug)]
+pub struct Difference {
+    /// The identifier in `docs/compatibility.md`.
+    pub id: String,
+    pub(crate) outcome: Outcome,
+}
+
+/// A response as lines of text. It has no lines for a successful statement without rows.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Outcome(pub(crate) Vec<String>);
+
+impl Outcome {
+    pub(crate) fn error_class(&self) -> Option<&str> {
+        self.0.first()?.strip_prefix("error ")?.split(' ').next()
+    }
+}
+
+impl fmt::Display for Outcome {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.iter().try_for_each(|line| writeln!(formatter, "{INDENT}{line}"))
+    }
+}
+
+impl Step {
+    pub(crate) fn agrees(&self, expected: &Outcome, observed: &Outcome) -> bool {
+        match expected.error_class() {
+            Some(class) if !self.message => observed.error_class() == Some(class),
+            _ => expected == observed,
+        }
+    }
+
+    /// The statement with its bound values and page size, as lines of a case.
+    pub(crate) fn request(&self) -> String {
+        let mut lines = vec![format!("cql {}", self.cql)];
+        lines.extend(self.bind.as_ref().map(|values| format!("bind {values}")));
+        lines.extend(self.page_size.map(|rows| format!("page {rows}")));
+        lines.join("\n")
+    }
+
+    fn set_option(&mut self, name: &str, argument: &str) -> Result<()> {
+        match (name, argument) {
+            ("bind", _) => self.bind = Some(argument.to_owned()),
+            ("page", _) => self.page_size = Some(argument.parse()?),
+            ("elapse", _) => self.elapse_seconds = argument.parse()?,
+            ("header", "") => self.header = true,
+            ("message", "") => self.message = true,
+            ("warnings", "") => self.warnings = true,
+            ("unordered", "") => self.unordered = true,
+            ("volatile", "") => self.volatile = true,
+            ("retry", "") => self.retry = true,
+            _ => return Err("unknown option; see tests/conformance/README.md".into()),
+        }
+        Ok(())
+    }
+}
+
+/// Parses a case file.
+///
+/// # Errors
+///
+/// Names the first line that is malformed or out of place.
+pub fn parse(text: &str) -> Result<Vec<Case>> {
+    let mut cases = Vec::new();
+    for (number, line) in (1..).zip(text.lines()) {
+        if !line.trim().is_empty() && !line.starts_with('#') {
+            parse_line(&mut cases, number, line)
+                .map_err(|error| format!("line {number}: `{line}`: {error}"))?;
+        }
+    }
+    Ok(cases)
+}
+
+fn parse_line(cases: &mut Vec<Case>, number: usize, line: &str) -> Result<()> {
+    let (keyword, rest) = line.split_once(' ').unwrap_or((line, ""));
+    if keyword == "case" {
+        cases.push(Case { name: rest.to_owned(), steps: Vec::new() });
+        return Ok(());
+    }
+    let steps = &mut cases.last_mut().ok_or("expected a `case` line first")?.steps;
+    if keyword == "cql" {
+        steps.push(Step { cql: rest.to_owned(), last_line: number, ..Step::default() });
+        return Ok(());
+    }
+    let step = steps.last_mut().ok_or("expected a `cql` line first")?;
+    match (keyword, &mut step.difference) {
+        ("", None) => step.recorded.0.push(rest.trim().to_owned()),
+        ("", Some(difference)) => difference.outcome.0.push(rest.trim().to_owned()),
+        (_, Some(_)) => return Err("options must precede `differs`".into()),
+        ("differs", None) => {
+            step.difference = Some(Difference { id: rest.to_owned(), outcome: Outcome::default() });
+        }
+        (option, None) => {
+            step.set_option(option, rest)?;
+            step.last_line = number;
+        }
+    }
+    Ok(())
+}
+
+/// Returns `text`, from which `cases` were parsed, with their current recorded outcomes.
+pub fn rewrite(text: &str, cases: &[Case]) -> String {
+    let steps = cases.iter().flat_map(|case| &case.steps);
+    let outcomes: HashMap<_, _> = steps.map(|step| (step.last_line, &step.recorded)).collect();
+    let (mut output, mut in_difference) = (String::new(), false);
+    for (number, line) in (1..).zip(text.lines()) {
+        in_difference = line.starts_with("differs ") || (in_difference && !line.starts_with("cql"));
+        if in_difference || !line.starts_with(' ') {
+            output.extend([line, "\n"]);
+        }
+        output.extend(outcomes.get(&number).map(ToString::to_string));
+    }
+    output
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rewrite_replaces_only_recorded_outcomes() {
+        let text = "# note\ncase a\ncql A\npage 1\n    old\ndiffers x\n    ours\ncql B\n    old\n";
+        let mut cases = parse(text).unwrap();
+        for step in &mut cases[0].steps {
+            step.recorded = Outcome(vec!["new".to_owned()]);
+        }
+        assert_eq!(rewrite(text, &cases), text.replace("old", "new"));
+    }
+}

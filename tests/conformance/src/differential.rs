@@ -1,0 +1,133 @@
+//! Differential testing: runs the same statements on Cassandra and on Helenus.
+
+use std::collections::BTreeMap;
+
+use regex_lite::Regex;
+use serde::{Deserialize, Deserializer};
+
+use crate::Result;
+use crate::case::{Case, Outcome};
+use crate::session::Session;
+
+/// Later differences in a case are usually consequences of the first ones.
+const MAX_REPORTS_PER_CASE: usize = 3;
+
+/// The contents of `known-differences.toml`, which documents the fields.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct KnownDifferences {
+    #[serde(rename = "difference")]
+    rules: Vec<Rule>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Rule {
+    id: String,
+    statement: Option<Pattern>,
+    cassandra: Pattern,
+    helenus: Option<Pattern>,
+}
+
+#[derive(Debug)]
+struct Pattern(Regex);
+
+impl<'de> Deserialize<'de> for Pattern {
+    fn deserialize<D: Deserializer<'de>>(source: D) -> std::result::Result<Self, D::Error> {
+        Regex::new(&String::deserialize(source)?).map(Pattern).map_err(serde::de::Error::custom)
+    }
+}
+
+impl Pattern {
+    fn matches(&self, outcome: &Outcome) -> bool {
+        self.0.is_match(&outcome.0.join("\n"))
+    }
+}
+
+impl KnownDifferences {
+    /// Parses the rules from TOML.
+    pub fn parse(text: &str) -> Result<KnownDifferences> {
+        Ok(toml::from_str(text)?)
+    }
+
+    /// Returns each rule's identifier in `docs/compatibility.md`.
+    pub fn ids(&self) -> impl Iterator<Item = &str> {
+        self.rules.iter().map(|rule| rule.id.as_str())
+    }
+
+    /// Finds the rule that explains two outcomes. `helenus` is `None` before the statement is sent.
+    fn find(&self, request: &str, cassandra: &Outcome, helenus: Option<&Outcome>) -> Option<&str> {
+        if helenus.and_then(Outcome::error_class) == Some("ServerError") {
+            return None;
+        }
+        let applies = |rule: &&Rule| {
+            let helenus_matches = match &rule.helenus {
+                Some(pattern) => helenus.is_some_and(|outcome| pattern.matches(outcome)),
+                None => cassandra.error_class().is_some(),
+            };
+            helenus_matches
+                && rule.cassandra.matches(cassandra)
+                && rule.statement.as_ref().is_none_or(|pattern| pattern.0.is_match(request))
+        };
+        self.rules.iter().find(applies).map(|rule| rule.id.as_str())
+    }
+}
+
+/// Statement counts of a differential run.
+#[derive(Debug, Default)]
+pub struct Stats {
+    /// Statements sent to Cassandra.
+    pub statements: usize,
+    /// Statements that succeeded on Cassandra.
+    pub succeeded: usize,
+    /// Known differences, by identifier.
+    pub known: BTreeMap<String, usize>,
+    /// Differences that no rule explains.
+    pub unexplained: usize,
+}
+
+/// Runs `case` on both servers and returns a report for each unexplained difference.
+pub fn compare(
+    cassandra: &str,
+    helenus: &str,
+    case: Case,
+    known: &KnownDifferences,
+    stats: &mut Stats,
+) -> Result<Vec<String>> {
+    let (mut cassandra, mut helenus) = (Session::open(cassandra)?, Session::open(helenus)?);
+    let (mut reports, mut last_write) = (Vec::new(), String::new());
+    for mut step in case.steps {
+        step.header = true;
+        let (request, is_read) = (step.request(), step.cql.starts_with("SELECT"));
+        let expected = cassandra.execute(&step)?;
+        stats.statements += 1;
+        stats.succeeded += usize::from(expected.error_class().is_none());
+        // A write that only Helenus accepts would make the data diverge.
+        if !is_read && let Some(id) = known.find(&request, &expected, None) {
+            *stats.known.entry(id.to_owned()).or_default() += 1;
+            helenus.advance_clock(&step);
+            continue;
+        }
+        let observed = helenus.execute(&step)?;
+        if !step.agrees(&expected, &observed) || observed.error_class() == Some("ServerError") {
+            match known.find(&request, &expected, Some(&observed)) {
+                Some(id) => *stats.known.entry(id.to_owned()).or_default() += 1,
+                None => reports.push(format!(
+                    "{}: {}\n# last write: {last_write}\n{request}\n  Cassandra:\n{expected}  \
+                     Helenus:\n{observed}",
+                    step.last_line, case.name
+                )),
+            }
+        }
+        if reports.len() == MAX_REPORTS_PER_CASE {
+            break;
+        }
+        if !is_read {
+            last_write = request.replace('\n', " ");
+        }
+    }
+    stats.unexplained += reports.len();
+    cassandra.close()?;
+    helenus.close()?;
+    Ok(reports)
+}

@@ -1,0 +1,127 @@
+//! The `conformance` command. `tests/conformance/run` starts the servers and invokes it.
+#![expect(clippy::disallowed_methods, reason = "reads and writes case files")]
+#![expect(clippy::print_stdout, clippy::print_stderr, reason = "a command-line tool")]
+
+use std::process::ExitCode;
+
+use clap::Parser;
+use helenus_conformance::case::{self, Case};
+use helenus_conformance::differential::{self, KnownDifferences, Stats};
+use helenus_conformance::{Result, Server};
+
+/// Below this share of successful statements, a differential run mostly tests error handling.
+const MIN_SUCCESS_PERCENT: usize = 70;
+const PROGRESS_INTERVAL: usize = 10_000;
+
+/// Record, replay and compare the results of CQL statements. Addresses are `HOST[:PORT]`.
+#[derive(Parser)]
+enum Command {
+    /// Write a server's results into the case files
+    Record {
+        address: String,
+        #[arg(required = true)]
+        files: Vec<String>,
+    },
+    /// Check a server against the results in the case files
+    Check {
+        /// The server is Cassandra: ignore `differs` blocks
+        #[arg(long)]
+        cassandra: bool,
+        address: String,
+        #[arg(required = true)]
+        files: Vec<String>,
+    },
+    /// Run a case file on two servers and compare their results
+    Compare {
+        /// Rules for deliberate differences
+        #[arg(long, default_value = "tests/conformance/known-differences.toml")]
+        known: String,
+        cassandra: String,
+        helenus: String,
+        file: String,
+    },
+}
+
+fn main() -> ExitCode {
+    let result = match Command::parse() {
+        Command::Record { address, files } => files.iter().try_for_each(|f| record(&address, f)),
+        Command::Check { cassandra, address, files } => {
+            check(&address, if cassandra { Server::Cassandra } else { Server::Helenus }, &files)
+        }
+        Command::Compare { known, cassandra, helenus, file } => {
+            compare(&cassandra, &helenus, &file, &known)
+        }
+    };
+    if let Err(error) = result {
+        eprintln!("error: {error}");
+        return ExitCode::FAILURE;
+    }
+    ExitCode::SUCCESS
+}
+
+fn read(file: &str) -> Result<String> {
+    Ok(std::fs::read_to_string(file).map_err(|error| format!("{file}: {error}"))?)
+}
+
+fn load(file: &str) -> Result<(String, Vec<Case>)> {
+    let text = read(file)?;
+    let cases = case::parse(&text).map_err(|error| format!("{file}: {error}"))?;
+    if cases.is_empty() {
+        return Err(format!("{file} contains no cases").into());
+    }
+    Ok((text, cases))
+}
+
+fn record(address: &str, file: &str) -> Result<()> {
+    let (text, mut cases) = load(file)?;
+    cases.iter_mut().try_for_each(|case| helenus_conformance::record(address, case))?;
+    std::fs::write(file, case::rewrite(&text, &cases))?;
+    println!("{file}: {} recorded", cases.len());
+    Ok(())
+}
+
+fn check(address: &str, server: Server, files: &[String]) -> Result<()> {
+    let (mut cases, mut statements, mut failed) = (0, 0, 0);
+    for file in files {
+        for case in load(file)?.1 {
+            let failures = helenus_conformance::check(address, server, &case)?;
+            failures.iter().for_each(|failure| println!("{file}:{failure}"));
+            cases += 1;
+            statements += case.steps.len();
+            failed += usize::from(!failures.is_empty());
+        }
+    }
+    if failed > 0 {
+        return Err(format!("{failed} of {cases} cases failed").into());
+    }
+    println!("{cases} cases passed ({statements} statements)");
+    Ok(())
+}
+
+fn compare(cassandra: &str, helenus: &str, file: &str, known: &str) -> Result<()> {
+    let known = KnownDifferences::parse(&read(known)?)?;
+    let mut stats = Stats::default();
+    for case in load(file)?.1 {
+        let before = stats.statements;
+        for report in differential::compare(cassandra, helenus, case, &known, &mut stats)? {
+            println!("{file}:{report}");
+        }
+        if before / PROGRESS_INTERVAL != stats.statements / PROGRESS_INTERVAL {
+            eprintln!("{} statements compared", stats.statements);
+        }
+    }
+    let Stats { statements, succeeded, known, unexplained } = stats;
+    let percent = 100 * succeeded / statements.max(1);
+    known.iter().for_each(|(id, count)| println!("{count:7} known difference {id}"));
+    println!(
+        "{statements} statements, {percent}% succeeded on Cassandra, {unexplained} unexplained \
+         differences"
+    );
+    if unexplained > 0 {
+        return Err("the servers differ".into());
+    }
+    if percent < MIN_SUCCESS_PERCENT {
+        return Err(format!("fewer than {MIN_SUCCESS_PERCENT}% of the statements succeeded").into());
+    }
+    Ok(())
+}

@@ -1,0 +1,202 @@
+//! A blocking protocol v5 connection that runs the steps of one case in a temporary keyspace.
+
+use std::hash::{BuildHasher, RandomState};
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::{Duration, UNIX_EPOCH};
+
+use cql_lite::wire::{
+    ClientCodec, ColumnSpec, ErrorBody, ErrorKind, Execute, Prepare, Prepared, ProtocolVersion,
+    Query, QueryOptions, Request, Response, ResultBody, Values,
+};
+
+use crate::case::{Outcome, Step};
+use crate::{Result, value};
+
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
+const MAX_PAGES: usize = 2000;
+
+pub(crate) struct Session {
+    stream: TcpStream,
+    codec: ClientCodec,
+    keyspace: String,
+    /// Sent with each request, which makes TTLs and expiry deterministic.
+    now_in_seconds: i32,
+    warnings: Vec<String>,
+}
+
+impl Session {
+    /// Connects to `HOST[:PORT]` and creates a keyspace with one replica.
+    pub(crate) fn open(address: &str) -> Result<Session> {
+        let port = if address.contains(':') { "" } else { ":9042" };
+        let stream = TcpStream::connect(format!("{address}{port}"))
+            .map_err(|error| format!("cannot connect to {address}{port}: {error}"))?;
+        stream.set_nodelay(true)?;
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+        let mut session = Session {
+            stream,
+            codec: ClientCodec::new(ProtocolVersion::V5, false),
+            keyspace: format!("case_{:012x}", RandomState::new().hash_one(0) >> 16),
+            now_in_seconds: UNIX_EPOCH.elapsed()?.as_secs().try_into()?,
+            warnings: Vec::new(),
+        };
+        session.request(&Request::Startup(session.codec.startup_options()))?;
+        session.run(
+            "CREATE KEYSPACE $ks WITH replication = \
+             {'class': 'SimpleStrategy', 'replication_factor': 1}",
+        )?;
+        session.run("USE $ks")?;
+        Ok(session)
+    }
+
+    pub(crate) fn close(mut self) -> Result<()> {
+        self.run("DROP KEYSPACE IF EXISTS $ks")
+    }
+
+    fn run(&mut self, cql: &str) -> Result<()> {
+        let outcome = self.execute(&Step { cql: cql.to_owned(), ..Step::default() })?;
+        match outcome.error_class() {
+            Some(_) => Err(format!("{cql} failed:\n{outcome}").into()),
+            None => Ok(()),
+        }
+    }
+
+    /// Applies the step's effect on the clock without sending its statement.
+    pub(crate) fn advance_clock(&mut self, step: &Step) {
+        self.now_in_seconds += step.elapse_seconds;
+    }
+
+    /// Runs a step. An error response is an outcome; `Err` means that the connection failed.
+    pub(crate) fn execute(&mut self, step: &Step) -> Result<Outcome> {
+        self.advance_clock(step);
+        self.warnings.clear();
+        let text = step.cql.replace("$ks", &self.keyspace);
+        let lines = match &step.bind {
+            Some(literals) => self.execute_prepared(step, &text, literals),
+            None => self.fetch_pages(step, &text, None),
+        };
+        let mut lines = lines.map_err(|error| format!("{}\n{error}", step.request()))?;
+        if step.warnings {
+            lines.extend(self.warnings.iter().map(|warning| format!("warning {warning}")));
+        }
+        let normalize = |line: &String| {
+            line.trim().replace(&self.keyspace, "$ks").replace('\n', "\\n").replace('\r', "\\r")
+        };
+        Ok(Outcome(lines.iter().map(normalize).collect()))
+    }
+
+    fn execute_prepared(&mut self, step: &Step, text: &str, literals: &str) -> Result<Vec<String>> {
+        let prepared = match self.request(&Request::Prepare(Prepare { text, keyspace: None }))? {
+            Response::Result(ResultBody::Prepared(prepared)) => prepared,
+            Response::Error(error) => return Ok(error_lines(&error)),
+            other => return Err(format!("unexpected response to PREPARE: {other:?}").into()),
+        };
+        let markers = header(&prepared.bindings);
+        let values = match value::bind(literals, &prepared.bindings) {
+            Ok(values) => values,
+            Err(error) => return Ok(vec![format!("error ClientBind -- {error} ({markers})")]),
+        };
+        let mut outcome =
+            Outcome(self.fetch_pages(step, text, Some((&prepared, values.values())))?);
+        if step.header && outcome.error_class().is_none() {
+            outcome.0.insert(0, format!("markers {markers}; key {:?}", prepared.key_indexes));
+        }
+        Ok(outcome.0)
+    }
+
+    fn fetch_pages(
+        &mut self,
+        step: &Step,
+        text: &str,
+        prepared: Option<(&Prepared, Values<'_>)>,
+    ) -> Result<Vec<String>> {
+        let (mut lines, mut paging_state) = (Vec::new(), None::<Vec<u8>>);
+        for _ in 0..MAX_PAGES {
+            let options = QueryOptions {
+                page_size: step.page_size,
+                paging_state: paging_state.as_deref(),
+                now_in_seconds: Some(self.now_in_seconds),
+                ..QueryOptions::default()
+            };
+            let request = match prepared {
+                None => Request::Query(Query { text, options }),
+                Some((prepared, values)) => Request::Execute(Execute {
+                    id: &prepared.id,
+                    result_metadata_id: Some(&prepared.result_metadata_id),
+                    options: QueryOptions { values, ..options },
+                }),
+            };
+            let page = match self.request(&request)? {
+                Response::Result(ResultBody::Rows(page)) => page,
+                Response::Result(_) => return Ok(lines),
+                Response::Error(error) => return Ok(error_lines(&error)),
+                other => return Err(format!("unexpected response: {other:?}").into()),
+            };
+            if step.page_size.is_some_and(|size| page.len() > size as usize) {
+                lines.push(format!("oversized page of {} rows", page.len()));
+            }
+            let columns = page.metadata.columns.as_deref().ok_or("rows without metadata")?;
+            for row in page.iter() {
+                let cells = columns.iter().zip(row).map(|(c, cell)| value::display(&c.ty, cell));
+                lines.push(cells.collect::<Vec<_>>().join(" | "));
+            }
+            paging_state.clone_from(&page.metadata.paging_state);
+            if paging_state.is_none() {
+                return Ok(result_lines(step, columns, lines));
+            }
+        }
+        Ok(vec![format!("error ClientPaging -- more than {MAX_PAGES} pages")])
+    }
+
+    fn request(&mut self, request: &Request<'_>) -> Result<Response> {
+        let mut bytes = bytes::BytesMut::new();
+        self.codec.encode(0, request, false, &mut bytes);
+        self.stream.write_all(&bytes)?;
+        let mut buffer = [0; 16 << 10];
+        loop {
+            if let Some((_, body)) = self.codec.decode()? {
+                self.warnings.extend(body.warnings);
+                return Ok(body.response);
+            }
+            match self.stream.read(&mut buffer)? {
+                0 => return Err("the server closed the connection".into()),
+                length => self.codec.input().extend_from_slice(&buffer[..length]),
+            }
+        }
+    }
+}
+
+fn result_lines(step: &Step, columns: &[ColumnSpec], mut rows: Vec<String>) -> Vec<String> {
+    if rows.is_empty() {
+        rows.push("no rows".to_owned());
+    } else if step.volatile {
+        rows = vec!["some rows".to_owned()];
+    } else if step.unordered {
+        rows.sort();
+    }
+    if step.header {
+        rows.insert(0, header(columns));
+    }
+    rows
+}
+
+fn header(columns: &[ColumnSpec]) -> String {
+    let columns = columns.iter().map(|column| format!("{}: {}", column.name, column.ty));
+    columns.collect::<Vec<_>>().join(" | ")
+}
+
+fn error_lines(error: &ErrorBody) -> Vec<String> {
+    let class = match &error.kind {
+        ErrorKind::Server => "ServerError",
+        ErrorKind::Syntax => "SyntaxException",
+        ErrorKind::Invalid => "InvalidRequest",
+        ErrorKind::Config => "ConfigurationException",
+        ErrorKind::Unauthorized => "Unauthorized",
+        ErrorKind::AlreadyExists { .. } => "AlreadyExists",
+        ErrorKind::FunctionFailure { .. } => "FunctionFailure",
+        ErrorKind::ReadFailure { .. } => "ReadFailure",
+        ErrorKind::WriteFailure { .. } => "WriteFailure",
+        other => &format!("{:#06x}", other.code()),
+    };
+    vec![format!("error {class} -- {}", error.message)]
+}
