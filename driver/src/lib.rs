@@ -59,7 +59,8 @@
 //! | `list`, `set`, `map`, `tuple`, `vector` | `Vec`, `HashSet` and `BTreeSet`, `HashMap` and `BTreeMap`, tuples, `Vec` |
 //! | a user-defined type | a struct that derives [`SerializeValue`](macro@SerializeValue) and [`DeserializeValue`](macro@DeserializeValue) |
 //! | null; not set | `None`; [`MaybeUnset::Unset`] |
-//! | anything | [`CqlValue`](value::CqlValue) |
+//! | a list with null elements, such as `ttl(map)` | `Vec<Option<T>>` |
+//! | anything else | [`CqlValue`](value::CqlValue) |
 //!
 //! The derives say where they find this crate: `#[scylla(crate = helenus_driver)]`.
 

@@ -302,3 +302,16 @@ fn every_value_comes_back_from_a_copy() {
         assert_eq!(run(select), before, "{}", std::fs::read_to_string(file).unwrap());
     }
 }
+
+#[test]
+fn null_elements_print_in_every_output_format() {
+    let dir = TempDir::new();
+    let node = Node::start(dir.path(), &[]);
+    let address = node.address.to_string();
+    fine(&shell(&[&address], Some(SCHEMA)));
+    for format in ["table", "json", "csv"] {
+        let select = "SELECT ttl(tags) FROM app.users WHERE id = 1";
+        let printed = fine(&shell(&[&address, "--output", format, "-e", select], None));
+        assert!(printed.contains("[null, null]"), "{format}: {printed}");
+    }
+}

@@ -49,6 +49,16 @@ impl<'a> Elements<'a> {
         self.left
     }
 
+    /// Collects the remaining elements, allowing nulls, which occur in results such as `ttl(map)`.
+    pub fn nullable(mut self) -> Result<Vec<Option<&'a [u8]>>> {
+        let mut out = Vec::with_capacity(self.left);
+        while self.left > 0 {
+            self.left -= 1;
+            out.push(self.read()?);
+        }
+        self.next().transpose().map(|_| out)
+    }
+
     fn read(&mut self) -> Result<Option<&'a [u8]>> {
         let length = self.reader.i32_be().map_err(|_| too_short(self.what))?;
         match usize::try_from(length) {
@@ -118,16 +128,7 @@ pub fn map_entries(bytes: &[u8]) -> Result<Vec<(&[u8], &[u8])>> {
 
 /// The elements of a serialized list in which nulls are allowed, as the list bound to `IN ?`.
 pub fn nullable_list_elements(bytes: &[u8]) -> Result<Vec<Option<&[u8]>>> {
-    let mut elements = list_elements(bytes)?;
-    let mut out = Vec::with_capacity(elements.left);
-    while elements.left > 0 {
-        elements.left -= 1;
-        out.push(elements.read()?);
-    }
-    match elements.next() {
-        Some(Err(error)) => Err(error),
-        _ => Ok(out),
-    }
+    list_elements(bytes)?.nullable()
 }
 
 /// The components of a serialized tuple of `count` components, missing ones as null.

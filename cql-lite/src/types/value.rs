@@ -9,11 +9,13 @@ use super::duration::Duration;
 use super::error::{Result, ValueError};
 use super::{CqlType, fixed, frames, normalize, validate};
 
-/// A decoded value. Null is not one: where null can stand there is an `Option`.
+/// A decoded value. Null columns, tuple components and UDT fields are represented by `Option`.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value {
     /// Zero bytes of a type for which that is not an ordinary value.
     Empty,
+    /// A null collection element. Query results can contain one; [`decode`] rejects it.
+    Null,
     /// `ascii`.
     Ascii(String),
     /// `text`.
@@ -71,20 +73,28 @@ pub enum Value {
 /// Decodes the serialized form of a value of type `ty`, checking it first.
 pub fn decode(ty: &CqlType, bytes: &[u8]) -> Result<Value> {
     validate::validate(ty, bytes)?;
-    decode_valid(ty, bytes)
+    decode_result(ty, bytes)
 }
 
-fn decode_valid(ty: &CqlType, bytes: &[u8]) -> Result<Value> {
+/// Decodes a value of a query result, in which collection elements may be null.
+pub(super) fn decode_result(ty: &CqlType, bytes: &[u8]) -> Result<Value> {
+    let nullable = |ty: &CqlType, bytes: Option<&[u8]>| {
+        bytes.map_or(Ok(Value::Null), |bytes| decode_result(ty, bytes))
+    };
     let all = |element: &CqlType, elements: frames::Elements<'_>| {
-        elements.map(|bytes| decode_valid(element, bytes?)).collect::<Result<Vec<_>>>()
+        elements
+            .nullable()?
+            .into_iter()
+            .map(|bytes| nullable(element, bytes))
+            .collect::<Result<Vec<_>>>()
     };
     Ok(match ty {
         CqlType::List(element) => Value::List(all(element, frames::list_elements(bytes)?)?),
         CqlType::Set(element) => Value::Set(all(element, frames::set_elements(bytes)?)?),
         CqlType::Map(key, value) => {
-            let entries = frames::map_entries(bytes)?.into_iter();
-            let decoded =
-                entries.map(|(k, v)| Ok((decode_valid(key, k)?, decode_valid(value, v)?)));
+            let elements = frames::map_elements(bytes)?.nullable()?;
+            let entries = elements.as_chunks().0.iter();
+            let decoded = entries.map(|&[k, v]| Ok((nullable(key, k)?, nullable(value, v)?)));
             Value::Map(decoded.collect::<Result<_>>()?)
         }
         CqlType::Tuple(types) => {
@@ -97,12 +107,15 @@ fn decode_valid(ty: &CqlType, bytes: &[u8]) -> Result<Value> {
         }
         CqlType::Vector(element, dimension) => {
             let elements = frames::vector_elements(bytes, element, *dimension)?.into_iter();
-            let decoded = elements.map(|bytes| decode_valid(element, bytes));
+            let decoded = elements.map(|bytes| decode_result(element, bytes));
             Value::Vector(decoded.collect::<Result<_>>()?)
         }
-        CqlType::Frozen(inner) => decode_valid(inner, bytes)?,
-        scalar => decode_scalar(scalar, bytes)
-            .ok_or_else(|| ValueError::invalid(format!("the bytes are no value of {scalar}")))?,
+        CqlType::Frozen(inner) => decode_result(inner, bytes)?,
+        scalar => {
+            validate::validate(scalar, bytes)?;
+            decode_scalar(scalar, bytes)
+                .ok_or_else(|| ValueError::invalid(format!("the bytes are no value of {scalar}")))?
+        }
     })
 }
 
@@ -110,7 +123,7 @@ fn decode_components<'a>(
     types: impl Iterator<Item = &'a CqlType>,
     components: Vec<Option<&[u8]>>,
 ) -> Result<Vec<Option<Value>>> {
-    let decode = |(ty, bytes): (_, Option<&[u8]>)| bytes.map(|b| decode_valid(ty, b)).transpose();
+    let decode = |(ty, bytes): (_, Option<&[u8]>)| bytes.map(|b| decode_result(ty, b)).transpose();
     types.zip(components).map(decode).collect()
 }
 

@@ -21,6 +21,7 @@ both! {
     rows_are_structs_by_name
     null_deletes_and_unset_leaves_alone
     counters_count
+    null_elements_deserialize_as_none
     any_value_can_be_read_without_knowing_its_type
 }
 
@@ -179,5 +180,17 @@ async fn any_value_can_be_read_without_knowing_its_type(session: Session) -> Res
     let row: helenus_driver::value::Row = rows.one()?;
     let list = CqlValue::List(vec![CqlValue::Text("a".to_owned())]);
     assert_eq!(row.columns, [Some(CqlValue::Int(1)), Some(list), None]);
+    Ok(())
+}
+
+async fn null_elements_deserialize_as_none(session: Session) -> Result<()> {
+    session.query("CREATE TABLE t (k int PRIMARY KEY, m map<int, int>)", ()).await?;
+    session.query("INSERT INTO t (k, m) VALUES (1, {1: 1})", ()).await?;
+    session.query("UPDATE t USING TTL 1000 SET m[2] = 2 WHERE k = 1", ()).await?;
+    let rows = session.query("SELECT ttl(m) FROM t", ()).await?;
+    let (ttls,): (Vec<Option<i32>>,) = rows.one()?;
+    assert!(matches!(ttls[..], [None, Some(1..=1000)]), "{ttls:?}");
+    // `CqlValue` has no null, so it must fail rather than omit or invent an element.
+    assert!(rows.one::<(CqlValue,)>().is_err());
     Ok(())
 }

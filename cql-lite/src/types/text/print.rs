@@ -2,7 +2,7 @@
 
 use crate::types::error::Result;
 use crate::types::names::maybe_quote;
-use crate::types::value::{Value, decode};
+use crate::types::value::{Value, decode, decode_result};
 use crate::types::{CqlType, UdtType};
 
 use super::{
@@ -13,7 +13,7 @@ use super::{
 /// The serialized value as a literal of CQL, `null` for null.
 pub fn to_literal(ty: &CqlType, value: Option<&[u8]>) -> Result<String> {
     match value {
-        Some(bytes) => Ok(literal(ty, &decode(ty, bytes)?)),
+        Some(bytes) => Ok(literal(ty, &decode_result(ty, bytes)?)),
         None => Ok("null".to_owned()),
     }
 }

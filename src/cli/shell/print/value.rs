@@ -99,23 +99,23 @@ impl ValueStyle {
         match ty {
             CqlType::Frozen(inner) => self.value(out, inner, bytes, false),
             CqlType::List(element) => {
-                let elements = frames::list_elements(bytes).ok()?.collect::<Result<Vec<_>, _>>();
-                self.sequence(out, ["[", "]"], element, &elements.ok()?);
+                let elements = frames::list_elements(bytes).ok()?.nullable().ok()?;
+                self.sequence(out, ["[", "]"], element, elements);
             }
             CqlType::Set(element) => {
-                let elements = frames::set_elements(bytes).ok()?.collect::<Result<Vec<_>, _>>();
-                self.sequence(out, ["{", "}"], element, &elements.ok()?);
+                let elements = frames::set_elements(bytes).ok()?.nullable().ok()?;
+                self.sequence(out, ["{", "}"], element, elements);
             }
             CqlType::Vector(element, dimension) => {
                 let elements = frames::vector_elements(bytes, element, *dimension).ok()?;
-                self.sequence(out, ["[", "]"], element, &elements);
+                self.sequence(out, ["[", "]"], element, elements.into_iter().map(Some));
             }
             CqlType::Map(key, value) => {
-                let entries = frames::map_entries(bytes).ok()?;
-                self.join(out, ["{", "}"], entries, |out, (k, v)| {
-                    self.value(out, key, k, true);
+                let elements = frames::map_elements(bytes).ok()?.nullable().ok()?;
+                self.join(out, ["{", "}"], elements.as_chunks().0, |out, &[k, v]| {
+                    self.nullable(out, key, k);
                     self.paint(out, Paint::Bracket, ": ");
-                    self.value(out, value, v, true);
+                    self.nullable(out, value, v);
                 });
             }
             CqlType::Tuple(types) => {
@@ -152,8 +152,14 @@ impl ValueStyle {
         }
     }
 
-    fn sequence(&self, out: &mut String, brackets: [&str; 2], ty: &CqlType, elements: &[&[u8]]) {
-        self.join(out, brackets, elements, |out, bytes| self.value(out, ty, bytes, true));
+    fn sequence<'a>(
+        &self,
+        out: &mut String,
+        brackets: [&str; 2],
+        ty: &CqlType,
+        elements: impl IntoIterator<Item = Option<&'a [u8]>>,
+    ) {
+        self.join(out, brackets, elements, |out, bytes| self.nullable(out, ty, bytes));
     }
 
     fn join<T>(
@@ -284,8 +290,8 @@ mod tests {
     use std::sync::Arc;
 
     use cql_lite::types::UdtType;
-    use cql_lite::types::text::json::{from_json, parse_json};
-    use cql_lite::types::text::parse;
+    use cql_lite::types::text::json::{from_json, parse_json, to_json};
+    use cql_lite::types::text::{parse, to_literal};
 
     use super::*;
 
@@ -339,6 +345,23 @@ mod tests {
         assert_eq!(json(&CqlType::Udt(Arc::new(udt)), r#"{"a": 1, "b": "x"}"#), "{a: 1, b: 'x'}");
         let vector = CqlType::Vector(Box::new(CqlType::Float), 3);
         assert_eq!(json(&vector, "[1, 2.5, -3]"), "[1, 2.5, -3]");
+    }
+
+    #[test]
+    fn null_elements_print_in_every_collection() {
+        let int = || Box::new(CqlType::Int);
+        let nested = CqlType::List(Box::new(CqlType::List(int())));
+        for (ty, words, literal, json) in [
+            (CqlType::List(int()), &[2, -1, 4, 7_i32][..], "[null, 7]", "[null, 7]"),
+            (CqlType::Set(int()), &[2, -1, 4, 7], "{null, 7}", "[null, 7]"),
+            (CqlType::Map(int(), int()), &[1, 4, 7, -1], "{7: null}", r#"{"7": null}"#),
+            (nested, &[1, 8, 1, -1], "[[null]]", "[[null]]"),
+        ] {
+            let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_be_bytes()).collect();
+            assert_eq!(table(&ty, Some(&bytes)), literal);
+            assert_eq!(to_literal(&ty, Some(&bytes)).unwrap(), literal);
+            assert_eq!(to_json(&ty, Some(&bytes)).unwrap(), json);
+        }
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! From serialized values to JSON text.
 
 use crate::types::error::Result;
-use crate::types::value::{Value, decode};
+use crate::types::value::{Value, decode_result};
 use crate::types::{CqlType, UdtType};
 
 use super::super::{
@@ -30,7 +30,7 @@ enum NotFinite {
 fn print(ty: &CqlType, value: Option<&[u8]>, special: NotFinite) -> Result<String> {
     let mut out = String::new();
     match value {
-        Some(bytes) => write(ty, &decode(ty, bytes)?, special, &mut out),
+        Some(bytes) => write(ty, &decode_result(ty, bytes)?, special, &mut out),
         None => out.push_str("null"),
     }
     Ok(out)
@@ -164,6 +164,7 @@ fn write_scalar(value: &Value, special: NotFinite, out: &mut String) {
         Value::Timeuuid(value) | Value::Uuid(value) => out.push_str(&quote(&print_uuid(value))),
         Value::Inet(value) => out.push_str(&quote(&print_inet(value))),
         Value::Duration(value) => out.push_str(&quote(&value.to_string())),
+        Value::Null => out.push_str("null"),
         // Empty values are empty strings.
         _ => out.push_str("\"\""),
     }
