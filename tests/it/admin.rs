@@ -4,9 +4,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
+use cql_lite::wire::ProtocolVersion;
 use scylla::client::session::Session;
 
 use crate::process::{Node, TempDir};
+use crate::raw_client::RawClient;
 use crate::scylla_driver::session;
 
 /// Runs a command for the node on `dir`; its exit code, what it prints, and what it complains of.
@@ -322,4 +324,51 @@ async fn a_damaged_sstable_is_shown_and_set_aside_while_the_rest_is_served() {
     let node = Node::start(dir.path(), &[]);
     let shop = session(&node).await;
     assert_eq!((orders(&shop).await.len(), hits(&shop).await), (10, 70));
+}
+
+/// Repeatedly creates tables with unflushed rows, then truncates and drops them.
+fn churn_tables(mut client: RawClient) {
+    for _ in 0..25 {
+        client.run(
+            "CREATE KEYSPACE churn WITH replication = {'class': 'SimpleStrategy', \
+             'replication_factor': 1}",
+        );
+        for table in 0..6 {
+            client.run(&format!("CREATE TABLE churn.t{table} (k int PRIMARY KEY)"));
+        }
+        for removal in ["TRUNCATE churn.t5", "DROP TABLE churn.t6", "DROP KEYSPACE churn"] {
+            client.run("CREATE TABLE IF NOT EXISTS churn.t6 (k int PRIMARY KEY)");
+            let inserts = (0..7).map(|table| format!("INSERT INTO churn.t{table} (k) VALUES (1);"));
+            client.run(&format!("BEGIN BATCH {} APPLY BATCH", inserts.collect::<String>()));
+            client.run(removal);
+        }
+    }
+}
+
+#[test]
+fn commands_tolerate_concurrent_drop_and_truncate() {
+    let dir = TempDir::new();
+    // An automatic snapshot would flush each table before it is dropped.
+    let node = Node::start(dir.path(), &["snapshot.auto=false"]);
+    let client = RawClient::open(&node, ProtocolVersion::V5, false);
+    let churn = std::thread::spawn(move || churn_tables(client));
+    let reports = ["tablestats", "tablehistograms", "compactionstats", "listsnapshots", "info"];
+    std::thread::scope(|scope| {
+        for commands in [&["flush"][..], &["compact"], &["verify"], &["snapshot"], &reports] {
+            let (dir, churn) = (dir.path(), &churn);
+            scope.spawn(move || {
+                loop {
+                    for command in commands {
+                        done(dir, &[command]);
+                    }
+                    if churn.is_finished() {
+                        break;
+                    }
+                }
+            });
+        }
+    });
+    churn.join().unwrap();
+    assert!(!node.log().contains("ERROR"), "the node logged an error");
+    assert!(node.stop().success());
 }

@@ -89,6 +89,11 @@ impl Node {
         node
     }
 
+    /// Returns the log output so far.
+    pub(crate) fn log(&self) -> String {
+        self.said.lock().unwrap().clone()
+    }
+
     /// Waits until it has logged that.
     pub(crate) fn wait_until_it_says(&self, what: &str) {
         let deadline = Instant::now() + Duration::from_secs(30);

@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use helenus_gossip::{Key, Value as GossipValue};
-use helenus_storage::JobKind;
 use helenus_storage::model::{LogPosition, TableId};
+use helenus_storage::{ErrorKind, JobKind};
 use serde_json::{Value, json};
 
 use super::protocol::{Command, Scope};
@@ -61,6 +61,15 @@ fn scoped(schema: &Schema, scope: &Scope) -> Result<Vec<Arc<Table>>> {
         Some(keyspace) => {
             scope.tables.iter().map(|table| table_of(schema, keyspace, table)).collect()
         }
+    }
+}
+
+/// Maps the engine's "no such table" to `None`: the table was dropped after the command resolved
+/// its name, which leaves nothing to do.
+pub(super) fn unless_dropped<T>(result: helenus_storage::Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => Ok(Some(result?)),
     }
 }
 
@@ -150,7 +159,9 @@ impl Node {
             Command::Snapshot { tag, names } => {
                 let millis = self.world().clock.wall_micros() / 1000;
                 let tag = tag.unwrap_or_else(|| millis.to_string());
-                self.snapshot(&tag, names).await?;
+                while !self.try_snapshot(&tag, names.clone()).await? {
+                    self.check_running()?;
+                }
                 Ok(json!(tag))
             }
             Command::ListSnapshots => {
@@ -187,7 +198,7 @@ impl Node {
     async fn flush_table(&self, table: Option<TableId>) -> Result<()> {
         let engine = self.engine();
         let failures = engine.metrics().flush_failures.get();
-        let position = engine.flush(table)?;
+        let Some(position) = unless_dropped(engine.flush(table))? else { return Ok(()) };
         self.flushed_to(table, position, failures).await
     }
 
@@ -219,7 +230,7 @@ impl Node {
         let mut files = 0;
         for table in tables {
             files += engine.table_files(table.id).len();
-            engine.verify(table.id)?;
+            unless_dropped(engine.verify(table.id))?;
             while engine.is_verifying(table.id) {
                 self.check_running()?;
                 runtime.sleep(LOOK_EVERY).await;
@@ -276,20 +287,34 @@ impl Node {
         Ok(())
     }
 
-    async fn snapshot(&self, tag: &str, names: Vec<String>) -> Result<()> {
+    /// Takes a snapshot. Returns `false`, leaving nothing on disk, if a concurrent DROP or TRUNCATE
+    /// discarded a memtable that the snapshot needed.
+    async fn try_snapshot(&self, tag: &str, names: Vec<String>) -> Result<bool> {
         let owned = tag.to_string();
         let begin = move |node: &Node| {
             // No table comes or goes between the schema that is kept and the files that are.
             node.metadata().held(|state| {
                 let tables = named(&state.schema, &names)?;
-                node.shared.snapshots.begin(state, &owned, &tables)
+                Ok((node.shared.snapshots.begin(state, &owned, &tables)?, tables, state.version))
             })
         };
-        let taking = self.on_pool(begin).await?;
+        let (taking, tables, version) = self.on_pool(begin).await?;
         let files = self.shared.snapshots.flushed(&taking).await;
-        let finish = |node: &Node| node.shared.snapshots.finish(taking, files);
-        self.on_pool(finish).await?;
-        tracing::info!(snapshot = tag, "took a snapshot");
-        Ok(())
+        let finish = move |node: &Node| {
+            let Err(error) = node.shared.snapshots.finish(taking, files) else { return Ok(true) };
+            // The engine applies a change before it is published, so wait for the applier.
+            let interrupted = node.metadata().held(|state| {
+                tables.iter().any(|table| {
+                    state.schema.table_by_id(table.id).is_none()
+                        || state.truncated_at(table.id) > version
+                })
+            });
+            if interrupted { Ok(false) } else { Err(error) }
+        };
+        let taken = self.on_pool(finish).await?;
+        if taken {
+            tracing::info!(snapshot = tag, "took a snapshot");
+        }
+        Ok(taken)
     }
 }

@@ -8,7 +8,7 @@ use helenus_storage::compaction::Reason;
 use helenus_storage::model::{TableId, Token};
 use serde::{Deserialize, Serialize};
 
-use super::commands::LOOK_EVERY;
+use super::commands::{LOOK_EVERY, unless_dropped};
 use crate::error::{Error, Result};
 use crate::node::Node;
 use crate::node::views::task_id;
@@ -106,10 +106,10 @@ impl Node {
     ) -> Result<()> {
         let engine = self.engine();
         self.compacted(|| {
-            match tokens {
-                None => engine.compact(table)?,
-                Some((after, to)) => engine.compact_tokens(table, Token(after), Token(to))?,
-            }
+            unless_dropped(match tokens {
+                None => engine.compact(table),
+                Some((after, to)) => engine.compact_tokens(table, Token(after), Token(to)),
+            })?;
             Ok(vec![table])
         })
         .await

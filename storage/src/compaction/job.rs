@@ -62,6 +62,7 @@ impl CompactionJob {
     /// Does a slice of the work.
     pub(crate) fn step(&mut self, shared: &Arc<Shared>, budget: &mut Budget) -> Result<JobStep> {
         let stepped = self.advance(shared, budget);
+        let stepped = self.table.cancel_if_dropped(stepped);
         if let Err(error) = &stepped {
             shared.note_damage(error);
             shared.metrics.compaction_failures.add(1);

@@ -10,6 +10,8 @@ use crate::manifest::Edit;
 use crate::model::{KeyspaceId, LogPosition, TableId};
 use crate::options::TableOptions;
 
+const REMOVE_ATTEMPTS: usize = 16;
+
 impl Shared {
     pub(super) fn create_table(
         &self,
@@ -75,6 +77,7 @@ impl Shared {
             self.commit(vec![Edit::DropTable { table: id, position }])?;
             table.is_dropped.store(true, Ordering::Release);
             table.abandon_pins();
+            self.flush_signal.notify_all();
             let next = self.new_generation(id, position);
             let view = self.log.with_lock(|_| table.clear(&change, next));
             view.sstables().iter().for_each(|file| self.cache.forget(file.handle()));
@@ -96,9 +99,9 @@ impl Shared {
         if !directory.exists(&path)? {
             return Ok(());
         }
-        // A flush that has not noticed yet may put a file into it at the same moment.
+        // Flushes and compactions may create or rename files until their current step ends.
         let remove = || directory.disk.remove_dir_all(&path);
-        let removed = remove().or_else(|_| remove());
+        let removed = (1..REMOVE_ATTEMPTS).fold(remove(), |result, _| result.or_else(|_| remove()));
         removed.map_err(|e| Error::io("removing a dropped table's directory", &path, e))
     }
 
@@ -120,6 +123,7 @@ impl Shared {
             (tail, table.clear(&change, self.new_generation(id, tail)))
         });
         table.abandon_pins();
+        self.flush_signal.notify_all();
         reserved.commit(&truncation(position, &view)).inspect_err(|error| {
             // Readers have been shown the empty table, and a restart may bring the data back.
             self.health.fail(Arc::new(Error::invalid(format!("truncating failed: {error}"))));

@@ -67,6 +67,7 @@ impl FlushJob {
             return Ok(JobStep::WaitUntil(at));
         }
         let stepped = self.advance(shared, budget);
+        let stepped = self.table.cancel_if_dropped(stepped);
         let mut claims = shared.claims.lock();
         match &stepped {
             Ok(JobStep::Done) => {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 
+use super::JobStep;
 use super::compactions::EndedEarly;
 use super::damage::{Blemishes, Unreadable};
 use super::memory::Generation;
@@ -179,6 +180,13 @@ impl Table {
 
     pub(crate) fn is_dropped(&self) -> bool {
         self.is_dropped.load(Ordering::Acquire)
+    }
+
+    /// Ends a job without an error if the table was dropped during its step.
+    ///
+    /// Dropping a table removes its directory without waiting for jobs that write to it.
+    pub(crate) fn cancel_if_dropped(&self, step: Result<JobStep>) -> Result<JobStep> {
+        if self.is_dropped() { Ok(JobStep::Done) } else { step }
     }
 
     /// Puts a new active memtable in the place of the present one, which is to be flushed.

@@ -141,7 +141,10 @@ fn a_snapshot_of_a_table_that_is_truncated_meanwhile_fails() {
     let db = db(2);
     put(&db, 1);
     let snapshot = db.engine().begin_snapshot(&targets(&db, "s")).unwrap();
+    let signal = db.engine().work_signal(JobKind::Flush);
+    let epoch = signal.epoch();
     db.engine().truncate(A, 1).unwrap();
+    assert_ne!(signal.epoch(), epoch, "waiters on the snapshot must be woken");
     db.run_jobs(JobKind::Flush).unwrap();
     let error = snapshot.poll().unwrap().unwrap_err();
     assert!(error.to_string().contains("truncated or dropped while"), "{error}");
