@@ -153,6 +153,7 @@ impl Lab {
             version: VERSION,
             keyspace: Some("f".into()),
             options: Arc::default(),
+            metadata_refresh: Default::default(),
         };
         let mut frame = BytesMut::new();
         let mut budget = TurnBudget { units: 4_000 };

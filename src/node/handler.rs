@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cql_lite::types::text::hex;
 use cql_lite::wire::{
     Batch, DetachedResponse, ErrorBody, ErrorKind, Execute, Prepare, Query, ResponseWriter,
     StatementSource, Values,
@@ -17,12 +18,14 @@ use helenus_storage::model::LogPosition;
 use super::Node;
 use super::running::Ticket;
 use super::slow::Watched;
-use super::statements::StatementCache;
+use super::statements::{CachedStatement, StatementCache};
 use crate::cluster::gossiping::GossipService;
 use crate::coordinator::Workers;
 use crate::error::{Error, Result};
 use crate::query::{Ask, Execution, Prepared, Step, prepare as prepare_statement};
-use crate::server::{Answer, Handled, Handler, Position, RequestContext, Reserved, overloaded};
+use crate::server::{
+    Answer, Client, Handled, Handler, Position, RequestContext, Reserved, overloaded,
+};
 use crate::telemetry::{Tables, Trace, Work};
 
 /// Work of a small request, some ten microseconds: enough for any answer that is given although
@@ -67,8 +70,8 @@ impl Handler for Node {
         let trace = context.tracing.then(|| self.trace_prepare(context, out, prepare));
         let keyspace = prepare.keyspace.or(context.client.keyspace.as_deref());
         let handled = match self.prepared(keyspace, prepare.text, trace.as_deref()) {
-            Ok(prepared) => {
-                out.prepared(&prepared.answer());
+            Ok(cached) => {
+                out.prepared(&cached.prepare_response(context.client));
                 Handled::NOW
             }
             Err(error) => self.refuse(out, error),
@@ -85,7 +88,9 @@ impl Handler for Node {
         execute: &Execute<'_>,
         out: &mut ResponseWriter<'_>,
     ) -> Handled {
-        let prepared = match self.known_statement(execute.id) {
+        let mut options = execute.options;
+        let prepared = match self.known_statement(context.client, execute.id, options.skip_metadata)
+        {
             Ok(prepared) => prepared,
             Err(error) => {
                 out.error(&error);
@@ -94,10 +99,8 @@ impl Handler for Node {
         };
         let trace = context.tracing.then(|| self.trace_execute(context, out, execute, &prepared));
         let keyspace = prepared.keyspace.clone();
-        let mut options = execute.options;
         if prepared.has_changeable_columns && execute.result_metadata_id.is_none() {
-            // Before v5 nobody can say which columns they know: with those of before an ALTER, they
-            // would take the values of one column for another's.
+            // Before v5, the request does not identify the result metadata that the client cached.
             options.skip_metadata = false;
         }
         let ask = Ask {
@@ -124,7 +127,7 @@ impl Handler for Node {
         let mut statements = Vec::with_capacity(batch.statements.len());
         for statement in batch.statements.iter() {
             let prepared = match statement.source {
-                StatementSource::Prepared(id) => self.known_statement(id),
+                StatementSource::Prepared(id) => self.known_statement(context.client, id, false),
                 StatementSource::Text(text) => prepare_statement(&schema, keyspace, text, None)
                     .map(Arc::new)
                     .map_err(ErrorBody::from),
@@ -298,24 +301,25 @@ impl Node {
         }
     }
 
-    /// The statement of that id, planned anew if the schema has changed under it.
-    fn known_statement(&self, id: &[u8]) -> std::result::Result<Arc<Prepared>, ErrorBody> {
-        let Some(prepared) = self.statements().get(id) else {
-            let digits: String = id.iter().map(|byte| format!("{byte:02x}")).collect();
-            return Err(ErrorBody::new(
-                ErrorKind::Unprepared { id: id.to_vec() },
-                format!(
-                    "Prepared query with ID {digits} not found (either the query was not prepared \
-                     on this host (maybe the host has been restarted?) or you have prepared too \
-                     many queries and it has been evicted from the internal cache)"
-                ),
-            ));
-        };
-        let schema = self.metadata().schema();
-        if prepared.is_current(&schema) {
-            return Ok(prepared);
+    /// Returns the statement with this id, replanned if the schema has changed.
+    ///
+    /// Fails with UNPREPARED if it is not cached or the client must refresh its metadata.
+    fn known_statement(
+        &self,
+        client: &Client,
+        id: &[u8],
+        skip_metadata: bool,
+    ) -> std::result::Result<Arc<Prepared>, ErrorBody> {
+        let (key, digest) = id.split_first_chunk().ok_or_else(|| unprepared(id))?;
+        let mut cached = self.statements().get(key).ok_or_else(|| unprepared(id))?;
+        let prepared = &cached.prepared;
+        if !prepared.is_current(&self.metadata().schema()) {
+            cached = self.prepared(prepared.keyspace.as_deref(), &prepared.text, None)?;
         }
-        self.prepared(prepared.keyspace.as_deref(), &prepared.text, None).map_err(ErrorBody::from)
+        if cached.is_stale_for(client, digest, skip_metadata) {
+            return Err(unprepared(id));
+        }
+        Ok(cached.prepared)
     }
 
     fn prepared(
@@ -323,11 +327,10 @@ impl Node {
         keyspace: Option<&str>,
         text: &str,
         trace: Option<&Trace>,
-    ) -> Result<Arc<Prepared>> {
+    ) -> Result<CachedStatement> {
         let schema = self.metadata().schema();
-        let prepared = Arc::new(prepare_statement(&schema, keyspace, text, trace)?);
-        self.statements().put(prepared.clone());
-        Ok(prepared)
+        let prepared = prepare_statement(&schema, keyspace, text, trace)?;
+        Ok(self.statements().put(prepared, schema.version))
     }
 
     fn refuse(&self, out: &mut ResponseWriter<'_>, error: Error) -> Handled {
@@ -525,6 +528,15 @@ impl Waiting {
 fn refused(mut response: DetachedResponse, error: &ErrorBody) -> Answer {
     response.with(|out| out.error(error));
     Answer::new(response, None)
+}
+
+fn unprepared(id: &[u8]) -> ErrorBody {
+    let message = format!(
+        "Prepared query with ID {} not found (it was not prepared on this host, was evicted from \
+         the cache, or must be prepared again to refresh its metadata)",
+        hex(id)
+    );
+    ErrorBody::new(ErrorKind::Unprepared { id: id.to_vec() }, message)
 }
 
 fn pool_error(error: PoolError) -> ErrorBody {

@@ -127,6 +127,16 @@ impl Prepared {
         }
     }
 
+    /// Returns a digest of the metadata that clients cache: bind markers and result columns.
+    pub(crate) fn metadata_digest(&self) -> [u8; 16] {
+        Md5::digest([metadata_id(Some(&self.markers)), self.metadata_id].concat()).into()
+    }
+
+    /// Whether ALTER TYPE can change the type of a bind marker.
+    pub(crate) fn has_udt_markers(&self) -> bool {
+        self.markers.iter().any(|marker| has_udt(&marker.ty))
+    }
+
     /// Whether the plan still holds under this schema; if not, prepare the text again.
     pub fn is_current(&self, schema: &Schema) -> bool {
         if self.schema_version == schema.version {

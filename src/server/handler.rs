@@ -17,6 +17,7 @@ use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::Signal;
 
 use super::memory::{AnswerMemory, Reserved};
+use super::metadata_refresh::MetadataRefresh;
 use crate::telemetry::{Tables, Work};
 
 /// A position of the commit log, as the storage engine counts them.
@@ -166,6 +167,8 @@ pub struct Client {
     pub keyspace: Option<Arc<str>>,
     /// The options of its STARTUP, by upper-case key.
     pub options: Arc<[(String, String)]>,
+    /// How the client learns that a prepared statement's metadata has changed.
+    pub metadata_refresh: MetadataRefresh,
 }
 
 /// Work that a connection may still do in this turn: rows and cells visited, and 64 bytes of data

@@ -14,6 +14,7 @@ mod handler;
 mod limits;
 mod listener;
 mod memory;
+mod metadata_refresh;
 mod metrics;
 mod socket;
 #[cfg(test)]
@@ -27,4 +28,5 @@ pub use handler::{Answer, Client, Handled, Handler, Position, RequestContext, Tu
 pub use limits::Limits;
 pub use listener::Server;
 pub use memory::{AnswerMemory, Memory, Reserved};
+pub use metadata_refresh::{MetadataRefresh, PreparedVersions};
 pub use metrics::{RequestFigures, ServerMetrics};

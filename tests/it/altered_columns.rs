@@ -1,7 +1,8 @@
 //! Clients that know a result's columns from before an ALTER.
 
 use cql_lite::wire::{
-    ColumnSpec, Execute, ProtocolVersion, QueryOptions, Request, Response, ResultBody,
+    BoundValue, ColumnSpec, ErrorKind, Execute, ProtocolVersion, QueryOptions, Request, Response,
+    ResultBody,
 };
 
 use crate::process::{Node, TempDir};
@@ -36,7 +37,7 @@ fn nobody_takes_a_new_column_for_one_that_was_there() {
     admin.run("CREATE TABLE k.t (k int PRIMARY KEY, m text, z text)");
     admin.run("INSERT INTO k.t (k, m, z) VALUES (1, 'm', 'z')");
     let all = "SELECT * FROM k.t WHERE k = 1";
-    let mut old = RawClient::open(&node, ProtocolVersion::V4, false);
+    let mut old = RawClient::open_as(&node, Some("Apache Cassandra Java Driver"));
     let (of_old, of_new) = (old.prepare(all), admin.prepare(all));
     let named = old.prepare("SELECT k, z FROM k.t WHERE k = 1");
     admin.run("ALTER TABLE k.t ADD b text");
@@ -47,6 +48,7 @@ fn nobody_takes_a_new_column_for_one_that_was_there() {
         [after.clone(), after.clone()]
     );
     assert_eq!(columns(&mut old, &named, None), None);
+    assert_eq!(old.prepare(all).id(), of_old.id());
     assert_eq!(columns(&mut admin, &of_new, Some(of_new.metadata_id())), after);
     let known = admin.prepare(all);
     assert_eq!(columns(&mut admin, &known, Some(known.metadata_id())), None);
@@ -58,4 +60,128 @@ fn nobody_takes_a_new_column_for_one_that_was_there() {
     admin.run("ALTER TYPE k.u ADD b int");
     let after = Some(vec!["u".to_owned()]);
     assert_eq!(columns(&mut admin, &typed, Some(typed.metadata_id())), after);
+}
+
+const SELECT_ALL: &str = "SELECT * FROM k.t";
+const GOCQL: Option<&str> = Some("github.com/apache/cassandra-gocql-driver");
+/// Driver names of clients that may ignore the metadata in a response.
+const REPREPARING_DRIVERS: [Option<&str>; 4] = [GOCQL, Some(""), Some("unknown"), None];
+
+fn start(dir: &TempDir, settings: &[&str]) -> Node {
+    let node = Node::start(dir.path(), settings);
+    let mut client = RawClient::open_as(&node, None);
+    client.run(
+        "CREATE KEYSPACE k WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1}",
+    );
+    client.run("CREATE TYPE k.u (a int)");
+    client.run("CREATE TABLE k.t (k int PRIMARY KEY, u frozen<u>, z int)");
+    node
+}
+
+fn is_unprepared(client: &mut RawClient, statement: &PreparedId) -> bool {
+    let options = QueryOptions { skip_metadata: true, ..QueryOptions::default() };
+    let execute = Execute { id: statement.id(), result_metadata_id: None, options };
+    is_unprepared_response(client.ask(&Request::Execute(execute)), statement)
+}
+
+fn is_unprepared_response(response: Response, statement: &PreparedId) -> bool {
+    let Response::Error(error) = response else { return false };
+    // gocql evicts its cache entry only if the error repeats the whole id.
+    assert_eq!(error.kind, ErrorKind::Unprepared { id: statement.id().to_vec() });
+    true
+}
+
+#[test]
+fn stale_result_metadata_is_rejected_on_every_connection() {
+    for driver in REPREPARING_DRIVERS {
+        let dir = TempDir::new();
+        let node = start(&dir, &[]);
+        let open = || RawClient::open_as(&node, driver);
+        let (mut first, mut second) = (open(), open());
+        for ddl in
+            ["ALTER TABLE k.t ADD b int", "ALTER TABLE k.t DROP b", "ALTER TYPE k.u ADD b int"]
+        {
+            let stale = second.prepare(SELECT_ALL);
+            first.run(ddl);
+            let current = first.prepare(SELECT_ALL);
+            assert!(!is_unprepared(&mut first, &current), "{driver:?}: {ddl}");
+            assert!(is_unprepared(&mut second, &stale), "{driver:?}: {ddl}");
+            assert!(is_unprepared(&mut open(), &stale), "{driver:?}: {ddl}");
+            let is_gocql = driver == GOCQL || driver == Some("");
+            assert_eq!(current.id() != stale.id(), is_gocql, "only gocql accepts a new id");
+        }
+
+        // A pooled connection that was idle during a change and its reversal.
+        second.prepare(SELECT_ALL);
+        first.run("ALTER TABLE k.t ADD c int");
+        let stale = first.prepare(SELECT_ALL);
+        first.run("ALTER TABLE k.t DROP c");
+        assert!(is_unprepared(&mut second, &stale), "{driver:?}");
+
+        let current = second.prepare(SELECT_ALL);
+        first.run("ALTER TABLE k.t WITH comment = 'same columns'");
+        assert!(!is_unprepared(&mut second, &current), "{driver:?}");
+    }
+}
+
+#[test]
+fn stale_result_metadata_is_rejected_after_eviction_and_restart() {
+    for driver in [GOCQL, None] {
+        let dir = TempDir::new();
+        let node = start(&dir, &["cache.prepared_statement_bytes=1048576"]);
+        let mut client = RawClient::open_as(&node, driver);
+        let mut other = RawClient::open(&node, ProtocolVersion::V5, false);
+        let stale = client.prepare(SELECT_ALL);
+        for key in 0..5000 {
+            // The second PREPARE counts as a hit, so these displace older entries.
+            let text = format!("{SELECT_ALL} WHERE k = {key}");
+            other.prepare(&text);
+            other.prepare(&text);
+        }
+        assert!(is_unprepared(&mut client, &stale), "the statement was not evicted");
+        other.run("ALTER TABLE k.t ADD b int");
+        other.prepare(SELECT_ALL);
+        assert!(is_unprepared(&mut client, &stale), "{driver:?}");
+
+        node.kill();
+        let node = Node::start(dir.path(), &[]);
+        RawClient::open_as(&node, driver).prepare(SELECT_ALL);
+        assert!(is_unprepared(&mut RawClient::open_as(&node, driver), &stale), "{driver:?}");
+    }
+}
+
+#[test]
+fn stale_udt_bind_metadata_is_rejected() {
+    let dir = TempDir::new();
+    let node = start(&dir, &[]);
+    for (index, driver) in REPREPARING_DRIVERS.into_iter().enumerate() {
+        let insert = "INSERT INTO k.t (k, u) VALUES (1, ?)";
+        let mut client = RawClient::open_as(&node, driver);
+        let stale = client.prepare(insert);
+        client.run(&format!("ALTER TYPE k.u ADD f{index} int"));
+        assert!(is_unprepared_response(client.execute(&stale, &[BoundValue::Null]), &stale));
+        let current = client.prepare(insert);
+        assert!(!is_unprepared_response(client.execute(&current, &[BoundValue::Null]), &current));
+    }
+}
+
+#[test]
+fn versioned_id_detects_a_recreated_column_type() {
+    let dir = TempDir::new();
+    let node = start(&dir, &[]);
+    let mut client = RawClient::open_as(&node, GOCQL);
+    let stale = client.prepare("SELECT z FROM k.t");
+    client.run("DROP TABLE k.t");
+    client.run("CREATE TABLE k.t (k int PRIMARY KEY, z float)");
+    assert!(is_unprepared(&mut client, &stale));
+}
+
+#[test]
+fn changing_the_keyspace_does_not_force_a_reprepare() {
+    let dir = TempDir::new();
+    let node = start(&dir, &[]);
+    let statement = RawClient::open_as(&node, None).prepare(SELECT_ALL);
+    let mut pooled = RawClient::open_as(&node, None);
+    pooled.run("USE k");
+    assert!(!is_unprepared(&mut pooled, &statement));
 }

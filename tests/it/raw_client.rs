@@ -69,6 +69,15 @@ impl RawClient {
         client
     }
 
+    /// Opens a protocol v4 connection that reports `driver` as its `DRIVER_NAME`.
+    pub(crate) fn open_as(node: &Node, driver: Option<&'static str>) -> Self {
+        let mut client = Self::connect(node, ProtocolVersion::V4, false);
+        let mut options = client.codec.startup_options();
+        options.extend(driver.map(|name| ("DRIVER_NAME", name)));
+        assert_eq!(client.ask(&Request::Startup(options)), Response::Ready);
+        client
+    }
+
     pub(crate) fn version(&self) -> ProtocolVersion {
         self.codec.version()
     }

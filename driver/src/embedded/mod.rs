@@ -70,6 +70,7 @@ impl Embedded {
             version: VERSION,
             keyspace: None,
             options: Arc::default(),
+            metadata_refresh: Default::default(),
         };
         let client = ArcSwap::from_pointee(client);
         Self { handler, client, timer, closed: AtomicBool::new(false), opened }

@@ -20,6 +20,7 @@ use super::input::Framing;
 use super::{Connection, Stage, overloaded};
 use crate::server::handler::{Answer, Handled, Position, RequestContext, TurnBudget};
 use crate::server::memory::{AnswerMemory, OWN_BYTES, Share};
+use crate::server::metadata_refresh::MetadataRefresh;
 use crate::server::metrics::{RequestKind, ServerMetrics, Timing};
 use crate::telemetry::{Tables, Work};
 
@@ -265,6 +266,7 @@ impl Connection {
         self.answer_response(stream, &Response::Ready);
         self.client.version = version;
         self.throws_on_overload = settled.throws_on_overload;
+        self.client.metadata_refresh = MetadataRefresh::for_client(version, &settled.options);
         self.client.options = settled.options.into();
         self.membership.set_ready(version, &self.client.options);
         self.output.set_framing(settled.framing, settled.compression);
