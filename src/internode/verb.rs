@@ -71,6 +71,8 @@ pub enum Verb {
     HintStore = 16,
     /// A client's conditional writes, for the node that decides them: `coordinator/conditional.rs`.
     Conditional = 17,
+    /// Reads a query trace from its coordinator: `node/remote_traces.rs`.
+    TraceRead = 18,
     /// A mutation that was kept for a replica while it was away.
     HintedMutation = 20,
     /// Comparing and repairing replicas.
@@ -81,7 +83,7 @@ pub enum Verb {
 
 impl Verb {
     /// All of them.
-    pub const ALL: [Verb; 15] = [
+    pub const ALL: [Verb; 16] = [
         Verb::Ping,
         Verb::Gossip,
         Verb::Join,
@@ -94,6 +96,7 @@ impl Verb {
         Verb::Count,
         Verb::HintStore,
         Verb::Conditional,
+        Verb::TraceRead,
         Verb::HintedMutation,
         Verb::Repair,
         Verb::Copy,
@@ -121,6 +124,7 @@ impl Verb {
             Verb::Count => "count",
             Verb::HintStore => "hint_store",
             Verb::Conditional => "conditional",
+            Verb::TraceRead => "trace_read",
             Verb::HintedMutation => "hint",
             Verb::Repair => "repair",
             Verb::Copy => "copy",
@@ -138,7 +142,8 @@ impl Verb {
             | Verb::BatchStore
             | Verb::BatchRemove
             | Verb::Count
-            | Verb::Conditional => Channel::Normal,
+            | Verb::Conditional
+            | Verb::TraceRead => Channel::Normal,
             Verb::HintStore | Verb::HintedMutation | Verb::Repair | Verb::Copy => Channel::Bulk,
         }
     }
@@ -158,8 +163,8 @@ mod tests {
     fn numbers_are_as_they_were() {
         let verbs = Verb::ALL.map(|verb| format!("{verb:?}={}", verb as u8)).join(" ");
         let known = "Ping=1 Gossip=2 Join=3 Metadata=4 Mutation=10 Read=11 Truncate=12 BatchStore=13 \
-                     BatchRemove=14 Count=15 HintStore=16 Conditional=17 HintedMutation=20 \
-                     Repair=21 Copy=22";
+                     BatchRemove=14 Count=15 HintStore=16 Conditional=17 TraceRead=18 \
+                     HintedMutation=20 Repair=21 Copy=22";
         assert_eq!(verbs, known);
         let channels = Channel::ALL.map(|channel| format!("{channel:?}={}", channel as u8));
         assert_eq!(channels.join(" "), "Urgent=1 Normal=2 Large=3 Bulk=4");

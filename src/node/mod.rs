@@ -25,6 +25,7 @@ mod passed_jobs;
 mod queues;
 mod ready;
 mod refusals;
+mod remote_traces;
 mod replication;
 mod running;
 mod schema_events;

@@ -11,7 +11,7 @@ use super::cluster::Connected;
 use super::conditional::Decider;
 use super::copied::Copied;
 use super::messages::ReplicaMessages;
-use super::{Node, OpenError};
+use super::{Node, OpenError, remote_traces};
 use crate::cluster::metadata::Metadata;
 use crate::coordinator::batch_log::Replay;
 use crate::coordinator::hints::{Absences, HintOptions, HintStore, Hints, HintsWorld};
@@ -21,6 +21,7 @@ use crate::coordinator::{
     CounterLeader, MoveCounts, Mover, Peers, Replica, ReplicaWrites, WaitingWrites, batch_log,
 };
 use crate::internode::{Incoming, Peer, Received, ReplyWriter, Verb};
+use crate::query::source::Views;
 use crate::telemetry::{Counter, Gauge};
 
 /// How often batches that were left behind are looked for.
@@ -31,12 +32,16 @@ struct Rows {
     decider: Decider,
     copied: Copied,
     metadata: Arc<Metadata>,
+    views: Arc<dyn Views>,
 }
 
 impl ReplicaMessages for Rows {
     fn receive(&self, from: &Peer, message: Incoming, reply: &mut ReplyWriter<'_>) -> Received {
         match message.verb {
             Verb::Conditional => self.decider.receive(message),
+            Verb::TraceRead => {
+                remote_traces::serve(&*self.views, &self.metadata.schema(), &message.payload, reply)
+            }
             Verb::Copy => {
                 let received = self.replica.receive(&message, reply);
                 self.copied.count(from.host_id, &self.metadata, received, reply)
@@ -148,7 +153,8 @@ impl Node {
             "Bytes of ranges that other nodes have copied from this one.",
         ));
         let metadata = services.metadata.clone();
-        let rows = Rows { replica, decider, copied: copied.clone(), metadata };
+        let views = services.views.clone();
+        let rows = Rows { replica, decider, copied: copied.clone(), metadata, views };
         self.answer_for_rows(Arc::new(rows));
         let (coordinator, rate) =
             (services.coordinator.clone(), self.config().copy_bytes_per_second);

@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use cql_lite::types::functions::time::timeuuid_at;
 use cql_lite::types::text::to_literal;
 use cql_lite::wire::{
     Batch, ColumnSpec, Execute, Prepare, Query, QueryOptions, ResponseWriter, Values,
 };
 
 use super::Node;
+use super::remote_traces::session_id;
 use crate::query::Prepared;
 use crate::server::{Answer, Handled, Handler, Position, RequestContext};
 use crate::telemetry::{Trace, TraceStart};
@@ -81,9 +81,8 @@ impl Node {
         parameters: BTreeMap<String, String>,
     ) -> Arc<Trace> {
         let world = self.world();
-        let [.., a, b, c, d, e, f, g, h] = world.random.uuid_v4();
         let ticks = world.clock.wall_micros().saturating_mul(TICKS_PER_MICRO);
-        let id = timeuuid_at(ticks, [a, b, c, d, e, f, g, h]);
+        let id = session_id(ticks, world.random.uuid_v4(), self.metadata().host_id());
         // Now: an answer that goes on elsewhere takes it along.
         out.tracing_id(id);
         self.shared.traces.begin(TraceStart {

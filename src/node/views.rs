@@ -20,15 +20,16 @@ use helenus_storage::model::PartitionKey;
 pub(super) use figures::task_id;
 
 use super::cluster::Addresses;
+use super::remote_traces;
 use super::running::RunningRequests;
 use super::statements::StatementCache;
 use crate::cluster::gossiping::GossipReader;
 use crate::cluster::identity::{Identity, IdentityFile};
 use crate::cluster::metadata::Metadata;
 use crate::config::Config;
-use crate::coordinator::Workers;
+use crate::coordinator::{Coordinator, Workers};
 use crate::error::Result;
-use crate::query::source::{ViewRow, Views};
+use crate::query::source::{RemoteRows, ViewRow, Views};
 use crate::schema::system::rows as schema_rows;
 use crate::schema::system::values::{Cell, inet, int, text, texts, uuid};
 use crate::schema::{Schema, Table};
@@ -97,6 +98,15 @@ impl Views for LiveViews {
             ("system_views", "gossip_info") => self.gossip_info(table),
             _ => Vec::new(),
         })
+    }
+
+    fn remote_rows(
+        &self,
+        coordinator: &Coordinator,
+        table: &Arc<Table>,
+        keys: &[PartitionKey],
+    ) -> Option<RemoteRows> {
+        remote_traces::fetch(&self.metadata, coordinator, table, keys)
     }
 }
 

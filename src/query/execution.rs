@@ -13,6 +13,7 @@ use crate::error::Result;
 use super::bindings::Bindings;
 use super::ddl::DdlPlan;
 use super::services::Services;
+use super::source::ViewRow;
 use super::term::Environment;
 
 /// How a step ended.
@@ -42,6 +43,8 @@ pub enum Waited {
     Written(Result<Option<LogPosition>>),
     /// Answers of replicas to a read.
     Arrived(Arrived),
+    /// Virtual table rows fetched from other nodes.
+    RemoteRows(Result<Vec<ViewRow>>),
     /// The answer of another node, which has decided for this one.
     Decided(Result<Box<ResponseBody>>),
 }

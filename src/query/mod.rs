@@ -27,5 +27,6 @@ pub use describe::schema_script;
 pub use execution::{Step, Waited};
 pub use guardrails::Guardrails;
 pub use prepared::{Prepared, STATEMENT_BYTES_MAX, prepare, statement_id};
+pub(crate) use restriction::key_of;
 pub use run::{Ask, Execution};
 pub use services::Services;

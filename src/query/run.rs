@@ -361,6 +361,7 @@ impl Execution {
             (Waited::Locked(guard), State::Modify(modify)) => modify.locked(guard),
             (Waited::Changed(done), State::Change { .. }) => self.state = State::Changed(done),
             (Waited::Arrived(arrived), State::Select(select)) => select.waited(arrived),
+            (Waited::RemoteRows(rows), State::Select(select)) => select.add_remote_rows(rows),
             (Waited::Arrived(arrived), State::Modify(modify)) => modify.arrived(arrived),
             (Waited::Written(done), State::Modify(modify)) => modify.written(done),
             (Waited::Written(done), State::Write(_)) => self.state = State::Written(done),
@@ -371,6 +372,7 @@ impl Execution {
                 | Waited::Changed(_)
                 | Waited::Written(_)
                 | Waited::Arrived(_)
+                | Waited::RemoteRows(_)
                 | Waited::Decided(_),
                 _,
             ) => {}

@@ -4,6 +4,7 @@
 //! over its own, so a statement over a view is planned and run like any other.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use cql_lite::types::functions::time::timeuuid_at;
 use cql_lite::types::key::clustering::{KeyColumn, row as row_position, spelling};
@@ -19,6 +20,7 @@ use helenus_storage::{
     BlockList, Budget, Cursor, Engine, Flow, Partitions, Read, ReadCommand, Sink,
 };
 
+use crate::coordinator::Coordinator;
 use crate::coordinator::read::{Arrived, ReadStep, ReplicatedRead};
 use crate::error::{Error, Result};
 use crate::schema::{Column, Schema, Table};
@@ -27,6 +29,9 @@ use super::restriction::key_of;
 
 /// A row of a view: its serialized values in the order of [`Table::columns`].
 pub type ViewRow = Vec<Option<Vec<u8>>>;
+
+/// Virtual table rows being fetched from other nodes.
+pub type RemoteRows = BoxFuture<'static, Result<Vec<ViewRow>>>;
 
 /// The node's live state, as tables.
 pub trait Views: Send + Sync {
@@ -38,6 +43,16 @@ pub trait Views: Send + Sync {
         table: &Table,
         keys: Option<&[PartitionKey]>,
     ) -> Result<Vec<ViewRow>>;
+
+    /// Fetches the rows of the partitions `keys` that other nodes hold, if there can be any.
+    fn remote_rows(
+        &self,
+        _coordinator: &Coordinator,
+        _table: &Arc<Table>,
+        _keys: &[PartitionKey],
+    ) -> Option<RemoteRows> {
+        None
+    }
 }
 
 /// A read under way.
@@ -160,16 +175,22 @@ impl ViewRead {
         rows: Vec<ViewRow>,
         after: Option<(PartitionKey, Option<Slice>)>,
     ) -> Result<ViewRead> {
-        let mut partitions: BTreeMap<PartitionKey, ViewPartition> = BTreeMap::new();
+        let mut read = ViewRead { partitions: BTreeMap::new(), after };
+        read.extend(table, rows)?;
+        Ok(read)
+    }
+
+    /// Adds rows. Must be called before the first read.
+    pub(crate) fn extend(&mut self, table: &Table, rows: Vec<ViewRow>) -> Result<()> {
         for values in rows {
             let (key, position, static_row, row) = to_storage(table, &values)?;
-            let partition = partitions.entry(key).or_default();
+            let partition = self.partitions.entry(key).or_default();
             if static_row.is_some() {
                 partition.static_row = static_row;
             }
             partition.rows.insert(position, row);
         }
-        Ok(ViewRead { partitions, after })
+        Ok(())
     }
 
     fn read(&mut self, command: &ReadCommand, sink: &mut dyn Sink) -> Result<Read> {

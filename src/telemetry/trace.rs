@@ -74,8 +74,7 @@ impl Trace {
             progress.left_out += 1;
             return;
         }
-        let mut activity = activity.into();
-        cut(&mut activity);
+        let activity = truncated(activity.into());
         let thread = std::thread::current().name().unwrap_or("unnamed").to_owned();
         progress.events.push(TraceEvent { elapsed, activity, thread });
     }
@@ -107,12 +106,14 @@ impl Trace {
     }
 }
 
-/// Cuts a text to what a trace keeps of one.
-fn cut(text: &mut String) {
+/// Limits `text` to [`TEXT_BYTES_MAX`], releasing the allocation of a longer text.
+fn truncated(mut text: String) -> String {
     if text.len() > TEXT_BYTES_MAX {
         text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
         text.push('…');
+        text.shrink_to_fit();
     }
+    text
 }
 
 /// The newest traces of a node.
@@ -135,7 +136,8 @@ impl Traces {
 
     /// Begins a trace, which is seen from now on.
     pub fn begin(&self, mut start: TraceStart) -> Arc<Trace> {
-        start.parameters.values_mut().for_each(cut);
+        let truncate = |(name, value)| (truncated(name), truncated(value));
+        start.parameters = start.parameters.into_iter().map(truncate).collect();
         let trace = Arc::new(Trace {
             start,
             started_at: self.clock.wall_micros(),
@@ -178,7 +180,7 @@ mod tests {
     fn traces_and_their_parts_are_bounded() {
         let traces = Traces::new(Arc::new(ManualClock::new(5)));
         let first = traces.begin(start(0, &"ü".repeat(10_000)));
-        assert!(first.start.parameters["query"].len() < TEXT_BYTES_MAX + 8);
+        assert!(first.start.parameters["query"].capacity() < TEXT_BYTES_MAX + 8);
         for index in 0..EVENTS_MAX + 10 {
             first.event(format!("step {index} {}", "x".repeat(5000)));
         }
@@ -187,7 +189,7 @@ mod tests {
         let events = first.events();
         assert_eq!(events.len(), EVENTS_MAX + 1);
         assert_eq!(events[EVENTS_MAX].activity, "10 more events were left out");
-        assert!(events.iter().all(|event| event.activity.len() < TEXT_BYTES_MAX + 8));
+        assert!(events.iter().all(|event| event.activity.capacity() < TEXT_BYTES_MAX + 8));
         assert!(first.duration().is_some());
         for number in 0..SESSIONS_MAX {
             traces.begin(start(u8::try_from(number % 256).unwrap(), "x"));

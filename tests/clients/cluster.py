@@ -113,6 +113,14 @@ class Nodes:
             member.wait()
         return time.monotonic() - begin
 
+    def wait_until_all_up(self, seconds=60):
+        """Waits until every node reports every node as up and normal."""
+        deadline = time.monotonic() + seconds
+        for member in self.members:
+            while (status := member.command("status")).count("\nUN ") < len(self.members):
+                assert time.monotonic() < deadline, status
+                time.sleep(0.1)
+
     def session(self, *members, keyspace=None, timeout=20, speculative=None, retries=True):
         """A session on these members only, or on all; with `speculative`, another node is asked
         after so many seconds; without `retries`, the first error of a node is the caller's."""

@@ -10,6 +10,7 @@ import random
 import subprocess
 import threading
 import time
+import uuid
 
 import pytest
 from cassandra import ConsistencyLevel, InvalidRequest, Unavailable
@@ -506,3 +507,29 @@ def test_ddl_through_all_nodes_at_once_makes_one_history(nodes):
     print(f"{sum(done.values())} changes, {len(events[0])} events at each node")
     for session in sessions:
         session.cluster.shutdown()
+
+
+def test_traces_are_readable_through_every_node(nodes):
+    nodes.start()
+    nodes.wait_until_all_up()
+    session = nodes.session(retries=False)
+    hosts = sorted(session.cluster.metadata.all_hosts())
+    query = "SELECT key FROM system.local"
+    traces = [patiently(lambda: session.execute(query, trace=True, host=host)).get_query_trace() for host in hosts]
+    assert [trace.coordinator for trace in traces] == [member.address for member in nodes.members]
+    assert [trace.events[0].description for trace in traces] == [f"Parsing {query}"] * 3
+
+    def read(table, ids, host):
+        cql = f"SELECT * FROM system_traces.{table} WHERE session_id IN ({', '.join(map(str, ids))})"
+        return list(session.execute(SimpleStatement(cql, fetch_size=2), host=host))
+
+    ids = [trace.trace_id for trace in traces]
+    for table, count in [("sessions", 3), ("events", sum(len(trace.events) for trace in traces))]:
+        results = [read(table, [*ids, uuid.uuid4()], host) for host in hosts]
+        assert len(results[0]) == count and results == [results[0]] * 3
+
+    nodes.members[2].kill()
+    assert len(read("sessions", ids[:2], hosts[0])) == 2
+    with pytest.raises(Unavailable, match="cannot read trace"):
+        read("sessions", ids[2:], hosts[0])
+    session.cluster.shutdown()

@@ -25,7 +25,7 @@ use crate::query::restriction::{
 };
 use crate::query::row::Recycled;
 use crate::query::services::Services;
-use crate::query::source::{Source, SourceRead, ViewRead};
+use crate::query::source::{RemoteRows, Source, SourceRead, ViewRead, ViewRow};
 use crate::query::term::{Bound, Environment, Term};
 use crate::schema::{Schema, TableSource};
 use crate::telemetry::Trace;
@@ -46,6 +46,8 @@ pub(crate) struct SelectExecution {
     plan: Arc<SelectPlan>,
     command: ReadCommand,
     source: Source,
+    /// Awaited before the first read of a virtual table.
+    remote_rows: Option<RemoteRows>,
     pub(super) progress: Progress,
     /// Which query it is, for paging states.
     query: u64,
@@ -101,6 +103,7 @@ impl SelectExecution {
         let mut execution = SelectExecution {
             plan: Arc::clone(plan),
             source: Source::Stored(Cursor::new(&command)),
+            remote_rows: None,
             command,
             progress: progress(plan, limits, &environment)?,
             query,
@@ -210,6 +213,9 @@ impl SelectExecution {
             Partitions::Range { .. } => None,
         };
         let rows = services.views.rows(schema, &self.plan.table, keys)?;
+        self.remote_rows = keys.and_then(|keys| {
+            services.views.remote_rows(&services.coordinator, &self.plan.table, keys)
+        });
         let after = self.progress.last.clone();
         self.source = Source::View(ViewRead::new(&self.plan.table, rows, after)?);
         Ok(())
@@ -223,6 +229,9 @@ impl SelectExecution {
         budget: &mut Budget,
         trace: Option<&Trace>,
     ) -> Result<Step> {
+        if let Some(rows) = self.remote_rows.take() {
+            return Ok(Step::Wait(Box::pin(async { Waited::RemoteRows(rows.await) })));
+        }
         let read = if self.finished {
             SourceRead::Ended(Read::Done)
         } else {
@@ -325,6 +334,13 @@ impl SelectExecution {
     /// Takes what other nodes have answered.
     pub(crate) fn waited(&mut self, arrived: Arrived) {
         self.source.waited(arrived);
+    }
+
+    /// Adds virtual table rows from other nodes. An error fails the next step.
+    pub(crate) fn add_remote_rows(&mut self, rows: Result<Vec<ViewRow>>) {
+        if let Source::View(read) = &mut self.source {
+            self.progress.failure = rows.and_then(|rows| read.extend(&self.plan.table, rows)).err();
+        }
     }
 
     fn newest(&self) -> Option<LogPosition> {
