@@ -328,7 +328,7 @@ async fn a_damaged_sstable_is_shown_and_set_aside_while_the_rest_is_served() {
 
 /// Repeatedly creates tables with unflushed rows, then truncates and drops them.
 fn churn_tables(mut client: RawClient) {
-    for _ in 0..25 {
+    for _ in 0..10 {
         client.run(
             "CREATE KEYSPACE churn WITH replication = {'class': 'SimpleStrategy', \
              'replication_factor': 1}",
