@@ -198,8 +198,8 @@ pub fn prepare(
             let table = find_table(schema, keyspace, &select.table)?;
             let mut compiler = TermCompiler::new(schema, &table.keyspace, &table.name);
             let plan = select::prepare(&mut compiler, &table, &select, &whole)?;
+            key_indexes = compiler.markers.key_indexes(&table);
             markers = finish(compiler.markers)?;
-            key_indexes = plan.key_markers();
             has_changeable_columns =
                 select.selection == Selection::All || plan.columns.iter().any(|it| has_udt(&it.ty));
             columns = Some(plan.columns.clone());
@@ -313,8 +313,8 @@ fn modify(
     let table = find_table(schema, keyspace, table_name(statement))?;
     let mut compiler = TermCompiler::new(schema, &table.keyspace, &table.name);
     let plan = plan_modification(&mut compiler, &table, statement)?;
+    *key_indexes = compiler.markers.key_indexes(&table);
     *markers = finish(compiler.markers)?;
-    *key_indexes = plan.key_markers();
     Ok(Plan::Modify(Arc::new(plan)))
 }
 
@@ -345,7 +345,6 @@ fn batch_plan(
     let mut compiler = TermCompiler::new(schema, "[batch]", "[batch]");
     compiler.markers = all;
     let (timestamp, ttl) = attributes(&mut compiler, &batch.attributes)?;
-    *markers = compiler.markers.finish()?;
     if ttl.is_some() {
         return Err(Error::invalid("Global TTL on the BATCH statement is not supported."));
     }
@@ -356,12 +355,15 @@ fn batch_plan(
     };
     let plans: Vec<&ModifyPlan> = statements.iter().map(|plan| &**plan).collect();
     check_batch(kind, &plans, timestamp.is_some())?;
-    // The first statement's key routes the batch, if all are on one table.
+    // Drivers take the routing keyspace from the markers, so all must belong to one table. The
+    // marker of the batch timestamp belongs to none.
     if let Some((first, rest)) = plans.split_first()
+        && timestamp.as_ref().is_none_or(|term| term.marker().is_none())
         && rest.iter().all(|plan| plan.table.id == first.table.id)
     {
-        *key_indexes = first.key_markers();
+        *key_indexes = compiler.markers.key_indexes(&first.table);
     }
+    *markers = compiler.markers.finish()?;
     Ok(Plan::Batch(BatchPlan { kind, timestamp, statements }))
 }
 

@@ -1,6 +1,6 @@
 //! INSERT, UPDATE, DELETE, BATCH.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::cursor::{Parsed, Parser};
 use crate::ast::{
@@ -94,15 +94,22 @@ impl Parser<'_> {
         Ok(Update { table, attributes, assignments, relations, condition })
     }
 
-    /// The assignments after SET. Setting a whole column goes with nothing else done to it.
+    /// The assignments after SET. A column that is set as a whole has no other operation, and a
+    /// field is set at most once.
     fn assignments(&mut self) -> Parsed<Vec<Assignment>> {
-        let mut whole = BTreeMap::new();
+        let (mut whole, mut fields) = (BTreeMap::new(), BTreeSet::new());
         self.comma_separated(|parser| {
             let assignment = parser.assignment()?;
             let sets_whole = matches!(assignment.operation, AssignmentOperation::Set(_));
             let column = &assignment.column;
             let before = whole.insert(column.name.clone(), sets_whole);
-            if before.is_some_and(|before| before || sets_whole) {
+            let repeats_field = match &assignment.operation {
+                AssignmentOperation::SetField { field, .. } => {
+                    !fields.insert((column.name.clone(), field.name.clone()))
+                }
+                _ => false,
+            };
+            if repeats_field || before.is_some_and(|before| before || sets_whole) {
                 let message = format!("Multiple incompatible setting of column {}", column.name);
                 return parser.rule_broken(column.position, message);
             }

@@ -6,7 +6,7 @@ use cql_lite::wire::{BatchKind, ResponseWriter};
 
 use crate::error::{Error, Result};
 use crate::query::services::Services;
-use crate::schema::Table;
+use crate::schema::{ColumnKind, Table};
 
 use super::condition::Conditions;
 use super::plan::ModifyPlan;
@@ -135,12 +135,18 @@ const COLUMNS: u8 = 3;
 impl RowConditions {
     /// Adds a statement's conditions; refuses those that contradict one another.
     pub(super) fn add(&mut self, position: Option<&[u8]>, conditions: &Conditions) -> Result<()> {
-        let new = match conditions {
-            Conditions::None => return Ok(()),
-            Conditions::Exists => EXISTS,
-            Conditions::NotExists => NOT_EXISTS,
-            Conditions::Columns(_) => COLUMNS,
-        };
+        match conditions {
+            Conditions::None => Ok(()),
+            Conditions::Exists => self.add_kind(position, EXISTS),
+            Conditions::NotExists => self.add_kind(position, NOT_EXISTS),
+            Conditions::Columns(conditions) => conditions.iter().try_for_each(|condition| {
+                let is_static = condition.column.kind == ColumnKind::Static;
+                self.add_kind(position.filter(|_| !is_static), COLUMNS)
+            }),
+        }
+    }
+
+    fn add_kind(&mut self, position: Option<&[u8]>, new: u8) -> Result<()> {
         let old = *self.0.entry(position.map(<[u8]>::to_vec)).or_insert(new);
         if old == new {
             return Ok(());

@@ -245,6 +245,19 @@ fn bound(term: &Term, environment: &Environment<'_>) -> Result<Option<Vec<u8>>> 
     }
 }
 
+/// Evaluates the values of `IF ... IN`, skipping unset ones.
+fn in_values(terms: &InTerms, environment: &Environment<'_>) -> Result<Vec<Option<Vec<u8>>>> {
+    let InTerms::List(terms) = terms else { return terms.evaluate(environment, "in") };
+    let mut values = Vec::with_capacity(terms.len());
+    for term in terms {
+        match term.evaluate(environment)? {
+            Bound::Unset => {}
+            value => values.push(value.bytes().map(<[u8]>::to_vec)),
+        }
+    }
+    Ok(values)
+}
+
 impl Condition {
     /// Whether the condition holds of the column's value.
     pub(crate) fn holds(
@@ -260,22 +273,17 @@ impl Condition {
         };
         // A collection of cells without any is null.
         let many = matches!(self.part, Part::Whole) && self.ty.is_multi_cell();
-        let given = |term: &Term| -> Result<Option<Vec<u8>>> {
-            let given = bound(term, environment)?;
-            Ok(given.filter(|bytes| !(many && is_empty_collection(&part_type, bytes))))
+        let operand = |value: Option<Vec<u8>>| {
+            value.filter(|bytes| !(many && is_empty_collection(&part_type, bytes)))
         };
         match &self.test {
             Test::Compare(operator, term) => {
-                compared(*operator, &part_type, value.as_deref(), given(term)?.as_deref())
+                let other = operand(bound(term, environment)?);
+                compared(*operator, &part_type, value.as_deref(), other.as_deref())
             }
-            Test::In(values) => {
-                let values = values.evaluate(environment, "in")?;
-                for other in values {
-                    if equal(&part_type, value.as_deref(), other.as_deref()) {
-                        return Ok(true);
-                    }
-                }
-                Ok(false)
+            Test::In(terms) => {
+                let mut others = in_values(terms, environment)?.into_iter().map(operand);
+                Ok(others.any(|other| equal(&part_type, value.as_deref(), other.as_deref())))
             }
             Test::Contains(term) => {
                 let wanted = bound(term, environment)?.ok_or_else(|| null_compared("CONTAINS"))?;
@@ -333,8 +341,9 @@ type PartValue = (Option<Vec<u8>>, CqlType);
 fn element(ty: &CqlType, value: Option<&[u8]>, key: Option<Vec<u8>>) -> Result<PartValue> {
     match ty {
         CqlType::List(element) => {
-            let key =
-                key.ok_or_else(|| Error::invalid("Invalid null value for list element access"))?;
+            let key = key
+                .filter(|key| !key.is_empty())
+                .ok_or_else(|| Error::invalid("Invalid null value for list element access"))?;
             let index = i32::try_from(crate::query::number::to_i64(&key)).unwrap_or(-1);
             let index = usize::try_from(index)
                 .map_err(|_| Error::invalid(format!("Invalid negative list index {index}")))?;

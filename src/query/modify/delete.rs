@@ -59,9 +59,7 @@ pub(crate) fn prepare(
     let covered = parts.last().map_or(0, |part| part.end());
     let is_range = parts.iter().any(|part| part.is_slice());
     let complete = covered == table.clustering.len() && !is_range;
-    let whole_rows = regulars.is_empty() && statics.is_empty() && !conditions.is_some();
-    let target = if complete && table.clustering.is_empty() && whole_rows {
-        // The one row of the partition, and everything else that it holds.
+    let target = if !table.is_clustered() && statement.targets.is_empty() {
         Target::Partition
     } else if complete {
         Target::Rows(parts)

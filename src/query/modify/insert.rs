@@ -74,6 +74,7 @@ impl Assigned {
             let (reference, column) = find_column(table, name.as_str())?;
             let receiver = Receiver::new(column.name.clone(), column.ty.clone());
             let term = compiler.compile(value, &receiver)?;
+            compiler.markers.record_column_value(column, &term);
             self.add(reference, column, term);
         }
         Ok(())

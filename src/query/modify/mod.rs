@@ -5,6 +5,7 @@
 //! into storage's bytes, `read` finds what some plans need first, `run` does all of it in steps.
 
 mod batch;
+mod cells;
 mod condition;
 mod delete;
 mod insert;

@@ -2,8 +2,10 @@
 
 use cql_lite::ast::{self, AssignmentOperation};
 use cql_lite::types::CqlType;
+use cql_lite::types::functions::arithmetic::{self, Operator};
 
 use crate::error::{Error, Result};
+use crate::query::function::Function;
 use crate::query::term::{Receiver, Term, TermCompiler};
 use crate::schema::{Column, Table};
 
@@ -21,6 +23,11 @@ pub(crate) struct Operation {
 pub(crate) enum Action {
     /// Its whole value is set; null deletes it.
     Set(Term),
+    /// The column is deleted. Unlike `Set` with null, this also deletes elements that have the
+    /// same timestamp.
+    Delete,
+    /// A conditional update adds to a number or appends to a string, using the type's `+`.
+    Add(Function, Term),
     /// Elements are added to a list at its end.
     Append(Term),
     /// Elements are added to a list at its beginning.
@@ -65,6 +72,7 @@ impl Action {
             Action::SetIndex(..)
                 | Action::RemoveIndex(_)
                 | Action::RemoveValues(_)
+                | Action::Add(..)
                 | Action::Increment(..)
         )
     }
@@ -99,6 +107,7 @@ pub(super) fn compile_assignment(
     table: &Table,
     column: &Column,
     operation: &AssignmentOperation,
+    conditional: bool,
 ) -> Result<Action> {
     let own = Receiver::new(column.name.clone(), column.ty.clone());
     match operation {
@@ -112,7 +121,14 @@ pub(super) fn compile_assignment(
             }
             Ok(Action::Set(compiler.compile(term, &own)?))
         }
-        AssignmentOperation::Add(term) => addition(compiler, column, term, &own),
+        AssignmentOperation::Add(term) => {
+            match arithmetic::operation(Operator::Add, &column.ty, &column.ty) {
+                Some(add) if conditional => {
+                    Ok(Action::Add(Function::Scalar(add.into()), compiler.compile(term, &own)?))
+                }
+                _ => addition(compiler, column, term, &own),
+            }
+        }
         AssignmentOperation::Subtract(term) => subtraction(compiler, column, term, &own),
         AssignmentOperation::Prepend(term) => match &column.ty {
             CqlType::List(_) => Ok(Action::Prepend(compiler.compile(term, &own)?)),
@@ -249,12 +265,15 @@ pub(super) fn compile_deletion(
     target: &ast::DeleteTarget,
 ) -> Result<Action> {
     match target {
-        ast::DeleteTarget::Column(_) => Ok(Action::Set(Term::Constant(None))),
+        ast::DeleteTarget::Column(_) => Ok(Action::Delete),
         ast::DeleteTarget::Element { key, .. } => match &column.ty {
             CqlType::List(_) => {
                 Ok(Action::RemoveIndex(compiler.compile(key, &list_index(column))?))
             }
-            CqlType::Set(ty) | CqlType::Map(ty, _) => {
+            CqlType::Set(ty) => {
+                Ok(Action::RemoveKey(compiler.compile(key, &value_receiver(column, ty))?))
+            }
+            CqlType::Map(ty, _) => {
                 Ok(Action::RemoveKey(compiler.compile(key, &key_receiver(column, ty))?))
             }
             ty if ty.is_collection() => Err(Error::invalid(format!(

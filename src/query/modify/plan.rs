@@ -6,7 +6,7 @@ use cql_lite::ast;
 use cql_lite::types::CqlType;
 
 use crate::error::{Error, Result};
-use crate::query::restriction::{ClusteringPart, KeyPart, markers_of};
+use crate::query::restriction::{ClusteringPart, KeyPart};
 use crate::query::term::{Receiver, Term, TermCompiler};
 use crate::schema::Table;
 
@@ -116,6 +116,11 @@ impl ModifyPlan {
         self.conditions.is_some() && !self.is_static() && !self.conditions.only_static()
     }
 
+    /// Returns whether it addresses rows, rather than static columns or a clustered partition.
+    pub(crate) fn addresses_rows(&self) -> bool {
+        matches!(self.target, Target::Rows(_) | Target::Range(_)) || !self.table.is_clustered()
+    }
+
     /// Whether it is a DELETE.
     pub(crate) fn is_deletion(&self) -> bool {
         self.kind == ModifyKind::Delete
@@ -139,10 +144,5 @@ impl ModifyPlan {
     /// Whether only static columns, and conditions on them, are concerned.
     pub(crate) fn is_static(&self) -> bool {
         matches!(self.target, Target::Static)
-    }
-
-    /// The marker of each component of the partition key; empty if some have none.
-    pub(crate) fn key_markers(&self) -> Vec<u16> {
-        markers_of(&self.partition)
     }
 }

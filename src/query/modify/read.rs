@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use cql_lite::wire::Consistency;
 use helenus_platform::runtime::BoxFuture;
 use helenus_storage::model::counter::{CounterId, Shard};
-use helenus_storage::model::{ColumnId, Entry, LogPosition, PartitionKey, RowRef, TableId};
+use helenus_storage::model::{
+    Cell, ColumnId, Entry, LogPosition, PartitionKey, RowBuilder, RowRef, TableId,
+};
 use helenus_storage::{Begun, BlockList, Budget, Cursor, Partitions, Read, ReadCommand};
 
 use crate::coordinator::read::Arrived;
@@ -152,23 +154,25 @@ impl Reads {
         self.found(scope.table, scope.key)?.row(scope.position)
     }
 
-    /// The elements of a list: paths and values, in order.
-    pub(crate) fn list(
+    /// Returns the paths and values of a column's live cells, in order, as the operations in
+    /// `pending` leave them. The cell of a single-cell column has an empty path.
+    pub(crate) fn cells(
         &self,
         scope: &Scope<'_>,
         column: ColumnId,
+        pending: &RowBuilder,
     ) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
-        let mut elements = Vec::new();
-        let Some(row) = self.row(scope) else { return Ok(elements) };
-        for entry in RowRef::parse(row)?.entries() {
-            if let Entry::Cell(cell) = entry?
-                && cell.column == column
-                && let Some(path) = cell.path
-            {
-                elements.push((path.to_vec(), cell.value.to_vec()));
+        let mut merged = pending.clone();
+        if let Some(stored) = self.row(scope) {
+            for cell in live_cells(stored, column)? {
+                merged.cell(cell);
             }
         }
-        Ok(elements)
+        let merged = merged.finish()?;
+        let cells = live_cells(&merged, column)?.into_iter();
+        Ok(cells
+            .map(|cell| (cell.path.unwrap_or_default().to_vec(), cell.value.to_vec()))
+            .collect())
     }
 
     /// The node's shard of a counter, raised by `delta`; or, if `id` is nobody's, a shard of all that this
@@ -199,6 +203,17 @@ impl Reads {
     pub(crate) fn forget_rows(&mut self) {
         self.shards.retain(|(_, _, position, _), _| position.is_none());
     }
+}
+
+fn live_cells(row: &[u8], column: ColumnId) -> Result<Vec<Cell<'_>>> {
+    let mut cells = Vec::new();
+    for entry in RowRef::parse(row)?.entries() {
+        match entry? {
+            Entry::Cell(cell) if cell.column == column && !cell.is_tombstone() => cells.push(cell),
+            _ => {}
+        }
+    }
+    Ok(cells)
 }
 
 /// Begins to read a partition at a level, where it is.

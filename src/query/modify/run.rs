@@ -17,6 +17,7 @@ use crate::query::bindings::{Bindings, OwnedBindings};
 use crate::query::execution::{Step, Waited};
 use crate::query::guardrails::read::too_many_tombstones;
 use crate::query::guardrails::value::ValueGuard;
+use crate::query::restriction::slices;
 use crate::query::run::replicated;
 use crate::query::services::Services;
 use crate::query::term::Environment;
@@ -27,7 +28,7 @@ use super::batch::{check_size, warn_of_short_grace};
 use super::condition::Conditions;
 use super::limits::check_bytes;
 use super::place::{count_elsewhere, decided_elsewhere, is_led_elsewhere};
-use super::plan::ModifyPlan;
+use super::plan::{ModifyPlan, Target};
 use super::read::{ReadOn, Reads};
 use super::view::View;
 use super::write::{MutationSet, WriteContext};
@@ -98,6 +99,7 @@ pub(super) fn context<'a>(
     WriteContext {
         environment,
         timestamp: times.timestamp,
+        conditional: false,
         now_seconds: times.now_seconds,
         timestamps: &services.timestamps,
         counter_id: services.counter_id.get(),
@@ -429,7 +431,7 @@ impl ModifyExecution {
             let bindings = bindings.borrow();
             let environment = Environment::new(&bindings, self.times.now, random);
             let context = context(&environment, self.times, services, &guard);
-            let context = WriteContext { counter_id, ..context };
+            let context = WriteContext { counter_id, conditional, ..context };
             plan.write(*keyspace, &context, &mut self.reads, &mut mutations)?;
         }
         let tables = || self.statements.iter().map(|(plan, ..)| &*plan.table).collect();
@@ -481,6 +483,10 @@ impl ModifyExecution {
             let Some(key) = plan.keys(&environment)?.pop() else { continue };
             let position = plan.positions(&environment)?.pop();
             seen.add(position.as_deref(), &plan.conditions)?;
+            if let Target::Range(parts) = &plan.target {
+                // Invalid bounds are an error even if the batch is not applied.
+                slices(parts, &plan.table.clustering, &environment)?;
+            }
             let view = View::new(&plan.table, &self.reads, &key, position.as_deref())?;
             let holds = match &plan.conditions {
                 Conditions::None => true,

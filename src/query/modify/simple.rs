@@ -228,6 +228,7 @@ mod tests {
             let context = WriteContext {
                 environment: &environment,
                 timestamp: 99,
+                conditional: false,
                 now_seconds: 1,
                 timestamps: &timestamps,
                 counter_id: CounterId { host: [0; 16], generation: 0 },

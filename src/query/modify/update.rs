@@ -30,7 +30,9 @@ pub(crate) fn prepare(
                 column.name
             )));
         }
-        let action = compile_assignment(compiler, table, column, &assignment.operation)?;
+        let conditional = statement.condition.is_some();
+        let action =
+            compile_assignment(compiler, table, column, &assignment.operation, conditional)?;
         let operation = Operation { column: column.clone(), action };
         match reference.kind {
             ColumnKind::Static => statics.push(operation),

@@ -1,27 +1,23 @@
 //! A planned modification with the client's values becomes storage's mutations.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use cql_lite::types::key::clustering::{KeyColumn, row as row_position, spelling};
-use cql_lite::types::key::path;
-use cql_lite::types::{CqlType, frames};
 use helenus_platform::codec::Reader;
 use helenus_storage::model::counter::CounterId;
 use helenus_storage::model::{
-    Cell, Deletion, KeyspaceId, Liveness, MutationBuilder, PartitionKey, RowBuilder,
+    Deletion, KeyspaceId, Liveness, MutationBuilder, PartitionKey, PositionRange, RowBuilder,
 };
 
 use crate::coordinator::Timestamps;
 use crate::error::{Error, Result};
 use crate::query::guardrails::value::ValueGuard;
-use crate::query::number::to_i64;
 use crate::query::restriction::{partition_keys, row_keys, slices};
 use crate::query::term::{Bound, Environment, Term};
 use crate::schema::{MAX_TTL_SECONDS, Table};
 
-use super::limits::{check_bytes, check_clustering, check_row};
-use super::list_paths::ListPaths;
-use super::operation::{Action, Operation};
+use super::cells::apply;
+use super::limits::{check_bytes, check_clustering};
 use super::plan::{ModifyKind, ModifyPlan, Target};
 use super::read::{Reads, Scope};
 
@@ -31,6 +27,8 @@ pub(crate) struct WriteContext<'a> {
     pub(crate) environment: &'a Environment<'a>,
     /// The timestamp of what does not bring its own: microseconds.
     pub(crate) timestamp: i64,
+    /// The request has conditions, so `timestamp` also overrides `USING TIMESTAMP`.
+    pub(crate) conditional: bool,
     /// Seconds since the epoch: when deletions happen and expiry is counted from.
     pub(crate) now_seconds: i64,
     /// Gives the moments, which no other request has, that list elements are added at.
@@ -109,8 +107,32 @@ impl Times {
         self.now_seconds.saturating_add(i64::from(self.ttl))
     }
 
-    fn deletion(&self) -> Deletion {
+    pub(super) fn deletion(&self) -> Deletion {
         Deletion::new(self.timestamp, self.now_seconds)
+    }
+
+    /// A deletion that spares the data written with this timestamp.
+    pub(super) fn overwrite(&self) -> Deletion {
+        Deletion::new(self.timestamp.saturating_sub(1), self.now_seconds)
+    }
+}
+
+/// A [`Target`] with the values of the request.
+enum BoundTarget {
+    /// The clustering values of each row.
+    Rows(Vec<Vec<Vec<u8>>>),
+    Ranges(Vec<PositionRange>),
+    Partition,
+    Static,
+}
+
+impl BoundTarget {
+    fn is_empty(&self) -> bool {
+        match self {
+            BoundTarget::Rows(rows) => rows.is_empty(),
+            BoundTarget::Ranges(ranges) => ranges.is_empty(),
+            BoundTarget::Partition | BoundTarget::Static => false,
+        }
     }
 }
 
@@ -128,9 +150,21 @@ impl ModifyPlan {
         reads: &mut Reads,
         mutations: &mut MutationSet,
     ) -> Result<()> {
+        let (environment, clustering) = (context.environment, &self.table.clustering);
+        let keys = self.keys(environment)?;
+        let target = match &self.target {
+            Target::Rows(parts) => BoundTarget::Rows(row_keys(parts, clustering, environment)?),
+            Target::Range(parts) => BoundTarget::Ranges(slices(parts, clustering, environment)?),
+            Target::Partition => BoundTarget::Partition,
+            Target::Static => BoundTarget::Static,
+        };
+        // An empty IN writes nothing, not even static columns.
+        if target.is_empty() {
+            return Ok(());
+        }
         let times = self.times(context)?;
-        for key in self.keys(context.environment)? {
-            self.write_partition(keyspace, &key, times, context, reads, mutations)?;
+        for key in &keys {
+            self.write_partition((keyspace, key), &target, times, context, reads, mutations)?;
         }
         Ok(())
     }
@@ -154,13 +188,17 @@ impl ModifyPlan {
 
     /// The positions of the rows that the statement names.
     pub(crate) fn positions(&self, environment: &Environment<'_>) -> Result<Vec<Vec<u8>>> {
-        let Target::Rows(parts) = &self.target else { return Ok(Vec::new()) };
+        let parts = match &self.target {
+            Target::Rows(parts) => parts.as_slice(),
+            Target::Partition if !self.table.is_clustered() => &[],
+            _ => return Ok(Vec::new()),
+        };
         let rows = row_keys(parts, &self.table.clustering, environment)?;
         rows.iter().map(|values| Ok(position(&self.table, values)?.0)).collect()
     }
 
     pub(super) fn times(&self, context: &WriteContext<'_>) -> Result<Times> {
-        let timestamp = match &self.timestamp {
+        let timestamp = match self.timestamp.as_ref().filter(|_| !context.conditional) {
             None => context.timestamp,
             Some(term) => timestamp_value(term, context.environment)?.unwrap_or(context.timestamp),
         };
@@ -175,15 +213,17 @@ impl ModifyPlan {
 
     fn write_partition(
         &self,
-        keyspace: KeyspaceId,
-        key: &PartitionKey,
+        (keyspace, key): (KeyspaceId, &PartitionKey),
+        target: &BoundTarget,
         times: Times,
         context: &WriteContext<'_>,
         reads: &mut Reads,
         mutations: &mut MutationSet,
     ) -> Result<()> {
-        let environment = context.environment;
         let scope = Scope { table: self.table.id, key, position: None };
+        // A conditional batch may delete a partition or a range and write new rows into it. Row and
+        // cell deletions still win against writes of the same batch, as in Cassandra.
+        let range_deletion = if context.conditional { times.overwrite() } else { times.deletion() };
         let mut bytes = mutations.bytes;
         let table = mutations.partition(keyspace, key).table(self.table.id);
         if !self.statics.is_empty() {
@@ -198,23 +238,22 @@ impl ModifyPlan {
                 table.static_row(&row)?;
             }
         }
-        match &self.target {
-            Target::Static => {}
-            Target::Partition => {
-                table.partition_deletion(times.deletion());
+        match target {
+            BoundTarget::Static => {}
+            BoundTarget::Partition => {
+                table.partition_deletion(range_deletion);
             }
-            Target::Range(parts) => {
-                for range in slices(parts, &self.table.clustering, environment)? {
+            BoundTarget::Ranges(ranges) => {
+                for range in ranges {
                     bytes += range.start.len() + range.end.len();
                     check_bytes(&self.table, &key.key, bytes, context.bytes_max)?;
-                    table.range_tombstone(&range, times.deletion());
+                    table.range_tombstone(range, range_deletion);
                 }
             }
-            Target::Rows(parts) => {
-                let rows = row_keys(parts, &self.table.clustering, environment)?;
+            BoundTarget::Rows(rows) => {
                 let (is_one, mut written) = (rows.len() == 1, BTreeSet::new());
                 for values in rows {
-                    let (position, spelling) = position(&self.table, &values)?;
+                    let (position, spelling) = position(&self.table, values)?;
                     // What is named twice is written once: a counter is not raised twice.
                     if !is_one && !written.insert(position.clone()) {
                         continue;
@@ -280,7 +319,12 @@ pub(crate) fn timestamp_value(term: &Term, environment: &Environment<'_>) -> Res
         Bound::Unset => Ok(None),
         Bound::Null => Err(Error::invalid("Invalid null value of timestamp")),
         Bound::Bytes(bytes) => match Reader::new(&bytes).i64_be() {
-            Ok(i64::MIN) | Err(_) => Err(Error::invalid("Invalid timestamp value")),
+            Ok(i64::MIN) => Err(Error::invalid(format!(
+                "Out of bound timestamp, must be in [{}, {}]",
+                i64::MIN + 1,
+                i64::MAX
+            ))),
+            Err(_) => Err(Error::invalid("Invalid timestamp value")),
             Ok(timestamp) => Ok(Some(timestamp)),
         },
     }
@@ -290,6 +334,7 @@ fn ttl_value(term: &Term, default: i32, environment: &Environment<'_>) -> Result
     let ttl = match term.evaluate(environment)? {
         Bound::Unset => return Ok(default),
         Bound::Null => return Ok(0),
+        Bound::Bytes(bytes) if bytes.is_empty() => return Ok(0),
         Bound::Bytes(bytes) => {
             Reader::new(&bytes).i32_be().map_err(|_| Error::invalid("Invalid ttl value"))?
         }
@@ -303,271 +348,4 @@ fn ttl_value(term: &Term, default: i32, environment: &Environment<'_>) -> Result
         )));
     }
     Ok(ttl)
-}
-
-/// Adds the cells of one operation.
-fn apply(
-    row: &mut RowBuilder,
-    operation: &Operation,
-    times: Times,
-    context: &WriteContext<'_>,
-    scope: &Scope<'_>,
-    reads: &mut Reads,
-) -> Result<()> {
-    let (id, ty) = (operation.column.id, &operation.column.ty);
-    let live = |value| Cell::expiring(id, times.timestamp, times.ttl, times.expiry(), value);
-    let dead = || Cell::tombstone(id, times.timestamp, times.now_seconds);
-    let value = |term: &Term| term.evaluate(context.environment).map(Bound::into_owned);
-    let guard_whole = |bytes: &[u8]| context.guard.whole(&operation.column, bytes);
-    let guard_part = |bytes: &[u8]| context.guard.part(&operation.column, bytes);
-    match &operation.action {
-        Action::Set(term) => {
-            // The plain case borrows the client's bytes.
-            let value = term.evaluate(context.environment)?;
-            value.bytes().map_or(Ok(()), guard_whole)?;
-            match (&value, ty.is_multi_cell()) {
-                (Bound::Unset, _) => {}
-                (Bound::Null, false) if ty.is_counter() => {
-                    row.cell(Cell::counter_tombstone(id, times.timestamp, times.now_seconds));
-                }
-                (Bound::Null, false) => {
-                    row.cell(dead());
-                }
-                (Bound::Bytes(bytes), false) => {
-                    row.cell(live(bytes));
-                }
-                (Bound::Null, true) => {
-                    row.column_deletion(id, times.deletion());
-                }
-                (Bound::Bytes(bytes), true) => {
-                    // What the collection held goes one microsecond before what it gets.
-                    let before = times.timestamp.saturating_sub(1);
-                    row.column_deletion(id, Deletion::new(before, times.now_seconds));
-                    put_elements(row, ty, bytes, &live, context, false)?;
-                }
-            }
-        }
-        Action::Append(term) | Action::Put(term) => {
-            if let Bound::Bytes(bytes) = value(term)? {
-                guard_whole(&bytes)?;
-                put_elements(row, ty, &bytes, &live, context, false)?;
-            }
-        }
-        Action::Prepend(term) => {
-            if let Bound::Bytes(bytes) = value(term)? {
-                guard_whole(&bytes)?;
-                put_elements(row, ty, &bytes, &live, context, true)?;
-            }
-        }
-        Action::RemoveKeys(term) => {
-            if let (Bound::Bytes(bytes), Some(element)) = (value(term)?, key_type(ty)) {
-                for bytes in frames::set_elements(&bytes)? {
-                    let bytes = bytes?;
-                    guard_part(bytes)?;
-                    row.cell(dead().with_path(&path::element(element, bytes)?));
-                    check_row(row, context.bytes_max)?;
-                }
-            }
-        }
-        Action::SetEntry(key, term) => {
-            let key = value(key)?;
-            key.bytes().map_or(Ok(()), guard_part)?;
-            let path = key_path(ty, key, "map key")?;
-            let Some((path, spelling)) = path else { return Ok(()) };
-            match value(term)? {
-                Bound::Unset => {}
-                Bound::Null => {
-                    row.cell(dead().with_path(&path));
-                }
-                Bound::Bytes(bytes) => {
-                    guard_part(&bytes)?;
-                    let cell = live(&bytes).with_path(&path);
-                    row.cell(spelled(cell, spelling.as_deref()));
-                }
-            }
-        }
-        Action::RemoveKey(key) => {
-            let what = if matches!(ty, CqlType::Set(_)) { "set element" } else { "map key" };
-            let key = value(key)?;
-            key.bytes().map_or(Ok(()), guard_part)?;
-            if let Some((path, _)) = key_path(ty, key, what)? {
-                row.cell(dead().with_path(&path));
-            }
-        }
-        Action::SetField(index, term) => {
-            let path = path::field(u16::try_from(*index).unwrap_or(u16::MAX));
-            match value(term)? {
-                Bound::Unset => {}
-                Bound::Null => {
-                    row.cell(dead().with_path(&path));
-                }
-                Bound::Bytes(bytes) => {
-                    guard_part(&bytes)?;
-                    row.cell(live(&bytes).with_path(&path));
-                }
-            }
-        }
-        Action::RemoveField(index) => {
-            let path = path::field(u16::try_from(*index).unwrap_or(u16::MAX));
-            row.cell(dead().with_path(&path));
-        }
-        Action::SetIndex(index, term) => {
-            let elements = reads.list(scope, id)?;
-            let (path, _) = list_element(&elements, value(index)?, "set an element on a list")?;
-            match value(term)? {
-                Bound::Unset => {}
-                Bound::Null => {
-                    row.cell(dead().with_path(path));
-                }
-                Bound::Bytes(bytes) => {
-                    guard_part(&bytes)?;
-                    row.cell(live(&bytes).with_path(path));
-                }
-            }
-        }
-        Action::RemoveIndex(index) => {
-            let elements = reads.list(scope, id)?;
-            let what = "delete an element from a list";
-            let (path, _) = list_element(&elements, value(index)?, what)?;
-            row.cell(dead().with_path(path));
-        }
-        Action::RemoveValues(term) => {
-            if let Bound::Bytes(bytes) = value(term)? {
-                let gone: HashSet<&[u8]> =
-                    frames::list_elements(&bytes)?.collect::<std::result::Result<_, _>>()?;
-                for (path, value) in &reads.list(scope, id)? {
-                    if gone.contains(&value.as_slice()) {
-                        row.cell(dead().with_path(path));
-                    }
-                }
-            }
-        }
-        Action::Increment(term, negative) => {
-            let Some(delta) = increment(value(term)?, *negative)? else { return Ok(()) };
-            let shard = reads.raise(scope, id, context.counter_id, delta, times.timestamp)?;
-            let mut bytes = Vec::new();
-            shard.encode(&mut bytes);
-            row.cell(Cell::counter(id, shard.clock, &bytes));
-        }
-    }
-    Ok(())
-}
-
-/// The element of a list at an index.
-fn list_element<'e>(
-    elements: &'e [(Vec<u8>, Vec<u8>)],
-    index: Bound<'_>,
-    what: &str,
-) -> Result<(&'e [u8], &'e [u8])> {
-    let index = match index {
-        Bound::Bytes(bytes) => to_i64(&bytes),
-        Bound::Null => return Err(Error::invalid("Invalid null value for list index")),
-        Bound::Unset => return Err(Error::invalid("Invalid unset value for list index")),
-    };
-    if elements.is_empty() {
-        return Err(Error::invalid(format!("Attempted to {what} which is null")));
-    }
-    let found = usize::try_from(index).ok().and_then(|index| elements.get(index));
-    found.map(|(path, value)| (path.as_slice(), value.as_slice())).ok_or_else(|| {
-        Error::invalid(format!("List index {index} out of bound, list has size {}", elements.len()))
-    })
-}
-
-/// By how much a counter is raised; none if the value is not set.
-fn increment(value: Bound<'_>, negative: bool) -> Result<Option<i64>> {
-    match value {
-        Bound::Unset => Ok(None),
-        Bound::Null => Err(Error::invalid("Invalid null value for counter increment")),
-        Bound::Bytes(bytes) => {
-            let delta = to_i64(&bytes);
-            match (negative, delta.checked_neg()) {
-                (false, _) => Ok(Some(delta)),
-                (true, Some(negated)) => Ok(Some(negated)),
-                (true, None) => Err(Error::invalid(format!(
-                    "The negation of {delta} overflows supported counter precision (signed 8 bytes \
-                     integer)"
-                ))),
-            }
-        }
-    }
-}
-
-fn spelled<'a>(cell: Cell<'a>, spelling: Option<&'a [u8]>) -> Cell<'a> {
-    match spelling {
-        Some(spelling) => cell.with_path_spelling(spelling),
-        None => cell,
-    }
-}
-
-/// The type of a set's elements or a map's keys.
-fn key_type(ty: &CqlType) -> Option<&CqlType> {
-    match ty {
-        CqlType::Set(element) => Some(element),
-        CqlType::Map(key, _) => Some(key),
-        _ => None,
-    }
-}
-
-type Path = (Vec<u8>, Option<Vec<u8>>);
-
-/// The path of a key, with its spelling where it needs one; none if the key is not set.
-fn key_path(ty: &CqlType, key: Bound<'_>, what: &str) -> Result<Option<Path>> {
-    let Some(key_type) = key_type(ty) else { return Ok(None) };
-    match key {
-        Bound::Bytes(bytes) => {
-            let spelling = path::spelling(key_type, &bytes).map(<[u8]>::to_vec);
-            Ok(Some((path::element(key_type, &bytes)?, spelling)))
-        }
-        Bound::Null => Err(Error::invalid(format!("Invalid null {what}"))),
-        Bound::Unset => Err(Error::invalid(format!("Invalid unset {what}"))),
-    }
-}
-
-/// Adds one cell per element of a serialized collection or field of a UDT.
-fn put_elements<'c>(
-    row: &mut RowBuilder,
-    ty: &CqlType,
-    bytes: &'c [u8],
-    live: &dyn Fn(&'c [u8]) -> Cell<'c>,
-    context: &WriteContext<'_>,
-    at_front: bool,
-) -> Result<()> {
-    match ty {
-        CqlType::List(_) => {
-            let mut paths = ListPaths::new(context, at_front);
-            for element in frames::list_elements(bytes)? {
-                let path = paths.next()?;
-                let cell = live(element?);
-                row.cell(Cell { path: Some(&path), ..cell });
-                check_row(row, context.bytes_max)?;
-            }
-        }
-        CqlType::Set(element) => {
-            for bytes in frames::set_elements(bytes)? {
-                let bytes = bytes?;
-                let path = path::element(element, bytes)?;
-                let cell = Cell { path: Some(&path), ..live(&[]) };
-                row.cell(spelled(cell, path::spelling(element, bytes)));
-                check_row(row, context.bytes_max)?;
-            }
-        }
-        CqlType::Map(key, _) => {
-            for (k, v) in frames::map_entries(bytes)? {
-                let path = path::element(key, k)?;
-                let cell = Cell { path: Some(&path), ..live(v) };
-                row.cell(spelled(cell, path::spelling(key, k)));
-                check_row(row, context.bytes_max)?;
-            }
-        }
-        CqlType::Udt(udt) => {
-            for (index, field) in frames::udt_fields(bytes, udt)?.into_iter().enumerate() {
-                let path = path::field(u16::try_from(index).unwrap_or(u16::MAX));
-                if let Some(bytes) = field {
-                    row.cell(Cell { path: Some(&path), ..live(bytes) });
-                }
-            }
-        }
-        _ => {}
-    }
-    Ok(())
 }

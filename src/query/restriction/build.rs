@@ -2,6 +2,8 @@
 //! positions, what has to be tested row by row, and whether that is allowed. The order of the
 //! checks is Cassandra's, so that a statement with two mistakes gets the same error.
 
+use std::sync::Arc;
+
 use cql_lite::ast;
 
 use crate::error::{Error, Result};
@@ -99,12 +101,13 @@ impl<'t> Builder<'t> {
 
     fn add_single(&mut self, column: ColumnRef, test: Test) -> Result<()> {
         let name = self.column_name(column);
+        let is_read = self.kind == StatementKind::Select;
         match column.kind {
             ColumnKind::PartitionKey => match self.partition.get_mut(column.index) {
                 Some(merged) => merged.add(&name, test),
                 None => Ok(()),
             },
-            ColumnKind::Clustering => match part_of_single(column.index, test.clone()) {
+            ColumnKind::Clustering => match part_of_single(column.index, test.clone(), is_read) {
                 Some(part) => self.add_clustering(part),
                 None => match self.clustering_contains.get_mut(column.index) {
                     Some(merged) => merged.add(&name, test),
@@ -411,7 +414,7 @@ fn push_part_filters(table: &Table, part: ClusteringPart, filters: &mut Vec<Filt
     let mut push = |index: usize, test: FilterTest| {
         filters.push(Filter::new(table, column(index), test));
     };
-    let first = part.first;
+    let (first, end) = (part.first, part.end());
     let one = |term: TupleTerm| match term {
         TupleTerm::Parts(mut parts) if parts.len() == 1 => parts.pop(),
         _ => None,
@@ -435,10 +438,13 @@ fn push_part_filters(table: &Table, part: ClusteringPart, filters: &mut Vec<Filt
                 push(first, FilterTest::Below(term, bound.inclusive));
             }
         }
+        PartKind::InTuples { .. } | PartKind::InMarker { .. } if end > first + 1 => {
+            return Err(Error::invalid("Multicolumn IN filters are not supported"));
+        }
         PartKind::Equal { .. } | PartKind::InTuples { .. } | PartKind::InMarker { .. } => {
-            return Err(Error::invalid(
-                "Multi-column IN restrictions cannot be used for filtering",
-            ));
+            let columns = table.clustering.get(first..end).unwrap_or_default().to_vec();
+            let restriction = Arc::new((part, columns));
+            (first..end).for_each(|index| push(index, FilterTest::Component(restriction.clone())));
         }
     }
     Ok(())

@@ -1,14 +1,16 @@
 //! Tests that every row of a read has to pass.
 
 use std::cmp::Ordering;
+use std::sync::Arc;
 
 use cql_lite::types::order::compare;
 use cql_lite::types::{CqlType, frames};
 
 use crate::error::{Error, Result};
 use crate::query::term::{Bound, Environment, Term};
-use crate::schema::{ColumnKind, Table};
+use crate::schema::{Column, ColumnKind, Table};
 
+use super::slices::{ClusteringPart, alternatives};
 use super::{ColumnRef, InTerms};
 
 /// A test as compiled.
@@ -38,6 +40,8 @@ pub(crate) enum FilterTest {
     ContainsKey(Term),
     /// `column[key] = value`
     Entry(Term, Term),
+    /// One column of a multi-column `=` or `IN`, with all columns of that restriction.
+    Component(Arc<(ClusteringPart, Vec<Column>)>),
 }
 
 impl Filter {
@@ -53,6 +57,14 @@ impl Filter {
             None => (String::new(), CqlType::Empty),
         };
         Filter { column, name, ty, test }
+    }
+
+    pub(super) fn is_equality(&self) -> bool {
+        match &self.test {
+            FilterTest::Equal(_) => true,
+            FilterTest::Component(restriction) => restriction.0.is_equal(),
+            _ => false,
+        }
     }
 
     /// The test with the client's values in it.
@@ -73,6 +85,12 @@ impl Filter {
             FilterTest::In(values) => {
                 let values = values.evaluate(environment, &self.name)?;
                 BoundTest::In(values.into_iter().flatten().collect())
+            }
+            FilterTest::Component(restriction) => {
+                let (part, columns) = &**restriction;
+                let tuples = alternatives(part, columns, environment)?.into_iter();
+                let offset = self.column.index - part.first;
+                BoundTest::In(tuples.filter_map(|tuple| tuple.into_iter().nth(offset)).collect())
             }
             FilterTest::Above(term, inclusive) => BoundTest::Above(value(term)?, *inclusive),
             FilterTest::Below(term, inclusive) => BoundTest::Below(value(term)?, *inclusive),

@@ -1,5 +1,7 @@
 //! From restrictions on the partition key to the partitions that a command reads or writes.
 
+use std::cmp::Ordering;
+
 use cql_lite::types::order::compare;
 use cql_lite::types::partition_key;
 use helenus_platform::codec::Reader;
@@ -69,6 +71,9 @@ pub(crate) fn partition_keys(
                 present.collect::<Result<Vec<_>>>()?
             }
         };
+        if values.is_empty() {
+            return Ok(Vec::new());
+        }
         // Decimals that are equal may be written differently, and are different partitions then.
         values.sort_by(|a, b| compare(&column.ty, a, b).then_with(|| a.cmp(b)));
         values.dedup();
@@ -98,11 +103,11 @@ pub(crate) fn retain_within(
     bounds: &TokenBounds,
     environment: &Environment<'_>,
 ) -> Result<()> {
-    match token_range(bounds, environment)? {
-        Some((start, end)) => keys.retain(|key| {
-            start <= PartitionBound::Before(key.token) && PartitionBound::After(key.token) <= end
-        }),
-        None => keys.clear(),
+    for (bound, side) in [(&bounds.lower, Ordering::Greater), (&bounds.upper, Ordering::Less)] {
+        if let Some((term, inclusive)) = bound {
+            let token = token_value(term, environment)?;
+            keys.retain(|key| key.token.cmp(&token) == side || (*inclusive && key.token == token));
+        }
     }
     Ok(())
 }

@@ -101,17 +101,17 @@ fn both(name: &str) -> Error {
 }
 
 /// A single column's relation as one on a group of one.
-pub(super) fn part_of_single(first: usize, test: Test) -> Option<ClusteringPart> {
+pub(super) fn part_of_single(first: usize, test: Test, nullable: bool) -> Option<ClusteringPart> {
     let one = |term: Term| TupleTerm::Parts(vec![term]);
     let kind = match test {
         Test::Equal(term) => PartKind::Equal { count: 1, term: one(term) },
         Test::In(values) => PartKind::InSingle(values),
         Test::Above(term, inclusive) => {
-            let bound = TupleBound { term: one(term), count: 1, inclusive };
+            let bound = TupleBound { term: one(term), count: 1, inclusive, nullable };
             PartKind::Slice { lower: Some(bound), upper: None }
         }
         Test::Below(term, inclusive) => {
-            let bound = TupleBound { term: one(term), count: 1, inclusive };
+            let bound = TupleBound { term: one(term), count: 1, inclusive, nullable };
             PartKind::Slice { lower: None, upper: Some(bound) }
         }
         Test::Contains(_) | Test::ContainsKey(_) | Test::Entry(..) => return None,
@@ -126,11 +126,11 @@ pub(super) fn part_of_multi(first: usize, count: usize, test: MultiTest) -> Clus
         MultiTest::In(tuples) => PartKind::InTuples { count, tuples },
         MultiTest::InMarker(term, types) => PartKind::InMarker { term, types },
         MultiTest::Above(term, inclusive) => {
-            let bound = TupleBound { term, count, inclusive };
+            let bound = TupleBound { term, count, inclusive, nullable: false };
             PartKind::Slice { lower: Some(bound), upper: None }
         }
         MultiTest::Below(term, inclusive) => {
-            let bound = TupleBound { term, count, inclusive };
+            let bound = TupleBound { term, count, inclusive, nullable: false };
             PartKind::Slice { lower: None, upper: Some(bound) }
         }
     };

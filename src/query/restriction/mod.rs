@@ -198,25 +198,23 @@ pub(crate) struct Restrictions {
 }
 
 impl Restrictions {
+    /// Returns whether an equality, or an `IN` with one term, restricts `column`.
+    pub(crate) fn has_equality(&self, column: ColumnRef) -> bool {
+        let covers = |part: &ClusteringPart| (part.first..part.end()).contains(&column.index);
+        let by_key = match (column.kind, &self.partition) {
+            (ColumnKind::PartitionKey, PartitionRestriction::Keys(parts)) => {
+                matches!(parts.get(column.index), Some(KeyPart::One(_)))
+            }
+            (ColumnKind::Clustering, _) => {
+                self.clustering.iter().any(|part| part.is_equal() && covers(part))
+            }
+            _ => false,
+        };
+        by_key || self.filters.iter().any(|filter| filter.column == column && filter.is_equality())
+    }
+
     /// Whether whole partitions are asked for: then one whose only content is static is shown.
     pub(crate) fn asks_whole_partitions(&self) -> bool {
         !self.restricts_clustering && !self.restricts_regular
-    }
-}
-
-/// The marker of each component of a key; empty if some component has none of its own.
-pub(crate) fn markers_of(parts: &[KeyPart]) -> Vec<u16> {
-    let marker = |part: &KeyPart| match part {
-        KeyPart::One(term) => term.marker().and_then(|index| u16::try_from(index).ok()),
-        KeyPart::Many(_) => None,
-    };
-    parts.iter().map(marker).collect::<Option<Vec<u16>>>().unwrap_or_default()
-}
-
-/// The marker of each component of the partition key; empty if some have none.
-pub(crate) fn key_markers(partition: &PartitionRestriction) -> Vec<u16> {
-    match partition {
-        PartitionRestriction::Keys(parts) => markers_of(parts),
-        _ => Vec::new(),
     }
 }

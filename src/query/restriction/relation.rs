@@ -220,6 +220,16 @@ fn single(
         }
         other => plain_tests(compiler, &receiver, other, relation)?,
     };
+    for test in &tests {
+        let terms = match test {
+            Test::Equal(term) | Test::Above(term, _) | Test::Below(term, _) => {
+                std::slice::from_ref(term)
+            }
+            Test::In(InTerms::List(terms)) => terms,
+            _ => &[],
+        };
+        terms.iter().for_each(|term| compiler.markers.record_column_value(column, term));
+    }
     Ok(tests.into_iter().map(|test| Relation::Single { column: reference, test }).collect())
 }
 
@@ -413,7 +423,10 @@ fn multi(
         ],
         Predicate::In(InValues::List(terms)) => {
             let terms = terms.iter().map(|term| tuple_term(compiler, &columns, term));
-            vec![MultiTest::In(terms.collect::<Result<_>>()?)]
+            match <[_; 1]>::try_from(terms.collect::<Result<Vec<_>>>()?) {
+                Ok([tuple]) => vec![MultiTest::Equal(tuple)],
+                Err(tuples) => vec![MultiTest::In(tuples)],
+            }
         }
         Predicate::In(InValues::Marker(marker)) => {
             let types: Vec<CqlType> = columns.iter().map(|column| column.ty.clone()).collect();

@@ -75,6 +75,26 @@ pub(crate) struct TupleBound {
     pub(crate) count: usize,
     /// Whether the bound itself is included.
     pub(crate) inclusive: bool,
+    /// Whether the value may be null, which sorts before all rows in clustering order. This holds
+    /// for a single-column relation in a SELECT.
+    pub(crate) nullable: bool,
+}
+
+impl TupleBound {
+    /// Returns the values of the bound, or `None` for a permitted null.
+    fn values(
+        &self,
+        columns: &[Column],
+        environment: &Environment<'_>,
+    ) -> Result<Option<Vec<Vec<u8>>>> {
+        let is_null = |term: &Term| matches!(term.evaluate(environment), Ok(Bound::Null));
+        match (tuple_values(&self.term, columns, environment), &self.term) {
+            (Err(_), TupleTerm::Parts(terms)) if self.nullable && terms.iter().all(is_null) => {
+                Ok(None)
+            }
+            (values, _) => values.map(Some),
+        }
+    }
 }
 
 impl ClusteringPart {
@@ -166,7 +186,7 @@ fn split_tuple(bytes: &[u8], types: &[CqlType], columns: &[Column]) -> Result<Ve
 }
 
 /// All tuples that a part of values allows.
-fn alternatives(
+pub(super) fn alternatives(
     part: &ClusteringPart,
     columns: &[Column],
     environment: &Environment<'_>,
@@ -232,6 +252,9 @@ pub(crate) fn slices(
             break;
         }
         let tuples = alternatives(part, group, environment)?;
+        if tuples.is_empty() {
+            return Ok(Vec::new());
+        }
         if is_too_much(prefixes.iter().map(Vec::len), tuples.iter().map(|tuple| bytes_of(tuple))) {
             return Err(too_many_combinations("rows"));
         }
@@ -261,6 +284,9 @@ pub(crate) fn row_keys(
     for part in parts {
         let group = columns.get(part.first..).unwrap_or_default();
         let mut tuples = alternatives(part, group, environment)?;
+        if tuples.is_empty() {
+            return Ok(Vec::new());
+        }
         if let ([row], 1) = (rows.as_mut_slice(), tuples.len()) {
             row.extend(tuples.swap_remove(0));
             continue;
@@ -298,17 +324,20 @@ fn bounded(
     columns: &[Column],
     environment: &Environment<'_>,
 ) -> Result<Vec<PositionRange>> {
-    let values = |bound: &Option<TupleBound>| -> Result<Option<(Vec<Vec<u8>>, bool)>> {
+    let values = |bound: &Option<TupleBound>| -> Result<_> {
         let Some(bound) = bound else { return Ok(None) };
-        Ok(Some((tuple_values(&bound.term, columns, environment)?, bound.inclusive)))
+        Ok(Some((bound.values(columns, environment)?, bound.inclusive)))
     };
+    let descending = columns.first().is_some_and(|column| column.descending);
     let (lower, upper) = (values(lower)?, values(upper)?);
     let mut ranges = Vec::new();
     for prefix in prefixes {
-        let whole = || vec![PositionRange::of_prefix(prefix)];
-        let side = |bound: &Option<(Vec<Vec<u8>>, bool)>, above: bool| match bound {
-            Some((values, inclusive)) => one_sided(prefix, values, *inclusive, above, columns),
-            None => Ok(whole()),
+        let side = |bound: &Option<(Option<Vec<_>>, bool)>, above: bool| match bound {
+            Some((Some(values), inclusive)) => {
+                one_sided(prefix, values, *inclusive, above, columns)
+            }
+            Some((None, _)) if above == descending => Ok(Vec::new()),
+            _ => Ok(vec![PositionRange::of_prefix(prefix)]),
         };
         let (above, below) = (side(&lower, true)?, side(&upper, false)?);
         for low in &above {

@@ -482,6 +482,7 @@ fn progress(plan: &SelectPlan, limits: Limits, environment: &Environment<'_>) ->
         current: Recycled::take(),
         filters: filters.collect::<Result<_>>()?,
         terms: BoundTerms::new(&plan.outputs, environment)?,
+        group_terms: BoundTerms::new(plan.group_key(), environment)?,
         limits,
         accumulators: plan.start_aggregates(),
         sorter: Sorter::default(),

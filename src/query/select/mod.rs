@@ -69,8 +69,8 @@ impl SelectPlan {
         self.aggregates.as_ref().is_some_and(|aggregates| aggregates.group_by.is_some())
     }
 
-    /// The columns that are equal within a group; none without GROUP BY.
-    fn group_columns(&self) -> &[ColumnRef] {
+    /// The group key; empty without `GROUP BY`.
+    fn group_key(&self) -> &[Selector] {
         let group_by = self.aggregates.as_ref().and_then(|all| all.group_by.as_deref());
         group_by.unwrap_or_default()
     }
@@ -78,10 +78,5 @@ impl SelectPlan {
     /// Whether all partitions are named, and not a range of them.
     pub(crate) fn names_partitions(&self) -> bool {
         matches!(self.restrictions.partition, PartitionRestriction::Keys(_))
-    }
-
-    /// The marker of each component of the partition key; empty if some have none.
-    pub(crate) fn key_markers(&self) -> Vec<u16> {
-        super::restriction::key_markers(&self.restrictions.partition)
     }
 }

@@ -13,7 +13,7 @@ use crate::query::term::{Receiver, Term, TermCompiler};
 use crate::schema::{ColumnKind, KeyspaceKind, Table};
 
 use super::SelectPlan;
-use super::aggregate::Aggregates;
+use super::aggregate::{Aggregates, group_key};
 use super::columns::NeededColumns;
 use super::selector::{Selector, SelectorCompiler, result_name};
 use super::sort::SortColumn;
@@ -39,7 +39,8 @@ pub(crate) fn prepare(
     if statement.distinct {
         check_distinct(table, statement, &outputs, &restrictions)?;
     }
-    let group_by = group_by(table, statement)?;
+    let mut selectors = SelectorCompiler { terms: compiler, table, aggregates: 0 };
+    let group_by = group_key(&mut selectors, statement, &restrictions)?;
     let aggregates = (aggregate_count > 0 || group_by.is_some()).then_some(Aggregates { group_by });
     check_limits(statement, aggregates.as_ref())?;
     let (reversed, sort) = ordering(table, statement, &restrictions)?;
@@ -50,8 +51,8 @@ pub(crate) fn prepare(
     outputs.iter().for_each(|output| needed.add_selector(output));
     restrictions.filters.iter().for_each(|filter| needed.add(filter.column));
     sort.iter().flatten().for_each(|column| needed.add(column.column));
-    let group_columns = aggregates.as_ref().and_then(|aggregates| aggregates.group_by.as_ref());
-    group_columns.into_iter().flatten().for_each(|column| needed.add(*column));
+    let group_by = aggregates.as_ref().and_then(|aggregates| aggregates.group_by.as_ref());
+    group_by.into_iter().flatten().for_each(|selector| needed.add_selector(selector));
     let plain = outputs
         .iter()
         .map(|output| match output {
@@ -197,70 +198,6 @@ fn check_distinct(
     Ok(())
 }
 
-/// GROUP BY: a prefix of the primary key.
-fn group_by(table: &Table, statement: &ast::Select) -> Result<Option<Vec<ColumnRef>>> {
-    if statement.group_by.is_empty() {
-        return Ok(None);
-    }
-    let mut key = (0..table.partition_key.len())
-        .map(|index| ColumnRef { kind: ColumnKind::PartitionKey, index })
-        .chain(
-            (0..table.clustering.len())
-                .map(|index| ColumnRef { kind: ColumnKind::Clustering, index }),
-        );
-    let mut columns = Vec::with_capacity(statement.group_by.len());
-    for selector in &statement.group_by {
-        let ast::Selector::Column(name) = selector else {
-            return Err(Error::invalid(format!(
-                "GROUP BY on functions is not supported: {selector}"
-            )));
-        };
-        let (column, found) = find_column(table, name.as_str())?;
-        if !column.kind.is_key() {
-            return Err(Error::invalid(format!(
-                "Group by is currently only supported on the columns of the PRIMARY KEY, got {}",
-                found.name
-            )));
-        }
-        // Columns fixed by `=` may be left out.
-        let next = key.by_ref().find(|next| *next == column || !fixed(table, statement, *next));
-        if next != Some(column) {
-            return Err(Error::invalid(
-                "Group by currently only support groups of columns following their declared order \
-                 in the PRIMARY KEY",
-            ));
-        }
-        columns.push(column);
-    }
-    if columns.iter().all(|column| column.kind == ColumnKind::PartitionKey) {
-        let left = key
-            .find(|next| next.kind == ColumnKind::PartitionKey && !fixed(table, statement, *next));
-        if left.is_some() {
-            return Err(Error::invalid(
-                "Group by is not supported on only a part of the partition key",
-            ));
-        }
-    }
-    // A group never spans partitions, so the whole partition key belongs to it.
-    let partition = (0..table.partition_key.len())
-        .map(|index| ColumnRef { kind: ColumnKind::PartitionKey, index })
-        .filter(|column| !columns.contains(column))
-        .collect::<Vec<_>>();
-    columns.extend(partition);
-    Ok(Some(columns))
-}
-
-/// Whether a relation fixes this column with `=`.
-fn fixed(table: &Table, statement: &ast::Select, column: ColumnRef) -> bool {
-    statement.relations.iter().any(|relation| match relation {
-        ast::Relation::Predicate {
-            target: ast::RelationTarget::Column(name),
-            predicate: ast::Predicate::Compare { operator: ast::CompareOperator::Equal, .. },
-        } => find_column(table, name.as_str()).is_ok_and(|(found, _)| found == column),
-        _ => false,
-    })
-}
-
 fn check_limits(statement: &ast::Select, aggregates: Option<&Aggregates>) -> Result<()> {
     let whole = aggregates.is_some_and(|aggregates| aggregates.group_by.is_none());
     if statement.per_partition_limit.is_some() && whole {
@@ -297,7 +234,8 @@ fn ordering(
                 found.name
             )));
         }
-        while next < column.index && is_fixed_clustering(restrictions, next) {
+        while next < column.index && restrictions.has_equality(ColumnRef { index: next, ..column })
+        {
             next += 1;
         }
         if column.index != next {
@@ -317,13 +255,6 @@ fn ordering(
     }
     let sort = restrictions.partition.has_in().then_some(sort);
     Ok((reversed.unwrap_or_default(), sort))
-}
-
-fn is_fixed_clustering(restrictions: &Restrictions, index: usize) -> bool {
-    restrictions
-        .clustering
-        .iter()
-        .any(|part| part.is_equal() && part.first <= index && index < part.end())
 }
 
 fn limit_term(

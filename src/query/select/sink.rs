@@ -46,6 +46,7 @@ pub(super) struct Progress {
     pub(super) current: Recycled,
     pub(super) filters: Vec<RowFilter>,
     pub(super) terms: BoundTerms,
+    pub(super) group_terms: BoundTerms,
     pub(super) limits: Limits,
     pub(super) accumulators: Vec<Aggregate>,
     pub(super) sorter: Sorter,
@@ -243,7 +244,7 @@ impl RowSink<'_, '_> {
     }
 
     fn offer_to_group(&mut self, position: Option<&[u8]>, row: &[u8]) -> Result<Flow> {
-        let group = self.group_of(row);
+        let group = self.group_of(row)?;
         if !self.is_in_group(&group) {
             if self.progress.group.is_some() {
                 self.end_group()?;
@@ -266,22 +267,25 @@ impl RowSink<'_, '_> {
     /// clustering values by what they mean: 1.0 and 1.00 are one, and their rows lie among each other.
     fn is_in_group(&self, values: &Cells) -> bool {
         let Some(current) = &self.progress.group else { return false };
-        let mut pairs = self.plan.group_columns().iter().zip(current.iter().zip(values));
-        pairs.all(|(column, (a, b))| {
-            let clustering = self.plan.table.clustering.get(column.index);
-            match (column.kind, clustering, a, b) {
-                (ColumnKind::Clustering, Some(column), Some(a), Some(b)) => equal(&column.ty, a, b),
-                _ => a == b,
+        let mut pairs = self.plan.group_key().iter().zip(current.iter().zip(values));
+        pairs.all(|(selector, pair)| match (selector, pair) {
+            (Selector::Column { column, ty }, (Some(a), Some(b)))
+                if column.kind == ColumnKind::Clustering =>
+            {
+                equal(ty, a, b)
             }
+            (_, (a, b)) => a == b,
         })
     }
 
-    fn group_of(&self, row: &[u8]) -> Vec<Option<Vec<u8>>> {
-        let value = |column: &crate::query::restriction::ColumnRef| {
-            let value = self.progress.current.value(&self.plan.shape, row, *column);
-            value.map(<[u8]>::to_vec)
-        };
-        self.plan.group_columns().iter().map(value).collect()
+    fn group_of(&self, row: &[u8]) -> Result<Cells> {
+        let evaluator = Evaluator { terms: &self.progress.group_terms, ..self.evaluator(row, &[]) };
+        let mut group = Vec::with_capacity(self.plan.group_key().len());
+        evaluator.all(self.plan.group_key(), &mut |_, value| {
+            group.push(value.map(|value| value.into_owned()));
+            Ok(())
+        })?;
+        Ok(group)
     }
 
     fn begin_group(&mut self, group: Vec<Option<Vec<u8>>>, row: &[u8]) -> Result<()> {

@@ -1,5 +1,7 @@
 //! From a term as written to a compiled one, with Cassandra's errors where it does not fit.
 
+use std::collections::BTreeMap;
+
 use cql_lite::ast;
 use cql_lite::types::CqlType;
 use cql_lite::types::text::{accepts_constant, encode_constant};
@@ -7,7 +9,7 @@ use cql_lite::wire::ColumnSpec;
 
 use crate::error::{Error, Result};
 use crate::query::{function, type_name};
-use crate::schema::Schema;
+use crate::schema::{Column, ColumnKind, Schema, Table};
 
 use super::Term;
 use super::assign::{Assignment, assignment};
@@ -33,6 +35,8 @@ impl Receiver {
 #[derive(Debug, Default)]
 pub(crate) struct Markers {
     specs: Vec<Option<ColumnSpec>>,
+    /// The last marker for each partition key column, by the position of the column.
+    partition_key: BTreeMap<usize, usize>,
 }
 
 impl Markers {
@@ -44,6 +48,20 @@ impl Markers {
         if let Some(place) = self.specs.get_mut(index) {
             *place = Some(spec);
         }
+    }
+
+    /// Records that `term` is a value of `column`, for [`Markers::key_indexes`].
+    pub(crate) fn record_column_value(&mut self, column: &Column, term: &Term) {
+        if let (ColumnKind::PartitionKey, Some(marker)) = (column.kind, term.marker()) {
+            self.partition_key.insert(column.position, marker);
+        }
+    }
+
+    /// Returns the markers from which drivers compute the routing key (`pk_index` in the protocol
+    /// specification), or nothing unless every partition key column has one.
+    pub(crate) fn key_indexes(&self, table: &Table) -> Vec<u16> {
+        let marker = |position| u16::try_from(*self.partition_key.get(&position)?).ok();
+        (0..table.partition_key.len()).map(marker).collect::<Option<_>>().unwrap_or_default()
     }
 
     /// All descriptions, in the order of the text.

@@ -82,6 +82,21 @@ impl Term {
         }
     }
 
+    /// Evaluates the new value of a column of type `column`. In the literal for a non-frozen UDT,
+    /// an unset field is the same as an omitted one.
+    pub(crate) fn evaluate_assigned<'a>(
+        &'a self,
+        column: &CqlType,
+        environment: &Environment<'a>,
+    ) -> Result<Bound<'a>> {
+        match (self, column) {
+            (Term::Composite { ty, parts }, CqlType::Udt(_)) => {
+                composite(ty, parts, true, environment)
+            }
+            _ => self.evaluate(environment),
+        }
+    }
+
     /// The value, checked against the term's type.
     pub(crate) fn evaluate<'a>(&'a self, environment: &Environment<'a>) -> Result<Bound<'a>> {
         match self {
@@ -95,7 +110,7 @@ impl Term {
                     Ok(Bound::Bytes(normalize(ty, bytes)?))
                 }
             },
-            Term::Composite { ty, parts } => composite(ty, parts, environment),
+            Term::Composite { ty, parts } => composite(ty, parts, false, environment),
             Term::Retyped { term, ty } => match term.evaluate(environment)? {
                 Bound::Bytes(bytes) => {
                     validate(ty, &bytes)?;
@@ -177,21 +192,35 @@ fn json_object(source: &JsonSource, environment: &Environment<'_>) -> Result<Vec
     Ok(values)
 }
 
-/// The value of a literal of several parts. Unset anywhere in it makes it unset.
+/// Evaluates a collection, tuple or UDT literal. A value cannot be written in part, so an unset
+/// component is an error unless `unset_is_null`.
 fn composite<'a>(
     ty: &CqlType,
     parts: &'a [Term],
+    unset_is_null: bool,
     environment: &Environment<'a>,
 ) -> Result<Bound<'a>> {
     let mut values = Vec::with_capacity(parts.len());
-    for part in parts {
+    for (index, part) in parts.iter().enumerate() {
         match part.evaluate(environment)? {
-            Bound::Unset => return Ok(Bound::Unset),
+            Bound::Unset if !unset_is_null => return Err(unset_component(ty, index)),
             other => values.push(other),
         }
     }
     let values: Vec<Option<&[u8]>> = values.iter().map(Bound::bytes).collect();
     Ok(Bound::Bytes(Cow::Owned(assemble(ty, &values)?)))
+}
+
+fn unset_component(ty: &CqlType, index: usize) -> Error {
+    let component = match ty.unfrozen() {
+        CqlType::Udt(udt) => {
+            let field = udt.fields.get(index).map_or("", |(name, _)| name);
+            format!("field '{field}' of user defined type {}", udt.name)
+        }
+        CqlType::Tuple(_) => format!("tuple field number {index}"),
+        _ => format!("an element of a {ty} literal"),
+    };
+    Error::invalid(format!("Invalid unset value for {component}"))
 }
 
 /// Puts a value together from its parts (of a map, keys and values by turns).

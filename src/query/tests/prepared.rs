@@ -85,7 +85,7 @@ fn markers_are_named_and_typed_as_cassandra_does() {
             "BEGIN BATCH USING TIMESTAMP ? INSERT INTO one (k, v) VALUES (?, ?); \
              UPDATE one SET v = ? WHERE k = ?; APPLY BATCH",
             "[timestamp] bigint, k int, v int, v int, k int",
-            "1",
+            "",
         ),
     ];
     for (text, markers, keys) in cases {

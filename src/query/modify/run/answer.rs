@@ -1,5 +1,5 @@
-//! What conditional modifications answer: whether they were applied, and if not, what was there
-//! instead. Which rows and columns that are is Cassandra's choice, and clients rely on it.
+//! The result set of a conditional update: `[applied]`, and the current values if it is false.
+//! Clients rely on Cassandra's choice of rows and columns.
 
 use std::collections::BTreeSet;
 
@@ -48,7 +48,9 @@ impl ModifyExecution {
     ) -> Result<()> {
         let Some((first, ..)) = self.statements.first() else { return Ok(()) };
         let table = &first.table;
-        let views = self.found_instead(services, table)?;
+        let statics = self.reported_statics(table);
+        let regulars = self.statements.iter().any(|(plan, ..)| plan.addresses_rows());
+        let views = self.current_rows(services, table, &statics)?;
         if views.is_empty() {
             self.answer_alone(table, false, writer);
             return Ok(());
@@ -59,7 +61,14 @@ impl ModifyExecution {
         writer.begin_rows(&EncodedColumns::new(&specs, self.version), false, None);
         for view in &views {
             writer.cell(Some(&[0]));
-            columns.iter().for_each(|(column, ..)| writer.cell(view.value(*column)));
+            for (column, ..) in &columns {
+                let reported = match column.kind {
+                    ColumnKind::Static => statics.contains(column),
+                    ColumnKind::Regular => regulars,
+                    ColumnKind::PartitionKey | ColumnKind::Clustering => true,
+                };
+                writer.cell(view.value(*column).filter(|_| reported));
+            }
             writer.end_row();
         }
         writer.finish_rows(None);
@@ -69,7 +78,12 @@ impl ModifyExecution {
     /// The rows that conditions are about, as far as they exist. If all conditions are about static
     /// columns, the partition's first row stands for it. Without any row there are still the static
     /// columns, if those that matter have a value.
-    fn found_instead(&self, services: &Services, table: &Table) -> Result<Vec<View<'_>>> {
+    fn current_rows(
+        &self,
+        services: &Services,
+        table: &Table,
+        statics: &[ColumnRef],
+    ) -> Result<Vec<View<'_>>> {
         let random: &dyn Random = &*services.random;
         let (mut key, mut conditional) = (None, BTreeSet::new());
         // All statements are on the same partition.
@@ -94,14 +108,17 @@ impl ModifyExecution {
             return shown.into_iter().map(|position| view(Some(position))).collect();
         }
         let partition = view(None)?;
-        let has_value =
-            self.statics_that_matter(table).iter().any(|column| partition.value(*column).is_some());
+        let has_value = statics.iter().any(|column| partition.value(*column).is_some());
         Ok(if has_value { vec![partition] } else { Vec::new() })
     }
 
-    /// The static columns that conditions name; all of them if one is modified.
-    fn statics_that_matter(&self, table: &Table) -> Vec<ColumnRef> {
-        if self.statements.iter().any(|(plan, ..)| !plan.statics.is_empty()) {
+    /// The static columns in conditions, or all of them if a conditional statement modifies one.
+    fn reported_statics(&self, table: &Table) -> Vec<ColumnRef> {
+        if self
+            .statements
+            .iter()
+            .any(|(plan, ..)| plan.is_conditional() && !plan.statics.is_empty())
+        {
             let kind = ColumnKind::Static;
             return (0..table.statics.len()).map(|index| ColumnRef { kind, index }).collect();
         }
