@@ -12,8 +12,8 @@
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 #![expect(clippy::disallowed_methods, reason = "the load comes from outside the node's seams")]
 
-#[path = "../common/echo.rs"]
-mod echo;
+#[path = "../common/cpu.rs"]
+mod cpu;
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,7 +21,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use echo::{Echo, cpu_of};
+use cpu::{cpu_of, print_cost};
 use helenus::internode::{
     Failure, Incoming, Internode, InternodeMetrics, Limits, MessageHandler, Own, Peer, Position,
     Received, ReplyWriter, Request, RequestError, Responses, Target, Verb, World,
@@ -134,7 +134,6 @@ fn run(load: &Arc<Load>, runtime: &TokioRuntime, in_flight: u64) -> (Duration, D
 fn main() {
     let arguments: Vec<String> = std::env::args().collect();
     let full = arguments.iter().any(|argument| argument == "--bench");
-    let echo = Echo::measure(if full { 20_000 } else { 10 });
     let after = |name: &str| {
         let at = arguments.iter().position(|argument| argument == name)?;
         arguments.get(at + 1)?.parse::<u64>().ok()
@@ -166,7 +165,7 @@ fn main() {
             // The first one warms up.
             if round == 1 {
                 let rate = count as f64 / took.as_secs_f64();
-                echo.print(&format!("round trip, {in_flight} in flight"), count, cpu, rate);
+                print_cost(&format!("round trip, {in_flight} in flight"), count, cpu, rate);
             }
         }
     }

@@ -12,23 +12,22 @@
 //! runs whenever both were measured.
 //!
 //! The node is the release binary in a process of its own; its CPU time comes from the operating
-//! system, so flush and compaction count, and each row waits for those that it has caused. A bare
-//! echo server on the same runtime is measured in the same run: budgets are stated for a machine
-//! on which it costs 6.0 µs a request. Under `cargo test --benches` it runs in a smoke size.
+//! system, so flush and compaction count, and each row waits for those that it has caused.
+//! Under `cargo test --benches` it runs in a smoke size.
 #![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 #![expect(clippy::disallowed_methods, reason = "the load comes from outside the node's seams")]
 
 mod client;
-#[path = "../common/echo.rs"]
-mod echo;
+#[path = "../common/cpu.rs"]
+mod cpu;
 mod process;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use client::execute;
-use echo::Echo;
+use cpu::print_cost;
 use process::Node;
 
 pub(crate) const CONNECTIONS: u64 = 8;
@@ -222,7 +221,7 @@ fn alone(node: &Node, mode: &str, first: u64, count: u64) {
 }
 
 /// All rows of one mode; answers the rate of INSERTs with 32 in flight.
-fn measure(mode: &'static str, settings: &Settings, echo: &Echo) -> f64 {
+fn measure(mode: &'static str, settings: &Settings) -> f64 {
     let (node, _) = Node::start(&settings.binary, mode);
     std::thread::sleep(Duration::from_millis(500));
     println!("{mode}: idle {:.1} MiB resident", node.resident_mib());
@@ -230,7 +229,7 @@ fn measure(mode: &'static str, settings: &Settings, echo: &Echo) -> f64 {
     if let Some(in_flight) = settings.steady {
         let cost = insert_rows(&node, 0, settings.rows, in_flight);
         let name = format!("{mode}: INSERT, {in_flight} in flight");
-        echo.print(&name, settings.rows, cost.cpu, cost.rate);
+        print_cost(&name, settings.rows, cost.cpu, cost.rate);
         return cost.rate;
     }
 
@@ -242,13 +241,13 @@ fn measure(mode: &'static str, settings: &Settings, echo: &Echo) -> f64 {
     };
     let asked = few * 4;
     let cost = load(&node, asked, 32, SELECT, |id, n, out| ask(id, n % few, out));
-    echo.print(&format!("{mode}: SELECT, memtable, 32 in flight"), asked, cost.cpu, cost.rate);
+    print_cost(&format!("{mode}: SELECT, memtable, 32 in flight"), asked, cost.cpu, cost.rate);
     let cost = load(&node, few, 1, SELECT, |id, n, out| ask(id, n % few, out));
-    echo.print(&format!("{mode}: SELECT, memtable, 1 in flight"), few, cost.cpu, cost.rate);
+    print_cost(&format!("{mode}: SELECT, memtable, 1 in flight"), few, cost.cpu, cost.rate);
 
     let rows = settings.rows;
     let cost = insert_rows(&node, 0, rows, 32);
-    echo.print(&format!("{mode}: INSERT, 32 in flight"), rows, cost.cpu, cost.rate);
+    print_cost(&format!("{mode}: INSERT, 32 in flight"), rows, cost.cpu, cost.rate);
     println!("{mode}: {:.1} MiB resident", node.resident_mib());
     let rate = cost.rate;
 
@@ -256,7 +255,7 @@ fn measure(mode: &'static str, settings: &Settings, echo: &Echo) -> f64 {
     let hot = few.min(20_000);
     for round in ["first read", "cached"] {
         let cost = load(&node, asked, 32, SELECT, |id, n, out| ask(id, n % hot, out));
-        echo.print(
+        print_cost(
             &format!("{mode}: SELECT, SSTable, {round}, 32 in flight"),
             asked,
             cost.cpu,
@@ -268,7 +267,7 @@ fn measure(mode: &'static str, settings: &Settings, echo: &Echo) -> f64 {
     let mut next = rows;
     let lone = (rows / 10).max(800) / CONNECTIONS * CONNECTIONS;
     let cost = insert_rows(&node, next, lone, 1);
-    echo.print(&format!("{mode}: INSERT, 1 in flight"), lone, cost.cpu, cost.rate);
+    print_cost(&format!("{mode}: INSERT, 1 in flight"), lone, cost.cpu, cost.rate);
     next += lone;
     let count = if settings.full { 5_000 } else { 50 };
     alone(&node, mode, next, count);
@@ -307,7 +306,7 @@ fn start(settings: &Settings) {
 fn main() {
     let settings = settings();
     assert!(settings.binary.exists());
-    let echo = Echo::measure(settings.rows.min(50_000));
+    println!("single run, {} rows", settings.rows);
     let wanted = |part: &str| settings.only.as_deref().is_none_or(|only| only == part);
     if wanted("start") {
         start(&settings);
@@ -315,7 +314,7 @@ fn main() {
     let rates: Vec<f64> = ["periodic", "group"]
         .into_iter()
         .filter(|mode| wanted(mode) || wanted("durable"))
-        .map(|mode| measure(mode, &settings, &echo))
+        .map(|mode| measure(mode, &settings))
         .collect();
     if let [periodic, group] = rates[..] {
         let share = group / periodic * 100.0;

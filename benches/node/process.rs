@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::client::Client;
-use crate::echo::cpu_of;
+use crate::cpu::cpu_of;
 
 /// A running node; killed, and its directory removed, when dropped.
 pub(crate) struct Node {

@@ -12,15 +12,15 @@
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 #![expect(clippy::disallowed_methods, reason = "measures from outside the node's seams")]
 
-#[path = "../../benches/common/echo.rs"]
-mod echo;
+#[path = "../../benches/common/cpu.rs"]
+mod cpu;
 
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use echo::{Echo, cpu_of};
+use cpu::{cpu_of, print_cost};
 use helenus_driver::{Config, DurabilityMode, Prepared, Session};
 use helenus_platform::runtime::block_on;
 
@@ -58,13 +58,13 @@ fn quiet() {
     }
 }
 
-fn measure(echo: &Echo, name: &str, count: u64, work: impl FnOnce()) {
+fn measure(name: &str, count: u64, work: impl FnOnce()) {
     quiet();
     let (cpu, began) = (cpu_of(std::process::id()), Instant::now());
     work();
     let rate = count as f64 / began.elapsed().as_secs_f64();
     quiet();
-    echo.print(name, count, cpu_of(std::process::id()) - cpu, rate);
+    print_cost(name, count, cpu_of(std::process::id()) - cpu, rate);
 }
 
 async fn insert(session: &Session, statement: &Prepared, number: u64) {
@@ -99,7 +99,7 @@ fn select(session: &Session, statement: &Prepared, number: u64) {
     assert_eq!(rows.len(), 1);
 }
 
-fn run(echo: &Echo, name: &str, mode: DurabilityMode, rows: u64) {
+fn run(name: &str, mode: DurabilityMode, rows: u64) {
     let dir = std::env::temp_dir().join(format!("helenus-embedded-{}", std::process::id()));
     let config = Config { durability: mode, ..Config::default() };
     let session = block_on(Session::builder().config(config).open(&dir)).unwrap();
@@ -117,21 +117,21 @@ fn run(echo: &Echo, name: &str, mode: DurabilityMode, rows: u64) {
     let few = rows.min(50_000);
     block_on(insert_all(&session, &insert, 0, few, 32));
     let asked = few * 4;
-    measure(echo, &format!("embedded, {name}: SELECT, memtable"), asked, || {
+    measure(&format!("embedded, {name}: SELECT, memtable"), asked, || {
         (0..asked).for_each(|number| select(&session, &by_key, number % few));
     });
-    measure(echo, &format!("embedded, {name}: INSERT, 32 in flight"), rows, || {
+    measure(&format!("embedded, {name}: INSERT, 32 in flight"), rows, || {
         block_on(insert_all(&session, &insert, few, few + rows, 32));
     });
     let lone = (rows / 10).min(if name == "periodic" { rows } else { 5_000 });
-    measure(echo, &format!("embedded, {name}: INSERT, one at a time"), lone, || {
+    measure(&format!("embedded, {name}: INSERT, one at a time"), lone, || {
         let first = few + rows;
         block_on(insert_all(&session, &insert, first, first + lone, 1));
     });
     // The oldest rows have been flushed if there were more than fit into a memtable.
     let hot = few.min(20_000);
     (0..hot).for_each(|number| select(&session, &by_key, number));
-    measure(echo, &format!("embedded, {name}: SELECT, SSTable, cached"), asked, || {
+    measure(&format!("embedded, {name}: SELECT, SSTable, cached"), asked, || {
         (0..asked).for_each(|number| select(&session, &by_key, number % hot));
     });
     block_on(session.close()).unwrap();
@@ -144,7 +144,7 @@ fn main() {
     let after = arguments.iter().position(|argument| argument == "--rows");
     let rows = after.and_then(|at| arguments.get(at + 1)).map(|rows| rows.parse().unwrap());
     let rows = rows.unwrap_or(if full { 500_000 } else { 1_000 });
-    let echo = Echo::measure(if full { 50_000 } else { 500 });
-    run(&echo, "periodic", DurabilityMode::Periodic, rows);
-    run(&echo, "group", DurabilityMode::Group, rows);
+    println!("single run, {rows} rows");
+    run("periodic", DurabilityMode::Periodic, rows);
+    run("group", DurabilityMode::Group, rows);
 }

@@ -6,9 +6,9 @@
 //! cargo bench -p helenus-storage --bench reads -- --only scan --rounds 5
 //! ```
 //!
-//! The least of the rounds is printed, since other work on the machine only adds to it. To compare
-//! two versions of the engine, keep both binaries and run them in turns. For instructions instead
-//! of time: `valgrind --tool=callgrind --toggle-collect='*measured*' BINARY --bench --rounds 1`.
+//! Prints the median and range of the rounds. To compare two versions of the engine, keep both
+//! binaries and run them alternately. To count instructions instead of time:
+//! `valgrind --tool=callgrind --toggle-collect='*measured*' BINARY --bench --rounds 1`.
 //!
 //! `cargo test --benches` takes a few hundred rows, to see that all of them are found.
 #![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
@@ -102,8 +102,10 @@ fn main() {
         bench.fill();
         // So that everything is in the cache.
         bench.scan();
-        let nanos = (0..rounds).map(|_| bench.round()).min().unwrap();
-        println!("{}: {:.0} ns", case.name, nanos as f64 / rows as f64);
+        let mut nanos: Vec<f64> = (0..rounds).map(|_| bench.round() as f64 / rows as f64).collect();
+        nanos.sort_by(f64::total_cmp);
+        let (min, median, max) = (nanos[0], nanos[nanos.len() / 2], nanos[nanos.len() - 1]);
+        println!("{}: {median:.0} ns ({min:.0} to {max:.0})", case.name);
         bench.engine.close().unwrap();
     }
 }
