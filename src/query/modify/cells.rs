@@ -244,9 +244,9 @@ fn list_path<'e>(
 fn increment(value: Bound<'_>, negative: bool) -> Result<Option<i64>> {
     match value {
         Bound::Unset => Ok(None),
-        Bound::Null => Err(Error::invalid("Invalid null value for counter increment/decrement")),
+        Bound::Null => Err(Error::invalid("Invalid null value for counter increment")),
         Bound::Bytes(bytes) if bytes.is_empty() => {
-            Err(Error::invalid("Invalid empty value for counter increment/decrement"))
+            Err(Error::invalid("Invalid empty value for counter increment"))
         }
         Bound::Bytes(bytes) => {
             let delta = to_i64(&bytes);

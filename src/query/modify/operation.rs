@@ -148,6 +148,15 @@ pub(super) fn compile_assignment(
     }
 }
 
+fn increment(delta: Term, negative: bool) -> Result<Action> {
+    match delta {
+        Term::Constant(None) => {
+            Err(Error::invalid("Invalid null value for counter increment/decrement"))
+        }
+        delta => Ok(Action::Increment(delta, negative)),
+    }
+}
+
 fn addition(
     compiler: &mut TermCompiler<'_>,
     column: &Column,
@@ -156,10 +165,7 @@ fn addition(
 ) -> Result<Action> {
     let what = format!("{0} = {0} + {term}", column.name);
     match &column.ty {
-        CqlType::Counter => {
-            let receiver = Receiver::new(column.name.clone(), CqlType::Counter);
-            Ok(Action::Increment(compiler.compile(term, &receiver)?, false))
-        }
+        CqlType::Counter => increment(compiler.compile(term, own)?, false),
         CqlType::List(_) => Ok(Action::Append(compiler.compile(term, own)?)),
         CqlType::Set(_) | CqlType::Map(..) => Ok(Action::Put(compiler.compile(term, own)?)),
         ty if ty.is_collection() => Err(frozen_on(&what, column)),
@@ -183,10 +189,7 @@ fn subtraction(
 ) -> Result<Action> {
     let what = format!("{0} = {0} - {term}", column.name);
     match &column.ty {
-        CqlType::Counter => {
-            let receiver = Receiver::new(column.name.clone(), CqlType::Counter);
-            Ok(Action::Increment(compiler.compile(term, &receiver)?, true))
-        }
+        CqlType::Counter => increment(compiler.compile(term, own)?, true),
         CqlType::List(_) => Ok(Action::RemoveValues(compiler.compile(term, own)?)),
         CqlType::Set(_) => Ok(Action::RemoveKeys(compiler.compile(term, own)?)),
         CqlType::Map(key, _) => {

@@ -163,6 +163,8 @@ class Table(Values):
         self.counter = self.chance(0.08)
         # Explicit timestamps would always lose against server-assigned ones, so a table uses one kind.
         self.timestamped = not self.counter and self.chance(0.4)
+        # Conditions ignore the request's clock [cas-clock], so data expires only in tables without any.
+        self.expiring = self.timestamped and self.chance(0.5)
         self.clock = 10
         cell_type = (lambda: Type("counter")) if self.counter else self.cell_type
         self.partition = self.columns("k", self.pick([1, 1, 2]), self.frozen_type)
@@ -387,14 +389,14 @@ class Workload(Writes):
         if self.chance(0.05 if keyed else 0.4):
             # Beside a key, one bound cannot form an empty range [empty-token-range].
             relations += map(self.token_bound, self.some([(">", ">="), ("<", "<=", "<", "<=", "=")], 1, 1 if keyed else 2))
-        filtering = False
+        filtering, filter_partition_key = False, not keyed and len(relations) < 2
         if self.clustering and self.chance(0.02 if distinct else 0.5):
             start = self.pick([0, 0, 0, 0, 1])
             relations += self.clustering_range(0.25, start, 0.03)
             filtering = start or not keyed
         if self.chance(0.3):
             # No filter on a non-frozen static collection [contains-deleted-element].
-            candidates = [c for c in self.statics if not c.type.multi_cell] + self.partition * (not keyed)
+            candidates = [c for c in self.statics if not c.type.multi_cell] + self.partition * filter_partition_key
             candidates += [] if distinct else self.regulars * 2 + self.clustering[-1:]
             relations += map(self.filter, self.some(candidates, 1, 2))
             filtering = True
@@ -412,16 +414,17 @@ class Workload(Writes):
         return " GROUP BY " + ", ".join(groups)
 
     def select(self):
-        keyed, distinct = self.chance(0.6), self.chance(0.1)
+        keyed, distinct = self.chance(0.6), self.chance(0.1) and not self.expiring
         relations, filtering = self.restrictions(keyed, distinct)
         columns = self.partition + self.clustering + self.cells
+        selected = names(self.some(columns, 1, 4) + self.regulars * self.expiring)  # [expired-row-marker]
         grouped = self.chance(0.05 if distinct else 0.25)
         if distinct:
             selection = "DISTINCT " + names(self.partition[self.chance(0.05) :] + self.some(self.statics, 0, 2))
         elif self.chance(0.8 if grouped else 0.1):
-            selection = f"{names(self.some(columns, 1, 3))}, count(*), count({self.pick(columns).name})"
+            selection = f"{selected}, count(*), count({self.pick(columns).name})"
         else:
-            selection = "*" if self.chance(0.5) else names(self.some(columns, 1, 4))
+            selection = "*" if self.chance(0.5) else selected
         statement = f"SELECT {selection} FROM t{self.where(relations)}" + (self.group_by(keyed) if grouped else "")
         if self.clustering and self.chance(0.3 if keyed else 0.01):
             reverse = self.chance(0.7)
@@ -432,7 +435,7 @@ class Workload(Writes):
             if self.chance(probability):
                 statement += f" {clause} " + self.constant(self.pick(["1", "2", "3", "5"] * 10 + ["0"]), 0.05)
         statement += " ALLOW FILTERING" * self.chance(0.95 if filtering else 0.05)
-        paged = self.chance(0.5) and not (distinct and grouped)  # [group-by-paging]
+        paged = self.chance(0.5) and not (grouped and (distinct or not self.clustering))  # [group-by-paging]
         return step(statement, *[f"page {self.pick([1, 1, 2, 3, 100])}"] * paged)
 
 
@@ -450,6 +453,5 @@ def generate(rng):
         write = table.write()
         if table.clustering and " IF " in write and not re.search(r"\bc0\b", write):
             write += " /* no clustering */"  # [cas-static-first-row]
-        # Conditions ignore the request's clock [cas-clock].
-        yield step(write, *["elapse 500"] * (table.timestamped and table.chance(0.08)))
+        yield step(write, *["elapse 500"] * (table.expiring and table.chance(0.1)))
         yield step(table.dump(whole_table=" IN " in write or "BATCH" in write or table.prepared))

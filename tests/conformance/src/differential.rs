@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer};
 
 use crate::Result;
 use crate::case::{Case, Outcome};
-use crate::session::Session;
+use crate::session::{OVERSIZED_PAGE, Session};
 
 /// Later differences in a case are usually consequences of the first ones.
 const MAX_REPORTS_PER_CASE: usize = 3;
@@ -99,7 +99,9 @@ pub fn compare(
     for mut step in case.steps {
         step.header = true;
         let (request, is_read) = (step.request(), step.cql.starts_with("SELECT"));
-        let expected = cassandra.execute(&step)?;
+        let mut expected = cassandra.execute(&step)?;
+        // Only Helenus is held to the page size (`group-by-paging`).
+        expected.0.retain(|line| !line.starts_with(OVERSIZED_PAGE));
         stats.statements += 1;
         stats.succeeded += usize::from(expected.error_class().is_none());
         // A write that only Helenus accepts would make the data diverge.

@@ -15,6 +15,8 @@ use crate::{Result, value};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 const MAX_PAGES: usize = 2000;
+/// Starts the result line that reports a page with more rows than requested.
+pub(crate) const OVERSIZED_PAGE: &str = "oversized page";
 
 pub(crate) struct Session {
     stream: TcpStream,
@@ -133,7 +135,7 @@ impl Session {
                 other => return Err(format!("unexpected response: {other:?}").into()),
             };
             if step.page_size.is_some_and(|size| page.len() > size as usize) {
-                lines.push(format!("oversized page of {} rows", page.len()));
+                lines.push(format!("{OVERSIZED_PAGE} of {} rows", page.len()));
             }
             let columns = page.metadata.columns.as_deref().ok_or("rows without metadata")?;
             for row in page.iter() {
