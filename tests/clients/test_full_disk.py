@@ -1,7 +1,7 @@
 """The disk of one node of three gets full, and has room again: clients notice nothing, the node says so,
 and has everything soon afterwards.
 
-The node's directory is on a small tmpfs: where none can be mounted, this is NOT RUN and says so.
+The node's directory is on a small tmpfs. If mounting fails, the test is skipped, or fails when CI is set.
 FULL_SECONDS (5 unless told) is how long clients go on while the disk is full.
 """
 
@@ -34,7 +34,8 @@ class SmallDisk:
             ["mount", "-t", "tmpfs", "-o", f"size={mebibytes}m", "tmpfs", path], capture_output=True, text=True,
         )
         if done.returncode != 0:
-            pytest.skip(f"NOT RUN: a full disk needs a tmpfs, and none can be mounted here: {done.stderr.strip()}")
+            abort = pytest.fail if os.environ.get("CI") else pytest.skip
+            abort(f"cannot mount a tmpfs: {done.stderr.strip()}")
         self.path, self.ballast = path, path / "ballast"
 
     def fill(self):

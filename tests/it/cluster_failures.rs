@@ -224,7 +224,6 @@ async fn fill_for_a_while(disk: &SmallDisk<'_>, victim: &Node, load: &Load) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_fails_is_hardly_noticed_and_gets_what_it_has_missed() {
     let cluster = Cluster::new(SMALL);
-    let disk = SmallDisk::mount(&cluster.dirs[VICTIM], 64);
     let mut nodes = cluster.start([0, 1, 2], Duration::ZERO);
     let mut victim = nodes.remove(VICTIM);
     let load = Load::start(&cluster, &nodes).await;
@@ -247,13 +246,27 @@ async fn a_node_that_fails_is_hardly_noticed_and_gets_what_it_has_missed() {
     victim.resume();
     load.outlives("a pause", &victim).await;
 
-    if let Some(disk) = &disk {
-        fill_for_a_while(disk, &victim, &load).await;
-        load.outlives("a full disk", &victim).await;
-    } else {
-        eprintln!("not run: a full disk, since a tmpfs cannot be mounted here");
-    }
+    verify_and_stop(load, nodes, victim).await;
+}
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires permission to mount file systems"]
+async fn replica_with_full_disk_catches_up_without_disrupting_clients() {
+    let cluster = Cluster::new(SMALL);
+    let disk = SmallDisk::mount(&cluster.dirs[VICTIM], 64);
+    let mut nodes = cluster.start([0, 1, 2], Duration::ZERO);
+    let victim = nodes.remove(VICTIM);
+    let load = Load::start(&cluster, &nodes).await;
+    load.await_more(100).await;
+
+    fill_for_a_while(&disk, &victim, &load).await;
+    load.outlives("a full disk", &victim).await;
+
+    verify_and_stop(load, nodes, victim).await;
+}
+
+/// Checks that every acknowledged row is readable through every node, then stops the cluster.
+async fn verify_and_stop(load: Load, nodes: Vec<Node>, victim: Node) {
     let Seen { keys, errors, .. } = load.stop().await;
     eprintln!("{} rows, {} errors, the last: {:?}", keys.len(), errors.len(), errors.last());
     assert!(errors.len() < keys.len() / 4, "errors did not end");

@@ -4,6 +4,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use crate::full_disk::mount;
 use crate::process::{Node, TempDir};
 use crate::scylla_driver::session;
 
@@ -96,18 +97,11 @@ fn a_directory_that_may_not_be_written_is_refused_and_left_as_it_is() {
 struct ReadOnly(PathBuf);
 
 impl ReadOnly {
-    fn mount(path: &Path) -> Result<Self, String> {
-        let mount = |arguments: &[&str]| {
-            let mut command = Command::new("mount");
-            let output = command.args(arguments).arg(path).output();
-            let output = output.map_err(|error| error.to_string())?;
-            let said = String::from_utf8_lossy(&output.stderr).into_owned();
-            if output.status.success() { Ok(()) } else { Err(said) }
-        };
-        mount(&["--bind", &path.display().to_string()])?;
+    fn mount(path: &Path) -> Self {
+        mount(&["--bind", &path.display().to_string()], path);
         let mounted = ReadOnly(path.to_path_buf());
-        mount(&["-o", "remount,bind,ro"])?;
-        Ok(mounted)
+        mount(&["-o", "remount,bind,ro"], path);
+        mounted
     }
 }
 
@@ -119,18 +113,13 @@ impl Drop for ReadOnly {
 
 /// `src/node/tests/read_only.rs` has the same on a simulated disk, which needs no mount.
 #[test]
+#[ignore = "requires permission to mount file systems"]
 fn a_file_system_that_is_mounted_read_only_is_refused_with_what_to_do() {
     let dir = TempDir::new();
     filled(dir.path());
     let data = dir.path().join("data");
     let before = contents(&data);
-    let mounted = match ReadOnly::mount(&data) {
-        Ok(mounted) => mounted,
-        Err(error) => {
-            eprintln!("NOT RUN: nothing can be mounted read-only here: {error}");
-            return;
-        }
-    };
+    let mounted = ReadOnly::mount(&data);
     let (code, message) = Node::refused(dir.path(), &[]);
     assert_eq!(code, 1, "{message}");
     assert!(message.contains(&data.join("LOCK").display().to_string()), "{message}");

@@ -21,19 +21,20 @@ fn value(key: u32) -> Vec<u8> {
     value
 }
 
+/// Runs `mount` and panics if it fails. Tests that call this are `#[ignore]`d; CI includes them.
+pub(crate) fn mount(arguments: &[&str], path: &Path) {
+    let output = Command::new("mount").args(arguments).arg(path).output().unwrap();
+    assert!(output.status.success(), "mount failed: {}", String::from_utf8_lossy(&output.stderr));
+}
+
 /// A tmpfs on a directory, unmounted when dropped.
 pub(crate) struct SmallDisk<'a>(&'a TempDir);
 
 impl<'a> SmallDisk<'a> {
-    /// None where mounting is not allowed.
-    pub(crate) fn mount(dir: &'a TempDir, mebibytes: usize) -> Option<Self> {
+    pub(crate) fn mount(dir: &'a TempDir, mebibytes: usize) -> Self {
         let size = format!("size={mebibytes}m");
-        let mounted = Command::new("mount")
-            .args(["-t", "tmpfs", "-o", &size, "tmpfs"])
-            .arg(dir.path())
-            .output()
-            .is_ok_and(|output| output.status.success());
-        mounted.then_some(SmallDisk(dir))
+        mount(&["-t", "tmpfs", "-o", &size, "tmpfs"], dir.path());
+        SmallDisk(dir)
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -59,12 +60,10 @@ pub(crate) fn take_what_is_left(path: &Path) {
 }
 
 #[test]
+#[ignore = "requires permission to mount file systems"]
 fn a_full_disk_refuses_writes_serves_reads_and_forgets_nothing() {
     let dir = TempDir::new();
-    let Some(disk) = SmallDisk::mount(&dir, 32) else {
-        eprintln!("not run: a tmpfs cannot be mounted here");
-        return;
-    };
+    let disk = SmallDisk::mount(&dir, 32);
     let ballast = disk.path().join("ballast");
     std::fs::write(&ballast, vec![1; 12 * MIB]).unwrap();
     let settings = ["commit_log.segment_bytes=1MiB", "memtable.flush_bytes=512KiB"];

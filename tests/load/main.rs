@@ -197,52 +197,77 @@ fn active(report: &mut Report, runtime: &tokio::runtime::Runtime) {
     report.line("active", &figures, &holds);
 }
 
-/// Clients that ask for pages and never read them: memory is bounded, others are served.
+/// Probes two nodes concurrently, so that other load on the machine affects both alike.
+fn probe_with_control(node: &Node, control: &Node, keys: u64, seconds: f64) -> (Probe, Probe) {
+    std::thread::scope(|scope| {
+        let baseline = scope.spawn(|| probe(control, keys, seconds));
+        (probe(node, keys, seconds), baseline.join().unwrap())
+    })
+}
+
+/// Clients request pages and never read them. Memory stays bounded, and once backpressure has
+/// suspended them, point reads are about as fast as on an idle control node.
 fn unread(report: &mut Report, _: &tokio::runtime::Runtime) {
+    /// Latency relative to the control node.
+    const SLOWDOWN_MAX: f64 = 3.0;
+    /// p99 relative to the idle node while the scans still compete for CPU.
+    const ONSET_SLOWDOWN_MAX: f64 = 200.0;
+    /// Rounds allowed for backpressure to take effect. A stall persists through all of them.
+    const ROUNDS_MAX: usize = 30;
+
     let count = report.settings.size(1_000, 40);
-    let seconds = report.settings.size(10, 2) as f64;
+    let seconds = report.settings.size(10, 1) as f64;
     let rows = report.settings.size(20_000, 6_000);
-    let node = node_with_rows(&report.settings, rows);
+    let [node, control] = [(); 2].map(|()| node_with_rows(&report.settings, rows));
     let before = probe(&node, rows, seconds);
     let (memory, _) = node.memory();
-    let held = AtomicU64::new(0);
-    let beside = probe_beside(&node, rows, seconds, |ended| {
-        // Each asks for 100 pages of up to 1 MiB, and goes on asking.
-        let scan = query("SELECT * FROM load.t", 1, 1_000_000, None).repeat(100);
-        let mut streams: Vec<TcpStream> = (0..count)
-            .map(|_| {
-                let mut stream = TcpStream::connect(node.address).unwrap();
-                stream.write_all(&startup(STARTUP)).unwrap();
-                stream.write_all(&scan).unwrap();
-                stream.set_nonblocking(true).unwrap();
-                stream
-            })
-            .collect();
+    // Each client requests 100 pages of up to 1 MiB at a time.
+    let scan = query("SELECT * FROM load.t", 1, 1_000_000, None).repeat(100);
+    let streams: Vec<_> = (0..count).map(|_| Client::open(node.address).stream).collect();
+    streams.iter().for_each(|stream| stream.set_nonblocking(true).unwrap());
+    let onset = probe_beside(&node, rows, seconds, |ended| {
+        let mut offsets = vec![0; streams.len()];
         while !ended.load(Ordering::SeqCst) {
-            for stream in &mut streams {
-                // As much as the node takes, which is nothing after a while.
-                drop(stream.write(&scan));
+            for (mut stream, offset) in streams.iter().zip(&mut offsets) {
+                *offset = (*offset + stream.write(&scan[*offset..]).unwrap_or(0)) % scan.len();
             }
             std::thread::sleep(Duration::from_millis(100));
         }
-        held.store(node.memory().0, Ordering::SeqCst);
     });
-    let (_, peak) = node.memory();
-    let more = peak.saturating_sub(memory) as f64 / MIB;
-    let figures = format!(
-        "{count} clients that never read; {more:.0} MiB more at the peak, {:.0} MiB at the end; \
-         point reads p99 {:.2} ms before, {:.2} ms beside them",
-        held.load(Ordering::SeqCst).saturating_sub(memory) as f64 / MIB,
+    // Tail latency on a shared CI machine measures its scheduler.
+    let quantile = if report.judges_times() { 0.99 } else { 0.5 };
+    let (mut errors, mut slowdowns) = (before.errors + onset.errors, Vec::new());
+    let recovered = (0..ROUNDS_MAX).any(|_| {
+        let (loaded, baseline) = probe_with_control(&node, &control, rows, 1.0);
+        let slowdown = loaded.at(quantile) / baseline.at(quantile);
+        errors += loaded.errors + baseline.errors;
+        slowdowns.push(slowdown);
+        slowdown <= SLOWDOWN_MAX
+    });
+    let connected = connection_count(&node) - 1;
+    let more = node.memory().1.saturating_sub(memory) as f64 / MIB;
+    let summary = format!(
+        "{count} clients that never read, {connected} still connected; {more:.0} MiB more at the \
+         peak; point reads p99 {:.2} ms before, {:.2} ms at the onset; then p{:.0} relative to \
+         the control node, by round: {slowdowns:.1?}",
         before.at(0.99),
-        beside.at(0.99),
+        onset.at(0.99),
+        quantile * 100.0,
     );
+    let onset_is_bounded = onset.at(0.99) <= ONSET_SLOWDOWN_MAX * before.at(0.99);
     let holds = [
-        ("others are served", before.errors + beside.errors == 0),
+        ("no errors", errors == 0),
         ("memory is bounded", more <= IN_FLIGHT_MIB + SPARE_MIB),
-        // They keep the node as busy as they can until its memory is used up.
-        ("others are not stalled", !report.judges_times() || beside.at(0.99) <= 1_000.0),
+        ("onset latency is bounded", !report.judges_times() || onset_is_bounded),
+        ("latency recovers while the clients are connected", recovered && connected > count / 2),
     ];
-    report.line("unread", &figures, &holds);
+    report.line("unread", &summary, &holds);
+}
+
+/// Returns the number of client connections, including the one used for this query.
+fn connection_count(node: &Node) -> u64 {
+    let body = Client::open(node.address).run("SELECT count(*) FROM system_views.clients");
+    u64::from_be_bytes(*body.last_chunk().unwrap())
 }
 
 /// Connections that come and go as fast as they can: others are served, new ones get in.
@@ -269,8 +294,7 @@ fn storm(report: &mut Report, _: &tokio::runtime::Runtime) {
         }
     });
     std::thread::sleep(Duration::from_secs(1));
-    let left = Client::open(node.address).run("SELECT count(*) FROM system_views.clients");
-    let left = u64::from_be_bytes(left[left.len() - 8..].try_into().unwrap());
+    let left = connection_count(&node);
     let (_, peak) = node.memory();
     let slowest = slowest.load(Ordering::Relaxed) as f64 / 1e3;
     let figures = format!(

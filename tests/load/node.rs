@@ -15,8 +15,9 @@ pub(crate) struct Node {
 impl Node {
     /// Starts a node on an empty directory and waits until it serves.
     pub(crate) fn start(binary: &Path, settings: &[&str]) -> Self {
-        let dir = std::env::temp_dir().join(format!("helenus-load-{}", std::process::id()));
         let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let name = format!("helenus-load-{}-{}", std::process::id(), address.port());
+        let dir = std::env::temp_dir().join(name);
         let mut command = Command::new(binary);
         command.args(["serve", "--data-dir"]).arg(&dir);
         command.args(["--cql-port", &address.port().to_string(), "--set", "metrics.port=0"]);
