@@ -6,6 +6,8 @@ pub mod cluster;
 pub mod config;
 pub mod coordinator;
 pub mod error;
+#[cfg(feature = "fault-injection")]
+pub mod fault_injection;
 pub mod internode;
 pub mod node;
 pub mod query;

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use helenus_sim::cluster::{Fault, Options, Plant, Report, Work, run_plan, shrink};
 
 const USAGE: &str = "usage: helenus-sim SEED [--nodes N] [--schema|--claims] [--moves] \
-                     [--replication] [--disks] [--far] [--plant hints|log] [--shrink] [--quiet]";
+                     [--replication] [--disks] [--far] [--plant hints] [--shrink] [--quiet]";
 
 fn main() -> ExitCode {
     match run() {
@@ -37,7 +37,6 @@ fn run() -> Option<bool> {
             "--plant" => {
                 options.plant = match arguments.next()?.as_str() {
                     "hints" => Some(Plant::LostHints),
-                    "log" => Some(Plant::AnswerBeforeLog),
                     _ => return None,
                 }
             }
@@ -63,6 +62,7 @@ fn show(options: &Options, plan: &[Fault], report: &Report, quiet: bool) {
     println!("{options:?}");
     plan.iter().for_each(|fault| println!("{fault}"));
     println!("{} promises, trace {:016x}", report.promises, report.trace_hash);
+    println!("{}", report.coverage_summary());
     for violation in &report.violations {
         println!("VIOLATION: {violation}");
     }

@@ -13,6 +13,8 @@ use super::placement::{NodeNumber, PlacedRange, Placement, ReplicaNode};
 use super::read::{Contact, Contacts, Part, Planner, ReadOptions, ReplicatedRead, Speculation};
 use super::requests::Coordinator;
 use crate::error::{Error, Result};
+#[cfg(feature = "fault-injection")]
+use crate::fault_injection::InjectedFault;
 
 /// Asking another replica costs it and the network something: this node's disk has to be so many times
 /// slower, as powers of two. From 64 ms on, others are asked first.
@@ -69,6 +71,10 @@ impl Coordinator {
         command: &ReadCommand,
         asked: ReadRequested<'_>,
     ) -> Result<Option<Box<ReplicatedRead>>> {
+        #[cfg(feature = "fault-injection")]
+        if InjectedFault::RejectReads.is_active() {
+            return Err(Error::new(cql_lite::wire::ErrorKind::Bootstrapping, "injected fault"));
+        }
         match self.plan_read(command, &asked)? {
             ReadPlan::Here => Ok(None),
             ReadPlan::Replicas { parts, version } => {
@@ -232,6 +238,10 @@ impl Coordinator {
         for key in keys {
             let replicas = placement.replicas(key.token.0);
             let mut nodes = self.alive(placement, &replicas.natural);
+            #[cfg(feature = "fault-injection")]
+            if InjectedFault::PartitionReadFromPendingReplica.is_active() {
+                nodes.extend(self.alive(placement, &replicas.pending));
+            }
             placement.check_alive(level, needs, &nodes)?;
             nodes.sort_unstable();
             match asked.last_mut() {
@@ -267,6 +277,10 @@ impl Coordinator {
         for range in ranges {
             let Some((start, end)) = within(&range, start, end) else { continue };
             let mut nodes = self.alive(placement, &range.replicas.natural);
+            #[cfg(feature = "fault-injection")]
+            if InjectedFault::RangeReadFromPendingReplica.is_active() {
+                nodes.extend(self.alive(placement, &range.replicas.pending));
+            }
             placement.check_alive(level, needs, &nodes)?;
             nodes.sort_unstable();
             if let Some(Asked { partitions: Partitions::Range { end: before, .. }, nodes: had }) =

@@ -15,6 +15,8 @@ use super::write::WaitingWrites;
 use super::{batch_log, failure};
 use crate::cluster::metadata::Metadata;
 use crate::cluster::state::ClusterState;
+#[cfg(feature = "fault-injection")]
+use crate::fault_injection::InjectedFault;
 use crate::internode::{Answer, Failure, Incoming, Received, ReplyWriter, Verb};
 
 /// A node as a replica: all that other coordinators ask of it.
@@ -98,6 +100,11 @@ impl ReplicaWrites {
         reply: &mut ReplyWriter<'_>,
     ) -> Received {
         match apply(&self.engine, &self.metadata, &message.payload) {
+            #[cfg(feature = "fault-injection")]
+            Ok(position) if InjectedFault::RemoteAckBeforeCommitLog.is_active() => {
+                self.engine.write_out(position);
+                Received::NOW
+            }
             Ok(position) => Received::Answered { hold_until: Some(position.0) },
             Err(failure) if is_full(&failure) => {
                 Received::Pending(Box::pin(self.later(message.clone(), version, apply)))

@@ -30,6 +30,8 @@ use super::placement::{NodeNumber, Placement, Replicas};
 use super::requests::{Coordinator, Peers};
 use crate::cluster::state::ClusterState;
 use crate::error::{Error, Result};
+#[cfg(feature = "fault-injection")]
+use crate::fault_injection::InjectedFault;
 use crate::internode::{Request, Responses, Verb};
 
 use across::Across;
@@ -121,6 +123,10 @@ impl Asked {
     async fn outcome(mut self: Box<Self>) -> Result<Option<LogPosition>> {
         loop {
             match self.decided().await {
+                #[cfg(feature = "fault-injection")]
+                Outcome::Fulfilled if InjectedFault::LocalAckBeforeCommitLog.is_active() => {
+                    return Ok(None);
+                }
                 Outcome::Fulfilled => return Ok(self.position),
                 Outcome::Failed(error) => return Err(error),
                 Outcome::Hinted => {
@@ -205,6 +211,10 @@ impl Coordinator {
         options: WriteOptions,
         mut locks: Option<PartitionGuard>,
     ) -> Result<Written> {
+        #[cfg(feature = "fault-injection")]
+        if InjectedFault::RejectWrites.is_active() {
+            return Err(Error::new(ErrorKind::Bootstrapping, "injected fault"));
+        }
         self.check_open()?;
         match self.write_now(records, decided_at, options, &mut locks) {
             Err(error) if error.is_overload() => {

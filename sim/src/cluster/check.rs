@@ -5,13 +5,11 @@ use std::time::Duration;
 
 use cql_lite::wire::Consistency;
 
-use super::oracle::Strength;
+use super::oracle::{Strength, Value};
 use super::workload::{Inspector, TABLES};
-use super::{Cluster, HEAL_MAX, Kinds, MOVES_MAX, Options, STEP, Work, claims};
+use super::{Cluster, HEAL_MAX, MOVES_MAX, STEP, Work, claims};
 use crate::workload::locked;
 
-/// How long hints may take once all nodes are up.
-const HINTS_MAX: Duration = Duration::from_secs(60);
 /// How long batches may take that were left behind, once all nodes are up.
 const BATCHES_MAX: Duration = Duration::from_secs(60);
 /// How long something may wait in a node of which clients want nothing any more: longer than any
@@ -98,7 +96,7 @@ impl Cluster {
             self.await_replicated()?;
         }
         let probes = match self.options.work {
-            Work::Everything => PROBES,
+            Work::Everything | Work::UniqueKeys => PROBES,
             Work::Schema | Work::Claims => &PROBES[..1],
         };
         for node in self.members() {
@@ -121,12 +119,17 @@ impl Cluster {
     /// Looks at every promise when all is quiet.
     pub(super) fn judge(&self) -> Result<(), String> {
         locked(&self.oracle).set_owners_change(false);
+        if matches!(self.options.work, Work::Everything | Work::UniqueKeys) {
+            // These run first because the reads at ALL below trigger read repair.
+            self.judge_replicas()?;
+            if !locked(&self.oracle).violations().is_empty() {
+                return Ok(());
+            }
+            self.await_hint_convergence()?;
+        }
         if self.options.work == Work::Everything {
             self.keep_reads_at_home()?;
-            if self.options.kinds != Kinds::All {
-                self.await_hints()?;
-            }
-            self.judge_replicas()?;
+            self.agree_on_metadata()?;
             self.judge_rows()?;
             self.judge_batches()?;
             self.purge()?;
@@ -173,18 +176,16 @@ impl Cluster {
         self.agree_on_metadata()?;
         let mut replicas_of: BTreeMap<u64, Vec<usize>> = BTreeMap::new();
         let mut keys_of: BTreeMap<usize, Vec<u64>> = BTreeMap::new();
+        let ownership = self.current_ownership()?;
         for key in locked(&self.oracle).keys() {
-            let replicas = self.replicas_of(key)?;
+            let replicas = ownership.replicas(key).into_iter().map(|host| self.node_number(host));
+            let replicas = replicas.collect::<Result<Vec<_>, _>>()?;
             replicas.iter().for_each(|node| keys_of.entry(*node).or_default().push(key));
             replicas_of.insert(key, replicas);
         }
         let mut rows = BTreeMap::new();
         for (node, keys) in keys_of {
-            let own = self.insist(&format!("reading node {node} at ONE"), || {
-                let (shared, keys) = (self.shared(), keys.clone());
-                async move { Inspector::connect(shared, node).await?.own_rows(&keys).await }
-            })?;
-            rows.insert(node, own);
+            rows.insert(node, self.read_local_rows(node, &keys)?);
         }
         for (key, replicas) in replicas_of {
             let value = |node: &usize| rows.get(node).and_then(|own| own.get(&key)).cloned();
@@ -309,41 +310,16 @@ impl Cluster {
         }
     }
 
-    /// Where no process has lost what it knew, hints alone bring every replica up to date.
-    fn await_hints(&self) -> Result<(), String> {
-        // With more nodes than replicas, ONE may be answered by any of these; and hints of a node
-        // that has left have left with it, and a failing disk ends with a restart.
-        let Options { nodes, moves, disks, replication, .. } = self.options;
-        if nodes > 3 || moves || disks || replication {
-            return Ok(());
-        }
-        let end = self.now() + HINTS_MAX;
-        loop {
-            let mut behind = None;
-            for node in self.members() {
-                let shared = self.shared();
-                let own = self.block_on(&format!("reading node {node} at ONE"), async move {
-                    Inspector::connect(shared, node).await?.rows(Consistency::One).await
-                })?;
-                let oracle = locked(&self.oracle);
-                let value = |key: u64| own.get(&key).cloned().flatten();
-                let old =
-                    oracle.keys().into_iter().find(|key| !oracle.is_current(*key, &value(*key)));
-                if let Some(key) = old {
-                    let (value, promised) = (value(key), oracle.promised(key));
-                    behind = Some(format!(
-                        "node {node} has {value:?} for key {key}, of which {promised} was promised"
-                    ));
-                }
-            }
-            match behind {
-                None => return Ok(()),
-                Some(behind) if self.now() > end => {
-                    return Err(format!("hints have not brought everything: {behind}"));
-                }
-                Some(_) => self.run_for(PAUSE)?,
-            }
-        }
+    /// Reads `keys` from one of their replicas without contacting any other node.
+    pub(super) fn read_local_rows(
+        &self,
+        node: usize,
+        keys: &[u64],
+    ) -> Result<BTreeMap<u64, Value>, String> {
+        self.insist(&format!("reading node {node} at NODE_LOCAL"), || {
+            let (shared, keys) = (self.shared(), keys.to_vec());
+            async move { Inspector::connect(shared, node).await?.own_rows(&keys).await }
+        })
     }
 
     /// What waits in a node has its bounds, whatever the others do.
@@ -390,6 +366,9 @@ impl Cluster {
         for machine in &self.machines {
             let Some(node) = machine.node() else { continue };
             let state = node.metadata().state();
+            if state.schema.keyspace("sim").is_some() {
+                locked(&self.ownerships).insert(state.owners_version, state.clone());
+            }
             let mut metadata = locked(&self.metadata);
             if let Some(known) = metadata.get(&state.version) {
                 // Encoding costs, and most looks find nothing new.

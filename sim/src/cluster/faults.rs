@@ -80,8 +80,7 @@ impl fmt::Display for Fault {
 pub enum Kinds {
     /// Nothing goes wrong.
     None,
-    /// Nothing of what a process knows is lost: pauses and the network. Then hints alone must
-    /// bring every replica up to date.
+    /// No process crashes.
     NothingIsLost,
     /// Everything.
     All,

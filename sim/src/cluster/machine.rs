@@ -1,6 +1,8 @@
 //! One machine of a simulated cluster: a disk, an address, a clock, and the lives of its node.
 
+use std::cell::{Cell, RefCell};
 use std::net::{IpAddr, SocketAddr};
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -8,6 +10,7 @@ use std::time::Duration;
 
 use helenus::config::{Config, DurabilityMode};
 use helenus::node::{Doom, Node, Serving, World};
+use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::disk::{CutOptions, Disk, FaultyDisk};
 use helenus_platform::net::{Network, SimNetwork};
 use helenus_platform::random::{Random, SeededRandom};
@@ -15,6 +18,7 @@ use helenus_platform::runtime::{SimGroup, SimRuntime};
 
 use super::Options;
 use super::disorder::{Disorder, DisorderedNetwork};
+use super::hints::HINT_PERSIST_TIME;
 use super::planted::{Plant, PlantedDisk};
 use crate::workload::locked;
 
@@ -90,6 +94,12 @@ pub(crate) struct Machine {
     disk_fails: Arc<AtomicBool>,
     /// Messages of other nodes come in disorder.
     disorder: Arc<AtomicBool>,
+    stream_bytes_per_second: usize,
+    clock: Arc<ManualClock>,
+    /// Start of the first pause or disk fault, either of which can delay hint flushes.
+    first_stall: Cell<Option<Duration>>,
+    /// Periods whose writes may have had unpersisted hints when the process died.
+    hint_loss_windows: RefCell<Vec<Range<Duration>>>,
 }
 
 /// The address of a node.
@@ -102,6 +112,7 @@ impl Machine {
     pub(crate) fn new(
         number: usize,
         options: &Options,
+        clock: &Arc<ManualClock>,
         runtime: &SimRuntime,
         network: &SimNetwork,
         random: &dyn Random,
@@ -124,6 +135,10 @@ impl Machine {
             is_to_leave: Arc::default(),
             disk_fails: Arc::default(),
             disorder: Arc::default(),
+            stream_bytes_per_second: options.stream_bytes_per_second,
+            clock: clock.clone(),
+            first_stall: Cell::default(),
+            hint_loss_windows: RefCell::default(),
         }
     }
 
@@ -142,6 +157,7 @@ impl Machine {
             // Small, so that reads wait for the disk and overlap.
             block_cache_bytes: 4 << 10,
             fetch_threads: 2,
+            copy_bytes_per_second: self.stream_bytes_per_second,
             send_queue_bytes: SEND_QUEUE_BYTES,
             // Waits for a flush inside a statement, which one thread cannot.
             auto_snapshot: false,
@@ -294,6 +310,7 @@ impl Machine {
     pub(crate) fn fail_disk(&self, fail: impl FnOnce(&FaultyDisk)) {
         if self.is_member() {
             self.disk_fails.store(true, Ordering::SeqCst);
+            self.record_stall();
             fail(&self.disk);
         }
     }
@@ -314,7 +331,24 @@ impl Machine {
         self.die();
     }
 
+    pub(crate) fn record_stall(&self) {
+        self.first_stall.set(self.first_stall.get().or(Some(self.clock.monotonic())));
+    }
+
+    fn record_hint_loss(&self) {
+        let now = self.clock.monotonic();
+        let start = self.first_stall.get().unwrap_or(now).saturating_sub(HINT_PERSIST_TIME);
+        self.hint_loss_windows.borrow_mut().push(start..now);
+    }
+
+    /// Returns whether hints for a write coordinated during `in_flight` may have been lost.
+    pub(crate) fn may_have_lost_hints(&self, in_flight: &Range<Duration>) -> bool {
+        let windows = self.hint_loss_windows.borrow();
+        windows.iter().any(|window| window.start <= in_flight.end && in_flight.start <= window.end)
+    }
+
     fn die(&self) {
+        self.record_hint_loss();
         self.network.kill(self.ip);
         self.group.kill();
         // After its tasks: nothing of it runs any more when the node's own parts are dropped.
@@ -356,6 +390,9 @@ impl Machine {
 
     /// Tries to start a node that has left; [`Self::has_left`] must be true again then.
     pub(crate) fn start_after_leaving(&self) {
+        if self.has_failed() {
+            self.record_hint_loss();
+        }
         self.network.kill(self.ip);
         self.group.kill();
         let mut place = locked(&self.place);

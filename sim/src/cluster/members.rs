@@ -1,17 +1,45 @@
 //! Who belongs to the simulated cluster: nodes that join and leave while clients are at work.
 
-use helenus::cluster::ring::{ReplicaMap, Strategy};
+use std::sync::Arc;
+
+use helenus::cluster::ring::{ReplicaMap, Ring, Strategy};
+use helenus::cluster::state::ClusterState;
 use helenus_storage::sstable::murmur3_token;
 
-use super::faults::REPLICAS_MAX;
 use super::machine::Machine;
 use super::workload::partition_key;
 use super::{Cluster, MOVES_MAX, STEP};
+use crate::workload::locked;
+
+/// Natural replicas of the workload's keyspace at one metadata version.
+pub(super) struct Ownership {
+    ring: Arc<Ring>,
+    map: ReplicaMap,
+}
+
+impl Ownership {
+    fn new(state: &ClusterState) -> Result<Self, String> {
+        let keyspace = state.schema.keyspace("sim").ok_or("keyspace sim does not exist")?;
+        // The previous replication settings apply until streaming completes.
+        let previous = state.moving.get(&keyspace.id);
+        let strategy = Strategy::parse(previous.unwrap_or(&keyspace.options.replication));
+        let strategy = strategy.map_err(|error| error.to_string())?;
+        let map = ReplicaMap::new(state.ring.clone(), &strategy, None);
+        Ok(Ownership { ring: state.ring.clone(), map })
+    }
+
+    /// Returns the host ids of the replicas of `key`.
+    pub(super) fn replicas(&self, key: u64) -> Vec<[u8; 16]> {
+        let token = murmur3_token(&partition_key(key).to_be_bytes());
+        let members = self.map.replicas(token.0).iter().filter_map(|at| self.ring.member(*at));
+        members.map(|member| member.host_id).collect()
+    }
+}
 
 impl Cluster {
-    /// Replicas of each row, at first and at most.
+    /// Returns the initial replication factor.
     pub(super) fn replicas(&self) -> usize {
-        self.options.nodes.min(REPLICAS_MAX)
+        self.options.nodes.min(self.options.replication_factor)
     }
 
     /// Numbers of the nodes that belong to the cluster, or are about to.
@@ -64,26 +92,20 @@ impl Cluster {
         }
     }
 
-    /// The nodes that have the partition of this key, by the ring and the replication of now.
-    pub(super) fn replicas_of(&self, key: u64) -> Result<Vec<usize>, String> {
-        let asked = self.machines.get(self.any_member()).and_then(Machine::node);
-        let state = asked.ok_or("a node has gone")?.metadata().state();
-        let keyspace = state.schema.keyspace("sim").ok_or("the keyspace has gone")?;
-        // As long as data is on the move, rows are where the replication before said.
-        let moving = state.moving.get(&keyspace.id);
-        let strategy = Strategy::parse(moving.unwrap_or(&keyspace.options.replication));
-        let strategy = strategy.map_err(|error| error.to_string())?;
-        let ring = state.ring.clone();
-        let map = ReplicaMap::new(ring.clone(), &strategy, None);
-        let token = murmur3_token(&partition_key(key).to_be_bytes());
-        let hosts = map.replicas(token.0).iter().filter_map(|index| ring.member(*index));
-        let number = |host: [u8; 16]| {
-            let is_it = |machine: &&Machine| {
-                machine.node().is_some_and(|node| node.identity().host_id == host)
-            };
-            let found = self.machines.iter().find(is_it).map(|machine| machine.number);
-            found.ok_or_else(|| format!("the ring has a member that is not there: {host:02x?}"))
-        };
-        hosts.map(|member| number(member.host_id)).collect()
+    pub(super) fn current_ownership(&self) -> Result<Ownership, String> {
+        let node = self.machines.get(self.any_member()).and_then(Machine::node);
+        Ownership::new(&node.ok_or("a member is down")?.metadata().state())
+    }
+
+    /// Returns every ownership observed since the keyspace was created.
+    pub(super) fn ownership_history(&self) -> Result<Vec<Ownership>, String> {
+        locked(&self.ownerships).values().map(|state| Ownership::new(state)).collect()
+    }
+
+    pub(super) fn node_number(&self, host: [u8; 16]) -> Result<usize, String> {
+        let is_host =
+            |machine: &Machine| machine.node().is_some_and(|node| node.identity().host_id == host);
+        let number = self.machines.iter().position(is_host);
+        number.ok_or_else(|| format!("ring member {host:02x?} is not running"))
     }
 }

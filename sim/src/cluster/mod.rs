@@ -2,17 +2,7 @@
 //! that speak the native protocol, and faults drawn from the seed. Then all faults are off: the
 //! cluster must heal, and every promise is looked at.
 //!
-//! What is checked: what `oracle` says of every answer, and `own_table` of those about a table
-//! that one client makes, alters, truncates and drops while it uses it; that what waits in a node
-//! never takes more than it may, and does not wait for ever; that afterwards every node serves
-//! within [`HEAL_MAX`], every move is over, and the keyspace has the replication that was ordered
-//! last; that of what was promised at QUORUM a majority of the replicas has every row, by the ring
-//! and the replication of then; that one read at ALL of everything leaves all replicas alike; that
-//! within a minute a logged batch of which anything is there is there as a whole; that hints alone
-//! bring them up to date where no process lost its memory; that all of this is still so when every
-//! node has compacted its tables after `gc_grace_seconds` and has no tombstones left; that no two nodes ever had different
-//! metadata of one version, and all have the same in the end, with every table and column that was
-//! made.
+//! `docs/testing.md` lists the invariants.
 //!
 //! A node that is away, or cut off, does not hear of changes of the schema. Until it does, it may
 //! refuse statements about what it does not know; no other node may.
@@ -24,6 +14,7 @@ mod claims;
 mod client;
 mod disorder;
 mod faults;
+mod hints;
 mod levels;
 mod log;
 mod machine;
@@ -31,10 +22,12 @@ mod members;
 mod oracle;
 mod own_table;
 mod planted;
+mod progress;
 mod purge;
 mod replication;
 mod workload;
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 use std::io::ErrorKind;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -42,6 +35,8 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use helenus::cluster::state::ClusterState;
+use helenus::config::Config;
 use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::disk::CutOptions;
 use helenus_platform::net::{Delays, SimNetwork};
@@ -49,7 +44,9 @@ use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::runtime::{Runtime, SimRuntime};
 
 pub use faults::{Fault, Kinds, What};
+pub use hints::HintCoverage;
 pub use planted::Plant;
+pub use progress::Progress;
 
 use crate::workload::locked;
 use levels::Levels;
@@ -80,8 +77,12 @@ pub const HEAL_MAX: Duration = Duration::from_secs(60);
 pub struct Options {
     /// Decides everything that is left to chance.
     pub seed: u64,
-    /// How many nodes: 1 to 5. Each row is on three of them, or on all if there are fewer.
+    /// Initial number of nodes: 1 to 5.
     pub nodes: usize,
+    /// Initial replication factor, capped at `nodes`.
+    pub replication_factor: usize,
+    /// Inbound streaming throttle of each node.
+    pub stream_bytes_per_second: usize,
     /// Clients at work.
     pub clients: u64,
     /// How long faults are made.
@@ -114,6 +115,8 @@ pub enum Work {
     Schema,
     /// Claims of keys that several want, with IF NOT EXISTS, and nothing else.
     Claims,
+    /// QUORUM reads and writes of keys that are written once, with a fixed coordinator per client.
+    UniqueKeys,
 }
 
 impl Options {
@@ -128,6 +131,8 @@ impl Options {
         Self {
             seed,
             nodes,
+            replication_factor: faults::REPLICAS_MAX,
+            stream_bytes_per_second: Config::default().copy_bytes_per_second,
             clients: 4,
             duration: Duration::from_secs(12),
             kinds,
@@ -172,10 +177,27 @@ pub struct Report {
     pub trace_hash: u64,
     /// Promises that clients were given.
     pub promises: u64,
+    /// Successful requests in the fault phase. A random plan can legitimately prevent all of them.
+    pub progress_during_faults: Progress,
+    /// `None` if hint convergence was not checked: the run failed earlier, or its workload is
+    /// [`Work::Schema`] or [`Work::Claims`].
+    pub hint_coverage: Option<HintCoverage>,
     /// Promises that were broken.
     pub violations: Vec<String>,
     /// What happened, line by line, with the simulated time.
     pub history: Vec<String>,
+}
+
+impl Report {
+    /// Describes what the run exercised and what it left unchecked.
+    #[must_use]
+    pub fn coverage_summary(&self) -> String {
+        let progress = self.progress_during_faults;
+        match self.hint_coverage {
+            Some(hints) => format!("{progress:?} during faults, {hints:?}"),
+            None => format!("{progress:?} during faults, hint convergence NOT CHECKED"),
+        }
+    }
 }
 
 /// Runs one simulation with the faults that its seed decides.
@@ -203,6 +225,8 @@ pub fn run_plan(options: &Options, plan: &[Fault]) -> Report {
     Report {
         trace_hash: cluster.runtime.trace_hash(),
         promises: oracle.promises(),
+        progress_during_faults: cluster.progress_during_faults.get(),
+        hint_coverage: cluster.hint_coverage.get(),
         violations: oracle.violations().to_vec(),
         history: cluster.log.lines(),
     }
@@ -259,6 +283,10 @@ struct Cluster {
     /// Metadata by their version, as any node had them.
     metadata: Mutex<BTreeMap<u64, Vec<u8>>>,
     compared: Mutex<Duration>,
+    /// A metadata snapshot for each observed `owners_version`.
+    ownerships: Mutex<BTreeMap<u64, Arc<ClusterState>>>,
+    progress_during_faults: Cell<Progress>,
+    hint_coverage: Cell<Option<HintCoverage>>,
 }
 
 impl Cluster {
@@ -268,7 +296,7 @@ impl Cluster {
         let runtime = SimRuntime::new(random.next_u64(), clock.clone());
         let shared: Arc<dyn Runtime> = Arc::new(runtime.clone());
         let network = SimNetwork::new(random.next_u64(), shared, clock.clone());
-        let machine = |number| Machine::new(number, options, &runtime, &network, &random);
+        let machine = |number| Machine::new(number, options, &clock, &runtime, &network, &random);
         // The only replica that has acknowledged something may be none in the end.
         let forgets_weak = options.replication || (options.far && options.moves);
         let mut oracle = Oracle::new(forgets_weak);
@@ -281,6 +309,9 @@ impl Cluster {
             orders: Arc::default(),
             metadata: Mutex::default(),
             compared: Mutex::default(),
+            ownerships: Mutex::default(),
+            progress_during_faults: Cell::default(),
+            hint_coverage: Cell::default(),
             random,
             clock,
             runtime,
@@ -298,6 +329,7 @@ impl Cluster {
             nodes: self.machines.iter().map(Machine::window).collect(),
             levels: Levels::new(&self.options, self.replicas()),
             work: self.options.work,
+            initial_nodes: self.options.nodes,
             stop: Arc::default(),
             working: Arc::default(),
         }
@@ -320,9 +352,12 @@ impl Cluster {
             let client = ClientTask::new(number, self.random.next_u64(), shared.clone());
             self.runtime.spawn("client", Box::pin(client.work()));
         }
+        self.await_progress("before faults")?;
         self.make_faults(plan)?;
+        self.progress_during_faults.set(self.take_progress());
         self.heal();
         self.await_healed()?;
+        self.await_progress("after healing")?;
         shared.stop.store(true, Ordering::SeqCst);
         // Each has an answer to wait for, and then looks back at all that it was promised.
         let end = self.now() + 2 * HEAL_MAX;
@@ -423,7 +458,10 @@ impl Cluster {
                 self.join_network(*node);
                 machine.start();
             }
-            (What::Pause(_), true) => machine.group.pause(),
+            (What::Pause(_), true) => {
+                machine.record_stall();
+                machine.group.pause();
+            }
             (What::Pause(_), false) => machine.group.resume(),
             (What::Isolate(node), true) => self.network.isolate(ip(*node)),
             (What::Isolate(node), false) => self.join_network(*node),
@@ -446,7 +484,10 @@ impl Cluster {
             (What::WrongClock(_, micros), false) => machine.group.step_wall(-micros),
             (What::Drift(_, rate), true) => machine.group.set_drift(*rate),
             (What::Drift(..), false) => machine.group.set_drift(0),
-            (What::SlowDisk(_, most), true) => machine.group.set_worker_delay(*most),
+            (What::SlowDisk(_, most), true) => {
+                machine.record_stall();
+                machine.group.set_worker_delay(*most);
+            }
             (What::SlowDisk(..), false) => machine.group.set_worker_delay(Duration::ZERO),
             (What::FullDisk(_), true) => machine.fail_disk(|disk| disk.set_full(true)),
             (What::FullDisk(_), false) => machine.disk.set_full(false),

@@ -10,6 +10,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::claims::Claims;
+use super::hints::AcknowledgedWrite;
+use super::progress::Progress;
 
 /// A value: `None` is no row.
 pub(crate) type Value = Option<String>;
@@ -105,6 +107,8 @@ pub(crate) struct Oracle {
     owners_change: bool,
     /// Keys that several clients want.
     pub(crate) claims: Claims,
+    pub(crate) progress: Progress,
+    pub(crate) acknowledged_writes: Vec<AcknowledgedWrite>,
     violations: Vec<String>,
     promises: u64,
 }
@@ -320,8 +324,13 @@ impl Oracle {
 
     /// Whether `value` is what a replica may have that has got everything that was promised.
     pub(crate) fn is_current(&self, number: u64, value: &Value) -> bool {
+        self.is_at_least(number, value, self.promised(number))
+    }
+
+    /// Returns whether `value` was written at `timestamp` or later.
+    pub(crate) fn is_at_least(&self, number: u64, value: &Value, timestamp: Timestamp) -> bool {
         let Some(key) = self.keys.get(&number) else { return value.is_none() };
-        key.explain(value, self.promised(number)).is_some()
+        key.explain(value, timestamp).is_some()
     }
 
     /// The newest write of a key that a quorum was promised to have.
@@ -331,8 +340,7 @@ impl Oracle {
 
     /// Whether `value` is what one of a quorum of replicas may have.
     pub(crate) fn keeps_quorum(&self, number: u64, value: &Value) -> bool {
-        let Some(key) = self.keys.get(&number) else { return value.is_none() };
-        key.explain(value, key.floor(Strength::Quorum)).is_some()
+        self.is_at_least(number, value, self.promised_at_quorum(number))
     }
 
     pub(crate) fn keys(&self) -> Vec<u64> {

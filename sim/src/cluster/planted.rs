@@ -9,8 +9,6 @@ use helenus_platform::disk::{Disk, DiskLock, Entry, FaultyDisk, File, LockError}
 /// A fault that is planted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Plant {
-    /// The commit log is never synced, and answers are given as if it were.
-    AnswerBeforeLog,
     /// Hints are written to nowhere.
     LostHints,
 }
@@ -19,7 +17,6 @@ impl Plant {
     /// The directory of the files that it is about.
     fn dir(self) -> &'static str {
         match self {
-            Plant::AnswerBeforeLog => "log",
             Plant::LostHints => "hints",
         }
     }
@@ -116,10 +113,7 @@ impl File for PlantedFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        match self.plant {
-            Plant::AnswerBeforeLog => Ok(()),
-            Plant::LostHints => self.file.sync_data(),
-        }
+        self.file.sync_data()
     }
 
     fn len(&self) -> io::Result<u64> {

@@ -2,6 +2,7 @@
 
 mod claims;
 mod schema;
+mod unique_keys;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -17,6 +18,7 @@ use helenus_platform::runtime::{Runtime, SimRuntime};
 
 use super::Work;
 use super::client::{Client, Failed, How};
+use super::hints::AcknowledgedWrite;
 use super::levels::Levels;
 use super::log::Log;
 use super::machine::{self, Window};
@@ -41,6 +43,7 @@ const OWN_WORK: u64 = 53;
 const SCHEMA_WORK: u64 = 54;
 /// Stands for a claim: none of those that are drawn.
 const CLAIM: u64 = 100;
+const UNIQUE_KEYS: u64 = 101;
 /// The first of those that stand for reads of one row.
 const READ_WORK: u64 = 57;
 /// How far clients' clocks are apart, in microseconds.
@@ -65,6 +68,7 @@ pub(crate) struct Shared {
     pub(crate) nodes: Vec<Window>,
     pub(crate) levels: Levels,
     pub(crate) work: Work,
+    pub(crate) initial_nodes: usize,
     pub(crate) stop: Arc<AtomicBool>,
     /// Clients that are still at work.
     pub(crate) working: Arc<AtomicUsize>,
@@ -132,13 +136,16 @@ fn bigint(bytes: Option<&[u8]>) -> Option<u64> {
     bytes.and_then(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes)
 }
 
-/// What rows of `p, c, v` say of keys.
+/// Collects values by key from rows of `p, c, v` or `k, v`.
 fn read_rows(rows: &Rows, found: &mut BTreeMap<u64, Value>) {
     for row in rows.iter() {
-        let at = |index: usize| row.get(index).copied().flatten();
-        let (Some(p), Some(c)) = (bigint(at(0)), bigint(at(1))) else { continue };
-        let value = at(2).map(|text| String::from_utf8_lossy(text).into_owned());
-        found.insert(p * ROWS_PER_PARTITION + c, value);
+        let (key, value) = match row[..] {
+            [p, c, v] => (bigint(p).zip(bigint(c)).map(|(p, c)| p * ROWS_PER_PARTITION + c), v),
+            [k, v] => (bigint(k), v),
+            _ => continue,
+        };
+        let Some(key) = key else { continue };
+        found.insert(key, value.map(|text| String::from_utf8_lossy(text).into_owned()));
     }
 }
 
@@ -173,6 +180,7 @@ impl ClientTask {
                 Work::Everything => (self.random.below(100), 60_000),
                 Work::Schema => (SCHEMA_WORK, 600_000),
                 Work::Claims => (CLAIM, 100_000),
+                Work::UniqueKeys => (UNIQUE_KEYS, 60_000),
             };
             let pause = Duration::from_micros(self.random.below(pause_max));
             self.shared.runtime.sleep(pause).await;
@@ -187,6 +195,7 @@ impl ClientTask {
                 84..92 => self.read_partition().await,
                 92..96 => self.read_counter().await,
                 CLAIM => self.claim().await,
+                UNIQUE_KEYS => self.use_unique_keys().await,
                 _ => self.scan().await,
             }
         }
@@ -221,8 +230,11 @@ impl ClientTask {
         if let Some((node, _)) = &self.connection {
             return Ok(*node);
         }
-        let nodes = self.shared.nodes.len() as u64;
-        let node = usize::try_from(self.random.below(nodes)).unwrap_or(0);
+        let node = match self.shared.work {
+            Work::UniqueKeys => self.number % self.shared.initial_nodes as u64,
+            _ => self.random.below(self.shared.nodes.len() as u64),
+        };
+        let node = usize::try_from(node).unwrap_or(0);
         self.connect_to(node).await?;
         Ok(node)
     }
@@ -267,6 +279,9 @@ impl ClientTask {
         let at = name(how.consistency);
         let began = self.shared.clock.monotonic();
         let answer = client.query(text, how).await;
+        if answer.is_ok() {
+            locked(&self.shared.oracle).progress.record_success(text);
+        }
         let took = self.shared.clock.monotonic().saturating_sub(began).as_secs_f64();
         let said = match &answer {
             Ok(rows) if rows.is_empty() => "ok".to_owned(),
@@ -298,17 +313,29 @@ impl ClientTask {
             true => Levels::draw(&self.random),
             false => Levels::draw_for_write(&self.random),
         };
+        self.write_at(text, write, consistency).await;
+    }
+
+    async fn write_at(&mut self, text: &str, write: Write, consistency: Consistency) {
+        let started = self.shared.clock.monotonic();
         let how = How { timestamp: Some(write.timestamp), ..How::at(consistency) };
         let answer = self.ask(text, how).await;
         let mut oracle = locked(&self.shared.oracle);
         match answer {
             Ok(_) => {
-                if let Some(strength) = self.shared.levels.strength(consistency) {
+                let strength = self.shared.levels.strength(consistency);
+                if let Some(strength) = strength {
                     oracle.acknowledge(&write, strength);
                 }
+                oracle.acknowledged_writes.push(AcknowledgedWrite {
+                    write,
+                    coordinator: self.connection.as_ref().map_or(0, |(node, _)| *node),
+                    in_flight: started..self.shared.clock.monotonic(),
+                    reached_quorum: strength >= Some(Strength::Quorum),
+                });
             }
             Err(Failed::Refused(_)) => oracle.refuse(&write),
-            Err(_) if is_batch => oracle.give_up_batch(write),
+            Err(_) if write.keys.len() > 1 => oracle.give_up_batch(write),
             Err(_) => {}
         }
     }
@@ -474,16 +501,11 @@ impl Inspector {
             read_rows(&self.ask(&text, level).await?, &mut found);
         }
         let quiet = self.ask("SELECT k, v FROM sim.quiet", level).await?;
-        for row in quiet.iter() {
-            let at = |index: usize| row.get(index).copied().flatten();
-            let Some(key) = bigint(at(0)) else { continue };
-            found.insert(key, at(1).map(|text| String::from_utf8_lossy(text).into_owned()));
-        }
+        read_rows(&quiet, &mut found);
         Ok(found)
     }
 
-    /// What the node itself has of these keys, each of which it is a replica of: at ONE, it reads
-    /// a single partition from its own engine.
+    /// Reads `keys` from the node's local storage. The node must be a replica of each.
     pub(crate) async fn own_rows(&mut self, keys: &[u64]) -> Result<BTreeMap<u64, Value>, String> {
         let mut found = BTreeMap::new();
         for key in keys {
@@ -493,7 +515,7 @@ impl Inspector {
                 let (p, c) = (key / ROWS_PER_PARTITION, key % ROWS_PER_PARTITION);
                 format!("SELECT v FROM sim.rows WHERE p = {p} AND c = {c}")
             };
-            let rows = self.ask(&text, Consistency::One).await?;
+            let rows = self.ask(&text, Consistency::NodeLocal).await?;
             let value = rows.iter().next().and_then(|row| row.first().copied().flatten());
             found.insert(*key, value.map(|text| String::from_utf8_lossy(text).into_owned()));
         }

@@ -1,45 +1,46 @@
-//! Whole clusters: the same seed is the same run, and promises are kept whatever goes wrong.
-//!
-//! `SIM_SEEDS=500 SIM_FIRST=1000 cargo test -p helenus-sim cluster` tries so many seeds from there
-//! on; `SIM_SEED=7` tries only that one. A failure prints the seed and the end of its history;
-//! `cargo run -p helenus-sim --bin helenus-sim -- 7 --shrink` prints all of it.
+//! Cluster scenarios with random fault plans. `docs/testing.md` explains how to select and replay
+//! seeds.
 #![expect(clippy::print_stdout, reason = "a failure is told with its history")]
 
 use std::time::Duration;
 
-use helenus_sim::cluster::{Options, Plant, Report, Work, run};
+use helenus_sim::cluster::{Fault, Options, Progress, Report, Work, run, run_plan};
+
+use crate::{env_number, seeds};
 
 /// How long faults are made where it does not matter which.
 const SHORT: Duration = Duration::from_secs(4);
 /// Lines of the history that a failure prints.
 const LINES: usize = 40;
 
-fn number(name: &str) -> Option<u64> {
-    std::env::var(name).ok().and_then(|text| text.parse().ok())
-}
-
-/// Seeds of a run: few, unless somebody asks for more.
-fn seeds(few: u64) -> std::ops::Range<u64> {
-    if let Some(seed) = number("SIM_SEED") {
-        return seed..seed + 1;
-    }
-    let first = number("SIM_FIRST").unwrap_or(0);
-    first..first + number("SIM_SEEDS").unwrap_or(few)
-}
-
-fn try_seeds(few: u64, with: impl Fn(Options) -> Options) {
-    let mut failed = Vec::new();
-    for seed in seeds(few) {
+fn try_seeds(default_count: u64, with: impl Fn(Options) -> Options) {
+    assert_passes(seeds(default_count).map(|seed| {
         let options = with(Options::new(seed));
-        let report = run(&options);
-        println!("seed {seed}: {} promises, {:?}", report.promises, report.violations.first());
+        let plan = options.plan();
+        (options, plan)
+    }));
+}
+
+/// Asserts that no run violates an invariant, and that the runs together are not vacuous.
+pub(crate) fn assert_passes(runs: impl Iterator<Item = (Options, Vec<Fault>)>) {
+    let lines = if env_number("SIM_SEED").is_some() { usize::MAX } else { LINES };
+    let (mut failed, mut progress) = (Vec::new(), Progress::default());
+    for (options, plan) in runs {
+        let report = run_plan(&options, &plan);
+        println!("seed {}: {}", options.seed, report.coverage_summary());
+        progress.reads += report.progress_during_faults.reads;
+        progress.writes += report.progress_during_faults.writes;
         if !report.violations.is_empty() {
-            let end = report.history.len().saturating_sub(LINES);
-            report.history[end..].iter().for_each(|line| println!("{line}"));
+            let start = report.history.len().saturating_sub(lines);
+            report.history[start..].iter().for_each(|line| println!("{line}"));
             failed.push((options, report.violations));
+        } else if !matches!(options.work, Work::Schema | Work::Claims) {
+            let checked = report.hint_coverage.map_or(0, |hints| hints.checked);
+            assert!(checked > 0, "the hint convergence check covered no write: {options:?}");
         }
     }
     assert!(failed.is_empty(), "{failed:#?}");
+    assert!(progress.is_sufficient(), "no progress during faults on any seed: {progress:?}");
 }
 
 /// What comes of it twice.
@@ -49,6 +50,7 @@ fn run_twice(options: &Options) -> Report {
         assert_eq!(one, other);
     }
     assert_eq!(first, second);
+    assert!(first.violations.is_empty(), "{:#?}", first.violations);
     first
 }
 
@@ -106,23 +108,4 @@ fn disks_fail_and_nothing_is_lost() {
 #[test]
 fn disks_fail_while_nodes_join_and_leave() {
     try_seeds(3, |options| Options { disks: true, moves: true, ..options });
-}
-
-fn noticed(plant: Plant, within: u64) -> Option<u64> {
-    let notices = |seed: &u64| {
-        let options = Options { plant: Some(plant), ..Options::new(*seed) };
-        !run(&options).violations.is_empty()
-    };
-    (0..within).find(notices)
-}
-
-#[test]
-fn lost_hints_are_noticed() {
-    assert!(noticed(Plant::LostHints, 30).is_some(), "hints were lost and nobody noticed");
-}
-
-#[test]
-fn an_answer_before_the_log_is_noticed() {
-    let seed = noticed(Plant::AnswerBeforeLog, 30);
-    assert!(seed.is_some(), "answers were given too early and nobody noticed");
 }

@@ -2,6 +2,7 @@
 //! noticed.
 
 mod cluster;
+mod directed;
 
 use helenus::config::DurabilityMode;
 use helenus_sim::{Options, Plant, run};
@@ -9,10 +10,18 @@ use helenus_sim::{Options, Plant, run};
 const MODES: [DurabilityMode; 3] =
     [DurabilityMode::Group, DurabilityMode::Periodic, DurabilityMode::Batch];
 
-/// Seeds of a run; `SIM_SEEDS=1000` makes it a long one.
-fn seeds(few: u64) -> std::ops::Range<u64> {
-    let many = std::env::var("SIM_SEEDS").ok().and_then(|text| text.parse().ok());
-    0..many.unwrap_or(few)
+#[expect(clippy::expect_used, reason = "a mistyped seed must fail the test")]
+fn env_number(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|text| text.parse().expect(name))
+}
+
+/// Returns `SIM_SEEDS` seeds starting at `SIM_FIRST`, or only `SIM_SEED`.
+fn seeds(default_count: u64) -> std::ops::Range<u64> {
+    if let Some(seed) = env_number("SIM_SEED") {
+        return seed..seed + 1;
+    }
+    let first = env_number("SIM_FIRST").unwrap_or(0);
+    first..first + env_number("SIM_SEEDS").unwrap_or(default_count)
 }
 
 #[test]
@@ -33,13 +42,14 @@ fn promises_are_kept_in_every_mode() {
             promises += report.promises;
         }
     }
-    assert!(promises > 2_000, "the clients did next to nothing: {promises} promises");
+    let minimum = 333 * seeds(6).count() as u64;
+    assert!(promises > minimum, "the clients did next to nothing: {promises} promises");
 }
 
 #[test]
 fn an_answer_before_the_watermark_is_noticed() {
     let plant = Some(Plant::AnswerBeforeWatermark);
     let noticed =
-        seeds(15).find(|seed| !run(Options { plant, ..Options::new(*seed) }).violations.is_empty());
+        (0..15).find(|seed| !run(Options { plant, ..Options::new(*seed) }).violations.is_empty());
     assert!(noticed.is_some(), "answers were given too early and nobody noticed");
 }

@@ -1,0 +1,96 @@
+//! Hint convergence check: every acknowledged write reaches every replica without read repair.
+//!
+//! Hinted handoff does not guarantee this for all writes. Each pair of a written row and one of
+//! its final replicas is either checked or counted under its exemption in [`HintCoverage`].
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
+
+use super::Cluster;
+use super::oracle::{Timestamp, Write};
+use crate::workload::locked;
+
+/// Covers a timed-out delivery (10 s), the longest retry backoff (10 s) and a margin.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
+/// Time for a healthy coordinator to persist a hint: the 2 s write timeout, the 1 s flush
+/// interval and a margin.
+pub(super) const HINT_PERSIST_TIME: Duration = Duration::from_secs(4);
+
+/// Coverage of the hint convergence check, in pairs of an acknowledged row write and a replica.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HintCoverage {
+    /// The replica was required to hold the write or a newer one.
+    pub checked: u64,
+    /// The coordinator crashed or its disk failed, possibly before it persisted the hint.
+    pub unchecked_coordinator_failed: u64,
+    /// The write was acknowledged below QUORUM and the replica acquired the range during the run.
+    /// Streaming reads from a quorum, which may lack the write.
+    pub unchecked_new_replica: u64,
+}
+
+#[derive(Debug)]
+pub(crate) struct AcknowledgedWrite {
+    pub(crate) write: Write,
+    pub(crate) coordinator: usize,
+    pub(crate) in_flight: Range<Duration>,
+    pub(crate) reached_quorum: bool,
+}
+
+/// The minimum timestamp required, by node and key.
+type RequiredWrites = BTreeMap<usize, BTreeMap<u64, Timestamp>>;
+
+impl Cluster {
+    pub(super) fn await_hint_convergence(&self) -> Result<(), String> {
+        let (mut missing, coverage) = self.required_writes()?;
+        self.hint_coverage.set(Some(coverage));
+        let deadline = self.now() + CONVERGENCE_TIMEOUT;
+        loop {
+            for (node, required) in &mut missing {
+                let keys: Vec<u64> = required.keys().copied().collect();
+                let rows = self.read_local_rows(*node, &keys)?;
+                let oracle = locked(&self.oracle);
+                required.retain(|key, timestamp| {
+                    !oracle.is_at_least(*key, &rows.get(key).cloned().flatten(), *timestamp)
+                });
+            }
+            missing.retain(|_, required| !required.is_empty());
+            if missing.is_empty() {
+                return Ok(());
+            }
+            if self.now() > deadline {
+                return Err(format!(
+                    "hints did not converge; missing timestamps by node and key: {missing:?}"
+                ));
+            }
+            self.run_for(POLL_INTERVAL)?;
+        }
+    }
+
+    fn required_writes(&self) -> Result<(RequiredWrites, HintCoverage), String> {
+        let (mut required, mut coverage) = (RequiredWrites::new(), HintCoverage::default());
+        let history = self.ownership_history()?;
+        let current = self.current_ownership()?;
+        for acknowledged in &locked(&self.oracle).acknowledged_writes {
+            let AcknowledgedWrite { write, coordinator, in_flight, reached_quorum } = acknowledged;
+            let coordinator = self.machines.get(*coordinator).ok_or("unknown coordinator")?;
+            for (key, _) in &write.keys {
+                for host in current.replicas(*key) {
+                    let is_new = || history.iter().any(|past| !past.replicas(*key).contains(&host));
+                    if coordinator.may_have_lost_hints(in_flight) {
+                        coverage.unchecked_coordinator_failed += 1;
+                    } else if !reached_quorum && is_new() {
+                        coverage.unchecked_new_replica += 1;
+                    } else {
+                        coverage.checked += 1;
+                        let keys = required.entry(self.node_number(host)?).or_default();
+                        let timestamp = keys.entry(*key).or_default();
+                        *timestamp = write.timestamp.max(*timestamp);
+                    }
+                }
+            }
+        }
+        Ok((required, coverage))
+    }
+}

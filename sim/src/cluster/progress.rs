@@ -1,0 +1,57 @@
+//! Liveness check: a cluster that rejects every request violates no safety invariant, so the
+//! workload must also succeed.
+
+use std::time::Duration;
+
+use super::{Cluster, STEP};
+use crate::workload::locked;
+
+/// Long enough for a request and a connection attempt to time out first.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Successful workload requests. Requests issued by the checkers are not counted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Progress {
+    /// Successful `SELECT` pages and conditional writes.
+    pub reads: u64,
+    /// Acknowledged data modifications.
+    pub writes: u64,
+}
+
+impl Progress {
+    const MINIMUM: u64 = 10;
+
+    /// Returns whether enough reads and enough writes succeeded to count as progress.
+    #[must_use]
+    pub fn is_sufficient(self) -> bool {
+        self.reads.min(self.writes) >= Self::MINIMUM
+    }
+
+    pub(super) fn record_success(&mut self, statement: &str) {
+        let verb = statement.split(' ').next().unwrap_or_default();
+        self.reads += u64::from(verb == "SELECT" || statement.ends_with("IF NOT EXISTS"));
+        self.writes += u64::from(matches!(verb, "INSERT" | "UPDATE" | "DELETE" | "BEGIN"));
+    }
+}
+
+impl Cluster {
+    /// Returns the progress since the previous call.
+    pub(super) fn take_progress(&self) -> Progress {
+        std::mem::take(&mut locked(&self.oracle).progress)
+    }
+
+    /// Runs the workload on a healthy cluster until it has made progress.
+    pub(super) fn await_progress(&self, phase: &str) -> Result<(), String> {
+        let deadline = self.now() + PROGRESS_TIMEOUT;
+        self.take_progress();
+        while !locked(&self.oracle).progress.is_sufficient() {
+            if self.now() > deadline {
+                let progress = self.take_progress();
+                return Err(format!("no progress {phase}: {progress:?} in {PROGRESS_TIMEOUT:?}"));
+            }
+            self.run_for(STEP)?;
+        }
+        self.take_progress();
+        Ok(())
+    }
+}

@@ -1,0 +1,29 @@
+//! Workload for directed scenarios. Each key is written once at QUORUM, so no overwrite can mask
+//! a lost write. Only a client's first keys are read, so read repair cannot mask one either.
+
+use cql_lite::wire::Consistency;
+use helenus_platform::random::Random;
+
+use super::{ClientTask, FIRST_QUIET, QUIET_PER_CLIENT, insert_text};
+
+const READ_KEYS_PER_CLIENT: u64 = 12;
+
+impl ClientTask {
+    pub(super) async fn use_unique_keys(&mut self) {
+        let first = FIRST_QUIET + self.number * QUIET_PER_CLIENT;
+        if self.written < READ_KEYS_PER_CLIENT || self.random.chance(0.3) {
+            let (key, value) = (first + self.written, Some("v".to_owned()));
+            self.written += 1;
+            let text = insert_text(key, &value);
+            let write = self.new_write(vec![(key, value)]);
+            return self.write_at(&text, write, Consistency::Quorum).await;
+        }
+        let key = first + self.random.below(READ_KEYS_PER_CLIENT);
+        let restriction = match self.random.chance(0.5) {
+            true => format!("k = {key}"),
+            false => format!("token(k) >= token({key}) AND token(k) <= token({key})"),
+        };
+        let text = format!("SELECT k, v FROM sim.quiet WHERE {restriction}");
+        self.read(&text, &[key], Consistency::Quorum).await;
+    }
+}
