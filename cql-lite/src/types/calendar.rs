@@ -8,7 +8,7 @@ pub const DAY_NANOS: i64 = DAY_MILLIS * 1_000_000;
 pub const DATE_EPOCH: u32 = 1 << 31;
 
 /// Days of 400 years, after which the calendar repeats.
-const CYCLE_DAYS: i64 = 146_097;
+pub(super) const CYCLE_DAYS: i64 = 146_097;
 /// Days from 0000-03-01 to 1970-01-01.
 const EPOCH_FROM_MARCH_0: i64 = 719_468;
 

@@ -151,7 +151,8 @@ impl Decimal {
         let drop = digits - precision;
         let unscaled = divide_half_up(&self.unscaled, &power_of_ten(drop));
         match self.scale.checked_sub(drop as i32) {
-            Some(scale) => Decimal { unscaled, scale },
+            // A carry adds a digit: 999 becomes 100 tens.
+            Some(scale) => Decimal { unscaled, scale }.rounded(precision.max(1)),
             None => self.clone(),
         }
     }

@@ -316,20 +316,36 @@ impl CqlType {
         )
     }
 
+    /// Returns whether values of `other` are valid for this type and sort the same way.
+    fn is_order_compatible_with(&self, other: &CqlType) -> bool {
+        use CqlType::*;
+        match (self, other) {
+            (Blob, Ascii | Text) | (Text, Ascii) => true,
+            (List(_) | Set(_) | Map(..) | Tuple(_), _) => {
+                let (own, others) = (self.children(), other.children());
+                std::mem::discriminant(self) == std::mem::discriminant(other)
+                    && own.len() >= others.len()
+                    && own.iter().zip(others).all(|(a, b)| a.is_order_compatible_with(b))
+            }
+            _ => self == other,
+        }
+    }
+
     /// Bytes of `other` are valid values of this type and mean the same: Cassandra's
     /// `isValueCompatibleWith`.
     pub fn is_value_compatible_with(&self, other: &CqlType) -> bool {
         use CqlType::*;
         let (this, other) = (self.unfrozen(), other.unfrozen());
         match (this, other) {
-            (Blob, _) => !matches!(other, Counter),
+            (Blob, _) => true,
             (Text, Ascii) | (Uuid, Timeuuid) => true,
-            (Varint, Int | Bigint | Timestamp | Smallint | Tinyint) => true,
+            (Varint, Int | Bigint | Timestamp) => true,
             (Bigint, Timestamp) | (Timestamp, Bigint) | (Time, Bigint) => true,
             (Date, Int) => true,
-            (List(a), List(b)) | (Set(a), Set(b)) => a.is_value_compatible_with(b),
+            (List(a), List(b)) => a.is_value_compatible_with(b),
+            (Set(a), Set(b)) => a.is_order_compatible_with(b),
             (Map(k, v), Map(k2, v2)) => {
-                k.is_value_compatible_with(k2) && v.is_value_compatible_with(v2)
+                k.is_order_compatible_with(k2) && v.is_value_compatible_with(v2)
             }
             (Tuple(a), Tuple(b)) => {
                 a.len() >= b.len() && a.iter().zip(b).all(|(x, y)| x.is_value_compatible_with(y))

@@ -222,6 +222,22 @@ fn mathematics() {
 }
 
 #[test]
+fn decimal_functions_handle_extreme_exponents() {
+    let decimal = |name, text| call(name, &[(CqlType::Decimal, text)]);
+    assert!(decimal("exp", "1e2000000000").is_err());
+    assert!(decimal("exp", "-1e12").is_err());
+    assert_eq!(decimal("exp", "1e-2000000000").unwrap(), format!("1.{}", "0".repeat(31)));
+    assert_eq!(decimal("log10", "2e2000000000").unwrap(), "2000000000.3010299956639811952137");
+}
+
+#[test]
+fn concatenation_is_bounded() {
+    let add = operation(Operator::Add, &CqlType::Text, &CqlType::Text).unwrap();
+    let half = vec![0; 33 << 20];
+    assert!(add.call(&[Some(&half), Some(&half)], &World).is_err());
+}
+
+#[test]
 fn blobs_change_only_their_type() {
     use CqlType::*;
     assert_eq!(call("int_as_blob", &[(Int, "1")]).as_deref(), Ok("0x00000001"));

@@ -120,12 +120,12 @@ fn rows(response: Response) -> Option<Rows> {
 /// Each of them is a value that a driver can read.
 fn cells(rows: &Rows, statement: &str) -> Cells {
     let columns = rows.metadata.columns.as_deref().expect("nobody asked to leave them out");
-    // Of a collection these give lists with nulls in them, as in Cassandra, which nobody may write.
-    let may_hold_nulls =
-        ["ttl", "writetime"].iter().any(|name| statement.to_lowercase().contains(name));
     let checked = |row: Vec<Option<&[u8]>>| {
-        for (cell, column) in row.iter().zip(columns).filter(|_| !may_hold_nulls) {
-            if let Some(Err(error)) = cell.map(|cell| validate(&column.ty, cell)) {
+        for (cell, column) in row.iter().zip(columns) {
+            // Selected collections such as `ttl(m)` and `[a, b]` can contain nulls, as in Cassandra.
+            if let Some(Err(error)) = cell.map(|cell| validate(&column.ty, cell))
+                && error.message != "Null value read when not allowed"
+            {
                 panic!("{statement}: {cell:?} in {column:?}: {error}");
             }
         }

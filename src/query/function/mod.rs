@@ -1,26 +1,21 @@
 //! Calls of functions: which one is meant, and calling it. The functions themselves are
 //! cql-lite's; only `token` needs to know a table.
 
-mod arithmetic;
 mod term;
 
 use std::fmt::{self, Display, Write};
 use std::sync::Arc;
 
+use cql_lite::ast::{self, ArithmeticOperator};
 use cql_lite::types::error::ValueErrorKind;
-use cql_lite::types::functions::{self, Argument, ArgumentKind, ScalarFunction, time};
+use cql_lite::types::functions::arithmetic::Operator;
+use cql_lite::types::functions::{self, Argument, ScalarFunction, time};
 use cql_lite::types::{CqlType, partition_key};
 use helenus_platform::codec::Put;
 use helenus_platform::murmur3;
 use helenus_platform::random::Random;
 
 use crate::error::{Error, ErrorKind, Result};
-
-pub(crate) use arithmetic::{negation, operation, operator};
-pub(crate) use term::{
-    argument_kind, compile_arithmetic, compile_cast, compile_negation, compile_term,
-    term_assignment,
-};
 
 /// The most bytes that a message quotes of an argument.
 const QUOTED_BYTES_MAX: usize = 1000;
@@ -158,6 +153,33 @@ pub(crate) struct Call<A> {
     pub(crate) arguments: Vec<A>,
 }
 
+/// Returns the name of the function that implements an operator.
+pub(crate) fn operator_function(operator: ArithmeticOperator) -> &'static str {
+    let operator = match operator {
+        ArithmeticOperator::Add => Operator::Add,
+        ArithmeticOperator::Subtract => Operator::Subtract,
+        ArithmeticOperator::Multiply => Operator::Multiply,
+        ArithmeticOperator::Divide => Operator::Divide,
+        ArithmeticOperator::Modulo => Operator::Modulo,
+    };
+    operator.function()
+}
+
+/// Returns the name of the function that implements a cast.
+pub(crate) fn cast_function(target: ast::NativeType) -> String {
+    format!("cast_as_{}", target.name())
+}
+
+/// Returns the unqualified name of a native function. All of them are in the `system` keyspace.
+pub(crate) fn native_name(name: &ast::QualifiedName) -> Result<&str> {
+    match &name.keyspace {
+        Some(keyspace) if keyspace.as_str() != "system" => {
+            Err(Error::invalid(format!("Unknown function '{name}'")))
+        }
+        _ => Ok(name.name.as_str()),
+    }
+}
+
 /// What a call of `name` means. `receiver`: the type that is wanted, if that is known;
 /// `partition_key`: the types of the table's key.
 pub(crate) fn resolve(
@@ -171,7 +193,10 @@ pub(crate) fn resolve(
     }
     match functions::resolve(name, arguments, receiver)? {
         Some(function) => Ok(Function::Scalar(Arc::new(function))),
-        None => Err(Error::invalid(format!("Unknown function '{name}'"))),
+        None => Err(Error::invalid(match (name.strip_prefix("cast_as_"), arguments) {
+            (Some(ty), [argument]) => format!("{} cannot be cast to {ty}", argument.text),
+            _ => format!("Unknown function '{name}'"),
+        })),
     }
 }
 
@@ -184,9 +209,7 @@ fn resolve_token(arguments: &[Argument], partition_key: &[CqlType]) -> Result<Fu
         )));
     }
     for (index, (argument, ty)) in arguments.iter().zip(partition_key).enumerate() {
-        if let ArgumentKind::Typed(given) = &argument.kind
-            && !ty.is_value_compatible_with(given)
-        {
+        if !argument.fits(ty) {
             return Err(Error::invalid(format!(
                 "Type error: {} cannot be passed as argument {index} of function system.token of \
                  type {ty}",

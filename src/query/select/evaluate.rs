@@ -6,6 +6,7 @@ use std::cmp::Ordering;
 use cql_lite::types::functions::aggregates::Aggregate;
 use cql_lite::types::order::compare;
 use cql_lite::types::{CqlType, frames};
+use helenus_platform::codec::Put;
 use helenus_platform::random::Random;
 
 use crate::error::{Error, Result};
@@ -38,6 +39,25 @@ impl BoundTerms {
         }
     }
 
+    /// Binds the key of an element or a bound of a slice. An unset bound leaves the slice open.
+    fn push_key(
+        &mut self,
+        term: &Term,
+        is_bound: bool,
+        environment: &Environment<'_>,
+    ) -> Result<()> {
+        let selection = if is_bound { "slice" } else { "element" };
+        let invalid =
+            |what| Error::invalid(format!("Invalid {what} value for {selection} selection"));
+        self.values.push(match term.evaluate(environment)? {
+            Bound::Bytes(bytes) => Some(bytes.into_owned()),
+            Bound::Unset if is_bound => None,
+            Bound::Unset => return Err(invalid("unset")),
+            Bound::Null => return Err(invalid("null")),
+        });
+        Ok(())
+    }
+
     fn collect(&mut self, selector: &Selector, environment: &Environment<'_>) -> Result<()> {
         match selector {
             Selector::Info { part: Some(part), .. } => self.collect(part, environment),
@@ -52,11 +72,11 @@ impl BoundTerms {
             Selector::Field { base, .. } => self.collect(base, environment),
             Selector::Element { base, key, .. } => {
                 self.collect(base, environment)?;
-                self.push(key, environment)
+                self.push_key(key, false, environment)
             }
             Selector::Slice { base, from, to, .. } => {
                 self.collect(base, environment)?;
-                from.iter().chain(to).try_for_each(|term| self.push(term, environment))
+                from.iter().chain(to).try_for_each(|term| self.push_key(term, true, environment))
             }
             Selector::Aggregate { argument, .. } => match argument {
                 Some(argument) => self.collect(argument, environment),
@@ -135,12 +155,7 @@ impl<'a> Evaluator<'a> {
                     values.push(self.value(part, next)?);
                 }
                 let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();
-                let bytes = assemble(ty, &values)?;
-                // A tuple has the types of its parts; those of the others are merely compatible.
-                if !matches!(ty.unfrozen(), CqlType::Tuple(_)) {
-                    cql_lite::types::validate(ty, &bytes)?;
-                }
-                Ok(Some(Cow::Owned(bytes)))
+                Ok(Some(Cow::Owned(composite(ty, &values)?)))
             }
             Selector::Field { base, index, .. } => {
                 let value = self.value(base, next)?;
@@ -173,6 +188,31 @@ impl<'a> Evaluator<'a> {
     pub(super) fn bounds(&self, low: bool, high: bool, next: &mut usize) -> Bounds<'a> {
         let mut bound = |given: bool| if given { self.term(next) } else { None };
         Bounds { low: bound(low), high: bound(high) }
+    }
+}
+
+/// Serializes a selected literal. Unlike in a stored collection, the elements of a list and the
+/// values of a map may be null.
+fn composite(ty: &CqlType, parts: &[Option<&[u8]>]) -> Result<Vec<u8>> {
+    let pack = |count: usize, parts: &[Option<&[u8]>]| {
+        let mut out = Vec::new();
+        out.put_i32_be(count as i32);
+        parts.iter().for_each(|part| frames::put_framed(&mut out, *part));
+        out
+    };
+    match ty.unfrozen() {
+        CqlType::List(_) => Ok(pack(parts.len(), parts)),
+        CqlType::Map(key, _) if parts.iter().step_by(2).all(Option::is_some) => {
+            let order = |[a, _]: &[Option<&[u8]>; 2], [b, _]: &[Option<&[u8]>; 2]| {
+                compare(key, a.unwrap_or_default(), b.unwrap_or_default())
+            };
+            // Reversed, so that the last of several equal keys wins.
+            let mut entries: Vec<_> = parts.as_chunks::<2>().0.iter().rev().copied().collect();
+            entries.sort_by(order);
+            entries.dedup_by(|a, b| order(a, b).is_eq());
+            Ok(pack(entries.len(), entries.as_flattened()))
+        }
+        _ => assemble(ty, parts),
     }
 }
 

@@ -11,6 +11,7 @@ mod columns;
 mod evaluate;
 mod execute;
 mod literal;
+mod name;
 mod paging;
 mod prepare;
 mod selector;

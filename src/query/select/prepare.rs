@@ -15,7 +15,7 @@ use crate::schema::{ColumnKind, KeyspaceKind, Table};
 use super::SelectPlan;
 use super::aggregate::{Aggregates, group_key};
 use super::columns::NeededColumns;
-use super::selector::{Selector, SelectorCompiler, result_name};
+use super::selector::{Selector, SelectorCompiler};
 use super::sort::SortColumn;
 
 /// Plans a SELECT on a table; `text` is the whole statement's.
@@ -39,7 +39,7 @@ pub(crate) fn prepare(
     if statement.distinct {
         check_distinct(table, statement, &outputs, &restrictions)?;
     }
-    let mut selectors = SelectorCompiler { terms: compiler, table, aggregates: 0 };
+    let mut selectors = SelectorCompiler::new(compiler, table);
     let group_by = group_key(&mut selectors, statement, &restrictions)?;
     let aggregates = (aggregate_count > 0 || group_by.is_some()).then_some(Aggregates { group_by });
     check_limits(statement, aggregates.as_ref())?;
@@ -104,14 +104,14 @@ fn selection(
         }
         Selection::List(list) => list,
     };
-    let mut selectors = SelectorCompiler { terms: compiler, table, aggregates: 0 };
+    let mut selectors = SelectorCompiler::new(compiler, table);
     let mut outputs = Vec::with_capacity(list.len());
     let mut names = Vec::with_capacity(list.len());
     for selected in list {
         let output = selectors.compile(&selected.selector, None)?;
         names.push(match &selected.alias {
             Some(alias) => alias.name.clone(),
-            None => result_name(&selected.selector, &output),
+            None => selectors.name(&selected.selector).to_string(),
         });
         outputs.push(output);
     }

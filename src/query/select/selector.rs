@@ -1,17 +1,17 @@
-//! What is selected, compiled: expressions over columns, with their types and their names.
+//! Compiles the expressions of a selection clause into typed selectors.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
+use std::slice;
 
-use cql_lite::ast::{self, CellInfoKind, PathStep, SelectorSequence};
+use cql_lite::ast::{self, CellInfoKind, PathStep};
 use cql_lite::types::CqlType;
 use cql_lite::types::functions::aggregates::{AggregateFunction, Aggregation};
-use cql_lite::types::functions::{Argument, ArgumentKind, cast};
+use cql_lite::types::functions::arithmetic::NEGATE;
+use cql_lite::types::functions::{Argument, ArgumentKind};
 use cql_lite::types::text::exact_type;
 
 use crate::error::{Error, Result};
-use crate::query::function::{
-    Call, Function, argument_kind, negation, operation, operator, quoted, resolve,
-};
+use crate::query::function::{Call, cast_function, native_name, operator_function, quoted};
 use crate::query::restriction::{ColumnRef, find_column};
 use crate::query::term::{Receiver, Term, TermCompiler};
 use crate::query::type_name;
@@ -93,8 +93,6 @@ pub(crate) enum Selector {
         argument: Option<Box<Selector>>,
         /// Its place among the plan's aggregates.
         index: usize,
-        /// The name it was called by.
-        name: String,
     },
 }
 
@@ -108,7 +106,7 @@ impl Selector {
             | Selector::Field { ty, .. }
             | Selector::Element { ty, .. }
             | Selector::Slice { ty, .. } => ty.clone(),
-            Selector::Aggregate { function, .. } => function.returns.clone().frozen(),
+            Selector::Aggregate { function, .. } => function.returns.clone(),
             Selector::Call(call) => call.function.returns().clone(),
             Selector::Info { kind, list, .. } => {
                 let ty = match kind {
@@ -127,9 +125,15 @@ pub(super) struct SelectorCompiler<'c, 's> {
     pub(super) table: &'c Table,
     /// The aggregates met so far.
     pub(super) aggregates: usize,
+    /// Line and column of each cast to the type of its operand. Column names omit these casts.
+    pub(super) redundant_casts: BTreeSet<(u32, u32)>,
 }
 
-impl SelectorCompiler<'_, '_> {
+impl<'c, 's> SelectorCompiler<'c, 's> {
+    pub(super) fn new(terms: &'c mut TermCompiler<'s>, table: &'c Table) -> Self {
+        SelectorCompiler { terms, table, aggregates: 0, redundant_casts: BTreeSet::new() }
+    }
+
     /// Compiles an expression; `wanted`: the type that it is for, if one is known.
     pub(super) fn compile(
         &mut self,
@@ -144,27 +148,20 @@ impl SelectorCompiler<'_, '_> {
             ast::Selector::Term(term) => self.term(term, wanted),
             ast::Selector::CountRows(_) => self.aggregate("count", Aggregation::Count, None),
             ast::Selector::CellInfo(info) => self.info(info),
-            ast::Selector::Function(call) => self.call(call),
-            ast::Selector::TypeHint(hint) => {
-                let ty =
-                    type_name::resolve(self.terms.schema, self.terms.keyspace, &hint.type_name)?;
-                self.compile(&hint.selector, Some(&ty))
-            }
-            ast::Selector::Parenthesized(sequence) => self.tuple(sequence, wanted),
+            ast::Selector::Function(call) => self.call(native_name(&call.name)?, &call.arguments),
+            ast::Selector::TypeHint(hint) => self.type_hint(hint),
+            ast::Selector::Parenthesized(sequence) => self.tuple(sequence, wanted, selector),
             ast::Selector::List(sequence) | ast::Selector::Set(sequence) => {
                 self.elements(sequence, wanted, selector)
             }
             ast::Selector::MapOrUdt(map) => self.map(map, wanted, selector),
             ast::Selector::Path(path) => {
-                let mut base = self.compile(&path.base, None)?;
-                for step in &path.steps {
-                    base = self.path_step(base, step, &path.base)?;
-                }
-                Ok(base)
+                let base = self.compile(&path.base, None)?;
+                self.path(base, &path.base, &path.steps)
             }
             ast::Selector::Cast(cast) => self.cast(cast),
-            ast::Selector::Arithmetic(chain) => self.arithmetic(chain, wanted),
-            ast::Selector::Negate(negate) => self.negation(negate, wanted),
+            ast::Selector::Arithmetic(chain) => self.arithmetic(chain),
+            ast::Selector::Negate(negate) => self.call(NEGATE, slice::from_ref(&negate.operand)),
         }
     }
 
@@ -197,7 +194,6 @@ impl SelectorCompiler<'_, '_> {
             function: Box::new(function),
             argument: argument.map(Box::new),
             index,
-            name: name.to_owned(),
         })
     }
 
@@ -211,51 +207,58 @@ impl SelectorCompiler<'_, '_> {
             )));
         }
         let written = ast::Selector::Column(info.column.clone());
-        let mut part = Selector::Column { column, ty: found.ty.clone() };
-        let mut cells = found.ty.is_multi_cell();
-        for step in &info.path {
-            part = self.path_step(part, step, &written)?;
-            cells &= matches!(step, PathStep::Slice(..));
-        }
+        let whole = Selector::Column { column, ty: found.ty.clone() };
+        let part = self.path(whole, &written, &info.path)?;
+        let cells = part.ty().is_multi_cell();
         let part = (!info.path.is_empty()).then(|| Box::new(part));
         let list = cells && info.kind != CellInfoKind::MaxWriteTime;
         Ok(Selector::Info { kind: info.kind, column, part, list })
     }
 
-    /// What is known of an expression before it is known what it is for: compiled, unless it is
-    /// a term that can be of several types.
-    fn argument(&mut self, written: &ast::Selector) -> Result<(Argument, Option<Selector>)> {
-        let term = match written {
-            ast::Selector::Term(term) => Some(term),
-            ast::Selector::Parenthesized(SelectorSequence { elements, .. }) => {
-                match elements.as_slice() {
-                    [single @ ast::Selector::Term(_)] => return self.argument(single),
-                    _ => None,
-                }
-            }
-            _ => None,
-        };
-        if let Some(term) = term {
-            let kind = argument_kind(self.terms.schema, self.terms.keyspace, term)?;
-            let text = match term {
-                ast::Term::Literal(literal) => literal.text.clone(),
-                other => quoted(other),
-            };
-            return Ok((Argument { kind, text }, None));
-        }
-        // A literal of constants is whatever the function wants: a list or a vector.
-        let constants = |elements: &[ast::Selector]| {
-            elements.iter().all(|element| matches!(element, ast::Selector::Term(_)))
-        };
-        if let ast::Selector::List(list) | ast::Selector::Set(list) = written
-            && constants(&list.elements)
+    fn type_hint(&mut self, hint: &ast::SelectorTypeHint) -> Result<Selector> {
+        let ty = type_name::resolve(self.terms.schema, self.terms.keyspace, &hint.type_name)?;
+        self.part(&hint.selector, &ty.frozen())
+    }
+
+    /// Describes an argument for overload resolution. It is also compiled, unless it is a term,
+    /// whose type depends on the overload.
+    fn argument(
+        &mut self,
+        written: &ast::Selector,
+        wanted: Option<&CqlType>,
+    ) -> Result<(Argument, Option<Selector>)> {
+        let mut bare = written;
+        while let ast::Selector::Parenthesized(sequence) = bare
+            && let [single] = sequence.elements.as_slice()
+            && !wanted.is_some_and(CqlType::is_tuple)
         {
-            let argument = Argument { kind: ArgumentKind::Untyped, text: quoted(written) };
-            return Ok((argument, None));
+            bare = single;
         }
-        let compiled = self.compile(written, None)?;
+        if let ast::Selector::Term(term) = bare {
+            return Ok((self.terms.argument(term)?, None));
+        }
+        let compiled = self.compile(bare, wanted)?;
         let kind = ArgumentKind::Typed(compiled.ty());
         Ok((Argument { kind, text: quoted(written) }, Some(compiled)))
+    }
+
+    /// Returns the type that the function `name` gives to a collection, tuple or UDT literal
+    /// that follows the arguments `before`.
+    fn literal_type(
+        &self,
+        name: &str,
+        before: &[Argument],
+        written: &ast::Selector,
+    ) -> Option<CqlType> {
+        match (name, written) {
+            ("token", _) => self.table.partition_key.get(before.len()).map(|key| key.ty.clone()),
+            ("mask_replace", _) => before.first().and_then(Argument::own_type),
+            (_, ast::Selector::List(list)) if name.starts_with("similarity_") => {
+                let dimension = list.elements.len();
+                (dimension > 0).then(|| CqlType::Vector(Box::new(CqlType::Float), dimension))
+            }
+            _ => None,
+        }
     }
 
     /// The compiled argument, for a parameter of this type.
@@ -271,24 +274,26 @@ impl SelectorCompiler<'_, '_> {
         }
     }
 
-    fn call(&mut self, call: &ast::SelectorCall) -> Result<Selector> {
-        let name = call.name.name.as_str();
-        if let Some(aggregation) = Aggregation::named(name) {
-            return self.aggregate_call(name, aggregation, call);
+    fn call(&mut self, name: &str, written: &[ast::Selector]) -> Result<Selector> {
+        if counts_rows(name, written) {
+            return self.aggregate(name, Aggregation::Count, None);
         }
-        let mut arguments = Vec::with_capacity(call.arguments.len());
-        let mut compiled = Vec::with_capacity(call.arguments.len());
-        for written in &call.arguments {
-            let (argument, selector) = self.argument(written)?;
+        if let Some(aggregation) = Aggregation::named(name) {
+            return self.aggregate_call(name, aggregation, written);
+        }
+        let mut arguments = Vec::with_capacity(written.len());
+        let mut compiled = Vec::with_capacity(written.len());
+        for written in written {
+            let wanted = self.literal_type(name, &arguments, written);
+            let (argument, selector) = self.argument(written, wanted.as_ref())?;
             arguments.push(argument);
             compiled.push(selector);
         }
-        let key: Vec<CqlType> = self.table.partition_key.iter().map(|c| c.ty.clone()).collect();
-        let function = resolve(name, &arguments, None, &key)?;
-        let types = function.arguments().to_vec();
+        let function = self.terms.resolve(name, &arguments, None)?;
         let mut passed = Vec::with_capacity(compiled.len());
-        for ((compiled, written), ty) in compiled.into_iter().zip(&call.arguments).zip(types) {
-            passed.push(self.passed(written, compiled, &ty)?);
+        for ((compiled, written), ty) in compiled.into_iter().zip(written).zip(function.arguments())
+        {
+            passed.push(self.passed(written, compiled, ty)?);
         }
         Ok(Selector::Call(Box::new(Call { function, arguments: passed })))
     }
@@ -297,21 +302,20 @@ impl SelectorCompiler<'_, '_> {
         &mut self,
         name: &str,
         aggregation: Aggregation,
-        call: &ast::SelectorCall,
+        arguments: &[ast::Selector],
     ) -> Result<Selector> {
-        let [argument] = call.arguments.as_slice() else {
+        let [argument] = arguments else {
             return Err(Error::invalid(format!(
                 "Invalid number of arguments in call to function system.{name}: 1 required but {} \
                  provided",
-                call.arguments.len()
+                arguments.len()
             )));
         };
         let before = self.aggregates;
-        // `count(1)` counts rows.
-        if aggregation == Aggregation::Count && matches!(argument, ast::Selector::Term(_)) {
-            return self.aggregate(name, aggregation, None);
-        }
-        let argument = self.compile(argument, None)?;
+        // A counted marker or null is a blob.
+        let is_blob =
+            aggregation == Aggregation::Count && matches!(argument, ast::Selector::Term(_));
+        let argument = self.compile(argument, is_blob.then_some(&CqlType::Blob))?;
         if self.aggregates != before {
             return Err(Error::invalid(
                 "aggregate functions cannot be used as arguments of aggregate functions",
@@ -321,85 +325,56 @@ impl SelectorCompiler<'_, '_> {
     }
 
     fn cast(&mut self, written: &ast::SelectorCast) -> Result<Selector> {
-        let to = type_name::native_type(written.target);
         let inner = self.compile(&written.selector, None)?;
-        let from = inner.ty();
-        let Some(function) = cast(&from, &to) else {
-            return Err(Error::invalid(format!("{from} cannot be cast to {to}")));
-        };
-        let function = Function::Scalar(Arc::new(function));
+        if inner.ty() == type_name::native_type(written.target) {
+            self.redundant_casts.insert((written.position.line, written.position.column));
+            return Ok(inner);
+        }
+        let kind = ArgumentKind::Typed(inner.ty());
+        let argument = Argument { kind, text: quoted(&written.selector) };
+        let function = self.terms.resolve(&cast_function(written.target), &[argument], None)?;
         Ok(Selector::Call(Box::new(Call { function, arguments: vec![inner] })))
     }
 
-    fn arithmetic(
-        &mut self,
-        chain: &ast::Arithmetic<ast::Selector>,
-        wanted: Option<&CqlType>,
-    ) -> Result<Selector> {
-        let (mut left, mut compiled) = self.argument(&chain.first)?;
+    fn arithmetic(&mut self, chain: &ast::Arithmetic<ast::Selector>) -> Result<Selector> {
+        let (mut left, mut compiled) = self.argument(&chain.first, None)?;
         for step in &chain.rest {
-            let (right, second) = self.argument(&step.operand)?;
-            let function = operation(operator(step.operator), &left, &right, wanted)?;
+            let (right, second) = self.argument(&step.operand, None)?;
+            let name = operator_function(step.operator);
+            let function = self.terms.resolve(name, &[left.clone(), right], None)?;
             let [left_type, right_type] = function.arguments() else {
                 return Err(Error::server("an operator has two sides"));
             };
-            let (left_type, right_type) = (left_type.clone(), right_type.clone());
-            let first = self.passed(&chain.first, compiled.take(), &left_type)?;
-            let second = self.passed(&step.operand, second, &right_type)?;
+            let first = self.passed(&chain.first, compiled.take(), left_type)?;
+            let second = self.passed(&step.operand, second, right_type)?;
             left.kind = ArgumentKind::Typed(function.returns().clone());
             let arguments = vec![first, second];
             compiled = Some(Selector::Call(Box::new(Call { function, arguments })));
         }
         match compiled {
             Some(selector) => Ok(selector),
-            None => self.compile(&chain.first, wanted),
+            None => self.compile(&chain.first, None),
         }
     }
 
-    fn negation(
+    /// Applies field, element and slice selections to `base`, which was compiled from `written`.
+    fn path(
         &mut self,
-        negate: &ast::Negate<ast::Selector>,
-        wanted: Option<&CqlType>,
-    ) -> Result<Selector> {
-        let (operand, compiled) = self.argument(&negate.operand)?;
-        let function = negation(&operand, wanted)?;
-        let ty = function.arguments().first().cloned().unwrap_or(CqlType::Empty);
-        let arguments = vec![self.passed(&negate.operand, compiled, &ty)?];
-        Ok(Selector::Call(Box::new(Call { function, arguments })))
-    }
-
-    fn tuple(
-        &mut self,
-        sequence: &ast::SelectorSequence,
-        wanted: Option<&CqlType>,
-    ) -> Result<Selector> {
-        let types = match wanted.map(CqlType::unfrozen) {
-            Some(CqlType::Tuple(types)) => Some(types.clone()),
-            _ => None,
-        };
-        if let ([single], None) = (sequence.elements.as_slice(), &types) {
-            return self.compile(single, wanted);
-        }
-        let mut parts = Vec::with_capacity(sequence.elements.len());
-        for (index, element) in sequence.elements.iter().enumerate() {
-            let ty = types.as_ref().and_then(|types| types.get(index));
-            parts.push(self.compile(element, ty)?);
-        }
-        let ty = CqlType::Tuple(parts.iter().map(Selector::ty).collect()).canonical();
-        Ok(Selector::Composite { ty, parts })
-    }
-
-    fn path_step(
-        &mut self,
-        base: Selector,
-        step: &PathStep,
+        mut base: Selector,
         written: &ast::Selector,
+        steps: &[PathStep],
     ) -> Result<Selector> {
+        let mut name = quoted(&self.name(written));
+        for step in steps {
+            base = self.path_step(base, step, &name)?;
+            name = quoted(&format_args!("{name}{}", self.name(step)));
+        }
+        Ok(base)
+    }
+
+    fn path_step(&mut self, base: Selector, step: &PathStep, written: &str) -> Result<Selector> {
         let ty = base.ty();
-        let cells = match &base {
-            Selector::Slice { cells, .. } => *cells,
-            _ => ty.is_multi_cell(),
-        };
+        let cells = ty.is_multi_cell();
         let base = Box::new(base);
         match step {
             PathStep::Field(field) => {
@@ -414,35 +389,43 @@ impl SelectorCompiler<'_, '_> {
                         field.as_str()
                     )));
                 };
-                Ok(Selector::Field { base, index, ty: ty.clone() })
+                Ok(Selector::Field { base, index, ty: ty.clone().frozen() })
             }
             PathStep::Element(key) => {
-                let (key_type, result) = collection_parts(&ty, "Element", written)?;
-                let key = self.terms.compile(key, &Receiver::new("[key]", key_type))?;
-                Ok(Selector::Element { base, key, ty: result })
+                let (receiver, result) = collection_parts(&ty, "Element", written)?;
+                let key = self.terms.compile(key, &receiver)?;
+                Ok(Selector::Element { base, key, ty: result.frozen() })
             }
             PathStep::Slice(from, to) => {
-                let (key_type, _) = collection_parts(&ty, "Slice", written)?;
-                let receiver = Receiver::new("[key]", key_type);
+                let (receiver, _) = collection_parts(&ty, "Slice", written)?;
                 let mut bound = |term: &Option<ast::Term>| {
                     term.as_ref().map(|term| self.terms.compile(term, &receiver)).transpose()
                 };
                 let (from, to) = (bound(from)?, bound(to)?);
-                Ok(Selector::Slice { base, from, to, ty: ty.frozen(), cells })
+                Ok(Selector::Slice { base, from, to, ty, cells })
             }
         }
     }
 }
 
-/// The types of the keys and of the values of a map; of a set twice the type of its elements.
-fn collection_parts(
-    ty: &CqlType,
-    what: &str,
-    written: &ast::Selector,
-) -> Result<(CqlType, CqlType)> {
+/// Returns whether a call is another spelling of `count(*)`.
+pub(super) fn counts_rows(name: &str, arguments: &[ast::Selector]) -> bool {
+    matches!(
+        (name, arguments),
+        ("count", [ast::Selector::Term(ast::Term::Literal(_))]) | ("count_rows" | "countRows", [])
+    )
+}
+
+/// Returns the receiver for the keys of a map or set, and the type of a selected element.
+fn collection_parts(ty: &CqlType, what: &str, written: &str) -> Result<(Receiver, CqlType)> {
+    let receiver =
+        |role: &str, ty: &CqlType| Receiver::new(format!("{role}({written})"), ty.clone());
     match ty.unfrozen() {
-        CqlType::Map(key, value) => Ok(((**key).clone(), (**value).clone())),
-        CqlType::Set(element) => Ok(((**element).clone(), (**element).clone())),
+        CqlType::Map(key, value) => Ok((receiver("key", key), (**value).clone())),
+        CqlType::Set(element) => Ok((receiver("value", element), (**element).clone())),
+        CqlType::List(_) => Err(Error::invalid(format!(
+            "{what} selection is only allowed on sets and maps, but {written} is a list"
+        ))),
         _ => Err(Error::invalid(format!(
             "{what} selection is only allowed on sets and maps, but {written} is a {ty}"
         ))),
@@ -454,56 +437,4 @@ pub(super) fn no_type(written: &str) -> Error {
         "Cannot infer type for term {written} in selection clause (try using a cast to force a \
          type)"
     ))
-}
-
-/// How Cassandra writes parts of a column in the name of a result's column.
-fn path_name(steps: &[PathStep]) -> String {
-    let bound =
-        |term: &Option<ast::Term>| term.as_ref().map_or_else(String::new, |t| t.to_string());
-    let step = |step: &PathStep| match step {
-        PathStep::Slice(from, to) => format!("[{}..{}]", bound(from), bound(to)),
-        step => step.to_string(),
-    };
-    steps.iter().map(step).collect()
-}
-
-/// What Cassandra calls the column of an expression without an alias.
-pub(super) fn result_name(selector: &ast::Selector, compiled: &Selector) -> String {
-    match (selector, compiled) {
-        (ast::Selector::Column(name), _) => name.name.clone(),
-        (ast::Selector::CountRows(_), _) => "count".to_owned(),
-        (ast::Selector::CellInfo(info), _) => {
-            format!("{}({}{})", info.kind.name(), info.column.as_str(), path_name(&info.path))
-        }
-        (ast::Selector::Path(path), _) => format!("{}{}", path.base, path_name(&path.steps)),
-        (ast::Selector::Function(call), compiled) => {
-            let name = match compiled {
-                Selector::Call(call) => call.function.name(),
-                Selector::Aggregate { name, .. } => format!("system.{name}"),
-                _ => call.name.name.name.to_lowercase(),
-            };
-            let compiled_arguments: &[Selector] = match compiled {
-                Selector::Call(call) => &call.arguments,
-                Selector::Aggregate { argument: Some(argument), .. } => {
-                    std::slice::from_ref(argument)
-                }
-                _ => &[],
-            };
-            let arguments: Vec<String> = call
-                .arguments
-                .iter()
-                .enumerate()
-                .map(|(index, argument)| match compiled_arguments.get(index) {
-                    Some(compiled) => result_name(argument, compiled),
-                    None => argument.to_string(),
-                })
-                .collect();
-            format!("{name}({})", arguments.join(", "))
-        }
-        (ast::Selector::Cast(cast), _) => {
-            format!("cast({} as {})", cast.selector, cast.target.name())
-        }
-        (ast::Selector::Negate(negate), _) => format!("-{}", negate.operand),
-        (other, _) => other.to_string(),
-    }
 }

@@ -1,9 +1,11 @@
 //! From a term as written to a compiled one, with Cassandra's errors where it does not fit.
 
 use std::collections::BTreeMap;
+use std::slice;
 
 use cql_lite::ast;
 use cql_lite::types::CqlType;
+use cql_lite::types::functions::arithmetic::NEGATE;
 use cql_lite::types::text::{accepts_constant, encode_constant};
 use cql_lite::wire::ColumnSpec;
 
@@ -12,7 +14,6 @@ use crate::query::{function, type_name};
 use crate::schema::{Column, ColumnKind, Schema, Table};
 
 use super::Term;
-use super::assign::{Assignment, assignment};
 use super::evaluate::assemble;
 
 /// What a term's value is for: a column, or a place that has a name like one.
@@ -101,16 +102,18 @@ impl<'a> TermCompiler<'a> {
             ast::Term::Tuple(tuple) => self.tuple(tuple, receiver),
             ast::Term::Udt(udt) => self.udt(udt, receiver),
             ast::Term::TypeHint(hint) => self.type_hint(hint, receiver),
-            ast::Term::Function(call) => function::compile_term(self, call, receiver),
-            ast::Term::Cast(cast) => function::compile_cast(self, cast, receiver),
-            ast::Term::Arithmetic(chain) => function::compile_arithmetic(self, chain, receiver),
-            ast::Term::Negate(negate) => function::compile_negation(self, negate, receiver),
+            ast::Term::Function(call) => {
+                self.call(function::native_name(&call.name)?, &call.arguments, receiver)
+            }
+            ast::Term::Cast(cast) => {
+                let name = function::cast_function(cast.target);
+                self.call(&name, slice::from_ref(&cast.term), receiver)
+            }
+            ast::Term::Arithmetic(chain) => self.arithmetic(chain, receiver),
+            ast::Term::Negate(negate) => {
+                self.call(NEGATE, slice::from_ref(&negate.operand), receiver)
+            }
         }
-    }
-
-    /// How well a term fits a type.
-    pub(crate) fn assignment(&self, term: &ast::Term, ty: &CqlType) -> Assignment {
-        assignment(self.schema, self.keyspace, term, ty)
     }
 
     /// A marker whose value is for `receiver`.
@@ -140,6 +143,9 @@ impl<'a> TermCompiler<'a> {
                 receiver.ty
             )));
         }
+        if *ty == CqlType::Timestamp && literal.text.eq_ignore_ascii_case("now") {
+            return self.call("current_timestamp", &[], receiver);
+        }
         let bytes = encode_constant(literal.kind, &literal.text, ty)?;
         Ok(Term::Constant(Some(bytes.into())))
     }
@@ -167,7 +173,7 @@ impl<'a> TermCompiler<'a> {
         element: &ast::Term,
         ty: &CqlType,
     ) -> Result<()> {
-        if self.assignment(element, ty).fits() {
+        if self.is_assignable(element, ty) {
             return Ok(());
         }
         Err(Error::invalid(format!(
@@ -268,7 +274,7 @@ impl<'a> TermCompiler<'a> {
         }
         let mut parts = Vec::with_capacity(types.len());
         for (index, (element, ty)) in tuple.elements.iter().zip(types).enumerate() {
-            if !self.assignment(element, ty).fits() {
+            if !self.is_assignable(element, ty) {
                 return Err(Error::invalid(format!(
                     "Invalid tuple literal for {}: component {index} is not of type {ty}",
                     receiver.name
@@ -289,12 +295,12 @@ impl<'a> TermCompiler<'a> {
         };
         let mut parts = Vec::with_capacity(udt.fields.len());
         for (name, ty) in &udt.fields {
-            let given = literal.fields.iter().find(|(field, _)| field.as_str() == name);
+            let given = literal.fields.iter().rfind(|(field, _)| field.as_str() == name);
             let Some((_, value)) = given else {
                 parts.push(Term::Constant(None));
                 continue;
             };
-            if !self.assignment(value, ty).fits() {
+            if !self.is_assignable(value, ty) {
                 return Err(Error::invalid(format!(
                     "Invalid user type literal for {}: field {name} is not of type {ty}",
                     receiver.name
@@ -317,7 +323,7 @@ impl<'a> TermCompiler<'a> {
 
     fn type_hint(&mut self, hint: &ast::TypeHint, receiver: &Receiver) -> Result<Term> {
         let hinted = type_name::resolve(self.schema, self.keyspace, &hint.type_name)?;
-        if !self.assignment(&hint.term, &hinted).fits() {
+        if !self.is_assignable(&hint.term, &hinted) {
             return Err(Error::invalid(format!(
                 "Cannot cast value {} to type {}",
                 hint.term, hint.type_name
@@ -329,8 +335,8 @@ impl<'a> TermCompiler<'a> {
                 hint.type_name, hint.term, receiver.name, receiver.ty
             )));
         }
-        let hinted = Receiver::new(receiver.name.clone(), hinted);
-        Ok(self.compile(&hint.term, &hinted)?.retyped(&hinted.ty, &receiver.ty))
+        // A hint only selects an overload: the receiver determines the encoding.
+        self.compile(&hint.term, receiver)
     }
 }
 

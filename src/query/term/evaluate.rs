@@ -235,6 +235,8 @@ pub(crate) fn assemble(ty: &CqlType, parts: &[Option<&[u8]>]) -> Result<Vec<u8>>
         CqlType::Vector(element, _) => {
             let mut out = Vec::new();
             for part in parts {
+                // An empty value would shift the fixed-width elements after it.
+                let part = part.filter(|bytes| !bytes.is_empty() || element.is_empty_meaningful());
                 let Some(bytes) = part else {
                     return Err(Error::invalid("null is not supported inside vectors"));
                 };

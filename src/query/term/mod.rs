@@ -13,7 +13,6 @@ use cql_lite::types::CqlType;
 
 use super::function::Call;
 
-pub(crate) use assign::Assignment;
 pub(crate) use compile::{Markers, Receiver, TermCompiler};
 pub(crate) use evaluate::{Bound, Environment, assemble};
 
@@ -39,7 +38,7 @@ pub(crate) enum Term {
     /// A call of a function.
     Call(Box<Call<Term>>),
     /// A term of one type where another is wanted that has the same layout, but rules of its own: an
-    /// int may be empty and a date may not, sets of ints and of blobs are in different orders.
+    /// int may be empty and a date may not.
     Retyped {
         /// What gives the value.
         term: Box<Term>,

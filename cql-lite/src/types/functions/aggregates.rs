@@ -32,7 +32,7 @@ impl Aggregation {
     /// The aggregation called `name`.
     pub fn named(name: &str) -> Option<Aggregation> {
         Some(match name {
-            "count" | "countrows" | "count_rows" => Aggregation::Count,
+            "count" => Aggregation::Count,
             "min" => Aggregation::Min,
             "max" => Aggregation::Max,
             "sum" => Aggregation::Sum,
@@ -57,15 +57,10 @@ impl AggregateFunction {
     /// The aggregation of values of type `argument`, or of rows. `None` if there is none: only
     /// numbers have a sum and a mean, and only rows can be counted without an argument.
     pub fn new(aggregation: Aggregation, argument: Option<&CqlType>) -> Option<AggregateFunction> {
-        // What is computed from counters are plain numbers.
-        let plain = |ty: &CqlType| match ty {
-            CqlType::Counter => CqlType::Bigint,
-            other => other.clone(),
-        };
         let returns = match (aggregation, argument) {
             (Aggregation::Count, _) => CqlType::Bigint,
-            (Aggregation::Min | Aggregation::Max, Some(ty)) => plain(ty),
-            (Aggregation::Sum | Aggregation::Avg, Some(ty)) if ty.is_numeric() => plain(ty),
+            (Aggregation::Min | Aggregation::Max, Some(ty)) => ty.clone(),
+            (Aggregation::Sum | Aggregation::Avg, Some(ty)) if ty.is_numeric() => ty.clone(),
             _ => return None,
         };
         Some(AggregateFunction { aggregation, argument: argument.cloned(), returns })
@@ -120,11 +115,16 @@ struct Doubles {
     lost: f64,
     /// The sum without correction; right where the corrected one turns infinities into NaN.
     simple: f64,
+    /// The sum divided by [`OVERFLOW_SCALE`], for the mean of values whose sum overflows.
+    scaled: f64,
 }
+
+const OVERFLOW_SCALE: f64 = (1_u128 << 64) as f64;
 
 impl Doubles {
     fn add(&mut self, value: f64) {
         self.simple += value;
+        self.scaled += value / OVERFLOW_SCALE;
         let corrected = value - self.lost;
         let sum = self.sum + corrected;
         self.lost = (sum - self.sum) - corrected;
@@ -132,7 +132,13 @@ impl Doubles {
     }
 
     fn total(self) -> f64 {
-        if self.sum.is_nan() && self.simple.is_infinite() { self.simple } else { self.sum }
+        let sum = self.sum + self.lost;
+        if sum.is_nan() && self.simple.is_infinite() { self.simple } else { sum }
+    }
+
+    fn mean(self, count: f64) -> f64 {
+        let total = self.total();
+        if total.is_finite() { total / count } else { self.scaled / count * OVERFLOW_SCALE }
     }
 }
 
@@ -200,7 +206,8 @@ impl Aggregate {
             // A mean fits the type; a sum wraps round in it.
             State::Integer(sum) => Number::Integer((sum / i128::from(divisor)) as i64),
             State::Varint(sum) => Number::Varint(sum / divisor),
-            State::Doubles(sum) => Number::Double(sum.total() / divisor as f64),
+            State::Doubles(sum) if mean => Number::Double(sum.mean(divisor as f64)),
+            State::Doubles(sum) => Number::Double(sum.total()),
             State::Decimal(value) => Number::Decimal(value.clone()),
         };
         number.write(&self.function.returns).map(Some)

@@ -1,13 +1,16 @@
-//! `+ - * / %` on numbers, `+ -` of a duration on timestamps and dates, and unary minus.
+//! `+ - * / %` on numbers, `+ -` of a duration on timestamps and dates, `+` on text, and unary
+//! minus.
 //!
 //! Two integers give the larger of their types, with overflow wrapping round as in Java. As soon
 //! as one is floating-point, the result is float if both take at most 4 bytes, double up to 8,
 //! decimal beyond.
 
+use std::sync::OnceLock;
+
 use num_bigint::{BigInt, Sign};
 
-use super::ScalarFunction;
 use super::number::Number;
+use super::{NUMERIC, ScalarFunction, check_text_length};
 use crate::types::calendar::{DAY_MILLIS, date_of_millis, days_of_date};
 use crate::types::decimal::{Decimal, NUMBER_DIGITS_MAX};
 use crate::types::duration::Duration;
@@ -36,7 +39,26 @@ pub enum Operator {
     Modulo,
 }
 
+/// The name of the function that unary minus stands for.
+pub const NEGATE: &str = "_negate";
+
 impl Operator {
+    /// Returns the operator whose [function](Self::function) is called `name`.
+    pub fn named(name: &str) -> Option<Operator> {
+        use Operator::*;
+        [Add, Subtract, Multiply, Divide, Modulo].into_iter().find(|op| op.function() == name)
+    }
+
+    pub(super) fn overloads(self) -> &'static [ScalarFunction] {
+        use CqlType::{Ascii, Date, Duration, Text, Timestamp};
+        static OVERLOADS: [OnceLock<Vec<ScalarFunction>>; 5] = [const { OnceLock::new() }; 5];
+        OVERLOADS[self as usize].get_or_init(|| {
+            let types = || NUMERIC.into_iter().chain([Ascii, Text, Timestamp, Date, Duration]);
+            let with_left = |left| types().filter_map(move |right| operation(self, &left, &right));
+            types().flat_map(with_left).collect()
+        })
+    }
+
     /// The operator's sign.
     pub fn symbol(self) -> char {
         match self {
@@ -49,7 +71,7 @@ impl Operator {
     }
 
     /// The name of the function that the operator stands for.
-    fn function(self) -> &'static str {
+    pub fn function(self) -> &'static str {
         match self {
             Operator::Add => "_add",
             Operator::Subtract => "_substract",
@@ -65,15 +87,34 @@ pub fn operation(operator: Operator, left: &CqlType, right: &CqlType) -> Option<
     if left.is_numeric() && right.is_numeric() {
         return Some(numeric(operator, left, right));
     }
+    let is_text = |ty: &CqlType| matches!(ty, CqlType::Ascii | CqlType::Text);
+    if operator == Operator::Add && is_text(left) && is_text(right) {
+        return Some(concatenation(left, right));
+    }
     let temporal = matches!(left, CqlType::Timestamp | CqlType::Date);
     let shifts = matches!(operator, Operator::Add | Operator::Subtract);
     (temporal && shifts && *right == CqlType::Duration).then(|| shift(operator, left))
 }
 
+fn concatenation(left: &CqlType, right: &CqlType) -> ScalarFunction {
+    let returns = if left == right { left.clone() } else { CqlType::Text };
+    let arguments = vec![left.clone(), right.clone()];
+    ScalarFunction::new(Operator::Add.function(), arguments, returns, |values| {
+        let [Some(left), Some(right)] = values else { return Ok(None) };
+        check_text_length(left.len() + right.len())?;
+        Ok(Some([*left, *right].concat()))
+    })
+}
+
+/// Returns the overloads of unary minus, if `name` is [`NEGATE`].
+pub(super) fn negations(name: &str) -> impl Iterator<Item = ScalarFunction> {
+    NUMERIC.into_iter().filter(move |_| name == NEGATE).filter_map(|ty| negation(&ty))
+}
+
 /// The function that `-value` calls, or `None` for types that are not numbers.
 pub fn negation(ty: &CqlType) -> Option<ScalarFunction> {
     let argument = ty.is_numeric().then(|| ty.clone())?;
-    Some(ScalarFunction::unary("_negate", ty.clone(), ty.clone(), move |bytes| {
+    Some(ScalarFunction::unary(NEGATE, ty.clone(), ty.clone(), move |bytes| {
         let negate = |number| match number {
             Number::Integer(value) => Number::Integer(value.wrapping_neg()),
             Number::Float(value) => Number::Float(-value),
@@ -154,11 +195,24 @@ fn compute(operator: Operator, ty: &CqlType, a: &Number, b: &Number) -> Result<N
             Number::Double(result)
         }
         CqlType::Decimal => {
-            Number::Decimal(decimals(operator, &a.to_decimal()?, &b.to_decimal()?)?)
+            Number::Decimal(decimals(operator, &decimal_operand(a)?, &decimal_operand(b)?)?)
         }
         CqlType::Varint => Number::Varint(varints(operator, &a.to_varint(), &b.to_varint())?),
         _ => Number::Integer(integers(operator, a.to_i64(), b.to_i64())?),
     })
+}
+
+/// Converts an operand of decimal arithmetic. Cassandra goes through a double, which determines
+/// the scale of the result (`3` becomes `3.0`). An integer that a double would round stays exact.
+fn decimal_operand(number: &Number) -> Result<Decimal> {
+    let through_double = || Number::Double(number.to_f64()).to_decimal();
+    match number {
+        Number::Float(_) => through_double(),
+        Number::Integer(value) if value.unsigned_abs() <= 1 << f64::MANTISSA_DIGITS => {
+            through_double()
+        }
+        _ => number.to_decimal(),
+    }
 }
 
 fn integers(operator: Operator, a: i64, b: i64) -> Result<i64> {
@@ -206,12 +260,19 @@ pub(in crate::types) fn decimals(operator: Operator, a: &Decimal, b: &Decimal) -
             }
             let scale = a.scale.max(b.scale);
             let (dividend, divisor) = aligned(a, b, scale)?;
-            Ok(Decimal { unscaled: dividend % divisor, scale })
+            // The scale is that of `a - quotient * b`, with no trailing zeros in the quotient.
+            let quotient = Decimal::from(&dividend / &divisor).stripped();
+            if quotient.is_zero() {
+                return Ok(a.clone());
+            }
+            let remainder = Decimal { unscaled: dividend % divisor, scale };
+            let scale = a.scale.max(b.scale.saturating_add(quotient.scale));
+            remainder.with_scale(scale).ok_or_else(too_long)
         }
     }
 }
 
-fn too_long() -> ValueError {
+pub(super) fn too_long() -> ValueError {
     ValueError::execution("the result has too many digits")
 }
 

@@ -1,17 +1,36 @@
 //! `CAST(value AS type)`.
 
 use super::number::Number;
-use super::{ScalarFunction, time};
-use crate::types::CqlType;
+use super::{NUMERIC, ScalarFunction, time};
 use crate::types::text::cast_text;
+use crate::types::{CqlType, validate};
+
+/// Returns the overloads of `cast_as_<type>`. There is none from the type itself.
+pub(super) fn overloads(name: &str) -> Vec<ScalarFunction> {
+    use CqlType::*;
+    let Some(to) = name.strip_prefix("cast_as_").and_then(CqlType::plain) else {
+        return Vec::new();
+    };
+    let others = [Ascii, Boolean, Date, Inet, Time, Timestamp, Timeuuid, Uuid];
+    let sources = NUMERIC.into_iter().chain(others).filter(|from| *from != to);
+    sources.filter_map(|from| cast(&from, &to)).collect()
+}
+
+/// Returns the function that gives a value a compatible type, without changing its bytes.
+pub fn reinterpret(from: &CqlType, to: &CqlType) -> ScalarFunction {
+    let target = to.clone();
+    ScalarFunction::new(&format!("cast_as_{to}"), vec![from.clone()], to.clone(), move |values| {
+        let [Some(bytes)] = values else { return Ok(None) };
+        validate(&target, bytes)?;
+        Ok(Some(bytes.to_vec()))
+    })
+}
 
 /// The function that casts `from` to `to`, or `None` if Cassandra has no such cast.
 pub fn cast(from: &CqlType, to: &CqlType) -> Option<ScalarFunction> {
     let name = format!("cast_as_{to}");
-    if from == to {
-        let same =
-            |values: &[Option<&[u8]>]| Ok(values.first().copied().flatten().map(<[u8]>::to_vec));
-        return Some(ScalarFunction::new(&name, vec![from.clone()], to.clone(), same));
+    if from == to || (from, to) == (&CqlType::Ascii, &CqlType::Text) {
+        return Some(reinterpret(from, to));
     }
     let (source, target) = (from.clone(), to.clone());
     if from.is_numeric() && to.is_numeric() && *to != CqlType::Counter {
@@ -20,24 +39,23 @@ pub fn cast(from: &CqlType, to: &CqlType) -> Option<ScalarFunction> {
         }));
     }
     match (from, to) {
-        (_, CqlType::Text | CqlType::Ascii) if has_text(from, to) => {
+        (_, CqlType::Text | CqlType::Ascii) if has_text(from) => {
             let print = move |bytes: &[u8]| Ok(Some(cast_text(&source, bytes)?.into_bytes()));
             Some(ScalarFunction::unary(&name, from.clone(), to.clone(), print))
         }
         (CqlType::Timeuuid, CqlType::Date | CqlType::Timestamp)
         | (CqlType::Timestamp, CqlType::Date)
         | (CqlType::Date, CqlType::Timestamp) => {
-            let convert = move |bytes: &[u8]| Ok(time::convert(&source, &target, bytes));
+            let convert = move |bytes: &[u8]| time::convert(&source, &target, bytes);
             Some(ScalarFunction::unary(&name, from.clone(), to.clone(), convert))
         }
         _ => None,
     }
 }
 
-fn has_text(from: &CqlType, to: &CqlType) -> bool {
+fn has_text(from: &CqlType) -> bool {
     use CqlType::*;
     match from {
-        Ascii => *to == Text,
         Boolean | Date | Inet | Time | Timestamp | Timeuuid | Uuid => true,
         other => other.is_numeric(),
     }

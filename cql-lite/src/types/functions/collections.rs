@@ -2,7 +2,6 @@
 
 use super::ScalarFunction;
 use super::aggregates::{AggregateFunction, Aggregation};
-use crate::types::error::Result;
 use crate::types::frames::{self, CollectionBuilder};
 use crate::types::{CqlType, fixed};
 
@@ -66,10 +65,10 @@ fn aggregate(name: &str, ty: &CqlType, function: AggregateFunction) -> Option<Sc
     let result = function.returns.clone();
     Some(ScalarFunction::unary(name, ty.clone(), result, move |bytes| {
         let mut state = function.start();
-        for element in frames::list_elements(bytes)? {
-            state.add(Some(element?))?;
+        // The lists of `ttl` and `writetime` can contain nulls.
+        for element in frames::nullable_list_elements(bytes)? {
+            state.add(element)?;
         }
-        let result: Result<_> = state.result();
-        result
+        state.result()
     }))
 }

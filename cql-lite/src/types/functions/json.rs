@@ -1,6 +1,6 @@
 //! `to_json` and `from_json`.
 
-use super::ScalarFunction;
+use super::{ScalarFunction, check_text_length};
 use crate::types::CqlType;
 use crate::types::error::{Result, ValueError, ValueErrorKind};
 use crate::types::text::json::{from_json, parse_json, to_json};
@@ -10,7 +10,10 @@ pub(super) fn to_json_function(name: &str, ty: &CqlType) -> ScalarFunction {
     let argument = ty.clone();
     ScalarFunction::new(name, vec![ty.clone()], CqlType::Text, move |values| {
         let value = values.first().copied().flatten();
-        Ok(Some(to_json(&argument, value)?.into_bytes()))
+        let value = value.filter(|bytes| !bytes.is_empty() || argument.is_empty_meaningful());
+        let json = to_json(&argument, value)?;
+        check_text_length(json.len())?;
+        Ok(Some(json.into_bytes()))
     })
 }
 

@@ -20,7 +20,11 @@ const PADDING: char = '*';
 const DEFAULT_HASH: &str = "SHA-256";
 
 /// The function of this name for these arguments; none if no mask is called so.
-pub(super) fn resolve(name: &str, arguments: &[Argument]) -> Result<Option<ScalarFunction>> {
+pub(super) fn resolve(
+    name: &str,
+    arguments: &[Argument],
+    receiver: Option<&CqlType>,
+) -> Result<Option<ScalarFunction>> {
     let function = match (name, arguments) {
         ("mask_null", [value]) => {
             let ty = known_type(name, value)?;
@@ -32,8 +36,7 @@ pub(super) fn resolve(name: &str, arguments: &[Argument]) -> Result<Option<Scala
             ScalarFunction::new(name, vec![ty.clone()], ty, move |_| Ok(Some(mask.clone())))
         }
         ("mask_replace", [value, replacement]) => {
-            // Either of the two may say of what type both are.
-            let ty = known_type(name, value).or_else(|_| known_type(name, replacement))?;
+            let ty = known_type(name, value).or_else(|error| receiver.cloned().ok_or(error))?;
             check(name, replacement, &ty)?;
             ScalarFunction::new(name, vec![ty.clone(), ty.clone()], ty, |values| {
                 Ok(values.get(1).copied().flatten().map(<[u8]>::to_vec))
@@ -102,7 +105,7 @@ fn partial(
     rest: &[Argument],
     hides: fn(i64, i64, i64) -> bool,
 ) -> Result<ScalarFunction> {
-    let ty = known_type(name, value)?;
+    let ty = value.own_type().unwrap_or(CqlType::Text);
     if !matches!(ty, CqlType::Text | CqlType::Ascii) {
         return Err(wrong_type(name, "[text|varchar|ascii]", value));
     }
@@ -114,16 +117,13 @@ fn partial(
     let (called, is_ascii) = (name.to_owned(), ty == CqlType::Ascii);
     Ok(ScalarFunction::new(name, types, ty, move |values| {
         let value = |index: usize| values.get(index).copied().flatten();
+        let padding = value(3).map_or(Ok(PADDING), |padding| single(&called, padding))?;
         let Some(text) = value(0) else { return Ok(None) };
         let text = std::str::from_utf8(text)
             .map_err(|_| ValueError::invalid("String didn't validate."))?;
         let number = |index| value(index).filter(|bytes| !bytes.is_empty()).and_then(fixed::to_i32);
         let begin = i64::from(number(1).unwrap_or(0));
         let end = i64::from(number(2).unwrap_or(0));
-        let padding = match value(3) {
-            None => PADDING,
-            Some(padding) => single(&called, padding)?,
-        };
         let padding = if is_ascii && !padding.is_ascii() { '?' } else { padding };
         let last = text.chars().count() as i64 - 1 - end;
         let masked = (0_i64..).zip(text.chars());

@@ -1,30 +1,19 @@
 //! `abs`, `exp`, `log`, `log10` and `round`, each of which gives a number of the type it got.
 
-use super::ScalarFunction;
+use super::arithmetic::too_long;
 use super::number::Number;
+use super::{NUMERIC, ScalarFunction, transcendental};
 use crate::types::CqlType;
 use crate::types::decimal::Decimal;
-use crate::types::error::{Result, ValueError};
-
-const NUMERIC: [CqlType; 9] = [
-    CqlType::Tinyint,
-    CqlType::Smallint,
-    CqlType::Int,
-    CqlType::Float,
-    CqlType::Bigint,
-    CqlType::Double,
-    CqlType::Varint,
-    CqlType::Decimal,
-    CqlType::Counter,
-];
+use crate::types::error::Result;
 
 /// The signatures of the function called `name`.
 pub(super) fn overloads(name: &str) -> Vec<ScalarFunction> {
     let body: fn(&Number) -> Result<Number> = match name {
         "abs" => |number| Ok(abs(number)),
-        "exp" => |number| transcendental(number, f64::exp),
-        "log" => |number| transcendental(number, f64::ln),
-        "log10" => |number| transcendental(number, f64::log10),
+        "exp" => |number| apply(number, f64::exp, transcendental::exp),
+        "log" => |number| apply(number, f64::ln, transcendental::ln),
+        "log10" => |number| apply(number, f64::log10, transcendental::log10),
         "round" => round,
         _ => return Vec::new(),
     };
@@ -51,19 +40,19 @@ fn abs(number: &Number) -> Number {
     }
 }
 
-/// Computed as a double, whatever the type.
-fn transcendental(number: &Number, function: fn(f64) -> f64) -> Result<Number> {
-    let result = Number::Double(function(number.to_f64()));
+/// Applies `decimal` to numbers of arbitrary precision and `double` to all others.
+fn apply(
+    number: &Number,
+    double: fn(f64) -> f64,
+    decimal: fn(&Decimal) -> Result<Decimal>,
+) -> Result<Number> {
     Ok(match number {
         Number::Varint(_) => {
-            Number::Varint(result.to_decimal()?.to_integer().ok_or_else(too_long)?)
+            Number::Varint(decimal(&number.to_decimal()?)?.to_integer().ok_or_else(too_long)?)
         }
-        _ => result,
+        Number::Decimal(value) => Number::Decimal(decimal(value)?),
+        _ => Number::Double(double(number.to_f64())),
     })
-}
-
-fn too_long() -> ValueError {
-    ValueError::execution("the result has too many digits")
 }
 
 fn round(number: &Number) -> Result<Number> {
@@ -73,7 +62,9 @@ fn round(number: &Number) -> Result<Number> {
         if value - below >= 0.5 { (below + 1.0) as i64 } else { below as i64 }
     };
     Ok(match number {
-        Number::Float(value) => Number::Integer(i64::from(half_up(f64::from(*value)) as i32)),
+        Number::Float(value) => {
+            Number::Integer(half_up(f64::from(*value)).clamp(i32::MIN.into(), i32::MAX.into()))
+        }
         Number::Double(value) => Number::Integer(half_up(*value)),
         Number::Decimal(value) => Number::Decimal(value.with_scale(0).ok_or_else(too_long)?),
         whole => whole.clone(),

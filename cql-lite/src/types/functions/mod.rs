@@ -16,16 +16,32 @@ mod math;
 pub(super) mod number;
 mod resolve;
 pub mod time;
+mod transcendental;
 mod vectors;
 
 use std::fmt;
 use std::sync::Arc;
 
 use super::CqlType;
-use super::error::Result;
+use super::error::{Result, ValueError};
 
-pub use cast::cast;
-pub use resolve::{Argument, ArgumentKind, resolve};
+pub use cast::{cast, reinterpret};
+pub use resolve::{Argument, ArgumentKind, common_type, resolve};
+
+const NUMERIC: [CqlType; 9] = {
+    use CqlType::*;
+    [Tinyint, Smallint, Int, Float, Bigint, Double, Varint, Decimal, Counter]
+};
+
+/// The longest text that a function returns. Each nested `to_json` can double the length.
+const TEXT_BYTES_MAX: usize = 64 << 20;
+
+fn check_text_length(length: usize) -> Result<()> {
+    if length <= TEXT_BYTES_MAX {
+        return Ok(());
+    }
+    Err(ValueError::execution(format!("the result is longer than {TEXT_BYTES_MAX} bytes")))
+}
 
 /// What functions may ask of the world. Within one request the time stands still.
 pub trait Environment {

@@ -5,6 +5,7 @@ use num_bigint::BigInt;
 
 use crate::types::decimal::Decimal;
 use crate::types::error::{Result, ValueError};
+use crate::types::text::{java_double, java_float};
 use crate::types::value::Value;
 use crate::types::{CqlType, decode, encode};
 
@@ -42,8 +43,8 @@ impl Number {
     /// The serialized form as a number of type `ty`.
     pub(in crate::types) fn write(&self, ty: &CqlType) -> Result<Vec<u8>> {
         let value = match ty {
-            CqlType::Tinyint => Value::Tinyint(self.to_i64() as i8),
-            CqlType::Smallint => Value::Smallint(self.to_i64() as i16),
+            CqlType::Tinyint => Value::Tinyint(self.to_i32() as i8),
+            CqlType::Smallint => Value::Smallint(self.to_i32() as i16),
             CqlType::Int => Value::Int(self.to_i32()),
             CqlType::Bigint | CqlType::Counter => Value::Bigint(self.to_i64()),
             CqlType::Float => Value::Float(self.to_f32()),
@@ -88,7 +89,10 @@ impl Number {
         match self {
             Number::Integer(value) => *value as f32,
             Number::Float(value) => *value,
-            other => other.to_f64() as f32,
+            Number::Double(value) => *value as f32,
+            // Going through a double would round twice.
+            Number::Varint(value) => value.to_string().parse().unwrap_or(f32::NAN),
+            Number::Decimal(value) => value.to_string().parse().unwrap_or(f32::NAN),
         }
     }
 
@@ -101,15 +105,15 @@ impl Number {
     }
 
     pub(in crate::types) fn to_decimal(&self) -> Result<Decimal> {
-        let double = match self {
+        let text = match self {
             Number::Integer(value) => return Ok(Decimal::from(BigInt::from(*value))),
             Number::Varint(value) => return Ok(Decimal::from(value.clone())),
             Number::Decimal(value) => return Ok(value.clone()),
-            Number::Float(value) => f64::from(*value),
-            Number::Double(value) => *value,
+            Number::Float(value) => java_float(*value),
+            Number::Double(value) => java_double(*value),
         };
-        Decimal::from_f64(double).ok_or_else(|| {
-            let what = if double.is_nan() { "A NaN" } else { "An infinite number" };
+        Decimal::parse(&text).ok_or_else(|| {
+            let what = if self.to_f64().is_nan() { "A NaN" } else { "An infinite number" };
             ValueError::execution(format!("{what} cannot be converted into a decimal"))
         })
     }

@@ -1,6 +1,7 @@
 //! Which function a call means, by its name and what is known of its arguments.
 
-use super::{ScalarFunction, blobs, collections, floor, json, masks, math, time, vectors};
+use super::arithmetic::{self, Operator};
+use super::{ScalarFunction, blobs, cast, collections, floor, json, masks, math, time, vectors};
 use crate::ast::LiteralKind;
 use crate::types::CqlType;
 use crate::types::error::{Result, ValueError};
@@ -25,42 +26,35 @@ pub enum ArgumentKind {
     Typed(CqlType),
     /// A constant, which can be of several types.
     Constant(LiteralKind),
-    /// A bind marker or null, which can be of any type.
+    /// An expression that adapts to its parameter, such as `1 + 2`, `{1}` or null, with the type
+    /// that it has on its own, if any. The caller checks it against the chosen parameter.
+    Contextual(Option<CqlType>),
+    /// A bind marker, which can be of any type.
     Untyped,
 }
 
-/// How well an argument fits a parameter.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Fit {
-    Not,
-    Weak,
-    Exact,
+/// Returns the one of `types` that can hold the values of all of them.
+pub fn common_type(types: &[CqlType]) -> Option<CqlType> {
+    let widest = types.iter().reduce(|a, b| if a.is_value_compatible_with(b) { a } else { b })?;
+    types.iter().all(|ty| widest.is_value_compatible_with(ty)).then(|| widest.clone())
 }
 
 impl Argument {
-    fn fit(&self, parameter: &CqlType) -> Fit {
-        let weak = |fits: bool| if fits { Fit::Weak } else { Fit::Not };
+    /// Returns whether the argument can be a value of this type.
+    pub fn fits(&self, parameter: &CqlType) -> bool {
         match &self.kind {
-            ArgumentKind::Typed(ty) if ty.unfrozen() == parameter.unfrozen() => Fit::Exact,
-            ArgumentKind::Typed(ty) => weak(parameter.is_value_compatible_with(ty)),
-            ArgumentKind::Constant(kind) if exact_type(*kind, &self.text) == *parameter => {
-                Fit::Exact
-            }
-            ArgumentKind::Constant(kind) => weak(accepts_constant(*kind, parameter)),
-            ArgumentKind::Untyped => Fit::Weak,
+            ArgumentKind::Typed(ty) => parameter.is_value_compatible_with(ty),
+            ArgumentKind::Constant(kind) => accepts_constant(*kind, parameter),
+            ArgumentKind::Contextual(_) | ArgumentKind::Untyped => true,
         }
     }
 
-    /// Whether the argument can be a value of this type.
-    pub(super) fn fits(&self, parameter: &CqlType) -> bool {
-        self.fit(parameter) != Fit::Not
-    }
-
     /// The type that the argument has if nothing else says which.
-    pub(super) fn own_type(&self) -> Option<CqlType> {
+    pub fn own_type(&self) -> Option<CqlType> {
         match &self.kind {
             ArgumentKind::Typed(ty) => Some(ty.clone()),
             ArgumentKind::Constant(kind) => Some(exact_type(*kind, &self.text)),
+            ArgumentKind::Contextual(ty) => ty.clone(),
             ArgumentKind::Untyped => None,
         }
     }
@@ -70,11 +64,15 @@ impl Argument {
 /// `Ok(None)` if no function has this name.
 ///
 /// A name that was not quoted is in lower case here, so `toTimestamp` comes as `totimestamp`.
+/// Operators and casts are functions too: `_add`, `_negate`, `cast_as_int`.
 pub fn resolve(
     name: &str,
     arguments: &[Argument],
     receiver: Option<&CqlType>,
 ) -> Result<Option<ScalarFunction>> {
+    if let Some(operator) = Operator::named(name) {
+        return resolve_operator(operator, arguments, receiver).map(Some);
+    }
     if let Some(wanted) = collections::wanted(name) {
         return resolve_collection(name, wanted, arguments).map(Some);
     }
@@ -94,7 +92,7 @@ pub fn resolve(
             };
             return Ok(Some(json::from_json_function(name, ty)));
         }
-        _ if name.starts_with("mask_") => return masks::resolve(name, arguments),
+        _ if name.starts_with("mask_") => return masks::resolve(name, arguments, receiver),
         _ if name.starts_with("similarity_") => return resolve_similarity(name, arguments),
         _ => {}
     }
@@ -102,10 +100,12 @@ pub fn resolve(
     candidates.extend(floor::overloads(name));
     candidates.extend(math::overloads(name));
     candidates.extend(blobs::overloads(name));
+    candidates.extend(cast::overloads(name));
+    candidates.extend(arithmetic::negations(name));
     if candidates.is_empty() {
         return Ok(None);
     }
-    choose(name, candidates, arguments, receiver).map(Some)
+    choose(name, &candidates, arguments, receiver).map(Some)
 }
 
 fn exactly<'a, const N: usize>(name: &str, arguments: &'a [Argument]) -> Result<&'a [Argument; N]> {
@@ -119,13 +119,15 @@ fn exactly<'a, const N: usize>(name: &str, arguments: &'a [Argument]) -> Result<
 }
 
 pub(super) fn known_type(name: &str, argument: &Argument) -> Result<CqlType> {
-    argument.own_type().ok_or_else(|| {
-        let text = &argument.text;
-        ValueError::invalid(format!(
-            "Cannot infer type of argument {text} in call to function system.{name}: use type \
-             casts to disambiguate"
-        ))
-    })
+    argument.own_type().ok_or_else(|| cannot_infer(name, argument))
+}
+
+fn cannot_infer(name: &str, argument: &Argument) -> ValueError {
+    let text = &argument.text;
+    ValueError::invalid(format!(
+        "Cannot infer type of argument {text} in call to function system.{name}: use type casts \
+         to disambiguate"
+    ))
 }
 
 fn resolve_collection(name: &str, wanted: &str, arguments: &[Argument]) -> Result<ScalarFunction> {
@@ -150,6 +152,9 @@ fn resolve_similarity(name: &str, arguments: &[Argument]) -> Result<Option<Scala
         let text = &argument.text;
         let found = match argument.own_type() {
             None => continue,
+            Some(CqlType::List(_)) if matches!(argument.kind, ArgumentKind::Contextual(_)) => {
+                continue;
+            }
             Some(CqlType::Vector(element, found))
                 if *element == CqlType::Float && found <= DIMENSION_MAX =>
             {
@@ -170,36 +175,87 @@ fn resolve_similarity(name: &str, arguments: &[Argument]) -> Result<Option<Scala
     }
     match dimension {
         Some(dimension) => Ok(vectors::similarity(name, dimension)),
-        None => known_type(name, left).map(|_| None),
+        None => Err(cannot_infer(name, left)),
+    }
+}
+
+/// Returns the overloads that match best, among those whose result the receiver accepts.
+///
+/// An exact match wins. Contextual arguments are tried with their own type first and with the
+/// receiver's type second, so `1000 * 1000 * 5000` for a bigint column never overflows an int.
+fn best_matches<'a>(
+    candidates: &'a [ScalarFunction],
+    arguments: &[Argument],
+    receiver: Option<&CqlType>,
+) -> Vec<&'a ScalarFunction> {
+    let viable = candidates.iter().filter(|candidate| {
+        candidate.arguments.len() == arguments.len()
+            && receiver.is_none_or(|ty| ty.is_value_compatible_with(&candidate.returns))
+            && arguments.iter().zip(&candidate.arguments).all(|(argument, ty)| argument.fits(ty))
+    });
+    let exact = |type_of: &dyn Fn(&Argument) -> Option<CqlType>| {
+        let types: Vec<_> = arguments.iter().map(type_of).collect::<Option<_>>()?;
+        viable.clone().find(|candidate| candidate.arguments == types)
+    };
+    let in_context = |argument: &Argument| match argument.kind {
+        ArgumentKind::Contextual(Some(_)) => receiver.cloned(),
+        _ => argument.own_type(),
+    };
+    match exact(&Argument::own_type).or_else(|| exact(&in_context)) {
+        Some(function) => vec![function],
+        None => viable.collect(),
+    }
+}
+
+fn resolve_operator(
+    operator: Operator,
+    arguments: &[Argument],
+    receiver: Option<&CqlType>,
+) -> Result<ScalarFunction> {
+    use ArgumentKind::{Typed, Untyped};
+    let [left, right] = exactly(operator.function(), arguments)?;
+    let in_receiver_type = || {
+        let has_marker = arguments.iter().any(|argument| matches!(argument.kind, Untyped));
+        let ty = receiver.filter(|ty| !has_marker && left.fits(ty) && right.fits(ty))?;
+        arithmetic::operation(operator, ty, ty)
+    };
+    // Cassandra computes `2147483647 + 1` for a varint as an int, which overflows.
+    if receiver == Some(&CqlType::Varint)
+        && !arguments.iter().any(|argument| matches!(argument.kind, Typed(_)))
+        && let Some(function) = in_receiver_type()
+    {
+        return Ok(function);
+    }
+    let (symbol, left, right) = (operator.symbol(), &left.text, &right.text);
+    match best_matches(operator.overloads(), arguments, receiver).as_slice() {
+        [] => Err(ValueError::invalid(format!(
+            "the '{symbol}' operation is not supported between {left} and {right}"
+        ))),
+        [only] => Ok((*only).clone()),
+        _ => in_receiver_type().ok_or_else(|| {
+            ValueError::invalid(format!(
+                "Ambiguous '{symbol}' operation with args {left} and {right}: use type hint to \
+                 disambiguate, example '(int) ?'"
+            ))
+        }),
     }
 }
 
 /// Picks among several signatures as Cassandra does: an exact one, else the only one that fits.
 fn choose(
     name: &str,
-    candidates: Vec<ScalarFunction>,
+    candidates: &[ScalarFunction],
     arguments: &[Argument],
     receiver: Option<&CqlType>,
 ) -> Result<ScalarFunction> {
-    if let [single] = candidates.as_slice() {
+    if let [single] = candidates {
         check_single(name, single, arguments)?;
         return Ok(single.clone());
     }
     let list = |functions: &[&ScalarFunction]| {
         functions.iter().map(|f| f.to_string()).collect::<Vec<_>>().join(", ")
     };
-    let fit = |candidate: &ScalarFunction| {
-        if candidate.arguments.len() != arguments.len() {
-            return Fit::Not;
-        }
-        let fits = candidate.arguments.iter().zip(arguments);
-        fits.map(|(parameter, argument)| argument.fit(parameter)).min().unwrap_or(Fit::Exact)
-    };
-    if let Some(exact) = candidates.iter().find(|candidate| fit(candidate) == Fit::Exact) {
-        return Ok(exact.clone());
-    }
-    let fitting: Vec<_> = candidates.iter().filter(|c| fit(c) == Fit::Weak).collect();
-    match fitting.as_slice() {
+    match best_matches(candidates, arguments, receiver).as_slice() {
         [] => {
             let known = list(&candidates.iter().collect::<Vec<_>>());
             Err(ValueError::invalid(format!(
@@ -208,18 +264,11 @@ fn choose(
             )))
         }
         [only] => Ok((*only).clone()),
-        several => match several.iter().find(|f| receiver == Some(&f.returns)) {
-            Some(wanted)
-                if several.iter().filter(|f| receiver == Some(&f.returns)).count() == 1 =>
-            {
-                Ok((*wanted).clone())
-            }
-            _ => Err(ValueError::invalid(format!(
-                "Ambiguous call to function {name} (can be matched by following signatures: {}): \
-                 use type casts to disambiguate",
-                list(several)
-            ))),
-        },
+        several => Err(ValueError::invalid(format!(
+            "Ambiguous call to function {name} (can be matched by following signatures: {}): use \
+             type casts to disambiguate",
+            list(several)
+        ))),
     }
 }
 
@@ -232,7 +281,7 @@ fn check_single(name: &str, function: &ScalarFunction, arguments: &[Argument]) -
         )));
     }
     for (index, (parameter, argument)) in function.arguments.iter().zip(arguments).enumerate() {
-        if argument.fit(parameter) == Fit::Not {
+        if !argument.fits(parameter) {
             let text = &argument.text;
             return Err(ValueError::invalid(format!(
                 "Type error: {text} cannot be passed as argument {index} of function \

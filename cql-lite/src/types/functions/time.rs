@@ -4,12 +4,13 @@
 
 use super::{Environment, ScalarFunction};
 use crate::types::calendar::{DAY_MILLIS, date_of_millis, days_of_date};
+use crate::types::error::{Result, ValueError};
 use crate::types::{CqlType, fixed, order};
 
 /// Units of 100 ns from 1582-10-15 to 1970-01-01.
 const EPOCH_TICKS: i64 = 0x01b2_1dd2_1381_4000;
 const TICKS_PER_MILLI: i64 = 10_000;
-const TICKS_BITS: u64 = 0x0fff_ffff_ffff_ffff;
+const TICKS_MAX: i64 = 0x0fff_ffff_ffff_ffff;
 /// What stands before the clock sequence of the UUIDs that we make: the variant of RFC 4122.
 const VARIANT: u8 = 0x80;
 
@@ -50,6 +51,9 @@ pub(super) fn overloads(name: &str) -> Vec<ScalarFunction> {
         "to_unix_timestamp" | "tounixtimestamp" => {
             conversions(&[Timeuuid, Timestamp, Date], Bigint)
         }
+        // Removed in Cassandra 5.0, but still sent by applications written for 3.x and 4.x.
+        "dateof" => conversions(&[Timeuuid], Timestamp),
+        "unixtimestampof" => conversions(&[Timeuuid], Bigint),
         _ => Vec::new(),
     }
 }
@@ -61,7 +65,7 @@ fn now_millis(world: &dyn Environment) -> i64 {
 fn conversion(name: &str, from: &CqlType, to: &CqlType) -> ScalarFunction {
     let (source, target) = (from.clone(), to.clone());
     ScalarFunction::unary(name, from.clone(), to.clone(), move |bytes| {
-        Ok(convert(&source, &target, bytes))
+        convert(&source, &target, bytes)
     })
 }
 
@@ -72,12 +76,14 @@ fn bound(name: &str, make: fn(i64) -> [u8; 16]) -> ScalarFunction {
 }
 
 /// A timestamp, date or timeuuid as a timestamp, a date or, in a bigint, as milliseconds.
-pub(super) fn convert(from: &CqlType, to: &CqlType, bytes: &[u8]) -> Option<Vec<u8>> {
-    let millis = millis_of(from, bytes)?;
-    match to {
-        CqlType::Date => date_of_millis(millis).map(fixed::from_u32),
-        _ => Some(fixed::from_i64(millis)),
-    }
+pub(super) fn convert(from: &CqlType, to: &CqlType, bytes: &[u8]) -> Result<Option<Vec<u8>>> {
+    let convert = |millis| match to {
+        CqlType::Date => date_of_millis(millis).map(fixed::from_u32).ok_or_else(|| {
+            ValueError::execution(format!("timestamp {millis} is out of range for a date"))
+        }),
+        _ => Ok(fixed::from_i64(millis)),
+    };
+    millis_of(from, bytes).map(convert).transpose()
 }
 
 /// Milliseconds since the epoch.
@@ -104,17 +110,18 @@ pub fn timeuuid_at(ticks: i64, clock_and_node: [u8; 8]) -> [u8; 16] {
 
 /// The smallest timeuuid, in Cassandra's order, of a millisecond.
 pub fn min_timeuuid(millis: i64) -> [u8; 16] {
-    with_time(millis.wrapping_mul(TICKS_PER_MILLI), [0x80; 8])
+    with_time(millis.saturating_mul(TICKS_PER_MILLI), [0x80; 8])
 }
 
 /// The largest timeuuid, in Cassandra's order, of a millisecond.
 pub fn max_timeuuid(millis: i64) -> [u8; 16] {
-    let last = millis.wrapping_add(1).wrapping_mul(TICKS_PER_MILLI).wrapping_sub(1);
+    let last = millis.saturating_add(1).saturating_mul(TICKS_PER_MILLI).saturating_sub(1);
     with_time(last, [0x7f; 8])
 }
 
 fn with_time(ticks: i64, low: [u8; 8]) -> [u8; 16] {
-    let bits = ticks.wrapping_add(EPOCH_TICKS) as u64 & TICKS_BITS;
+    // Saturates, so that `max_timeuuid('9999-12-31')` is an upper bound for every timeuuid.
+    let bits = ticks.saturating_add(EPOCH_TICKS).clamp(0, TICKS_MAX);
     let byte = |place: u32| (bits >> (8 * place)) as u8;
     let [i, j, k, l, m, n, o, p] = low;
     [

@@ -31,12 +31,12 @@ fn dot(a: &[f32], b: &[f32]) -> f32 {
 }
 
 fn cosine(a: &[f32], b: &[f32]) -> Result<f32> {
-    let lengths = (dot(a, a) * dot(b, b)).sqrt();
-    if lengths == 0.0 {
+    if [a, b].iter().any(|vector| vector.iter().all(|element| *element == 0.0)) {
         let message = "Function system.similarity_cosine doesn't support all-zero vectors.";
         return Err(ValueError::invalid(message));
     }
-    Ok((1.0 + dot(a, b) / lengths) / 2.0)
+    let lengths = (f64::from(dot(a, a)) * f64::from(dot(b, b))).sqrt();
+    Ok((1.0 + (f64::from(dot(a, b)) / lengths) as f32) / 2.0)
 }
 
 fn euclidean(a: &[f32], b: &[f32]) -> Result<f32> {

@@ -1,28 +1,42 @@
 //! Timestamps, dates and times as text.
 //!
 //! A timestamp is a number of milliseconds, or a day, optionally a `T` or a space and a time of
-//! hours and minutes, seconds, and milliseconds, optionally a zone: `Z`, `+hh`, `+hhmm`, `+hh:mm`
-//! or, after a space, a name. Without a zone it is UTC.
+//! hours and minutes, seconds, and a fraction, optionally a zone: `Z`, `+hh`, `+hhmm`, `+hh:mm`
+//! or, after a space, an IANA name or an abbreviation. Without a zone it is UTC.
 
-use crate::types::calendar::{CivilDate, DAY_MILLIS, DAY_NANOS, date_of_days, days_of_date};
+use std::sync::LazyLock;
+
+use jiff::Timestamp;
+use jiff::tz::{Offset, TimeZone};
+
+use crate::types::calendar::{
+    CYCLE_DAYS, CivilDate, DAY_MILLIS, DAY_NANOS, date_of_days, days_in_month, days_of_date,
+};
 use crate::types::error::{Result, ValueError};
 
-/// Zones that Cassandra's users write by name, with their offsets in minutes.
-const ZONES: [(&str, i64); 13] = [
-    ("Z", 0),
-    ("UTC", 0),
-    ("GMT", 0),
-    ("UT", 0),
-    ("EST", -300),
-    ("EDT", -240),
-    ("CST", -360),
-    ("CDT", -300),
-    ("MST", -420),
-    ("MDT", -360),
-    ("PST", -480),
-    ("PDT", -420),
-    ("CET", 60),
-];
+/// Regions whose abbreviations are accepted as zone names.
+///
+/// Abbreviations are not unique in the IANA database (`CST` is also China and Cuba), so one region
+/// has to be chosen. As in Java, an abbreviation selects the rules of the region and not an
+/// offset: `EST` in July is daylight saving time.
+const ABBREVIATED_REGIONS: &str = "Africa/Johannesburg Africa/Lagos Africa/Maputo Africa/Nairobi \
+    America/Chicago America/Denver America/Halifax America/Juneau America/Los_Angeles \
+    America/New_York America/St_Johns Asia/Hong_Kong Asia/Jakarta Asia/Jayapura Asia/Karachi \
+    Asia/Makassar Asia/Seoul Asia/Tokyo Atlantic/Canary Australia/Perth Australia/Sydney \
+    Europe/Bucharest Europe/Moscow Europe/Paris Pacific/Auckland Pacific/Guam Pacific/Honolulu \
+    Pacific/Pago_Pago";
+
+/// The abbreviations that those regions used in January and July 2020.
+static ABBREVIATIONS: LazyLock<Vec<(String, TimeZone)>> = LazyLock::new(|| {
+    let seasons = [Timestamp::constant(1_577_836_800, 0), Timestamp::constant(1_593_561_600, 0)];
+    let zones = ABBREVIATED_REGIONS.split(' ').filter_map(|name| TimeZone::get(name).ok());
+    let abbreviate = |zone: TimeZone| {
+        seasons.map(|at| (zone.to_offset_info(at).abbreviation().to_owned(), zone.clone()))
+    };
+    zones.flat_map(abbreviate).collect()
+});
+
+const OFFSET_SECONDS_MAX: i32 = 18 * 3_600;
 
 /// The milliseconds since the epoch that `text` names.
 pub fn parse_timestamp(text: &str) -> Result<i64> {
@@ -31,9 +45,8 @@ pub fn parse_timestamp(text: &str) -> Result<i64> {
             ValueError::invalid(format!("Unable to make long (for date) from: '{text}'"))
         });
     }
-    parse_date_time(text).ok_or_else(|| {
-        ValueError::invalid(format!("Unable to coerce '{text}' to a formatted date (long)"))
-    })
+    parse_date_time(text)
+        .ok_or_else(|| ValueError::invalid(format!("Unable to parse a date/time from '{text}'")))
 }
 
 fn is_integer(text: &str) -> bool {
@@ -67,67 +80,100 @@ impl Fields<'_> {
         }
     }
 
-    /// A number of at most two digits below `limit`.
+    /// A number below `limit`, with or without leading zeros.
     fn below(&mut self, limit: i64) -> Option<i64> {
-        self.number(2).filter(|number| *number < limit)
+        self.number(9).filter(|number| *number < limit)
     }
+
+    /// The 1 to 9 digits of a fraction of a second, as nanoseconds.
+    fn fraction(&mut self) -> Option<i64> {
+        let before = self.0.len();
+        let digits = self.number(9)?;
+        Some(digits * 10_i64.pow(9 - (before - self.0.len()) as u32))
+    }
+
+    /// `h:m[:s[.f]]` as milliseconds since midnight, up to and including `24:00`.
+    fn time_of_day(&mut self) -> Option<i64> {
+        let mut millis = self.below(25)? * 3_600_000;
+        millis += self.take(":").then(|| self.below(60))?? * 60_000;
+        if self.take(":") {
+            millis += self.below(60)? * 1_000;
+            if self.take(".") && starts_with_digit(self.0) {
+                millis += self.fraction()? / 1_000_000;
+            }
+        }
+        (millis <= DAY_MILLIS).then_some(millis)
+    }
+}
+
+fn starts_with_digit(text: &str) -> bool {
+    text.starts_with(|c: char| c.is_ascii_digit())
 }
 
 fn parse_date_time(text: &str) -> Option<i64> {
     let mut fields = Fields(text);
-    let year = fields.number(9)?;
-    let month = fields.take("-").then(|| fields.number(2))??;
-    let day = fields.take("-").then(|| fields.number(2))??;
-    let date = CivilDate::new(year, u32::try_from(month).ok()?, u32::try_from(day).ok()?)?;
-    let mut millis = 0;
-    let starts_with_digit = |text: &str| text.starts_with(|c: char| c.is_ascii_digit());
-    let has_time = fields.take("T") || {
-        let spaced = fields.0.strip_prefix(' ').is_some_and(starts_with_digit);
-        spaced && fields.take(" ")
-    };
-    if has_time {
-        millis += fields.below(24)? * 3_600_000;
-        millis += fields.take(":").then(|| fields.below(60))?? * 60_000;
-        if fields.take(":") {
-            millis += fields.below(60)? * 1_000;
-            if fields.take(".") {
-                millis += fields.number(3)?;
-            }
-        }
-    }
-    let offset_minutes = zone(fields.0)?;
-    let start = date.to_days().checked_mul(DAY_MILLIS)?;
-    start.checked_add(millis)?.checked_sub(offset_minutes * 60_000)
+    let negative = !fields.take("+") && fields.take("-");
+    let year = fields.number(9).map(|year| if negative { -year } else { year })?;
+    let month = fields.take("-").then(|| fields.below(13))?? as u32;
+    let day = fields.take("-").then(|| fields.below(32))?? as u32;
+    // Cassandra reads February 30 as the last day of February.
+    let date = CivilDate::new(year, month, day.min(days_in_month(year, month)))?;
+    let spaced = fields.0.strip_prefix(' ').is_some_and(starts_with_digit);
+    let has_time = fields.take(if spaced { " " } else { "T" });
+    let millis = if has_time { fields.time_of_day()? } else { 0 };
+    let local = i128::from(date.to_days()) * i128::from(DAY_MILLIS) + i128::from(millis);
+    local_to_utc(local, &zone(fields.0)?)
 }
 
-/// Minutes east of UTC; `None` if `text` is neither empty nor a zone.
-fn zone(text: &str) -> Option<i64> {
-    if text.is_empty() {
-        return Some(0);
-    }
-    let spaced = text.strip_prefix(' ');
-    let name = spaced.unwrap_or(text);
-    let named = ZONES.iter().find(|(zone, _)| zone.eq_ignore_ascii_case(name));
-    if let Some((zone, offset)) = named
-        && (spaced.is_some() || *zone == "Z")
+/// Converts local milliseconds since the epoch. A time that a transition skips or repeats takes
+/// the offset in effect before the transition.
+fn local_to_utc(local: i128, zone: &TimeZone) -> Option<i64> {
+    // jiff supports four-digit years only. The calendar repeats every 400 years, and so do zone
+    // rules far from the present.
+    let cycle = i128::from(CYCLE_DAYS * DAY_MILLIS);
+    let cycles = local / cycle;
+    let shift = (cycles - cycles.clamp(-2, 2)) * cycle;
+    let shifted = Timestamp::from_millisecond(i64::try_from(local - shift).ok()?).ok()?;
+    let civil = TimeZone::UTC.to_datetime(shifted);
+    let utc = zone.to_timestamp(civil).ok()?.as_millisecond();
+    i64::try_from(i128::from(utc) + shift).ok()
+}
+
+/// Parses the text that follows the date and time.
+fn zone(text: &str) -> Option<TimeZone> {
+    let Some(name) = text.strip_prefix(' ') else { return fixed_zone(text) };
+    let offset = ["GMT", "UTC", "UT"].iter().find_map(|prefix| name.strip_prefix(prefix));
+    fixed_zone(offset.unwrap_or(name)).filter(|_| !name.is_empty()).or_else(|| match ABBREVIATIONS
+        .iter()
+        .find(|(short, _)| short.eq_ignore_ascii_case(name))
     {
-        return Some(*offset);
-    }
-    let signed = name.strip_prefix("GMT").filter(|_| spaced.is_some()).unwrap_or(name);
-    let (sign, digits) = match (signed.strip_prefix('+'), signed.strip_prefix('-')) {
-        (Some(digits), _) => (1, digits),
-        (_, Some(digits)) => (-1, digits),
+        Some((_, zone)) => Some(zone.clone()),
+        None => TimeZone::get(name).ok().filter(|zone| !zone.is_unknown()),
+    })
+}
+
+/// Parses nothing, `Z`, `+hh`, `+hhmm`, `+hh:mm` or `+hh:mm:ss`.
+fn fixed_zone(text: &str) -> Option<TimeZone> {
+    let (sign, digits) = match text.as_bytes() {
+        [] | [b'Z' | b'z'] => return Some(TimeZone::UTC),
+        [b'+', digits @ ..] => (1, digits),
+        [b'-', digits @ ..] => (-1, digits),
         _ => return None,
     };
-    let plain = digits.replacen(':', "", 1);
-    let colon_fits = !digits.contains(':') || digits.find(':') == Some(2);
-    if !colon_fits || !matches!(plain.len(), 2 | 4) || !is_integer(&plain) {
-        return None;
-    }
-    let (hours, minutes) = plain.split_at(2);
-    let hours: i64 = hours.parse().ok().filter(|hours| *hours < 24)?;
-    let minutes: i64 = if minutes.is_empty() { 0 } else { minutes.parse().ok()? };
-    (minutes < 60).then_some(sign * (hours * 60 + minutes))
+    let pairs = match *digits {
+        [a, b] => [[a, b], *b"00", *b"00"],
+        [a, b, c, d] | [a, b, b':', c, d] => [[a, b], [c, d], *b"00"],
+        [a, b, b':', c, d, b':', e, f] => [[a, b], [c, d], [e, f]],
+        _ => return None,
+    };
+    let seconds = pairs.into_iter().try_fold(0, |total, pair| match pair {
+        [tens @ b'0'..=b'5', ones @ b'0'..=b'9'] => {
+            Some(total * 60 + i32::from((tens - b'0') * 10 + (ones - b'0')))
+        }
+        _ => None,
+    });
+    let seconds = seconds.filter(|seconds| *seconds <= OFFSET_SECONDS_MAX)?;
+    Offset::from_seconds(sign * seconds).ok().map(TimeZone::fixed)
 }
 
 /// The serialized `date` that `text` names: a day, or the number itself.
@@ -189,9 +235,7 @@ fn parse_clock(text: &str) -> Option<i64> {
     let seconds = fields.take(":").then(|| fields.below(60))??;
     let mut nanos = ((hours * 60 + minutes) * 60 + seconds) * 1_000_000_000;
     if fields.take(".") {
-        let digits = fields.0.len();
-        let fraction = fields.number(9)?;
-        nanos += fraction * 10i64.pow(9 - u32::try_from(digits.min(9)).ok()?);
+        nanos += fields.fraction()?;
     }
     fields.0.is_empty().then_some(nanos)
 }
@@ -211,20 +255,20 @@ fn print_timestamp(millis: i64, separator: char) -> String {
     let time = millis.rem_euclid(DAY_MILLIS);
     let (hours, minutes) = (time / 3_600_000, time / 60_000 % 60);
     let (seconds, millis) = (time / 1_000 % 60, time % 1_000);
-    let day = print_civil(date, "");
+    let day = print_civil(date);
     format!("{day}{separator}{hours:02}:{minutes:02}:{seconds:02}.{millis:03}Z")
 }
 
 /// `2024-02-29`; years of more than four digits have a sign.
 pub fn print_date(date: u32) -> String {
-    print_civil(CivilDate::from_days(days_of_date(date)), "+")
+    print_civil(CivilDate::from_days(days_of_date(date)))
 }
 
-fn print_civil(date: CivilDate, sign_of_long_years: &str) -> String {
+fn print_civil(date: CivilDate) -> String {
     let sign = match date.year {
         ..0 => "-",
         0..10_000 => "",
-        _ => sign_of_long_years,
+        _ => "+",
     };
     format!("{sign}{:04}-{:02}-{:02}", date.year.unsigned_abs(), date.month, date.day)
 }
@@ -256,7 +300,9 @@ mod tests {
             ("2011-03-02 04:05:07 UTC", base + 7_000),
             ("2011-03-01 20:05 PST", base),
             ("2011-03-02T04:05:00.123", base + 123),
-            ("2011-03-02T04:05:00.5", base + 5),
+            ("2011-03-02T04:05:00.5", base + 500),
+            ("2011-03-02T04:05:00.123999", base + 123),
+            ("2011-03-02 05:05 Europe/Paris", base),
             ("2011-03-02", base - 14_700_000),
             ("2011-03-02+0000", base - 14_700_000),
             ("2011-03-02 GMT+01:00", base - 14_700_000 - 3_600_000),
@@ -267,11 +313,11 @@ mod tests {
         let wrong = [
             "",
             "yesterday",
-            "2011-02-29",
+            "2011-02-32",
             "2011-13-01",
             "2011-03-02 25:00",
             "2011-03-02T04:05:61",
-            "2011-03-02T04:05:00.1234",
+            "2011-03-02T04:05:00.1234567890",
             "2011-03-02T04",
             "2011-03-02 04:05+25",
             "2011-03-02x",
@@ -280,7 +326,7 @@ mod tests {
             "99999999999-01-01",
         ];
         for text in wrong {
-            let expected = format!("Unable to coerce '{text}' to a formatted date (long)");
+            let expected = format!("Unable to parse a date/time from '{text}'");
             assert_eq!(parse_timestamp(text).unwrap_err().message, expected);
         }
         let long = parse_timestamp("99999999999999999999").unwrap_err().message;
@@ -323,7 +369,13 @@ mod tests {
     fn timestamps_are_printed_in_both_forms() {
         assert_eq!(print_timestamp_iso(1_299_038_700_123), "2011-03-02T04:05:00.123Z");
         assert_eq!(print_timestamp_json(-1), "1969-12-31 23:59:59.999Z");
-        print_timestamp_iso(i64::MIN);
-        print_timestamp_iso(i64::MAX);
+        for millis in [i64::MIN, -1, 253_402_300_800_000, i64::MAX] {
+            assert_eq!(parse_timestamp(&print_timestamp_iso(millis)), Ok(millis));
+        }
+    }
+
+    #[test]
+    fn every_abbreviated_region_is_bundled() {
+        assert_eq!(ABBREVIATIONS.len(), 2 * ABBREVIATED_REGIONS.split(' ').count());
     }
 }

@@ -1,6 +1,6 @@
 //! From text to a value: what a quoted constant, a number or a JSON string means to a type.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use crate::types::decimal::{Decimal, parse_digits};
 use crate::types::duration::Duration;
@@ -114,11 +114,28 @@ fn java_number(text: &str) -> Option<&str> {
 /// An address without a name look-up. An IPv4 address in IPv6 clothes is the IPv4 address, as
 /// Java has it.
 fn parse_inet(text: &str) -> Option<IpAddr> {
-    let address: IpAddr = text.parse().ok()?;
+    if !text.contains(':') {
+        return parse_ipv4(text).map(IpAddr::V4);
+    }
+    let bracketed = text.strip_prefix('[').and_then(|text| text.strip_suffix(']'));
+    let address: IpAddr = bracketed.unwrap_or(text).parse().ok()?;
     match address {
         IpAddr::V6(v6) => Some(v6.to_ipv4_mapped().map_or(address, IpAddr::V4)),
         v4 => Some(v4),
     }
+}
+
+/// Parses one to four decimal numbers, the last of which fills the remaining bytes: `127.1`.
+fn parse_ipv4(text: &str) -> Option<Ipv4Addr> {
+    if text.len() > "255.255.255.255".len() || text.contains('+') {
+        return None;
+    }
+    let mut numbers = text.split('.');
+    let mut octets = numbers.next_back()?.parse::<u32>().ok()?.to_be_bytes();
+    for (index, number) in numbers.enumerate() {
+        *octets[..3].get_mut(index).filter(|octet| **octet == 0)? = number.parse().ok()?;
+    }
+    Some(octets.into())
 }
 
 /// A UUID in its usual form.

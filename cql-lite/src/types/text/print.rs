@@ -24,6 +24,7 @@ pub fn cast_text(ty: &CqlType, bytes: &[u8]) -> Result<String> {
     Ok(match &value {
         Value::Ascii(text) | Value::Text(text) => text.clone(),
         Value::Date(_) | Value::Time(_) | Value::Timestamp(_) | Value::Inet(_) => plain(&value),
+        Value::Decimal(decimal) => decimal.to_string(),
         other => literal(ty, other),
     })
 }

@@ -3,7 +3,6 @@
 use std::borrow::Cow;
 
 use super::{Json, parse_json};
-use crate::types::decimal::Decimal;
 use crate::types::error::{Result, ValueError};
 use crate::types::frames::{CollectionBuilder, put_framed, put_vector_element};
 use crate::types::{CqlType, UdtType, normalize, validate};
@@ -156,7 +155,11 @@ fn read_vector(element: &CqlType, dimension: usize, json: &Json) -> Result<Vec<u
         if *json == Json::Null {
             return Err(ValueError::invalid("Invalid null element in list"));
         }
-        put_vector_element(&mut out, element, &read(element, json)?);
+        let bytes = read(element, json)?;
+        if bytes.is_empty() && !element.is_empty_meaningful() {
+            return Err(ValueError::invalid("null is not supported inside vectors"));
+        }
+        put_vector_element(&mut out, element, &bytes);
     }
     Ok(out)
 }
@@ -169,16 +172,19 @@ fn read_scalar(ty: &CqlType, json: &Json) -> Result<Vec<u8>> {
         CqlType::Bigint | CqlType::Counter => whole_number(ty, json, "a bigint value"),
         CqlType::Float => number(ty, json, "a float value"),
         CqlType::Double => number(ty, json, "a double value"),
-        CqlType::Varint => parse::parse(ty, &json.to_string()).map_err(|_| {
-            let message = format!("Value '{json}' is not a valid representation of a varint value");
+        CqlType::Varint => parse::parse(ty, &json.to_string())
+            .ok()
+            .filter(|bytes| !bytes.is_empty())
+            .ok_or_else(|| {
+                let message =
+                    format!("Value '{json}' is not a valid representation of a varint value");
+                ValueError::invalid(message)
+            }),
+        CqlType::Decimal => parse::parse(ty, &json.to_string()).map_err(|_| {
+            let message =
+                format!("Value '{json}' is not a valid representation of a decimal value");
             ValueError::invalid(message)
         }),
-        CqlType::Decimal => match Decimal::parse(&json.to_string()) {
-            Some(decimal) => Ok(decimal.to_bytes()),
-            None => Err(ValueError::invalid(format!(
-                "Value '{json}' is not a valid representation of a decimal value"
-            ))),
-        },
         CqlType::Boolean => match json {
             Json::Boolean(value) => Ok(vec![u8::from(*value)]),
             Json::String(text) => parse::parse(ty, text),
