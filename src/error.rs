@@ -33,6 +33,11 @@ impl Error {
         Error::new(ErrorKind::Invalid, message)
     }
 
+    /// InvalidRequest for a Cassandra feature that Helenus lacks; `feature` is a singular noun.
+    pub fn unsupported(feature: &str) -> Error {
+        Error::invalid(format!("{feature} is not supported by Helenus"))
+    }
+
     /// SyntaxError: the text is not CQL, or an option has the wrong shape.
     pub fn syntax(message: impl Into<String>) -> Error {
         Error::new(ErrorKind::Syntax, message)

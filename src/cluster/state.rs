@@ -243,7 +243,9 @@ impl ClusterState {
             let schema::Change::PutKeyspace(put) = change else { continue };
             let Some(before) = self.schema.keyspace(&put.name) else { continue };
             let (was, will) = (&before.options.replication, &put.options.replication);
-            if was != will && self.members.present().count() > 1 {
+            // System keyspaces store no data.
+            let is_user = before.kind == schema::KeyspaceKind::User;
+            if is_user && was != will && self.members.present().count() > 1 {
                 // What has not settled is where it was before the change before.
                 moving.entry(before.id).or_insert_with(|| was.clone());
                 after.ring_version = after.version;

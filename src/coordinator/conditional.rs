@@ -104,9 +104,8 @@ impl Coordinator {
         let factor = placement.factor();
         if factor > 1 {
             return Err(Error::invalid(format!(
-                "Conditional updates are not supported by keyspace {name}, which has {factor} \
-                 replicas: lightweight transactions between nodes are not built yet, so IF needs \
-                 a replication factor of 1"
+                "Conditional updates with a replication factor above 1 are not supported by \
+                 Helenus: keyspace {name} has {factor} replicas"
             )));
         }
         Ok(placement.is_here(token))

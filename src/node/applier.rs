@@ -131,7 +131,7 @@ impl EngineApplier {
         let (before, after) = (&before.schema, &after.schema);
         match change {
             Change::PutTable(table) if table.source == TableSource::Stored => {
-                let options = table.options.engine_options();
+                let options = table.engine_options();
                 let done = if before.table_by_id(table.id).is_some() {
                     self.engine.alter_table(table.id, options)
                 } else {
@@ -203,7 +203,7 @@ pub(super) fn discard(engine: &Engine, lost: &[Lost]) -> helenus_storage::Result
 /// Every stored table of a schema, as the engine wants it at its opening.
 pub(super) fn engine_tables(schema: &Schema) -> Vec<(TableId, KeyspaceId, TableOptions)> {
     let stored = schema.tables().values().filter(|table| table.source == TableSource::Stored);
-    stored.map(|t| (t.id, keyspace_of(schema, t), t.options.engine_options())).collect()
+    stored.map(|t| (t.id, keyspace_of(schema, t), t.engine_options())).collect()
 }
 
 fn keyspace_of(schema: &Schema, table: &Table) -> KeyspaceId {

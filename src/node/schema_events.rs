@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use cql_lite::wire::{SchemaChange, SchemaChangeKind, SchemaTarget};
 
-use crate::schema::{Keyspace, KeyspaceKind, Schema};
+use crate::schema::Schema;
 
 /// The events of a change, in an order in which a client can follow them.
 pub(super) fn schema_events(before: &Schema, after: &Schema) -> Vec<SchemaChange> {
@@ -13,16 +13,11 @@ pub(super) fn schema_events(before: &Schema, after: &Schema) -> Vec<SchemaChange
     if before.schema_version == after.schema_version {
         return events;
     }
-    let users = |schema: &Schema| -> BTreeMap<String, Arc<Keyspace>> {
-        let all = schema.keyspaces().iter();
-        let users = all.filter(|(_, keyspace)| keyspace.kind == KeyspaceKind::User);
-        users.map(|(name, keyspace)| (name.clone(), keyspace.clone())).collect()
-    };
-    let (were, are) = (users(before), users(after));
+    let (were, are) = (before.keyspaces(), after.keyspaces());
     for name in were.keys().filter(|name| !are.contains_key(*name)) {
         events.push(SchemaChange::keyspace(SchemaChangeKind::Dropped, name));
     }
-    for (name, is) in &are {
+    for (name, is) in are {
         // A keyspace that was dropped and made again is another one.
         let was = were.get(name).filter(|was| was.id == is.id);
         match was {

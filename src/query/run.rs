@@ -192,7 +192,7 @@ impl Execution {
             Plan::Truncate(_) | Plan::Ddl(_) => Ok(Execution::new(State::Change {
                 prepared: Arc::clone(prepared),
                 keyspace: ask.keyspace.map(str::to_owned),
-                now,
+                now: services.timestamps.next(),
             })),
         }
     }

@@ -9,7 +9,7 @@ use cql_lite::types::{CqlType, NESTING_DEPTH_MAX};
 use crate::error::{Error, Result};
 use crate::schema::Schema;
 
-/// Most elements of a vector, as in Cassandra (a vector must fit a cell).
+/// Most elements of a vector.
 const VECTOR_DIMENSIONS_MAX: i32 = 8192;
 
 /// Most types inside of one type, each field of each user-defined type in it counted.
@@ -126,7 +126,7 @@ fn custom_type(class: &str) -> Result<CqlType> {
         short => {
             let package = if short.contains('.') { "" } else { PACKAGE };
             return Err(Error::config(format!(
-                "Unable to find abstract-type class '{package}{short}'"
+                "Custom type '{package}{short}' is not supported by Helenus"
             )));
         }
     })
@@ -140,7 +140,8 @@ fn vector(element: CqlType, dimensions: i32) -> Result<CqlType> {
     }
     if dimensions > VECTOR_DIMENSIONS_MAX {
         return Err(Error::invalid(format!(
-            "vectors may have at most {VECTOR_DIMENSIONS_MAX} dimensions; given {dimensions}"
+            "Vectors of more than {VECTOR_DIMENSIONS_MAX} dimensions are not supported by \
+             Helenus; given {dimensions}"
         )));
     }
     let dimensions = usize::try_from(dimensions).unwrap_or_default();

@@ -64,7 +64,10 @@ impl Change {
     /// Whether the types in it can be written out; to be asked before anything else is done with it.
     pub fn has_small_types(&self) -> bool {
         match self {
-            Change::PutTable(table) => are_small(table.columns().map(|column| &column.ty)),
+            Change::PutTable(table) => {
+                let dropped = table.dropped.values().map(|dropped| &dropped.column);
+                are_small(table.columns().chain(dropped).map(|column| &column.ty))
+            }
             _ => true,
         }
     }

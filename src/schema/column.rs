@@ -37,8 +37,8 @@ impl ColumnKind {
 /// One column of a table.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Column {
-    /// Never reused within its table, whatever is dropped and added. Key columns have one too,
-    /// though only static and regular columns are stored under it.
+    /// Unique within its table, and kept if the column is dropped and added again. Key columns
+    /// have one too, though only static and regular columns are stored under it.
     pub id: ColumnId,
     /// The name, unquoted.
     pub name: String,

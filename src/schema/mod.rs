@@ -225,16 +225,23 @@ impl Schema {
         }
     }
 
-    /// The changes that make all user keyspaces out of nothing, in an order that applies.
+    /// Returns the changes that rebuild this schema from that of a new node, in dependency order.
     pub fn as_changes(&self) -> Vec<Change> {
         let mut changes = Vec::new();
-        for keyspace in self.keyspaces.values().filter(|ks| ks.kind == KeyspaceKind::User) {
+        for keyspace in self.keyspaces.values() {
+            let is_user = keyspace.kind == KeyspaceKind::User;
+            if !is_user && keyspace.options == system::default_options(&keyspace.name) {
+                continue;
+            }
             changes.push(Change::PutKeyspace(KeyspaceDefinition {
                 id: keyspace.id,
                 name: keyspace.name.clone(),
                 kind: keyspace.kind,
                 options: keyspace.options.clone(),
             }));
+            if !is_user {
+                continue;
+            }
             changes.extend(keyspace.types.values().map(|udt| Change::PutType(Arc::clone(udt))));
             changes.extend(keyspace.tables.values().map(|t| Change::PutTable(Arc::clone(t))));
         }

@@ -155,7 +155,7 @@ impl TableOptions {
     }
 
     /// What of the options the engine acts on.
-    pub fn engine_options(&self) -> helenus_storage::TableOptions {
+    pub(super) fn engine_options(&self) -> helenus_storage::TableOptions {
         helenus_storage::TableOptions {
             gc_grace_seconds: i64::from(self.gc_grace_seconds),
             bloom_fp_chance: self.bloom_filter_fp_chance,

@@ -7,7 +7,9 @@ use cql_lite::types::UdtType;
 use cql_lite::types::names::{maybe_quote, maybe_quote_type};
 use cql_lite::types::text::{hex, java_double, print_uuid};
 
-use super::{Column, ColumnKind, Keyspace, KeyspaceKind, Table, TableOptions, TableSource};
+use super::{
+    Column, ColumnKind, DroppedColumn, Keyspace, KeyspaceKind, Table, TableOptions, TableSource,
+};
 
 const LOCATOR: &str = "org.apache.cassandra.locator.";
 
@@ -41,7 +43,7 @@ impl Keyspace {
             let _ = write!(replication, ", {}: {}", literal(name), literal(value));
         }
         format!(
-            "CREATE KEYSPACE {name} WITH replication = {replication}}} AND durable_writes = {};",
+            "CREATE KEYSPACE {name} WITH replication = {replication}}}  AND durable_writes = {};",
             self.options.durable_writes
         )
     }
@@ -59,11 +61,21 @@ pub fn create_type(udt: &UdtType) -> String {
     )
 }
 
+fn column_definition(column: &Column) -> String {
+    let suffix = if column.kind == ColumnKind::Static { " static" } else { "" };
+    format!("{} {}{suffix}", maybe_quote(&column.name), column.ty)
+}
+
 impl Table {
-    /// `CREATE TABLE …`; `internals`: with its id.
+    /// `CREATE TABLE …`; with `internals`, also its id and the statements that replay its drops.
     pub fn create_statement(&self, internals: bool) -> String {
         let name = format!("{}.{}", maybe_quote(&self.keyspace), maybe_quote(&self.name));
-        let structure = format!("{name} (\n{}) WITH ", self.columns_listed());
+        // A key column may have been renamed to a dropped name, which cannot be declared twice.
+        let is_listed = |dropped: &&DroppedColumn| {
+            internals && self.column(&dropped.column.name).is_none_or(|c| !c.kind.is_key())
+        };
+        let dropped: Vec<&DroppedColumn> = self.dropped.values().filter(is_listed).collect();
+        let structure = format!("{name} (\n{}) WITH ", self.columns_listed(&dropped));
         if self.source == TableSource::View {
             let comment = literal(&self.options.comment);
             return format!(
@@ -84,27 +96,33 @@ impl Table {
             parts.push(format!("CLUSTERING ORDER BY ({})", order.join(", ")));
         }
         parts.extend(self.options.listed());
-        format!("CREATE TABLE {structure}{};", parts.join("\n    AND "))
+        let mut script = vec![format!("CREATE TABLE {structure}{};", parts.join("\n    AND "))];
+        for DroppedColumn { column, dropped_at } in dropped {
+            let quoted = maybe_quote(&column.name);
+            script.push(format!("ALTER TABLE {name} DROP {quoted} USING TIMESTAMP {dropped_at};"));
+            if let Some(readded) = self.column_by_id(column.id) {
+                script.push(format!("ALTER TABLE {name} ADD {};", column_definition(readded)));
+            }
+        }
+        script.join("\n")
     }
 
     /// One line for each column; the primary key at its column if it is a single one.
-    fn columns_listed(&self) -> String {
+    fn columns_listed(&self, dropped: &[&DroppedColumn]) -> String {
         let single = self.partition_key.len() == 1 && self.clustering.is_empty();
         // Columns stored as several cells come after the others.
         let mut others: Vec<&Column> = self.statics.iter().chain(&self.regulars).collect();
         others.sort_by_key(|column| {
             (column.kind != ColumnKind::Static, column.ty.is_multi_cell(), &column.name)
         });
+        others.retain(|column| dropped.iter().all(|dropped| dropped.column.id != column.id));
+        others.extend(dropped.iter().map(|dropped| &dropped.column));
         let keys = self.partition_key.iter().chain(&self.clustering);
         let mut lines: Vec<String> = keys
             .chain(others)
             .map(|column| {
-                let suffix = match column.kind {
-                    ColumnKind::Static => " static",
-                    ColumnKind::PartitionKey if single => " PRIMARY KEY",
-                    _ => "",
-                };
-                format!("    {} {}{suffix}", maybe_quote(&column.name), column.ty)
+                let suffix = if single && column.kind.is_key() { " PRIMARY KEY" } else { "" };
+                format!("    {}{suffix}", column_definition(column))
             })
             .collect();
         if !single {

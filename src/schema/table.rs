@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use helenus_storage::model::{ColumnId, TableId};
+use helenus_storage::model::{ColumnDrop, ColumnId, DroppedColumns, TableId};
 
 use super::column::{Column, ColumnKind};
 use super::options::TableOptions;
@@ -17,12 +17,12 @@ pub enum TableSource {
     View = 1,
 }
 
-/// A column that was dropped; its id stays used for ever.
+/// The latest drop of a column.
 #[derive(Debug, Clone, PartialEq)]
 pub struct DroppedColumn {
-    /// The column as it was.
+    /// The former definition, with tuples in place of user-defined types.
     pub column: Column,
-    /// When, in microseconds since the epoch.
+    /// Cells up to and including this write timestamp are deleted.
     pub dropped_at: i64,
 }
 
@@ -47,7 +47,7 @@ pub struct Table {
     pub regulars: Vec<Column>,
     /// What stands after WITH.
     pub options: TableOptions,
-    /// Columns dropped and not added again, by name.
+    /// Dropped columns by name, including those that were added again.
     pub dropped: BTreeMap<String, DroppedColumn>,
     /// The id that the next new column gets.
     pub next_column_id: u32,
@@ -110,6 +110,18 @@ impl Table {
     /// Whether any column's type contains this user-defined type, at any depth.
     pub fn uses_type(&self, keyspace: &str, name: &str) -> bool {
         self.columns().any(|c| c.ty.references_udt(keyspace, name))
+    }
+
+    /// Returns the storage engine's configuration for this table.
+    pub fn engine_options(&self) -> helenus_storage::TableOptions {
+        let drops = self.dropped.values().map(|dropped| ColumnDrop {
+            column: dropped.column.id,
+            // A counter column cannot be added again, so all of its cells can be purged.
+            timestamp: if self.counter { i64::MAX } else { dropped.dropped_at },
+            is_readded: self.column_by_id(dropped.column.id).is_some(),
+        });
+        let dropped_columns = DroppedColumns::new(drops);
+        helenus_storage::TableOptions { dropped_columns, ..self.options.engine_options() }
     }
 
     fn columns_of_kind_mut(&mut self, kind: ColumnKind) -> &mut Vec<Column> {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use helenus_platform::fork::{ForkJoin, InTurn};
 
 pub use crate::log::Durability;
+use crate::model::DroppedColumns;
 pub use compaction::{
     CompactionOptions, OverlapInclusion, StrategyOptions, TimeWindowOptions, UnifiedOptions,
 };
@@ -125,6 +126,8 @@ pub struct TableOptions {
     pub block_bytes: Option<usize>,
     /// How SSTables are compacted.
     pub compaction: CompactionOptions,
+    /// Columns whose cells reads ignore and compaction purges.
+    pub dropped_columns: DroppedColumns,
 }
 
 impl Default for TableOptions {
@@ -137,6 +140,7 @@ impl Default for TableOptions {
             compress_ratio_min: 0.0,
             block_bytes: None,
             compaction: CompactionOptions::default(),
+            dropped_columns: DroppedColumns::NONE,
         }
     }
 }

@@ -41,7 +41,7 @@ pub enum StrategyError {
     #[error("SimpleStrategy requires a replication_factor strategy option.")]
     NoFactor,
     /// A number of replicas like `3/1`.
-    #[error("Transient replication is disabled. Enable in cassandra.yaml to use.")]
+    #[error("Transient replication is not supported by Helenus")]
     Transient,
     /// A number of replicas below zero.
     #[error("Replication factor must be non-negative; found {0}")]

@@ -1,5 +1,6 @@
 //! Whole nodes that start, on a simulated network, from a seed.
 
+mod ddl;
 mod full_disk;
 mod older_copy;
 mod owners;

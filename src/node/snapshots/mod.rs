@@ -54,7 +54,8 @@ pub fn inspect_snapshot(disk: &dyn Disk, path: &Path, line: &mut dyn FnMut(&str)
 }
 
 const SCHEMA: &str = "schema.cql";
-const TAG_CHARS_MAX: usize = 200;
+/// The longest file name. Automatic tags contain a table name of up to 222 characters.
+const TAG_CHARS_MAX: usize = 255;
 
 /// The snapshots of one data directory.
 pub(crate) struct Snapshots {

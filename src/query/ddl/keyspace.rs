@@ -1,13 +1,14 @@
 //! CREATE, ALTER and DROP KEYSPACE.
 
-use cql_lite::ast::{AlterKeyspace, CreateKeyspace, DropKeyspace};
+use cql_lite::ast::{AlterKeyspace, CreateKeyspace, DropKeyspace, Property};
 
 use cql_lite::wire::SchemaChangeKind;
 
+use crate::cluster::ring::StrategyError;
 use crate::error::{Error, ErrorKind, Result};
 use crate::query::guardrails::definition::{DefinitionGuard, check_drop_keyspace};
 use crate::schema::{
-    Change, KeyspaceDefinition, KeyspaceKind, KeyspaceOptions, Properties, Schema,
+    Change, KeyspaceDefinition, KeyspaceKind, KeyspaceOptions, Properties, Schema, system,
 };
 
 use super::{DdlContext, DdlPlan, check_modifiable, properties, replication};
@@ -20,9 +21,11 @@ pub(super) fn create(
     statement: &CreateKeyspace,
 ) -> Result<DdlPlan> {
     let name = statement.keyspace.as_str();
-    check_modifiable(schema, name)?;
-    let given = properties(&statement.properties)?;
-    given.check_names(&NAMES)?;
+    if !system::is_replicated(name) {
+        // Unlike other statements, this one needs no permission on the keyspace itself.
+        check_modifiable(schema, name).map_err(|error| Error::invalid(error.message))?;
+    }
+    let given = checked_properties(&statement.properties)?;
     let Some(map) = given.map("replication")? else {
         return Err(Error::invalid("Missing mandatory option 'replication'"));
     };
@@ -53,15 +56,16 @@ pub(super) fn alter(
     statement: &AlterKeyspace,
 ) -> Result<DdlPlan> {
     let name = statement.keyspace.as_str();
-    check_modifiable(schema, name)?;
-    let given = properties(&statement.properties)?;
-    given.check_names(&NAMES)?;
+    if !system::is_replicated(name) {
+        check_modifiable(schema, name)?;
+    }
+    let given = checked_properties(&statement.properties)?;
     let Some(keyspace) = schema.keyspace(name) else {
         return missing(name, statement.if_exists);
     };
     let mut options = keyspace.options.clone();
     let mut guard = DefinitionGuard::new(context.limits);
-    if let Some(map) = given.map("replication")? {
+    if let Some(map) = given.map("replication")?.filter(|map| !map.is_empty()) {
         let previous = Some(&keyspace.options.replication);
         options.replication = replication::normalize(context, name, map, previous, &mut guard)?;
     }
@@ -89,6 +93,16 @@ pub(super) fn drop(
     }
     let change = Change::DropKeyspace { name: name.to_owned() };
     Ok(DdlPlan::keyspace(change, SchemaChangeKind::Dropped, name))
+}
+
+/// Applies the checks that do not depend on whether the keyspace exists.
+fn checked_properties(list: &[Property]) -> Result<Properties> {
+    let given = properties(list)?;
+    given.check_names(&NAMES)?;
+    if given.map("replication")?.is_some_and(|map| !map.is_empty() && !map.contains_key("class")) {
+        return Err(StrategyError::NoClass.into());
+    }
+    Ok(given)
 }
 
 fn missing(name: &str, if_exists: bool) -> Result<DdlPlan> {

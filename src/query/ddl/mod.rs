@@ -4,12 +4,13 @@
 //! The caller proposes the changes to the metadata log; if another entry was faster, it plans
 //! again against the newer schema (decision D6).
 
+mod dropped_type;
 mod keyspace;
-mod off;
 mod replication;
 mod table_alter;
 mod table_create;
 mod table_drop;
+mod unsupported;
 mod user_type;
 
 use std::collections::BTreeMap;
@@ -21,15 +22,15 @@ use crate::config::Guardrails as Limits;
 use crate::error::{Error, Result};
 use crate::schema::{Change, Keyspace, KeyspaceKind, Properties, Property, Schema};
 
-/// Longest name of a keyspace or table, in characters, as in Cassandra.
-const NAME_CHARS_MAX: usize = 48;
+/// Cassandra's limit.
+const KEYSPACE_NAME_CHARS_MAX: usize = 48;
 
 /// What a plan needs besides schema and statement.
 #[derive(Debug, Clone)]
 pub struct DdlContext<'a> {
     /// The keyspace in use, for names without one.
     pub keyspace: Option<&'a str>,
-    /// Microseconds since the epoch.
+    /// A write timestamp above all that this node has assigned, in microseconds since the epoch.
     pub now: i64,
     /// Becomes the uuid of a table that is created; fresh for every plan.
     pub uuid: [u8; 16],
@@ -72,7 +73,7 @@ impl DdlPlan {
     }
 }
 
-/// Whether a statement changes the schema (or would, if its feature were on).
+/// Whether a statement changes the schema (or would, if its feature were supported).
 pub fn is_ddl(statement: &Statement) -> bool {
     use Statement as S;
     !matches!(
@@ -100,7 +101,7 @@ pub fn plan(schema: &Schema, context: &DdlContext<'_>, statement: &Statement) ->
         Statement::CreateType(create) => user_type::create(schema, context, create),
         Statement::AlterType(alter) => user_type::alter(schema, context, alter),
         Statement::DropType(drop) => user_type::drop(schema, context, drop),
-        other => off::plan(schema, context, other),
+        other => unsupported::plan(schema, context, other),
     }
 }
 
@@ -119,22 +120,19 @@ pub(crate) fn keyspace_of<'a>(name: &'a QualifiedName, in_use: Option<&'a str>) 
 /// Refuses changes to the node's own keyspaces.
 fn check_modifiable(schema: &Schema, name: &str) -> Result<()> {
     match schema.keyspace(name).map(|keyspace| keyspace.kind) {
-        Some(KeyspaceKind::System) => {
-            Err(Error::invalid(format!("System keyspace '{name}' is not user-modifiable")))
+        Some(KeyspaceKind::System | KeyspaceKind::Virtual) => {
+            Err(Error::unauthorized(format!("{name} keyspace is not user-modifiable.")))
         }
-        Some(KeyspaceKind::Virtual) => {
-            Err(Error::invalid(format!("Virtual keyspace '{name}' is not user-modifiable")))
-        }
-        _ if !is_valid_name(name) => Err(Error::invalid(format!(
-            "Keyspace name must not be empty, more than {NAME_CHARS_MAX} characters long, or \
-             contain non-alphanumeric-underscore characters (got '{name}')"
+        _ if !is_valid_name(name, KEYSPACE_NAME_CHARS_MAX) => Err(Error::invalid(format!(
+            "Keyspace name must not be empty, more than {KEYSPACE_NAME_CHARS_MAX} characters \
+             long, or contain non-alphanumeric-underscore characters (got '{name}')"
         ))),
         _ => Ok(()),
     }
 }
 
-fn is_valid_name(name: &str) -> bool {
-    (1..=NAME_CHARS_MAX).contains(&name.len())
+fn is_valid_name(name: &str, chars_max: usize) -> bool {
+    (1..=chars_max).contains(&name.len())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 

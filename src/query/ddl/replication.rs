@@ -13,6 +13,7 @@ const TOPOLOGY: &str = "NetworkTopologyStrategy";
 const EVERYWHERE: &str = "EverywhereStrategy";
 const LOCAL: &str = "LocalStrategy";
 const FACTOR: &str = "replication_factor";
+const DEFAULT_FACTOR: &str = "1";
 
 /// The option as it is kept: full class name, data centres written out.
 /// `previous`: what the keyspace had before, for an ALTER.
@@ -26,6 +27,11 @@ pub(super) fn normalize(
     let mut options = given.clone();
     let class = options.remove("class").ok_or(StrategyError::NoClass)?;
     let short = class.strip_prefix(PACKAGE).unwrap_or(&class).to_owned();
+    if options.is_empty() && [SIMPLE, TOPOLOGY].contains(&short.as_str()) {
+        let inherited = previous.and_then(|previous| previous.get(FACTOR));
+        let factor = inherited.map_or(DEFAULT_FACTOR, String::as_str);
+        options.insert(FACTOR.to_owned(), factor.to_owned());
+    }
     match short.as_str() {
         SIMPLE => {
             guard.simple_strategy()?;
@@ -53,11 +59,8 @@ fn simple(
     options: &BTreeMap<String, String>,
     guard: &mut DefinitionGuard<'_>,
 ) -> Result<()> {
-    let Some(text) = options.get(FACTOR) else {
-        return Err(StrategyError::NoFactor.into());
-    };
     check_known(options, &[FACTOR], SIMPLE, keyspace)?;
-    let factor = replication_factor(text)?;
+    let factor = replication_factor(options.get(FACTOR).ok_or(StrategyError::NoFactor)?)?;
     guard.replicas(keyspace, factor)?;
     let nodes: usize = context.datacenters.values().sum();
     if factor > nodes {
@@ -85,6 +88,7 @@ fn topology(
             options.entry(name.clone()).or_insert_with(|| before.unwrap_or(&text).clone());
         }
     }
+    options.retain(|_, factor| factor != "0");
     if options.is_empty() {
         return Err(Error::config("Configuration for at least one datacenter must be present"));
     }

@@ -1,5 +1,6 @@
 //! ALTER TABLE.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cql_lite::ast::{AlterTable, ColumnDefinition, Identifier, TableAlteration};
@@ -12,8 +13,9 @@ use crate::query::guardrails::definition::DefinitionGuard;
 use crate::query::type_name;
 use crate::schema::{Change, Column, ColumnKind, DroppedColumn, Properties, Schema, Table};
 
+use super::dropped_type::{can_readd, without_user_types};
 use super::table_create::{check_bare_udt, check_mask};
-use super::{DdlContext, DdlPlan, check_modifiable, keyspace_of, off, properties};
+use super::{DdlContext, DdlPlan, check_modifiable, keyspace_of, properties, unsupported};
 
 pub(super) fn alter(
     schema: &Schema,
@@ -50,7 +52,8 @@ pub(super) fn alter(
         }
         TableAlteration::Drop { if_exists, columns, timestamp } => {
             let dropped_at = timestamp.unwrap_or(context.now);
-            for column in columns {
+            let mut seen = BTreeSet::new();
+            for column in columns.iter().filter(|column| seen.insert(column.as_str())) {
                 drop_column(&mut table, column, *if_exists, dropped_at)?;
             }
         }
@@ -60,9 +63,7 @@ pub(super) fn alter(
             }
         }
         TableAlteration::DropCompactStorage => {
-            return Err(Error::invalid(
-                "DROP COMPACT STORAGE is disabled. Enable in cassandra.yaml to use.",
-            ));
+            return Err(Error::unsupported("COMPACT STORAGE"));
         }
         TableAlteration::Properties(list) => {
             let mut given = properties(list)?;
@@ -102,7 +103,7 @@ fn check_masked_column(
     adds_mask: bool,
 ) -> Result<()> {
     if adds_mask {
-        return Err(off::masking());
+        return Err(unsupported::masking());
     }
     if table.column(column.as_str()).is_none() && !if_exists {
         return Err(Error::invalid(format!(
@@ -152,15 +153,14 @@ fn add_column(
             table.keyspace, table.name
         )));
     }
-    table.dropped.remove(name);
-    let id = table.take_column_id();
+    let former_id = table.dropped.get(name).map(|dropped| dropped.column.id);
+    let id = former_id.unwrap_or_else(|| table.take_column_id());
     let name = name.to_owned();
     table.insert_column(Column { id, name, ty, kind, position: 0, descending: false });
     Ok(())
 }
 
-/// What Cassandra refuses when a dropped column's name comes back. Helenus could allow it (the
-/// new column has a new id), but a statement that works on one node must work on the other.
+/// Rejects a definition that cannot read the cells of a dropped column of the same name.
 fn check_dropped(
     table: &Table,
     name: &str,
@@ -170,11 +170,10 @@ fn check_dropped(
     let Some(dropped) = table.dropped.get(name).map(|dropped| &dropped.column) else {
         return Ok(());
     };
-    let same_shape = ty.is_multi_cell() == dropped.ty.is_multi_cell();
-    if !same_shape || !ty.is_value_compatible_with(&dropped.ty) {
+    if !can_readd(ty, &dropped.ty) {
         return Err(Error::invalid(format!(
-            "Cannot re-add previously dropped column '{name}' of type {ty}, incompatible with \
-             previous type {}",
+            "Cannot add a column '{name}' of type {ty}, incompatible with previously dropped \
+             column '{name}' of type {}",
             dropped.ty
         )));
     }
@@ -219,7 +218,8 @@ fn drop_column(
             current.ty
         )));
     }
-    if let Some(column) = table.remove_column(name) {
+    if let Some(mut column) = table.remove_column(name) {
+        column.ty = without_user_types(&column.ty);
         table.dropped.insert(name.to_owned(), DroppedColumn { column, dropped_at });
     }
     Ok(())

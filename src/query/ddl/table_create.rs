@@ -16,9 +16,12 @@ use crate::schema::{
 };
 
 use super::{
-    DdlContext, DdlPlan, NAME_CHARS_MAX, check_modifiable, existing_keyspace, is_valid_name,
-    keyspace_of, properties,
+    DdlContext, DdlPlan, check_modifiable, existing_keyspace, is_valid_name, keyspace_of,
+    properties,
 };
+
+/// Cassandra's limit: `<name>-<uuid>`, the table's directory in a snapshot, fits 255 bytes.
+const NAME_CHARS_MAX: usize = 222;
 
 /// The id of a table's first column; 0 stays free.
 const FIRST_COLUMN_ID: u32 = 1;
@@ -49,7 +52,7 @@ pub(super) fn create(
     guard.properties(&mut given)?;
     guard.columns(name, statement.columns.len())?;
     guard.one_table_more(schema, name)?;
-    let options = TableOptions::default().with(&given)?;
+    let options = TableOptions::new(&given)?;
     guard.options(&options)?;
     let types = column_types(schema, keyspace, statement, name)?;
     for column in &statement.columns {
@@ -123,10 +126,7 @@ impl<'a> PrimaryKeyNames<'a> {
 
 fn given_properties(statement: &CreateTable) -> Result<Properties> {
     if statement.options.iter().any(|option| matches!(option, TableOption::CompactStorage(_))) {
-        return Err(Error::invalid(
-            "Guardrail compact_tables violated: Creation of new COMPACT STORAGE tables is not \
-             allowed",
-        ));
+        return Err(Error::unsupported("COMPACT STORAGE"));
     }
     properties(statement.options.iter().filter_map(|option| match option {
         TableOption::Property(property) => Some(property),
@@ -176,10 +176,9 @@ fn column_types<'a>(
     Ok(types)
 }
 
-/// Masks need a feature that is off.
 pub(super) fn check_mask(column: &ColumnDefinition) -> Result<()> {
     if column.mask.is_some() {
-        return Err(super::off::masking());
+        return Err(super::unsupported::masking());
     }
     Ok(())
 }
@@ -258,10 +257,15 @@ fn clustering_order(
             order.push((name, *direction == Direction::Descending));
         }
     }
-    if order.len() > clustering.len() {
-        return Err(Error::invalid(
-            "Only clustering columns can be defined in CLUSTERING ORDER directive",
-        ));
+    let is_clustering = |name: &str| clustering.iter().any(|column| column.as_str() == name);
+    let others: Vec<&str> =
+        order.iter().map(|(name, _)| *name).filter(|name| !is_clustering(name)).collect();
+    if !others.is_empty() {
+        return Err(Error::invalid(format!(
+            "Only clustering key columns can be defined in CLUSTERING ORDER directive: [{}] are \
+             not clustering columns",
+            others.join(", ")
+        )));
     }
     for ((ordered, _), column) in order.iter().zip(clustering) {
         let column = column.as_str();
@@ -339,7 +343,7 @@ fn add_columns(
 }
 
 fn check_name(keyspace: &str, name: &str) -> Result<()> {
-    if is_valid_name(name) {
+    if is_valid_name(name, NAME_CHARS_MAX) {
         return Ok(());
     }
     Err(Error::config(format!(

@@ -141,6 +141,7 @@ fn with_field(
     ty: &TypeName,
     if_not_exists: bool,
 ) -> Result<UdtType> {
+    check_field_type(ty)?;
     let mut new = old.clone();
     let (field, type_shown) = (field.as_str(), full_name(old));
     if old.field(field).is_some() {
@@ -152,7 +153,6 @@ fn with_field(
              exists"
         )));
     }
-    check_field_type(ty)?;
     let field_type = type_name::resolve(schema, &keyspace.name, ty)?;
     if field_type.references_udt(&old.keyspace, &old.name) {
         return Err(Error::invalid(format!(

@@ -46,10 +46,9 @@ fn check_keys(
     for statement in statements {
         let environment = Environment::new(&statement.bindings, now, &*services.random);
         if statement.plan.keys(&environment)?.iter().any(|other| other != key) {
-            return Err(Error::invalid(
-                "Conditional updates need a partition key that is given: a function that makes another \
-                 one each time, as uuid() and now(), is not supported there while other nodes have \
-                 partitions of the keyspace",
+            return Err(Error::unsupported(
+                "In a multi-node cluster, a conditional update whose partition key is computed by \
+                 a nondeterministic function such as uuid() or now()",
             ));
         }
     }

@@ -213,10 +213,7 @@ fn single(
             vec![Test::ContainsKey(compiler.compile(term, &part_receiver(column, true))?)]
         }
         Predicate::Like(_) => {
-            return Err(Error::invalid(format!(
-                "LIKE restriction is only supported on properly indexed columns. {relation} is \
-                 not valid."
-            )));
+            return Err(Error::unsupported("LIKE, which requires a secondary index,"));
         }
         other => plain_tests(compiler, &receiver, other, relation)?,
     };

@@ -215,7 +215,7 @@ fn ordering(
         return Ok((false, None));
     }
     if statement.order_by.iter().any(|ordering| ordering.ann_of.is_some()) {
-        return Err(Error::invalid("ANN ordering by vector requires the column to be indexed"));
+        return Err(Error::unsupported("ANN ordering, which requires a vector index,"));
     }
     if !restrictions.partition.names_partitions() {
         return Err(Error::invalid(

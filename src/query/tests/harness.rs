@@ -45,8 +45,9 @@ impl Applier for EngineTables {
             match change {
                 Change::PutTable(table) if before.table_by_id(table.id).is_none() => {
                     let keyspace = after.keyspace(&table.keyspace).unwrap().id;
-                    self.0.create_table(table.id, keyspace, Default::default())?;
+                    self.0.create_table(table.id, keyspace, table.engine_options())?;
                 }
+                Change::PutTable(table) => self.0.alter_table(table.id, table.engine_options())?,
                 Change::DropTable { id, .. } => self.0.drop_table(*id)?,
                 Change::Truncate { table } => self.0.truncate(*table, truncated_at(*table))?,
                 _ => {}

@@ -109,6 +109,9 @@ pub(super) fn normalize(given: &BTreeMap<String, String>) -> Result<BTreeMap<Str
         map.entry("min_threshold".to_owned()).or_insert_with(|| "4".to_owned());
         map.entry("max_threshold".to_owned()).or_insert_with(|| "32".to_owned());
         check_thresholds(&map)?;
+        if let Some(size) = number::<i64>(&map, "min_sstable_size")?.filter(|size| *size < 0) {
+            return Err(Error::config(format!("min_sstable_size must be non negative: {size}")));
+        }
     }
     map.insert("class".to_owned(), full);
     Ok(map)

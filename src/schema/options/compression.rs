@@ -20,12 +20,25 @@ const COMPRESSORS: [(&str, &[&str]); 5] = [
     ("NoopCompressor", &[]),
 ];
 
+/// Sub-option names that Cassandra 5.0 removed, with their replacements.
+const LEGACY_NAMES: [(&str, &str); 2] =
+    [("sstable_compression", "class"), ("chunk_length_kb", "chunk_length_in_kb")];
+
 /// Levels that Zstandard knows.
 const ZSTD_LEVELS: std::ops::RangeInclusive<i32> = -131_072..=22;
 
 /// What is kept of a given map; `enabled: false` alone if nothing is compressed.
 pub(super) fn normalize(given: &BTreeMap<String, String>) -> Result<BTreeMap<String, String>> {
     let mut map = given.clone();
+    for (legacy, name) in LEGACY_NAMES {
+        if let Some(value) = map.remove(legacy)
+            && map.insert(name.to_owned(), value).is_some()
+        {
+            return Err(Error::config(format!(
+                "The compression options '{legacy}' and '{name}' cannot be used together"
+            )));
+        }
+    }
     let off = BTreeMap::from([("enabled".to_owned(), "false".to_owned())]);
     let enabled = map.remove("enabled").is_none_or(|text| text.eq_ignore_ascii_case("true"));
     if !enabled && !map.is_empty() {
@@ -33,7 +46,10 @@ pub(super) fn normalize(given: &BTreeMap<String, String>) -> Result<BTreeMap<Str
             "If the 'enabled' option is set to false no other options must be specified",
         ));
     }
-    if !enabled || given.is_empty() {
+    if !enabled
+        || given.is_empty()
+        || given.get("sstable_compression").is_some_and(String::is_empty)
+    {
         return Ok(off);
     }
     let Some(class) = map.remove("class") else {

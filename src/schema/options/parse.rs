@@ -15,6 +15,12 @@ pub const MAX_TTL_SECONDS: i32 = 20 * 365 * 24 * 3600;
 /// Below this a bloom filter cannot be built with the bits that a bucket may have.
 const BLOOM_FP_CHANCE_MIN: f64 = 6.71e-5;
 
+/// Options that Cassandra 4.0 removed. They are validated and ignored, with a warning.
+const OBSOLETE: [&str; 2] = ["dclocal_read_repair_chance", "read_repair_chance"];
+
+/// The memtable configurations that Cassandra ships with. Helenus has one implementation.
+const MEMTABLES: [&str; 3] = ["default", "skiplist", "trie"];
+
 impl TableOptions {
     /// Names that may stand after WITH (besides CLUSTERING ORDER and COMPACT STORAGE).
     pub const NAMES: [&str; 20] = [
@@ -40,21 +46,39 @@ impl TableOptions {
         "speculative_retry",
     ];
 
+    /// Returns the validated options of a new table.
+    pub fn new(given: &Properties) -> Result<TableOptions> {
+        let mut options = TableOptions::default().with(given)?;
+        if !given.has("bloom_filter_fp_chance") && compaction::is_leveled(&options.compaction) {
+            options.bloom_filter_fp_chance = 0.1;
+        }
+        Ok(options)
+    }
+
     /// These options with what a statement says put over them, validated.
     pub fn with(mut self, given: &Properties) -> Result<TableOptions> {
-        given.check_names(&Self::NAMES)?;
+        given.check_names(&[Self::NAMES.as_slice(), &OBSOLETE].concat())?;
+        for name in OBSOLETE {
+            given.double(name)?.map_or(Ok(()), |chance| check_probability(name, chance))?;
+        }
         self.set_plain(given)?;
         if let Some(map) = given.map("caching")? {
             self.caching = caching(map)?;
         }
         if let Some(map) = given.map("compaction")? {
             self.compaction = compaction::normalize(map)?;
-            if !given.has("bloom_filter_fp_chance") && compaction::is_leveled(&self.compaction) {
-                self.bloom_filter_fp_chance = 0.1;
-            }
         }
         if let Some(map) = given.map("compression")? {
-            self.compression = compression::normalize(map)?;
+            let mut map = map.clone();
+            // Cassandra 3 and 4 also accept this table option as a compression sub-option.
+            if map.len() > 1
+                && let Some(text) = map.remove("crc_check_chance")
+            {
+                self.crc_check_chance = text.parse().map_err(|_| {
+                    Error::config(format!("Invalid value {text} for crc_check_chance"))
+                })?;
+            }
+            self.compression = compression::normalize(&map)?;
         }
         if let Some(map) = given.map("extensions")? {
             let blobs = map.iter().map(|(name, text)| Ok((name.clone(), blob(name, text)?)));
@@ -70,8 +94,10 @@ impl TableOptions {
             self.read_repair = read_repair(text)?;
         }
         if let Some(text) = given.text("memtable")? {
-            if text != "default" {
-                return Err(Error::config(format!("Memtable configuration {text} not found.")));
+            if !MEMTABLES.contains(&text) {
+                return Err(Error::config(format!(
+                    "Memtable configuration '{text}' is not supported by Helenus"
+                )));
             }
             self.memtable = text.to_owned();
         }
@@ -103,13 +129,7 @@ impl TableOptions {
                  (got {fp:?})"
             )));
         }
-        let crc = self.crc_check_chance;
-        if !(0.0..=1.0).contains(&crc) {
-            return Err(Error::config(format!(
-                "crc_check_chance must be larger than or equal to 0 and smaller than or equal to \
-                 1.0 (got {crc:?})"
-            )));
-        }
+        check_probability("crc_check_chance", self.crc_check_chance)?;
         at_least("default_time_to_live", self.default_time_to_live, 0)?;
         if self.default_time_to_live > MAX_TTL_SECONDS {
             return Err(Error::config(format!(
@@ -139,7 +159,9 @@ impl TableOptions {
                 names.push(name.to_owned());
             }
         }
-        let mut sentences = Vec::new();
+        let obsolete = OBSOLETE.iter().filter(|name| given.has(name));
+        let mut sentences: Vec<String> =
+            obsolete.map(|name| format!("Ignoring obsolete table option {name}")).collect();
         for (option, kept, default, is_without_effect, sentence) in [
             (
                 "compaction",
@@ -204,6 +226,16 @@ fn blob(name: &str, text: &str) -> Result<Vec<u8>> {
     text.strip_prefix("0x").and_then(parse_hex).ok_or_else(|| {
         Error::config(format!("Invalid value '{text}' for extension '{name}': must be a blob"))
     })
+}
+
+fn check_probability(name: &str, value: f64) -> Result<()> {
+    if !(0.0..=1.0).contains(&value) {
+        return Err(Error::config(format!(
+            "{name} must be larger than or equal to 0 and smaller than or equal to 1.0 \
+             (got {value:?})"
+        )));
+    }
+    Ok(())
 }
 
 fn at_least(name: &str, value: i32, min: i32) -> Result<()> {

@@ -5,15 +5,14 @@ use crate::error::{Error, Result};
 
 /// The normal form of a policy.
 pub(super) fn normalize(text: &str) -> Result<String> {
-    let unsupported =
-        || Error::config(format!("Specified Speculative Retry Policy [{text}] is not supported"));
+    let invalid = || Error::config(format!("Invalid value {text} for option 'speculative_retry'"));
     let upper = text.trim().to_uppercase();
     for function in ["MIN", "MAX"] {
         let Some(rest) = upper.strip_prefix(function) else { continue };
         let inner = rest.trim().strip_prefix('(').and_then(|r| r.strip_suffix(')'));
-        let (left, right) = inner.and_then(|i| i.split_once(',')).ok_or_else(unsupported)?;
-        let left = simple(left.trim()).ok_or_else(unsupported)??;
-        let right = simple(right.trim()).ok_or_else(unsupported)??;
+        let (left, right) = inner.and_then(|i| i.split_once(',')).ok_or_else(invalid)?;
+        let left = simple(left.trim()).ok_or_else(invalid)??;
+        let right = simple(right.trim()).ok_or_else(invalid)??;
         // Two of a kind would be pointless, so Cassandra refuses them.
         if left.ends_with('p') == right.ends_with('p') {
             return Err(Error::config(format!(
@@ -21,12 +20,13 @@ pub(super) fn normalize(text: &str) -> Result<String> {
                 MIN and MAX need one percentile and one fixed delay"
             )));
         }
-        return Ok(format!("{function}({left},{right})"));
+        let (percentile, delay) = if left.ends_with('p') { (left, right) } else { (right, left) };
+        return Ok(format!("{function}({percentile},{delay})"));
     }
     match upper.as_str() {
         "ALWAYS" => Ok("ALWAYS".to_owned()),
         "NEVER" | "NONE" => Ok("NEVER".to_owned()),
-        _ => simple(&upper).ok_or_else(unsupported)?,
+        _ => simple(&upper).ok_or_else(invalid)?,
     }
 }
 

@@ -21,7 +21,7 @@ pub fn keyspaces() -> Vec<Keyspace> {
     let mut keyspaces: Vec<Keyspace> = Vec::new();
     for (id, (name, is_virtual)) in (1..).zip(definitions::KEYSPACES) {
         let kind = if *is_virtual { KeyspaceKind::Virtual } else { KeyspaceKind::System };
-        let options = KeyspaceOptions { replication: replication_of(name), durable_writes: true };
+        let options = default_options(name);
         keyspaces.push(Keyspace::new(KeyspaceId(id), (*name).to_string(), kind, options));
     }
     for (id, definition) in (1..).zip(definitions::all()) {
@@ -31,6 +31,18 @@ pub fn keyspaces() -> Vec<Keyspace> {
         }
     }
     keyspaces
+}
+
+/// Whether this is a system keyspace that ALTER KEYSPACE accepts, because Cassandra replicates it.
+///
+/// The options are stored and reported, but move no data: its tables are computed.
+#[must_use]
+pub fn is_replicated(keyspace: &str) -> bool {
+    replication_of(keyspace).contains_key("replication_factor")
+}
+
+pub(super) fn default_options(keyspace: &str) -> KeyspaceOptions {
+    KeyspaceOptions { replication: replication_of(keyspace), durable_writes: true }
 }
 
 fn replication_of(keyspace: &str) -> BTreeMap<String, String> {

@@ -89,9 +89,11 @@ fn table_row(table: &Table) -> Vec<Cell> {
 }
 
 fn option_cells(options: &TableOptions) -> BTreeMap<&'static str, Cell> {
+    // Cassandra omits the defaults of options that were added after 4.0.
+    let null_if_true = |value: bool| if value { None } else { boolean(false) };
     BTreeMap::from([
         ("additional_write_policy", text(&options.additional_write_policy)),
-        ("allow_auto_snapshot", boolean(options.allow_auto_snapshot)),
+        ("allow_auto_snapshot", null_if_true(options.allow_auto_snapshot)),
         ("bloom_filter_fp_chance", double(options.bloom_filter_fp_chance)),
         ("caching", text_map(&options.caching.as_map())),
         ("cdc", boolean(options.cdc)),
@@ -103,9 +105,8 @@ fn option_cells(options: &TableOptions) -> BTreeMap<&'static str, Cell> {
         ("default_time_to_live", int(options.default_time_to_live)),
         ("extensions", map(&options.extensions)),
         ("gc_grace_seconds", int(options.gc_grace_seconds)),
-        ("incremental_backups", boolean(options.incremental_backups)),
+        ("incremental_backups", null_if_true(options.incremental_backups)),
         ("max_index_interval", int(options.max_index_interval)),
-        // Cassandra shows the default memtable as null.
         ("memtable", Some(&options.memtable).filter(|name| *name != "default").and_then(text)),
         ("memtable_flush_period_in_ms", int(options.memtable_flush_period_in_ms)),
         ("min_index_interval", int(options.min_index_interval)),

@@ -107,7 +107,8 @@ impl CompactionJob {
             self.discards = self.table.discards.load(Ordering::SeqCst);
             let sources = self.inputs.iter().map(Source::table).collect();
             let discarded = self.inputs.iter().map(|file| shared.discarded_of(&self.table, file));
-            Box::new(Rewrite::new(sources, output).without(discarded.collect()))
+            let dropped = self.table.options.load().dropped_columns.clone();
+            Box::new(Rewrite::new(sources, output, &dropped).without(discarded.collect()))
         });
         let blocks = BlockingAccess::new(Some(&shared.cache));
         let is_rewritten = {

@@ -8,8 +8,8 @@ use crate::error::{Error, Result};
 use crate::manifest::TokenRanges;
 use crate::memtable::{MemPartition, Memtable};
 use crate::model::{
-    Deletion, PartitionBound, PartitionHead, PartitionKey, PositionRange, RowRef, Slice, Token,
-    Unfiltered, UnfilteredRef, lives_for_ever, purge_row,
+    Deletion, DroppedColumns, PartitionBound, PartitionHead, PartitionKey, PositionRange, RowRef,
+    Slice, Token, Unfiltered, UnfilteredRef, lives_for_ever, purge_row,
 };
 use crate::read::{Access, BlockList, Budget, Merge, Next, PartitionWalk, Source, Step, Walk};
 use crate::sstable::BlockAccess;
@@ -27,6 +27,7 @@ pub(crate) struct Rewrite {
     scratch: Vec<u8>,
     /// For each source the tokens of partitions that are left out; empty if nothing is.
     discarded: Vec<TokenRanges>,
+    dropped_columns: DroppedColumns,
     /// Rows of which nothing was left.
     pub(crate) dropped: u64,
 }
@@ -63,8 +64,9 @@ struct Current {
 
 impl Rewrite {
     /// A merge of all that the sources hold.
-    pub(crate) fn new(sources: Vec<Source>, output: Output) -> Rewrite {
+    pub(crate) fn new(sources: Vec<Source>, output: Output, dropped: &DroppedColumns) -> Rewrite {
         let mut rewrite = Rewrite::over(None, output);
+        rewrite.dropped_columns = dropped.purgeable();
         rewrite.walk.begin_all(sources);
         rewrite
     }
@@ -93,6 +95,7 @@ impl Rewrite {
             bound: PartitionBound::Min,
             scratch: Vec::new(),
             discarded: Vec::new(),
+            dropped_columns: DroppedColumns::NONE,
             dropped: 0,
         }
     }
@@ -178,7 +181,7 @@ impl Rewrite {
         source.start(&PositionRange::whole(), false);
         let mut is_written = false;
         if let Next::Last(UnfilteredRef::Row { position, row }) = source.next(access)?
-            && lives_for_ever(RowRef::parse(row)?, Deletion::NONE)?
+            && lives_for_ever(RowRef::parse(row)?, Deletion::NONE, &self.dropped_columns)?
         {
             budget.spend_row(row.len());
             self.output.single_row(head.key.as_ref(), position, row)?;
@@ -223,7 +226,8 @@ impl Rewrite {
         self.scratch.clear();
         let purges = |timestamp, time| purge.purges(timestamp, time);
         let row = RowRef::parse(row)?;
-        let is_left = purge_row(row, covering, purge.now, &purges, &mut self.scratch)?;
+        let is_left =
+            purge_row(row, covering, purge.now, &purges, &self.dropped_columns, &mut self.scratch)?;
         Ok(is_left.then(|| Slice::copy(&self.scratch)))
     }
 
@@ -241,13 +245,20 @@ impl Rewrite {
                 self.scratch.clear();
                 let (row, covering) = (RowRef::parse(row)?, self.merge.covering());
                 let is_whole = self.drain.is_some() && covering.is_none();
-                let kept = if is_whole || lives_for_ever(row, covering)? {
+                let kept = if is_whole || lives_for_ever(row, covering, &self.dropped_columns)? {
                     Some(self.merge.shared_row())
                 } else {
                     let purge = current.purge(purge_of);
                     let purges = |timestamp, time| purge.purges(timestamp, time);
-                    purge_row(row, covering, purge.now, &purges, &mut self.scratch)?
-                        .then(|| Slice::copy(&self.scratch))
+                    purge_row(
+                        row,
+                        covering,
+                        purge.now,
+                        &purges,
+                        &self.dropped_columns,
+                        &mut self.scratch,
+                    )?
+                    .then(|| Slice::copy(&self.scratch))
                 };
                 if let Some(row) = kept {
                     let position = self.merge.position().clone();

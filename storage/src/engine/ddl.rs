@@ -56,7 +56,7 @@ impl Shared {
 
     pub(super) fn alter_table(&self, id: TableId, options: TableOptions) -> Result<()> {
         let table = self.table(id)?;
-        table.options.store(Arc::new(options));
+        table.set_options(options);
         table.compactions().expired_looked_at = None;
         table.wants_compaction.store(true, Ordering::Release);
         self.compaction_signal.notify_all();

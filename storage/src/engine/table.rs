@@ -17,12 +17,13 @@ use super::verify::Checking;
 use crate::compaction::{Progress, Requested};
 use crate::error::Result;
 use crate::memtable::Memtable;
-use crate::model::{KeyspaceId, LogPosition, SsTableId, TableId, Token};
+use crate::model::{DroppedColumns, KeyspaceId, LogPosition, SsTableId, TableId, Token};
 use crate::options::TableOptions;
 use crate::sstable::SsTable;
 
 /// What a table consists of at one moment. Readers take it whole, and keep it as long as they
 /// need it; a change puts another in its place.
+#[derive(Clone)]
 pub(crate) struct View {
     /// Takes the writes.
     pub(crate) active: Arc<Generation>,
@@ -32,6 +33,8 @@ pub(crate) struct View {
     pub(crate) tables: Arc<[Arc<SsTable>]>,
     /// Those that could not be opened.
     pub(crate) unreadable: Arc<[Arc<Unreadable>]>,
+    /// Copied from the table options, so that a read loads only one snapshot.
+    pub(crate) dropped_columns: DroppedColumns,
 }
 
 impl View {
@@ -139,7 +142,8 @@ impl Table {
         unreadable: Vec<Arc<Unreadable>>,
     ) -> Arc<Table> {
         let (tables, unreadable) = (tables.into(), unreadable.into());
-        let view = View { active, flushing: Vec::new(), tables, unreadable };
+        let dropped_columns = options.dropped_columns.clone();
+        let view = View { active, flushing: Vec::new(), tables, unreadable, dropped_columns };
         Arc::new(Table {
             id,
             keyspace,
@@ -189,6 +193,13 @@ impl Table {
         if self.is_dropped() { Ok(JobStep::Done) } else { step }
     }
 
+    pub(crate) fn set_options(&self, options: TableOptions) {
+        let _change = self.begin_change();
+        let dropped_columns = options.dropped_columns.clone();
+        self.view.store(Arc::new(View { dropped_columns, ..View::clone(&self.view.load()) }));
+        self.options.store(Arc::new(options));
+    }
+
     /// Puts a new active memtable in the place of the present one, which is to be flushed.
     /// Called with the right to change, under the log's append lock.
     pub(crate) fn switch(&self, _: &MutexGuard<'_, ()>, next: Arc<Generation>) {
@@ -196,8 +207,7 @@ impl Table {
         view.active.switch();
         let mut flushing = view.flushing.clone();
         flushing.push(view.active.clone());
-        let (tables, unreadable) = (view.tables.clone(), view.unreadable.clone());
-        self.view.store(Arc::new(View { active: next, flushing, tables, unreadable }));
+        self.view.store(Arc::new(View { active: next, flushing, ..View::clone(&view) }));
     }
 
     /// Puts new files in the place of a flushed memtable.
@@ -211,8 +221,7 @@ impl Table {
         let mut flushing = view.flushing.clone();
         flushing.retain(|generation| !Arc::ptr_eq(generation, flushed));
         let tables = replaced(&view.tables, &[], added);
-        let (active, unreadable) = (view.active.clone(), view.unreadable.clone());
-        self.view.store(Arc::new(View { active, flushing, tables, unreadable }));
+        self.view.store(Arc::new(View { flushing, tables, ..View::clone(&view) }));
     }
 
     /// Puts new files in the place of old ones, readable or not.
@@ -225,10 +234,9 @@ impl Table {
         let view = self.view.load_full();
         let tables = replaced(&view.tables, removed, added);
         self.blemishes().retain(|id, _| !removed.contains(id));
-        let (active, flushing) = (view.active.clone(), view.flushing.clone());
         let left = view.unreadable.iter().filter(|file| !removed.contains(&file.id));
         let unreadable = left.cloned().collect();
-        self.view.store(Arc::new(View { active, flushing, tables, unreadable }));
+        self.view.store(Arc::new(View { tables, unreadable, ..View::clone(&view) }));
     }
 
     /// Forgets everything but a new, empty memtable; gives back what there was. Called with the
@@ -237,7 +245,13 @@ impl Table {
         let view = self.view.load_full();
         view.active.switch();
         let (tables, unreadable) = (Arc::from([]), Arc::from([]));
-        self.view.store(Arc::new(View { active: next, flushing: Vec::new(), tables, unreadable }));
+        self.view.store(Arc::new(View {
+            active: next,
+            flushing: Vec::new(),
+            tables,
+            unreadable,
+            dropped_columns: view.dropped_columns.clone(),
+        }));
         self.blemishes().clear();
         view
     }

@@ -12,7 +12,7 @@ pub struct KeyspaceId(pub u32);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TableId(pub u32);
 
-/// A column of a table; dropped and added again under the same name it has another id.
+/// A column of a table. It keeps its id when it is dropped and added again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ColumnId(pub u32);
 

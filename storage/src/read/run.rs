@@ -154,7 +154,14 @@ impl Run<'_, '_> {
         if let Some(row) = &head.static_row {
             let row = RowRef::parse(row)?;
             let (covering, out) = (head.deletion, &mut work.static_row);
-            let seen = live_row(row, covering, command.now, &command.columns, out)?;
+            let seen = live_row(
+                row,
+                covering,
+                command.now,
+                &command.columns,
+                &work.view.dropped_columns,
+                out,
+            )?;
             cursor.tombstones += u64::from(seen.tombstones);
             if !seen.exists {
                 out.clear();
@@ -184,7 +191,13 @@ impl Run<'_, '_> {
         let blocks = PinnedAccess::new(&pinned, context.cache);
         let mut access = Access { blocks: &blocks, missing };
         let source = work.walk.only_participant()?;
-        let mut single = Single::new(cursor, command, &mut **sink, &mut work.buffers);
+        let mut single = Single::new(
+            cursor,
+            command,
+            &work.view.dropped_columns,
+            &mut **sink,
+            &mut work.buffers,
+        );
         let outcome = single.tell(&mut place, source, &mut access, budget)?;
         Ok(match outcome {
             Outcome::Left => {
@@ -230,7 +243,14 @@ impl Run<'_, '_> {
         let Run { cursor, work, command, sink, .. } = self;
         let row = RowRef::parse(work.merge.row())?;
         let covering = work.merge.covering();
-        let (seen, row) = see_row(row, covering, command.now, &command.columns, &mut work.live)?;
+        let (seen, row) = see_row(
+            row,
+            covering,
+            command.now,
+            &command.columns,
+            &work.view.dropped_columns,
+            &mut work.live,
+        )?;
         cursor.tombstones += u64::from(seen.tombstones);
         let Some(row) = row else { return Ok(Next::GoOn) };
         let told = &mut cursor.told;

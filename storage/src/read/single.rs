@@ -13,7 +13,9 @@ use super::run::rest;
 use super::source::{Access, Next, Sought, Source};
 use crate::engine::View;
 use crate::error::Result;
-use crate::model::{Deletion, PartitionHead, PartitionKey, RowRef, Slice, UnfilteredRef, see_row};
+use crate::model::{
+    Deletion, DroppedColumns, PartitionHead, PartitionKey, RowRef, Slice, UnfilteredRef, see_row,
+};
 
 /// What the read found out about its sources before touching any block.
 #[expect(clippy::large_enum_variant, reason = "moved once; a box is what this path avoids")]
@@ -70,8 +72,10 @@ impl Cursor {
     }
 
     /// Reads the partition from its only source.
+    #[expect(clippy::too_many_arguments, reason = "forwards the arguments of `try_single`")]
     fn run_single(
         &mut self,
+        view: &View,
         mut source: Source,
         key: &PartitionKey,
         command: &ReadCommand,
@@ -100,7 +104,7 @@ impl Cursor {
         self.told.enter(key);
         budget.spend_row(0);
         let (mut place, mut buffers) = (Place::default(), Buffers::default());
-        let mut single = Single::new(self, command, sink, &mut buffers);
+        let mut single = Single::new(self, command, &view.dropped_columns, sink, &mut buffers);
         Ok(match single.tell(&mut place, &mut source, &mut access, budget)? {
             Outcome::Left => Tried::Ended(Read::Done),
             Outcome::Return(read) => Tried::Ended(read),
@@ -130,6 +134,7 @@ pub(super) enum Tried {
 pub(super) struct Single<'a> {
     cursor: &'a mut Cursor,
     command: &'a ReadCommand,
+    dropped: &'a DroppedColumns,
     sink: &'a mut dyn Sink,
     buffers: &'a mut Buffers,
 }
@@ -180,10 +185,11 @@ impl<'a> Single<'a> {
     pub(super) fn new(
         cursor: &'a mut Cursor,
         command: &'a ReadCommand,
+        dropped: &'a DroppedColumns,
         sink: &'a mut dyn Sink,
         buffers: &'a mut Buffers,
     ) -> Single<'a> {
-        Single { cursor, command, sink, buffers }
+        Single { cursor, command, dropped, sink, buffers }
     }
 
     /// Tells on from `place` in the partition that the source stands on, and leaves it there.
@@ -220,7 +226,8 @@ impl<'a> Single<'a> {
         let mut found = None;
         if let Some(row) = &head.static_row {
             let ReadCommand { now, columns, .. } = self.command;
-            let (seen, row) = see_row(RowRef::parse(row)?, head.deletion, *now, columns, scratch)?;
+            let (seen, row) =
+                see_row(RowRef::parse(row)?, head.deletion, *now, columns, self.dropped, scratch)?;
             tombstones += u64::from(seen.tombstones);
             found = row;
         }
@@ -331,7 +338,7 @@ impl<'a> Single<'a> {
     ) -> Result<Option<Outcome>> {
         let ReadCommand { now, columns, .. } = self.command;
         let (row, live) = (RowRef::parse(row)?, &mut self.buffers.live);
-        let (seen, row) = see_row(row, covering, *now, columns, live)?;
+        let (seen, row) = see_row(row, covering, *now, columns, self.dropped, live)?;
         self.cursor.tombstones += u64::from(seen.tombstones);
         let Some(row) = row else { return Ok(None) };
         if !self.cursor.told.is_announced {
@@ -394,7 +401,7 @@ pub(super) fn try_single(
         Found::Nothing => Tried::Ended(Read::Done),
         Found::One(source) => {
             cursor.sstables = usize::from(source.sstable().is_some());
-            cursor.run_single(source, key, command, sink, budget, context)?
+            cursor.run_single(view, source, key, command, sink, budget, context)?
         }
     };
     context.metrics.reads_fast.add(1);

@@ -17,7 +17,8 @@ pub struct ReplicaCommand {
     /// The page ends once it has this many bytes, so it is longer by at most one row or range
     /// tombstone, with the head of its partition if that is the first of it.
     pub bytes_max: usize,
-    /// Tombstones past their grace time are kept, for whoever copies content.
+    /// For streaming: keeps tombstones past their grace period, and cells that are newer than the
+    /// drop of their column.
     pub keeps_purgeable: bool,
 }
 

@@ -33,6 +33,7 @@
 //!   one range deletion to an equal one, except where a slice ends and another begins.
 //! - No deletion's local deletion time is before `now - gc_grace_seconds`, unless the command
 //!   says to keep those.
+//! - Cells of dropped columns are absent, so the coordinator need not filter them.
 //! - A partition of which nothing is left is absent.
 
 use twox_hash::XxHash3_128;

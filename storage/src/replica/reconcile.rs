@@ -8,8 +8,8 @@ use super::input::{Input, Item, Peek, Want};
 use super::repair::{Mutations, Repair};
 use crate::error::{Error, Result};
 use crate::model::{
-    ColumnSet, Deletion, KeyspaceId, PartitionHead, PartitionKey, RowRef, Slice, live_row,
-    merge_rows,
+    ColumnSet, Deletion, DroppedColumns, KeyspaceId, PartitionHead, PartitionKey, RowRef, Slice,
+    live_row, merge_rows,
 };
 use crate::read::{Flow, Partitions, ReadCommand, Sink, after};
 
@@ -273,7 +273,14 @@ impl Reconciliation {
         for (version, repairs) in versions.iter().zip(&mut self.repairs) {
             self.has_unknown |= repairs.static_row(key, merged, *version, columns)?;
         }
-        let seen = live_row(merged, covering, self.command.now, &self.told, &mut live)?;
+        let seen = live_row(
+            merged,
+            covering,
+            self.command.now,
+            &self.told,
+            &DroppedColumns::NONE,
+            &mut live,
+        )?;
         if !seen.exists {
             live.clear();
         }
@@ -398,7 +405,14 @@ impl Reconciliation {
                 self.has_unknown |= row;
             }
         }
-        let seen = live_row(merged, covering, self.command.now, &self.told, &mut self.live)?;
+        let seen = live_row(
+            merged,
+            covering,
+            self.command.now,
+            &self.told,
+            &DroppedColumns::NONE,
+            &mut self.live,
+        )?;
         if !seen.exists {
             self.current = Some(current);
             return Ok(None);

@@ -184,10 +184,10 @@ impl ReplicaRead {
 impl Work {
     fn new(view: Arc<View>, command: &ReplicaCommand, gc_grace_seconds: i64) -> Work {
         Work {
+            writer: PageWriter::new(command, gc_grace_seconds, &view.dropped_columns),
             view,
             walk: PartitionWalk::default(),
             merge: Merge::default(),
-            writer: PageWriter::new(command, gc_grace_seconds),
             stage: Stage::Between,
             next_key: None,
             has_range: false,

@@ -9,13 +9,16 @@ use super::page::{
 };
 use crate::error::Result;
 use crate::model::mutation::put_deletion;
-use crate::model::{Canonical, Deletion, PartitionHead, PartitionKey, RowRef, canonical_row};
+use crate::model::{
+    Canonical, Deletion, DroppedColumns, PartitionHead, PartitionKey, RowRef, canonical_row,
+};
 
 /// A page being written.
 pub(super) struct PageWriter {
     out: Vec<u8>,
     /// Deletions made before this are past their grace.
     grace_over_before: i64,
+    dropped: DroppedColumns,
     /// The partition that has been begun, if anything of it has been written.
     is_begun: bool,
     /// As the sources have it, purgeable or not.
@@ -32,18 +35,23 @@ pub(super) struct PageWriter {
 }
 
 impl PageWriter {
-    pub(super) fn new(command: &ReplicaCommand, gc_grace_seconds: i64) -> PageWriter {
+    pub(super) fn new(
+        command: &ReplicaCommand,
+        gc_grace_seconds: i64,
+        dropped: &DroppedColumns,
+    ) -> PageWriter {
         let mut out = Vec::with_capacity(PAGE_BYTES_TYPICAL.min(command.bytes_max));
         out.put_u8(PAGE_VERSION);
         out.put_varint(u64::from(command.read.table.0));
         out.put_u8(if command.read.reversed { REVERSED } else { 0 });
-        let grace_over_before = match command.keeps_purgeable {
-            true => i64::MIN,
-            false => command.read.now.saturating_sub(gc_grace_seconds),
+        let (grace_over_before, dropped) = match command.keeps_purgeable {
+            true => (i64::MIN, dropped.purgeable()),
+            false => (command.read.now.saturating_sub(gc_grace_seconds), dropped.clone()),
         };
         PageWriter {
             out,
             grace_over_before,
+            dropped,
             is_begun: false,
             partition_deletion: Deletion::NONE,
             open: Deletion::NONE,
@@ -172,7 +180,7 @@ impl PageWriter {
         out: &mut Vec<u8>,
     ) -> Result<Canonical> {
         let (now, columns) = (command.read.now, &command.read.columns);
-        canonical_row(row, covering, now, self.grace_over_before, columns, out)
+        canonical_row(row, covering, now, self.grace_over_before, columns, &self.dropped, out)
     }
 
     fn rest(&self, deletion: Deletion) -> Deletion {

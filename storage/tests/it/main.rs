@@ -7,6 +7,7 @@ mod crash;
 mod crash_script;
 mod damage;
 mod discard;
+mod dropped_columns;
 mod encode;
 mod figures;
 mod flips;

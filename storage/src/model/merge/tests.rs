@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::model::counter::{CounterId, Shard};
-use crate::model::{ColumnSet, RowBuilder};
+use crate::model::{ColumnSet, DroppedColumns, RowBuilder};
 
 /// Readers and deletions live at these seconds; timestamps and times overlap on purpose.
 const TIMES: std::ops::Range<i64> = 0..8;
@@ -136,14 +136,16 @@ fn merged(rows: &[Vec<u8>], covering: Deletion) -> Vec<u8> {
 fn live(row: &[u8], covering: Deletion, now: i64) -> (Liveliness, Vec<u8>) {
     let mut out = Vec::new();
     let row = RowRef::parse(row).unwrap();
-    let found = live_row(row, covering, now, &ColumnSet::All, &mut out).unwrap();
+    let found =
+        live_row(row, covering, now, &ColumnSet::All, &DroppedColumns::NONE, &mut out).unwrap();
     (Liveliness { tombstones: 0, ..found }, out)
 }
 
 fn purged(row: &[u8], now: i64, purge: bool) -> Vec<u8> {
     let mut out = Vec::new();
     let row = RowRef::parse(row).unwrap();
-    if !purge_row(row, Deletion::NONE, now, &|_, _| purge, &mut out).unwrap() {
+    if !purge_row(row, Deletion::NONE, now, &|_, _| purge, &DroppedColumns::NONE, &mut out).unwrap()
+    {
         return build(&[]);
     }
     RowRef::parse(&out).unwrap().validate().unwrap();
@@ -365,7 +367,7 @@ fn a_row_exists_for_columns_that_were_not_asked_for() {
     let row = RowRef::parse(&bytes).unwrap();
     let mut out = Vec::new();
     let wanted = ColumnSet::of([ColumnId(2)]);
-    let found = live_row(row, Deletion::NONE, 5, &wanted, &mut out).unwrap();
+    let found = live_row(row, Deletion::NONE, 5, &wanted, &DroppedColumns::NONE, &mut out).unwrap();
     assert_eq!(found, Liveliness { exists: true, cells: 0, tombstones: 1 });
     assert_eq!(RowRef::parse(&out).unwrap().entries().count(), 0);
 }

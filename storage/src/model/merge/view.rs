@@ -1,11 +1,13 @@
 //! What is left of a merged row for a reader at some moment, and for compaction.
+//!
+//! Every function here treats the entries that `dropped` hides as if they had never been written.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use crate::error::Result;
 use crate::model::cell::{Cell, CellKind, Liveness};
 use crate::model::merge::{Shadow, newest_spelling};
 use crate::model::row::{Entry, RowRef, RowWriter};
-use crate::model::{ColumnSet, Deletion};
+use crate::model::{ColumnSet, Deletion, DroppedColumns};
 
 /// What a reader at some moment finds in a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -26,15 +28,16 @@ pub fn live_row(
     covering: Deletion,
     now: i64,
     columns: &ColumnSet,
+    dropped: &DroppedColumns,
     out: &mut Vec<u8>,
 ) -> Result<Liveliness> {
     let begin = out.len();
-    let found = match live_as_it_is(row, covering, columns)? {
+    let found = match live_as_it_is(row, covering, columns, dropped)? {
         Some(found) => {
             out.extend_from_slice(row.bytes());
             found
         }
-        None => write_live(row, covering, now, columns, out)?,
+        None => write_live(row, covering, now, columns, dropped, out)?,
     };
     if !found.exists {
         out.truncate(begin);
@@ -50,13 +53,14 @@ pub fn see_row<'a>(
     covering: Deletion,
     now: i64,
     columns: &ColumnSet,
+    dropped: &DroppedColumns,
     scratch: &'a mut Vec<u8>,
 ) -> Result<(Liveliness, Option<RowRef<'a>>)> {
-    if let Some(found) = live_as_it_is(row, covering, columns)? {
+    if let Some(found) = live_as_it_is(row, covering, columns, dropped)? {
         return Ok((found, found.exists.then_some(row)));
     }
     scratch.clear();
-    let found = write_live(row, covering, now, columns, scratch)?;
+    let found = write_live(row, covering, now, columns, dropped, scratch)?;
     let seen = if found.exists { Some(RowRef::parse(scratch)?) } else { None };
     Ok((found, seen))
 }
@@ -67,6 +71,7 @@ fn live_as_it_is(
     row: RowRef<'_>,
     covering: Deletion,
     columns: &ColumnSet,
+    dropped: &DroppedColumns,
 ) -> Result<Option<Liveliness>> {
     let clean = covering.is_none()
         && row.deletion().is_none()
@@ -77,9 +82,9 @@ fn live_as_it_is(
     let mut cells = 0;
     for entry in row.entries() {
         match entry? {
-            Entry::Cell(Cell { kind: CellKind::Live | CellKind::Counter, column, .. })
-                if columns.contains(column) =>
-            {
+            entry @ Entry::Cell(Cell {
+                kind: CellKind::Live | CellKind::Counter, column, ..
+            }) if columns.contains(column) && !dropped.hides(&entry) => {
                 cells += 1;
             }
             _ => return Ok(None),
@@ -94,6 +99,7 @@ fn write_live(
     covering: Deletion,
     now: i64,
     columns: &ColumnSet,
+    dropped: &DroppedColumns,
     out: &mut Vec<u8>,
 ) -> Result<Liveliness> {
     let mut found = Liveliness::default();
@@ -112,6 +118,7 @@ fn write_live(
     let mut scratch = Vec::new();
     for entry in row.entries() {
         match shadow.apply(entry?, &mut scratch)? {
+            Some(entry) if dropped.hides(&entry) => {}
             Some(Entry::Cell(cell)) if cell.is_live(now) => {
                 found.exists = true;
                 if columns.contains(cell.column) {
@@ -129,8 +136,12 @@ fn write_live(
 
 /// Whether [`purge_row`] would give the row back as it is, whatever the time and whatever may be
 /// purged: all of it lives for ever. It may still say no for such a row.
-pub(crate) fn lives_for_ever(row: RowRef<'_>, covering: Deletion) -> Result<bool> {
-    Ok(live_as_it_is(row, covering, &ColumnSet::All)?.is_some_and(|found| found.exists))
+pub(crate) fn lives_for_ever(
+    row: RowRef<'_>,
+    covering: Deletion,
+    dropped: &DroppedColumns,
+) -> Result<bool> {
+    Ok(live_as_it_is(row, covering, &ColumnSet::All, dropped)?.is_some_and(|found| found.exists))
 }
 
 /// Appends to `out` what compaction keeps at `now` (seconds since the epoch) of a merged row under
@@ -143,6 +154,7 @@ pub fn purge_row(
     covering: Deletion,
     now: i64,
     purge: &dyn Fn(i64, i64) -> bool,
+    dropped: &DroppedColumns,
     out: &mut Vec<u8>,
 ) -> Result<bool> {
     let mut deletion = row.deletion();
@@ -162,6 +174,7 @@ pub fn purge_row(
     let mut scratch = Vec::new();
     for entry in row.entries() {
         match shadow.apply(entry?, &mut scratch)? {
+            Some(entry) if dropped.hides(&entry) => {}
             Some(Entry::Cell(cell)) => {
                 if let Some(kept) = purge_cell(cell, now, purge) {
                     writer.push(&Entry::Cell(kept));
@@ -200,9 +213,10 @@ pub fn canonical_row(
     now: i64,
     grace_over_before: i64,
     columns: &ColumnSet,
+    dropped: &DroppedColumns,
     out: &mut Vec<u8>,
 ) -> Result<Canonical> {
-    if let Some(Liveliness { exists, .. }) = live_as_it_is(row, covering, columns)? {
+    if let Some(Liveliness { exists, .. }) = live_as_it_is(row, covering, columns, dropped)? {
         if exists {
             out.extend_from_slice(row.bytes());
         }
@@ -232,6 +246,7 @@ pub fn canonical_row(
     let mut scratch = Vec::new();
     for entry in row.entries() {
         match shadow.apply(entry?, &mut scratch)? {
+            Some(entry) if dropped.hides(&entry) => {}
             Some(Entry::Cell(cell)) if cell.is_live(now) => {
                 found.exists = true;
                 let is_whole = columns.contains(cell.column) || cell.kind == CellKind::Counter;

@@ -1,0 +1,115 @@
+//! DDL behaviour that a recording from Cassandra 5.0 cannot specify.
+
+use super::harness::Node;
+
+fn describe_with_internals(node: &Node) -> String {
+    let response = node.run("DESCRIBE TABLE t WITH INTERNALS").unwrap();
+    let cells = response.rows().unwrap().iter().next().unwrap();
+    String::from_utf8(cells[3].unwrap().to_vec()).unwrap()
+}
+
+#[test]
+fn describe_with_internals_replays_dropped_columns() {
+    let node = Node::with_keyspace();
+    for statement in [
+        "CREATE TYPE u (x int, l list<int>)",
+        "CREATE TABLE t (k int, c int, \"S\" ascii static, a list<frozen<u>>, b int, \
+         v vector<frozen<u>, 2>, PRIMARY KEY (k, c))",
+        "ALTER TABLE t DROP (\"S\", a, b, v) USING TIMESTAMP 1234",
+        "ALTER TABLE t ADD \"S\" text static",
+        "ALTER TABLE t RENAME c TO b",
+        "DROP TYPE u",
+    ] {
+        node.run(statement).unwrap();
+    }
+    let script = describe_with_internals(&node);
+    let readded = "DROP \"S\" USING TIMESTAMP 1234;\nALTER TABLE ks.t ADD \"S\" text static;";
+    assert!(script.contains(readded), "{script}");
+    node.run("DROP TABLE t").unwrap();
+    for statement in script.split_terminator(';') {
+        node.run(statement).unwrap();
+    }
+    assert_eq!(describe_with_internals(&node), script);
+}
+
+/// The clock stands still here, so write timestamps run ahead of it.
+#[test]
+fn drop_covers_writes_with_timestamps_ahead_of_the_clock() {
+    let node = Node::with_keyspace();
+    node.run("CREATE TABLE t (k int PRIMARY KEY, v int)").unwrap();
+    for key in 0..5 {
+        node.run(&format!("UPDATE t SET v = 1 WHERE k = {key}")).unwrap();
+    }
+    node.run("ALTER TABLE t DROP v").unwrap();
+    node.run("ALTER TABLE t ADD v int").unwrap();
+    node.run("UPDATE t SET v = 2 WHERE k = 9").unwrap();
+    assert_eq!(node.run("SELECT * FROM t").unwrap().literals(), [["9", "2"]]);
+}
+
+#[test]
+fn legacy_options_map_to_their_replacements() {
+    let options = |clause: &str| {
+        let node = Node::with_keyspace();
+        let created = node.run(&format!("CREATE TABLE t (k int PRIMARY KEY) WITH {clause}"));
+        created.map(|_| node.services.metadata.schema().table("ks", "t").unwrap().options.clone())
+    };
+    for (legacy, current) in [
+        (
+            "compression = {'sstable_compression': 'SnappyCompressor', 'chunk_length_kb': 64}",
+            "compression = {'class': 'SnappyCompressor', 'chunk_length_in_kb': 64}",
+        ),
+        ("compression = {'sstable_compression': ''}", "compression = {'enabled': false}"),
+        (
+            "compression = {'class': 'LZ4Compressor', 'crc_check_chance': 0.5}",
+            "crc_check_chance = 0.5",
+        ),
+        ("read_repair_chance = 0 AND dclocal_read_repair_chance = 0.1", "comment = ''"),
+    ] {
+        assert_eq!(options(legacy).unwrap(), options(current).unwrap(), "{legacy}");
+    }
+    options("memtable = 'trie'").unwrap();
+    options("read_repair_chance = 2").unwrap_err();
+    options("compression = {'class': 'LZ4Compressor', 'sstable_compression': ''}").unwrap_err();
+}
+
+#[test]
+fn missing_features_are_reported_as_unsupported() {
+    let node = Node::with_keyspace();
+    node.run("CREATE TABLE t (k int PRIMARY KEY, v text, e vector<float, 1>)").unwrap();
+    node.run(
+        "ALTER KEYSPACE ks WITH replication = \
+         {'class': 'SimpleStrategy', 'replication_factor': 3}",
+    )
+    .unwrap();
+    for statement in [
+        "CREATE TABLE x (k int PRIMARY KEY) WITH COMPACT STORAGE",
+        "ALTER TABLE t DROP COMPACT STORAGE",
+        "CREATE MATERIALIZED VIEW m AS SELECT * FROM t WHERE k IS NOT NULL PRIMARY KEY (k)",
+        "ALTER MATERIALIZED VIEW m WITH comment = ''",
+        "DROP MATERIALIZED VIEW m",
+        "CREATE FUNCTION f () CALLED ON NULL INPUT RETURNS int LANGUAGE java AS 'return 1;'",
+        "DROP FUNCTION f",
+        "CREATE AGGREGATE a (int) SFUNC f STYPE int",
+        "DROP AGGREGATE a",
+        "CREATE TRIGGER g ON t USING 'Audit'",
+        "DROP TRIGGER g ON t",
+        "CREATE INDEX ON t (v)",
+        "DROP INDEX i",
+        "SELECT * FROM t WHERE v LIKE 'a%'",
+        "SELECT * FROM t ORDER BY e ANN OF [1.0] LIMIT 1",
+        "CREATE ROLE r",
+        "GRANT SELECT ON t TO r",
+        "LIST USERS",
+        "CREATE TABLE x (k int PRIMARY KEY, v text MASKED WITH DEFAULT)",
+        "ALTER TABLE t ALTER v MASKED WITH DEFAULT",
+        "ALTER TABLE t ADD c 'CompositeType(Int32Type)'",
+        "ALTER TABLE t ADD c vector<float, 8193>",
+        "ALTER TABLE t WITH memtable = 'custom'",
+        "ALTER KEYSPACE ks WITH replication = \
+         {'class': 'SimpleStrategy', 'replication_factor': '3/1'}",
+        "INSERT INTO t (k) VALUES (1) IF NOT EXISTS",
+    ] {
+        let message = node.run(statement).err().map(|error| error.message).unwrap_or_default();
+        assert!(message.contains("not supported by Helenus"), "{statement}: {message}");
+    }
+}

@@ -1,0 +1,47 @@
+//! Dropped columns, whose cells are filtered out by reads and purged by compaction.
+
+use std::sync::Arc;
+
+use crate::model::{ColumnId, Entry};
+
+/// The latest drop of one column.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ColumnDrop {
+    /// The column, which keeps its id if it is added again.
+    pub column: ColumnId,
+    /// Cells and tombstones up to and including this timestamp are deleted.
+    pub timestamp: i64,
+    /// Whether the column exists again. Until it does, newer cells are stored but not visible.
+    pub is_readded: bool,
+}
+
+/// The dropped columns of a table. Cheap to clone.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DroppedColumns(Option<Arc<[ColumnDrop]>>);
+
+impl DroppedColumns {
+    /// No dropped columns.
+    pub const NONE: DroppedColumns = DroppedColumns(None);
+
+    /// Collects at most one drop per column, in any order.
+    pub fn new(drops: impl IntoIterator<Item = ColumnDrop>) -> DroppedColumns {
+        let mut drops: Vec<ColumnDrop> = drops.into_iter().collect();
+        drops.sort_unstable_by_key(|drop| drop.column);
+        DroppedColumns((!drops.is_empty()).then(|| drops.into()))
+    }
+
+    /// Returns the filter for compaction and streaming, which must preserve the cells that adding
+    /// a column again would make visible.
+    pub(crate) fn purgeable(&self) -> DroppedColumns {
+        let drops = self.0.as_deref().unwrap_or_default();
+        DroppedColumns::new(drops.iter().map(|drop| ColumnDrop { is_readded: true, ..*drop }))
+    }
+
+    #[inline]
+    pub(crate) fn hides(&self, entry: &Entry<'_>) -> bool {
+        let Some(drops) = &self.0 else { return false };
+        let index = drops.binary_search_by_key(&entry.column(), |drop| drop.column).ok();
+        let drop = index.and_then(|index| drops.get(index));
+        drop.is_some_and(|drop| !drop.is_readded || entry.timestamp() <= drop.timestamp)
+    }
+}
