@@ -150,7 +150,7 @@ class Values:
         if self.prepared and self.chance(0.4):
             values = [self.pick(domain) if domain else self.literal(ty) for _ in range(count)]
             if self.chance(special):
-                values.append(self.pick(["null", "0x"]))
+                values.append("null")  # No empty value [empty-in-bound-list].
             return marker(self.pick(["null", "UNSET"]) if self.chance(special) else f"[{', '.join(values)}]")
         return "(" + ", ".join(self.term(ty, domain, special) for _ in range(count)) + ")"
 
