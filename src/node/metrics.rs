@@ -79,6 +79,7 @@ impl Node {
         }
     }
 
+    #[expect(clippy::too_many_lines, reason = "a flat list of metric registrations")]
     fn register_members(&self, registry: &Registry) {
         let node = self.clone();
         registry.ask(

@@ -265,6 +265,7 @@ impl Node {
     }
 
     /// Opens the engine and puts the node together. Nothing of it runs before [`Node::begin`].
+    #[expect(clippy::too_many_lines, reason = "constructs the services in dependency order")]
     pub(super) fn assemble(
         world: World,
         config: Config,

@@ -78,6 +78,7 @@ impl Node {
     ///
     /// # Errors
     /// Those of the disk, on which hints are kept.
+    #[expect(clippy::too_many_lines, reason = "constructs the services in dependency order")]
     pub(super) fn replicate(&self, connected: &Connected) -> Result<(), OpenError> {
         let (shared, world, internode) = (&self.shared, self.world(), &connected.internode);
         let services = &shared.services;

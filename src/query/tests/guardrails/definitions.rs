@@ -3,6 +3,7 @@
 use super::{node, refusal, set, violated, warnings};
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn the_schema_holds_so_much() {
     let node = node(&[
         ("keyspaces_warn_threshold", "1"),
