@@ -273,8 +273,8 @@ class Generator:
             forms += [lambda: f"CAST({pick(['exp', 'log', 'log10'])}({sub(pick(['double', 'bigint']))}) AS float)"]
         if ty in ("decimal", "varint"):
             forms += [lambda: f"{'log' if self.extreme else pick(['log', 'exp'])}(({ty})abs({leaf(ty)}))"]
-            # transcendental-digits: not a power of ten, for which the scale differs.
-            forms += [lambda: f"log10(({ty}){self.rng.randint(1, 10**9) * 3})"]
+            # transcendental-digits: arguments for which Cassandra rounds correctly.
+            forms += [lambda: f"log10(({ty}){pick([2, 7, 99, 1001, 123456789, 3**80])})"]
         if ty == "bigint":
             forms += [lambda: f"{spelling('to_unix_timestamp')}({sub(pick(INSTANTS))})", lambda: f"token({leaf('int')})"]
         if ty in STRINGS:
