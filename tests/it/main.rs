@@ -10,6 +10,7 @@ mod bad_statements;
 mod cluster;
 mod cluster_failures;
 mod compactions;
+mod conformance;
 mod data_directory;
 mod full_disk;
 mod guardrails;
