@@ -19,7 +19,7 @@ pub(super) struct CachedStatement {
     /// The schema version at which this digest was cached. Unlike the digest, it does not repeat
     /// when a change is reverted, which a client may have observed on another connection.
     metadata_version: u64,
-    has_udt_markers: bool,
+    has_changeable_markers: bool,
 }
 
 impl CachedStatement {
@@ -30,7 +30,7 @@ impl CachedStatement {
             MetadataRefresh::InResponse => {}
             MetadataRefresh::VersionedId => response.id.extend(self.metadata_digest),
             MetadataRefresh::PerConnection(versions) => {
-                if self.has_udt_markers || self.prepared.has_changeable_columns {
+                if self.has_changeable_markers || self.prepared.has_changeable_columns {
                     versions.insert(self.prepared.id, self.metadata_version);
                 }
             }
@@ -48,7 +48,7 @@ impl CachedStatement {
             return false;
         };
         let prepared = &self.prepared;
-        (self.has_udt_markers || (skip_metadata && prepared.has_changeable_columns))
+        (self.has_changeable_markers || (skip_metadata && prepared.has_changeable_columns))
             // Re-preparing under another keyspace yields another id, which drivers reject.
             && client.keyspace.as_deref() == prepared.keyspace.as_deref()
             && versions.get(&prepared.id) != Some(self.metadata_version)
@@ -82,13 +82,22 @@ impl StatementCache {
     }
 
     /// Caches a statement that was planned against `schema_version`.
-    pub(super) fn put(&self, prepared: Prepared, schema_version: u64) -> CachedStatement {
+    pub(super) fn put(&self, mut prepared: Prepared, schema_version: u64) -> CachedStatement {
         let metadata_digest = prepared.metadata_digest();
-        let unchanged = self.get(&prepared.id).filter(|old| old.metadata_digest == metadata_digest);
+        let mut has_changeable_markers = prepared.has_udt_markers();
+        let previous = self.get(&prepared.id);
+        // Recreating a table or a column can change the types of any statement.
+        if let Some(old) = &previous {
+            has_changeable_markers |=
+                old.has_changeable_markers || old.prepared.markers != prepared.markers;
+            prepared.has_changeable_columns |= old.prepared.has_changeable_columns
+                || old.prepared.metadata_id != prepared.metadata_id;
+        }
+        let unchanged = previous.filter(|old| old.metadata_digest == metadata_digest);
         let cached = CachedStatement {
             metadata_digest,
             metadata_version: unchanged.map_or(schema_version, |old| old.metadata_version),
-            has_udt_markers: prepared.has_udt_markers(),
+            has_changeable_markers,
             prepared: Arc::new(prepared),
         };
         self.statements.insert(cached.prepared.id, cached.clone());

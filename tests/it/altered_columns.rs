@@ -166,14 +166,24 @@ fn stale_udt_bind_metadata_is_rejected() {
 }
 
 #[test]
-fn versioned_id_detects_a_recreated_column_type() {
-    let dir = TempDir::new();
-    let node = start(&dir, &[]);
-    let mut client = RawClient::open_as(&node, GOCQL);
-    let stale = client.prepare("SELECT z FROM k.t");
-    client.run("DROP TABLE k.t");
-    client.run("CREATE TABLE k.t (k int PRIMARY KEY, z float)");
-    assert!(is_unprepared(&mut client, &stale));
+fn recreated_column_type_is_detected() {
+    for driver in REPREPARING_DRIVERS {
+        let dir = TempDir::new();
+        let node = start(&dir, &[]);
+        let (select, insert) = ("SELECT z FROM k.t", "INSERT INTO k.t (k, z) VALUES (1, ?)");
+        let mut client = RawClient::open_as(&node, driver);
+        let mut java = RawClient::open_as(&node, Some("Apache Cassandra Java Driver"));
+        let (read, write) = (client.prepare(select), client.prepare(insert));
+        let java_read = java.prepare(select);
+        client.run("DROP TABLE k.t");
+        client.run("CREATE TABLE k.t (k int PRIMARY KEY, z float)");
+        java.prepare(insert);
+        assert!(columns(&mut java, &java_read, None).is_some());
+        assert!(is_unprepared(&mut client, &read), "{driver:?}");
+        assert!(is_unprepared_response(client.execute(&write, &[BoundValue::Null]), &write));
+        let write = client.prepare(insert);
+        assert!(!is_unprepared_response(client.execute(&write, &[BoundValue::Null]), &write));
+    }
 }
 
 #[test]

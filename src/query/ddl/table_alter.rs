@@ -220,6 +220,11 @@ fn drop_column(
     }
     if let Some(mut column) = table.remove_column(name) {
         column.ty = without_user_types(&column.ty);
+        // Lowering the timestamp would restore cells on replicas that have not compacted yet.
+        let dropped_at = table
+            .dropped
+            .get(name)
+            .map_or(dropped_at, |earlier| earlier.dropped_at.max(dropped_at));
         table.dropped.insert(name.to_owned(), DroppedColumn { column, dropped_at });
     }
     Ok(())

@@ -20,6 +20,10 @@ use crate::query::source::{Source, SourceRead};
 /// A counter: its table, partition, position (none for a static one) and column.
 type CounterPlace = (TableId, PartitionKey, Option<Vec<u8>>, ColumnId);
 
+/// Each operation that reads a column merges the row's pending cells again. This bounds the
+/// resulting quadratic work of a request.
+const MERGED_BYTES_MAX: usize = 32 << 20;
+
 /// All rows that a request reads before it writes.
 #[derive(Default)]
 pub(crate) struct Reads {
@@ -32,6 +36,7 @@ pub(crate) struct Reads {
     /// The read under way.
     current: Option<(ReadCommand, Source, PartitionRows)>,
     newest: LogPosition,
+    merged_bytes: usize,
 }
 
 /// How reading ended.
@@ -157,11 +162,18 @@ impl Reads {
     /// Returns the paths and values of a column's live cells, in order, as the operations in
     /// `pending` leave them. The cell of a single-cell column has an empty path.
     pub(crate) fn cells(
-        &self,
+        &mut self,
         scope: &Scope<'_>,
         column: ColumnId,
         pending: &RowBuilder,
     ) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
+        self.merged_bytes += pending.bytes();
+        if self.merged_bytes > MERGED_BYTES_MAX {
+            return Err(Error::invalid(
+                "Too many read-before-write operations on a large update; split them across \
+                 several statements",
+            ));
+        }
         let mut merged = pending.clone();
         if let Some(stored) = self.row(scope) {
             for cell in live_cells(stored, column)? {

@@ -1,6 +1,7 @@
 //! Selectors become values for the row that a read stands at.
 
 use std::borrow::Cow;
+use std::cell::Cell;
 use std::cmp::Ordering;
 
 use cql_lite::types::functions::aggregates::Aggregate;
@@ -100,7 +101,11 @@ pub(super) struct Evaluator<'a> {
     pub(super) random: &'a dyn Random,
     /// Results of aggregates, when a group ends.
     pub(super) aggregates: &'a [Aggregate],
+    /// Bytes of the operands that enclosing expressions hold.
+    pub(super) operand_bytes: Cell<usize>,
 }
+
+const OPERAND_BYTES_MAX: usize = 128 << 20;
 
 pub(super) type Evaluated<'a> = Option<Cow<'a, [u8]>>;
 
@@ -125,6 +130,24 @@ impl<'a> Evaluator<'a> {
         value.and_then(|value| value.as_deref().map(Cow::Borrowed))
     }
 
+    fn operands(&self, selectors: &[Selector], next: &mut usize) -> Result<Vec<Evaluated<'a>>> {
+        let enclosing = self.operand_bytes.get();
+        let mut values = Vec::with_capacity(selectors.len());
+        for selector in selectors {
+            let value = self.value(selector, next)?;
+            self.operand_bytes.update(|bytes| bytes + value.as_deref().map_or(0, <[u8]>::len));
+            if self.operand_bytes.get() > OPERAND_BYTES_MAX {
+                return Err(Error::invalid(format!(
+                    "The operands of a selected expression exceed {OPERAND_BYTES_MAX} bytes; select \
+                     the columns and combine them in the client"
+                )));
+            }
+            values.push(value);
+        }
+        self.operand_bytes.set(enclosing);
+        Ok(values)
+    }
+
     pub(super) fn value(&self, selector: &Selector, next: &mut usize) -> Result<Evaluated<'a>> {
         match selector {
             Selector::Column { column, .. } => {
@@ -140,20 +163,14 @@ impl<'a> Evaluator<'a> {
                 Ok(value.map(Cow::Owned))
             }
             Selector::Call(call) => {
-                let mut arguments = Vec::with_capacity(call.arguments.len());
-                for argument in &call.arguments {
-                    arguments.push(self.value(argument, next)?);
-                }
+                let arguments = self.operands(&call.arguments, next)?;
                 let arguments: Vec<Option<&[u8]>> =
                     arguments.iter().map(Option::as_deref).collect();
                 let result = call.function.call(&arguments, self.now, self.random)?;
                 Ok(result.map(Cow::Owned))
             }
             Selector::Composite { ty, parts } => {
-                let mut values = Vec::with_capacity(parts.len());
-                for part in parts {
-                    values.push(self.value(part, next)?);
-                }
+                let values = self.operands(parts, next)?;
                 let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();
                 Ok(Some(Cow::Owned(composite(ty, &values)?)))
             }

@@ -333,6 +333,7 @@ impl RowSink<'_, '_> {
             now: self.now,
             random: self.random,
             aggregates,
+            operand_bytes: 0.into(),
         }
     }
 

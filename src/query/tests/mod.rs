@@ -41,3 +41,56 @@ fn a_described_table_can_be_made_again() {
     node.run(&first).unwrap();
     assert_eq!(statement(&node), first);
 }
+
+#[test]
+fn repeated_operands_and_list_reads_are_bounded() {
+    let node = Node::with_keyspace();
+    node.run("CREATE TABLE t (k int PRIMARY KEY, l list<text>)").unwrap();
+    let update = |reads: usize| {
+        let (value, reads) = ("x".repeat(1 << 20), ", l = l - ['y']".repeat(reads));
+        node.run(&format!("UPDATE t SET l = l + ['{value}']{reads} WHERE k = 1"))
+    };
+    update(3).unwrap();
+    assert!(update(100).unwrap_err().message.contains("read-before-write"));
+    let select = |copies: usize| {
+        node.run(&format!(
+            "SELECT collection_count([{}]) FROM t",
+            vec!["to_json(l)"; copies].join(", ")
+        ))
+    };
+    select(3).unwrap();
+    assert!(select(200).unwrap_err().message.contains("operands"));
+}
+
+/// Not a recorded case, because Cassandra's results depend on hash order (`nested-call-typing`).
+#[test]
+fn nested_arithmetic_neither_overflows_nor_truncates() {
+    let node = Node::with_keyspace();
+    node.run("CREATE TABLE t (k int PRIMARY KEY, d double, b bigint, v varint, at timestamp)")
+        .unwrap();
+    for (column, term, expected) in [
+        ("d", "1 / 4 * 100.0", "25.0"),
+        ("d", "86400 * 365 * 1000 * 1.0", "3.1536E10"),
+        ("b", "1700000000000 + 86400000 * 30", "1702592000000"),
+        ("b", "(bigint)1 - 1000 * 86400 * 30", "-2591999999"),
+        ("at", "1700000000000 + 86400000 * 30", "'2023-12-14T22:13:20.000Z'"),
+        ("v", "(bigint)1 + 2000000000 * 2", "4000000001"),
+        ("v", "-(2000000000 * 2)", "-4000000000"),
+    ] {
+        node.run(&format!("UPDATE t SET {column} = {term} WHERE k = 1")).unwrap();
+        let rows = node.run(&format!("SELECT {column} FROM t")).unwrap().literals();
+        assert_eq!(rows, [[expected]], "{term}");
+    }
+}
+
+#[test]
+fn drop_timestamp_never_decreases() {
+    let node = Node::with_keyspace();
+    node.run("CREATE TABLE t (k int PRIMARY KEY, v int)").unwrap();
+    for timestamp in [900, 1] {
+        node.run(&format!("ALTER TABLE t DROP v USING TIMESTAMP {timestamp}")).unwrap();
+        node.run("ALTER TABLE t ADD v int").unwrap();
+    }
+    let schema = node.services.metadata.schema();
+    assert_eq!(schema.table("ks", "t").unwrap().dropped["v"].dropped_at, 900);
+}

@@ -27,6 +27,7 @@ struct Rule {
     statement: Option<Pattern>,
     cassandra: Pattern,
     helenus: Option<Pattern>,
+    equal_except: Option<Pattern>,
 }
 
 #[derive(Debug)]
@@ -39,6 +40,10 @@ impl<'de> Deserialize<'de> for Pattern {
 }
 
 impl Pattern {
+    fn remove_from(&self, outcome: &Outcome) -> String {
+        self.0.replace_all(&outcome.0.join("\n"), "").into_owned()
+    }
+
     fn matches(&self, outcome: &Outcome) -> bool {
         self.0.is_match(&outcome.0.join("\n"))
     }
@@ -67,6 +72,9 @@ impl KnownDifferences {
             };
             helenus_matches
                 && rule.cassandra.matches(cassandra)
+                && rule.equal_except.as_ref().zip(helenus).is_none_or(|(pattern, helenus)| {
+                    pattern.remove_from(cassandra) == pattern.remove_from(helenus)
+                })
                 && rule.statement.as_ref().is_none_or(|pattern| pattern.0.is_match(request))
         };
         self.rules.iter().find(applies).map(|rule| rule.id.as_str())
@@ -96,6 +104,7 @@ pub fn compare(
 ) -> Result<Vec<String>> {
     let (mut cassandra, mut helenus) = (Session::open(cassandra)?, Session::open(helenus)?);
     let (mut reports, mut last_write) = (Vec::new(), String::new());
+    let mut deferred = Vec::new();
     for mut step in case.steps {
         step.header = true;
         let (request, is_read) = (step.request(), step.cql.starts_with("SELECT"));
@@ -108,6 +117,7 @@ pub fn compare(
         if !is_read && let Some(id) = known.find(&request, &expected, None) {
             *stats.known.entry(id.to_owned()).or_default() += 1;
             helenus.advance_clock(&step);
+            deferred.push(step);
             continue;
         }
         let observed = helenus.execute(&step)?;
@@ -126,6 +136,13 @@ pub fn compare(
         }
         if !is_read {
             last_write = request.replace('\n', " ");
+        }
+    }
+    for step in deferred {
+        let observed = helenus.execute(&step)?;
+        if observed.error_class() == Some("ServerError") {
+            let (line, request) = (step.last_line, step.request());
+            reports.push(format!("{line}: {}\n{request}\n  Helenus:\n{observed}", case.name));
         }
     }
     stats.unexplained += reports.len();

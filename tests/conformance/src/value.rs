@@ -119,6 +119,9 @@ fn literal(ty: &CqlType, bytes: &[u8]) -> Result<String> {
             ('{', fields.collect(), '}')
         }
         CqlType::Blob => return Ok(format!("0x{}", hex(bytes))),
+        CqlType::Custom(class) if class.ends_with(".LegacyTimeUUIDType") => {
+            return scalar(&CqlType::Timeuuid, bytes);
+        }
         ty => return scalar(ty, bytes),
     };
     Ok(format!("{open}{}{close}", parts.join(", ")))

@@ -201,7 +201,14 @@ fn best_matches<'a>(
         ArgumentKind::Contextual(Some(_)) => receiver.cloned(),
         _ => argument.own_type(),
     };
-    match exact(&Argument::own_type).or_else(|| exact(&in_context)) {
+    // A varint receiver also accepts the narrower results, which could overflow.
+    let as_varint = |argument: &Argument| match (&argument.kind, receiver) {
+        (ArgumentKind::Contextual(Some(CqlType::Int | CqlType::Bigint)), Some(CqlType::Varint)) => {
+            receiver.cloned()
+        }
+        _ => argument.own_type(),
+    };
+    match exact(&as_varint).or_else(|| exact(&Argument::own_type)).or_else(|| exact(&in_context)) {
         Some(function) => vec![function],
         None => viable.collect(),
     }
@@ -231,7 +238,7 @@ fn resolve_operator(
         [] => Err(ValueError::invalid(format!(
             "the '{symbol}' operation is not supported between {left} and {right}"
         ))),
-        [only] => Ok((*only).clone()),
+        [only] => Ok(widen_nested(operator, only, arguments).unwrap_or_else(|| (*only).clone())),
         _ => in_receiver_type().ok_or_else(|| {
             ValueError::invalid(format!(
                 "Ambiguous '{symbol}' operation with args {left} and {right}: use type hint to \
@@ -239,6 +246,26 @@ fn resolve_operator(
             ))
         }),
     }
+}
+
+/// Returns the overload that computes nested numeric expressions in the result type of `function`,
+/// so that `1 / 4 * 100.0` does not truncate and `1700000000000 + 86400000 * 30` does not overflow.
+fn widen_nested(
+    operator: Operator,
+    function: &ScalarFunction,
+    arguments: &[Argument],
+) -> Option<ScalarFunction> {
+    let mut types = arguments.iter().zip(&function.arguments).map(|(argument, parameter)| {
+        match &argument.kind {
+            ArgumentKind::Contextual(Some(ty))
+                if ty.is_numeric() && function.returns.is_numeric() =>
+            {
+                &function.returns
+            }
+            _ => parameter,
+        }
+    });
+    arithmetic::operation(operator, types.next()?, types.next()?)
 }
 
 /// Picks among several signatures as Cassandra does: an exact one, else the only one that fits.

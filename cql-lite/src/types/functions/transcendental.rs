@@ -10,7 +10,7 @@ use crate::types::error::{Result, ValueError};
 
 const PRECISION_MIN: usize = 32;
 /// Bounds the CPU time, which grows with the cube of the precision.
-const PRECISION_MAX: usize = 500;
+const PRECISION_MAX: usize = 100;
 /// Covers the truncation errors of a series, multiplied by an exponent of up to ten digits.
 const GUARD_DIGITS: usize = 24;
 

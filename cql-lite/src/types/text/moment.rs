@@ -113,6 +113,8 @@ fn starts_with_digit(text: &str) -> bool {
 fn parse_date_time(text: &str) -> Option<i64> {
     let mut fields = Fields(text);
     let negative = !fields.take("+") && fields.take("-");
+    // A shorter year, as in `01-02-03`, is ambiguous.
+    fields.0.find('-').filter(|digits| *digits >= 4)?;
     let year = fields.number(9).map(|year| if negative { -year } else { year })?;
     let month = fields.take("-").then(|| fields.below(13))?? as u32;
     let day = fields.take("-").then(|| fields.below(32))?? as u32;
