@@ -17,7 +17,7 @@ mod suggest;
 pub mod telemetry;
 
 /// The Cassandra release that clients are told; drivers choose their schema queries by it.
-pub const RELEASE_VERSION: &str = "5.0.5";
+pub const RELEASE_VERSION: &str = "5.0.9";
 /// The version of CQL.
 pub const CQL_VERSION: &str = "3.4.7";
 /// The newest native protocol.

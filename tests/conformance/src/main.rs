@@ -11,6 +11,8 @@ use helenus_conformance::{Result, Server};
 
 /// Below this share of successful statements, a differential run mostly tests error handling.
 const MIN_SUCCESS_PERCENT: usize = 70;
+/// Smaller runs, such as a reduced failure, may have any share.
+const MIN_SAMPLE: usize = 2_000;
 const PROGRESS_INTERVAL: usize = 10_000;
 
 /// Record, replay and compare the results of CQL statements. Addresses are `HOST[:PORT]`.
@@ -120,7 +122,7 @@ fn compare(cassandra: &str, helenus: &str, file: &str, known: &str) -> Result<()
     if unexplained > 0 {
         return Err("the servers differ".into());
     }
-    if percent < MIN_SUCCESS_PERCENT {
+    if statements >= MIN_SAMPLE && percent < MIN_SUCCESS_PERCENT {
         return Err(format!("fewer than {MIN_SUCCESS_PERCENT}% of the statements succeeded").into());
     }
     Ok(())
