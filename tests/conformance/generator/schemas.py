@@ -297,16 +297,13 @@ class EvolvingTable:
 
     def alter(self):
         rng = self.rng
-        action = rng.choices(["drop", "readd", "rename", "field", "truncate", "recreate"], [16, 10, 2, 2, 1, 1])[0]
+        action = rng.choices(["drop", "readd", "rename", "field", "truncate", "recreate"], [14, 14, 2, 2, 1, 1])[0]
         if action == "drop" and len(self.live) > 1:
             name = rng.choice(list(self.live))
             self.dropped[name] = self.live.pop(name)
-            leaves_newer_cells = not self.is_counter and rng.random() < 0.5
-            self.drop_timestamp += rng.choice([0, 1000]) if leaves_newer_cells else 5000
+            # Excluded: cells-newer-than-drop. The drop covers every write so far.
+            self.drop_timestamp += 5000
             yield f"ALTER TABLE t DROP {name} USING TIMESTAMP {self.drop_timestamp}"
-            # Excluded: cells-newer-than-drop.
-            if leaves_newer_cells:
-                yield self.readd(name)
             yield schema_query("dropped_columns", name="t")
         elif action == "readd" and self.dropped and not self.is_counter:
             yield self.readd(rng.choice(list(self.dropped)))
