@@ -12,13 +12,14 @@ use crate::query::number::to_i64;
 use crate::query::term::{Bound, Environment, Term};
 use crate::schema::Column;
 
+use super::counters::CounterDeltas;
 use super::limits::check_row;
 use super::list_paths::ListPaths;
 use super::operation::{Action, Operation};
 use super::read::{Reads, Scope};
 use super::write::{Times, WriteContext};
 
-/// Adds the cells of one operation to `row`.
+/// Adds the cells of one operation to `row`, or its delta to `counters`.
 pub(super) fn apply(
     row: &mut RowBuilder,
     operation: &Operation,
@@ -26,6 +27,7 @@ pub(super) fn apply(
     context: &WriteContext<'_>,
     scope: &Scope<'_>,
     reads: &mut Reads,
+    counters: &mut CounterDeltas,
 ) -> Result<()> {
     let column = &operation.column;
     let mut writer = ColumnWriter { row, column, times, context };
@@ -73,11 +75,8 @@ pub(super) fn apply(
         }
         Action::Increment(term, negative) => {
             let Some(delta) = increment(value(term)?, *negative)? else { return Ok(()) };
-            let shard =
-                reads.raise(scope, column.id, context.counter_id, delta, times.timestamp)?;
-            let mut bytes = Vec::new();
-            shard.encode(&mut bytes);
-            writer.push(Cell::counter(column.id, shard.clock, &bytes))
+            counters.add(scope, column.id, delta);
+            Ok(())
         }
     }
 }

@@ -7,6 +7,7 @@
 mod batch;
 mod cells;
 mod condition;
+mod counters;
 mod delete;
 mod insert;
 mod limits;

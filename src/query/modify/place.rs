@@ -12,7 +12,7 @@ use crate::schema::Schema;
 
 use super::read::Reads;
 use super::run::{Begun, WriteStatement, WriteTimes, begun, context, finish, keyspace_of, tables};
-use super::write::{MutationSet, WriteContext};
+use super::write::MutationSet;
 
 /// The one partition that conditions are about, if another node decides them.
 pub(super) fn decided_elsewhere(
@@ -82,17 +82,13 @@ pub(super) fn count_elsewhere(
 ) -> Result<Begun> {
     let guard = ValueGuard::new(&services.guardrails);
     let mut mutations = MutationSet::default();
-    let mut added = Reads::default();
     for statement in statements {
         let environment = Environment::new(&statement.bindings, times.now, &*services.random);
         let keyspace = keyspace_of(schema, &statement.plan.table)?;
         let context = context(&environment, times, services, &guard);
-        let context = WriteContext { counter_id: of_nobody(), ..context };
-        statement.plan.write(keyspace, &context, &mut added, &mut mutations)?;
-        // A mutation has one static row, where the greater count is kept, and each statement's other rows,
-        // which the leader adds up.
-        added.forget_rows();
+        statement.plan.write(keyspace, &context, &mut Reads::default(), &mut mutations)?;
     }
+    mutations.write_counters(&Reads::default(), of_nobody(), times.timestamp)?;
     let encoded = finish(services, mutations, batch, writer, &|| tables(statements))?;
     guard.into_warnings().into_iter().for_each(|warning| writer.warn(warning));
     if encoded.is_empty() {

@@ -5,9 +5,8 @@ use std::collections::BTreeMap;
 
 use cql_lite::wire::Consistency;
 use helenus_platform::runtime::BoxFuture;
-use helenus_storage::model::counter::{CounterId, Shard};
 use helenus_storage::model::{
-    Cell, ColumnId, Entry, LogPosition, PartitionKey, RowBuilder, RowRef, TableId,
+    Cell, ColumnId, Entry, KeyspaceId, LogPosition, PartitionKey, RowBuilder, RowRef, TableId,
 };
 use helenus_storage::{Begun, BlockList, Budget, Cursor, Partitions, Read, ReadCommand};
 
@@ -17,11 +16,8 @@ use crate::error::{Error, Result};
 use crate::query::services::Services;
 use crate::query::source::{Source, SourceRead};
 
-/// A counter: its table, partition, position (none for a static one) and column.
-type CounterPlace = (TableId, PartitionKey, Option<Vec<u8>>, ColumnId);
-
-/// Each operation that reads a column merges the row's pending cells again. This bounds the
-/// resulting quadratic work of a request.
+/// Each operation that reads a column merges the row's stored and pending cells again. This bounds
+/// the resulting quadratic work of a request, beyond one pass over the rows that it read.
 const MERGED_BYTES_MAX: usize = 32 << 20;
 
 /// All rows that a request reads before it writes.
@@ -29,13 +25,12 @@ const MERGED_BYTES_MAX: usize = 32 << 20;
 pub(crate) struct Reads {
     wanted: BTreeMap<(TableId, PartitionKey), WantedRows>,
     found: BTreeMap<(TableId, PartitionKey), PartitionRows>,
-    /// Own shards as this request has already raised them.
-    shards: BTreeMap<CounterPlace, Shard>,
     /// The level at which replicas are read; none to read this node alone.
     level: Option<Consistency>,
     /// The read under way.
     current: Option<(ReadCommand, Source, PartitionRows)>,
     newest: LogPosition,
+    read_bytes: usize,
     merged_bytes: usize,
 }
 
@@ -127,6 +122,8 @@ impl Reads {
             }
             if let Some((command, source, found)) = self.current.take() {
                 self.newest = self.newest.max(source.newest().unwrap_or(LogPosition::START));
+                self.read_bytes +=
+                    found.rows.values().chain(&found.static_row).map(Vec::len).sum::<usize>();
                 if let Partitions::One(key) = command.partitions {
                     self.found.insert((command.table, key), found);
                 }
@@ -167,10 +164,10 @@ impl Reads {
         column: ColumnId,
         pending: &RowBuilder,
     ) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
-        self.merged_bytes += pending.bytes();
-        if self.merged_bytes > MERGED_BYTES_MAX {
+        self.merged_bytes += pending.bytes() + self.row(scope).map_or(0, <[u8]>::len);
+        if self.merged_bytes > self.read_bytes + MERGED_BYTES_MAX {
             return Err(Error::invalid(
-                "Too many read-before-write operations on a large update; split them across \
+                "Too many read-before-write operations on a large row; split them across \
                  several statements",
             ));
         }
@@ -185,35 +182,6 @@ impl Reads {
         Ok(cells
             .map(|cell| (cell.path.unwrap_or_default().to_vec(), cell.value.to_vec()))
             .collect())
-    }
-
-    /// The node's shard of a counter, raised by `delta`; or, if `id` is nobody's, a shard of all that this
-    /// request adds to it.
-    pub(crate) fn raise(
-        &mut self,
-        scope: &Scope<'_>,
-        column: ColumnId,
-        id: CounterId,
-        delta: i64,
-        timestamp: i64,
-    ) -> Result<Shard> {
-        let position = scope.position.map(<[u8]>::to_vec);
-        let place = (scope.table, scope.key.clone(), position, column);
-        let before = match self.shards.get(&place) {
-            Some(shard) => Some(*shard),
-            None => match self.found(scope.table, scope.key) {
-                Some(found) => found.shard(scope.position, column, id)?,
-                None => None,
-            },
-        };
-        let shard = Shard::after(before, id, delta, timestamp);
-        self.shards.insert(place, shard);
-        Ok(shard)
-    }
-
-    /// Begins to count anew in all rows but static ones.
-    pub(crate) fn forget_rows(&mut self) {
-        self.shards.retain(|(_, _, position, _), _| position.is_none());
     }
 }
 
@@ -253,7 +221,10 @@ fn open(services: &Services, command: &ReadCommand, level: Consistency) -> Resul
 /// The row that an operation is on; without a position, the static row.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Scope<'a> {
+    pub(crate) keyspace: KeyspaceId,
     pub(crate) table: TableId,
     pub(crate) key: &'a PartitionKey,
     pub(crate) position: Option<&'a [u8]>,
+    /// The original clustering values, if the position does not determine them.
+    pub(crate) spelling: Option<&'a [u8]>,
 }

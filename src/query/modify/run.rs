@@ -102,7 +102,6 @@ pub(super) fn context<'a>(
         conditional: false,
         now_seconds: times.now_seconds,
         timestamps: &services.timestamps,
-        counter_id: services.counter_id.get(),
         bytes_max: services.engine.write_bytes_max(),
         guard,
     }
@@ -425,15 +424,14 @@ impl ModifyExecution {
         let random: &dyn Random = &*services.random;
         let guard = ValueGuard::new(&services.guardrails);
         let mut mutations = MutationSet::default();
-        // The same for all: what one statement has counted, the next one counts on from.
-        let counter_id = services.counter_id.get();
         for (plan, bindings, keyspace) in &self.statements {
             let bindings = bindings.borrow();
             let environment = Environment::new(&bindings, self.times.now, random);
             let context = context(&environment, self.times, services, &guard);
-            let context = WriteContext { counter_id, conditional, ..context };
+            let context = WriteContext { conditional, ..context };
             plan.write(*keyspace, &context, &mut self.reads, &mut mutations)?;
         }
+        mutations.write_counters(&self.reads, services.counter_id.get(), self.times.timestamp)?;
         let tables = || self.statements.iter().map(|(plan, ..)| &*plan.table).collect();
         let encoded = finish(services, mutations, self.batch, writer, &tables)?;
         if !conditional {

@@ -186,7 +186,6 @@ mod tests {
 
     use helenus_platform::clock::ManualClock;
     use helenus_platform::random::SeededRandom;
-    use helenus_storage::model::counter::CounterId;
 
     use super::*;
     use crate::coordinator::Timestamps;
@@ -231,7 +230,6 @@ mod tests {
                 conditional: false,
                 now_seconds: 1,
                 timestamps: &timestamps,
-                counter_id: CounterId { host: [0; 16], generation: 0 },
                 bytes_max: 1 << 20,
                 guard: &ValueGuard::new(&guardrails),
             };

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cql_lite::types::key::clustering::{KeyColumn, row as row_position, spelling};
 use helenus_platform::codec::Reader;
-use helenus_storage::model::counter::CounterId;
 use helenus_storage::model::{
     Deletion, KeyspaceId, Liveness, MutationBuilder, PartitionKey, PositionRange, RowBuilder,
 };
@@ -17,6 +16,7 @@ use crate::query::term::{Bound, Environment, Term};
 use crate::schema::{MAX_TTL_SECONDS, Table};
 
 use super::cells::apply;
+use super::counters::CounterDeltas;
 use super::limits::{check_bytes, check_clustering};
 use super::plan::{ModifyKind, ModifyPlan, Target};
 use super::read::{Reads, Scope};
@@ -33,8 +33,6 @@ pub(crate) struct WriteContext<'a> {
     pub(crate) now_seconds: i64,
     /// Gives the moments, which no other request has, that list elements are added at.
     pub(crate) timestamps: &'a Timestamps,
-    /// The shard that increments go to.
-    pub(crate) counter_id: CounterId,
     /// The most bytes that all mutations of one request may have.
     pub(crate) bytes_max: usize,
     /// Looks at every value.
@@ -52,6 +50,8 @@ pub(crate) struct MutationSet {
     places: BTreeMap<(KeyspaceId, PartitionKey), usize>,
     /// Bytes of rows added so far, a little less than what they will be when encoded.
     bytes: usize,
+    /// Not in the mutations until [`MutationSet::write_counters`].
+    pub(super) counters: CounterDeltas,
 }
 
 impl MutationSet {
@@ -89,6 +89,7 @@ impl MutationSet {
 
     /// The encoded mutations; those that say nothing are left out.
     pub(crate) fn finish(self) -> Result<Vec<Vec<u8>>> {
+        debug_assert_eq!(self.counters.bytes, 0, "counter deltas were not written");
         let said = self.mutations.into_iter().filter(|(_, _, builder)| !builder.is_empty());
         said.map(|(_, _, builder)| Ok(builder.finish()?)).collect()
     }
@@ -220,16 +221,16 @@ impl ModifyPlan {
         reads: &mut Reads,
         mutations: &mut MutationSet,
     ) -> Result<()> {
-        let scope = Scope { table: self.table.id, key, position: None };
+        let scope = Scope { keyspace, table: self.table.id, key, position: None, spelling: None };
         // A conditional batch may delete a partition or a range and write new rows into it. Row and
         // cell deletions still win against writes of the same batch, as in Cassandra.
         let range_deletion = if context.conditional { times.overwrite() } else { times.deletion() };
-        let mut bytes = mutations.bytes;
+        let (mut bytes, mut counters) = (mutations.bytes, std::mem::take(&mut mutations.counters));
         let table = mutations.partition(keyspace, key).table(self.table.id);
         if !self.statics.is_empty() {
             let mut row = RowBuilder::new();
             for operation in &self.statics {
-                apply(&mut row, operation, times, context, &scope, reads)?;
+                apply(&mut row, operation, times, context, &scope, reads, &mut counters)?;
             }
             if !row.is_empty() {
                 let row = row.finish()?;
@@ -259,13 +260,15 @@ impl ModifyPlan {
                         continue;
                     }
                     let mut row = RowBuilder::new();
-                    let scope = Scope { position: Some(&position), ..scope };
+                    let scope =
+                        Scope { position: Some(&position), spelling: spelling.as_deref(), ..scope };
                     // The spelling stands before the cells, but alone it makes no row.
-                    if let Some(spelling) = spelling {
-                        row.spelling(&spelling);
+                    if let Some(spelling) = scope.spelling {
+                        row.spelling(spelling);
                     }
-                    self.fill_row(&mut row, times, context, &scope, reads)?;
+                    self.fill_row(&mut row, times, context, &scope, reads, &mut counters)?;
                     if row.is_empty() {
+                        check_bytes(&self.table, &key.key, counters.bytes, context.bytes_max)?;
                         continue;
                     }
                     let row = row.finish()?;
@@ -275,8 +278,8 @@ impl ModifyPlan {
                 }
             }
         }
-        mutations.bytes = bytes;
-        Ok(())
+        (mutations.bytes, mutations.counters) = (bytes, counters);
+        check_bytes(&self.table, &key.key, mutations.counters.bytes, context.bytes_max)
     }
 
     fn fill_row(
@@ -286,6 +289,7 @@ impl ModifyPlan {
         context: &WriteContext<'_>,
         scope: &Scope<'_>,
         reads: &mut Reads,
+        counters: &mut CounterDeltas,
     ) -> Result<()> {
         match self.kind {
             ModifyKind::Insert => {
@@ -297,7 +301,8 @@ impl ModifyPlan {
             ModifyKind::Update | ModifyKind::Delete => {}
         }
         let mut operations = self.regulars.iter();
-        operations.try_for_each(|operation| apply(row, operation, times, context, scope, reads))
+        operations
+            .try_for_each(|operation| apply(row, operation, times, context, scope, reads, counters))
     }
 }
 

@@ -101,7 +101,7 @@ pub(super) struct Evaluator<'a> {
     pub(super) random: &'a dyn Random,
     /// Results of aggregates, when a group ends.
     pub(super) aggregates: &'a [Aggregate],
-    /// Bytes of the operands that enclosing expressions hold.
+    /// Bytes of the operands that aggregates and enclosing expressions hold.
     pub(super) operand_bytes: Cell<usize>,
 }
 
@@ -130,22 +130,24 @@ impl<'a> Evaluator<'a> {
         value.and_then(|value| value.as_deref().map(Cow::Borrowed))
     }
 
+    /// Evaluates an operand and charges it against the limit for the row.
+    pub(super) fn operand(&self, selector: &Selector, next: &mut usize) -> Result<Evaluated<'a>> {
+        let value = self.value(selector, next)?;
+        self.operand_bytes.update(|bytes| bytes + value.as_deref().map_or(0, <[u8]>::len));
+        if self.operand_bytes.get() > OPERAND_BYTES_MAX {
+            return Err(Error::invalid(format!(
+                "The operands of the selected expressions exceed {OPERAND_BYTES_MAX} bytes; select \
+                 the columns and combine them in the client"
+            )));
+        }
+        Ok(value)
+    }
+
     fn operands(&self, selectors: &[Selector], next: &mut usize) -> Result<Vec<Evaluated<'a>>> {
         let enclosing = self.operand_bytes.get();
-        let mut values = Vec::with_capacity(selectors.len());
-        for selector in selectors {
-            let value = self.value(selector, next)?;
-            self.operand_bytes.update(|bytes| bytes + value.as_deref().map_or(0, <[u8]>::len));
-            if self.operand_bytes.get() > OPERAND_BYTES_MAX {
-                return Err(Error::invalid(format!(
-                    "The operands of a selected expression exceed {OPERAND_BYTES_MAX} bytes; select \
-                     the columns and combine them in the client"
-                )));
-            }
-            values.push(value);
-        }
+        let values = selectors.iter().map(|selector| self.operand(selector, next)).collect();
         self.operand_bytes.set(enclosing);
-        Ok(values)
+        values
     }
 
     pub(super) fn value(&self, selector: &Selector, next: &mut usize) -> Result<Evaluated<'a>> {

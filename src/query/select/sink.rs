@@ -448,7 +448,7 @@ fn accumulate_in(
             let Some(accumulator) = accumulators.get_mut(*index) else { return Ok(()) };
             let value = match argument {
                 None => None,
-                Some(argument) => evaluator.value(argument, next_term)?,
+                Some(argument) => evaluator.operand(argument, next_term)?,
             };
             Ok(accumulator.add(value.as_deref())?)
         }

@@ -1,7 +1,7 @@
 //! Terms become values when a statement is executed.
 
 use std::borrow::Cow;
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
 
 use cql_lite::types::normalize::normalize;
 use cql_lite::types::text::json::{Json, from_json, name_of_key, parse_json};
@@ -25,7 +25,12 @@ pub(crate) struct Environment<'a> {
     pub(crate) random: &'a dyn Random,
     /// The object of INSERT JSON, once it is parsed: values by column.
     json: OnceCell<Vec<(String, Json)>>,
+    /// Total size of the function results so far.
+    computed_bytes: Cell<usize>,
 }
+
+/// Functions such as `to_json` can grow a short statement exponentially.
+const COMPUTED_BYTES_MAX: usize = 128 << 20;
 
 impl<'a> Environment<'a> {
     /// An environment of these values at this moment (microseconds since the epoch).
@@ -34,7 +39,7 @@ impl<'a> Environment<'a> {
         now: i64,
         random: &'a dyn Random,
     ) -> Environment<'a> {
-        Environment { bindings, now, random, json: OnceCell::new() }
+        Environment { bindings, now, random, json: OnceCell::new(), computed_bytes: Cell::new(0) }
     }
 }
 
@@ -134,6 +139,15 @@ impl Term {
                 }
                 let values: Vec<Option<&[u8]>> = arguments.iter().map(Bound::bytes).collect();
                 let result = call.function.call(&values, environment.now, environment.random)?;
+                environment
+                    .computed_bytes
+                    .update(|bytes| bytes + result.as_ref().map_or(0, Vec::len));
+                if environment.computed_bytes.get() > COMPUTED_BYTES_MAX {
+                    return Err(Error::invalid(format!(
+                        "The function results of this statement exceed {COMPUTED_BYTES_MAX} \
+                         bytes; compute the values in the client"
+                    )));
+                }
                 Ok(result.map_or(Bound::Null, |bytes| Bound::Bytes(Cow::Owned(bytes))))
             }
         }

@@ -60,6 +60,11 @@ fn repeated_operands_and_list_reads_are_bounded() {
     };
     select(3).unwrap();
     assert!(select(200).unwrap_err().message.contains("operands"));
+    let aggregates = format!("SELECT {} FROM t", vec!["max(l)"; 200].join(", "));
+    assert!(node.run(&aggregates).unwrap_err().message.contains("operands"));
+    let doubling = format!("{}(text)'a'{}", "to_json(".repeat(22), ")".repeat(22));
+    let terms = format!("UPDATE t SET l = [{}] WHERE k = 1", vec![doubling; 24].join(", "));
+    assert!(node.run(&terms).unwrap_err().message.contains("function results"));
 }
 
 /// Not a recorded case, because Cassandra's results depend on hash order (`nested-call-typing`).
@@ -75,6 +80,10 @@ fn nested_arithmetic_neither_overflows_nor_truncates() {
         ("b", "(bigint)1 - 1000 * 86400 * 30", "-2591999999"),
         ("at", "1700000000000 + 86400000 * 30", "'2023-12-14T22:13:20.000Z'"),
         ("v", "(bigint)1 + 2000000000 * 2", "4000000001"),
+        ("b", "(bigint)1 + (int)30 * 86400000", "2592000001"),
+        ("d", "(bigint)5 * 2 * 1.5", "15.0"),
+        ("at", "1700000000 * 1000 + 500", "'2023-11-14T22:13:20.500Z'"),
+        ("v", "(int)30 * 86400000 + 1700000000000", "1702592000000"),
         ("v", "-(2000000000 * 2)", "-4000000000"),
     ] {
         node.run(&format!("UPDATE t SET {column} = {term} WHERE k = 1")).unwrap();

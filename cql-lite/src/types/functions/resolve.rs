@@ -223,12 +223,19 @@ fn resolve_operator(
     let [left, right] = exactly(operator.function(), arguments)?;
     let in_receiver_type = || {
         let has_marker = arguments.iter().any(|argument| matches!(argument.kind, Untyped));
-        let ty = receiver.filter(|ty| !has_marker && left.fits(ty) && right.fits(ty))?;
-        arithmetic::operation(operator, ty, ty)
+        let receiver = receiver.filter(|_| !has_marker)?;
+        let ty = if *receiver == CqlType::Timestamp { &CqlType::Bigint } else { receiver };
+        let parameter = |argument: &Argument| match &argument.kind {
+            _ if argument.fits(ty) => Some(ty.clone()),
+            Typed(own) => Some(own.clone()),
+            _ => None,
+        };
+        let function = arithmetic::operation(operator, &parameter(left)?, &parameter(right)?)?;
+        receiver.is_value_compatible_with(&function.returns).then_some(function)
     };
     // Cassandra computes `2147483647 + 1` for a varint as an int, which overflows.
     if receiver == Some(&CqlType::Varint)
-        && !arguments.iter().any(|argument| matches!(argument.kind, Typed(_)))
+        && !arguments.iter().all(|argument| matches!(argument.kind, Typed(_)))
         && let Some(function) = in_receiver_type()
     {
         return Ok(function);
