@@ -54,8 +54,6 @@ fn judge(error: ErrorBody) -> Failed {
         | ErrorKind::Overloaded
         // A node without the metadata's majority answers a change of the schema like that.
         | ErrorKind::Server => Failed::Unknown(format!("{:?}: {}", error.kind, error.message)),
-        // A gap that the node knows of, and tells clearly.
-        ErrorKind::Invalid if error.message.ends_with("not built yet") => Failed::Refused(error),
         _ => Failed::Wrong(error),
     }
 }
