@@ -332,7 +332,7 @@ fn what_nests_a_thousand_deep_is_refused() {
         assert!(error.message.contains("it nests too deep"), "{error:?}");
         let ty = around("org.apache.cassandra.db.marshal.ListType(", "Int32Type", ")", depth);
         let error = error_of(client.query(&format!("CREATE TYPE k.n (a '{ty}')")), "a type string");
-        assert!(error.message.starts_with("Unable to find abstract-type class"));
+        assert!(error.message.starts_with("Custom type"));
         assert!(error.message.len() < 5000, "an error quotes only so much of a statement");
     }
     // As deep as a type can be, and a value that goes on where the type has ended.
