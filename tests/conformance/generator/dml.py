@@ -301,7 +301,9 @@ class Writes(Table):
                 field = self.rng.randrange(len(FIELDS))
                 target, ty, domain = f"{target}.{FIELDS[field]}", ty.parts[field], None
             elif ty.kind == "list":
-                target, ty, domain = f"{target}[{self.index()}]", ty.parts[0], None
+                # Cassandra validates the index of a frozen list only if the list exists [eager-validation].
+                index = self.index() if ty.multi_cell else self.term(INT, ["0", "1"], 0)
+                target, ty, domain = f"{target}[{index}]", ty.parts[0], None
             elif ty.kind == "map" and ty.parts[0] == ty.parts[1]:  # [map-element-condition]
                 target, ty, domain = f"{target}[{self.term(ty.parts[0], special=0.04, unset=False)}]", ty.parts[1], None
         if self.chance(0.2):
