@@ -152,7 +152,9 @@ class Values:
             if self.chance(special):
                 values.append("null")  # No empty value [empty-in-bound-list].
             return marker(self.pick(["null", "UNSET"]) if self.chance(special) else f"[{', '.join(values)}]")
-        return "(" + ", ".join(self.term(ty, domain, special) for _ in range(count)) + ")"
+        terms = [self.term(ty, domain, special) for _ in range(count)]
+        terms.sort(key=lambda term: term in ("null", marker("null")))  # Nulls come last [null-in-filter].
+        return "(" + ", ".join(terms) + ")"
 
 
 class Table(Values):
