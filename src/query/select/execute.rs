@@ -390,7 +390,7 @@ impl SelectExecution {
         if let Some(sort) = &self.plan.sort {
             let sorter = std::mem::take(&mut self.progress.sorter);
             let limit = usize::try_from(self.sort_limit).unwrap_or(usize::MAX);
-            for cells in sorter.finish(sort).into_iter().take(limit) {
+            for cells in sorter.finish(sort, self.plan.reversed).into_iter().take(limit) {
                 write_cells(&self.plan, writer, &cells)?;
                 if self.progress.limits.are_exceeded(writer) {
                     return Err(self.too_large(services));

@@ -66,13 +66,19 @@ impl Sorter {
         Ok(())
     }
 
-    /// The rows' cells in order.
-    pub(super) fn finish(mut self, columns: &[SortColumn]) -> Vec<Vec<Option<Vec<u8>>>> {
+    /// Returns the rows' cells in order. A partition with only static columns has null keys, which
+    /// come first unless the query reverses the clustering order.
+    pub(super) fn finish(
+        mut self,
+        columns: &[SortColumn],
+        reversed: bool,
+    ) -> Vec<Vec<Option<Vec<u8>>>> {
         self.rows.sort_by(|a, b| {
             let pairs = columns.iter().zip(a.keys.iter().zip(&b.keys));
             let mut orders = pairs.map(|(column, (a, b))| {
                 let order = compare_nullable(&column.ty, a.as_deref(), b.as_deref());
-                if column.descending { order.reverse() } else { order }
+                let reverse = if a.is_some() && b.is_some() { column.descending } else { reversed };
+                if reverse { order.reverse() } else { order }
             });
             orders.find(|order| order.is_ne()).unwrap_or(Ordering::Equal)
         });
