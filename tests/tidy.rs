@@ -90,95 +90,43 @@ fn ends_statement(line: &str) -> bool {
     line.trim_end().ends_with([';', '{', '}'])
 }
 
-/// The crates, lowest first, with the workspace crates that each may name.
-const CRATES: &[(&str, &[&str])] = &[
-    ("platform/src", &[]),
-    ("cql-lite/src", &["helenus_platform"]),
-    ("storage/src", &["helenus_platform"]),
-    ("gossip/src", &["helenus_platform"]),
-    ("src", &["helenus_platform", "cql_lite", "helenus_storage", "helenus_gossip"]),
-    ("driver/src", &["helenus_platform", "cql_lite", "helenus"]),
-    (
-        "sim/src",
-        &[
-            "helenus_platform",
-            "cql_lite",
-            "helenus_storage",
-            "helenus_gossip",
-            "helenus",
-            "helenus_driver",
-        ],
-    ),
+/// The workspace's library crates, lowest layer first. A crate may depend only on lower layers.
+const LAYERS: &[&[&str]] = &[
+    &["crates/platform"],
+    &["cql-lite", "storage", "gossip", "crates/telemetry"],
+    &["crates/common"],
+    &["crates/schema", "crates/internode", "crates/transport"],
+    &["crates/cluster"],
+    &["crates/replica"],
+    &["crates/coordinator"],
+    &["crates/topology", "crates/query"],
+    &["crates/node"],
+    &["driver"],
+    &["sim"],
 ];
-
-const ALL_CRATES: &[&str] = &[
-    "helenus_platform",
-    "cql_lite",
-    "helenus_storage",
-    "helenus_gossip",
-    "helenus_driver",
-    "helenus_sim",
-    "helenus",
-];
-
-/// Whether `text` names the crate `krate` as the head of a path.
-fn names_crate(text: &str, krate: &str) -> bool {
-    let head = format!("{krate}::");
-    text.lines().filter(|line| !line.trim_start().starts_with("//")).any(|line| {
-        line.match_indices(&head).any(|(at, _)| {
-            let before = line.get(..at).and_then(|s| s.chars().next_back());
-            !before.is_some_and(|c| c.is_alphanumeric() || c == '_' || c == ':')
-        })
-    })
-}
 
 #[test]
-fn crates_import_downwards_only() {
+fn crates_depend_on_lower_layers_only() {
+    let layer_of = |package: &str| {
+        let name = package.trim_start_matches("helenus-");
+        LAYERS.iter().position(|dirs| dirs.iter().any(|d| d.rsplit('/').next() == Some(name)))
+    };
     let mut problems = Vec::new();
-    for (name, text) in files("rs") {
-        let Some((_, may)) = CRATES.iter().find(|(dir, _)| name.starts_with(&format!("{dir}/")))
-        else {
+    for (name, text) in files("toml") {
+        let Some(dir) = name.strip_suffix("/Cargo.toml") else { continue };
+        let Some(layer) = LAYERS.iter().position(|dirs| dirs.contains(&dir)) else {
+            if dir.starts_with("crates/") {
+                problems.push(format!("{dir}: missing from LAYERS"));
+            }
             continue;
         };
-        for krate in ALL_CRATES {
-            let own = name == "src/main.rs" && *krate == "helenus";
-            if !own && !may.contains(krate) && names_crate(&text, krate) {
-                problems.push(format!("{name}: imports {krate}, which does not lie below it"));
+        let table = text.split("\n[dependencies]").nth(1).unwrap().split("\n[").next().unwrap();
+        for dependency in table.lines().filter_map(|line| line.split(['.', ' ']).next()) {
+            if layer_of(dependency).is_some_and(|other| other >= layer) {
+                problems.push(format!("{dir}: depends on {dependency}, which is not below it"));
             }
-        }
-        let real_half = name.starts_with("platform/src") && name.contains("real");
-        if !real_half && names_crate(&text, "tokio") {
-            problems.push(format!("{name}: names tokio, which only platform's real half may"));
-        }
-    }
-    report(&problems);
-}
-
-/// The folders of the node, highest first; a folder imports only those behind it.
-const FOLDERS: &[&str] = &[
-    "cli",
-    "node",
-    "server",
-    "query",
-    "coordinator",
-    "cluster",
-    "repair",
-    "internode",
-    "schema",
-    "telemetry",
-];
-
-#[test]
-fn folders_of_the_node_import_downwards_only() {
-    let mut problems = Vec::new();
-    for (name, text) in files("rs") {
-        let Some(inside) = name.strip_prefix("src/") else { continue };
-        let folder = inside.split(['/', '.']).next().unwrap();
-        let Some(level) = FOLDERS.iter().position(|f| *f == folder) else { continue };
-        for higher in FOLDERS.iter().take(level) {
-            let path = format!("crate::{higher}::");
-            if let Some(line) = text.lines().find(|line| line.contains(&path)) {
-                problems.push(format!("{name}: {folder}/ imports {higher}/: {}", line.trim()));
+            if dependency == "tokio" && dir != "crates/platform" {
+                problems.push(format!("{dir}: depends on tokio; use helenus-platform"));
             }
         }
     }

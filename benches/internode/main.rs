@@ -22,17 +22,17 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use cpu::{cpu_of, print_cost};
-use helenus::internode::{
+use helenus_internode::{
     Failure, Incoming, Internode, InternodeMetrics, Limits, MessageHandler, Own, Peer, Position,
     Received, ReplyWriter, Request, RequestError, Responses, Target, Verb, World,
 };
-use helenus::telemetry::Registry;
 use helenus_platform::clock::RealClock;
 use helenus_platform::codec::Put;
 use helenus_platform::net::TokioNetwork;
 use helenus_platform::random::RealRandom;
 use helenus_platform::runtime::TokioRuntime;
 use helenus_platform::signal::Signal;
+use helenus_telemetry::Registry;
 
 const PAYLOAD_BYTES: usize = 200;
 

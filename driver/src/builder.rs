@@ -25,7 +25,7 @@ pub struct SessionBuilder {
     pub(crate) options: Options,
     pub(crate) keyspace: Option<String>,
     #[cfg(feature = "embedded")]
-    config: helenus::config::Config,
+    config: helenus_common::config::Config,
     #[cfg(feature = "cluster")]
     pub(crate) user: Option<(String, String)>,
     #[cfg(feature = "cluster")]
@@ -55,7 +55,7 @@ impl SessionBuilder {
     /// How the node inside this process is configured: memory, durability and the like. What
     /// concerns the network has no meaning there.
     #[must_use]
-    pub fn config(mut self, config: helenus::config::Config) -> Self {
+    pub fn config(mut self, config: helenus_common::config::Config) -> Self {
         self.config = config;
         self
     }
@@ -66,7 +66,7 @@ impl SessionBuilder {
     /// As [`Session::open`], and if there is no such keyspace.
     pub async fn open(self, dir: impl AsRef<std::path::Path>) -> Result<Session> {
         let data_dir = dir.as_ref().to_path_buf();
-        let config = helenus::config::Config { data_dir, ..self.config.clone() };
+        let config = helenus_common::config::Config { data_dir, ..self.config.clone() };
         let embedded = crate::embedded::open(config).await?;
         let session = Session::embedded(embedded, self.options);
         self.settle(session).await

@@ -96,14 +96,14 @@ impl Session {
     /// A session on a node that somebody else has opened, and will close. Nothing times out.
     #[doc(hidden)]
     #[must_use]
-    pub fn on(handler: Arc<dyn helenus::server::Handler>) -> Self {
+    pub fn on(handler: Arc<dyn helenus_transport::Handler>) -> Self {
         Self::embedded(Embedded::on(handler), Options::default())
     }
 
     /// The node inside this process, if there is one: to flush it, or to look at its metrics.
     #[doc(hidden)]
     #[must_use]
-    pub fn node(&self) -> Option<&helenus::node::Node> {
+    pub fn node(&self) -> Option<&helenus_node::Node> {
         match &self.half {
             Half::Embedded(embedded) => embedded.node(),
             #[cfg(feature = "cluster")]

@@ -19,13 +19,13 @@ fn crates(feature: &str) -> Vec<String> {
 fn a_half_brings_only_what_it_needs() {
     let (embedded, cluster) = (crates("embedded"), crates("cluster"));
     let has = |crates: &[String], name: &str| crates.iter().any(|found| found == name);
-    assert!(has(&embedded, "helenus") && has(&cluster, "scylla"));
+    assert!(has(&embedded, "helenus-node") && has(&cluster, "scylla"));
     assert!(!has(&embedded, "scylla"), "the embedded half compiles the network driver");
     assert!(!has(&embedded, "scylla-cql"), "the embedded half compiles the network driver");
     for terminal in ["clap", "reedline"] {
         assert!(!has(&embedded, terminal), "the embedded half compiles {terminal}");
     }
-    for database in ["helenus", "helenus-storage", "cql-lite"] {
+    for database in ["helenus-node", "helenus-storage", "cql-lite"] {
         assert!(!has(&cluster, database), "the cluster half compiles {database}");
     }
 }

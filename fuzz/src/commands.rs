@@ -4,8 +4,8 @@
 //! the answer to it.
 
 use bytes::Bytes;
-use helenus::coordinator::read::{PAGE_BYTES_MAX, ReadAnswer, ReadRequest};
-use helenus::coordinator::{counters, mutation_message};
+use helenus_coordinator::read::{PAGE_BYTES_MAX, ReadAnswer, ReadRequest};
+use helenus_coordinator::{counters, mutation_message};
 
 use crate::pages::dump;
 

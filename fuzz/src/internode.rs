@@ -8,12 +8,12 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use helenus::internode::{
+use helenus_internode::{
     Channel, Failure, Hello, Incoming, Internode, InternodeMetrics, Introduction, Limits,
     MessageHandler, Own, Peer, Position, Received, ReplyWriter, Request, Target, VERSIONS, Verb,
     Welcome, World,
 };
-use helenus::telemetry::Registry;
+use helenus_telemetry::Registry;
 use helenus_platform::clock::ManualClock;
 use helenus_platform::codec::Put;
 use helenus_platform::net::{Network, SimNetwork, Stream, write_all};

@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use helenus::cluster::inspect;
-use helenus::cluster::metadata::Metadata;
-use helenus::coordinator::hints::{self, HintOptions, HintStore, HostId, NewHint, SmallestGrace};
-use helenus::node::{inspect_snapshot, restore};
+use helenus_cluster::inspect;
+use helenus_cluster::metadata::Metadata;
+use helenus_coordinator::hints::{self, HintOptions, HintStore, HostId, NewHint, SmallestGrace};
+use helenus_node::{inspect_snapshot, restore};
 use helenus_platform::checksum::crc32;
 use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::disk::{Disk, MemoryDisk};

@@ -11,9 +11,9 @@ use cql_lite::wire::{
     ErrorBody, Execute, FrameHeader, Opcode, Prepare, ProtocolVersion, Query, QueryOptions,
     Response, ResponseWriter, ResultBody, decode_response,
 };
-use helenus::config::{Config, DurabilityMode};
-use helenus::node::{Node, OpenError, Serving, World};
-use helenus::server::{Client, Handled, Handler, RequestContext, Tables, TurnBudget, Work};
+use helenus_common::config::{Config, DurabilityMode};
+use helenus_node::{Node, OpenError, Serving, World};
+use helenus_transport::{Client, Handled, Handler, RequestContext, Tables, TurnBudget, Work};
 use helenus_platform::clock::ManualClock;
 use helenus_platform::disk::{Disk, MemoryDisk};
 use helenus_platform::net::MemoryNetwork;

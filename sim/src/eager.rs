@@ -1,8 +1,8 @@
 //! A planted fault: a node that gives every answer at once, also of what is not durable yet.
 
 use cql_lite::wire::{Batch, ErrorBody, Execute, Prepare, Query, ResponseWriter};
-use helenus::server::{Answer, Handled, Handler, Position, RequestContext};
 use helenus_platform::signal::Signal;
+use helenus_transport::{Answer, Handled, Handler, Position, RequestContext};
 
 /// Forgets what an answer should be held for.
 pub(crate) struct Eager<H>(pub(crate) H);

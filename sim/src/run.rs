@@ -5,14 +5,14 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use helenus::config::{Config, DurabilityMode};
-use helenus::node::{Node, World};
-use helenus::server::Handler;
+use helenus_common::config::{Config, DurabilityMode};
 use helenus_driver::Session;
+use helenus_node::{Node, World};
 use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::disk::{CutOptions, FaultyDisk};
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::runtime::SimRuntime;
+use helenus_transport::Handler;
 
 use crate::eager::Eager;
 use crate::oracle::{Oracle, Violation};

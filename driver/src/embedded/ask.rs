@@ -10,8 +10,10 @@ use cql_lite::wire::{
     FrameHeader, Opcode, ProtocolVersion, Response, ResponseWriter, ResultBody,
     decode_shared_response, result_kind,
 };
-use helenus::server::{Answer, Client, Handled, Handler, RequestContext, Tables, TurnBudget, Work};
 use helenus_platform::runtime::BoxFuture;
+use helenus_transport::{
+    Answer, Client, Handled, Handler, RequestContext, Tables, TurnBudget, Work,
+};
 
 use super::Embedded;
 use super::convert::refused;

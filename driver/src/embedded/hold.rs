@@ -5,9 +5,9 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use helenus::server::{Handler, Position};
 use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::Slot;
+use helenus_transport::{Handler, Position};
 
 use super::convert::refused;
 use crate::error::{Error, Result};

@@ -19,9 +19,9 @@ use cql_lite::wire::{
     Batch as WireBatch, BatchKind, BatchStatement, Execute, Prepare, Query, QueryOptions, Response,
     ResultBody, StatementSource, Values,
 };
-use helenus::node::Node;
-use helenus::server::{Client, Handler};
+use helenus_node::Node;
 use helenus_platform::runtime::{Runtime, TokioRuntime, block_on};
+use helenus_transport::{Client, Handler};
 
 use crate::batch::{Batch, BatchItem};
 use crate::bound::Bound;

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use helenus::config::{Config, DurabilityMode};
-use helenus::node::{Node, OpenError, World};
+use helenus_common::config::{Config, DurabilityMode};
+use helenus_node::{Node, OpenError, World};
 use helenus_platform::channel::bounded;
 use helenus_platform::clock::RealClock;
 use helenus_platform::disk::{Disk, MemoryDisk, RealDisk};

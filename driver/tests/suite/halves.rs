@@ -3,9 +3,9 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use helenus::config::Config;
-use helenus::node::{Node, Serving, World};
+use helenus_common::config::Config;
 use helenus_driver::Session;
+use helenus_node::{Node, Serving, World};
 use helenus_platform::clock::RealClock;
 use helenus_platform::disk::MemoryDisk;
 use helenus_platform::net::TokioNetwork;

@@ -9,7 +9,7 @@ mod wire;
 
 use cql_lite::types::validate;
 use cql_lite::wire::{QueryOptions, Response, ResultBody, Rows};
-use helenus::schema::KeyspaceKind;
+use helenus_schema::KeyspaceKind;
 
 use crate::lab::{Lab, START_MICROS};
 pub use scripts::reword;

@@ -13,7 +13,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
-use helenus::internode::{FRAME_HEADER_BYTES, Verb};
+use helenus_internode::{FRAME_HEADER_BYTES, Verb};
 use helenus_platform::checksum::crc32;
 use helenus_platform::clock::Clock;
 use helenus_platform::codec::Put;

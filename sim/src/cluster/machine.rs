@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use helenus::config::{Config, DurabilityMode};
-use helenus::node::{Doom, Node, Serving, World};
+use helenus_common::config::{Config, DurabilityMode};
+use helenus_node::{Doom, Node, Serving, World};
 use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::disk::{CutOptions, Disk, FaultyDisk};
 use helenus_platform::net::{Network, SimNetwork};

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use helenus::cluster::ring::{ReplicaMap, Ring, Strategy};
-use helenus::cluster::state::ClusterState;
+use helenus_cluster::ring::{ReplicaMap, Ring, Strategy};
+use helenus_cluster::state::ClusterState;
 use helenus_storage::sstable::murmur3_token;
 
 use super::machine::Machine;

@@ -35,8 +35,8 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use helenus::cluster::state::ClusterState;
-use helenus::config::Config;
+use helenus_cluster::state::ClusterState;
+use helenus_common::config::Config;
 use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::disk::CutOptions;
 use helenus_platform::net::{Delays, SimNetwork};

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use helenus::schema::Schema;
 use helenus_platform::random::Random;
+use helenus_schema::Schema;
 
 use super::oracle::Value;
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
-use helenus::node::Node;
+use helenus_node::Node;
 use helenus_storage::model::TableId;
 
 use super::workload::Inspector;

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
-use helenus::cluster::ring::Strategy;
+use helenus_cluster::ring::Strategy;
 use helenus_platform::net::SimNetwork;
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::runtime::{Runtime, SimRuntime};

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use helenus::fault_injection::InjectedFault;
+use helenus_common::fault_injection::InjectedFault;
 use helenus_sim::cluster::{Fault, Options, Plant, Report, What, Work, run_plan};
 
 use crate::cluster::assert_passes;

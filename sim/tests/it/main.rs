@@ -4,7 +4,7 @@
 mod cluster;
 mod directed;
 
-use helenus::config::DurabilityMode;
+use helenus_common::config::DurabilityMode;
 use helenus_sim::{Options, Plant, run};
 
 const MODES: [DurabilityMode; 3] =

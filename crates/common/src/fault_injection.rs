@@ -1,0 +1,47 @@
+//! Deliberate bugs that prove the simulator's checks can fail.
+//!
+//! This module and its call sites exist only with the `fault-injection` feature, which the
+//! simulator enables as a dev-dependency. A simulated cluster runs on one thread, so a fault
+//! affects all of its nodes and no concurrent test.
+
+use std::cell::Cell;
+
+/// A bug that can be enabled in the request path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InjectedFault {
+    /// A replica acknowledges a mutation before its commit log is synced.
+    RemoteAckBeforeCommitLog,
+    /// A coordinator counts its local replica before its commit log is synced.
+    LocalAckBeforeCommitLog,
+    /// Partition reads are also routed to pending replicas.
+    PartitionReadFromPendingReplica,
+    /// Range reads are also routed to pending replicas.
+    RangeReadFromPendingReplica,
+    /// Coordinators reject every read with a retryable error.
+    RejectReads,
+    /// Coordinators reject every write with a retryable error.
+    RejectWrites,
+}
+
+thread_local! {
+    static ACTIVE: Cell<Option<InjectedFault>> = const { Cell::new(None) };
+}
+
+impl InjectedFault {
+    /// Calls `run` with this fault enabled on the current thread.
+    pub fn during<T>(self, run: impl FnOnce() -> T) -> T {
+        struct Restore(Option<InjectedFault>);
+        impl Drop for Restore {
+            fn drop(&mut self) {
+                ACTIVE.set(self.0);
+            }
+        }
+        let _restore = Restore(ACTIVE.replace(Some(self)));
+        run()
+    }
+
+    /// Returns whether this fault is enabled on the current thread.
+    pub fn is_active(self) -> bool {
+        ACTIVE.get() == Some(self)
+    }
+}

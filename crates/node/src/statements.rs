@@ -1,0 +1,115 @@
+//! Prepared statements by id, within a budget of bytes; the least recently used go first.
+
+use std::sync::Arc;
+
+use quick_cache::Weighter;
+use quick_cache::sync::Cache;
+
+use helenus_query::Prepared;
+use helenus_transport::{Client, MetadataRefresh};
+
+/// What a plan takes beside its text, roughly.
+const PLAN_BYTES: u64 = 2048;
+
+/// A plan, with the state needed to detect clients that have cached stale metadata for it.
+#[derive(Clone)]
+pub(super) struct CachedStatement {
+    pub(super) prepared: Arc<Prepared>,
+    metadata_digest: [u8; 16],
+    /// The schema version at which this digest was cached. Unlike the digest, it does not repeat
+    /// when a change is reverted, which a client may have observed on another connection.
+    metadata_version: u64,
+    has_changeable_markers: bool,
+}
+
+impl CachedStatement {
+    /// Builds the PREPARE response and records that `client` has the current metadata.
+    pub(super) fn prepare_response(&self, client: &Client) -> cql_lite::wire::Prepared {
+        let mut response = self.prepared.answer();
+        match &client.metadata_refresh {
+            MetadataRefresh::InResponse => {}
+            MetadataRefresh::VersionedId => response.id.extend(self.metadata_digest),
+            MetadataRefresh::PerConnection(versions) => {
+                if self.has_changeable_markers || self.prepared.has_changeable_columns {
+                    versions.insert(self.prepared.id, self.metadata_version);
+                }
+            }
+        }
+        response
+    }
+
+    /// Whether `client` must re-prepare before executing. `digest` is the suffix of the statement
+    /// id that it sent, empty unless the id is versioned.
+    pub(super) fn is_stale_for(&self, client: &Client, digest: &[u8], skip_metadata: bool) -> bool {
+        if !digest.is_empty() {
+            return digest != self.metadata_digest;
+        }
+        let MetadataRefresh::PerConnection(versions) = &client.metadata_refresh else {
+            return false;
+        };
+        let prepared = &self.prepared;
+        (self.has_changeable_markers || (skip_metadata && prepared.has_changeable_columns))
+            // Re-preparing under another keyspace yields another id, which drivers reject.
+            && client.keyspace.as_deref() == prepared.keyspace.as_deref()
+            && versions.get(&prepared.id) != Some(self.metadata_version)
+    }
+}
+
+#[derive(Clone)]
+struct ByText;
+
+impl Weighter<[u8; 16], CachedStatement> for ByText {
+    fn weight(&self, _id: &[u8; 16], cached: &CachedStatement) -> u64 {
+        // The syntax tree of an unplanned statement is several times its text.
+        PLAN_BYTES + 4 * cached.prepared.text.len() as u64
+    }
+}
+
+/// The cache.
+pub(super) struct StatementCache {
+    statements: Cache<[u8; 16], CachedStatement, ByText>,
+}
+
+impl StatementCache {
+    pub(super) fn new(bytes_max: usize) -> Self {
+        let bytes_max = bytes_max as u64;
+        let items = usize::try_from(bytes_max / PLAN_BYTES).unwrap_or(1).max(1);
+        Self { statements: Cache::with_weighter(items, bytes_max, ByText) }
+    }
+
+    pub(super) fn get(&self, id: &[u8; 16]) -> Option<CachedStatement> {
+        self.statements.get(id)
+    }
+
+    /// Caches a statement that was planned against `schema_version`.
+    pub(super) fn put(&self, mut prepared: Prepared, schema_version: u64) -> CachedStatement {
+        let metadata_digest = prepared.metadata_digest();
+        let mut has_changeable_markers = prepared.has_udt_markers();
+        let previous = self.get(&prepared.id);
+        // Recreating a table or a column can change the types of any statement.
+        if let Some(old) = &previous {
+            has_changeable_markers |=
+                old.has_changeable_markers || old.prepared.markers != prepared.markers;
+            prepared.has_changeable_columns |= old.prepared.has_changeable_columns
+                || old.prepared.metadata_id != prepared.metadata_id;
+        }
+        let unchanged = previous.filter(|old| old.metadata_digest == metadata_digest);
+        let cached = CachedStatement {
+            metadata_digest,
+            metadata_version: unchanged.map_or(schema_version, |old| old.metadata_version),
+            has_changeable_markers,
+            prepared: Arc::new(prepared),
+        };
+        self.statements.insert(cached.prepared.id, cached.clone());
+        cached
+    }
+
+    /// All that are kept, in any order.
+    pub(super) fn all(&self) -> Vec<Arc<Prepared>> {
+        self.statements.iter().map(|(_, cached)| cached.prepared).collect()
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.statements.len()
+    }
+}

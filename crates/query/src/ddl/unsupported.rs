@@ -1,0 +1,42 @@
+//! Statements for features that Helenus lacks; docs/compatibility.md lists them.
+//!
+//! Such an object never exists, so `IF EXISTS` statements succeed without effect.
+
+use cql_lite::ast::{QualifiedName, Statement};
+
+use helenus_common::error::{Error, Result};
+use helenus_schema::Schema;
+
+use super::{DdlContext, DdlPlan, check_modifiable, keyspace_of};
+
+pub(super) fn masking() -> Error {
+    Error::unsupported("Dynamic data masking")
+}
+
+pub(super) fn plan(
+    schema: &Schema,
+    context: &DdlContext<'_>,
+    statement: &Statement,
+) -> Result<DdlPlan> {
+    let absent = |if_exists: bool, feature: &str, name: &QualifiedName| {
+        check_modifiable(schema, keyspace_of(name, context.keyspace)?)?;
+        if if_exists { Ok(DdlPlan::nothing()) } else { Err(Error::unsupported(feature)) }
+    };
+    match statement {
+        Statement::CreateFunction(_) => Err(Error::unsupported("CREATE FUNCTION")),
+        Statement::DropFunction(drop) => absent(drop.if_exists, "DROP FUNCTION", &drop.name),
+        Statement::CreateAggregate(_) => Err(Error::unsupported("CREATE AGGREGATE")),
+        Statement::DropAggregate(drop) => absent(drop.if_exists, "DROP AGGREGATE", &drop.name),
+        Statement::CreateIndex(_) => Err(Error::unsupported("CREATE INDEX")),
+        Statement::DropIndex(drop) => absent(drop.if_exists, "DROP INDEX", &drop.name),
+        Statement::CreateTrigger(_) => Err(Error::unsupported("CREATE TRIGGER")),
+        Statement::DropTrigger(drop) => absent(drop.if_exists, "DROP TRIGGER", &drop.table),
+        Statement::CreateView(_) => Err(Error::unsupported("CREATE MATERIALIZED VIEW")),
+        Statement::DropView(drop) => absent(drop.if_exists, "DROP MATERIALIZED VIEW", &drop.name),
+        Statement::AlterView(alter) => {
+            absent(alter.if_exists, "ALTER MATERIALIZED VIEW", &alter.view)
+        }
+        // The error code is that of a Cassandra node without authentication.
+        _ => Err(Error::unauthorized("Roles and permissions are not supported by Helenus")),
+    }
+}

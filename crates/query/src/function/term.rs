@@ -1,0 +1,188 @@
+//! Function calls, casts and operators in terms: in VALUES, SET, WHERE and so on.
+//!
+//! Typing has two passes. [`TermCompiler::argument`] infers bottom-up which type an expression has
+//! on its own. Compilation then picks overloads top-down, starting from the receiver's type.
+
+use std::slice;
+
+use cql_lite::ast;
+use cql_lite::types::CqlType;
+use cql_lite::types::functions::arithmetic::{NEGATE, Operator};
+use cql_lite::types::functions::{Argument, ArgumentKind, common_type};
+
+use crate::term::{Receiver, Term, TermCompiler};
+use crate::type_name;
+use helenus_common::error::{Error, Result};
+
+use super::{Call, Function, check_result, native_name, operator_function, quoted, resolve};
+
+impl TermCompiler<'_> {
+    /// Describes a term for overload resolution.
+    pub(crate) fn argument(&self, term: &ast::Term) -> Result<Argument> {
+        let text = match term {
+            // The type of a constant depends on its full, unquoted text.
+            ast::Term::Literal(literal) => literal.text.clone(),
+            ast::Term::Tuple(tuple) => match tuple.elements.as_slice() {
+                [single] => return self.argument(single),
+                _ => quoted(term),
+            },
+            other => quoted(other),
+        };
+        Ok(Argument { kind: self.argument_kind(term)?, text })
+    }
+
+    fn arguments(&self, terms: &[ast::Term]) -> Result<Vec<Argument>> {
+        terms.iter().map(|term| self.argument(term)).collect()
+    }
+
+    fn argument_kind(&self, term: &ast::Term) -> Result<ArgumentKind> {
+        use ArgumentKind::{Constant, Contextual, Typed, Untyped};
+        Ok(match term {
+            ast::Term::Literal(literal) => Constant(literal.kind),
+            ast::Term::Marker(_) => Untyped,
+            ast::Term::Null(_) | ast::Term::Udt(_) => Contextual(None),
+            ast::Term::TypeHint(hint) => {
+                Typed(type_name::resolve(self.schema, self.keyspace, &hint.type_name)?)
+            }
+            ast::Term::Cast(cast) => Typed(type_name::native_type(cast.target)),
+            ast::Term::Function(call) => {
+                self.result_kind(native_name(&call.name)?, &self.arguments(&call.arguments)?)
+            }
+            ast::Term::Negate(negate) => {
+                self.result_kind(NEGATE, &self.arguments(slice::from_ref(&negate.operand))?)
+            }
+            ast::Term::Arithmetic(chain) => self.operands(chain)?.1,
+            ast::Term::List(list) => {
+                Contextual(self.element_type(list.elements.iter())?.map(CqlType::List))
+            }
+            ast::Term::Set(set) => {
+                Contextual(self.element_type(set.elements.iter())?.map(CqlType::Set))
+            }
+            ast::Term::Map(map) => {
+                let key = self.element_type(map.entries.iter().map(|(key, _)| key))?;
+                let value = self.element_type(map.entries.iter().map(|(_, value)| value))?;
+                Contextual(key.zip(value).map(|(key, value)| CqlType::Map(key, value)))
+            }
+            ast::Term::Tuple(tuple) => {
+                let types: Option<_> =
+                    self.arguments(&tuple.elements)?.iter().map(Argument::own_type).collect();
+                Contextual(types.map(|types| CqlType::Tuple(types).canonical()))
+            }
+        })
+    }
+
+    fn element_type<'t>(
+        &self,
+        elements: impl Iterator<Item = &'t ast::Term>,
+    ) -> Result<Option<Box<CqlType>>> {
+        let mut types = Vec::new();
+        for element in elements {
+            types.extend(self.argument(element)?.own_type());
+        }
+        Ok(common_type(&types).map(|ty| Box::new(ty.unfrozen().clone())))
+    }
+
+    fn result_kind(&self, name: &str, arguments: &[Argument]) -> ArgumentKind {
+        // A receiver may yet resolve the call. If it does not, compilation reports the error.
+        let Ok(function) = self.resolve(name, arguments, None) else {
+            return ArgumentKind::Contextual(None);
+        };
+        let returns = function.returns().clone();
+        let is_generic =
+            Operator::named(name).is_some() || function.arguments().first() == Some(&returns);
+        let is_typed = |argument: &Argument| matches!(argument.kind, ArgumentKind::Typed(_));
+        if is_generic && !arguments.iter().all(is_typed) {
+            ArgumentKind::Contextual(Some(returns))
+        } else {
+            ArgumentKind::Typed(returns)
+        }
+    }
+
+    /// Describes the two operands of each operator in a chain, and the result of the last.
+    fn operands(
+        &self,
+        chain: &ast::Arithmetic<ast::Term>,
+    ) -> Result<(Vec<[Argument; 2]>, ArgumentKind)> {
+        let mut left = self.argument(&chain.first)?;
+        let mut pairs = Vec::with_capacity(chain.rest.len());
+        for step in &chain.rest {
+            let right = self.argument(&step.operand)?;
+            let symbol = step.operator.symbol();
+            let text = quoted(&format_args!("{} {symbol} {}", left.text, right.text));
+            let pair = [left, right];
+            let kind = self.result_kind(operator_function(step.operator), &pair);
+            left = Argument { kind, text };
+            pairs.push(pair);
+        }
+        Ok((pairs, left.kind))
+    }
+
+    /// Picks the overload of `name` for these arguments and, if there is one, this receiver.
+    pub(crate) fn resolve(
+        &self,
+        name: &str,
+        arguments: &[Argument],
+        receiver: Option<&Receiver>,
+    ) -> Result<Function> {
+        let table = self.schema.table(self.keyspace, self.table);
+        let columns = table.iter().flat_map(|table| &table.partition_key);
+        let key: Vec<_> = columns.map(|column| column.ty.clone()).collect();
+        let function = resolve(name, arguments, receiver.map(|receiver| &receiver.ty), &key)?;
+        if let Some(receiver) = receiver {
+            check_result(&function, &receiver.name, &receiver.ty)?;
+        }
+        Ok(function)
+    }
+
+    /// Compiles a call of the native function `name`.
+    pub(crate) fn call(
+        &mut self,
+        name: &str,
+        terms: &[ast::Term],
+        receiver: &Receiver,
+    ) -> Result<Term> {
+        let function = self.resolve(name, &self.arguments(terms)?, Some(receiver))?;
+        let mut arguments = Vec::with_capacity(terms.len());
+        for (index, term) in terms.iter().enumerate() {
+            arguments.push(self.compile(term, &parameter(&function, index)?)?);
+        }
+        Ok(called(function, arguments, receiver))
+    }
+
+    /// Compiles a chain of operators.
+    pub(crate) fn arithmetic(
+        &mut self,
+        chain: &ast::Arithmetic<ast::Term>,
+        receiver: &Receiver,
+    ) -> Result<Term> {
+        // The last operator is the outermost. Its left parameter receives the rest of the chain.
+        let mut receiver = receiver.clone();
+        let mut resolved = Vec::with_capacity(chain.rest.len());
+        for (step, pair) in chain.rest.iter().zip(self.operands(chain)?.0).rev() {
+            let function =
+                self.resolve(operator_function(step.operator), &pair, Some(&receiver))?;
+            let outer = std::mem::replace(&mut receiver, parameter(&function, 0)?);
+            resolved.push((function, &step.operand, outer));
+        }
+        let mut left = self.compile(&chain.first, &receiver)?;
+        for (function, operand, receiver) in resolved.into_iter().rev() {
+            let right = self.compile(operand, &parameter(&function, 1)?)?;
+            left = called(function, vec![left, right], &receiver);
+        }
+        Ok(left)
+    }
+}
+
+fn parameter(function: &Function, index: usize) -> Result<Receiver> {
+    let name = format!("arg{index}({})", function.name());
+    match function.arguments().get(index) {
+        Some(ty) => Ok(Receiver::new(name, ty.clone())),
+        None => Err(Error::server(format!("resolved function has no parameter {name}"))),
+    }
+}
+
+/// A call whose result is for `receiver`.
+fn called(function: Function, arguments: Vec<Term>, receiver: &Receiver) -> Term {
+    let returns = function.returns().clone();
+    Term::Call(Box::new(Call { function, arguments })).retyped(&returns, &receiver.ty)
+}

@@ -1,0 +1,262 @@
+//! Turns column operations into the cells and tombstones of a row.
+
+use std::collections::HashSet;
+
+use cql_lite::types::key::path;
+use cql_lite::types::{CqlType, frames};
+use helenus_storage::model::{Cell, RowBuilder};
+
+use crate::function::Function;
+use crate::number::to_i64;
+use crate::term::{Bound, Environment, Term};
+use helenus_common::error::{Error, Result};
+use helenus_schema::Column;
+
+use super::counters::CounterDeltas;
+use super::limits::check_row;
+use super::list_paths::ListPaths;
+use super::operation::{Action, Operation};
+use super::read::{Reads, Scope};
+use super::write::{Times, WriteContext};
+
+/// Adds the cells of one operation to `row`, or its delta to `counters`.
+pub(super) fn apply(
+    row: &mut RowBuilder,
+    operation: &Operation,
+    times: Times,
+    context: &WriteContext<'_>,
+    scope: &Scope<'_>,
+    reads: &mut Reads,
+    counters: &mut CounterDeltas,
+) -> Result<()> {
+    let column = &operation.column;
+    let mut writer = ColumnWriter { row, column, times, context };
+    let value = |term| Term::evaluate(term, context.environment);
+    match &operation.action {
+        Action::Set(term) => writer.set(&term.evaluate_assigned(&column.ty, context.environment)?),
+        Action::Delete => writer.delete(),
+        Action::Add(add, term) => match reads.cells(scope, column.id, writer.row)?.pop() {
+            Some((_, current)) => writer.add(add, &current, &value(term)?),
+            None => value(term).map(drop),
+        },
+        Action::Append(term) | Action::Put(term) => writer.add_elements(&value(term)?, false),
+        Action::Prepend(term) => writer.add_elements(&value(term)?, true),
+        Action::SetEntry(key, term) => writer.set_entry(&value(key)?, &value(term)?),
+        Action::RemoveKey(key) => writer.set_entry(&value(key)?, &Bound::Null),
+        Action::RemoveKeys(term) => {
+            let Bound::Bytes(keys) = value(term)? else { return Ok(()) };
+            frames::set_elements(&keys)?
+                .try_for_each(|key| writer.set_entry(&Bound::Bytes(key?.into()), &Bound::Null))
+        }
+        Action::SetField(index, term) => {
+            writer.set_element(&field_path(*index), None, &value(term)?)
+        }
+        Action::RemoveField(index) => writer.set_element(&field_path(*index), None, &Bound::Null),
+        Action::SetIndex(index, term) => {
+            let elements = reads.cells(scope, column.id, writer.row)?;
+            let path = list_path(&elements, value(index)?, "set an element on a list")?;
+            writer.set_element(path, None, &value(term)?)
+        }
+        Action::RemoveIndex(index) => match value(index)? {
+            Bound::Unset => Ok(()),
+            index => {
+                let elements = reads.cells(scope, column.id, writer.row)?;
+                let path = list_path(&elements, index, "delete an element from a list")?;
+                writer.set_element(path, None, &Bound::Null)
+            }
+        },
+        Action::RemoveValues(term) => {
+            let Bound::Bytes(values) = value(term)? else { return Ok(()) };
+            let removed: HashSet<&[u8]> =
+                frames::list_elements(&values)?.collect::<std::result::Result<_, _>>()?;
+            let elements = reads.cells(scope, column.id, writer.row)?;
+            let mut matches = elements.iter().filter(|(_, value)| removed.contains(&value[..]));
+            matches.try_for_each(|(path, _)| writer.set_element(path, None, &Bound::Null))
+        }
+        Action::Increment(term, negative) => {
+            let Some(delta) = increment(value(term)?, *negative)? else { return Ok(()) };
+            counters.add(scope, column.id, delta);
+            Ok(())
+        }
+    }
+}
+
+/// Writes to one column of a row.
+struct ColumnWriter<'a> {
+    row: &'a mut RowBuilder,
+    column: &'a Column,
+    times: Times,
+    context: &'a WriteContext<'a>,
+}
+
+impl ColumnWriter<'_> {
+    fn live<'v>(&self, value: &'v [u8]) -> Cell<'v> {
+        let times = self.times;
+        Cell::expiring(self.column.id, times.timestamp, times.ttl, times.expiry(), value)
+    }
+
+    fn tombstone(&self) -> Cell<'static> {
+        let new =
+            if self.column.ty.is_counter() { Cell::counter_tombstone } else { Cell::tombstone };
+        new(self.column.id, self.times.timestamp, self.times.now_seconds)
+    }
+
+    fn push(&mut self, cell: Cell<'_>) -> Result<()> {
+        check_row(self.row.cell(cell), self.context.bytes_max)
+    }
+
+    fn set(&mut self, value: &Bound<'_>) -> Result<()> {
+        match value {
+            Bound::Unset => Ok(()),
+            _ if self.column.ty.is_multi_cell() => {
+                self.row.column_deletion(self.column.id, self.times.overwrite());
+                self.add_elements(value, false)
+            }
+            Bound::Null => self.push(self.tombstone()),
+            Bound::Bytes(bytes) => {
+                self.context.guard.whole(self.column, bytes)?;
+                self.row.cell(self.live(bytes));
+                Ok(())
+            }
+        }
+    }
+
+    fn delete(&mut self) -> Result<()> {
+        if !self.column.ty.is_multi_cell() {
+            return self.push(self.tombstone());
+        }
+        self.row.column_deletion(self.column.id, self.times.deletion());
+        Ok(())
+    }
+
+    fn add(&mut self, add: &Function, current: &[u8], operand: &Bound<'_>) -> Result<()> {
+        if *operand == Bound::Unset {
+            return Ok(());
+        }
+        let Environment { now, random, .. } = *self.context.environment;
+        let sum = add.call(&[Some(current), operand.bytes()], now, random)?.ok_or_else(|| {
+            let column = &self.column.name;
+            Error::invalid(format!("Invalid null or empty operand in addition to {column}"))
+        })?;
+        self.context.guard.whole(self.column, &sum)?;
+        self.push(self.live(&sum))
+    }
+
+    /// Sets the cell at `path`; null deletes it.
+    fn set_element(
+        &mut self,
+        path: &[u8],
+        path_spelling: Option<&[u8]>,
+        value: &Bound<'_>,
+    ) -> Result<()> {
+        match value {
+            Bound::Unset => Ok(()),
+            Bound::Null => self.push(self.tombstone().with_path(path)),
+            Bound::Bytes(bytes) => {
+                self.context.guard.part(self.column, bytes)?;
+                self.push(Cell { path_spelling, ..self.live(bytes).with_path(path) })
+            }
+        }
+    }
+
+    /// Sets the cell of a map key or set element; null deletes it.
+    fn set_entry(&mut self, key: &Bound<'_>, value: &Bound<'_>) -> Result<()> {
+        let (ty, role) = match &self.column.ty {
+            CqlType::Set(ty) => (ty, "set element"),
+            CqlType::Map(ty, _) => (ty, "map key"),
+            other => return Err(Error::server(format!("keyed update of a {other} column"))),
+        };
+        match key {
+            Bound::Null => Err(Error::invalid(format!("Invalid null {role}"))),
+            Bound::Unset => Err(Error::invalid(format!("Invalid unset {role}"))),
+            Bound::Bytes(key) => {
+                self.context.guard.part(self.column, key)?;
+                self.set_element(&path::element(ty, key)?, path::spelling(ty, key), value)
+            }
+        }
+    }
+
+    /// Adds one cell per element of a collection or field of a UDT.
+    fn add_elements(&mut self, value: &Bound<'_>, prepend: bool) -> Result<()> {
+        let Some(bytes) = value.bytes() else { return Ok(()) };
+        self.context.guard.whole(self.column, bytes)?;
+        match &self.column.ty {
+            CqlType::List(_) => {
+                let mut paths = ListPaths::new(self.context, prepend);
+                frames::list_elements(bytes)?.try_for_each(|element| {
+                    self.push(self.live(element?).with_path(&paths.next()?))
+                })
+            }
+            CqlType::Set(ty) => {
+                frames::set_elements(bytes)?.try_for_each(|key| self.push_entry(ty, key?, &[]))
+            }
+            CqlType::Map(ty, _) => {
+                let mut entries = frames::map_entries(bytes)?.into_iter();
+                entries.try_for_each(|(key, value)| self.push_entry(ty, key, value))
+            }
+            CqlType::Udt(udt) => {
+                for (index, field) in frames::udt_fields(bytes, udt)?.into_iter().enumerate() {
+                    if let Some(field) = field {
+                        self.push(self.live(field).with_path(&field_path(index)))?;
+                    }
+                }
+                Ok(())
+            }
+            other => Err(Error::server(format!("element update of a {other} column"))),
+        }
+    }
+
+    fn push_entry(&mut self, key_type: &CqlType, key: &[u8], value: &[u8]) -> Result<()> {
+        let (path, path_spelling) = (path::element(key_type, key)?, path::spelling(key_type, key));
+        self.push(Cell { path_spelling, ..self.live(value).with_path(&path) })
+    }
+}
+
+fn field_path(index: usize) -> Vec<u8> {
+    path::field(u16::try_from(index).unwrap_or(u16::MAX))
+}
+
+/// Returns the cell path of the list element at `index`.
+fn list_path<'e>(
+    elements: &'e [(Vec<u8>, Vec<u8>)],
+    index: Bound<'_>,
+    operation: &str,
+) -> Result<&'e [u8]> {
+    let index = match index {
+        Bound::Bytes(bytes) if bytes.is_empty() => {
+            return Err(Error::invalid("Invalid empty value for list index"));
+        }
+        Bound::Bytes(bytes) => to_i64(&bytes),
+        Bound::Null => return Err(Error::invalid("Invalid null value for list index")),
+        Bound::Unset => return Err(Error::invalid("Invalid unset value for list index")),
+    };
+    if elements.is_empty() {
+        return Err(Error::invalid(format!("Attempted to {operation} which is null")));
+    }
+    let found = usize::try_from(index).ok().and_then(|index| elements.get(index));
+    found.map(|(path, _)| path.as_slice()).ok_or_else(|| {
+        Error::invalid(format!("List index {index} out of bound, list has size {}", elements.len()))
+    })
+}
+
+/// Returns the counter delta, or `None` if the value is unset.
+fn increment(value: Bound<'_>, negative: bool) -> Result<Option<i64>> {
+    match value {
+        Bound::Unset => Ok(None),
+        Bound::Null => Err(Error::invalid("Invalid null value for counter increment")),
+        Bound::Bytes(bytes) if bytes.is_empty() => {
+            Err(Error::invalid("Invalid empty value for counter increment"))
+        }
+        Bound::Bytes(bytes) => {
+            let delta = to_i64(&bytes);
+            match (negative, delta.checked_neg()) {
+                (false, _) => Ok(Some(delta)),
+                (true, Some(negated)) => Ok(Some(negated)),
+                (true, None) => Err(Error::invalid(format!(
+                    "The negation of {delta} overflows supported counter precision (signed 8 bytes \
+                     integer)"
+                ))),
+            }
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! Sums the counter deltas of a request, so that each counter is written once.
+//!
+//! Every write of a shard advances its clock. A second write would be newer than the request's
+//! timestamp, and would survive a deletion in the same batch.
+
+use std::collections::BTreeMap;
+
+use helenus_storage::model::counter::{CounterId, SHARD_BYTES, Shard};
+use helenus_storage::model::{Cell, ColumnId, KeyspaceId, PartitionKey, RowBuilder, TableId};
+
+use helenus_common::error::Result;
+
+use super::read::{Reads, Scope};
+use super::write::MutationSet;
+
+/// A row of a partition; the static row has no position.
+type RowId = (KeyspaceId, TableId, PartitionKey, Option<Vec<u8>>);
+
+#[derive(Debug, Default)]
+struct RowDeltas {
+    spelling: Option<Vec<u8>>,
+    columns: BTreeMap<ColumnId, i64>,
+}
+
+/// The net change of each counter that a request updates.
+#[derive(Debug, Default)]
+pub(super) struct CounterDeltas {
+    rows: BTreeMap<RowId, RowDeltas>,
+    /// Approximate encoded size of the updates, before summing.
+    pub(super) bytes: usize,
+}
+
+impl CounterDeltas {
+    pub(super) fn add(&mut self, scope: &Scope<'_>, column: ColumnId, delta: i64) {
+        let position = scope.position.map(<[u8]>::to_vec);
+        self.bytes += SHARD_BYTES + position.as_ref().map_or(0, Vec::len);
+        let id = (scope.keyspace, scope.table, scope.key.clone(), position);
+        let row = self.rows.entry(id).or_default();
+        row.spelling = row.spelling.take().max(scope.spelling.map(<[u8]>::to_vec));
+        let sum = row.columns.entry(column).or_default();
+        *sum = sum.wrapping_add(delta);
+    }
+}
+
+impl MutationSet {
+    /// Writes the shards of `id`: those in `reads` plus the deltas of all statements so far.
+    pub(super) fn write_counters(
+        &mut self,
+        reads: &Reads,
+        id: CounterId,
+        timestamp: i64,
+    ) -> Result<()> {
+        let mut value = Vec::new();
+        for ((keyspace, table, key, position), deltas) in std::mem::take(&mut self.counters).rows {
+            let (stored, mut row) = (reads.found(table, &key), RowBuilder::new());
+            if let Some(spelling) = &deltas.spelling {
+                row.spelling(spelling);
+            }
+            for (column, delta) in deltas.columns {
+                let before = stored.map(|rows| rows.shard(position.as_deref(), column, id));
+                let shard = Shard::after(before.transpose()?.flatten(), id, delta, timestamp);
+                value.clear();
+                shard.encode(&mut value);
+                row.cell(Cell::counter(column, shard.clock, &value));
+            }
+            let (update, row) = (self.partition(keyspace, &key).table(table), row.finish()?);
+            if let Some(position) = position {
+                update.row(&position, &row);
+            } else {
+                update.static_row(&row)?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,356 @@
+//! A planned modification with the client's values becomes storage's mutations.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cql_lite::types::key::clustering::{KeyColumn, row as row_position, spelling};
+use helenus_platform::codec::Reader;
+use helenus_storage::model::{
+    Deletion, KeyspaceId, Liveness, MutationBuilder, PartitionKey, PositionRange, RowBuilder,
+};
+
+use crate::guardrails::value::ValueGuard;
+use crate::restriction::{partition_keys, row_keys, slices};
+use crate::term::{Bound, Environment, Term};
+use helenus_common::error::{Error, Result};
+use helenus_coordinator::Timestamps;
+use helenus_schema::{MAX_TTL_SECONDS, Table};
+
+use super::cells::apply;
+use super::counters::CounterDeltas;
+use super::limits::{check_bytes, check_clustering};
+use super::plan::{ModifyKind, ModifyPlan, Target};
+use super::read::{Reads, Scope};
+
+/// What all statements of one request share when they are written.
+pub(crate) struct WriteContext<'a> {
+    /// Values and the moment.
+    pub(crate) environment: &'a Environment<'a>,
+    /// The timestamp of what does not bring its own: microseconds.
+    pub(crate) timestamp: i64,
+    /// The request has conditions, so `timestamp` also overrides `USING TIMESTAMP`.
+    pub(crate) conditional: bool,
+    /// Seconds since the epoch: when deletions happen and expiry is counted from.
+    pub(crate) now_seconds: i64,
+    /// Gives the moments, which no other request has, that list elements are added at.
+    pub(crate) timestamps: &'a Timestamps,
+    /// The most bytes that all mutations of one request may have.
+    pub(crate) bytes_max: usize,
+    /// Looks at every value.
+    pub(crate) guard: &'a ValueGuard<'a>,
+}
+
+/// A search through more partitions than these is by a map.
+const SEARCHED_MAX: usize = 16;
+
+/// Mutations being built, one for each partition of each keyspace.
+#[derive(Debug, Default)]
+pub(crate) struct MutationSet {
+    mutations: Vec<(KeyspaceId, PartitionKey, MutationBuilder)>,
+    /// Where each is, once there are more than [`SEARCHED_MAX`].
+    places: BTreeMap<(KeyspaceId, PartitionKey), usize>,
+    /// Bytes of rows added so far, a little less than what they will be when encoded.
+    bytes: usize,
+    /// Not in the mutations until [`MutationSet::write_counters`].
+    pub(super) counters: CounterDeltas,
+}
+
+impl MutationSet {
+    /// The mutation of this partition.
+    pub(crate) fn partition(
+        &mut self,
+        keyspace: KeyspaceId,
+        key: &PartitionKey,
+    ) -> &mut MutationBuilder {
+        let known = if self.mutations.len() <= SEARCHED_MAX {
+            self.mutations.iter().position(|(ks, k, _)| *ks == keyspace && k == key)
+        } else {
+            self.place(keyspace, key)
+        };
+        let index = known.unwrap_or_else(|| {
+            let builder = MutationBuilder::new(keyspace, key.as_ref());
+            self.mutations.push((keyspace, key.clone(), builder));
+            self.mutations.len() - 1
+        });
+        #[expect(clippy::indexing_slicing, reason = "found or pushed just above")]
+        &mut self.mutations[index].2
+    }
+
+    /// Looks a partition up in the map, which is brought up to date.
+    fn place(&mut self, keyspace: KeyspaceId, key: &PartitionKey) -> Option<usize> {
+        let new = self.mutations.iter().enumerate().skip(self.places.len());
+        self.places.extend(new.map(|(index, (ks, key, _))| ((*ks, key.clone()), index)));
+        self.places.get(&(keyspace, key.clone())).copied()
+    }
+
+    /// The tables and keys are not known here; only how many partitions are touched.
+    pub(crate) fn len(&self) -> usize {
+        self.mutations.len()
+    }
+
+    /// The encoded mutations; those that say nothing are left out.
+    pub(crate) fn finish(self) -> Result<Vec<Vec<u8>>> {
+        debug_assert_eq!(self.counters.bytes, 0, "counter deltas were not written");
+        let said = self.mutations.into_iter().filter(|(_, _, builder)| !builder.is_empty());
+        said.map(|(_, _, builder)| Ok(builder.finish()?)).collect()
+    }
+}
+
+/// Times of one statement.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Times {
+    pub(super) timestamp: i64,
+    pub(super) ttl: u32,
+    pub(super) now_seconds: i64,
+}
+
+impl Times {
+    pub(super) fn expiry(&self) -> i64 {
+        self.now_seconds.saturating_add(i64::from(self.ttl))
+    }
+
+    pub(super) fn deletion(&self) -> Deletion {
+        Deletion::new(self.timestamp, self.now_seconds)
+    }
+
+    /// A deletion that spares the data written with this timestamp.
+    pub(super) fn overwrite(&self) -> Deletion {
+        Deletion::new(self.timestamp.saturating_sub(1), self.now_seconds)
+    }
+}
+
+/// A [`Target`] with the values of the request.
+enum BoundTarget {
+    /// The clustering values of each row.
+    Rows(Vec<Vec<Vec<u8>>>),
+    Ranges(Vec<PositionRange>),
+    Partition,
+    Static,
+}
+
+impl BoundTarget {
+    fn is_empty(&self) -> bool {
+        match self {
+            BoundTarget::Rows(rows) => rows.is_empty(),
+            BoundTarget::Ranges(ranges) => ranges.is_empty(),
+            BoundTarget::Partition | BoundTarget::Static => false,
+        }
+    }
+}
+
+impl ModifyPlan {
+    /// The partitions that the statement names.
+    pub(crate) fn keys(&self, environment: &Environment<'_>) -> Result<Vec<PartitionKey>> {
+        partition_keys(&self.table, &self.partition, environment)
+    }
+
+    /// Adds what the statement writes; `reads` has what it had to read.
+    pub(crate) fn write(
+        &self,
+        keyspace: KeyspaceId,
+        context: &WriteContext<'_>,
+        reads: &mut Reads,
+        mutations: &mut MutationSet,
+    ) -> Result<()> {
+        let (environment, clustering) = (context.environment, &self.table.clustering);
+        let keys = self.keys(environment)?;
+        let target = match &self.target {
+            Target::Rows(parts) => BoundTarget::Rows(row_keys(parts, clustering, environment)?),
+            Target::Range(parts) => BoundTarget::Ranges(slices(parts, clustering, environment)?),
+            Target::Partition => BoundTarget::Partition,
+            Target::Static => BoundTarget::Static,
+        };
+        // An empty IN writes nothing, not even static columns.
+        if target.is_empty() {
+            return Ok(());
+        }
+        let times = self.times(context)?;
+        for key in &keys {
+            self.write_partition((keyspace, key), &target, times, context, reads, mutations)?;
+        }
+        Ok(())
+    }
+
+    /// Asks for the rows that the statement must read.
+    pub(crate) fn want(&self, environment: &Environment<'_>, reads: &mut Reads) -> Result<()> {
+        let reads_rows = self.regulars.iter().any(|operation| operation.action.reads());
+        for key in self.keys(environment)? {
+            if reads_rows || self.has_row_conditions() {
+                for position in self.positions(environment)? {
+                    reads.want_row(self.table.id, &key, &position);
+                }
+            }
+            // With static conditions alone, a partition that has rows differs from one that has
+            // nothing.
+            let first_row = self.conditions.is_some() && !self.has_row_conditions();
+            reads.want_partition(self.table.id, &key, first_row);
+        }
+        Ok(())
+    }
+
+    /// The positions of the rows that the statement names.
+    pub(crate) fn positions(&self, environment: &Environment<'_>) -> Result<Vec<Vec<u8>>> {
+        let parts = match &self.target {
+            Target::Rows(parts) => parts.as_slice(),
+            Target::Partition if !self.table.is_clustered() => &[],
+            _ => return Ok(Vec::new()),
+        };
+        let rows = row_keys(parts, &self.table.clustering, environment)?;
+        rows.iter().map(|values| Ok(position(&self.table, values)?.0)).collect()
+    }
+
+    pub(super) fn times(&self, context: &WriteContext<'_>) -> Result<Times> {
+        let timestamp = match self.timestamp.as_ref().filter(|_| !context.conditional) {
+            None => context.timestamp,
+            Some(term) => timestamp_value(term, context.environment)?.unwrap_or(context.timestamp),
+        };
+        let default = self.table.options.default_time_to_live;
+        let ttl = match &self.ttl {
+            None => default,
+            Some(term) => ttl_value(term, default, context.environment)?,
+        };
+        let ttl = u32::try_from(ttl).unwrap_or_default();
+        Ok(Times { timestamp, ttl, now_seconds: context.now_seconds })
+    }
+
+    fn write_partition(
+        &self,
+        (keyspace, key): (KeyspaceId, &PartitionKey),
+        target: &BoundTarget,
+        times: Times,
+        context: &WriteContext<'_>,
+        reads: &mut Reads,
+        mutations: &mut MutationSet,
+    ) -> Result<()> {
+        let scope = Scope { keyspace, table: self.table.id, key, position: None, spelling: None };
+        // A conditional batch may delete a partition or a range and write new rows into it. Row and
+        // cell deletions still win against writes of the same batch, as in Cassandra.
+        let range_deletion = if context.conditional { times.overwrite() } else { times.deletion() };
+        let (mut bytes, mut counters) = (mutations.bytes, std::mem::take(&mut mutations.counters));
+        let table = mutations.partition(keyspace, key).table(self.table.id);
+        if !self.statics.is_empty() {
+            let mut row = RowBuilder::new();
+            for operation in &self.statics {
+                apply(&mut row, operation, times, context, &scope, reads, &mut counters)?;
+            }
+            if !row.is_empty() {
+                let row = row.finish()?;
+                bytes += row.len();
+                check_bytes(&self.table, &key.key, bytes, context.bytes_max)?;
+                table.static_row(&row)?;
+            }
+        }
+        match target {
+            BoundTarget::Static => {}
+            BoundTarget::Partition => {
+                table.partition_deletion(range_deletion);
+            }
+            BoundTarget::Ranges(ranges) => {
+                for range in ranges {
+                    bytes += range.start.len() + range.end.len();
+                    check_bytes(&self.table, &key.key, bytes, context.bytes_max)?;
+                    table.range_tombstone(range, range_deletion);
+                }
+            }
+            BoundTarget::Rows(rows) => {
+                let (is_one, mut written) = (rows.len() == 1, BTreeSet::new());
+                for values in rows {
+                    let (position, spelling) = position(&self.table, values)?;
+                    // What is named twice is written once: a counter is not raised twice.
+                    if !is_one && !written.insert(position.clone()) {
+                        continue;
+                    }
+                    let mut row = RowBuilder::new();
+                    let scope =
+                        Scope { position: Some(&position), spelling: spelling.as_deref(), ..scope };
+                    // The spelling stands before the cells, but alone it makes no row.
+                    if let Some(spelling) = scope.spelling {
+                        row.spelling(spelling);
+                    }
+                    self.fill_row(&mut row, times, context, &scope, reads, &mut counters)?;
+                    if row.is_empty() {
+                        check_bytes(&self.table, &key.key, counters.bytes, context.bytes_max)?;
+                        continue;
+                    }
+                    let row = row.finish()?;
+                    bytes += position.len() + row.len();
+                    check_bytes(&self.table, &key.key, bytes, context.bytes_max)?;
+                    table.row(&position, &row);
+                }
+            }
+        }
+        (mutations.bytes, mutations.counters) = (bytes, counters);
+        check_bytes(&self.table, &key.key, mutations.counters.bytes, context.bytes_max)
+    }
+
+    fn fill_row(
+        &self,
+        row: &mut RowBuilder,
+        times: Times,
+        context: &WriteContext<'_>,
+        scope: &Scope<'_>,
+        reads: &mut Reads,
+        counters: &mut CounterDeltas,
+    ) -> Result<()> {
+        match self.kind {
+            ModifyKind::Insert => {
+                row.liveness(Liveness::expiring(times.timestamp, times.ttl, times.expiry()));
+            }
+            ModifyKind::Delete if self.regulars.is_empty() && self.statics.is_empty() => {
+                row.deletion(times.deletion());
+            }
+            ModifyKind::Update | ModifyKind::Delete => {}
+        }
+        let mut operations = self.regulars.iter();
+        operations
+            .try_for_each(|operation| apply(row, operation, times, context, scope, reads, counters))
+    }
+}
+
+/// The position of a row, and its spelling where it needs one.
+pub(super) fn position(table: &Table, values: &[Vec<u8>]) -> Result<(Vec<u8>, Option<Vec<u8>>)> {
+    check_clustering(values.iter().map(Vec::len))?;
+    let columns: Vec<KeyColumn<'_>> = table
+        .clustering
+        .iter()
+        .map(|column| KeyColumn { ty: &column.ty, descending: column.descending })
+        .collect();
+    let values: Vec<Option<&[u8]>> = values.iter().map(|value| Some(value.as_slice())).collect();
+    Ok((row_position(&columns, &values)?, spelling(&columns, &values)))
+}
+
+/// The value of USING TIMESTAMP; none if it is not set.
+pub(crate) fn timestamp_value(term: &Term, environment: &Environment<'_>) -> Result<Option<i64>> {
+    match term.evaluate(environment)? {
+        Bound::Unset => Ok(None),
+        Bound::Null => Err(Error::invalid("Invalid null value of timestamp")),
+        Bound::Bytes(bytes) => match Reader::new(&bytes).i64_be() {
+            Ok(i64::MIN) => Err(Error::invalid(format!(
+                "Out of bound timestamp, must be in [{}, {}]",
+                i64::MIN + 1,
+                i64::MAX
+            ))),
+            Err(_) => Err(Error::invalid("Invalid timestamp value")),
+            Ok(timestamp) => Ok(Some(timestamp)),
+        },
+    }
+}
+
+fn ttl_value(term: &Term, default: i32, environment: &Environment<'_>) -> Result<i32> {
+    let ttl = match term.evaluate(environment)? {
+        Bound::Unset => return Ok(default),
+        Bound::Null => return Ok(0),
+        Bound::Bytes(bytes) if bytes.is_empty() => return Ok(0),
+        Bound::Bytes(bytes) => {
+            Reader::new(&bytes).i32_be().map_err(|_| Error::invalid("Invalid ttl value"))?
+        }
+    };
+    if ttl < 0 {
+        return Err(Error::invalid(format!("A TTL must be greater or equal to 0, but was {ttl}")));
+    }
+    if ttl > MAX_TTL_SECONDS {
+        return Err(Error::invalid(format!(
+            "ttl is too large. requested ({ttl}) maximum ({MAX_TTL_SECONDS})"
+        )));
+    }
+    Ok(ttl)
+}

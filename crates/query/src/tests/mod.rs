@@ -1,0 +1,105 @@
+//! Statement tests that need access to the node's internals. Tests of CQL behaviour are in
+//! `tests/conformance/`.
+
+mod ddl;
+mod guardrails;
+mod harness;
+mod nesting;
+mod paging;
+mod prepared;
+
+use harness::Node;
+
+/// A schema with a keyspace `ks` and what these statements make in it.
+pub(super) fn schema_of(statements: &[&str]) -> std::sync::Arc<helenus_schema::Schema> {
+    let node = Node::with_keyspace();
+    statements.iter().for_each(|statement| drop(node.run(statement).unwrap()));
+    node.services.metadata.schema()
+}
+
+/// What DESCRIBE prints makes the same table again.
+#[test]
+fn a_described_table_can_be_made_again() {
+    let node = Node::with_keyspace();
+    node.run("CREATE TYPE u (x int, l list<int>)").unwrap();
+    let create = "CREATE TABLE t (k int, \"C\" int, d text, s int static, v text, \
+        l list<frozen<u>>, a map<int, frozen<set<text>>>, PRIMARY KEY (k, \"C\", d)) \
+        WITH CLUSTERING ORDER BY (\"C\" DESC) AND comment = 'it''s' AND gc_grace_seconds = 5";
+    node.run(create).unwrap();
+    let statement = |node: &Node| {
+        let answer = node.run("DESCRIBE TABLE t").unwrap();
+        let rows = answer.rows().unwrap();
+        let cells = rows.iter().next().unwrap();
+        String::from_utf8(cells[3].unwrap().to_vec()).unwrap()
+    };
+    let first = statement(&node);
+    assert!(
+        first.contains("    \"C\" int,\n    d text,\n    s int static,\n    v text,\n"),
+        "{first}"
+    );
+    node.run("DROP TABLE t").unwrap();
+    node.run(&first).unwrap();
+    assert_eq!(statement(&node), first);
+}
+
+#[test]
+fn repeated_operands_and_list_reads_are_bounded() {
+    let node = Node::with_keyspace();
+    node.run("CREATE TABLE t (k int PRIMARY KEY, l list<text>)").unwrap();
+    let update = |reads: usize| {
+        let (value, reads) = ("x".repeat(1 << 20), ", l = l - ['y']".repeat(reads));
+        node.run(&format!("UPDATE t SET l = l + ['{value}']{reads} WHERE k = 1"))
+    };
+    update(3).unwrap();
+    assert!(update(100).unwrap_err().message.contains("read-before-write"));
+    let select = |copies: usize| {
+        node.run(&format!(
+            "SELECT collection_count([{}]) FROM t",
+            vec!["to_json(l)"; copies].join(", ")
+        ))
+    };
+    select(3).unwrap();
+    assert!(select(200).unwrap_err().message.contains("operands"));
+    let aggregates = format!("SELECT {} FROM t", vec!["max(l)"; 200].join(", "));
+    assert!(node.run(&aggregates).unwrap_err().message.contains("operands"));
+    let doubling = format!("{}(text)'a'{}", "to_json(".repeat(22), ")".repeat(22));
+    let terms = format!("UPDATE t SET l = [{}] WHERE k = 1", vec![doubling; 24].join(", "));
+    assert!(node.run(&terms).unwrap_err().message.contains("function results"));
+}
+
+/// Not a recorded case, because Cassandra's results depend on hash order (`nested-call-typing`).
+#[test]
+fn nested_arithmetic_neither_overflows_nor_truncates() {
+    let node = Node::with_keyspace();
+    node.run("CREATE TABLE t (k int PRIMARY KEY, d double, b bigint, v varint, at timestamp)")
+        .unwrap();
+    for (column, term, expected) in [
+        ("d", "1 / 4 * 100.0", "25.0"),
+        ("d", "86400 * 365 * 1000 * 1.0", "3.1536E10"),
+        ("b", "1700000000000 + 86400000 * 30", "1702592000000"),
+        ("b", "(bigint)1 - 1000 * 86400 * 30", "-2591999999"),
+        ("at", "1700000000000 + 86400000 * 30", "'2023-12-14T22:13:20.000Z'"),
+        ("v", "(bigint)1 + 2000000000 * 2", "4000000001"),
+        ("b", "(bigint)1 + (int)30 * 86400000", "2592000001"),
+        ("d", "(bigint)5 * 2 * 1.5", "15.0"),
+        ("at", "1700000000 * 1000 + 500", "'2023-11-14T22:13:20.500Z'"),
+        ("v", "(int)30 * 86400000 + 1700000000000", "1702592000000"),
+        ("v", "-(2000000000 * 2)", "-4000000000"),
+    ] {
+        node.run(&format!("UPDATE t SET {column} = {term} WHERE k = 1")).unwrap();
+        let rows = node.run(&format!("SELECT {column} FROM t")).unwrap().literals();
+        assert_eq!(rows, [[expected]], "{term}");
+    }
+}
+
+#[test]
+fn drop_timestamp_never_decreases() {
+    let node = Node::with_keyspace();
+    node.run("CREATE TABLE t (k int PRIMARY KEY, v int)").unwrap();
+    for timestamp in [900, 1] {
+        node.run(&format!("ALTER TABLE t DROP v USING TIMESTAMP {timestamp}")).unwrap();
+        node.run("ALTER TABLE t ADD v int").unwrap();
+    }
+    let schema = node.services.metadata.schema();
+    assert_eq!(schema.table("ks", "t").unwrap().dropped["v"].dropped_at, 900);
+}

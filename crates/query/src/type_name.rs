@@ -1,0 +1,215 @@
+//! From a type as written to a type: names of user-defined types are looked up, and what may not
+//! stand inside something else is refused with Cassandra's wording.
+
+use std::sync::Arc;
+
+use cql_lite::ast::{NativeType, TypeKind, TypeName};
+use cql_lite::types::{CqlType, NESTING_DEPTH_MAX};
+
+use helenus_common::error::{Error, Result};
+use helenus_schema::Schema;
+
+/// Most elements of a vector.
+const VECTOR_DIMENSIONS_MAX: i32 = 8192;
+
+/// Most types inside of one type, each field of each user-defined type in it counted.
+const TYPE_PARTS_MAX: usize = 1 << 16;
+
+/// The type of that name, for a statement on `keyspace`.
+pub(crate) fn resolve(schema: &Schema, keyspace: &str, name: &TypeName) -> Result<CqlType> {
+    let ty = resolve_inner(schema, keyspace, name, false)?.canonical();
+    check_size(&ty)?;
+    Ok(ty)
+}
+
+/// Refuses types that are too deep to walk or too large to write down. A few dozen short statements
+/// suffice for one: each type has two fields of the type before.
+pub(crate) fn check_size(ty: &CqlType) -> Result<()> {
+    fn check(ty: &CqlType, depth: usize, left: &mut usize) -> Result<()> {
+        if depth == 0 {
+            return Err(Error::invalid(format!(
+                "Types cannot be nested more than {NESTING_DEPTH_MAX} levels deep"
+            )));
+        }
+        *left = left.checked_sub(1).ok_or_else(|| {
+            Error::invalid(format!("A type cannot have more than {TYPE_PARTS_MAX} parts"))
+        })?;
+        ty.children().into_iter().try_for_each(|part| check(part, depth - 1, left))
+    }
+    check(ty, NESTING_DEPTH_MAX, &mut { TYPE_PARTS_MAX })
+}
+
+/// Whether the type was written as a user-defined one outside of `frozen<…>`.
+pub(crate) fn is_bare_user_type(name: &TypeName) -> bool {
+    matches!(name.kind, TypeKind::User { .. })
+}
+
+/// Whether a type as written is a counter.
+pub(crate) fn is_counter(name: &TypeName) -> bool {
+    matches!(name.kind, TypeKind::Native(NativeType::Counter))
+}
+
+/// The type without regard to the canonical shape; `frozen`: something around it is.
+fn resolve_inner(
+    schema: &Schema,
+    keyspace: &str,
+    name: &TypeName,
+    frozen: bool,
+) -> Result<CqlType> {
+    let part = |part: &TypeName, frozen| resolve_inner(schema, keyspace, part, frozen);
+    match &name.kind {
+        TypeKind::Native(native) => Ok(native_type(*native)),
+        TypeKind::List(element) => {
+            check_collection_part(name, element, frozen)?;
+            Ok(CqlType::List(Box::new(part(element, frozen)?)))
+        }
+        TypeKind::Set(element) => {
+            check_collection_part(name, element, frozen)?;
+            if matches!(element.kind, TypeKind::Native(NativeType::Duration)) {
+                return Err(Error::invalid(format!(
+                    "Durations are not allowed inside sets: {name}"
+                )));
+            }
+            Ok(CqlType::Set(Box::new(part(element, frozen)?)))
+        }
+        TypeKind::Map(key, value) => {
+            check_collection_part(name, value, frozen)?;
+            if matches!(key.kind, TypeKind::Native(NativeType::Duration)) {
+                return Err(Error::invalid(format!(
+                    "Durations are not allowed as map keys: {name}"
+                )));
+            }
+            check_collection_part(name, key, frozen)?;
+            Ok(CqlType::Map(Box::new(part(key, frozen)?), Box::new(part(value, frozen)?)))
+        }
+        TypeKind::Tuple(components) => {
+            if components.iter().any(is_counter) {
+                return Err(Error::invalid("Counters are not allowed inside tuples"));
+            }
+            let components = components.iter().map(|component| part(component, true));
+            Ok(CqlType::Tuple(components.collect::<Result<_>>()?))
+        }
+        TypeKind::Vector(element, dimensions) => vector(part(element, true)?, *dimensions),
+        TypeKind::Frozen(inner) => Ok(CqlType::Frozen(Box::new(part(inner, true)?))),
+        TypeKind::User { keyspace: written, name } => {
+            user_type(schema, keyspace, written.as_ref().map(|ks| ks.as_str()), name.as_str())
+        }
+        TypeKind::Custom(class) => custom_type(class),
+    }
+}
+
+/// The type behind the Java class name of a plain type.
+fn custom_type(class: &str) -> Result<CqlType> {
+    const PACKAGE: &str = "org.apache.cassandra.db.marshal.";
+    Ok(match class.strip_prefix(PACKAGE).unwrap_or(class) {
+        "AsciiType" => CqlType::Ascii,
+        "BooleanType" => CqlType::Boolean,
+        "ByteType" => CqlType::Tinyint,
+        "BytesType" => CqlType::Blob,
+        "CounterColumnType" => CqlType::Counter,
+        "DecimalType" => CqlType::Decimal,
+        "DoubleType" => CqlType::Double,
+        "DurationType" => CqlType::Duration,
+        "EmptyType" => CqlType::Empty,
+        "FloatType" => CqlType::Float,
+        "InetAddressType" => CqlType::Inet,
+        "Int32Type" => CqlType::Int,
+        "IntegerType" => CqlType::Varint,
+        "LongType" => CqlType::Bigint,
+        "ShortType" => CqlType::Smallint,
+        "SimpleDateType" => CqlType::Date,
+        "TimeType" => CqlType::Time,
+        "TimeUUIDType" => CqlType::Timeuuid,
+        "TimestampType" => CqlType::Timestamp,
+        "UTF8Type" => CqlType::Text,
+        "UUIDType" => CqlType::Uuid,
+        short => {
+            let package = if short.contains('.') { "" } else { PACKAGE };
+            return Err(Error::config(format!(
+                "Custom type '{package}{short}' is not supported by Helenus"
+            )));
+        }
+    })
+}
+
+fn vector(element: CqlType, dimensions: i32) -> Result<CqlType> {
+    if dimensions <= 0 {
+        return Err(Error::invalid(format!(
+            "vectors may only have positive dimensions; given {dimensions}"
+        )));
+    }
+    if dimensions > VECTOR_DIMENSIONS_MAX {
+        return Err(Error::invalid(format!(
+            "Vectors of more than {VECTOR_DIMENSIONS_MAX} dimensions are not supported by \
+             Helenus; given {dimensions}"
+        )));
+    }
+    let dimensions = usize::try_from(dimensions).unwrap_or_default();
+    Ok(CqlType::Vector(Box::new(element), dimensions))
+}
+
+fn user_type(
+    schema: &Schema,
+    keyspace: &str,
+    written: Option<&str>,
+    name: &str,
+) -> Result<CqlType> {
+    if let Some(written) = written
+        && written != keyspace
+    {
+        return Err(Error::invalid(format!(
+            "Statement on keyspace {keyspace} cannot refer to a user type in keyspace {written}; \
+             user types can only be used in the keyspace they are defined in"
+        )));
+    }
+    match schema.user_type(keyspace, name) {
+        Some(udt) => Ok(CqlType::Udt(Arc::clone(udt))),
+        None => Err(Error::invalid(format!("Unknown type {keyspace}.{name}"))),
+    }
+}
+
+fn check_collection_part(whole: &TypeName, part: &TypeName, frozen: bool) -> Result<()> {
+    if is_counter(part) {
+        return Err(Error::invalid(format!(
+            "Counters are not allowed inside collections: {whole}"
+        )));
+    }
+    if frozen {
+        return Ok(());
+    }
+    match part.kind {
+        TypeKind::List(_) | TypeKind::Set(_) | TypeKind::Map(..) => Err(Error::invalid(format!(
+            "Non-frozen collections are not allowed inside collections: {whole}"
+        ))),
+        TypeKind::User { .. } => Err(Error::invalid(format!(
+            "Non-frozen UDTs are not allowed inside collections: {whole}"
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// The type that a native name stands for.
+pub(crate) fn native_type(native: NativeType) -> CqlType {
+    match native {
+        NativeType::Ascii => CqlType::Ascii,
+        NativeType::Bigint => CqlType::Bigint,
+        NativeType::Blob => CqlType::Blob,
+        NativeType::Boolean => CqlType::Boolean,
+        NativeType::Counter => CqlType::Counter,
+        NativeType::Date => CqlType::Date,
+        NativeType::Decimal => CqlType::Decimal,
+        NativeType::Double => CqlType::Double,
+        NativeType::Duration => CqlType::Duration,
+        NativeType::Float => CqlType::Float,
+        NativeType::Inet => CqlType::Inet,
+        NativeType::Int => CqlType::Int,
+        NativeType::Smallint => CqlType::Smallint,
+        NativeType::Text | NativeType::Varchar => CqlType::Text,
+        NativeType::Time => CqlType::Time,
+        NativeType::Timestamp => CqlType::Timestamp,
+        NativeType::Timeuuid => CqlType::Timeuuid,
+        NativeType::Tinyint => CqlType::Tinyint,
+        NativeType::Uuid => CqlType::Uuid,
+        NativeType::Varint => CqlType::Varint,
+    }
+}

@@ -1,0 +1,241 @@
+//! What the unified strategy understands: read, and refused in Cassandra's words.
+
+use std::collections::BTreeMap;
+
+use helenus_storage::options::{OverlapInclusion, UnifiedOptions};
+
+use helenus_common::error::{Error, Result};
+
+const MEBIBYTE: u64 = 1 << 20;
+/// Target and minimum of the files' lengths that hold when none is given.
+const TARGET_BYTES: u64 = 1 << 30;
+
+/// The strategy's options, from a map without those that every strategy understands.
+pub(super) fn parse(map: &BTreeMap<String, String>) -> Result<UnifiedOptions> {
+    let default = UnifiedOptions::default();
+    let text = |name: &str| map.get(name).map(String::as_str);
+    let target_bytes = text("target_sstable_size").map(target).transpose()?;
+    let flush_bytes = text("flush_size_override").map(flush_size).transpose()?;
+    let target_or_default = target_bytes.unwrap_or(TARGET_BYTES);
+    let min_bytes =
+        text("min_sstable_size").map(|text| minimum(text, target_or_default)).transpose()?;
+    Ok(UnifiedOptions {
+        scaling: text("scaling_parameters").map_or(Ok(default.scaling), scaling)?,
+        target_bytes,
+        min_bytes,
+        flush_bytes,
+        base_shards: text("base_shard_count").map_or(Ok(default.base_shards), base_shards)?,
+        growth: text("sstable_growth").map_or(Ok(default.growth), growth)?,
+        overlap_max: text("max_sstables_to_compact").map_or(Ok(default.overlap_max), most)?,
+        overlaps: text("overlap_inclusion_method").map_or(Ok(default.overlaps), inclusion)?,
+    })
+}
+
+fn target(text: &str) -> Result<u64> {
+    let name = "target_sstable_size";
+    let bytes = size(text)
+        .ok_or_else(|| Error::config(format!("{name} {text} is not a valid size in bytes")))?;
+    at_least_a_mebibyte(name, text, bytes)
+}
+
+fn flush_size(text: &str) -> Result<u64> {
+    let name = "flush_size_override";
+    let bytes = size(text)
+        .ok_or_else(|| Error::config(format!("{name} {text} is not a valid size in bytes")))?;
+    at_least_a_mebibyte(name, text, bytes)
+}
+
+fn at_least_a_mebibyte(name: &str, text: &str, bytes: u64) -> Result<u64> {
+    if bytes < MEBIBYTE {
+        let what = format!("{name} {text} is not acceptable, size must be at least 1.000MiB");
+        return Err(Error::config(what));
+    }
+    Ok(bytes)
+}
+
+fn minimum(text: &str, target: u64) -> Result<u64> {
+    let bytes = size(text).ok_or_else(|| {
+        Error::config(format!("{text} is not a valid size in bytes for min_sstable_size"))
+    })?;
+    let limit = (target as f64 * 0.5f64.sqrt()).ceil();
+    if bytes as f64 >= limit {
+        return Err(Error::config(format!(
+            "Invalid configuration, min_sstable_size ({text}) should be less than the target size \
+             minimum: {:.3}MiB",
+            limit / MEBIBYTE as f64
+        )));
+    }
+    Ok(bytes)
+}
+
+/// Bytes: a number, perhaps with a fraction, and perhaps with a unit: binary (`MiB`, `Mi`) or
+/// decimal (`MB`, `M`).
+pub(super) fn size(text: &str) -> Option<u64> {
+    let text = text.trim();
+    let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
+    let (digits, unit) = text.split_at_checked(end)?;
+    let number: f64 = digits.parse().ok()?;
+    let unit = unit.trim_start();
+    let prefix = unit.strip_suffix('B').unwrap_or(unit);
+    let (letter, base) = match prefix.strip_suffix('i') {
+        Some(letter) => (letter, 1024f64),
+        None => (prefix, 1000f64),
+    };
+    let power = match (letter, base > 1000.0) {
+        ("", false) => 0,
+        ("k", false) | ("K", _) => 1,
+        ("M", _) => 2,
+        ("G", _) => 3,
+        ("T", _) => 4,
+        _ => return None,
+    };
+    let bytes = number * base.powi(power);
+    (bytes < u64::MAX as f64).then_some(bytes as u64)
+}
+
+fn base_shards(text: &str) -> Result<u32> {
+    let count: i32 = int(text, "base_shard_count")?;
+    u32::try_from(count).ok().filter(|count| *count > 0).ok_or_else(|| {
+        let what = format!("Invalid configuration, base_shard_count should be positive: {count}");
+        Error::config(what)
+    })
+}
+
+/// Not above 0 is no limit of the user's.
+fn most(text: &str) -> Result<usize> {
+    let count: i32 = int(text, "max_sstables_to_compact")?;
+    let default = UnifiedOptions::default().overlap_max;
+    Ok(usize::try_from(count).ok().filter(|count| *count > 0).unwrap_or(default))
+}
+
+fn int(text: &str, name: &str) -> Result<i32> {
+    text.parse()
+        .map_err(|_| Error::config(format!("{text} is not a parsable int (base10) for {name}")))
+}
+
+/// `0.333` or `33.3%`.
+fn growth(text: &str) -> Result<f64> {
+    let (digits, divisor) = text.strip_suffix('%').map_or((text, 1.0), |digits| (digits, 100.0));
+    let wrong =
+        || Error::config(format!("sstable_growth {text} is not a valid number between 0 and 1"));
+    let growth = digits.trim().parse::<f64>().map_err(|_| wrong())? / divisor;
+    if !(0.0..=1.0).contains(&growth) {
+        return Err(Error::config(format!("sstable_growth {text} must be between 0 and 1")));
+    }
+    Ok(growth)
+}
+
+fn inclusion(text: &str) -> Result<OverlapInclusion> {
+    match text.to_uppercase().as_str() {
+        "NONE" => Ok(OverlapInclusion::None),
+        "SINGLE" => Ok(OverlapInclusion::Single),
+        "TRANSITIVE" => Ok(OverlapInclusion::Transitive),
+        _ => Err(Error::config(format!(
+            "Invalid overlap inclusion method {text}. The valid options are [NONE, SINGLE, \
+             TRANSITIVE]."
+        ))),
+    }
+}
+
+/// `T4`, `L10`, `N`, or a number, separated by commas.
+fn scaling(list: &str) -> Result<Vec<i32>> {
+    list.split(',').map(|part| scaling_parameter(part.trim())).collect()
+}
+
+fn scaling_parameter(part: &str) -> Result<i32> {
+    let fan = |digits: &str| {
+        let is_plain = digits.bytes().all(|byte| byte.is_ascii_digit());
+        digits.parse::<i32>().ok().filter(|fan| is_plain && *fan >= 2)
+    };
+    let scaling = match part.split_at_checked(1) {
+        Some(("N", "")) => Some(0),
+        Some(("T", digits)) => fan(digits).map(|fan| fan - 2),
+        Some(("L", digits)) => fan(digits).map(|fan| 2 - fan),
+        _ => part.parse().ok(),
+    };
+    scaling.ok_or_else(|| {
+        Error::config(format!(
+            "Scaling parameter {part} must match N, Lm or Tn where m, n are integers >= 2, or be \
+             an integer"
+        ))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::map;
+    use super::*;
+
+    #[test]
+    fn sizes_are_those_of_cassandra() {
+        for (text, bytes) in [
+            ("100MiB", 100 << 20),
+            ("1 GiB", 1 << 30),
+            ("1.5Gi", 3 << 29),
+            ("2MB", 2_000_000),
+            ("10kB", 10_000),
+            ("4096", 4096),
+            ("0B", 0),
+        ] {
+            assert_eq!(size(text), Some(bytes), "{text}");
+        }
+        for wrong in ["", "MiB", "-1MiB", "1XB", "1.2.3", "1e999"] {
+            assert_eq!(size(wrong), None, "{wrong}");
+        }
+    }
+
+    #[test]
+    fn every_option_reaches_the_strategy() {
+        let given = map(
+            "scaling_parameters=T4,L10,N,-3,5 target_sstable_size=2GiB min_sstable_size=50MiB \
+             base_shard_count=3 sstable_growth=50% max_sstables_to_compact=10 \
+             flush_size_override=20MiB overlap_inclusion_method=single",
+        );
+        let expected = UnifiedOptions {
+            scaling: vec![2, -8, 0, -3, 5],
+            target_bytes: Some(2 << 30),
+            min_bytes: Some(50 << 20),
+            flush_bytes: Some(20 << 20),
+            base_shards: 3,
+            growth: 0.5,
+            overlap_max: 10,
+            overlaps: OverlapInclusion::Single,
+        };
+        assert_eq!(parse(&given).unwrap(), expected);
+        assert_eq!(parse(&map("")).unwrap(), UnifiedOptions::default());
+        assert_eq!(parse(&map("max_sstables_to_compact=0")).unwrap().overlap_max, 32);
+    }
+
+    #[test]
+    fn what_cassandra_refuses_is_refused_in_its_words() {
+        for (given, message) in [
+            (
+                "scaling_parameters=T4,L1",
+                "Scaling parameter L1 must match N, Lm or Tn where m, n are integers >= 2, or be \
+                 an integer",
+            ),
+            ("base_shard_count=0", "Invalid configuration, base_shard_count should be positive: 0"),
+            (
+                "target_sstable_size=1KiB",
+                "target_sstable_size 1KiB is not acceptable, size must be at least 1.000MiB",
+            ),
+            (
+                "target_sstable_size=10MiB min_sstable_size=9MiB",
+                "Invalid configuration, min_sstable_size (9MiB) should be less than the target \
+                 size minimum: 7.071MiB",
+            ),
+            ("sstable_growth=1.5", "sstable_growth 1.5 must be between 0 and 1"),
+            (
+                "max_sstables_to_compact=x",
+                "x is not a parsable int (base10) for max_sstables_to_compact",
+            ),
+            (
+                "overlap_inclusion_method=all",
+                "Invalid overlap inclusion method all. The valid options are [NONE, SINGLE, \
+                 TRANSITIVE].",
+            ),
+        ] {
+            assert_eq!(parse(&map(given)).unwrap_err().message, message, "{given}");
+        }
+    }
+}

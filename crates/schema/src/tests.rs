@@ -1,0 +1,147 @@
+//! Snapshots, changes and their bytes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use helenus_platform::codec::Reader;
+use helenus_storage::model::{KeyspaceId, TableId};
+
+use super::fixtures::{sample_table, sample_type};
+use super::*;
+
+fn sample_changes() -> Vec<Change> {
+    let options = KeyspaceOptions {
+        replication: BTreeMap::from([("class".to_owned(), "SimpleStrategy".to_owned())]),
+        durable_writes: true,
+    };
+    vec![
+        Change::PutKeyspace(KeyspaceDefinition {
+            id: KeyspaceId(70),
+            name: "ks".to_owned(),
+            kind: KeyspaceKind::User,
+            options,
+        }),
+        Change::PutType(sample_type()),
+        Change::PutTable(Arc::new(sample_table())),
+        Change::Truncate { table: TableId(2000) },
+        Change::DropTable { keyspace: "ks".to_owned(), name: "t".to_owned(), id: TableId(2000) },
+        Change::DropType { keyspace: "ks".to_owned(), name: "address".to_owned() },
+        Change::DropKeyspace { name: "ks".to_owned() },
+    ]
+}
+
+#[test]
+fn every_change_survives_its_bytes() {
+    let mut bytes = Vec::new();
+    let changes = sample_changes();
+    changes.iter().for_each(|change| change.encode(&mut bytes));
+    let mut reader = Reader::new(&bytes);
+    for change in &changes {
+        assert_eq!(&Change::decode(&mut reader).unwrap(), change);
+    }
+    assert!(reader.is_empty());
+}
+
+#[test]
+fn damaged_changes_are_errors() {
+    let mut bytes = Vec::new();
+    sample_changes()[2].encode(&mut bytes);
+    for length in 0..bytes.len() {
+        assert!(Change::decode(&mut Reader::new(&bytes[..length])).is_err(), "{length}");
+    }
+    for at in 0..bytes.len() {
+        let mut damaged = bytes.clone();
+        damaged[at] ^= 0xff;
+        // Any outcome but a panic or a huge allocation will do: checksums stand elsewhere.
+        drop(Change::decode(&mut Reader::new(&damaged)));
+    }
+}
+
+#[test]
+fn applying_makes_finds_and_removes() {
+    let changes = sample_changes();
+    let empty = Schema::new();
+    let full = empty.apply_all(&changes[..3], 3).unwrap();
+    assert_eq!(full.version, 3);
+    assert_ne!(full.schema_version, empty.schema_version);
+    assert_eq!(full.schema_version[6] >> 4, 3);
+    let table = full.table("ks", "t").unwrap();
+    assert_eq!(full.table_by_id(TableId(2000)).unwrap().name, "t");
+    assert_eq!(full.next_table_id(), TableId(2001));
+    assert_eq!(full.next_keyspace_id(), KeyspaceId(71));
+    let names: Vec<&str> = table.columns().map(|c| c.name.as_str()).collect();
+    assert_eq!(names, ["k", "c1", "c2", "s", "a", "z"]);
+    assert!(table.uses_type("ks", "address"));
+
+    let again = Schema::new().apply_all(&full.as_changes(), 9).unwrap();
+    assert_eq!(again.schema_version, full.schema_version);
+
+    let dropped = full.apply_all(&changes[4..], 4).unwrap();
+    assert!(dropped.keyspace("ks").is_none());
+    assert!(dropped.tables().is_empty());
+    assert_eq!(dropped.schema_version, empty.schema_version);
+    assert_eq!(dropped.next_table_id(), TableId(2001), "ids are never reused");
+    assert!(full.table("ks", "t").is_some(), "the older snapshot stays as it was");
+}
+
+#[test]
+fn options_speak_as_cassandra() {
+    let with = |name: &str, value: &str| {
+        let mut given = Properties::default();
+        given.add(name, Property::Text(value.to_owned())).unwrap();
+        TableOptions::default().with(&given).map_err(|error| error.message)
+    };
+    assert_eq!(with("gc_grace_seconds", "60").unwrap().gc_grace_seconds, 60);
+    assert_eq!(with("colour", "red").unwrap_err(), "Unknown property 'colour'");
+    assert_eq!(
+        with("gc_grace_seconds", "-1").unwrap_err(),
+        "gc_grace_seconds must be greater than or equal to 0 (got -1)"
+    );
+    assert_eq!(
+        with("gc_grace_seconds", "x").unwrap_err(),
+        "Invalid integer value x for 'gc_grace_seconds'"
+    );
+    assert_eq!(
+        with("default_time_to_live", "630720001").unwrap_err(),
+        "default_time_to_live must be less than or equal to 630720000 (got 630720001)"
+    );
+    assert_eq!(
+        with("compaction", "x").unwrap_err(),
+        "Invalid value for property 'compaction'. It should be a map."
+    );
+    let mut given = Properties::default();
+    let map = [("x".to_owned(), "0x0aFF".to_owned()), ("y".to_owned(), "0x".to_owned())];
+    given.add("extensions", Property::Map(map.into())).unwrap();
+    let extensions = TableOptions::default().with(&given).unwrap().extensions;
+    assert_eq!(extensions["x"], [10, 255]);
+    assert!(extensions["y"].is_empty());
+    assert_eq!(with("speculative_retry", "99PERCENTILE").unwrap().speculative_retry, "99p");
+}
+
+#[test]
+fn what_has_no_effect_is_said() {
+    let warnings = |given: &[(&str, Property)]| {
+        let mut properties = Properties::default();
+        for (name, value) in given {
+            properties.add(name, value.clone()).unwrap();
+        }
+        TableOptions::default().with(&properties).unwrap().warnings(&properties)
+    };
+    let text = |value: &str| Property::Text(value.to_owned());
+    let map = |pairs: &[(&str, &str)]| {
+        let pairs = pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+        Property::Map(pairs.collect())
+    };
+    let zstd = warnings(&[("compression", map(&[("class", "ZstdCompressor")]))]);
+    assert!(zstd.is_empty());
+    assert!(warnings(&[("compression", map(&[("class", "NoopCompressor")]))]).is_empty());
+    let high = map(&[("class", "LZ4Compressor"), ("lz4_compressor_type", "high")]);
+    assert_eq!(
+        warnings(&[("compression", high), ("cdc", text("true")), ("comment", text("x"))]),
+        ["These table options are kept but have no effect in this version of Helenus: cdc, \
+          compression.lz4_compressor_type"]
+    );
+    let defaults = map(&[("class", "SizeTieredCompactionStrategy"), ("min_threshold", "4")]);
+    assert!(warnings(&[("compaction", defaults), ("read_repair", text("blocking"))]).is_empty());
+    assert!(warnings(&[("speculative_retry", text("NEVER"))]).is_empty());
+}
