@@ -1,9 +1,9 @@
-# Three nodes that form one cluster, in whatever order they start: docker compose up
-# Clients on this machine reach them at 127.0.0.1:9042, :9043 and :9044, and on Linux at the
-# addresses below. Every node's list of seeds names all three.
+# A three-node cluster that forms in any start order: docker compose up
+# Local clients connect to 127.0.0.1:9042, :9043 and :9044, or on Linux to the addresses below.
+# All three nodes are seeds.
 x-node: &node
   image: ${HELENUS_IMAGE:-helenus:latest}
-  # It is built here, once, and for all of them.
+  # The image is built locally once and shared by all nodes.
   pull_policy: never
   restart: unless-stopped
   healthcheck:
@@ -11,9 +11,9 @@ x-node: &node
     interval: 5s
     timeout: 5s
     start_period: 60s
-  # Everything that a node writes is in its volume.
+  # A node writes only to its volume.
   read_only: true
-  # Time to say goodbye, to write what is in memory, and to end.
+  # Allow time to announce the shutdown and flush memtables.
   stop_grace_period: 30s
 
 x-environment: &environment

@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""COPY of `helenus shell` beside cqlsh's, both ways and in turns: rows a second, and CPU a row.
+"""Compares COPY FROM and COPY TO in `helenus shell` and cqlsh: rows per second and CPU per row.
 
     benches/copy.py HELENUS CQLSH [--rows N] [--rounds N]
 
-HELENUS and CQLSH are the two programs. A node of its own runs for it, with its data in a temporary
-directory. On a machine that has other work, compare CPU a row: it does not depend on who else runs.
+HELENUS and CQLSH are the two executables. The benchmark starts a node in a temporary directory.
+On a busy machine, compare CPU per row, which is independent of other load.
 """
 
 import argparse
@@ -29,7 +29,7 @@ def write_rows(path, rows):
 
 
 def node_cpu(pid):
-    """Seconds of CPU that the process has used."""
+    """Returns the CPU seconds used by the process."""
     fields = open(f"/proc/{pid}/stat").read().rsplit(")", 1)[1].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
@@ -58,7 +58,7 @@ def main():
         return [options.helenus, "shell", f"127.0.0.1:{port}", "-e", statement]
 
     def cqlsh(statement):
-        # Python's driver loses its place in protocol 5 at times: docs/shell.md.
+        # The Python driver occasionally loses framing with protocol v5; see docs/shell.md.
         return [options.cqlsh, "--protocol-version", "4", "127.0.0.1", str(port), "-e", statement]
 
     with tempfile.TemporaryDirectory() as directory:
@@ -76,17 +76,17 @@ def main():
             for _ in range(options.rounds):
                 for name, program in [("shell", shell), ("cqlsh", cqlsh)]:
                     subprocess.run(shell(f"TRUNCATE {TABLE}"), check=True)
-                    for way, file in [("FROM", csv), ("TO", out)]:
-                        began, at_node, at_client = time.monotonic(), node_cpu(node.pid), client_cpu()
-                        done = subprocess.run(program(f"COPY {COLUMNS} {way} '{file}'"), capture_output=True, text=True)
-                        took = time.monotonic() - began
-                        client = (client_cpu() - at_client) / options.rows * 1e6
-                        served = (node_cpu(node.pid) - at_node) / options.rows * 1e6
-                        failed = "" if done.returncode == 0 else f"  failed: {done.stderr.strip()[-200:]}"
-                        print(f"{name} {way:4}  {options.rows / took:9.0f} rows/s   CPU a row: {client:6.1f} µs client, "
-                              f"{served:5.1f} µs node, {client + served:6.1f} µs together{failed}", flush=True)
+                    for direction, file in [("FROM", csv), ("TO", out)]:
+                        started, node_before, client_before = time.monotonic(), node_cpu(node.pid), client_cpu()
+                        result = subprocess.run(program(f"COPY {COLUMNS} {direction} '{file}'"), capture_output=True, text=True)
+                        elapsed = time.monotonic() - started
+                        client = (client_cpu() - client_before) / options.rows * 1e6
+                        server = (node_cpu(node.pid) - node_before) / options.rows * 1e6
+                        failed = "" if result.returncode == 0 else f"  failed: {result.stderr.strip()[-200:]}"
+                        print(f"{name} {direction:4}  {options.rows / elapsed:9.0f} rows/s   CPU/row: {client:6.1f} µs client, "
+                              f"{server:5.1f} µs node, {client + server:6.1f} µs total{failed}", flush=True)
                     if sum(1 for _ in open(out)) != options.rows:
-                        raise SystemExit(f"{name} has not copied every row")
+                        raise SystemExit(f"{name} did not copy every row")
         finally:
             node.terminate()
             node.wait()

@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
-"""Whether compactions keep up with writes at full speed that overwrite what is there.
+"""Measures whether compaction keeps up with sustained overwrites at full speed.
 
-    benches/full_speed.py path/to/helenus [seconds [rows [writes-a-second]]]
+    benches/full_speed.py path/to/helenus [seconds [rows [writes-per-second]]]
 
-A line every ten seconds: bytes of SSTables, how many, compactions that wait, and bytes written for each byte
-flushed since the load began. Then the load's own figures, and the bytes of the table when it is compacted.
-The memtables take 128 MiB at most: the 6,000,000 rows that it writes unless told are ten times that.
+Every ten seconds, prints SSTable size and count, pending compactions and write amplification.
+Finally prints the load generator's stats and the table size after a major compaction.
+Memtables are limited to 128 MiB; the default 6,000,000 rows are ten times that size.
 """
 
 import json
@@ -14,7 +14,6 @@ import signal
 import subprocess
 import sys
 import tempfile
-import threading
 import time
 import urllib.request
 
@@ -27,17 +26,17 @@ KEYSPACE = "helenus_bench"
 
 
 def run(*arguments):
-    done = subprocess.run([BINARY, *arguments, "--json"], check=True, capture_output=True, text=True)
-    return json.loads(done.stdout or "null")
+    result = subprocess.run([BINARY, *arguments, "--json"], check=True, capture_output=True, text=True)
+    return json.loads(result.stdout or "null")
 
 
 def metric(name):
-    with urllib.request.urlopen(f"http://127.0.0.1:{METRICS}/metrics") as answer:
-        lines = answer.read().decode().splitlines()
+    with urllib.request.urlopen(f"http://127.0.0.1:{METRICS}/metrics") as response:
+        lines = response.read().decode().splitlines()
     return sum(float(line.split()[-1]) for line in lines if line.startswith(name))
 
 
-def look(directory):
+def sample(directory):
     stats = run("compactionstats", "--data-dir", directory)
     tables = run("tablestats", KEYSPACE, "--data-dir", directory)
     return {
@@ -54,12 +53,12 @@ def overwrite(*options):
     return subprocess.Popen(load, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
 
 
-def report(begin, began, now):
-    flushed = now["flushed"] - began["flushed"]
-    written = flushed + now["compacted"] - began["compacted"]
+def report(started, baseline, now):
+    flushed = now["flushed"] - baseline["flushed"]
+    written = flushed + now["compacted"] - baseline["compacted"]
     print(
-        f"{time.monotonic() - begin:5.0f} s {now['bytes'] / 1e6:7.0f} MB {now['sstables']:4} SSTables "
-        f"{now['pending']:3} waiting {written / max(flushed, 1):5.2f} written/flushed",
+        f"{time.monotonic() - started:5.0f} s {now['bytes'] / 1e6:7.0f} MB {now['sstables']:4} SSTables "
+        f"{now['pending']:3} pending {written / max(flushed, 1):5.2f} written/flushed",
         flush=True,
     )
 
@@ -76,23 +75,23 @@ with tempfile.TemporaryDirectory(prefix="helenus-full-speed-") as directory:
     )
     try:
         time.sleep(1)
-        # Writes the rows first.
+        # Populate the table first.
         assert overwrite("--duration", "1s").wait() == 0
-        begin, began, most = time.monotonic(), look(directory), {"bytes": 0, "pending": 0}
+        started, baseline, peak = time.monotonic(), sample(directory), {"bytes": 0, "pending": 0}
         load = overwrite("--no-populate", "--duration", f"{SECONDS}s", *RATE)
         while load.poll() is None:
             time.sleep(10)
-            now = look(directory)
-            most = {name: max(value, now[name]) for name, value in most.items()}
-            report(begin, began, now)
+            now = sample(directory)
+            peak = {name: max(value, now[name]) for name, value in peak.items()}
+            report(started, baseline, now)
         print(load.stdout.read())
         time.sleep(20)
-        report(begin, began, look(directory))
+        report(started, baseline, sample(directory))
         run("compact", KEYSPACE, "--data-dir", directory)
-        live = look(directory)["bytes"]
+        live = sample(directory)["bytes"]
         print(
-            f"live {live / 1e6:.0f} MB; at most {most['bytes'] / live:.2f} times that, "
-            f"and {most['pending']} compactions waiting"
+            f"live {live / 1e6:.0f} MB; at most {peak['bytes'] / live:.2f} times that, "
+            f"and {peak['pending']} pending compactions"
         )
     finally:
         node.send_signal(signal.SIGTERM)

@@ -1,4 +1,4 @@
-//! `helenus inspect`: says what is in a file of a data directory. Reads, never writes.
+//! `helenus inspect`: decodes the files of a data directory. Read-only.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -10,43 +10,46 @@ use helenus_storage::sstable::inspect::InspectOptions;
 use helenus_cluster::inspect as cluster;
 use helenus_coordinator::hints;
 
-/// Prints what is in `files`; with the rows or records if `rows`; as a JSON object for each if `json`.
+/// Prints the contents of `files`. `rows` includes rows and records; `json` prints one JSON object
+/// per file.
 ///
 /// # Errors
-/// Names the first file that is not ours or is damaged; what could be decoded is printed before.
+///
+/// Fails at the first unrecognized or corrupt file, after printing the part that could be decoded.
 pub(super) fn run(files: &[PathBuf], rows: bool, json: bool) -> Result<(), String> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let mut out = std::io::stdout().lock();
-    let mut printed = Ok(());
+    let mut write_result = Ok(());
     for file in files {
         if json {
             let mut lines = Vec::new();
-            let read = one(&disk, file, rows, &mut |line| lines.push(line.to_owned()));
+            let read = inspect_file(&disk, file, rows, &mut |line| lines.push(line.to_owned()));
             let object = serde_json::json!({ "file": file.display().to_string(), "lines": lines });
-            printed = printed.and_then(|()| writeln!(out, "{object}"));
+            write_result = write_result.and_then(|()| writeln!(out, "{object}"));
             read?;
             continue;
         }
-        // After a reader such as `head` has gone, nothing more can be printed, and nothing is.
+        // Stop writing after the first error, such as a pipe closed by `head`.
         let mut line = |line: &str| {
-            printed = std::mem::replace(&mut printed, Ok(())).and_then(|()| writeln!(out, "{line}"))
+            write_result =
+                std::mem::replace(&mut write_result, Ok(())).and_then(|()| writeln!(out, "{line}"))
         };
-        one(&disk, file, rows, &mut line)?;
+        inspect_file(&disk, file, rows, &mut line)?;
     }
-    printed.map_err(|error| format!("printing: {error}"))
+    write_result.map_err(|error| format!("failed to write output: {error}"))
 }
 
-fn one(
+fn inspect_file(
     disk: &Arc<dyn Disk>,
     path: &Path,
     rows: bool,
     line: &mut dyn FnMut(&str),
 ) -> Result<(), String> {
     let describe = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
-    // Some files begin with nothing that would tell them from others, so their name must.
-    let named = path.file_name().and_then(|name| name.to_str());
+    // These files have no magic bytes and are recognized by name.
+    let file_name = path.file_name().and_then(|name| name.to_str());
     let text = |error: helenus_storage::Error| error.to_string();
-    match named {
+    match file_name {
         Some("FORMAT") => {
             return helenus_storage::manifest::inspect_format(disk.as_ref(), path, line)
                 .map_err(text);
@@ -55,19 +58,19 @@ fn one(
             return helenus_storage::manifest::inspect_current(disk.as_ref(), path, line)
                 .map_err(text);
         }
-        Some("LOCK") => return lock(disk.as_ref(), path, line),
+        Some("LOCK") => return inspect_lock(disk.as_ref(), path, line),
         Some("manifest.json") => {
             return helenus_node::inspect_snapshot(disk.as_ref(), path, line)
                 .map_err(|e| e.to_string());
         }
         Some("schema.cql") => {
-            line("the schema of a snapshot, as CQL: a text to read");
+            line("snapshot schema (plain CQL text)");
             return Ok(());
         }
         _ => {}
     }
-    if let Some(said) = named.and_then(hints::describe_absence) {
-        line(&said);
+    if let Some(description) = file_name.and_then(hints::describe_downtime_marker) {
+        line(&description);
         return Ok(());
     }
     let file = disk.open(path).map_err(|error| describe(&error))?;
@@ -95,23 +98,23 @@ fn one(
         ([b'H', b'M', b'L' | b'S', ..], _) => {
             cluster::metadata(disk, path, line).map_err(|e| e.to_string())
         }
-        _ => Err(describe(&"it does not begin as any file of Helenus does")),
+        _ => Err(describe(&"unrecognized file format")),
     }
 }
 
-/// Bytes of the note in a lock's file; the rest is nobody's.
+/// Maximum number of bytes read from a lock file's holder note.
 const LOCK_NOTE_BYTES_MAX: usize = 256;
 
-/// Says who held a lock last; whether it is held, only the system knows.
-fn lock(disk: &dyn Disk, path: &Path, line: &mut dyn FnMut(&str)) -> Result<(), String> {
+/// Prints the last holder of a lock file. Only the operating system knows whether it is still held.
+fn inspect_lock(disk: &dyn Disk, path: &Path, line: &mut dyn FnMut(&str)) -> Result<(), String> {
     let describe = |error: std::io::Error| format!("{}: {error}", path.display());
     let file = disk.open(path).map_err(describe)?;
     let mut note = vec![0; LOCK_NOTE_BYTES_MAX];
     let read = file.read_at(0, &mut note).map_err(describe)?;
     note.truncate(read);
     match String::from_utf8_lossy(&note).trim() {
-        "" => line("a lock that nobody has held"),
-        holder => line(&format!("a lock, last held by {}", holder.escape_debug())),
+        "" => line("lock file, never held"),
+        holder => line(&format!("lock file, last held by {}", holder.escape_debug())),
     }
     Ok(())
 }

@@ -1,5 +1,9 @@
-//! The command line: what each command takes, and exit codes: 0 done, 1 failed, 2 wrong usage.
-#![expect(clippy::print_stdout, clippy::print_stderr, reason = "a command prints its answer")]
+//! Command-line entry point. Exit codes: 0 success, 1 failure, 2 usage error.
+#![expect(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "commands write their output to stdout and stderr"
+)]
 
 mod admin;
 mod bench;
@@ -21,21 +25,20 @@ use options::ServeOptions;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-const SERVE_HELP: &str = "Prints one line when it serves. SIGTERM and Ctrl-C stop it cleanly; \
-    log lines go to standard error, for people on a terminal and as JSON otherwise.\n\n\
-    Examples:\n  helenus serve\n  helenus serve --data-dir /var/lib/helenus --listen 0.0.0.0\n  \
-    helenus serve --config helenus.toml --set commit_log.mode=periodic\n  \
+const SERVE_HELP: &str = "Prints one line when it is ready for clients. SIGTERM and Ctrl-C trigger a graceful \
+    shutdown. Logs go to standard error, as text on a terminal and as JSON \
+    otherwise.\n\nExamples:\n  helenus serve\n  helenus serve --data-dir /var/lib/helenus \
+    --listen 0.0.0.0\n  helenus serve --config helenus.toml --set commit_log.mode=periodic\n  \
     HELENUS_CACHE_BLOCK_BYTES=1GiB helenus serve";
 
-const BENCH_HELP: &str = "With --rate, a latency counts from the moment at which its request was \
-    due, so a node that stalls is charged for all that waited. One line each second goes to \
-    standard error.\n\n\
-    Examples:\n  helenus bench write --duration 30s\n  \
-    helenus bench mixed --rate 20000 --duration 1m --json\n  \
-    helenus bench read 10.0.0.5:9042 --rows 1000000 --no-populate";
+const BENCH_HELP: &str = "With --rate, latency is measured from each request's scheduled start time, which \
+    corrects for coordinated omission. Progress is printed to standard error every \
+    second.\n\nExamples:\n  helenus bench write --duration 30s\n  helenus bench mixed --rate \
+    20000 --duration 1m --json\n  helenus bench read 10.0.0.5:9042 --rows 1000000 \
+    --no-populate";
 
-const INSPECT_HELP: &str = "Knows every file by its first bytes (SSTables, commit log segments, \
-    manifests, the metadata log, IDENTITY) or by its name (FORMAT, CURRENT, LOCK, and a snapshot's \
+const INSPECT_HELP: &str = "Detects the file type by magic bytes (SSTables, commit log segments, \
+    manifests, the metadata log, IDENTITY) or by name (FORMAT, CURRENT, LOCK, and a snapshot's \
     manifest.json).\n\n\
     Examples:\n  helenus inspect helenus-data/IDENTITY\n  \
     helenus inspect --rows helenus-data/engine/tables/*/*";
@@ -43,14 +46,14 @@ const INSPECT_HELP: &str = "Knows every file by its first bytes (SSTables, commi
 const CONFIG_HELP: &str = "Examples:\n  helenus config > helenus.toml\n  \
     helenus config --config helenus.toml --set commit_log.mode=batch";
 
-const RESTORE_HELP: &str = "Every byte is checked before the directory counts.\n\n\
+const RESTORE_HELP: &str = "All files are verified before the data directory becomes usable.\n\n\
     Examples:\n  helenus restore helenus-data/snapshots/before-upgrade --data-dir restored\n  \
     helenus serve --data-dir restored";
 
-/// A wide-column database that speaks Cassandra's language and protocol.
+/// A Cassandra-compatible wide-column database.
 #[derive(Debug, Parser)]
 #[command(name = "helenus", version, args_conflicts_with_subcommands = true)]
-struct CommandLine {
+struct Cli {
     #[command(subcommand)]
     command: Option<Command>,
     #[command(flatten)]
@@ -59,106 +62,106 @@ struct CommandLine {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run a node (what `helenus` does without a command)
+    /// Run a node (the default command)
     #[command(after_help = SERVE_HELP)]
     Serve(ServeOptions),
-    /// Talk to a node, or to a data directory, in CQL
+    /// Start a CQL shell connected to a node or a local data directory
     Shell(Box<shell::ShellOptions>),
     #[command(flatten)]
-    Operate(admin::Operate),
-    /// Make an empty directory the data directory of a node, as a snapshot has it
+    Admin(admin::AdminCommand),
+    /// Restore a snapshot into an empty data directory
     #[command(after_help = RESTORE_HELP)]
     Restore {
-        /// The snapshot's directory: DATA_DIR/snapshots/TAG, or a copy of it
+        /// Snapshot directory: DATA_DIR/snapshots/TAG, or a copy of it
         snapshot: PathBuf,
-        /// The new data directory: empty or missing
+        /// Target data directory; must be empty or not exist
         #[arg(long, value_name = "DIR")]
         data_dir: PathBuf,
     },
-    /// Put load on a node over the network, and say what it took
+    /// Run a load test against a node and report throughput and latency
     #[command(after_help = BENCH_HELP)]
     Bench(bench::BenchOptions),
-    /// Decode files of a data directory, without changing them
+    /// Decode and print the files of a data directory (read-only)
     #[command(after_help = INSPECT_HELP)]
     Inspect {
         /// Files to decode
         #[arg(required = true)]
         files: Vec<PathBuf>,
-        /// Print the rows of SSTables and the records of logs too
+        /// Also print SSTable rows and log records
         #[arg(long)]
         rows: bool,
-        /// Print a JSON object for each file, with what is in it line by line
+        /// Print one JSON object per file, containing the output lines
         #[arg(long)]
         json: bool,
     },
-    /// Print the configuration in force as a file: every key, its meaning, range, default, value
+    /// Print the effective configuration as TOML, with descriptions, ranges and defaults
     #[command(after_help = CONFIG_HELP)]
     Config(ServeOptions),
-    /// Print the manual page (for man -l), of the program or of one of its commands
+    /// Print the manual page for the program or a command (view with man -l)
     #[command(after_help = "Examples:\n  helenus man | man -l -\n  helenus man flush | man -l -")]
     Man {
-        /// The command [default: the program with all its commands]
+        /// Command name [default: the top-level page]
         command: Option<String>,
     },
-    /// Print completions for a shell
+    /// Generate shell completions
     #[command(after_help = "Examples:\n  helenus completions bash > \
                             /usr/share/bash-completion/completions/helenus")]
     Completions {
-        /// The shell
+        /// Shell to generate completions for
         shell: clap_complete::Shell,
     },
-    /// Print the versions of the program, of CQL and of the protocol
+    /// Print the program, CQL and native protocol versions
     Version,
 }
 
 fn main() -> ExitCode {
-    let line = match CommandLine::try_parse() {
-        Ok(line) => line,
+    let cli = match Cli::try_parse() {
+        Ok(cli) => cli,
         Err(error) => {
-            // Help and version are asked for; everything else is a usage error, exit code 2.
+            // `--help` and `--version` exit with 0; anything else is a usage error.
             let code = if error.use_stderr() { 2 } else { 0 };
             return if error.print().is_ok() { ExitCode::from(code) } else { ExitCode::FAILURE };
         }
     };
-    let done = match line.command.unwrap_or(Command::Serve(line.serve)) {
+    let result = match cli.command.unwrap_or(Command::Serve(cli.serve)) {
         Command::Serve(options) => match options.config() {
             Ok(config) => serve::run(&config),
-            Err(problem) => return wrong_usage(&problem),
+            Err(message) => return usage_error(&message),
         },
         Command::Shell(options) => return shell::run(&options),
-        Command::Operate(operate) => admin::run(operate),
+        Command::Admin(admin_command) => admin::run(admin_command),
         Command::Restore { snapshot, data_dir } => {
-            restore::run(&snapshot, &data_dir).map(|done| println!("{done}"))
+            restore::run(&snapshot, &data_dir).map(|summary| println!("{summary}"))
         }
         Command::Bench(options) => bench::run(&options),
-        Command::Man { command } => manual::page(CommandLine::command(), command.as_deref()),
-        Command::Completions { shell } => manual::completions(CommandLine::command(), shell),
+        Command::Man { command } => manual::page(Cli::command(), command.as_deref()),
+        Command::Completions { shell } => manual::completions(Cli::command(), shell),
         Command::Inspect { files, rows, json } => inspect::run(&files, rows, json),
         Command::Config(options) => match options.config() {
             Ok(config) => {
                 print!("{}", config.document());
                 Ok(())
             }
-            Err(problem) => return wrong_usage(&problem),
+            Err(message) => return usage_error(&message),
         },
         Command::Version => {
             println!("helenus {}", env!("CARGO_PKG_VERSION"));
             println!(
-                "serves Cassandra {RELEASE_VERSION}, CQL {CQL_VERSION}, protocol v3, v4 and v5"
+                "compatible with Cassandra {RELEASE_VERSION}, CQL {CQL_VERSION}, protocol v3, v4 and v5"
             );
             Ok(())
         }
     };
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(problem) => {
-            eprintln!("helenus: {problem}");
+        Err(message) => {
+            eprintln!("helenus: {message}");
             ExitCode::FAILURE
         }
     }
 }
 
-fn wrong_usage(problem: &str) -> ExitCode {
-    eprintln!("helenus: {problem}");
+fn usage_error(message: &str) -> ExitCode {
+    eprintln!("helenus: {message}");
     ExitCode::from(2)
 }

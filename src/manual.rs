@@ -1,4 +1,4 @@
-//! The manual page and the completions, made from what the command line knows of itself.
+//! Generates manual pages and shell completions from the clap definitions.
 
 use std::io::Write;
 
@@ -6,36 +6,42 @@ use clap::Command;
 use clap_complete::Shell;
 
 fn print(bytes: &[u8]) -> Result<(), String> {
-    let printed = std::io::stdout().write_all(bytes);
-    printed.map_err(|error| format!("printing: {error}"))
+    let result = std::io::stdout().write_all(bytes);
+    result.map_err(|error| format!("failed to write output: {error}"))
 }
 
-/// Prints the page of the program, or of one of its commands.
+/// Prints the manual page of the program or of one command.
 ///
 /// # Errors
-/// Names the commands that there are.
+///
+/// Fails if `command` is unknown; the message lists the valid commands.
 pub(super) fn page(mut program: Command, command: Option<&str>) -> Result<(), String> {
     program.build();
     let page = match command {
         None => program,
         Some(name) => {
-            let names: Vec<String> =
-                program.get_subcommands().map(|known| known.get_name().to_string()).collect();
-            let found = program.find_subcommand(name).cloned();
-            found.ok_or_else(|| format!("there is no command '{name}': {}", names.join(", ")))?
+            let names: Vec<String> = program
+                .get_subcommands()
+                .map(|candidate| candidate.get_name().to_string())
+                .collect();
+            let subcommand = program.find_subcommand(name).cloned();
+            subcommand.ok_or_else(|| {
+                format!("unknown command '{name}'; expected one of: {}", names.join(", "))
+            })?
         }
     };
     let mut bytes = Vec::new();
     clap_mangen::Man::new(page)
         .render(&mut bytes)
-        .map_err(|error| format!("making the page: {error}"))?;
+        .map_err(|error| format!("failed to render the manual page: {error}"))?;
     print(&bytes)
 }
 
 /// Prints completions for `shell`.
 ///
 /// # Errors
-/// Those of standard output.
+///
+/// Fails if standard output cannot be written.
 pub(super) fn completions(mut program: Command, shell: Shell) -> Result<(), String> {
     let mut bytes = Vec::new();
     clap_complete::generate(shell, &mut program, "helenus", &mut bytes);

@@ -1,4 +1,4 @@
-//! The options of a node, and the configuration that they make.
+//! Command-line options of `helenus serve` and configuration loading.
 
 use std::path::{Path, PathBuf};
 
@@ -7,49 +7,49 @@ use helenus_platform::disk::{Disk, RealDisk};
 
 use helenus_common::config::{Config, ConfigError};
 
-/// A configuration file larger than this is none.
+/// Maximum size of a configuration file.
 const CONFIG_BYTES_MAX: u64 = 1 << 20;
 
-/// Where the configuration of a node comes from: file, environment, these options; later ones win.
+/// Node configuration options. Flags override the environment, which overrides the file.
 #[derive(Debug, Args)]
 pub(super) struct ServeOptions {
-    /// Configuration file, in TOML; `helenus config` prints one with every key
+    /// TOML configuration file; `helenus config` prints a complete template
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Directory that belongs to this node alone [default: ./helenus-data]
+    /// Data directory, used exclusively by this node [default: ./helenus-data]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// IP address that clients connect to [default: 127.0.0.1]
+    /// IP address to listen on for clients [default: 127.0.0.1]
     #[arg(long, value_name = "ADDR")]
     listen: Option<String>,
-    /// Port of the native protocol [default: 9042]
+    /// Native protocol port [default: 9042]
     #[arg(long, value_name = "N")]
     cql_port: Option<String>,
-    /// Any configuration key, for example commit_log.sync_period=10s
+    /// Override a configuration key, for example commit_log.sync_period=10s
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
 }
 
 impl ServeOptions {
-    /// The configuration in force.
+    /// Builds and validates the effective configuration.
     pub(super) fn config(&self) -> Result<Config, String> {
-        let shown = |error: ConfigError| error.to_string();
+        let to_message = |error: ConfigError| error.to_string();
         let mut config = Config::default();
         if let Some(file) = &self.config {
             let name = file.display().to_string();
             let text = read_text(file).map_err(|error| format!("{name}: {error}"))?;
-            config.set_file(&name, &text).map_err(shown)?;
+            config.set_file(&name, &text).map_err(to_message)?;
         }
-        config.set_environment(std::env::vars()).map_err(shown)?;
+        config.set_environment(std::env::vars()).map_err(to_message)?;
         for option in &self.set {
-            config.set_option(option).map_err(shown)?;
+            config.set_option(option).map_err(to_message)?;
         }
         for (option, key, value) in [
             ("--listen", "listen.address", &self.listen),
             ("--cql-port", "listen.cql_port", &self.cql_port),
         ] {
             if let Some(value) = value {
-                config.set(key, value).map_err(|problem| format!("{option}: {problem}"))?;
+                config.set(key, value).map_err(|error| format!("{option}: {error}"))?;
             }
         }
         if let Some(dir) = &self.data_dir {

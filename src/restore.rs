@@ -1,4 +1,4 @@
-//! `helenus restore`: a snapshot becomes a data directory.
+//! `helenus restore`: creates a data directory from a snapshot.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -7,14 +7,16 @@ use helenus_platform::clock::{Clock, RealClock};
 use helenus_platform::disk::{Disk, RealDisk};
 use helenus_platform::random::{Random, RealRandom};
 
-/// Restores and says what.
+/// Restores the snapshot and returns a one-line summary.
 ///
 /// # Errors
-/// Those of [`helenus_node::restore`].
+///
+/// Fails if [`helenus_node::restore`] fails.
 pub(super) fn run(snapshot: &Path, data_dir: &Path) -> Result<String, String> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let clock: Arc<dyn Clock> = Arc::new(RealClock::new());
-    let random = RealRandom::new().map_err(|error| format!("no randomness: {error}"))?;
+    let random = RealRandom::new()
+        .map_err(|error| format!("failed to initialize the random number generator: {error}"))?;
     let random: Arc<dyn Random> = Arc::new(random);
     let restored = helenus_node::restore(&disk, &clock, &random, snapshot, data_dir)
         .map_err(|error| error.to_string())?;

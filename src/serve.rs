@@ -1,4 +1,4 @@
-//! `helenus serve`: a node in a process of its own, until it is asked to stop.
+//! `helenus serve`: runs a node until it receives a shutdown signal.
 
 use std::future::poll_fn;
 use std::io::Write;
@@ -9,19 +9,20 @@ use std::task::Poll;
 
 use helenus_platform::clock::RealClock;
 use helenus_platform::disk::RealDisk;
-use helenus_platform::net::{TokioNetwork, bind_local};
-use helenus_platform::open_files::raise_open_files_max;
+use helenus_platform::net::{TokioNetwork, bind_unix};
+use helenus_platform::open_files::raise_open_file_limit;
 use helenus_platform::random::RealRandom;
-use helenus_platform::runtime::{TokioRuntime, stop_requested};
+use helenus_platform::runtime::{TokioRuntime, shutdown_signal};
 
 use helenus_common::config::Config;
 use helenus_node::admin::AdminSocket;
-use helenus_node::{Doom, Node, World};
+use helenus_node::{Node, Platform, ShutdownReason};
 
-/// Runs a node until SIGTERM or SIGINT, then stops it cleanly.
+/// Runs a node until SIGTERM or SIGINT, then shuts it down gracefully.
 ///
 /// # Errors
-/// Say why the node cannot serve, or could not stop cleanly.
+///
+/// Fails if the node cannot start, stops on a fatal error or cannot shut down cleanly.
 pub(super) fn run(config: &Config) -> Result<(), String> {
     start_logging();
     check_open_files(config);
@@ -31,100 +32,105 @@ pub(super) fn run(config: &Config) -> Result<(), String> {
     };
     let runtime =
         Arc::new(TokioRuntime::new(threads).map_err(|e| format!("cannot start threads: {e}"))?);
-    let world = World {
+    let platform = Platform {
         disk: Arc::new(RealDisk::new()),
         clock: Arc::new(RealClock::new()),
-        random: Arc::new(RealRandom::new().map_err(|e| format!("no randomness: {e}"))?),
+        random: Arc::new(
+            RealRandom::new()
+                .map_err(|e| format!("failed to initialize the random number generator: {e}"))?,
+        ),
         runtime: runtime.clone(),
     };
     let network = Arc::new(TokioNetwork);
-    let done = runtime.block_on(async {
-        // Before anybody is told that the node serves, and may think of stopping it.
-        let stop = stop_requested().map_err(|e| format!("cannot wait for signals: {e}"))?;
+    let result = runtime.block_on(async {
+        // Install the signal handlers before announcing readiness, which may be followed by a
+        // signal at once.
+        let stop = shutdown_signal().map_err(|e| format!("failed to install signal handlers: {e}"))?;
         let mut stop = pin!(stop);
         let admin = Arc::new(Mutex::new(None));
-        let (dir, opened) = (config.data_dir.clone(), admin.clone());
-        let start = Node::start_watched(world, network.clone(), config.clone(), move |node| {
-            let listening = AdminSocket::start(node, bind_local).inspect_err(|error| {
+        let (dir, admin_slot) = (config.data_dir.clone(), admin.clone());
+        let start = Node::start_with_callback(platform, network.clone(), config.clone(), move |node| {
+            let socket = AdminSocket::start(node, bind_unix).inspect_err(|error| {
                 let dir = dir.display();
-                tracing::warn!(%error, %dir, "commands such as `helenus status` cannot reach the node");
+                tracing::warn!(%error, %dir, "failed to bind admin socket; admin commands are unavailable");
             });
-            *opened.lock().unwrap_or_else(PoisonError::into_inner) = listening.ok();
+            *admin_slot.lock().unwrap_or_else(PoisonError::into_inner) = socket.ok();
         });
-        let Either::First(node) = first_of(start, stop.as_mut()).await else {
-            tracing::info!("asked to stop before the node had found its cluster");
+        let Either::First(node) = race(start, stop.as_mut()).await else {
+            tracing::info!("shutdown requested during cluster discovery");
             return Ok(());
         };
         let node = node.map_err(|error| error.to_string())?;
         let address = SocketAddr::new(config.listen_address, config.cql_port);
-        let serving = node.serve(network.as_ref(), address).await;
-        let serving = serving.map_err(|e| format!("cannot listen on {address}: {e}"))?;
+        let server = node.serve(network.as_ref(), address).await;
+        let server = server.map_err(|e| format!("cannot listen on {address}: {e}"))?;
         tracing::info!(
             version = env!("CARGO_PKG_VERSION"),
-            address = %serving.address(),
+            address = %server.address(),
             commit_log = ?config.durability,
             "serving"
         );
-        announce(&serving.address().to_string(), config);
-        let doom = match first_of(node.doomed(), stop.as_mut()).await {
-            Either::First(why) => Some(why),
+        announce(&server.address().to_string(), config);
+        let shutdown_reason = match race(node.await_shutdown_reason(), stop.as_mut()).await {
+            Either::First(reason) => Some(reason),
             Either::Second(()) => None,
         };
-        match &doom {
-            None => tracing::info!("asked to stop"),
-            Some(Doom::Left) => tracing::info!("the node has left the cluster, and ends"),
-            Some(Doom::Failed(why)) => tracing::error!("the node must stop: {why}"),
+        match &shutdown_reason {
+            None => tracing::info!("shutdown requested"),
+            Some(ShutdownReason::Left) => tracing::info!("decommission complete, shutting down"),
+            Some(ShutdownReason::Failed(reason)) => tracing::error!("fatal error, shutting down: {reason}"),
         }
         drop(admin.lock().unwrap_or_else(PoisonError::into_inner).take());
-        serving.stop().await;
-        node.retire().await;
-        // A start after this one has nothing to replay. If it fails, the log still has everything.
+        server.stop().await;
+        node.stop_messaging().await;
+        // Flush so that the next start has nothing to replay. On failure the data is still in the
+        // commit log.
         if let Err(error) = node.drain().await {
-            tracing::warn!(%error, "could not flush before stopping: the next start replays the log");
+            tracing::warn!(%error, "flush on shutdown failed; the next start will replay the commit log");
         }
-        node.close().await.map_err(|error| format!("stopping: {error}"))?;
+        node.close().await.map_err(|error| format!("shutdown failed: {error}"))?;
         tracing::info!("stopped cleanly");
-        match doom {
-            None | Some(Doom::Left) => Ok(()),
-            Some(Doom::Failed(why)) => Err(why),
+        match shutdown_reason {
+            None | Some(ShutdownReason::Left) => Ok(()),
+            Some(ShutdownReason::Failed(reason)) => Err(reason),
         }
     });
     runtime.join_workers();
-    done
+    result
 }
 
-/// What came first of two.
+/// The output of whichever future completed first.
 enum Either<A, B> {
     First(A),
     Second(B),
 }
 
-async fn first_of<A, B>(
+async fn race<A, B>(
     first: impl Future<Output = A>,
     second: impl Future<Output = B>,
 ) -> Either<A, B> {
     let (mut first, mut second) = (pin!(first), pin!(second));
     poll_fn(|context| {
-        if let Poll::Ready(done) = first.as_mut().poll(context) {
-            return Poll::Ready(Either::First(done));
+        if let Poll::Ready(result) = first.as_mut().poll(context) {
+            return Poll::Ready(Either::First(result));
         }
         second.as_mut().poll(context).map(Either::Second)
     })
     .await
 }
 
-/// What the node opens beside sockets: SSTables above all.
-const FILES_BESIDE_SOCKETS: u64 = 1024;
+/// File descriptors reserved for uses other than sockets, mainly SSTables.
+const NON_SOCKET_FILES: u64 = 1024;
 
-/// Raises the limit of open files, and warns if it is still too low for what is configured.
+/// Raises the open file limit and warns if it is still too low for the configuration.
 fn check_open_files(config: &Config) {
-    let needed = config.connections_max as u64 + FILES_BESIDE_SOCKETS;
-    if let Some(open_files_max) = raise_open_files_max().filter(|max| *max < needed) {
+    let needed = config.connections_max as u64 + NON_SOCKET_FILES;
+    if let Some(open_files_max) = raise_open_file_limit().filter(|max| *max < needed) {
         tracing::warn!(
             open_files_max,
             needed,
-            "the system allows fewer open files than limits.connections needs: raise it \
-             (LimitNOFILE of systemd, ulimit -n), or lower limits.connections"
+            "open file limit is too low for limits.connections; raise it (systemd \
+             LimitNOFILE, ulimit -n) or lower limits.connections"
         );
     }
 }
@@ -132,12 +138,12 @@ fn check_open_files(config: &Config) {
 fn announce(address: &str, config: &Config) {
     let dir = config.data_dir.display();
     let mut out = std::io::stdout().lock();
-    // Nobody may be reading, which is no reason not to serve.
+    // A closed standard output must not prevent the node from serving.
     let written = writeln!(out, "helenus serves CQL on {address}, data in {dir}");
     drop(written.and_then(|()| out.flush()));
 }
 
-/// Log lines go to standard error: coloured for a person, JSON for a program.
+/// Logs to standard error: colored text on a terminal, JSON otherwise.
 fn start_logging() {
     use std::io::IsTerminal;
     use tracing_subscriber::EnvFilter;
@@ -145,6 +151,6 @@ fn start_logging() {
     let logger = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     let started =
         if std::io::stderr().is_terminal() { logger.try_init() } else { logger.json().try_init() };
-    // A program that embeds this command may have a logger already; then that one is used.
+    // If a subscriber is already installed, keep it.
     drop(started);
 }

@@ -5,8 +5,8 @@
 
 use std::path::{Path, PathBuf};
 
-/// Longest line, as rustfmt is set; text that cannot be broken (a URL, an error message) may
-/// reach the second bound.
+/// The rustfmt line width. Unbreakable text, such as a URL or an error message, may reach the hard
+/// maximum.
 const LINE_CHARS_MAX: usize = 100;
 const LINE_CHARS_HARD_MAX: usize = 160;
 
@@ -14,25 +14,25 @@ fn root() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
 }
 
-fn visit(dir: &Path, extension: &str, found: &mut Vec<PathBuf>) {
+fn visit(dir: &Path, extension: &str, paths: &mut Vec<PathBuf>) {
     let mut entries: Vec<_> = std::fs::read_dir(dir).unwrap().map(|e| e.unwrap().path()).collect();
     entries.sort();
     for path in entries {
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
         if path.is_dir() {
             if name != "target" && !name.starts_with('.') && name != "helenus-data" {
-                visit(&path, extension, found);
+                visit(&path, extension, paths);
             }
         } else if path.extension().is_some_and(|e| e == extension) {
-            found.push(path);
+            paths.push(path);
         }
     }
 }
 
 fn files(extension: &str) -> Vec<(String, String)> {
-    let mut found = Vec::new();
-    visit(&root(), extension, &mut found);
-    found
+    let mut paths = Vec::new();
+    visit(&root(), extension, &mut paths);
+    paths
         .into_iter()
         .map(|path| {
             let name = path.strip_prefix(root()).unwrap().to_string_lossy().into_owned();
@@ -50,14 +50,13 @@ fn files_have_module_docs_and_short_lines() {
     let mut problems = Vec::new();
     for (name, text) in files("rs") {
         if !text.starts_with("//!") {
-            problems
-                .push(format!("{name}: does not begin with a `//!` that says what it is about"));
+            problems.push(format!("{name}: missing `//!` module documentation"));
         }
-        for (at, line) in text.lines().enumerate() {
+        for (index, line) in text.lines().enumerate() {
             let chars = line.chars().count();
             let is_text = line.contains('"') || line.trim_start().starts_with("//");
             if chars > LINE_CHARS_HARD_MAX || (chars > LINE_CHARS_MAX && !is_text) {
-                problems.push(format!("{name}:{}: a line of {chars} characters", at + 1));
+                problems.push(format!("{name}:{}: line is {chars} characters long", index + 1));
             }
         }
     }
@@ -65,27 +64,28 @@ fn files_have_module_docs_and_short_lines() {
 }
 
 #[test]
-fn nothing_unfinished_is_parked_in_the_code() {
-    // Assembled, so that this file does not find itself.
+fn no_leftover_markers_or_unused_matches() {
+    // Concatenated so that this file does not match itself.
     let words =
         [concat!("FIX", "ME"), concat!("TO", "DO"), concat!("XX", "X"), concat!("HA", "CK:")];
     let mut problems = Vec::new();
     for (name, text) in files("rs") {
-        for (at, line) in text.lines().enumerate() {
+        for (index, line) in text.lines().enumerate() {
             if words.iter().any(|word| line.contains(word)) {
-                problems.push(format!("{name}:{}: {}", at + 1, line.trim()));
+                problems.push(format!("{name}:{}: {}", index + 1, line.trim()));
             }
             let trimmed = line.trim_start();
-            let is_statement = at == 0 || text.lines().nth(at - 1).is_some_and(ends_statement);
+            let is_statement =
+                index == 0 || text.lines().nth(index - 1).is_some_and(ends_statement);
             if is_statement && trimmed.starts_with("matches!(") && trimmed.ends_with(");") {
-                problems.push(format!("{name}:{}: a `matches!` whose answer is dropped", at + 1));
+                problems.push(format!("{name}:{}: unused `matches!` result", index + 1));
             }
         }
     }
     report(&problems);
 }
 
-/// Whether a line ends a statement or a block, so that the next one begins a statement.
+/// Returns whether `line` ends a statement or block, so that the next line starts a statement.
 fn ends_statement(line: &str) -> bool {
     line.trim_end().ends_with([';', '{', '}'])
 }
@@ -145,7 +145,7 @@ fn links_in_the_documentation_resolve() {
                 continue;
             }
             if !dir.join(file).exists() {
-                problems.push(format!("{name}: links to {target}, which is not there"));
+                problems.push(format!("{name}: broken link to {target}"));
             }
         }
     }
@@ -153,7 +153,7 @@ fn links_in_the_documentation_resolve() {
 }
 
 #[test]
-fn every_direct_dependency_has_its_reason() {
+fn direct_dependencies_are_documented() {
     let manifest = std::fs::read_to_string(root().join("Cargo.toml")).unwrap();
     let reasons = std::fs::read_to_string(root().join("docs/dependencies.md")).unwrap();
     let table = manifest.split("[workspace.dependencies]").nth(1).unwrap();
@@ -162,7 +162,7 @@ fn every_direct_dependency_has_its_reason() {
     for line in table.lines().filter(|line| line.contains('=') && !line.contains("path =")) {
         let name = line.split('=').next().unwrap().trim();
         if !reasons.contains(&format!("| {name} |")) {
-            problems.push(format!("{name}: no line in docs/dependencies.md says why it is there"));
+            problems.push(format!("{name}: missing from docs/dependencies.md"));
         }
     }
     report(&problems);

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// User and system time of a process, from `/proc`, whose ticks are 10 ms.
-pub(crate) fn cpu_of(process: u32) -> Duration {
+/// Returns the user and system CPU time of a process, from `/proc` (10 ms ticks).
+pub(crate) fn process_cpu_time(process: u32) -> Duration {
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap();
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap().split_whitespace().collect();
     let ticks: u64 = fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap();

@@ -1,4 +1,4 @@
-//! A static RocksDB from a distribution wants the compressors that it was built with.
+//! Links the compression libraries that a distribution's static RocksDB depends on.
 
 fn main() {
     println!("cargo:rerun-if-env-changed=ROCKSDB_STATIC");

@@ -1,16 +1,19 @@
-//! Two nodes' connections over loopback TCP: rate and CPU of a round trip, both ends together.
+//! Internode round trips over loopback TCP: throughput and combined CPU time of both ends.
 //!
 //! ```text
 //! cargo bench --bench internode                     full size
-//! cargo bench --bench internode -- --in-flight 1    another number in flight
+//! cargo bench --bench internode -- --in-flight 1    custom concurrency
 //! ```
 //!
-//! One connection, 200-byte requests that are answered with their payload, so many in flight; the
-//! answer to one sends the next. Each end has a runtime with one thread, both in this process, so
-//! a round trip's CPU is what coordinator and replica pay together for messages alone.
+//! A fixed number of 200-byte echo requests is kept in flight on one connection; each response
+//! triggers the next request. Each end has a single-threaded runtime in this process, so the CPU
+//! time per round trip is the combined messaging cost of coordinator and replica.
 #![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
-#![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
-#![expect(clippy::disallowed_methods, reason = "the load comes from outside the node's seams")]
+#![expect(clippy::print_stdout, reason = "a benchmark prints its results")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the load generator runs outside the platform traits"
+)]
 
 #[path = "../common/cpu.rs"]
 mod cpu;
@@ -21,10 +24,11 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use cpu::{cpu_of, print_cost};
+use cpu::{print_cost, process_cpu_time};
 use helenus_internode::{
-    Failure, Incoming, Internode, InternodeMetrics, Limits, MessageHandler, Own, Peer, Position,
-    Received, ReplyWriter, Request, RequestError, Responses, Target, Verb, World,
+    Failure, HandlerOutcome, IncomingMessage, Internode, InternodeMetrics, Limits, MessageHandler,
+    NodeIdentity, Peer, Platform, Position, Request, RequestError, ResponseCallback,
+    ResponseWriter, Target, Verb,
 };
 use helenus_platform::clock::RealClock;
 use helenus_platform::codec::Put;
@@ -36,13 +40,18 @@ use helenus_telemetry::Registry;
 
 const PAYLOAD_BYTES: usize = 200;
 
-/// Answers with what was asked.
+/// Echoes the request payload.
 struct EchoHandler(Signal);
 
 impl MessageHandler for EchoHandler {
-    fn receive(&self, _from: &Peer, message: Incoming, reply: &mut ReplyWriter<'_>) -> Received {
+    fn receive(
+        &self,
+        _from: &Peer,
+        message: IncomingMessage,
+        reply: &mut ResponseWriter<'_>,
+    ) -> HandlerOutcome {
         reply.put_bytes(&message.payload);
-        Received::NOW
+        HandlerOutcome::RESPONDED
     }
 
     fn watermark(&self) -> Position {
@@ -60,23 +69,23 @@ impl MessageHandler for EchoHandler {
     }
 }
 
-/// Sends the next request as each answer comes.
+/// Closed-loop load generator: sends a new request for each response.
 struct Load {
     internode: Arc<Internode>,
     target: Target,
     payload: Bytes,
-    left: AtomicU64,
-    answered: AtomicU64,
+    remaining: AtomicU64,
+    completed: AtomicU64,
     count: u64,
     done: Signal,
     failed: Mutex<Option<RequestError>>,
-    own: std::sync::Weak<Load>,
+    weak_self: std::sync::Weak<Load>,
 }
 
 impl Load {
     fn next(&self) {
-        let more = |left: u64| left.checked_sub(1);
-        if self.left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).is_err() {
+        let decrement = |remaining: u64| remaining.checked_sub(1);
+        if self.remaining.fetch_update(Ordering::Relaxed, Ordering::Relaxed, decrement).is_err() {
             return;
         }
         let request = Request {
@@ -85,17 +94,17 @@ impl Load {
             deadline: self.internode.deadline(Duration::from_secs(10)),
             trace: None,
         };
-        let to = self.own.upgrade().unwrap();
-        self.internode.request_with(&self.target, request, to, 0).unwrap();
+        let handler = self.weak_self.upgrade().unwrap();
+        self.internode.request_with_callback(&self.target, request, handler, 0).unwrap();
     }
 }
 
-impl Responses for Load {
+impl ResponseCallback for Load {
     fn respond(&self, _tag: u32, response: Result<Bytes, RequestError>) {
         if let Err(error) = response {
             *self.failed.lock().unwrap() = Some(error);
         }
-        if self.answered.fetch_add(1, Ordering::Relaxed) + 1 == self.count {
+        if self.completed.fetch_add(1, Ordering::Relaxed) + 1 == self.count {
             self.done.notify_all();
         }
         self.next();
@@ -103,72 +112,72 @@ impl Responses for Load {
 }
 
 fn node(runtime: &Arc<TokioRuntime>, number: u8) -> Internode {
-    let world = World {
+    let platform = Platform {
         network: Arc::new(TokioNetwork),
         runtime: runtime.clone(),
         clock: Arc::new(RealClock::new()),
         random: Arc::new(RealRandom::new().unwrap()),
     };
-    let own = Own {
+    let identity = NodeIdentity {
         cluster_id: Some([9; 16]),
         host_id: [number; 16],
         address: SocketAddr::from(([127, 0, 0, 1], 0)),
         feature_level: 1,
     };
-    Internode::new(world, own, Limits::default(), InternodeMetrics::new(&Registry::new()))
+    Internode::new(platform, identity, Limits::default(), InternodeMetrics::new(&Registry::new()))
 }
 
-/// The CPU time and the time that `count` round trips took.
+/// Runs the load and returns the CPU time and wall time.
 fn run(load: &Arc<Load>, runtime: &TokioRuntime, in_flight: u64) -> (Duration, Duration) {
-    let (cpu, began) = (cpu_of(std::process::id()), Instant::now());
+    let (cpu, start) = (process_cpu_time(std::process::id()), Instant::now());
     let epoch = load.done.epoch();
     for _ in 0..in_flight {
         load.next();
     }
     runtime.block_on(load.done.wait_past(epoch));
-    let took = began.elapsed();
+    let elapsed = start.elapsed();
     assert_eq!(*load.failed.lock().unwrap(), None);
-    (cpu_of(std::process::id()) - cpu, took)
+    (process_cpu_time(std::process::id()) - cpu, elapsed)
 }
 
 fn main() {
     let arguments: Vec<String> = std::env::args().collect();
     let full = arguments.iter().any(|argument| argument == "--bench");
-    let after = |name: &str| {
+    let flag_value = |name: &str| {
         let at = arguments.iter().position(|argument| argument == name)?;
         arguments.get(at + 1)?.parse::<u64>().ok()
     };
-    let all = after("--in-flight").map_or(vec![1, 32, 256], |one| vec![one]);
-    let (here, there) =
+    let concurrencies = flag_value("--in-flight").map_or(vec![1, 32, 256], |value| vec![value]);
+    let (client_runtime, server_runtime) =
         (Arc::new(TokioRuntime::new(1).unwrap()), Arc::new(TokioRuntime::new(1).unwrap()));
-    let replica = node(&there, 2);
+    let replica = node(&server_runtime, 2);
     let handler = Arc::new(EchoHandler(Signal::new()));
     let local = SocketAddr::from(([127, 0, 0, 1], 0));
-    let address = there.block_on(replica.listen(local, handler)).unwrap();
+    let address = server_runtime.block_on(replica.listen(local, handler)).unwrap();
     let target = Target { address, host_id: Some([2; 16]) };
-    let internode = Arc::new(node(&here, 1));
-    for in_flight in all {
+    let internode = Arc::new(node(&client_runtime, 1));
+    for in_flight in concurrencies {
         let count = if full { 40_000 * in_flight.min(50) } else { 500 };
         for round in 0..2 {
-            let load = Arc::new_cyclic(|own| Load {
+            let load = Arc::new_cyclic(|weak_self| Load {
                 internode: internode.clone(),
                 target,
                 payload: Bytes::from(vec![7; PAYLOAD_BYTES]),
-                left: AtomicU64::new(count),
-                answered: AtomicU64::new(0),
+                remaining: AtomicU64::new(count),
+                completed: AtomicU64::new(0),
                 count,
                 done: Signal::new(),
                 failed: Mutex::new(None),
-                own: own.clone(),
+                weak_self: weak_self.clone(),
             });
-            let (cpu, took) = run(&load, &here, in_flight);
-            // The first one warms up.
+            let (cpu, elapsed) = run(&load, &client_runtime, in_flight);
+            // The first round is a warm-up.
             if round == 1 {
-                let rate = count as f64 / took.as_secs_f64();
+                let rate = count as f64 / elapsed.as_secs_f64();
                 print_cost(&format!("round trip, {in_flight} in flight"), count, cpu, rate);
             }
         }
     }
-    here.block_on(internode.close());
-    there.block_on(replica.close());
+    client_runtime.block_on(internode.close());
+    server_runtime.block_on(replica.close());
 }

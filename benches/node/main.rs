@@ -1,22 +1,25 @@
-//! The request path of one node, from socket to socket: server CPU per request, rate, latency,
-//! memory, start.
+//! End-to-end benchmark of one node: server CPU per request, throughput, latency, memory and
+//! startup time.
 //!
 //! ```text
 //! cargo bench --bench node                                  everything, full size
 //! cargo bench --bench node -- --rows 1000000 --only group   fewer rows, one part
-//! cargo bench --bench node -- --binary OLD                  the same of another binary
-//! cargo bench --bench node -- --steady 1 --only group       INSERTs for a profiler to look at
+//! cargo bench --bench node -- --binary OLD                  benchmark another binary
+//! cargo bench --bench node -- --steady 1 --only group       steady INSERT load for profiling
 //! ```
 //!
-//! Parts are `periodic`, `group`, `start`, and `durable`, which compares the two modes and so
-//! runs whenever both were measured.
+//! The parts are `periodic`, `group`, `start` and `durable`. `durable` compares the two commit log
+//! modes and runs whenever both were measured.
 //!
-//! The node is the release binary in a process of its own; its CPU time comes from the operating
-//! system, so flush and compaction count, and each row waits for those that it has caused.
-//! Under `cargo test --benches` it runs in a smoke size.
+//! The node is the release binary in a separate process. Its CPU time comes from the operating
+//! system, and each measurement waits for the flushes and compactions it caused, so they are
+//! included. `cargo test --benches` runs a smoke test.
 #![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
-#![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
-#![expect(clippy::disallowed_methods, reason = "the load comes from outside the node's seams")]
+#![expect(clippy::print_stdout, reason = "a benchmark prints its results")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the load generator runs outside the platform traits"
+)]
 
 mod client;
 #[path = "../common/cpu.rs"]
@@ -34,9 +37,9 @@ pub(crate) const CONNECTIONS: u64 = 8;
 const ROW_COLUMNS: usize = 5;
 const COLUMN_BYTES: usize = 34;
 const KEY_BYTES: usize = 10;
-/// Time between the bursts of one connection when latency is looked at.
-const BURST_EVERY: Duration = Duration::from_micros(500);
-/// How long latency is looked at.
+/// Target interval between one connection's bursts in the latency test.
+const BURST_INTERVAL: Duration = Duration::from_micros(500);
+/// Duration of the latency test.
 const LATENCY_SECONDS: u64 = 20;
 
 struct Settings {
@@ -44,25 +47,26 @@ struct Settings {
     only: Option<String>,
     binary: PathBuf,
     full: bool,
-    /// Only INSERTs, so many in flight on each connection.
+    /// Run only INSERTs, with this many in flight per connection.
     steady: Option<u64>,
 }
 
 fn settings() -> Settings {
     let arguments: Vec<String> = std::env::args().collect();
-    let after = |name: &str| {
+    let flag_value = |name: &str| {
         let at = arguments.iter().position(|argument| argument == name)?;
         arguments.get(at + 1).cloned()
     };
     let full = arguments.iter().any(|argument| argument == "--bench");
-    let rows = after("--rows").map_or(if full { 5_000_000 } else { 2_000 }, |n| n.parse().unwrap());
-    let steady = after("--steady").map(|n| n.parse().unwrap());
-    let binary = after("--binary").map_or(env!("CARGO_BIN_EXE_helenus").into(), PathBuf::from);
+    let rows =
+        flag_value("--rows").map_or(if full { 5_000_000 } else { 2_000 }, |n| n.parse().unwrap());
+    let steady = flag_value("--steady").map(|n| n.parse().unwrap());
+    let binary = flag_value("--binary").map_or(env!("CARGO_BIN_EXE_helenus").into(), PathBuf::from);
     let rows = rows / CONNECTIONS * CONNECTIONS;
-    Settings { rows, only: after("--only"), binary, full, steady }
+    Settings { rows, only: flag_value("--only"), binary, full, steady }
 }
 
-/// A 10-byte key: the number, spread so that keys come in no order.
+/// Returns a 10-byte key, hashed so that consecutive numbers are in random order.
 fn key(number: u64) -> [u8; KEY_BYTES] {
     let mut key = [0; KEY_BYTES];
     key[..8].copy_from_slice(&number.wrapping_mul(0x9E37_79B9_7F4A_7C15).to_be_bytes());
@@ -75,7 +79,7 @@ const SELECT: &str = "SELECT a, b, c, d, e FROM bench.t WHERE k = ?";
 fn insert(id: &[u8], number: u64, stream: u16, out: &mut Vec<u8>) {
     let key = key(number);
     let values: [[u8; COLUMN_BYTES]; ROW_COLUMNS] = std::array::from_fn(|column| {
-        // Half random, half constant: it compresses about as rows of text do.
+        // Half random and half constant, so that it compresses like text.
         let mut value = [b'x'; COLUMN_BYTES];
         let mut state = number * 5 + column as u64 + 1;
         for byte in &mut value[..COLUMN_BYTES / 2] {
@@ -98,15 +102,15 @@ fn create_table(node: &Node) {
         .query("CREATE TABLE bench.t (k blob PRIMARY KEY, a blob, b blob, c blob, d blob, e blob)");
 }
 
-/// What a load cost and took.
+/// Result of a load run.
 struct Cost {
-    /// Of the node, until it had nothing more to do.
+    /// Node CPU time until it became idle.
     cpu: Duration,
-    /// Requests a second.
+    /// Requests per second.
     rate: f64,
 }
 
-/// Runs `count` requests over all connections, and lets the node finish what they began.
+/// Runs `count` requests across all connections, then waits for the node to become idle.
 fn load(
     node: &Node,
     count: u64,
@@ -114,24 +118,24 @@ fn load(
     statement: &str,
     request: impl Fn(&[u8], u64, &mut Vec<u8>) + Sync,
 ) -> Cost {
-    node.quiet();
+    node.wait_until_idle();
     let cpu = node.cpu();
-    let began = Instant::now();
+    let start_time = Instant::now();
     std::thread::scope(|scope| {
         for connection in 0..CONNECTIONS {
             let request = &request;
             scope.spawn(move || {
                 let mut client = node.client();
                 let id = client.prepare(statement);
-                let share = count / CONNECTIONS;
-                client.pump(share, in_flight, |i, out| {
-                    request(&id, connection * share + i, out);
+                let per_connection = count / CONNECTIONS;
+                client.run_pipelined(per_connection, in_flight, |i, out| {
+                    request(&id, connection * per_connection + i, out);
                 });
             });
         }
     });
-    let rate = count as f64 / began.elapsed().as_secs_f64();
-    node.quiet();
+    let rate = count as f64 / start_time.elapsed().as_secs_f64();
+    node.wait_until_idle();
     Cost { cpu: node.cpu() - cpu, rate }
 }
 
@@ -143,12 +147,12 @@ fn micros(time: Duration) -> f64 {
     time.as_secs_f64() * 1e6
 }
 
-/// The time below which `share` of the sorted times lie.
-fn quantile(sorted: &[Duration], share: f64) -> Duration {
-    sorted[((sorted.len() - 1) as f64 * share) as usize]
+/// Returns the quantile `fraction` of sorted durations.
+fn quantile(sorted: &[Duration], fraction: f64) -> Duration {
+    sorted[((sorted.len() - 1) as f64 * fraction) as usize]
 }
 
-/// SSTables and other data files that stand in the directory now.
+/// Counts the files in the data directory, excluding commit log segments.
 fn data_files(node: &Node) -> usize {
     fn count(dir: &std::path::Path) -> usize {
         let entries = std::fs::read_dir(dir).unwrap().filter_map(Result::ok);
@@ -162,35 +166,36 @@ fn data_files(node: &Node) -> usize {
     count(&node.dir)
 }
 
-/// Inserts at a fixed rate and looks how long each took.
+/// Measures INSERT latency at a fixed request rate.
 fn latency(node: &Node, mode: &str, first: u64, rate: f64, seconds: u64) {
     let syncs = process::disk_syncs(2_000);
-    node.quiet();
-    // Requests come in small bursts, each connection's at other times than the others'.
-    let burst = (rate / CONNECTIONS as f64 * BURST_EVERY.as_secs_f64()).ceil() as u64;
-    let every = Duration::from_secs_f64(burst as f64 * CONNECTIONS as f64 / rate);
-    let count = (seconds as f64 / every.as_secs_f64()).ceil() as u64 * burst;
+    node.wait_until_idle();
+    // Send small bursts, staggered across connections.
+    let burst = (rate / CONNECTIONS as f64 * BURST_INTERVAL.as_secs_f64()).ceil() as u64;
+    let interval = Duration::from_secs_f64(burst as f64 * CONNECTIONS as f64 / rate);
+    let count = (seconds as f64 / interval.as_secs_f64()).ceil() as u64 * burst;
     let files = data_files(node);
     let mut times: Vec<Duration> = std::thread::scope(|scope| {
-        let all: Vec<_> = (0..CONNECTIONS)
+        let threads: Vec<_> = (0..CONNECTIONS)
             .map(|connection| {
                 scope.spawn(move || {
                     let mut client = node.client();
                     let id = client.prepare(INSERT);
-                    std::thread::sleep(every.mul_f64(connection as f64 / CONNECTIONS as f64));
-                    client.paced(count, burst, every, |i, stream, out| {
+                    std::thread::sleep(interval.mul_f64(connection as f64 / CONNECTIONS as f64));
+                    client.run_paced(count, burst, interval, |i, stream, out| {
                         insert(&id, first + connection * count + i, stream, out);
                     })
                 })
             })
             .collect();
-        all.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
+        threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
     });
     times.sort_unstable();
-    let at = |share| micros(quantile(&times, share)) / 1e3;
+    let at = |fraction| micros(quantile(&times, fraction)) / 1e3;
     println!(
-        "{mode}: INSERT at {rate:.0} /s, half of the maximum: p50 {:.2} p99 {:.2} p99.9 {:.2} ms; \
-         the disk's own sync: p50 {:.2} p99 {:.2} p99.9 {:.2} ms; data files {files} -> {}",
+        "{mode}: INSERT at {rate:.0} /s, half of the maximum: p50 {:.2} p99 {:.2} p99.9 \
+         {:.2} ms; raw fdatasync: p50 {:.2} p99 {:.2} p99.9 {:.2} ms; data files {files} \
+         -> {}",
         at(0.5),
         at(0.99),
         at(0.999),
@@ -201,26 +206,27 @@ fn latency(node: &Node, mode: &str, first: u64, rate: f64, seconds: u64) {
     );
 }
 
-/// One connection with one write in flight, beside the disk's own sync.
-fn alone(node: &Node, mode: &str, first: u64, count: u64) {
+/// Measures the latency of one write at a time, compared with a raw `fdatasync`.
+fn serial_latency(node: &Node, mode: &str, first: u64, count: u64) {
     let syncs = process::disk_syncs(count.min(5_000) as usize);
     let mut client = node.client();
     let id = client.prepare(INSERT);
     let mut times = Vec::new();
     for number in first..first + count {
-        let began = Instant::now();
-        client.pump(1, 1, |_, out| insert(&id, number, 1, out));
-        times.push(began.elapsed());
+        let start_time = Instant::now();
+        client.run_pipelined(1, 1, |_, out| insert(&id, number, 1, out));
+        times.push(start_time.elapsed());
     }
     times.sort_unstable();
     println!(
-        "{mode}: INSERT alone: median {:.0} µs; the disk's own sync: median {:.0} µs",
+        "{mode}: serial INSERT: median {:.0} µs; raw fdatasync: median {:.0} µs",
         micros(quantile(&times, 0.5)),
         micros(quantile(&syncs, 0.5)),
     );
 }
 
-/// All rows of one mode; answers the rate of INSERTs with 32 in flight.
+/// Runs all measurements for one commit log mode. Returns the INSERT rate with 32 requests in
+/// flight.
 fn measure(mode: &'static str, settings: &Settings) -> f64 {
     let (node, _) = Node::start(&settings.binary, mode);
     std::thread::sleep(Duration::from_millis(500));
@@ -234,16 +240,22 @@ fn measure(mode: &'static str, settings: &Settings) -> f64 {
     }
 
     // Few enough rows to stay in the memtable.
-    let few = settings.rows.min(100_000);
-    insert_rows(&node, 0, few, 32);
-    let ask = |id: &[u8], number: u64, out: &mut Vec<u8>| {
+    let memtable_rows = settings.rows.min(100_000);
+    insert_rows(&node, 0, memtable_rows, 32);
+    let select = |id: &[u8], number: u64, out: &mut Vec<u8>| {
         execute(1, id, &[&key(number)], out);
     };
-    let asked = few * 4;
-    let cost = load(&node, asked, 32, SELECT, |id, n, out| ask(id, n % few, out));
-    print_cost(&format!("{mode}: SELECT, memtable, 32 in flight"), asked, cost.cpu, cost.rate);
-    let cost = load(&node, few, 1, SELECT, |id, n, out| ask(id, n % few, out));
-    print_cost(&format!("{mode}: SELECT, memtable, 1 in flight"), few, cost.cpu, cost.rate);
+    let read_count = memtable_rows * 4;
+    let cost = load(&node, read_count, 32, SELECT, |id, n, out| select(id, n % memtable_rows, out));
+    print_cost(&format!("{mode}: SELECT, memtable, 32 in flight"), read_count, cost.cpu, cost.rate);
+    let cost =
+        load(&node, memtable_rows, 1, SELECT, |id, n, out| select(id, n % memtable_rows, out));
+    print_cost(
+        &format!("{mode}: SELECT, memtable, 1 in flight"),
+        memtable_rows,
+        cost.cpu,
+        cost.rate,
+    );
 
     let rows = settings.rows;
     let cost = insert_rows(&node, 0, rows, 32);
@@ -251,13 +263,13 @@ fn measure(mode: &'static str, settings: &Settings) -> f64 {
     println!("{mode}: {:.1} MiB resident", node.resident_mib());
     let rate = cost.rate;
 
-    // The oldest rows are long in SSTables; only new ones are in the memtable.
-    let hot = few.min(20_000);
+    // The oldest rows were flushed to SSTables long ago.
+    let hot = memtable_rows.min(20_000);
     for round in ["first read", "cached"] {
-        let cost = load(&node, asked, 32, SELECT, |id, n, out| ask(id, n % hot, out));
+        let cost = load(&node, read_count, 32, SELECT, |id, n, out| select(id, n % hot, out));
         print_cost(
             &format!("{mode}: SELECT, SSTable, {round}, 32 in flight"),
-            asked,
+            read_count,
             cost.cpu,
             cost.rate,
         );
@@ -265,26 +277,27 @@ fn measure(mode: &'static str, settings: &Settings) -> f64 {
 
     // New keys from here on.
     let mut next = rows;
-    let lone = (rows / 10).max(800) / CONNECTIONS * CONNECTIONS;
-    let cost = insert_rows(&node, next, lone, 1);
-    print_cost(&format!("{mode}: INSERT, 1 in flight"), lone, cost.cpu, cost.rate);
-    next += lone;
+    let unpipelined_rows = (rows / 10).max(800) / CONNECTIONS * CONNECTIONS;
+    let cost = insert_rows(&node, next, unpipelined_rows, 1);
+    print_cost(&format!("{mode}: INSERT, 1 in flight"), unpipelined_rows, cost.cpu, cost.rate);
+    next += unpipelined_rows;
     let count = if settings.full { 5_000 } else { 50 };
-    alone(&node, mode, next, count);
+    serial_latency(&node, mode, next, count);
     next += count;
     let seconds = if settings.full { LATENCY_SECONDS } else { 1 };
     latency(&node, mode, next, rate / 2.0, seconds);
     rate
 }
 
-/// From exec to the first answer: of an empty directory, and with a log to replay.
+/// Measures the time from exec to the first response, with an empty directory and with a commit log
+/// to replay.
 fn start(settings: &Settings) {
     let rounds = if settings.full { 9 } else { 1 };
     let mut times: Vec<Duration> =
         (0..rounds).map(|_| Node::start(&settings.binary, "group").1).collect();
     times.sort_unstable();
     let empty = quantile(&times, 0.5);
-    println!("start: empty directory: median {:.1} ms to the first answer", micros(empty) / 1e3);
+    println!("start: empty directory: median {:.1} ms to the first response", micros(empty) / 1e3);
 
     let (mut node, _) = Node::start(&settings.binary, "periodic");
     create_table(&node);
@@ -296,8 +309,8 @@ fn start(settings: &Settings) {
     let bytes = rows as f64 * (KEY_BYTES + ROW_COLUMNS * COLUMN_BYTES) as f64;
     let rate = bytes / 1e6 / replay.saturating_sub(empty).as_secs_f64().max(1e-6);
     println!(
-        "start: replay of {rows} rows, {:.0} MB of keys and values: median {:.1} ms to the first \
-         answer; {rate:.0} MB/s beyond an empty start",
+        "start: replay of {rows} rows, {:.0} MB of keys and values: median {:.1} ms to \
+         the first response; {rate:.0} MB/s excluding empty startup time",
         bytes / 1e6,
         micros(replay) / 1e3,
     );
@@ -307,17 +320,20 @@ fn main() {
     let settings = settings();
     assert!(settings.binary.exists());
     println!("single run, {} rows", settings.rows);
-    let wanted = |part: &str| settings.only.as_deref().is_none_or(|only| only == part);
-    if wanted("start") {
+    let is_selected = |part: &str| settings.only.as_deref().is_none_or(|only| only == part);
+    if is_selected("start") {
         start(&settings);
     }
     let rates: Vec<f64> = ["periodic", "group"]
         .into_iter()
-        .filter(|mode| wanted(mode) || wanted("durable"))
+        .filter(|mode| is_selected(mode) || is_selected("durable"))
         .map(|mode| measure(mode, &settings))
         .collect();
     if let [periodic, group] = rates[..] {
-        let share = group / periodic * 100.0;
-        println!("durable writes, 256 in flight: group has {share:.0} % of periodic's rate");
+        let percent = group / periodic * 100.0;
+        println!(
+            "durable writes, 256 in flight: group commit reaches {percent:.0} % of the periodic \
+            rate"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! The node as a process of its own, and what the system says of it.
+//! Runs the node as a child process and samples its resource usage.
 
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
@@ -6,9 +6,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::client::Client;
-use crate::cpu::cpu_of;
+use crate::cpu::process_cpu_time;
 
-/// A running node; killed, and its directory removed, when dropped.
+/// A running node. Dropping it kills the process and removes its directory.
 pub(crate) struct Node {
     child: Child,
     port: u16,
@@ -18,19 +18,19 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Starts a node on an empty directory; says how long exec to first answer took.
+    /// Starts a node in an empty directory. Also returns the time from exec to the first response.
     pub(crate) fn start(binary: &Path, mode: &'static str) -> (Self, Duration) {
         let dir = std::env::temp_dir().join(format!("helenus-bench-{}", std::process::id()));
-        let (child, port, took) = spawn(binary, &dir, mode);
-        (Self { child, port, dir, mode, binary: binary.to_path_buf() }, took)
+        let (child, port, startup_time) = spawn(binary, &dir, mode);
+        (Self { child, port, dir, mode, binary: binary.to_path_buf() }, startup_time)
     }
 
-    /// Kills the node and starts it again on what is there.
+    /// Kills the node and restarts it on the same directory. Returns the startup time.
     pub(crate) fn kill_and_restart(&mut self) -> Duration {
         self.kill();
-        let took;
-        (self.child, self.port, took) = spawn(&self.binary, &self.dir, self.mode);
-        took
+        let startup_time;
+        (self.child, self.port, startup_time) = spawn(&self.binary, &self.dir, self.mode);
+        startup_time
     }
 
     pub(crate) fn kill(&mut self) {
@@ -39,12 +39,12 @@ impl Node {
     }
 
     pub(crate) fn cpu(&self) -> Duration {
-        cpu_of(self.child.id())
+        process_cpu_time(self.child.id())
     }
 
-    /// Waits until the node has nothing to do, so that what a row left behind (a flush, a
-    /// compaction) is charged to it and not to the next one.
-    pub(crate) fn quiet(&self) {
+    /// Waits until the node is idle, so that flushes and compactions are charged to the measurement
+    /// that caused them.
+    pub(crate) fn wait_until_idle(&self) {
         let (mut last, mut rounds) = (self.cpu(), 0);
         while rounds < 4 {
             std::thread::sleep(Duration::from_millis(100));
@@ -76,8 +76,8 @@ impl Drop for Node {
 
 fn spawn(binary: &Path, dir: &Path, mode: &str) -> (Child, u16, Duration) {
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    let began = Instant::now();
-    (launch(binary, dir, mode, port), port, serves(port, began))
+    let start_time = Instant::now();
+    (launch(binary, dir, mode, port), port, wait_until_serving(port, start_time))
 }
 
 fn launch(binary: &Path, dir: &Path, mode: &str, port: u16) -> Child {
@@ -91,19 +91,23 @@ fn launch(binary: &Path, dir: &Path, mode: &str, port: u16) -> Child {
         .unwrap()
 }
 
-/// Waits for the first answer; says how long it took since `began`.
-fn serves(port: u16, began: Instant) -> Duration {
+/// Waits for the first response and returns the time since `start_time`.
+fn wait_until_serving(port: u16, start_time: Instant) -> Duration {
     loop {
         if let Ok(stream) = TcpStream::connect(("127.0.0.1", port)) {
             Client::new(stream).startup();
-            return began.elapsed();
+            return start_time.elapsed();
         }
-        assert!(began.elapsed() < Duration::from_secs(60), "the node does not serve");
+        assert!(
+            start_time.elapsed() < Duration::from_secs(60),
+            "the node did not start within 60 s"
+        );
         std::thread::sleep(Duration::from_millis(1));
     }
 }
 
-/// The disk's own sync: 512 bytes written to a file that has its room, and fdatasync; sorted.
+/// Returns the sorted latencies of writing 512 bytes to a preallocated file and calling
+/// `fdatasync`.
 pub(crate) fn disk_syncs(count: usize) -> Vec<Duration> {
     use std::os::unix::fs::FileExt;
     let path = std::env::temp_dir().join(format!("helenus-bench-sync-{}", std::process::id()));
@@ -112,10 +116,10 @@ pub(crate) fn disk_syncs(count: usize) -> Vec<Duration> {
     file.sync_all().unwrap();
     let mut times: Vec<Duration> = (0..count)
         .map(|round| {
-            let began = Instant::now();
+            let start_time = Instant::now();
             file.write_all_at(&[2; 512], 512 * round as u64).unwrap();
             file.sync_data().unwrap();
-            began.elapsed()
+            start_time.elapsed()
         })
         .collect();
     std::fs::remove_file(&path).unwrap();

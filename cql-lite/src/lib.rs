@@ -1,5 +1,6 @@
-//! The Cassandra Query Language and the native protocol: types, values, lexer, parser, syntax
-//! tree, and the wire codec in both directions. No I/O, no clock, no state.
+//! The Cassandra Query Language and native protocol: types, values, lexer, parser, syntax tree, and
+//! the wire codec for clients and servers. The crate performs no I/O and has no clock or global
+//! state.
 
 pub mod ast;
 pub mod lexer;

@@ -1,16 +1,19 @@
-//! A node inside the calling program, without a network: CPU per INSERT and SELECT, the binding
-//! of the values and the reading of the answer included.
+//! Measures the CPU cost of INSERT and SELECT on an embedded node, including value binding and
+//! result decoding.
 //!
 //! ```text
 //! cargo bench -p helenus-driver --bench embedded                    500,000 rows
-//! cargo bench -p helenus-driver --bench embedded -- --rows 2000000  more of them
+//! cargo bench -p helenus-driver --bench embedded -- --rows 2000000  a larger run
 //! ```
 //!
-//! Rows are as in the node's benchmark: a 10-byte key, 5 columns of 34 bytes. Flush and compaction
-//! count. Under `cargo test --benches` it runs in a smoke size.
-#![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
-#![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
-#![expect(clippy::disallowed_methods, reason = "measures from outside the node's seams")]
+//! Rows match the node benchmark: a 10-byte key and 5 columns of 34 bytes. Flush and compaction
+//! costs are included. `cargo test --benches` runs a small smoke test.
+#![expect(clippy::unwrap_used, reason = "benchmarks report failure by panicking")]
+#![expect(clippy::print_stdout, reason = "benchmarks print their results")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "measures the node from outside the platform traits"
+)]
 
 #[path = "../../benches/common/cpu.rs"]
 mod cpu;
@@ -20,14 +23,14 @@ use std::pin::Pin;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use cpu::{cpu_of, print_cost};
+use cpu::{print_cost, process_cpu_time};
 use helenus_driver::{Config, DurabilityMode, Prepared, Session};
 use helenus_platform::runtime::block_on;
 
 const COLUMNS: usize = 5;
 const COLUMN_BYTES: usize = 34;
 
-/// A 10-byte key: the number, spread so that keys come in no order.
+/// Returns a 10-byte key, hashed from `number` so that keys are not sequential.
 fn key(number: u64) -> Vec<u8> {
     let mut key = vec![0; 10];
     key[..8].copy_from_slice(&number.wrapping_mul(0x9E37_79B9_7F4A_7C15).to_be_bytes());
@@ -36,7 +39,7 @@ fn key(number: u64) -> Vec<u8> {
 
 fn values(number: u64) -> [Vec<u8>; COLUMNS] {
     std::array::from_fn(|column| {
-        // Half random, half constant: it compresses about as rows of text do.
+        // Half random and half constant, which compresses about as well as text.
         let mut value = vec![b'x'; COLUMN_BYTES];
         let mut state = number * 5 + column as u64 + 1;
         for byte in &mut value[..COLUMN_BYTES / 2] {
@@ -47,24 +50,24 @@ fn values(number: u64) -> [Vec<u8>; COLUMNS] {
     })
 }
 
-/// Waits until background work has ended.
-fn quiet() {
-    let (mut last, mut rounds) = (cpu_of(std::process::id()), 0);
+/// Waits until background work has finished.
+fn wait_until_idle() {
+    let (mut last, mut rounds) = (process_cpu_time(std::process::id()), 0);
     while rounds < 4 {
         std::thread::sleep(Duration::from_millis(100));
-        let now = cpu_of(std::process::id());
+        let now = process_cpu_time(std::process::id());
         rounds = if now - last <= Duration::from_millis(10) { rounds + 1 } else { 0 };
         last = now;
     }
 }
 
 fn measure(name: &str, count: u64, work: impl FnOnce()) {
-    quiet();
-    let (cpu, began) = (cpu_of(std::process::id()), Instant::now());
+    wait_until_idle();
+    let (cpu, start) = (process_cpu_time(std::process::id()), Instant::now());
     work();
-    let rate = count as f64 / began.elapsed().as_secs_f64();
-    quiet();
-    print_cost(name, count, cpu_of(std::process::id()) - cpu, rate);
+    let rate = count as f64 / start.elapsed().as_secs_f64();
+    wait_until_idle();
+    print_cost(name, count, process_cpu_time(std::process::id()) - cpu, rate);
 }
 
 async fn insert(session: &Session, statement: &Prepared, number: u64) {
@@ -73,7 +76,7 @@ async fn insert(session: &Session, statement: &Prepared, number: u64) {
     session.execute(statement, (key, a, b, c, d, e)).await.unwrap();
 }
 
-/// Keeps `in_flight` inserts going on this thread until all numbers are done.
+/// Inserts rows `from..to` on this thread with `in_flight` concurrent requests.
 async fn insert_all(session: &Session, statement: &Prepared, from: u64, to: u64, in_flight: usize) {
     let mut next = from;
     let mut running: Vec<Pin<Box<dyn Future<Output = ()> + '_>>> = Vec::new();
@@ -114,25 +117,25 @@ fn run(name: &str, mode: DurabilityMode, rows: u64) {
     let by_key = block_on(session.prepare(by_key)).unwrap();
 
     // Few enough rows to stay in the memtable.
-    let few = rows.min(50_000);
-    block_on(insert_all(&session, &insert, 0, few, 32));
-    let asked = few * 4;
-    measure(&format!("embedded, {name}: SELECT, memtable"), asked, || {
-        (0..asked).for_each(|number| select(&session, &by_key, number % few));
+    let memtable_rows = rows.min(50_000);
+    block_on(insert_all(&session, &insert, 0, memtable_rows, 32));
+    let reads = memtable_rows * 4;
+    measure(&format!("embedded, {name}: SELECT, memtable"), reads, || {
+        (0..reads).for_each(|number| select(&session, &by_key, number % memtable_rows));
     });
     measure(&format!("embedded, {name}: INSERT, 32 in flight"), rows, || {
-        block_on(insert_all(&session, &insert, few, few + rows, 32));
+        block_on(insert_all(&session, &insert, memtable_rows, memtable_rows + rows, 32));
     });
-    let lone = (rows / 10).min(if name == "periodic" { rows } else { 5_000 });
-    measure(&format!("embedded, {name}: INSERT, one at a time"), lone, || {
-        let first = few + rows;
-        block_on(insert_all(&session, &insert, first, first + lone, 1));
+    let serial_inserts = (rows / 10).min(if name == "periodic" { rows } else { 5_000 });
+    measure(&format!("embedded, {name}: INSERT, one at a time"), serial_inserts, || {
+        let first = memtable_rows + rows;
+        block_on(insert_all(&session, &insert, first, first + serial_inserts, 1));
     });
-    // The oldest rows have been flushed if there were more than fit into a memtable.
-    let hot = few.min(20_000);
+    // The oldest rows have been flushed if the total exceeded the memtable size.
+    let hot = memtable_rows.min(20_000);
     (0..hot).for_each(|number| select(&session, &by_key, number));
-    measure(&format!("embedded, {name}: SELECT, SSTable, cached"), asked, || {
-        (0..asked).for_each(|number| select(&session, &by_key, number % hot));
+    measure(&format!("embedded, {name}: SELECT, SSTable, cached"), reads, || {
+        (0..reads).for_each(|number| select(&session, &by_key, number % hot));
     });
     block_on(session.close()).unwrap();
     std::fs::remove_dir_all(dir).unwrap();
@@ -141,8 +144,9 @@ fn run(name: &str, mode: DurabilityMode, rows: u64) {
 fn main() {
     let arguments: Vec<String> = std::env::args().collect();
     let full = arguments.iter().any(|argument| argument == "--bench");
-    let after = arguments.iter().position(|argument| argument == "--rows");
-    let rows = after.and_then(|at| arguments.get(at + 1)).map(|rows| rows.parse().unwrap());
+    let flag_index = arguments.iter().position(|argument| argument == "--rows");
+    let rows =
+        flag_index.and_then(|index| arguments.get(index + 1)).map(|rows| rows.parse().unwrap());
     let rows = rows.unwrap_or(if full { 500_000 } else { 1_000 });
     println!("single run, {rows} rows");
     run("periodic", DurabilityMode::Periodic, rows);

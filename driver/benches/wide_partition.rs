@@ -1,15 +1,18 @@
-//! A partition of a million rows, read forwards and backwards by slices of 100: the last slice
-//! must be as fast as the first, and memory must not follow the partition's size.
+//! Reads a million-row partition in both directions in slices of 100 rows. The last slice must be
+//! as fast as the first, and memory usage must not grow with the partition size.
 //!
 //! ```text
 //! cargo bench -p helenus-driver --bench wide_partition                    1,000,000 rows
-//! cargo bench -p helenus-driver --bench wide_partition -- --rows 5000000  more of them
+//! cargo bench -p helenus-driver --bench wide_partition -- --rows 5000000  a larger run
 //! ```
 //!
-//! Under `cargo test --benches` it runs in a smoke size. It fails if a promise does not hold.
-#![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
-#![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
-#![expect(clippy::disallowed_methods, reason = "measures from outside the node's seams")]
+//! `cargo test --benches` runs a small smoke test. The benchmark fails if either bound is exceeded.
+#![expect(clippy::unwrap_used, reason = "benchmarks report failure by panicking")]
+#![expect(clippy::print_stdout, reason = "benchmarks print their results")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "measures the node from outside the platform traits"
+)]
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +20,7 @@ use helenus_driver::blocking::Session;
 use helenus_driver::{Config, DurabilityMode, ErrorKind, Prepared};
 
 const SLICE: i32 = 100;
-/// The most memory that reading may take, in MiB (the issue's figure).
+/// Maximum resident memory while reading, in MiB.
 const RESIDENT_MIB_MAX: u64 = 200;
 
 fn resident_mib() -> u64 {
@@ -26,20 +29,20 @@ fn resident_mib() -> u64 {
     line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() / 1024
 }
 
-/// Reads slices until there are no more; answers the time of each.
-fn walk(session: &Session, select: &Prepared, rows: i64, backwards: bool) -> Vec<Duration> {
+/// Reads the partition slice by slice and returns the latency of each slice.
+fn scan(session: &Session, select: &Prepared, rows: i64, backwards: bool) -> Vec<Duration> {
     let mut times = Vec::new();
     let mut seen = 0;
-    let mut at = if backwards { i64::MAX } else { -1 };
+    let mut cursor = if backwards { i64::MAX } else { -1 };
     loop {
-        let began = Instant::now();
-        let page = session.execute(select, (at, SLICE)).unwrap();
-        times.push(began.elapsed());
+        let start = Instant::now();
+        let page = session.execute(select, (cursor, SLICE)).unwrap();
+        times.push(start.elapsed());
         for row in page.iter::<(i64, &str)>().unwrap() {
             let (number, text) = row.unwrap();
-            at = number;
-            assert_eq!(at, if backwards { rows - 1 - seen } else { seen });
-            assert_eq!(text, value(at));
+            cursor = number;
+            assert_eq!(cursor, if backwards { rows - 1 - seen } else { seen });
+            assert_eq!(text, value(cursor));
             seen += 1;
         }
         if page.len() < usize::try_from(SLICE).unwrap() {
@@ -60,7 +63,7 @@ fn median(times: &[Duration]) -> Duration {
 }
 
 fn report(name: &str, times: &[Duration], full: bool) {
-    // The last slice is an empty or short one; a tenth at each end is robust against noise.
+    // The last slice is short or empty. Comparing the first and last tenth is robust against noise.
     let tenth = (times.len() / 10).max(1);
     let (first, last) = (median(&times[..tenth]), median(&times[times.len() - tenth..]));
     let ratio = last.as_secs_f64() / first.as_secs_f64();
@@ -71,8 +74,8 @@ fn report(name: &str, times: &[Duration], full: bool) {
 fn main() {
     let arguments: Vec<String> = std::env::args().collect();
     let full = arguments.iter().any(|argument| argument == "--bench");
-    let asked = arguments.iter().position(|argument| argument == "--rows");
-    let rows: i64 = match asked.and_then(|at| arguments.get(at + 1)) {
+    let flag_index = arguments.iter().position(|argument| argument == "--rows");
+    let rows: i64 = match flag_index.and_then(|index| arguments.get(index + 1)) {
         Some(rows) => rows.parse().unwrap(),
         None if full => 1_000_000,
         None => 3_000,
@@ -95,7 +98,7 @@ fn main() {
         loop {
             match session.execute(&insert, (number, value(number))) {
                 Ok(_) => break,
-                // Flushing is behind: what a client does is wait.
+                // Backpressure from flushing: wait and retry, as a client would.
                 Err(error) if error.kind() == ErrorKind::Unavailable => {
                     std::thread::sleep(Duration::from_millis(5));
                 }
@@ -106,16 +109,16 @@ fn main() {
     println!("{rows} rows written, {} MiB resident", resident_mib());
     let forwards = "SELECT c, v FROM w.t WHERE p = 1 AND c > ? LIMIT ?";
     let backwards = "SELECT c, v FROM w.t WHERE p = 1 AND c < ? ORDER BY c DESC LIMIT ?";
-    for round in ["after writing", "once more"] {
-        for (name, statement, back) in
+    for round in ["after writing", "second pass"] {
+        for (name, statement, reversed) in
             [("forwards", forwards, false), ("backwards", backwards, true)]
         {
             let select = session.prepare(statement).unwrap();
-            let times = walk(&session, &select, rows, back);
+            let times = scan(&session, &select, rows, reversed);
             report(&format!("{name}, {round}"), &times, full);
         }
         println!("{} MiB resident", resident_mib());
-        assert!(resident_mib() < RESIDENT_MIB_MAX, "memory follows the partition's size");
+        assert!(resident_mib() < RESIDENT_MIB_MAX, "memory usage grows with the partition size");
     }
     session.close().unwrap();
     std::fs::remove_dir_all(&dir).unwrap();

@@ -1,9 +1,10 @@
-//! Measurements by sensor and day: written in batches, read newest first, page by page.
+//! A time series partitioned by sensor and day, written in batches and read newest first with
+//! paging.
 //!
 //! ```text
 //! cargo run --release -p helenus-driver --example time_series
 //! ```
-#![expect(clippy::print_stdout, reason = "it is what the program is for")]
+#![expect(clippy::print_stdout, reason = "the example prints its results")]
 
 use helenus_driver::value::CqlTimestamp;
 use helenus_driver::{Batch, DeserializeRow, Result, SerializeRow, Session};
@@ -30,7 +31,7 @@ impl Measurement {
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    // Session::connect(["db1.example:9042"]).await? is all that a cluster changes.
+    // For a cluster, use `Session::connect(["db1.example:9042"]).await?` instead.
     let session = Session::memory().await?;
     session
         .query(
@@ -39,7 +40,7 @@ async fn main() -> Result<()> {
             (),
         )
         .await?;
-    // A partition is a sensor's day, so that none grows for ever; a month later it is gone.
+    // One partition per sensor and day bounds the partition size. Rows expire after 30 days.
     session
         .query(
             "CREATE TABLE weather.measurements (sensor int, day int, at timestamp, \
@@ -54,7 +55,7 @@ async fn main() -> Result<()> {
     let insert = session.prepare(insert).await?;
     for sensor in 0..3 {
         for hour in 0..24 {
-            // Measurements of one partition are one write.
+            // A single-partition batch is applied as one write.
             let mut batch = Batch::unlogged();
             for minute in 0..60 {
                 let millis = START_MILLIS + (hour * 60 + minute) * 60_000;
@@ -69,9 +70,9 @@ async fn main() -> Result<()> {
     let rows = session.query(newest, (1, day)).await?;
     println!("newest: {:?}", rows.one::<Measurement>()?);
 
-    let of_day = "SELECT at, celsius FROM weather.measurements WHERE sensor = ? AND day = ?";
-    let of_day = session.prepare(of_day).await?.page_size(100);
-    let mut rows = session.stream(&of_day, (1, day))?.rows::<(CqlTimestamp, f64)>();
+    let select_day = "SELECT at, celsius FROM weather.measurements WHERE sensor = ? AND day = ?";
+    let select_day = session.prepare(select_day).await?.page_size(100);
+    let mut rows = session.stream(&select_day, (1, day))?.rows::<(CqlTimestamp, f64)>();
     let (mut count, mut sum) = (0, 0.0);
     while let Some(row) = rows.next().await {
         let (_at, celsius) = row?;

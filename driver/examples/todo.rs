@@ -1,4 +1,4 @@
-//! A todo list in a directory, or on a cluster.
+//! A todo list stored in a local directory or on a cluster.
 //!
 //! ```text
 //! cargo run -p helenus-driver --example todo -- add "believe Cassandra"
@@ -6,7 +6,7 @@
 //! cargo run -p helenus-driver --example todo -- done 1
 //! HELENUS_NODES=127.0.0.1:9042 cargo run -p helenus-driver --example todo -- list
 //! ```
-#![expect(clippy::print_stdout, reason = "it is what the program is for")]
+#![expect(clippy::print_stdout, reason = "the example prints its results")]
 
 use helenus_driver::blocking::Session;
 use helenus_driver::{DeserializeRow, Result};
@@ -19,7 +19,7 @@ struct Todo {
     done: Option<bool>,
 }
 
-/// The one line that differs between a program with its data inside and one with a cluster.
+/// Opens the session: the only code that differs between embedded and cluster mode.
 fn session() -> Result<Session> {
     match std::env::var("HELENUS_NODES") {
         Ok(nodes) => Session::connect(nodes.split(',')),
@@ -58,7 +58,7 @@ fn main() -> Result<()> {
     session.close()
 }
 
-/// Adds an item under the next number; if somebody else takes it first, under the one after.
+/// Adds an item with the next free id, retrying if another client takes that id first.
 fn add(session: &Session, what: &str) -> Result<()> {
     let last = "SELECT id FROM todo.items WHERE list = 'mine' ORDER BY id DESC LIMIT 1";
     let insert = session

@@ -1,17 +1,17 @@
-//! An application's own unit tests on a real database that costs a millisecond: a session in
-//! memory for each test, with the application's own schema and code.
+//! Unit tests against a real database: each test gets an in-memory session, which opens in about a
+//! millisecond, and runs the application's own schema and code.
 //!
 //! ```text
 //! cargo test -p helenus-driver --example unit_test
 //! cargo run -p helenus-driver --example unit_test
 //! ```
-#![expect(clippy::print_stdout, reason = "it is what the program is for")]
+#![expect(clippy::print_stdout, reason = "the example prints its results")]
 
 use helenus_driver::value::Counter;
 use helenus_driver::{Prepared, Result, Session};
 
-/// The application: how often its pages were visited. It is given its session, and so does not
-/// know whether that is a test's, a directory or a cluster.
+/// The application: a page visit counter. It receives its session from the caller, so it works the
+/// same in memory, on a directory or on a cluster.
 struct Visits {
     session: Session,
     add: Prepared,
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_page_that_nobody_visited_has_none() -> Result<()> {
+    async fn unvisited_page_has_zero_visits() -> Result<()> {
         let visits = Visits::new(Session::memory().await?).await?;
         assert_eq!(visits.count("/nowhere").await?, 0);
         Ok(())

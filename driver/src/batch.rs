@@ -1,12 +1,12 @@
-//! Several writes as one request.
+//! Batch statements.
 
 use crate::SerializeRow;
-use crate::bound::Bound;
+use crate::bound::BoundValues;
 use crate::error::Result;
 use crate::options::{Options, option_methods};
-use crate::statement::{Prepared, PreparedOf};
+use crate::statement::{Prepared, PreparedInner};
 
-/// Several writes as one request.
+/// A group of writes sent as one request.
 ///
 /// ```
 /// # helenus_driver::doc(|session| async move {
@@ -23,74 +23,76 @@ use crate::statement::{Prepared, PreparedOf};
 /// ```
 #[derive(Clone, Debug)]
 pub struct Batch {
-    pub(crate) kind: Kind,
+    pub(crate) kind: BatchKind,
     pub(crate) items: Vec<BatchItem>,
     pub(crate) options: Options,
 }
 
-/// What is promised about a batch.
+/// The batch type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum BatchKind {
     Logged,
     Unlogged,
     Counter,
 }
 
-/// One write of a batch.
+/// One statement in a batch.
 #[derive(Clone, Debug)]
 pub(crate) enum BatchItem {
     Text(String),
-    Prepared(PreparedOf, Bound),
+    Prepared(PreparedInner, BoundValues),
 }
 
 impl Batch {
-    fn new(kind: Kind) -> Self {
+    fn new(kind: BatchKind) -> Self {
         Self { kind, items: Vec::new(), options: Options::default() }
     }
 
-    /// Writes that are all made or none, in the end, whatever fails in between.
+    /// Creates a logged batch: either all of its writes are eventually applied, or none are.
     #[must_use]
     pub fn logged() -> Self {
-        Self::new(Kind::Logged)
+        Self::new(BatchKind::Logged)
     }
 
-    /// Writes that only share the way: for many rows of one partition, which are written together
-    /// or not at all anyway.
+    /// Creates an unlogged batch, which is atomic only within a partition. Use it for many rows of
+    /// the same partition.
     #[must_use]
     pub fn unlogged() -> Self {
-        Self::new(Kind::Unlogged)
+        Self::new(BatchKind::Unlogged)
     }
 
-    /// Changes of counters.
+    /// Creates a batch of counter updates.
     #[must_use]
     pub fn counter() -> Self {
-        Self::new(Kind::Counter)
+        Self::new(BatchKind::Counter)
     }
 
-    /// Adds a prepared write with the values of its markers.
+    /// Appends a prepared statement with its bound values.
     ///
     /// # Errors
-    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if the values do not fit the markers.
+    ///
+    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if the values do not match the bind
+    /// markers.
     pub fn add(mut self, prepared: &Prepared, values: impl SerializeRow) -> Result<Self> {
-        let bound = Bound::new(prepared.markers(), &values)?;
-        self.items.push(BatchItem::Prepared(prepared.of.clone(), bound));
+        let bound = BoundValues::new(prepared.markers(), &values)?;
+        self.items.push(BatchItem::Prepared(prepared.inner.clone(), bound));
         Ok(self)
     }
 
-    /// Adds a write as text, without markers.
+    /// Appends an unprepared statement, which must not have bind markers.
     #[must_use]
     pub fn statement(mut self, text: impl Into<String>) -> Self {
         self.items.push(BatchItem::Text(text.into()));
         self
     }
 
-    /// How many writes there are.
+    /// Returns the number of statements.
     #[must_use]
     pub fn len(&self) -> usize {
         self.items.len()
     }
 
-    /// Whether there are none.
+    /// Returns `true` if the batch has no statements.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.items.is_empty()

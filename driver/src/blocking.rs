@@ -1,4 +1,4 @@
-//! The same, for programs without async: every call waits on the calling thread.
+//! The synchronous API: every call blocks the calling thread.
 //!
 //! ```
 //! use helenus_driver::blocking::Session;
@@ -31,13 +31,13 @@ use crate::schema::Schema;
 use crate::statement::{Prepared, Statement};
 use crate::{DeserializeRow, SerializeRow};
 
-/// A [`Session`](crate::Session) whose calls wait. Clones share it.
+/// A blocking wrapper around [`Session`](crate::Session). Clones share the same session.
 #[derive(Clone, Debug)]
 pub struct Session {
     session: crate::Session,
 }
 
-/// From here to there and back, as a program grows into async one part at a time.
+/// The conversions in both directions allow a gradual migration to async.
 impl From<crate::Session> for Session {
     fn from(session: crate::Session) -> Self {
         Self { session }
@@ -52,18 +52,20 @@ impl From<Session> for crate::Session {
 
 #[cfg(feature = "embedded")]
 impl Session {
-    /// As [`Session::open`](crate::Session::open).
+    /// Blocking version of [`Session::open`](crate::Session::open).
     ///
     /// # Errors
-    /// As there.
+    ///
+    /// Returns the same errors as the async version.
     pub fn open(dir: impl AsRef<std::path::Path>) -> Result<Self> {
         block_on(crate::Session::open(dir)).map(Self::from)
     }
 
-    /// As [`Session::memory`](crate::Session::memory).
+    /// Blocking version of [`Session::memory`](crate::Session::memory).
     ///
     /// # Errors
-    /// As there.
+    ///
+    /// Returns the same errors as the async version.
     pub fn memory() -> Result<Self> {
         block_on(crate::Session::memory()).map(Self::from)
     }
@@ -71,17 +73,18 @@ impl Session {
 
 #[cfg(feature = "cluster")]
 impl Session {
-    /// As [`Session::connect`](crate::Session::connect).
+    /// Blocking version of [`Session::connect`](crate::Session::connect).
     ///
     /// # Errors
-    /// As there.
+    ///
+    /// Returns the same errors as the async version.
     pub fn connect<A: AsRef<str>>(nodes: impl IntoIterator<Item = A>) -> Result<Self> {
         block_on(crate::Session::connect(nodes)).map(Self::from)
     }
 }
 
 impl Session {
-    /// Begins a session with settings: `Session::build(|builder| builder.keyspace("app").memory())`.
+    /// Creates a session with custom settings.
     ///
     /// ```
     /// use helenus_driver::blocking::Session;
@@ -91,18 +94,19 @@ impl Session {
     /// ```
     ///
     /// # Errors
-    /// Those of the way to begin it that was chosen.
-    pub fn build<F>(begin: impl FnOnce(SessionBuilder) -> F) -> Result<Self>
+    /// Returns the error of the builder method that `open` calls.
+    pub fn build<F>(open: impl FnOnce(SessionBuilder) -> F) -> Result<Self>
     where
         F: Future<Output = Result<crate::Session>>,
     {
-        block_on(begin(crate::Session::builder())).map(Self::from)
+        block_on(open(crate::Session::builder())).map(Self::from)
     }
 
-    /// As [`Session::query`](crate::Session::query).
+    /// Blocking version of [`Session::query`](crate::Session::query).
     ///
     /// # Errors
-    /// See [`ErrorKind`](crate::ErrorKind).
+    ///
+    /// Returns the same errors as the async version.
     pub fn query(
         &self,
         statement: impl Into<Statement>,
@@ -111,26 +115,29 @@ impl Session {
         block_on(self.session.query(statement, values))
     }
 
-    /// As [`Session::prepare`](crate::Session::prepare).
+    /// Blocking version of [`Session::prepare`](crate::Session::prepare).
     ///
     /// # Errors
-    /// See [`ErrorKind`](crate::ErrorKind).
+    ///
+    /// Returns the same errors as the async version.
     pub fn prepare(&self, statement: impl Into<Statement>) -> Result<Prepared> {
         block_on(self.session.prepare(statement))
     }
 
-    /// As [`Session::execute`](crate::Session::execute).
+    /// Blocking version of [`Session::execute`](crate::Session::execute).
     ///
     /// # Errors
-    /// See [`ErrorKind`](crate::ErrorKind).
+    ///
+    /// Returns the same errors as the async version.
     pub fn execute(&self, prepared: &Prepared, values: impl SerializeRow) -> Result<Rows> {
         block_on(self.session.execute(prepared, values))
     }
 
-    /// As [`Session::execute_page`](crate::Session::execute_page).
+    /// Blocking version of [`Session::execute_page`](crate::Session::execute_page).
     ///
     /// # Errors
-    /// See [`ErrorKind`](crate::ErrorKind).
+    ///
+    /// Returns the same errors as the async version.
     pub fn execute_page(
         &self,
         prepared: &Prepared,
@@ -140,18 +147,20 @@ impl Session {
         block_on(self.session.execute_page(prepared, values, state))
     }
 
-    /// As [`Session::stream`](crate::Session::stream).
+    /// Blocking version of [`Session::stream`](crate::Session::stream).
     ///
     /// # Errors
-    /// See [`ErrorKind`](crate::ErrorKind).
+    ///
+    /// Returns the same errors as the async version.
     pub fn stream(&self, prepared: &Prepared, values: impl SerializeRow) -> Result<Pages> {
         self.session.stream(prepared, values).map(Pages)
     }
 
-    /// As [`Session::query_stream`](crate::Session::query_stream).
+    /// Blocking version of [`Session::query_stream`](crate::Session::query_stream).
     ///
     /// # Errors
-    /// See [`ErrorKind`](crate::ErrorKind).
+    ///
+    /// Returns the same errors as the async version.
     pub fn query_stream(
         &self,
         statement: impl Into<Statement>,
@@ -160,45 +169,49 @@ impl Session {
         block_on(self.session.query_stream(statement, values)).map(Pages)
     }
 
-    /// As [`Session::batch`](crate::Session::batch).
+    /// Blocking version of [`Session::batch`](crate::Session::batch).
     ///
     /// # Errors
-    /// See [`ErrorKind`](crate::ErrorKind).
+    ///
+    /// Returns the same errors as the async version.
     pub fn batch(&self, batch: &Batch) -> Result<Rows> {
         block_on(self.session.batch(batch))
     }
 
-    /// As [`Session::schema`](crate::Session::schema).
+    /// Blocking version of [`Session::schema`](crate::Session::schema).
     ///
     /// # Errors
-    /// See [`ErrorKind`](crate::ErrorKind).
+    ///
+    /// Returns the same errors as the async version.
     pub fn schema(&self) -> Result<Schema> {
         block_on(self.session.schema())
     }
 
-    /// As [`Session::use_keyspace`](crate::Session::use_keyspace).
+    /// Blocking version of [`Session::use_keyspace`](crate::Session::use_keyspace).
     ///
     /// # Errors
-    /// See [`ErrorKind`](crate::ErrorKind).
+    ///
+    /// Returns the same errors as the async version.
     pub fn use_keyspace(&self, keyspace: &str) -> Result<()> {
         block_on(self.session.use_keyspace(keyspace))
     }
 
-    /// As [`Session::close`](crate::Session::close).
+    /// Blocking version of [`Session::close`](crate::Session::close).
     ///
     /// # Errors
-    /// As there.
+    ///
+    /// Returns the same errors as the async version.
     pub fn close(self) -> Result<()> {
         block_on(self.session.close())
     }
 }
 
-/// The pages of a result, each asked for when it is its turn.
+/// An iterator over the pages of a result. Pages are fetched on demand.
 #[derive(Debug)]
 pub struct Pages(crate::Pages);
 
 impl Pages {
-    /// The rows of the pages, one by one.
+    /// Converts this into an iterator over individual rows.
     #[must_use]
     pub fn rows<R: for<'a> DeserializeRow<'a, 'a>>(self) -> RowIter<R> {
         RowIter(self.0.rows())
@@ -213,7 +226,7 @@ impl Iterator for Pages {
     }
 }
 
-/// The rows of a result.
+/// An iterator over the rows of a result.
 #[derive(Debug)]
 pub struct RowIter<R>(crate::RowStream<R>);
 

@@ -1,4 +1,4 @@
-//! Values, serialized for the markers of one statement.
+//! Serialized values for a statement's bind markers.
 
 use scylla_cql_core::serialize::row::RowSerializationContext;
 use scylla_cql_core::serialize::writers::RowWriter;
@@ -6,29 +6,30 @@ use scylla_cql_core::serialize::writers::RowWriter;
 use crate::error::{Error, ErrorKind, Result};
 use crate::{ColumnSpec, SerializeRow};
 
-/// Room for the values of an ordinary statement, so that the buffer does not grow step by step.
-const VALUES_BYTES: usize = 128;
+/// Initial buffer capacity, enough for a typical statement without reallocation.
+const INITIAL_CAPACITY: usize = 128;
 
-/// Values as the protocol's \[value\]s, one after another.
+/// A sequence of native protocol \[value\]s.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Bound {
+pub(crate) struct BoundValues {
     count: u16,
     bytes: Vec<u8>,
 }
 
-impl Bound {
+impl BoundValues {
     pub(crate) fn new(markers: &[ColumnSpec<'_>], values: &impl SerializeRow) -> Result<Self> {
-        let mut bytes = Vec::with_capacity(VALUES_BYTES);
+        let mut bytes = Vec::with_capacity(INITIAL_CAPACITY);
         let mut writer = RowWriter::new(&mut bytes);
         values
             .serialize(&RowSerializationContext::from_specs(markers), &mut writer)
-            .map_err(Error::values)?;
-        let count = u16::try_from(writer.value_count())
-            .map_err(|_| Error::new(ErrorKind::Invalid, "a statement has at most 65535 values"))?;
+            .map_err(Error::serialization)?;
+        let count = u16::try_from(writer.value_count()).map_err(|_| {
+            Error::new(ErrorKind::Invalid, "a statement can have at most 65535 values")
+        })?;
         Ok(Self { count, bytes })
     }
 
-    /// The values for the node inside this process.
+    /// Returns the values in the form that the embedded node accepts.
     #[cfg(feature = "embedded")]
     pub(crate) fn values(&self) -> Result<cql_lite::wire::Values<'_>> {
         cql_lite::wire::Values::serialized(self.count, &self.bytes)
@@ -36,9 +37,9 @@ impl Bound {
     }
 }
 
-/// Bound values as values to be bound again, unchanged: what the network driver takes.
+/// Passes the already serialized values to the network driver unchanged.
 #[cfg(feature = "cluster")]
-impl SerializeRow for Bound {
+impl SerializeRow for BoundValues {
     fn serialize(
         &self,
         _context: &RowSerializationContext<'_>,

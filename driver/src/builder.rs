@@ -1,10 +1,10 @@
-//! What holds for a whole session, and the ways to begin one.
+//! Session configuration and construction.
 
 use crate::error::Result;
 use crate::options::{Options, option_methods};
 use crate::session::Session;
 
-/// What holds for a whole session; a statement may say otherwise for itself.
+/// Builds a [`Session`]. Its options are defaults that individual statements can override.
 ///
 /// ```
 /// # helenus_driver::wait(async {
@@ -33,7 +33,7 @@ pub struct SessionBuilder {
 }
 
 impl SessionBuilder {
-    /// The keyspace of names without one, as `USE` chooses it; it must exist.
+    /// Sets the default keyspace, like `USE`. The keyspace must exist.
     #[must_use]
     pub fn keyspace(mut self, name: impl Into<String>) -> Self {
         self.keyspace = Some(name.into());
@@ -42,7 +42,7 @@ impl SessionBuilder {
 
     option_methods!(options);
 
-    async fn settle(self, session: Session) -> Result<Session> {
+    async fn apply_keyspace(self, session: Session) -> Result<Session> {
         if let Some(keyspace) = &self.keyspace {
             session.use_keyspace(keyspace).await?;
         }
@@ -52,56 +52,59 @@ impl SessionBuilder {
 
 #[cfg(feature = "embedded")]
 impl SessionBuilder {
-    /// How the node inside this process is configured: memory, durability and the like. What
-    /// concerns the network has no meaning there.
+    /// Sets the embedded node's configuration, such as memory limits and durability. Network
+    /// settings are ignored.
     #[must_use]
     pub fn config(mut self, config: helenus_common::config::Config) -> Self {
         self.config = config;
         self
     }
 
-    /// Opens the data directory `dir`: [`Session::open`].
+    /// Opens the data directory `dir`. See [`Session::open`].
     ///
     /// # Errors
-    /// As [`Session::open`], and if there is no such keyspace.
+    ///
+    /// Fails like [`Session::open`], or if the default keyspace does not exist.
     pub async fn open(self, dir: impl AsRef<std::path::Path>) -> Result<Session> {
         let data_dir = dir.as_ref().to_path_buf();
         let config = helenus_common::config::Config { data_dir, ..self.config.clone() };
         let embedded = crate::embedded::open(config).await?;
         let session = Session::embedded(embedded, self.options);
-        self.settle(session).await
+        self.apply_keyspace(session).await
     }
 
-    /// Opens a database in memory: [`Session::memory`].
+    /// Opens an in-memory database. See [`Session::memory`].
     ///
     /// # Errors
-    /// As [`Session::memory`], and if there is no such keyspace.
+    ///
+    /// Fails like [`Session::memory`], or if the default keyspace does not exist.
     pub async fn memory(self) -> Result<Session> {
         let session = Session::embedded(crate::embedded::open_memory()?, self.options);
-        self.settle(session).await
+        self.apply_keyspace(session).await
     }
 }
 
 #[cfg(feature = "cluster")]
 impl SessionBuilder {
-    /// Who asks, where the cluster wants to know.
+    /// Sets the credentials for password authentication.
     #[must_use]
     pub fn user(mut self, name: impl Into<String>, password: impl Into<String>) -> Self {
         self.user = Some((name.into(), password.into()));
         self
     }
 
-    /// The data centre whose nodes are asked; all if nobody says.
+    /// Sets the preferred data center. By default, nodes in all data centers are used.
     #[must_use]
     pub fn datacenter(mut self, name: impl Into<String>) -> Self {
         self.datacenter = Some(name.into());
         self
     }
 
-    /// Connects to a cluster: [`Session::connect`].
+    /// Connects to a cluster. See [`Session::connect`].
     ///
     /// # Errors
-    /// As [`Session::connect`], and if there is no such keyspace.
+    ///
+    /// Fails like [`Session::connect`], or if the default keyspace does not exist.
     pub async fn connect<A: AsRef<str>>(
         self,
         nodes: impl IntoIterator<Item = A>,
@@ -109,6 +112,6 @@ impl SessionBuilder {
         let nodes: Vec<String> = nodes.into_iter().map(|node| node.as_ref().to_owned()).collect();
         let cluster = crate::cluster::Cluster::connect(&self, &nodes).await?;
         let session = Session::cluster(cluster, self.options);
-        self.settle(session).await
+        self.apply_keyspace(session).await
     }
 }

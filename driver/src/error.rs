@@ -1,13 +1,13 @@
-//! What can go wrong, by what to do next.
+//! Error types, classified by how the caller should react.
 
 use std::error::Error as StdError;
 use std::fmt;
 
-/// The result of everything here.
+/// A `Result` whose error type is [`Error`].
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// What went wrong. [`Error::kind`] says what to do; the text says what was being done to what;
-/// [`Error::code`] is the node's own code, if the node refused.
+/// An error from a session. [`Error::kind`] classifies it, the message describes the failed
+/// operation, and [`Error::code`] is the protocol error code if a node rejected the request.
 ///
 /// ```
 /// # helenus_driver::doc(|session| async move {
@@ -28,36 +28,37 @@ struct Inner {
     source: Option<Box<dyn StdError + Send + Sync>>,
 }
 
-/// What to do about an [`Error`].
+/// The category of an [`Error`], which indicates how to handle it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// The statement, a value or an option is wrong: correct the program.
+    /// The statement, a value or an option is invalid. Retrying will not help.
     Invalid,
-    /// What is to be created is there already.
+    /// The object being created already exists.
     AlreadyExists,
-    /// The user is not known, or may not do this.
+    /// Authentication failed, or the user lacks permission.
     Unauthorized,
-    /// Nothing was done, for now: nodes are down, too busy or still starting. Try again later.
+    /// The request was not executed because nodes are down, overloaded or starting. Retry later.
     Unavailable,
-    /// No answer in time. A write may have been made or not: make it again if that does no harm.
+    /// No response arrived in time. A write may have been applied, so retry only if it is
+    /// idempotent.
     Timeout,
-    /// The node or the cluster failed to do it; its log has the cause.
+    /// The node or cluster failed to execute the request. See the server log for the cause.
     Failed,
-    /// The rows are not of the type that was asked for: correct the program or the schema.
+    /// The rows do not match the requested Rust type.
     Mismatch,
-    /// The data directory belongs to a running process, which the message names: end that one,
-    /// or connect to it.
+    /// The data directory is locked by the process that the message names. Stop it or connect to
+    /// it.
     InUse,
-    /// The data directory is damaged, newer than this program, or its disk fails.
+    /// The data directory is corrupt or has a newer format, or an I/O error occurred.
     Storage,
-    /// The session has been closed: open another.
+    /// The session has been closed.
     Closed,
 }
 
 impl ErrorKind {
-    /// The kind of one of the native protocol's error codes.
-    pub(crate) fn of_code(code: i32) -> Self {
+    /// Maps a native protocol error code to its category.
+    pub(crate) fn from_code(code: i32) -> Self {
         match code {
             0x0100 | 0x2100 => ErrorKind::Unauthorized,
             0x1000..=0x1002 => ErrorKind::Unavailable,
@@ -70,20 +71,20 @@ impl ErrorKind {
 }
 
 impl Error {
-    /// What to do about it.
+    /// Returns the error's category.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         self.0.kind
     }
 
-    /// The native protocol's code, if a node refused: 0x2200 for an invalid statement, for
-    /// example.
+    /// Returns the native protocol error code if a node rejected the request, for example 0x2200
+    /// for an invalid statement.
     #[must_use]
     pub fn code(&self) -> Option<i32> {
         self.0.code
     }
 
-    /// What happened, in the node's own words if a node refused.
+    /// Returns the error message. For a server error, this is the node's message.
     #[must_use]
     pub fn message(&self) -> &str {
         &self.0.message
@@ -93,12 +94,12 @@ impl Error {
         Self(Box::new(Inner { kind, code: None, message: message.into(), source: None }))
     }
 
-    pub(crate) fn coded(code: i32, message: impl Into<String>) -> Self {
-        let kind = ErrorKind::of_code(code);
+    pub(crate) fn from_server(code: i32, message: impl Into<String>) -> Self {
+        let kind = ErrorKind::from_code(code);
         Self(Box::new(Inner { kind, code: Some(code), message: message.into(), source: None }))
     }
 
-    pub(crate) fn caused(
+    pub(crate) fn with_source(
         kind: ErrorKind,
         message: impl Into<String>,
         source: impl StdError + Send + Sync + 'static,
@@ -107,29 +108,32 @@ impl Error {
         Self(Box::new(Inner { kind, code: None, message: message.into(), source }))
     }
 
-    pub(crate) fn values(error: scylla_cql_core::serialize::SerializationError) -> Self {
-        let message = format!("the values do not fit the statement: {}", chain(&error));
-        Self::caused(ErrorKind::Invalid, message, error)
+    pub(crate) fn serialization(error: scylla_cql_core::serialize::SerializationError) -> Self {
+        let message = format!(
+            "the values do not match the statement's bind markers: {}",
+            format_chain(&error)
+        );
+        Self::with_source(ErrorKind::Invalid, message, error)
     }
 
     pub(crate) fn mismatch(error: impl StdError + Send + Sync + 'static) -> Self {
-        let message = format!("the rows are not of the type asked for: {}", chain(&error));
-        Self::caused(ErrorKind::Mismatch, message, error)
+        let message = format!("the rows do not match the requested type: {}", format_chain(&error));
+        Self::with_source(ErrorKind::Mismatch, message, error)
     }
 
     #[cfg(all(feature = "embedded", feature = "cluster"))]
-    pub(crate) fn elsewhere() -> Self {
-        let message = "the statement was prepared by another session: prepare it with this one";
+    pub(crate) fn foreign_statement() -> Self {
+        let message = "the statement was prepared by another session; prepare it with this one";
         Self::new(ErrorKind::Invalid, message)
     }
 
-    pub(crate) fn timeout(after: std::time::Duration) -> Self {
-        Self::new(ErrorKind::Timeout, format!("no answer within {after:?}"))
+    pub(crate) fn timeout(timeout: std::time::Duration) -> Self {
+        Self::new(ErrorKind::Timeout, format!("request timed out after {timeout:?}"))
     }
 }
 
-/// An error with what caused it, in one line.
-fn chain(error: &dyn StdError) -> String {
+/// Formats an error and its chain of sources on one line.
+fn format_chain(error: &dyn StdError) -> String {
     let mut text = error.to_string();
     let mut next = error.source();
     while let Some(cause) = next {

@@ -1,5 +1,5 @@
-//! Helenus for Rust programs: a wide-column database inside the program, without a server, or a
-//! cluster over the network, behind one API.
+//! The Helenus driver for Rust: one API for an embedded, in-process database and for a cluster over
+//! the network.
 //!
 //! ```standalone_crate
 //! fn main() -> helenus_driver::Result<()> {
@@ -18,31 +18,31 @@
 //! }
 //! ```
 //!
-//! From a checkout of Helenus: `cargo add helenus-driver --path helenus/driver`.
+//! To depend on a checkout of Helenus: `cargo add helenus-driver --path helenus/driver`.
 //!
-//! # From one file to many machines
+//! # Embedded or clustered
 //!
-//! Only the line that begins the session changes; statements, types and errors stay as they are.
+//! Only the call that creates the session differs; statements, types and errors are the same.
 //!
 //! ```no_run
 //! # helenus_driver::wait(async {
 //! use helenus_driver::Session;
 //!
 //! let session = Session::memory().await?;                     // in a test
-//! let session = Session::open("./data").await?;               // inside the program
+//! let session = Session::open("./data").await?;               // embedded
 //! let session = Session::connect(["db1.example:9042"]).await?; // a cluster
 //! # helenus_driver::Result::Ok(()) }).unwrap();
 //! ```
 //!
-//! A program without async uses [`blocking::Session`], with the same methods. An embedded session
-//! needs no particular runtime, and what a node has in memory is answered on the calling thread; a
-//! connected session uses the tokio that it is opened in, or starts one of its own.
+//! Synchronous programs use [`blocking::Session`], which has the same methods. An embedded session
+//! works with any executor and serves in-memory data on the calling thread. A cluster session uses
+//! the current tokio runtime, or starts its own if there is none.
 //!
 //! # Features
 //!
-//! | feature | what it brings |
+//! | feature | enables |
 //! | --- | --- |
-//! | `embedded` (default) | [`Session::open`] and [`Session::memory`]: the database, without its command line |
+//! | `embedded` (default) | [`Session::open`] and [`Session::memory`]: the embedded database, without the CLI |
 //! | `cluster` (default) | [`Session::connect`]: the network driver (the `scylla` crate) |
 //!
 //! # Types
@@ -58,14 +58,14 @@
 //! | `uuid`, `timeuuid`, `inet` | [`Uuid`], [`CqlTimeuuid`](value::CqlTimeuuid), [`std::net::IpAddr`] |
 //! | `list`, `set`, `map`, `tuple`, `vector` | `Vec`, `HashSet` and `BTreeSet`, `HashMap` and `BTreeMap`, tuples, `Vec` |
 //! | a user-defined type | a struct that derives [`SerializeValue`](macro@SerializeValue) and [`DeserializeValue`](macro@DeserializeValue) |
-//! | null; not set | `None`; [`MaybeUnset::Unset`] |
+//! | null; unset | `None`; [`MaybeUnset::Unset`] |
 //! | a list with null elements, such as `ttl(map)` | `Vec<Option<T>>` |
 //! | anything else | [`CqlValue`](value::CqlValue) |
 //!
-//! The derives say where they find this crate: `#[scylla(crate = helenus_driver)]`.
+//! The derive macros need the path of this crate: `#[scylla(crate = helenus_driver)]`.
 
 #[cfg(not(any(feature = "embedded", feature = "cluster")))]
-compile_error!("helenus-driver needs the feature `embedded`, or `cluster`, or both");
+compile_error!("helenus-driver requires at least one of the features `embedded` and `cluster`");
 
 mod batch;
 pub mod blocking;
@@ -106,7 +106,7 @@ pub use scylla_cql_core::{DeserializeRow, DeserializeValue, SerializeRow, Serial
 pub use uuid::Uuid;
 
 pub mod value {
-    //! Values of the types that Rust has no type of its own for.
+    //! CQL value types that have no equivalent in the standard library.
     pub use scylla_cql_core::value::{
         Counter, CqlDate, CqlDecimal, CqlDecimalBorrowed, CqlDuration, CqlTime, CqlTimestamp,
         CqlTimeuuid, CqlValue, CqlVarint, CqlVarintBorrowed, Emptiable, MaybeEmpty, MaybeUnset,
@@ -115,7 +115,7 @@ pub mod value {
 }
 
 pub mod serialize {
-    //! What it takes to bind a type of one's own without a derive.
+    //! Types for implementing serialization by hand.
     pub use scylla_cql_core::serialize::SerializationError;
     pub use scylla_cql_core::serialize::row::RowSerializationContext;
     pub use scylla_cql_core::serialize::writers::{
@@ -124,7 +124,7 @@ pub mod serialize {
 }
 
 pub mod deserialize {
-    //! What it takes to read a type of one's own without a derive.
+    //! Types for implementing deserialization by hand.
     pub use scylla_cql_core::deserialize::row::{ColumnIterator, RawColumn};
     pub use scylla_cql_core::deserialize::{DeserializationError, FrameSlice, TypeCheckError};
 }
@@ -135,12 +135,13 @@ pub use scylla_cql_core::_macro_internal;
 #[doc(hidden)]
 pub use helenus_platform::runtime::block_on as wait;
 
-/// A session for an example, with a table `app.todo (id int PRIMARY KEY, what text)`.
+/// Runs a doc test with an in-memory session that has the table `app.todo (id int PRIMARY KEY, what
+/// text)`.
 #[cfg(feature = "embedded")]
 #[doc(hidden)]
-#[expect(clippy::expect_used, reason = "an example fails by panicking")]
+#[expect(clippy::expect_used, reason = "doc tests report failure by panicking")]
 pub fn doc<F: Future<Output = Result<()>>>(example: impl FnOnce(Session) -> F) {
-    let done = wait(async {
+    let result = wait(async {
         let session = Session::memory().await?;
         let keyspace = "CREATE KEYSPACE app WITH replication = \
                         {'class': 'SimpleStrategy', 'replication_factor': 1}";
@@ -148,5 +149,5 @@ pub fn doc<F: Future<Output = Result<()>>>(example: impl FnOnce(Session) -> F) {
         session.query("CREATE TABLE app.todo (id int PRIMARY KEY, what text)", ()).await?;
         example(session).await
     });
-    done.expect("the example failed");
+    result.expect("the example failed");
 }

@@ -1,15 +1,15 @@
-//! How a statement is executed: what a statement says itself, what the session says for all.
+//! Execution options: per-statement overrides and session defaults.
 
 use std::time::Duration;
 
 use crate::{Consistency, SerialConsistency};
 
-/// Rows of a page where nobody says otherwise, as Cassandra's drivers have it.
-pub(crate) const PAGE_ROWS_DEFAULT: u32 = 5_000;
-/// How long a request may take where nobody says otherwise.
-pub(crate) const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
+/// The default page size in rows, as in Cassandra's drivers.
+pub(crate) const DEFAULT_PAGE_SIZE: u32 = 5_000;
+/// The default request timeout.
+pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What a statement says; the rest is the session's.
+/// The options set on a statement or session. Unset ones fall back to the next level.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Options {
     pub(crate) consistency: Option<Consistency>,
@@ -20,25 +20,28 @@ pub(crate) struct Options {
     pub(crate) idempotent: bool,
 }
 
-/// Everything settled.
+/// The effective options of a request, with all defaults applied.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Settled {
+pub(crate) struct ResolvedOptions {
     pub(crate) consistency: Consistency,
     pub(crate) serial_consistency: SerialConsistency,
     pub(crate) timeout: Option<Duration>,
-    /// Rows; positive.
+    /// Rows per page; always positive.
     pub(crate) page_size: i32,
     pub(crate) timestamp: Option<i64>,
-    #[cfg_attr(not(feature = "cluster"), expect(dead_code, reason = "only a network retries"))]
+    #[cfg_attr(
+        not(feature = "cluster"),
+        expect(dead_code, reason = "only the cluster backend retries")
+    )]
     pub(crate) idempotent: bool,
 }
 
 impl Options {
-    /// These options, and those of `session` where these say nothing.
-    pub(crate) fn settle(&self, session: &Options) -> Settled {
-        let timeout = self.timeout.or(session.timeout).unwrap_or(Some(TIMEOUT_DEFAULT));
-        let page_size = self.page_size.or(session.page_size).unwrap_or(PAGE_ROWS_DEFAULT);
-        Settled {
+    /// Fills unset options from `session`, then from the built-in defaults.
+    pub(crate) fn resolve(&self, session: &Options) -> ResolvedOptions {
+        let timeout = self.timeout.or(session.timeout).unwrap_or(Some(DEFAULT_TIMEOUT));
+        let page_size = self.page_size.or(session.page_size).unwrap_or(DEFAULT_PAGE_SIZE);
+        ResolvedOptions {
             consistency: self
                 .consistency
                 .or(session.consistency)
@@ -55,51 +58,51 @@ impl Options {
     }
 }
 
-/// The methods that set options, the same on everything that has some. `$options` is where the
-/// [`Options`] stand.
+/// Defines the option setters shared by statements, batches and the session builder. `$options` is
+/// the path of the [`Options`] field.
 macro_rules! option_methods {
     ($($options:ident).+) => {
-        /// How many replicas must answer; [`LocalQuorum`](crate::Consistency::LocalQuorum) if nobody says.
+        /// Sets the consistency level. The default is
+        /// [`LocalQuorum`](crate::Consistency::LocalQuorum).
         #[must_use]
         pub fn consistency(mut self, level: $crate::Consistency) -> Self {
             self.$($options).+.consistency = Some(level);
             self
         }
 
-        /// The level of the conditional part of a conditional statement;
-        /// [`SerialConsistency::LocalSerial`](crate::SerialConsistency::LocalSerial) if nobody says.
+        /// Sets the serial consistency level for conditional statements. The default is
+        /// [`SerialConsistency::LocalSerial`](crate::SerialConsistency::LocalSerial).
         #[must_use]
         pub fn serial_consistency(mut self, level: $crate::SerialConsistency) -> Self {
             self.$($options).+.serial_consistency = Some(level);
             self
         }
 
-        /// How long to wait for an answer, per page; 30 seconds if nobody says, `None` for ever.
-        /// Past it comes [`ErrorKind::Timeout`](crate::ErrorKind::Timeout): a write may have been
-        /// made all the same.
+        /// Sets the timeout for each page. The default is 30 seconds, and `None` disables it. After
+        /// [`ErrorKind::Timeout`](crate::ErrorKind::Timeout), a write may still have been applied.
         #[must_use]
         pub fn timeout(mut self, timeout: impl Into<Option<std::time::Duration>>) -> Self {
             self.$($options).+.timeout = Some(timeout.into());
             self
         }
 
-        /// Most rows of a page, at least 1; 5000 if nobody says.
+        /// Sets the maximum number of rows per page (at least 1). The default is 5000.
         #[must_use]
         pub fn page_size(mut self, rows: u32) -> Self {
             self.$($options).+.page_size = Some(rows.max(1));
             self
         }
 
-        /// The timestamp of writes that do not say `USING TIMESTAMP`, in microseconds since the
-        /// epoch; the node's clock if nobody says.
+        /// Sets the timestamp of writes without `USING TIMESTAMP`, in microseconds since the epoch.
+        /// By default the node's clock is used.
         #[must_use]
         pub fn timestamp(mut self, micros: i64) -> Self {
             self.$($options).+.timestamp = Some(micros);
             self
         }
 
-        /// Says that executing it twice does no more than once, so that it may be tried again on
-        /// another node after a failure that leaves open whether it was executed.
+        /// Marks the statement as idempotent, so that it may be retried on another node after a
+        /// failure with an unknown outcome.
         #[must_use]
         pub fn idempotent(mut self, idempotent: bool) -> Self {
             self.$($options).+.idempotent = idempotent;

@@ -1,4 +1,4 @@
-//! What a statement answers: rows, read as the caller's own types.
+//! Query results and their deserialization into Rust types.
 
 use std::fmt;
 use std::slice;
@@ -15,10 +15,10 @@ use scylla_cql_core::deserialize::result::TypedRowIterator;
 use crate::error::{Error, ErrorKind, Result};
 use crate::{ColumnSpec, DeserializeRow};
 
-/// The rows that a statement answered; none for statements that answer none.
+/// The rows returned by a statement. Empty if the statement returns no rows.
 ///
-/// A row is read as a tuple, in the order of the columns, or as a struct that derives
-/// [`DeserializeRow`](macro@crate::DeserializeRow), by name.
+/// A row deserializes into a tuple by column position, or by column name into a struct that derives
+/// [`DeserializeRow`](macro@crate::DeserializeRow).
 ///
 /// ```
 /// # helenus_driver::doc(|session| async move {
@@ -47,49 +47,49 @@ pub struct Rows {
     more: Vec<Page>,
 }
 
-/// One answer of a node.
+/// One page of a result.
 #[derive(Debug, Default)]
 pub(crate) struct Page {
-    pub(crate) body: Body,
+    pub(crate) body: PageBody,
     pub(crate) warnings: Vec<String>,
     pub(crate) next: Option<PagingState>,
 }
 
-/// The rows of one answer.
+/// The rows of one page.
 #[derive(Default)]
-pub(crate) enum Body {
+pub(crate) enum PageBody {
     #[default]
-    Nothing,
+    Empty,
     #[cfg(feature = "embedded")]
     Cells { columns: Arc<[ColumnSpec<'static>]>, count: usize, cells: Bytes },
     #[cfg(feature = "cluster")]
     Cluster(Box<scylla::response::query_result::QueryRowsResult>),
 }
 
-impl fmt::Debug for Body {
+impl fmt::Debug for PageBody {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{} rows", self.len())
     }
 }
 
-impl Body {
+impl PageBody {
     fn len(&self) -> usize {
         match self {
-            Body::Nothing => 0,
+            PageBody::Empty => 0,
             #[cfg(feature = "embedded")]
-            Body::Cells { count, .. } => *count,
+            PageBody::Cells { count, .. } => *count,
             #[cfg(feature = "cluster")]
-            Body::Cluster(rows) => rows.rows_num(),
+            PageBody::Cluster(rows) => rows.rows_num(),
         }
     }
 
     fn columns(&self) -> &[ColumnSpec<'_>] {
         match self {
-            Body::Nothing => &[],
+            PageBody::Empty => &[],
             #[cfg(feature = "embedded")]
-            Body::Cells { columns, .. } => columns,
+            PageBody::Cells { columns, .. } => columns,
             #[cfg(feature = "cluster")]
-            Body::Cluster(rows) => rows.column_specs().as_slice(),
+            PageBody::Cluster(rows) => rows.column_specs().as_slice(),
         }
     }
 
@@ -97,32 +97,31 @@ impl Body {
         &'a self,
     ) -> Result<Option<TypedRowIterator<'a, 'a, R>>> {
         match self {
-            Body::Nothing => Ok(None),
+            PageBody::Empty => Ok(None),
             #[cfg(feature = "embedded")]
-            Body::Cells { columns, count, cells } => {
+            PageBody::Cells { columns, count, cells } => {
                 let raw = RawRowIterator::new(*count, columns, FrameSlice::new(cells));
                 TypedRowIterator::new(raw).map(Some).map_err(Error::mismatch)
             }
             #[cfg(feature = "cluster")]
-            Body::Cluster(rows) => rows.rows().map(Some).map_err(Error::mismatch),
+            PageBody::Cluster(rows) => rows.rows().map(Some).map_err(Error::mismatch),
         }
     }
 }
 
-/// Where the next page of a result begins: opaque bytes, which any node of the same cluster
-/// understands, for the same statement with the same values. They are no secret from the user
-/// whose result it is.
+/// An opaque position in a paged result. It is valid on any node of the same cluster, for the same
+/// statement and values, and is safe to expose to any user with access to the result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PagingState(Arc<[u8]>);
 
 impl PagingState {
-    /// The bytes, to be kept or sent along.
+    /// Returns the serialized state, for storage or transmission.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// The state with these bytes.
+    /// Restores a state from the output of [`Self::as_bytes`].
     pub fn from_bytes(bytes: impl Into<Arc<[u8]>>) -> Self {
         Self(bytes.into())
     }
@@ -133,8 +132,8 @@ impl Rows {
         Self { first, more: Vec::new() }
     }
 
-    /// Where the page after the last one begins.
-    pub(crate) fn next(&self) -> Option<&PagingState> {
+    /// Returns the paging state that follows the last page.
+    pub(crate) fn paging_state(&self) -> Option<&PagingState> {
         self.more.last().unwrap_or(&self.first).next.as_ref()
     }
 
@@ -146,73 +145,78 @@ impl Rows {
         std::iter::once(&self.first).chain(&self.more)
     }
 
-    /// How many rows there are.
+    /// Returns the number of rows.
     #[must_use]
     pub fn len(&self) -> usize {
         self.pages().map(|page| page.body.len()).sum()
     }
 
-    /// Whether there are none.
+    /// Returns `true` if there are no rows.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.pages().all(|page| page.body.len() == 0)
     }
 
-    /// Names and types of the columns.
+    /// Returns the names and types of the columns.
     #[must_use]
     pub fn columns(&self) -> &[ColumnSpec<'_>] {
         self.first.body.columns()
     }
 
-    /// What the nodes warn of.
+    /// Returns the warnings sent by the server.
     pub fn warnings(&self) -> impl Iterator<Item = &str> {
         self.pages().flat_map(|page| &page.warnings).map(String::as_str)
     }
 
-    /// The rows, each read when it is its turn. Text and blobs can be borrowed.
+    /// Returns an iterator that deserializes rows lazily. Text and blobs can be borrowed.
     ///
     /// # Errors
-    /// [`ErrorKind::Mismatch`] if the columns are not those of `R`; on a row if its content is not.
+    ///
+    /// [`ErrorKind::Mismatch`] if the columns do not match `R`. An item is an error if its row
+    /// cannot be deserialized.
     pub fn iter<'a, R: DeserializeRow<'a, 'a>>(&'a self) -> Result<RowIter<'a, R>> {
         Ok(RowIter { page: self.first.body.typed()?, more: self.more.iter() })
     }
 
-    /// The first row, if there is one.
+    /// Returns the first row, if any.
     ///
     /// # Errors
-    /// As [`Self::iter`].
+    ///
+    /// Fails like [`Self::iter`].
     pub fn first<'a, R: DeserializeRow<'a, 'a>>(&'a self) -> Result<Option<R>> {
         self.iter()?.next().transpose()
     }
 
-    /// The only row.
+    /// Returns the only row.
     ///
     /// # Errors
-    /// As [`Self::iter`], and [`ErrorKind::Mismatch`] if there is none or more than one.
+    ///
+    /// Fails like [`Self::iter`], or with [`ErrorKind::Mismatch`] unless there is exactly one row.
     pub fn one<'a, R: DeserializeRow<'a, 'a>>(&'a self) -> Result<R> {
         match (self.len(), self.first()?) {
             (1, Some(row)) => Ok(row),
             (rows, _) => {
-                let message = format!("one row was expected, the statement answered {rows}");
+                let message = format!("expected exactly one row, found {rows}");
                 Err(Error::new(ErrorKind::Mismatch, message))
             }
         }
     }
 
-    /// All rows.
+    /// Collects all rows into a vector.
     ///
     /// # Errors
-    /// As [`Self::iter`].
+    ///
+    /// Fails like [`Self::iter`].
     pub fn to_vec<'a, R: DeserializeRow<'a, 'a>>(&'a self) -> Result<Vec<R>> {
-        let mut all = Vec::with_capacity(self.len());
+        let mut rows = Vec::with_capacity(self.len());
         for row in self.iter()? {
-            all.push(row?);
+            rows.push(row?);
         }
-        Ok(all)
+        Ok(rows)
     }
 
-    /// Whether a conditional statement was applied. If it was not, the row says why: it has the
-    /// values that the condition met, beside `[applied]`.
+    /// Returns whether a conditional statement was applied. If it was not, the row also contains
+    /// the current values of the columns in the condition.
     ///
     /// ```
     /// # helenus_driver::doc(|session| async move {
@@ -226,7 +230,7 @@ impl Rows {
     /// [`ErrorKind::Mismatch`] if the statement had no condition.
     pub fn applied(&self) -> Result<bool> {
         let unconditional = || {
-            let message = "the statement has no IF, so it does not say whether it was applied";
+            let message = "the result has no [applied] column: the statement is not conditional";
             Error::new(ErrorKind::Mismatch, message)
         };
         if self.columns().first().is_none_or(|column| column.name() != "[applied]") {
@@ -237,7 +241,7 @@ impl Rows {
     }
 }
 
-/// The first column of a conditional statement's answer, whatever the others are.
+/// The `[applied]` column of a conditional statement's result. Other columns are ignored.
 struct Applied(bool);
 
 impl<'f, 'm> DeserializeRow<'f, 'm> for Applied {

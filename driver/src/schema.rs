@@ -1,14 +1,14 @@
-//! The schema as the node describes it in `system_schema`.
+//! Schema metadata, read from `system_schema`.
 
 use std::collections::BTreeMap;
 
 use crate::error::Result;
 use crate::session::Session;
 
-/// Keyspaces, tables, columns and types at one moment.
+/// A snapshot of keyspaces, tables, columns and types.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Schema {
-    /// The keyspaces by name, the system's own among them.
+    /// The keyspaces by name, including system keyspaces.
     pub keyspaces: BTreeMap<String, Keyspace>,
 }
 
@@ -16,15 +16,15 @@ pub struct Schema {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Keyspace {
-    /// Its name.
+    /// The keyspace name.
     pub name: String,
-    /// How it is replicated, `class` among the options.
+    /// The replication options, including `class`.
     pub replication: BTreeMap<String, String>,
     /// Whether writes go through the commit log.
     pub durable_writes: bool,
     /// The tables by name.
     pub tables: BTreeMap<String, Table>,
-    /// The user-defined types by name: the names and types of their fields, in order.
+    /// The user-defined types by name, each with its field names and types in order.
     pub types: BTreeMap<String, Vec<(String, String)>>,
 }
 
@@ -32,13 +32,13 @@ pub struct Keyspace {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Table {
-    /// Its keyspace.
+    /// The keyspace name.
     pub keyspace: String,
-    /// Its name.
+    /// The table name.
     pub name: String,
-    /// What its owner wrote about it.
+    /// The table's `comment` option.
     pub comment: String,
-    /// The columns: partition key, clustering key, then the others by name.
+    /// The columns: partition key, clustering columns, then the rest by name.
     pub columns: Vec<Column>,
 }
 
@@ -46,37 +46,37 @@ pub struct Table {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Column {
-    /// Its name.
+    /// The column name.
     pub name: String,
-    /// What part of a row it is.
+    /// The column's role in the table.
     pub kind: ColumnKind,
-    /// Its type in CQL, `list<text>` for example.
+    /// The CQL type, for example `list<text>`.
     pub cql_type: String,
-    /// Whether a clustering column sorts its rows the other way round.
+    /// Whether this is a clustering column in descending order.
     pub descending: bool,
 }
 
-/// What part of a row a column is.
+/// The role of a column in its table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ColumnKind {
-    /// Part of what decides where the row is.
+    /// A partition key column.
     PartitionKey,
-    /// Part of what orders the rows of a partition.
+    /// A clustering column.
     Clustering,
-    /// A value that all rows of a partition share.
+    /// A static column, shared by all rows of a partition.
     Static,
-    /// A value of the row.
+    /// A regular column.
     Regular,
 }
 
 impl Schema {
-    /// A keyspace.
+    /// Returns the keyspace called `name`.
     #[must_use]
     pub fn keyspace(&self, name: &str) -> Option<&Keyspace> {
         self.keyspaces.get(name)
     }
 
-    /// A table.
+    /// Returns the table called `name` in `keyspace`.
     #[must_use]
     pub fn table(&self, keyspace: &str, name: &str) -> Option<&Table> {
         self.keyspace(keyspace)?.tables.get(name)
@@ -148,18 +148,18 @@ impl Schema {
 }
 
 impl Table {
-    /// A column.
+    /// Returns the column called `name`.
     #[must_use]
     pub fn column(&self, name: &str) -> Option<&Column> {
         self.columns.iter().find(|column| column.name == name)
     }
 
-    /// The columns that decide where a row is.
+    /// Returns the partition key columns in order.
     pub fn partition_key(&self) -> impl Iterator<Item = &Column> {
         self.columns.iter().filter(|column| column.kind == ColumnKind::PartitionKey)
     }
 
-    /// The columns that order the rows of a partition.
+    /// Returns the clustering columns in order.
     pub fn clustering_key(&self) -> impl Iterator<Item = &Column> {
         self.columns.iter().filter(|column| column.kind == ColumnKind::Clustering)
     }

@@ -1,37 +1,37 @@
-//! A session: one API over a node inside this process and over a cluster.
+//! The session type: one API over the embedded and cluster backends.
 
 use std::fmt;
 use std::sync::Arc;
 
 use crate::SerializeRow;
 use crate::batch::Batch;
-use crate::bound::Bound;
+use crate::bound::BoundValues;
 use crate::builder::SessionBuilder;
 use crate::error::Result;
-use crate::options::{Options, Settled};
+use crate::options::{Options, ResolvedOptions};
 use crate::rows::{Page, PagingState, Rows};
 use crate::schema::Schema;
-use crate::statement::{Prepared, PreparedOf, Statement};
-use crate::stream::{Pages, What};
+use crate::statement::{Prepared, PreparedInner, Statement};
+use crate::stream::{PagedQuery, Pages};
 
 #[cfg(feature = "cluster")]
 use crate::cluster::Cluster;
 #[cfg(feature = "embedded")]
 use crate::embedded::Embedded;
 
-/// A database: a node inside this process ([`Session::open`], [`Session::memory`]) or a cluster
-/// ([`Session::connect`]). Clones share it, and may be used from many tasks and threads at once.
+/// A handle to an embedded database ([`Session::open`], [`Session::memory`]) or a cluster
+/// ([`Session::connect`]). Clones share the session and can be used concurrently.
 ///
-/// Every future of a session may be dropped at any time; a write that was under way may then be
-/// made or not. Dropping the last clone closes the node and waits for that, which takes a sync.
+/// Every future returned by a session can be dropped at any time; an in-flight write may then still
+/// be applied. Dropping the last clone closes an embedded node, which blocks on a disk sync.
 #[derive(Clone)]
 pub struct Session {
-    half: Half,
+    backend: Backend,
     options: Options,
 }
 
 #[derive(Clone)]
-enum Half {
+enum Backend {
     #[cfg(feature = "embedded")]
     Embedded(Arc<Embedded>),
     #[cfg(feature = "cluster")]
@@ -40,29 +40,29 @@ enum Half {
 
 impl fmt::Debug for Session {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.half {
+        match &self.backend {
             #[cfg(feature = "embedded")]
-            Half::Embedded(node) => write!(formatter, "Session({:?})", node.dir()),
+            Backend::Embedded(node) => write!(formatter, "Session({:?})", node.dir()),
             #[cfg(feature = "cluster")]
-            Half::Cluster(_) => formatter.write_str("Session(cluster)"),
+            Backend::Cluster(_) => formatter.write_str("Session(cluster)"),
         }
     }
 }
 
 #[cfg(feature = "embedded")]
 impl Session {
-    /// Opens the data directory `dir`, creating it if there is none, and runs its node inside
-    /// this process, without a port. After a crash it recovers what was acknowledged.
+    /// Opens the data directory `dir`, creating it if necessary, and runs a node on it in this
+    /// process without listening on a port. Acknowledged writes are recovered after a crash.
     ///
     /// ```
     /// # fn main() -> helenus_driver::Result<()> {
     /// # let dir = std::env::temp_dir().join(format!("helenus-doc-open-{}", std::process::id()));
     /// # helenus_driver::wait(async {
     /// let session = helenus_driver::Session::open(&dir).await?;
-    /// // The directory is this process's now.
-    /// let refused = helenus_driver::Session::open(&dir).await.unwrap_err();
-    /// assert_eq!(refused.kind(), helenus_driver::ErrorKind::InUse);
-    /// assert!(refused.to_string().contains(&format!("pid {}", std::process::id())));
+    /// // The directory is now locked by this process.
+    /// let error = helenus_driver::Session::open(&dir).await.unwrap_err();
+    /// assert_eq!(error.kind(), helenus_driver::ErrorKind::InUse);
+    /// assert!(error.to_string().contains(&format!("pid {}", std::process::id())));
     /// session.close().await?;
     /// # drop(std::fs::remove_dir_all(&dir));
     /// # Ok(()) })
@@ -70,14 +70,15 @@ impl Session {
     /// ```
     ///
     /// # Errors
-    /// [`ErrorKind::InUse`](crate::ErrorKind::InUse) names the process that has the directory;
-    /// [`ErrorKind::Storage`](crate::ErrorKind::Storage) names the file that is damaged.
+    /// [`ErrorKind::InUse`](crate::ErrorKind::InUse) if another process has locked the directory,
+    /// or [`ErrorKind::Storage`](crate::ErrorKind::Storage) if a file is corrupt. The message names
+    /// the process or file.
     pub async fn open(dir: impl AsRef<std::path::Path>) -> Result<Self> {
         Self::builder().open(dir).await
     }
 
-    /// Opens a database in memory, for tests: it starts in a millisecond, needs no directory, and
-    /// is gone with the session.
+    /// Opens an in-memory database for tests. It starts in about a millisecond, needs no directory
+    /// and is discarded with the session.
     ///
     /// ```
     /// # helenus_driver::wait(async {
@@ -88,37 +89,38 @@ impl Session {
     /// ```
     ///
     /// # Errors
-    /// If threads cannot be started.
+    /// Fails if threads cannot be started.
     pub async fn memory() -> Result<Self> {
         Self::builder().memory().await
     }
 
-    /// A session on a node that somebody else has opened, and will close. Nothing times out.
+    /// Creates a session on a node that the caller has opened and will close. Requests never time
+    /// out.
     #[doc(hidden)]
     #[must_use]
-    pub fn on(handler: Arc<dyn helenus_transport::Handler>) -> Self {
-        Self::embedded(Embedded::on(handler), Options::default())
+    pub fn from_handler(handler: Arc<dyn helenus_transport::Handler>) -> Self {
+        Self::embedded(Embedded::from_handler(handler), Options::default())
     }
 
-    /// The node inside this process, if there is one: to flush it, or to look at its metrics.
+    /// Returns the embedded node, if any, for example to flush it or read its metrics.
     #[doc(hidden)]
     #[must_use]
     pub fn node(&self) -> Option<&helenus_node::Node> {
-        match &self.half {
-            Half::Embedded(embedded) => embedded.node(),
+        match &self.backend {
+            Backend::Embedded(embedded) => embedded.node(),
             #[cfg(feature = "cluster")]
-            Half::Cluster(_) => None,
+            Backend::Cluster(_) => None,
         }
     }
 
     pub(crate) fn embedded(embedded: Embedded, options: Options) -> Self {
-        Self { half: Half::Embedded(Arc::new(embedded)), options }
+        Self { backend: Backend::Embedded(Arc::new(embedded)), options }
     }
 }
 
 #[cfg(feature = "cluster")]
 impl Session {
-    /// Connects to a cluster through any of its nodes, each `host:port` or a host.
+    /// Connects to a cluster through the given contact points, each `host` or `host:port`.
     ///
     /// ```no_run
     /// # helenus_driver::wait(async {
@@ -127,31 +129,31 @@ impl Session {
     /// ```
     ///
     /// # Errors
-    /// [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable) if no node can be reached,
-    /// [`ErrorKind::Unauthorized`](crate::ErrorKind::Unauthorized) if none lets the user in.
+    /// [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable) if no node is reachable, or
+    /// [`ErrorKind::Unauthorized`](crate::ErrorKind::Unauthorized) if authentication fails.
     pub async fn connect<A: AsRef<str>>(nodes: impl IntoIterator<Item = A>) -> Result<Self> {
         Self::builder().connect(nodes).await
     }
 
     pub(crate) fn cluster(cluster: Cluster, options: Options) -> Self {
-        Self { half: Half::Cluster(Arc::new(cluster)), options }
+        Self { backend: Backend::Cluster(Arc::new(cluster)), options }
     }
 }
 
 impl Session {
-    /// Settles what holds for the whole session before it begins: consistency, timeout, keyspace,
-    /// user.
+    /// Returns a builder for session-wide settings such as consistency, timeout, keyspace and
+    /// credentials.
     #[must_use]
     pub fn builder() -> SessionBuilder {
         SessionBuilder::default()
     }
 
-    /// Executes a statement with values for its markers, and answers all of its rows; for results
-    /// too large for that there is [`Self::query_stream`].
+    /// Executes a statement with bound values and returns all its rows. For large results, use
+    /// [`Self::query_stream`].
     ///
     /// The values are a tuple, a slice, a map by name, or a struct that derives
-    /// [`SerializeRow`](macro@crate::SerializeRow); `()` for none. A statement that is executed
-    /// often is better prepared.
+    /// [`SerializeRow`](macro@crate::SerializeRow); pass `()` for none. Prefer [`Self::prepare`]
+    /// for a statement that is executed often.
     ///
     /// ```
     /// # helenus_driver::doc(|session| async move {
@@ -171,34 +173,34 @@ impl Session {
     ) -> Result<Rows> {
         let statement = statement.into();
         if values.is_empty() {
-            return self.all(&What::Text(statement)).await;
+            return self.fetch_all(&PagedQuery::Text(statement)).await;
         }
         let prepared = self.prepare(statement).await?;
         self.execute(&prepared, values).await
     }
 
-    /// Prepares a statement, to be executed often.
+    /// Prepares a statement for repeated execution.
     ///
     /// # Errors
     /// See [`ErrorKind`](crate::ErrorKind).
     pub async fn prepare(&self, statement: impl Into<Statement>) -> Result<Prepared> {
         let statement = statement.into();
-        let settled = statement.options.settle(&self.options);
-        let of = match &self.half {
+        let resolved = statement.options.resolve(&self.options);
+        let inner = match &self.backend {
             #[cfg(feature = "embedded")]
-            Half::Embedded(embedded) => {
-                PreparedOf::Embedded(Arc::new(embedded.prepare(&statement.text, &settled).await?))
-            }
+            Backend::Embedded(embedded) => PreparedInner::Embedded(Arc::new(
+                embedded.prepare(&statement.text, &resolved).await?,
+            )),
             #[cfg(feature = "cluster")]
-            Half::Cluster(cluster) => {
-                PreparedOf::Cluster(Box::new(cluster.prepare(&statement.text, &settled).await?))
+            Backend::Cluster(cluster) => {
+                PreparedInner::Cluster(Box::new(cluster.prepare(&statement.text, &resolved).await?))
             }
         };
-        Ok(Prepared { of, options: statement.options })
+        Ok(Prepared { inner, options: statement.options })
     }
 
-    /// Executes a prepared statement with values for its markers, and answers all of its rows; for
-    /// results too large for that there is [`Self::stream`].
+    /// Executes a prepared statement with bound values and returns all its rows. For large results,
+    /// use [`Self::stream`].
     ///
     /// ```
     /// # helenus_driver::doc(|session| async move {
@@ -213,7 +215,7 @@ impl Session {
     ///
     /// let insert = session.prepare("INSERT INTO app.todo (id, what) VALUES (:id, :what)").await?;
     /// session.execute(&insert, Todo { id: 1, what: MaybeUnset::Set("believe") }).await?;
-    /// // Leaves what is there as it is; `None::<&str>` would delete it.
+    /// // Unset keeps the existing value; `None::<&str>` would delete it.
     /// session.execute(&insert, Todo { id: 1, what: MaybeUnset::Unset }).await?;
     /// # let rows = session.query("SELECT what FROM app.todo WHERE id = 1", ()).await?;
     /// # assert_eq!(rows.one::<(String,)>()?.0, "believe");
@@ -223,29 +225,29 @@ impl Session {
     /// # Errors
     /// See [`ErrorKind`](crate::ErrorKind).
     pub async fn execute(&self, prepared: &Prepared, values: impl SerializeRow) -> Result<Rows> {
-        let bound = Bound::new(prepared.markers(), &values)?;
-        let settled = prepared.options.settle(&self.options);
-        let mut rows = Rows::new(self.execute_once(prepared, &bound, &settled, None).await?);
-        while let Some(state) = rows.next() {
-            let page = self.execute_once(prepared, &bound, &settled, Some(state)).await?;
+        let bound = BoundValues::new(prepared.markers(), &values)?;
+        let resolved = prepared.options.resolve(&self.options);
+        let mut rows = Rows::new(self.execute_once(prepared, &bound, &resolved, None).await?);
+        while let Some(state) = rows.paging_state() {
+            let page = self.execute_once(prepared, &bound, &resolved, Some(state)).await?;
             rows.push(page);
         }
         Ok(rows)
     }
 
-    /// All pages of a result.
-    async fn all(&self, what: &What) -> Result<Rows> {
-        let mut rows = Rows::new(self.page(what, None).await?);
-        while let Some(state) = rows.next() {
-            let page = self.page(what, Some(state)).await?;
+    /// Fetches every page of a result.
+    async fn fetch_all(&self, query: &PagedQuery) -> Result<Rows> {
+        let mut rows = Rows::new(self.fetch_page(query, None).await?);
+        while let Some(state) = rows.paging_state() {
+            let page = self.fetch_page(query, Some(state)).await?;
             rows.push(page);
         }
         Ok(rows)
     }
 
-    /// Executes a prepared statement for one page of rows, from where `state` says, or from the
-    /// beginning. The second part of the answer is where the next page begins, if there is one:
-    /// for a program that hands it to its own client and forgets.
+    /// Fetches one page of a prepared statement's result, starting at `state` or at the beginning.
+    /// Also returns the state of the next page, if any, which a stateless service can pass to its
+    /// own client.
     ///
     /// ```
     /// # helenus_driver::doc(|session| async move {
@@ -269,15 +271,14 @@ impl Session {
         values: impl SerializeRow,
         state: Option<PagingState>,
     ) -> Result<(Rows, Option<PagingState>)> {
-        let bound = Bound::new(prepared.markers(), &values)?;
-        let settled = prepared.options.settle(&self.options);
-        let mut page = self.execute_once(prepared, &bound, &settled, state.as_ref()).await?;
+        let bound = BoundValues::new(prepared.markers(), &values)?;
+        let resolved = prepared.options.resolve(&self.options);
+        let mut page = self.execute_once(prepared, &bound, &resolved, state.as_ref()).await?;
         let next = page.next.take();
         Ok((Rows::new(page), next))
     }
 
-    /// The rows of a prepared statement, page by page: whatever the size of the result, one page
-    /// is in memory.
+    /// Streams the result of a prepared statement, keeping only one page in memory at a time.
     ///
     /// ```
     /// # helenus_driver::doc(|session| async move {
@@ -296,17 +297,19 @@ impl Session {
     /// ```
     ///
     /// # Errors
-    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if the values do not fit the markers;
-    /// nothing else has happened yet.
+    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if the values do not match the bind
+    /// markers. No request is sent until the stream is polled.
     pub fn stream(&self, prepared: &Prepared, values: impl SerializeRow) -> Result<Pages> {
-        let bound = Bound::new(prepared.markers(), &values)?;
-        Ok(Pages::new(self.clone(), What::Prepared(prepared.clone(), bound)))
+        let bound = BoundValues::new(prepared.markers(), &values)?;
+        Ok(Pages::new(self.clone(), PagedQuery::Prepared(prepared.clone(), bound)))
     }
 
-    /// As [`Self::stream`], of a statement as text.
+    /// Like [`Self::stream`], for an unprepared statement.
     ///
     /// # Errors
-    /// See [`ErrorKind`](crate::ErrorKind): with values, the statement is prepared at once.
+    ///
+    /// If there are values, the statement is prepared first, which can fail. See
+    /// [`ErrorKind`](crate::ErrorKind).
     pub async fn query_stream(
         &self,
         statement: impl Into<Statement>,
@@ -314,29 +317,29 @@ impl Session {
     ) -> Result<Pages> {
         let statement = statement.into();
         if values.is_empty() {
-            return Ok(Pages::new(self.clone(), What::Text(statement)));
+            return Ok(Pages::new(self.clone(), PagedQuery::Text(statement)));
         }
         let prepared = self.prepare(statement).await?;
         self.stream(&prepared, values)
     }
 
-    /// Executes several writes as one. A batch with conditions answers as a conditional statement
-    /// does; others answer no rows.
+    /// Executes a batch. A conditional batch returns rows like a conditional statement; other
+    /// batches return none.
     ///
     /// # Errors
     /// See [`ErrorKind`](crate::ErrorKind).
     pub async fn batch(&self, batch: &Batch) -> Result<Rows> {
-        let settled = batch.options.settle(&self.options);
-        let page = match &self.half {
+        let resolved = batch.options.resolve(&self.options);
+        let page = match &self.backend {
             #[cfg(feature = "embedded")]
-            Half::Embedded(embedded) => embedded.batch(batch, &settled).await?,
+            Backend::Embedded(embedded) => embedded.batch(batch, &resolved).await?,
             #[cfg(feature = "cluster")]
-            Half::Cluster(cluster) => cluster.batch(batch, &settled).await?,
+            Backend::Cluster(cluster) => cluster.batch(batch, &resolved).await?,
         };
         Ok(Rows::new(page))
     }
 
-    /// The keyspaces, tables, columns and types that there are now.
+    /// Reads the current keyspaces, tables, columns and types.
     ///
     /// ```
     /// # helenus_driver::doc(|session| async move {
@@ -353,28 +356,30 @@ impl Session {
         Schema::read(self).await
     }
 
-    /// Makes `keyspace` that of names without one, in this session and its clones: as `USE` does.
+    /// Sets the default keyspace for this session and its clones, like `USE`.
     ///
     /// # Errors
-    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if there is no such keyspace.
+    ///
+    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if the keyspace does not exist.
     pub async fn use_keyspace(&self, keyspace: &str) -> Result<()> {
         self.query(format!("USE \"{}\"", keyspace.replace('"', "\"\"")), ()).await.map(drop)
     }
 
-    /// Closes the session and all of its clones, which refuse everything from then on. A node
-    /// inside this process syncs what is written, ends its threads and lets its directory go.
-    /// Dropping the last clone does the same without telling how it went.
+    /// Closes the session and all its clones; later requests fail. An embedded node syncs its
+    /// writes, stops its threads and unlocks its directory. Dropping the last clone does the same
+    /// but ignores errors.
     ///
     /// # Errors
-    /// [`ErrorKind::Storage`](crate::ErrorKind::Storage) if the disk fails. What was acknowledged
-    /// is safe all the same.
+    ///
+    /// [`ErrorKind::Storage`](crate::ErrorKind::Storage) on an I/O error. Acknowledged writes are
+    /// still safe.
     #[expect(clippy::unused_async, reason = "closing a cluster's connections may have to wait")]
     pub async fn close(self) -> Result<()> {
-        match &self.half {
+        match &self.backend {
             #[cfg(feature = "embedded")]
-            Half::Embedded(embedded) => embedded.close(),
+            Backend::Embedded(embedded) => embedded.close(),
             #[cfg(feature = "cluster")]
-            Half::Cluster(cluster) => {
+            Backend::Cluster(cluster) => {
                 cluster.close();
                 Ok(())
             }
@@ -384,40 +389,46 @@ impl Session {
     async fn execute_once(
         &self,
         prepared: &Prepared,
-        bound: &Bound,
-        settled: &Settled,
+        bound: &BoundValues,
+        resolved: &ResolvedOptions,
         state: Option<&PagingState>,
     ) -> Result<Page> {
-        match (&self.half, &prepared.of) {
+        match (&self.backend, &prepared.inner) {
             #[cfg(feature = "embedded")]
-            (Half::Embedded(embedded), PreparedOf::Embedded(prepared)) => {
-                embedded.execute(prepared, bound, settled, state).await
+            (Backend::Embedded(embedded), PreparedInner::Embedded(prepared)) => {
+                embedded.execute(prepared, bound, resolved, state).await
             }
             #[cfg(feature = "cluster")]
-            (Half::Cluster(cluster), PreparedOf::Cluster(prepared)) => {
-                cluster.execute(prepared, bound, settled, state).await
+            (Backend::Cluster(cluster), PreparedInner::Cluster(prepared)) => {
+                cluster.execute(prepared, bound, resolved, state).await
             }
             #[cfg(all(feature = "embedded", feature = "cluster"))]
-            _ => Err(crate::Error::elsewhere()),
+            _ => Err(crate::Error::foreign_statement()),
         }
     }
 
-    /// One page of what a stream streams.
-    pub(crate) async fn page(&self, what: &What, state: Option<&PagingState>) -> Result<Page> {
-        match what {
-            What::Prepared(prepared, bound) => {
-                let settled = prepared.options.settle(&self.options);
-                self.execute_once(prepared, bound, &settled, state).await
+    /// Fetches the page of `query` that starts at `state`.
+    pub(crate) async fn fetch_page(
+        &self,
+        query: &PagedQuery,
+        state: Option<&PagingState>,
+    ) -> Result<Page> {
+        match query {
+            PagedQuery::Prepared(prepared, bound) => {
+                let resolved = prepared.options.resolve(&self.options);
+                self.execute_once(prepared, bound, &resolved, state).await
             }
-            What::Text(statement) => {
-                let settled = statement.options.settle(&self.options);
-                match &self.half {
+            PagedQuery::Text(statement) => {
+                let resolved = statement.options.resolve(&self.options);
+                match &self.backend {
                     #[cfg(feature = "embedded")]
-                    Half::Embedded(embedded) => {
-                        embedded.query(&statement.text, &settled, state).await
+                    Backend::Embedded(embedded) => {
+                        embedded.query(&statement.text, &resolved, state).await
                     }
                     #[cfg(feature = "cluster")]
-                    Half::Cluster(cluster) => cluster.query(&statement.text, &settled, state).await,
+                    Backend::Cluster(cluster) => {
+                        cluster.query(&statement.text, &resolved, state).await
+                    }
                 }
             }
         }

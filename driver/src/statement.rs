@@ -1,9 +1,9 @@
-//! Statements: as text, and prepared.
+//! Unprepared and prepared statements.
 
 use crate::ColumnSpec;
 use crate::options::{Options, option_methods};
 
-/// A statement as text, with how to execute it. A `&str` or a `String` becomes one by itself.
+/// An unprepared statement with execution options. `&str` and `String` convert into it.
 ///
 /// ```
 /// use helenus_driver::{Consistency, Statement};
@@ -22,12 +22,12 @@ pub struct Statement {
 }
 
 impl Statement {
-    /// A statement that is executed as the session says.
+    /// Creates a statement that uses the session's options.
     pub fn new(text: impl Into<String>) -> Self {
         Self { text: text.into(), options: Options::default() }
     }
 
-    /// The text.
+    /// Returns the CQL text.
     #[must_use]
     pub fn text(&self) -> &str {
         &self.text
@@ -54,8 +54,8 @@ impl From<&String> for Statement {
     }
 }
 
-/// A prepared statement: parsed once, executed often. Cheap to clone. It belongs to the session
-/// that prepared it and to that session's clones.
+/// A prepared statement. It is cheap to clone, and belongs to the session that prepared it and that
+/// session's clones.
 ///
 /// ```
 /// # helenus_driver::doc(|session| async move {
@@ -67,39 +67,39 @@ impl From<&String> for Statement {
 /// ```
 #[derive(Clone, Debug)]
 pub struct Prepared {
-    pub(crate) of: PreparedOf,
+    pub(crate) inner: PreparedInner,
     pub(crate) options: Options,
 }
 
-/// Whose statement it is.
+/// The backend-specific prepared statement.
 #[derive(Clone, Debug)]
-pub(crate) enum PreparedOf {
+pub(crate) enum PreparedInner {
     #[cfg(feature = "embedded")]
-    Embedded(std::sync::Arc<crate::embedded::PreparedHere>),
+    Embedded(std::sync::Arc<crate::embedded::EmbeddedPrepared>),
     #[cfg(feature = "cluster")]
     Cluster(Box<scylla::statement::prepared::PreparedStatement>),
 }
 
 impl Prepared {
-    /// The text.
+    /// Returns the CQL text.
     #[must_use]
     pub fn text(&self) -> &str {
-        match &self.of {
+        match &self.inner {
             #[cfg(feature = "embedded")]
-            PreparedOf::Embedded(prepared) => prepared.text(),
+            PreparedInner::Embedded(prepared) => prepared.text(),
             #[cfg(feature = "cluster")]
-            PreparedOf::Cluster(prepared) => prepared.get_statement(),
+            PreparedInner::Cluster(prepared) => prepared.get_statement(),
         }
     }
 
-    /// The markers: their names and types, in the order of the statement.
+    /// Returns the names and types of the bind markers, in statement order.
     #[must_use]
     pub fn markers(&self) -> &[ColumnSpec<'_>] {
-        match &self.of {
+        match &self.inner {
             #[cfg(feature = "embedded")]
-            PreparedOf::Embedded(prepared) => prepared.markers(),
+            PreparedInner::Embedded(prepared) => prepared.markers(),
             #[cfg(feature = "cluster")]
-            PreparedOf::Cluster(prepared) => prepared.get_variable_col_specs().as_slice(),
+            PreparedInner::Cluster(prepared) => prepared.get_variable_col_specs().as_slice(),
         }
     }
 

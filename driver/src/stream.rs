@@ -1,4 +1,4 @@
-//! Results that come page by page.
+//! Streams of result pages and rows.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -11,32 +11,32 @@ use futures_core::Stream;
 use helenus_platform::runtime::BoxFuture;
 
 use crate::DeserializeRow;
-use crate::bound::Bound;
+use crate::bound::BoundValues;
 use crate::error::Result;
 use crate::rows::{Page, PagingState, Rows};
 use crate::session::Session;
 use crate::statement::{Prepared, Statement};
 
-/// What is streamed.
-pub(crate) enum What {
+/// The query behind a stream.
+pub(crate) enum PagedQuery {
     Text(Statement),
-    Prepared(Prepared, Bound),
+    Prepared(Prepared, BoundValues),
 }
 
-/// The pages of a result: a [`Stream`] of [`Rows`], and [`Pages::next`] without one. The next page
-/// is asked for when it is wanted. After an error there is nothing more.
+/// A [`Stream`] of result pages, also usable through [`Pages::next`]. Pages are fetched on demand.
+/// The stream ends after an error.
 pub struct Pages {
     session: Session,
-    what: Arc<What>,
+    query: Arc<PagedQuery>,
     state: State,
 }
 
 enum State {
-    /// The next page begins here.
-    At(Option<PagingState>),
-    /// It is under way; whoever stops waiting loses nothing.
-    Asked(BoxFuture<'static, Result<Page>>),
-    Ended,
+    /// The next page starts at this paging state.
+    Idle(Option<PagingState>),
+    /// A request is in flight. Storing its future here makes `next` cancel safe.
+    Fetching(BoxFuture<'static, Result<Page>>),
+    Done,
 }
 
 impl fmt::Debug for Pages {
@@ -46,16 +46,16 @@ impl fmt::Debug for Pages {
 }
 
 impl Pages {
-    pub(crate) fn new(session: Session, what: What) -> Self {
-        Self { session, what: Arc::new(what), state: State::At(None) }
+    pub(crate) fn new(session: Session, query: PagedQuery) -> Self {
+        Self { session, query: Arc::new(query), state: State::Idle(None) }
     }
 
-    /// The next page, if there is one. The future may be dropped and asked for again.
+    /// Returns the next page, if any. This method is cancel safe.
     pub async fn next(&mut self) -> Option<Result<Rows>> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
 
-    /// The rows of the pages, one by one.
+    /// Converts this into a stream of individual rows.
     #[must_use]
     pub fn rows<R: for<'a> DeserializeRow<'a, 'a>>(self) -> RowStream<R> {
         RowStream { pages: self, rows: Vec::new().into_iter() }
@@ -68,21 +68,21 @@ impl Stream for Pages {
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
             match &mut self.state {
-                State::Ended => return Poll::Ready(None),
-                State::At(state) => {
-                    let (state, session, what) =
-                        (state.take(), self.session.clone(), self.what.clone());
-                    let page = async move { session.page(&what, state.as_ref()).await };
-                    self.state = State::Asked(Box::pin(page));
+                State::Done => return Poll::Ready(None),
+                State::Idle(state) => {
+                    let (state, session, query) =
+                        (state.take(), self.session.clone(), self.query.clone());
+                    let page = async move { session.fetch_page(&query, state.as_ref()).await };
+                    self.state = State::Fetching(Box::pin(page));
                 }
-                State::Asked(page) => {
+                State::Fetching(page) => {
                     let Poll::Ready(page) = page.as_mut().poll(context) else {
                         return Poll::Pending;
                     };
-                    self.state = State::Ended;
+                    self.state = State::Done;
                     let rows = page.map(|mut page| {
                         if let Some(next) = page.next.take() {
-                            self.state = State::At(Some(next));
+                            self.state = State::Idle(Some(next));
                         }
                         Rows::new(page)
                     });
@@ -93,13 +93,13 @@ impl Stream for Pages {
     }
 }
 
-/// The rows of a result: a [`Stream`] of them, and [`RowStream::next`] without one.
+/// A [`Stream`] of rows, also usable through [`RowStream::next`].
 pub struct RowStream<R> {
     pages: Pages,
     rows: vec::IntoIter<R>,
 }
 
-/// Nothing of a row is ever pinned.
+/// Rows are never pinned.
 impl<R> Unpin for RowStream<R> {}
 
 impl<R> fmt::Debug for RowStream<R> {
@@ -109,7 +109,7 @@ impl<R> fmt::Debug for RowStream<R> {
 }
 
 impl<R: for<'a> DeserializeRow<'a, 'a>> RowStream<R> {
-    /// The next row, if there is one. The future may be dropped and asked for again.
+    /// Returns the next row, if any. This method is cancel safe.
     pub async fn next(&mut self) -> Option<Result<R>> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
@@ -131,7 +131,7 @@ impl<R: for<'a> DeserializeRow<'a, 'a>> Stream for RowStream<R> {
             match page.and_then(|page| page.to_vec()) {
                 Ok(rows) => self.rows = rows.into_iter(),
                 Err(error) => {
-                    self.pages.state = State::Ended;
+                    self.pages.state = State::Done;
                     return Poll::Ready(Some(Err(error)));
                 }
             }

@@ -1,10 +1,10 @@
-//! Each half is without the other's weight: who connects only does not compile the database, who
-//! embeds only no network driver.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! Checks feature isolation: `cluster` does not compile the database, and `embedded` does not
+//! compile the network driver.
+#![expect(clippy::unwrap_used, reason = "tests report failure by panicking")]
 
 use std::process::Command;
 
-/// The crates that a program compiles which has this feature of the driver.
+/// Returns the crates that are compiled when only `feature` is enabled.
 fn crates(feature: &str) -> Vec<String> {
     let arguments = ["tree", "--offline", "--locked", "-e", "normal", "--prefix", "none"];
     let mut tree = Command::new(env!("CARGO"));
@@ -16,16 +16,16 @@ fn crates(feature: &str) -> Vec<String> {
 }
 
 #[test]
-fn a_half_brings_only_what_it_needs() {
+fn features_do_not_pull_in_unrelated_dependencies() {
     let (embedded, cluster) = (crates("embedded"), crates("cluster"));
-    let has = |crates: &[String], name: &str| crates.iter().any(|found| found == name);
+    let has = |crates: &[String], name: &str| crates.iter().any(|candidate| candidate == name);
     assert!(has(&embedded, "helenus-node") && has(&cluster, "scylla"));
-    assert!(!has(&embedded, "scylla"), "the embedded half compiles the network driver");
-    assert!(!has(&embedded, "scylla-cql"), "the embedded half compiles the network driver");
+    assert!(!has(&embedded, "scylla"), "`embedded` depends on the network driver");
+    assert!(!has(&embedded, "scylla-cql"), "`embedded` depends on the network driver");
     for terminal in ["clap", "reedline"] {
-        assert!(!has(&embedded, terminal), "the embedded half compiles {terminal}");
+        assert!(!has(&embedded, terminal), "`embedded` depends on {terminal}");
     }
     for database in ["helenus-node", "helenus-storage", "cql-lite"] {
-        assert!(!has(&cluster, database), "the cluster half compiles {database}");
+        assert!(!has(&cluster, database), "`cluster` depends on {database}");
     }
 }

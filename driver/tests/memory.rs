@@ -1,21 +1,24 @@
-//! Sessions in memory open at once and leave nothing behind: no thread, no memory, no file.
+//! Checks that in-memory sessions open quickly and leak no threads, memory or file descriptors.
 //!
-//! Alone in its process, so that what it counts is its own.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
-#![expect(clippy::disallowed_methods, reason = "measures from outside the node's seams")]
+//! This is a separate test binary because it measures process-wide resources.
+#![expect(clippy::unwrap_used, reason = "tests report failure by panicking")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "measures the node from outside the platform traits"
+)]
 
 use std::time::{Duration, Instant};
 
 use helenus_driver::blocking::Session;
 
 const SESSIONS: usize = 1_000;
-const TURNS: usize = 4;
-/// Sessions after which a process has all that it keeps: threads, the allocator's reserves.
-const WARM: usize = 200;
-/// What the sessions of a turn may add to the process. One that leaks its node leaks 100 KiB. In some
-/// turn the allocator may keep 16 MiB for the next log segment, which is no leak; in each it does not.
-const GROWN_KIB_MAX: u64 = 6 << 10;
-/// The promise, and what a build without optimisation on a busy machine is held to.
+const ROUNDS: usize = 4;
+/// Sessions to run before measuring, so that thread pools and allocator caches are initialized.
+const WARMUP_SESSIONS: usize = 200;
+/// Allowed memory growth per round. A leaked node costs 100 KiB. The allocator may retain 16 MiB
+/// for a commit log segment in some rounds, but not in all of them.
+const GROWTH_KIB_MAX: u64 = 6 << 10;
+/// Target median open time, relaxed for unoptimized builds on a busy machine.
 const OPEN_MAX: Duration = Duration::from_millis(if cfg!(debug_assertions) { 20 } else { 5 });
 
 fn status(key: &str) -> u64 {
@@ -24,15 +27,15 @@ fn status(key: &str) -> u64 {
     line.split_whitespace().nth(1).unwrap().parse().unwrap()
 }
 
-fn files() -> usize {
+fn open_file_count() -> usize {
     std::fs::read_dir("/proc/self/fd").unwrap().count()
 }
 
-/// What a test of an application does; answers how long the opening took.
-fn use_one(number: usize) -> Duration {
-    let began = Instant::now();
+/// Uses a session as an application's test would, and returns the time taken to open it.
+fn exercise_session(number: usize) -> Duration {
+    let start = Instant::now();
     let session = Session::memory().unwrap();
-    let opened = began.elapsed();
+    let open_time = start.elapsed();
     let keyspace = "CREATE KEYSPACE app WITH replication = \
                     {'class': 'SimpleStrategy', 'replication_factor': 1}";
     session.query(keyspace, ()).unwrap();
@@ -47,34 +50,34 @@ fn use_one(number: usize) -> Duration {
     if number.is_multiple_of(2) {
         session.close().unwrap();
     }
-    opened
+    open_time
 }
 
 #[test]
-fn a_thousand_sessions_leave_nothing_behind() {
-    for number in 0..WARM {
-        use_one(number);
+fn in_memory_sessions_do_not_leak() {
+    for number in 0..WARMUP_SESSIONS {
+        exercise_session(number);
     }
-    let (threads, open) = (status("Threads:"), files());
-    let (mut times, mut grown) = (Vec::new(), Vec::new());
-    for _ in 0..TURNS {
+    let (threads, open_files) = (status("Threads:"), open_file_count());
+    let (mut times, mut growth_kib) = (Vec::new(), Vec::new());
+    for _ in 0..ROUNDS {
         let resident = status("VmRSS:");
-        times.extend((0..SESSIONS / TURNS).map(use_one));
-        grown.push(status("VmRSS:").saturating_sub(resident));
+        times.extend((0..SESSIONS / ROUNDS).map(exercise_session));
+        growth_kib.push(status("VmRSS:").saturating_sub(resident));
     }
     times.sort_unstable();
     let (median, last) = (times[SESSIONS / 2], times[SESSIONS - 1]);
-    println!("a session in memory opens in {median:?} (median), {last:?} (slowest)");
-    println!("{SESSIONS} of them: {threads} threads, in each turn so many KiB more: {grown:?}");
+    println!("in-memory session open time: {median:?} (median), {last:?} (max)");
+    println!("{SESSIONS} sessions: {threads} threads, growth per round in KiB: {growth_kib:?}");
     assert!(median < OPEN_MAX, "{median:?}");
     assert_eq!(status("Threads:"), threads);
-    assert_eq!(files(), open);
-    assert!(grown.iter().any(|grown| *grown < GROWN_KIB_MAX), "{grown:?} KiB");
+    assert_eq!(open_file_count(), open_files);
+    assert!(growth_kib.iter().any(|growth_kib| *growth_kib < GROWTH_KIB_MAX), "{growth_kib:?} KiB");
 
-    // Many at one time share the threads too.
-    let many: Vec<_> = (0..200).map(|_| Session::memory().unwrap()).collect();
+    // Concurrent sessions also share the threads.
+    let sessions: Vec<_> = (0..200).map(|_| Session::memory().unwrap()).collect();
     assert_eq!(status("Threads:"), threads);
-    for session in &many {
+    for session in &sessions {
         assert_eq!(session.query("SELECT key FROM system.local", ()).unwrap().len(), 1);
     }
 }

@@ -1,4 +1,4 @@
-//! The fuzzer hands its bytes to [`helenus_fuzz::kept`].
+//! libFuzzer entry point for [`helenus_fuzz::auxiliary`].
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| helenus_fuzz::kept::run(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| helenus_fuzz::auxiliary::run(data));

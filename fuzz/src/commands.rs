@@ -1,35 +1,41 @@
-//! What another node asks of a replica: the payloads of reads and mutations.
+//! Fuzzes the payloads of internode read, mutation and counter messages.
 //!
-//! Input: the payload of a read, of an answer to one, of a mutation, and of an update of counters and
-//! the answer to it.
+//! Input: one payload, decoded in turn as a read request, read response, mutation, counter update
+//! and counter response.
 
 use bytes::Bytes;
-use helenus_coordinator::read::{PAGE_BYTES_MAX, ReadAnswer, ReadRequest};
+use helenus_coordinator::read::{PAGE_BYTES_MAX, ReadRequest, ReadResponse};
 use helenus_coordinator::{counters, mutation_message};
 
-use crate::pages::dump;
+use crate::pages::parse_hex_example;
 
-/// Whatever the bytes are, nothing panics, and what is taken is written as it is read.
+/// Checks that decoding never panics and that accepted payloads round-trip.
 pub fn run(data: &[u8]) {
-    let _ = ReadAnswer::decode(&Bytes::copy_from_slice(data));
+    let _ = ReadResponse::decode(&Bytes::copy_from_slice(data));
     if let Ok(message) = mutation_message::decode(data) {
         assert_eq!(mutation_message::encode(&message), data);
     }
-    if let Ok(count) = counters::Count::decode(data) {
+    if let Ok(count) = counters::CounterMutation::decode(data) {
         assert_eq!(count.encode(), data);
     }
-    let _ = counters::decode_answer(data);
+    let _ = counters::decode_leader_response(data);
     let Ok(request) = ReadRequest::decode(data) else { return };
-    let ReadRequest { metadata_version, is_new, asked, command } = request;
+    let ReadRequest {
+        placement_epoch: metadata_version,
+        is_initial: is_new,
+        kind: read_kind,
+        command,
+    } = request;
     assert!(command.bytes_max <= PAGE_BYTES_MAX);
-    let again = ReadRequest::encode(metadata_version, is_new, asked, &command);
-    let again = ReadRequest::decode(&again).expect("a request of our own");
-    assert_eq!(format!("{:?}", again.command), format!("{command:?}"));
+    let round_tripped = ReadRequest::encode(metadata_version, is_new, read_kind, &command);
+    let round_tripped =
+        ReadRequest::decode(&round_tripped).expect("a re-encoded request should decode");
+    assert_eq!(format!("{:?}", round_tripped.command), format!("{command:?}"));
 }
 
-/// The example of the documentation, asked for as a page and as a digest.
+/// Returns the documented example as a data request and as a digest request.
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
-    let command = dump(include_str!("../../docs/format/replica-read.md"));
-    let request = |asked: u8| [&[1, 7, 0, 0, 0, 0, 0, 0, 0, asked][..], &command].concat();
+    let command = parse_hex_example(include_str!("../../docs/format/replica-read.md"));
+    let request = |read_kind: u8| [&[1, 7, 0, 0, 0, 0, 0, 0, 0, read_kind][..], &command].concat();
     vec![request(1), request(2)]
 }

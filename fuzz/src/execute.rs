@@ -1,14 +1,14 @@
-//! Bound values and paging states against a live node.
+//! Fuzzes bound values and paging states against a running node.
 //!
-//! Input: which statement (modulo their number), a flag byte (1: a paging state follows), then
-//! values, each with a length byte: 255 for null, 254 for unset.
+//! Input: a statement index (modulo the statement count), a flag byte (bit 0: a paging state
+//! follows), then length-prefixed values. Length 255 means null and 254 means unset.
 
 use std::cell::RefCell;
 
 use bytes::Bytes;
 use cql_lite::wire::{BoundValue, ErrorKind, QueryOptions, Response, ResultBody, ValuesBuilder};
 
-use crate::lab::Lab;
+use crate::fixture::Fixture;
 
 pub(crate) const SCHEMA: [&str; 5] = [
     "CREATE KEYSPACE f WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1}",
@@ -37,56 +37,57 @@ const STATEMENTS: [&str; 14] = [
     "SELECT toJson(d), cast(vi AS text), ts + du, similarity_cosine(ve, ?) FROM types WHERE k = ?",
 ];
 
-/// Requests after which the node is replaced, so that a finding depends on little.
-const REQUESTS: u32 = 2_000;
+/// The node is recreated after this many requests, so that a failure depends on little history.
+const REQUESTS_PER_NODE: u32 = 2_000;
 
-struct Rig {
-    lab: Lab,
+struct Harness {
+    fixture: Fixture,
     prepared: Vec<(Bytes, Bytes)>,
     requests: u32,
 }
 
-impl Rig {
-    fn new() -> Rig {
-        let mut lab = Lab::new();
-        lab.open().unwrap();
+impl Harness {
+    fn new() -> Harness {
+        let mut fixture = Fixture::new();
+        fixture.open().unwrap();
         for statement in SCHEMA {
-            lab.run(statement).unwrap();
+            fixture.run(statement).unwrap();
         }
         for c in 0..30 {
             let k = c % 4;
-            lab.run(&format!("INSERT INTO wide (k, c, s, v) VALUES ({k}, {c}, {c}, 'v{c}')"))
+            fixture
+                .run(&format!("INSERT INTO wide (k, c, s, v) VALUES ({k}, {c}, {c}, 'v{c}')"))
                 .unwrap();
         }
-        let prepared = STATEMENTS.iter().map(|text| lab.prepare(text)).collect();
-        Rig { lab, prepared, requests: 0 }
+        let prepared = STATEMENTS.iter().map(|text| fixture.prepare(text)).collect();
+        Harness { fixture, prepared, requests: 0 }
     }
 }
 
 thread_local! {
-    static RIG: RefCell<Option<Rig>> = const { RefCell::new(None) };
+    static HARNESS: RefCell<Option<Harness>> = const { RefCell::new(None) };
 }
 
-/// Every request is answered, with rows or an error, and the node stays usable.
+/// Checks that every request gets a result or a client error, and that the node remains usable.
 pub fn run(data: &[u8]) {
-    let [which, flags, rest @ ..] = data else { return };
-    RIG.with_borrow_mut(|kept| {
-        let rig = kept.get_or_insert_with(Rig::new);
-        let statement = &rig.prepared[usize::from(*which) % rig.prepared.len()];
+    let [statement_index, flags, rest @ ..] = data else { return };
+    HARNESS.with_borrow_mut(|slot| {
+        let harness = slot.get_or_insert_with(Harness::new);
+        let statement = &harness.prepared[usize::from(*statement_index) % harness.prepared.len()];
         let mut values = ValuesBuilder::positional();
         let mut rest = rest;
         let mut paging_state = None;
         if flags & 1 != 0 {
-            let (state, after) = take(rest);
+            let (state, after) = split_length_prefixed(rest);
             (paging_state, rest) = (Some(state), after);
         }
         while let [length, after @ ..] = rest {
             let value = match length {
                 255 => BoundValue::Null,
                 254 => BoundValue::Unset,
-                _ => BoundValue::Bytes(take(rest).0),
+                _ => BoundValue::Bytes(split_length_prefixed(rest).0),
             };
-            rest = if *length >= 254 { after } else { take(rest).1 };
+            rest = if *length >= 254 { after } else { split_length_prefixed(rest).1 };
             if values.push(value).is_err() {
                 break;
             }
@@ -97,39 +98,40 @@ pub fn run(data: &[u8]) {
             paging_state,
             ..QueryOptions::default()
         };
-        if let Err(error) = rig.lab.execute(statement, options) {
+        if let Err(error) = harness.fixture.execute(statement, options) {
             assert!(!error.message.is_empty());
             assert!(error.kind != ErrorKind::Server, "{error:?}");
         }
-        rig.requests += 1;
-        if rig.requests == REQUESTS {
-            *kept = None;
+        harness.requests += 1;
+        if harness.requests == REQUESTS_PER_NODE {
+            *slot = None;
         }
     });
 }
 
-/// A length byte and so many bytes, as far as they go.
-fn take(bytes: &[u8]) -> (&[u8], &[u8]) {
+/// Splits off a value with a one-byte length prefix, truncated to the available input.
+fn split_length_prefixed(bytes: &[u8]) -> (&[u8], &[u8]) {
     let Some((length, rest)) = bytes.split_first() else { return (&[], &[]) };
     rest.split_at(usize::from(*length).min(rest.len()))
 }
 
-/// Inputs with the true paging states of a statement's first pages.
+/// Returns inputs that contain real paging states from the first page of a query.
 pub(crate) fn paging_seeds() -> Vec<Vec<u8>> {
-    let rig = Rig::new();
+    let harness = Harness::new();
     let mut seeds = Vec::new();
-    for which in [0_u8, 1, 5] {
+    for statement_index in [0_u8, 1, 5] {
         let mut values = ValuesBuilder::positional();
-        let value: &[u8] = if which == 5 { b"v1" } else { &[0, 0, 0, 1] };
-        if which != 1 {
-            values.push(BoundValue::Bytes(value)).expect("a value");
+        let value: &[u8] = if statement_index == 5 { b"v1" } else { &[0, 0, 0, 1] };
+        if statement_index != 1 {
+            values.push(BoundValue::Bytes(value)).expect("within the value limit");
         }
         let page_size = Some(2);
         let options = QueryOptions { values: values.values(), page_size, ..Default::default() };
-        let answer = rig.lab.execute(&rig.prepared[usize::from(which)], options);
-        let Ok(Response::Result(ResultBody::Rows(rows))) = answer else { continue };
+        let response =
+            harness.fixture.execute(&harness.prepared[usize::from(statement_index)], options);
+        let Ok(Response::Result(ResultBody::Rows(rows))) = response else { continue };
         let Some(state) = &rows.metadata.paging_state else { continue };
-        let mut seed = vec![which, 0x21, state.len() as u8];
+        let mut seed = vec![statement_index, 0x21, state.len() as u8];
         seed.extend_from_slice(state);
         seed.push(value.len() as u8);
         seed.extend_from_slice(value);

@@ -1,67 +1,69 @@
-//! A data directory in which one file is replaced.
+//! Fuzzes a data directory by replacing one of its files.
 //!
-//! Input: which file (modulo their number), then its new content.
+//! Input: a file index (modulo the file count), then the file's new contents.
 
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use crate::lab::{Lab, files, write};
+use crate::fixture::{Fixture, files, write};
 
-/// The tables of the directory.
+/// The tables in the directory.
 const TABLES: [&str; 3] = ["wide", "counts", "types"];
 
-/// A directory with something of everything: tables, a log, a manifest, metadata, an identity.
+/// A data directory with every kind of file: SSTables, commit log, manifest, metadata and identity.
 pub(crate) static DIRECTORY: LazyLock<Vec<(PathBuf, Vec<u8>)>> = LazyLock::new(|| {
-    let mut lab = Lab::new();
-    lab.open().unwrap();
+    let mut fixture = Fixture::new();
+    fixture.open().unwrap();
     for statement in crate::execute::SCHEMA {
-        lab.run(statement).unwrap();
+        fixture.run(statement).unwrap();
     }
-    let fill = |lab: &Lab, from: i32| {
+    let fill = |fixture: &Fixture, from: i32| {
         for c in from..from + 40 {
             let k = c % 3;
-            lab.run(&format!("INSERT INTO wide (k, c, s, v) VALUES ({k}, {c}, {c}, 'v{c}')"))
+            fixture
+                .run(&format!("INSERT INTO wide (k, c, s, v) VALUES ({k}, {c}, {c}, 'v{c}')"))
                 .unwrap();
-            lab.run(&format!("UPDATE counts SET n = n + {c} WHERE k = {k}")).unwrap();
-            lab.run(&format!(
-                "INSERT INTO types (k, l, m, st, u, d) VALUES ({c}, [1, 2], {{'a': {c}}}, \
+            fixture.run(&format!("UPDATE counts SET n = n + {c} WHERE k = {k}")).unwrap();
+            fixture
+                .run(&format!(
+                    "INSERT INTO types (k, l, m, st, u, d) VALUES ({c}, [1, 2], {{'a': {c}}}, \
                  {{'x', 'y'}}, {{a: 1, b: 'z'}}, 1.5) USING TTL 100000"
-            ))
-            .unwrap();
+                ))
+                .unwrap();
         }
-        lab.run("DELETE FROM wide WHERE k = 1 AND c > 3 AND c < 30").unwrap();
-        lab.run("DELETE FROM types WHERE k = 7").unwrap();
+        fixture.run("DELETE FROM wide WHERE k = 1 AND c > 3 AND c < 30").unwrap();
+        fixture.run("DELETE FROM types WHERE k = 7").unwrap();
     };
-    fill(&lab, 0);
-    lab.flush();
-    fill(&lab, 40);
-    lab.close();
-    // The log's segments are allocated whole: what follows the last record is zeros.
-    let mut found = files(&*lab.disk, Path::new("/data"));
-    for (_, bytes) in &mut found {
-        let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1);
+    fill(&fixture, 0);
+    fixture.flush();
+    fill(&fixture, 40);
+    fixture.close();
+    // Commit log segments are preallocated; trim the zeros after the last record.
+    let mut entries = files(&*fixture.disk, Path::new("/data"));
+    for (_, bytes) in &mut entries {
+        let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |index| index + 1);
         bytes.truncate((end + 64).min(bytes.len()));
     }
-    found
+    entries
 });
 
-/// Opening names what is wrong or succeeds; what opens can be read, written and closed. A read may
-/// fail, with an error.
+/// Checks that opening either succeeds or returns an error, and that an opened node can be read,
+/// written and closed without panicking. Reads may return errors.
 pub fn run(data: &[u8]) {
-    let [which, content @ ..] = data else { return };
-    let mut lab = Lab::new();
-    let replaced = usize::from(*which) % DIRECTORY.len();
+    let [file_index, content @ ..] = data else { return };
+    let mut fixture = Fixture::new();
+    let replaced = usize::from(*file_index) % DIRECTORY.len();
     for (index, (path, bytes)) in DIRECTORY.iter().enumerate() {
-        write(&*lab.disk, path, if index == replaced { content } else { bytes });
+        write(&*fixture.disk, path, if index == replaced { content } else { bytes });
     }
-    if let Err(error) = lab.open() {
+    if let Err(error) = fixture.open() {
         assert!(!error.to_string().is_empty());
         return;
     }
     for table in TABLES {
-        let _ = lab.run(&format!("SELECT * FROM {table}"));
+        let _ = fixture.run(&format!("SELECT * FROM {table}"));
     }
-    let _ = lab.run("SELECT * FROM wide WHERE k = 1 ORDER BY c DESC");
-    let _ = lab.run("INSERT INTO wide (k, c, v) VALUES (1, 2, 'after')");
-    lab.close();
+    let _ = fixture.run("SELECT * FROM wide WHERE k = 1 ORDER BY c DESC");
+    let _ = fixture.run("INSERT INTO wide (k, c, v) VALUES (1, 2, 'after')");
+    fixture.close();
 }

@@ -1,4 +1,4 @@
-//! Bodies of requests and responses, as each protocol version decodes them.
+//! Fuzzes request and response body decoding in every protocol version.
 //!
 //! Input: version (modulo 3), flags, opcode, then the body.
 
@@ -9,7 +9,7 @@ use cql_lite::wire::{Compression, Opcode, ProtocolVersion, decode_request, decod
 const VERSIONS: [ProtocolVersion; 3] =
     [ProtocolVersion::V3, ProtocolVersion::V4, ProtocolVersion::V5];
 
-/// What decodes encodes to something that decodes and encodes to the same bytes.
+/// Checks that a decoded body re-encodes to a form that round-trips exactly.
 pub fn run(data: &[u8]) {
     let [version, flags, opcode, body @ ..] = data else { return };
     let version = VERSIONS[usize::from(*version) % VERSIONS.len()];
@@ -26,20 +26,20 @@ pub fn run(data: &[u8]) {
             out
         };
         let encoded = encode(&decoded.request);
-        let again = decode_request(version, 0, opcode, &encoded)
+        let round_tripped = decode_request(version, 0, opcode, &encoded)
             .unwrap_or_else(|error| panic!("{:?} does not decode: {error}", decoded.request));
-        assert_eq!(encode(&again.request), encoded, "{:?}", decoded.request);
+        assert_eq!(encode(&round_tripped.request), encoded, "{:?}", decoded.request);
     }
     if let Ok(decoded) = decode_response(version, *flags, opcode, body) {
-        // Laid out again in its own way, so only the second and third forms must agree.
+        // Encoding normalizes the layout, so only the second and third encodings must match.
         let encode = |response: &cql_lite::wire::Response| {
             let mut out = BytesMut::new();
             response.encode_body(version, &mut out);
             out
         };
         let second = encode(&decoded.response);
-        if let Ok(again) = decode_response(version, 0, opcode, &second) {
-            assert_eq!(encode(&again.response), second);
+        if let Ok(round_tripped) = decode_response(version, 0, opcode, &second) {
+            assert_eq!(encode(&round_tripped.response), second);
         }
     }
 }

@@ -1,11 +1,11 @@
-//! Gossip messages as a peer brings them: decoding, and what a node does with them.
+//! Fuzzes the decoding and handling of gossip messages from a peer.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_gossip::{
-    ClusterId, Config, Generation, Gossip, HostId, Key, Local, Message, Status, Value,
+    ClusterId, Config, Generation, Gossiper, HostId, LocalNode, Message, StateKey, Status, Value,
 };
 use helenus_platform::codec::{Put, Reader};
 use helenus_platform::random::SeededRandom;
@@ -19,30 +19,35 @@ fn address(node: u8) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, node], 7000))
 }
 
-fn node(number: u8) -> Gossip {
+fn node(number: u8) -> Gossiper {
     let mut config = Config::new("c");
     (config.nodes_max, config.message_bytes_max) = (NODES_MAX, MESSAGE_BYTES_MAX);
-    let local = Local {
+    let local = LocalNode {
         host: HostId(u128::from(number)),
         generation: Generation(GENERATION),
         address: address(number),
-        values: vec![(Key::RACK, Value::from(&b"r"[..]))],
+        values: vec![(StateKey::RACK, Value::from(&b"r"[..]))],
     };
     let random = Arc::new(SeededRandom::new(u64::from(number)));
     let seeds = [address(3 - number)];
-    Gossip::new(config, local, &seeds, random, Duration::ZERO).expect("a valid configuration")
+    Gossiper::new(config, local, &seeds, random, Duration::ZERO)
+        .expect("the configuration is valid")
 }
 
-fn member(number: u8) -> Gossip {
+fn member(number: u8) -> Gossiper {
     let mut gossip = node(number);
-    gossip.announce(CLUSTER, Generation(GENERATION)).expect("it is alone");
-    gossip.local_update(Key::STATUS, Status::Normal.value()).expect("it was joining");
+    gossip.announce(CLUSTER, Generation(GENERATION)).expect("the node has no peers yet");
+    gossip
+        .set_local_state(StateKey::STATUS, Status::Normal.to_value())
+        .expect("the node was joining");
     gossip
 }
 
-/// The input is a byte for the kind of node, then messages: u8 of rounds to pass before, u16_be
-/// length, bytes. Whatever they are, the node keeps its bounds and its identity, and what it sends
-/// can be read.
+/// Checks that the node respects its size limits, keeps its identity and sends only decodable
+/// messages.
+///
+/// Input: a byte that selects the node's state, then messages, each a `u8` count of rounds to
+/// advance, a `u16_be` length and the bytes.
 pub fn run(data: &[u8]) {
     let mut reader = Reader::new(data);
     let Ok(kind) = reader.u8() else { return };
@@ -56,19 +61,19 @@ pub fn run(data: &[u8]) {
             gossip.tick(now);
         }
         if let Ok(message) = Message::decode(bytes) {
-            let mut again = Vec::new();
-            message.encode(&mut again);
-            assert_eq!(Message::decode(&again).as_ref(), Ok(&message));
-            assert_eq!(again.len(), message.encoded_len());
+            let mut encoded = Vec::new();
+            message.encode(&mut encoded);
+            assert_eq!(Message::decode(&encoded).as_ref(), Ok(&message));
+            assert_eq!(encoded.len(), message.encoded_len());
         }
-        let read = gossip.receive_bytes(now, address(2), bytes);
-        assert_eq!(read.is_ok(), Message::decode(bytes).is_ok());
-        check(&mut gossip, &mut versions);
+        let result = gossip.receive_bytes(now, address(2), bytes);
+        assert_eq!(result.is_ok(), Message::decode(bytes).is_ok());
+        check_invariants(&mut gossip, &mut versions);
     }
 }
 
-fn check(
-    gossip: &mut Gossip,
+fn check_invariants(
+    gossip: &mut Gossiper,
     versions: &mut std::collections::BTreeMap<HostId, (Generation, u64)>,
 ) {
     for (_, message) in gossip.take_outputs() {
@@ -79,49 +84,53 @@ fn check(
     }
     let view = gossip.view();
     assert!(view.nodes().len() <= NODES_MAX);
-    let ourselves = view.get(HostId(1)).expect("we know ourselves");
-    assert_eq!(ourselves.generation, Generation(GENERATION));
-    assert_eq!(ourselves.address, Some(address(1)));
+    let local_state = view.get(HostId(1)).expect("the local node is in its own view");
+    assert_eq!(local_state.generation, Generation(GENERATION));
+    assert_eq!(local_state.address, Some(address(1)));
     for node in view.nodes() {
-        let digest = gossip.digest(node.host).expect("it is in the view");
+        let digest = gossip.digest(node.host).expect("the node is in the view");
         let now = (digest.generation, digest.version);
         let before = versions.insert(node.host, now);
-        assert!(before.is_none_or(|before| before <= now), "{} went back", node.host);
+        assert!(
+            before.is_none_or(|before| before <= now),
+            "the version of {} went backwards",
+            node.host
+        );
     }
     gossip.take_events();
 }
 
-/// What two nodes really say to one another, for each kind of node.
+/// Returns recorded exchanges between two nodes, for each initial node state.
 pub fn seeds() -> Vec<Vec<u8>> {
-    let (mut ours, mut other) = (member(1), member(2));
-    let mut said = [vec![0], vec![1]];
+    let (mut local, mut peer) = (member(1), member(2));
+    let mut transcripts = [vec![0], vec![1]];
     let mut seeds = Vec::new();
     for round in 1..8 {
         let now = Duration::from_millis(500) * round;
-        ours.tick(now);
-        other.tick(now);
-        let mut mail: Vec<Message> = other.take_outputs().into_iter().map(|(_, m)| m).collect();
-        let mut answers: Vec<Message> = ours.take_outputs().into_iter().map(|(_, m)| m).collect();
-        while !mail.is_empty() || !answers.is_empty() {
-            for message in mail.drain(..) {
+        local.tick(now);
+        peer.tick(now);
+        let mut inbound: Vec<Message> = peer.take_outputs().into_iter().map(|(_, m)| m).collect();
+        let mut outbound: Vec<Message> = local.take_outputs().into_iter().map(|(_, m)| m).collect();
+        while !inbound.is_empty() || !outbound.is_empty() {
+            for message in inbound.drain(..) {
                 let mut bytes = Vec::new();
                 message.encode(&mut bytes);
-                for seed in &mut said {
+                for seed in &mut transcripts {
                     seed.put_u8(round as u8);
                     seed.put_u16_be(bytes.len() as u16);
                     seed.put_bytes(&bytes);
                 }
-                ours.receive(now, address(2), message);
+                local.receive(now, address(2), message);
             }
-            answers.extend(ours.take_outputs().into_iter().map(|(_, m)| m));
-            for message in answers.drain(..) {
-                other.receive(now, address(1), message);
+            outbound.extend(local.take_outputs().into_iter().map(|(_, m)| m));
+            for message in outbound.drain(..) {
+                peer.receive(now, address(1), message);
             }
-            mail.extend(other.take_outputs().into_iter().map(|(_, m)| m));
+            inbound.extend(peer.take_outputs().into_iter().map(|(_, m)| m));
         }
-        // Short ones and long ones.
+        // Keep both short and long transcripts.
         if [1, 3, 7].contains(&round) {
-            seeds.extend(said.clone());
+            seeds.extend(transcripts.clone());
         }
     }
     seeds

@@ -1,5 +1,4 @@
-//! What another node, or somebody who claims to be one, says on a connection: to who accepted it,
-//! and to who opened it.
+//! Fuzzes both ends of an internode connection with bytes from an untrusted peer.
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -9,23 +8,23 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use helenus_internode::{
-    Channel, Failure, Hello, Incoming, Internode, InternodeMetrics, Introduction, Limits,
-    MessageHandler, Own, Peer, Position, Received, ReplyWriter, Request, Target, VERSIONS, Verb,
-    Welcome, World,
+    Channel, Failure, HandlerOutcome, Handshake, Hello, IncomingMessage, Internode,
+    InternodeMetrics, Limits, MessageHandler, NodeIdentity, Peer, Platform, Position, Request,
+    ResponseWriter, SUPPORTED_VERSIONS, Target, Verb, Welcome,
 };
-use helenus_telemetry::Registry;
 use helenus_platform::clock::ManualClock;
 use helenus_platform::codec::Put;
 use helenus_platform::net::{Network, SimNetwork, Stream, write_all};
 use helenus_platform::random::SeededRandom;
 use helenus_platform::runtime::{Runtime, SimRuntime};
 use helenus_platform::signal::Signal;
+use helenus_telemetry::Registry;
 
 const MESSAGE_BYTES_MAX: usize = 300_000;
 const POLLS_MAX: u64 = 1_000_000;
 
-fn own(number: u8) -> Own {
-    Own {
+fn identity(number: u8) -> NodeIdentity {
+    NodeIdentity {
         cluster_id: Some([9; 16]),
         host_id: [number; 16],
         address: SocketAddr::from(([10, 0, 0, number], 7000)),
@@ -33,7 +32,7 @@ fn own(number: u8) -> Own {
     }
 }
 
-/// Answers with what was asked, and keeps the bounds in mind.
+/// A handler that echoes each request and checks the message size limit.
 #[derive(Default)]
 struct Echo {
     signal: Signal,
@@ -41,11 +40,16 @@ struct Echo {
 }
 
 impl MessageHandler for Echo {
-    fn receive(&self, _from: &Peer, message: Incoming, reply: &mut ReplyWriter<'_>) -> Received {
+    fn receive(
+        &self,
+        _from: &Peer,
+        message: IncomingMessage,
+        reply: &mut ResponseWriter<'_>,
+    ) -> HandlerOutcome {
         assert!(message.payload.len() <= MESSAGE_BYTES_MAX + (1 << 20));
-        *self.handled.lock().expect("nobody panics with it") += 1;
+        *self.handled.lock().expect("the mutex is not poisoned") += 1;
         reply.put_bytes(&message.payload);
-        if message.is_request { Received::NOW } else { Received::Nothing }
+        if message.is_request { HandlerOutcome::RESPONDED } else { HandlerOutcome::NoResponse }
     }
 
     fn watermark(&self) -> Position {
@@ -64,105 +68,114 @@ impl MessageHandler for Echo {
 }
 
 #[derive(Clone)]
-struct Lab {
+struct Fixture {
     runtime: SimRuntime,
     clock: Arc<ManualClock>,
     network: SimNetwork,
 }
 
-impl Lab {
+impl Fixture {
     fn new() -> Self {
         let clock = Arc::new(ManualClock::new(0));
         let runtime = SimRuntime::new(1, clock.clone());
         let network = SimNetwork::new(1, Arc::new(runtime.clone()), clock.clone());
-        Lab { runtime, clock, network }
+        Fixture { runtime, clock, network }
     }
 
     fn run<T: Send + 'static>(self, test: impl Future<Output = T> + Send + 'static) -> T {
-        self.runtime.block_on(POLLS_MAX, test).expect("it comes to an end")
+        self.runtime.block_on(POLLS_MAX, test).expect("the simulation should finish")
     }
 
     fn node(&self, number: u8) -> Internode {
-        let world = World {
-            network: Arc::new(self.network.host(own(number).address.ip())),
+        let platform = Platform {
+            network: Arc::new(self.network.host(identity(number).address.ip())),
             runtime: Arc::new(self.runtime.clone()),
             clock: self.clock.clone(),
             random: Arc::new(SeededRandom::new(u64::from(number))),
         };
         let limits = Limits { message_bytes_max: MESSAGE_BYTES_MAX, ..Limits::default() };
-        Internode::new(world, own(number), limits, InternodeMetrics::new(&Registry::new()))
+        Internode::new(platform, identity(number), limits, InternodeMetrics::new(&Registry::new()))
     }
 }
 
 fn hello() -> BytesMut {
     let mut out = BytesMut::new();
     let (instance, expected, channel) = (1, None, Channel::Normal as u8);
-    let hello = Hello { versions: VERSIONS, own: own(1), instance, expected, channel, lz4: false };
-    Introduction::Hello(hello).encode(&mut out);
+    let hello = Hello {
+        versions: SUPPORTED_VERSIONS,
+        identity: identity(1),
+        instance,
+        expected,
+        channel,
+        lz4: false,
+    };
+    Handshake::Hello(hello).encode(&mut out);
     out
 }
 
 fn welcome() -> BytesMut {
     let mut out = BytesMut::new();
-    let welcome = Welcome { version: 1, own: own(1), instance: 1, lz4: false };
-    Introduction::Welcome(welcome).encode(&mut out);
+    let welcome = Welcome { version: 1, identity: identity(1), instance: 1, lz4: false };
+    Handshake::Welcome(welcome).encode(&mut out);
     out
 }
 
-async fn read_until_silent(stream: &mut dyn Stream, lab: &Lab) -> BytesMut {
-    let mut heard = BytesMut::new();
-    let mut late = lab.runtime.sleep(Duration::from_millis(50));
+async fn read_until_idle(stream: &mut dyn Stream, fixture: &Fixture) -> BytesMut {
+    let mut received = BytesMut::new();
+    let mut timer = fixture.runtime.sleep(Duration::from_millis(50));
     poll_fn(|context| {
-        while let Poll::Ready(read) = stream.poll_read(context, &mut heard, 1 << 16) {
+        while let Poll::Ready(read) = stream.poll_read(context, &mut received, 1 << 16) {
             if !read.is_ok_and(|count| count > 0) {
                 return Poll::Ready(());
             }
         }
-        late.as_mut().poll(context)
+        timer.as_mut().poll(context)
     })
     .await;
-    heard
+    received
 }
 
-/// The first byte says who hears the rest: bit 0, who opened the connection or who accepted it;
-/// bit 1, whether a sound introduction comes first. Whatever it is, the connection ends with its
-/// input, its memory is given back, and another node is served.
+/// Checks that the connection ends with its input, releases its memory and does not affect other
+/// peers.
+///
+/// Input: a mode byte, then the peer's bytes. Bit 0 sends them to the initiator instead of the
+/// acceptor, and bit 1 prepends a valid handshake.
 pub fn run(data: &[u8]) {
-    let Some((kind, said)) = data.split_first() else { return };
-    let to_opener = kind & 1 != 0;
-    let mut bytes = match (kind & 2 != 0, to_opener) {
+    let Some((kind, payload)) = data.split_first() else { return };
+    let to_initiator = kind & 1 != 0;
+    let mut bytes = match (kind & 2 != 0, to_initiator) {
         (false, _) => BytesMut::new(),
         (true, false) => hello(),
         (true, true) => welcome(),
     };
-    bytes.put_bytes(said);
-    let lab = Lab::new();
-    let runtime = lab.runtime.clone();
-    if to_opener {
-        lab.clone().run(tell_opener(lab, bytes));
+    bytes.put_bytes(payload);
+    let fixture = Fixture::new();
+    let runtime = fixture.runtime.clone();
+    if to_initiator {
+        fixture.clone().run(fuzz_initiator(fixture, bytes));
     } else {
-        lab.clone().run(tell_acceptor(lab, bytes));
+        fixture.clone().run(fuzz_acceptor(fixture, bytes));
     }
-    // Tasks that have not ended hold the runtime that holds them.
+    // Unfinished tasks and the runtime form a reference cycle.
     runtime.kill();
 }
 
-async fn tell_acceptor(lab: Lab, bytes: BytesMut) -> BytesMut {
-    let (node, echo) = (lab.node(2), Arc::new(Echo::default()));
-    node.listen(own(2).address, echo).await.expect("nobody else listens");
-    let host = lab.network.host(own(1).address.ip());
-    let mut stream = host.connect(own(2).address).await.expect("somebody listens");
-    // Fails if the node has closed already.
+async fn fuzz_acceptor(fixture: Fixture, bytes: BytesMut) -> BytesMut {
+    let (node, echo) = (fixture.node(2), Arc::new(Echo::default()));
+    node.listen(identity(2).address, echo).await.expect("the address is free");
+    let host = fixture.network.host(identity(1).address.ip());
+    let mut stream = host.connect(identity(2).address).await.expect("the node is listening");
+    // Fails if the node has already closed the connection.
     let _ = write_all(&mut *stream, &bytes).await;
-    let heard = read_until_silent(&mut *stream, &lab).await;
+    let received = read_until_idle(&mut *stream, &fixture).await;
     drop(stream);
-    lab.runtime.sleep(Duration::from_millis(10)).await;
+    fixture.runtime.sleep(Duration::from_millis(10)).await;
     assert_eq!(node.receiving_bytes(), 0);
     assert!(node.connections().is_empty());
-    let other = lab.node(3);
-    let target = Target { address: own(2).address, host_id: Some([2; 16]) };
+    let other = fixture.node(3);
+    let target = Target { address: identity(2).address, host_id: Some([2; 16]) };
     assert_eq!(other.request(&target, request(&other)).await, Ok(Bytes::from_static(b"row")));
-    heard
+    received
 }
 
 fn request(node: &Internode) -> Request {
@@ -170,42 +183,43 @@ fn request(node: &Internode) -> Request {
     Request { verb: Verb::Read, payload: Bytes::from_static(b"row"), deadline, trace: None }
 }
 
-async fn tell_opener(lab: Lab, bytes: BytesMut) -> BytesMut {
-    let node = lab.node(2);
-    let host = lab.network.host(own(1).address.ip());
-    let mut listener = host.bind(own(1).address).await.expect("nobody else listens");
-    let target = Target { address: own(1).address, host_id: Some([1; 16]) };
+async fn fuzz_initiator(fixture: Fixture, bytes: BytesMut) -> BytesMut {
+    let node = fixture.node(2);
+    let host = fixture.network.host(identity(1).address.ip());
+    let mut listener = host.bind(identity(1).address).await.expect("the address is free");
+    let target = Target { address: identity(1).address, host_id: Some([1; 16]) };
     let responses = [node.request(&target, request(&node)), node.request(&target, request(&node))];
     let accepted = poll_fn(|context| listener.poll_accept(context)).await;
-    let (mut stream, _) = accepted.expect("the network works");
+    let (mut stream, _) = accepted.expect("accept should succeed");
     let _ = write_all(&mut *stream, &bytes).await;
-    let heard = read_until_silent(&mut *stream, &lab).await;
+    let received = read_until_idle(&mut *stream, &fixture).await;
     drop(stream);
     for response in responses {
-        // Whatever it is, it comes.
+        // Every request must complete, with a response or an error.
         let _ = response.await;
     }
     assert_eq!(node.queued_bytes(), 0);
-    heard
+    received
 }
 
-/// What nodes really say, to each side, with and without the introduction.
+/// Returns recorded traffic for each side, with and without the handshake.
 pub fn seeds() -> Vec<Vec<u8>> {
-    let lab = Lab::new();
-    let said = lab.clone().run(tell_opener(lab, welcome()));
-    let requests = said[hello().len()..].to_vec();
-    let mut all = hello().to_vec();
-    all.extend_from_slice(&requests);
-    let lab = Lab::new();
-    let answered = lab.clone().run(tell_acceptor(lab, BytesMut::from(&all[..])));
-    let answers = answered[welcome().len()..].to_vec();
-    let with = |kind: u8, bytes: &[u8]| [&[kind], bytes].concat();
+    let fixture = Fixture::new();
+    let initiator_output = fixture.clone().run(fuzz_initiator(fixture, welcome()));
+    let requests = initiator_output[hello().len()..].to_vec();
+    let mut transcript = hello().to_vec();
+    transcript.extend_from_slice(&requests);
+    let fixture = Fixture::new();
+    let acceptor_output =
+        fixture.clone().run(fuzz_acceptor(fixture, BytesMut::from(&transcript[..])));
+    let responses = acceptor_output[welcome().len()..].to_vec();
+    let seed = |kind: u8, bytes: &[u8]| [&[kind], bytes].concat();
     vec![
-        with(0, &all),
-        with(1, &answered),
-        with(2, &requests),
-        with(3, &answers),
-        with(2, &[&requests[..], &requests].concat()),
-        with(0, &hello()),
+        seed(0, &transcript),
+        seed(1, &acceptor_output),
+        seed(2, &requests),
+        seed(3, &responses),
+        seed(2, &[&requests[..], &requests].concat()),
+        seed(0, &hello()),
     ]
 }

@@ -1,17 +1,17 @@
-//! What each fuzz target does with its input. A target panics when an invariant is broken.
+//! Fuzz target implementations. A target panics when an invariant is violated.
 //!
-//! Built with `--cfg fuzzing`, checksums are constant, so that inputs get past them: what decodes
-//! a file is then tried on bytes that no checksum has vouched for.
+//! With `--cfg fuzzing` all checksums are constant, so mutated inputs pass verification and reach
+//! the decoders.
 
+pub mod auxiliary;
 pub mod client;
 pub mod commands;
 pub mod execute;
 pub mod files;
+mod fixture;
 pub mod frames;
 pub mod gossip;
 pub mod internode;
-pub mod kept;
-mod lab;
 pub mod mutation;
 pub mod pages;
 pub mod parser;

@@ -1,4 +1,4 @@
-//! Mutations, as the log, a peer or a hint brings them: parsing, applying, reading, flushing.
+//! Fuzzes serialized mutations from the commit log, a peer or a hint: parse, apply, read and flush.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -8,7 +8,8 @@ use helenus_platform::disk::MemoryDisk;
 use helenus_platform::random::SeededRandom;
 use helenus_storage::model::{KeyspaceId, MutationRef, PartitionBound, TableId};
 use helenus_storage::{
-    Budget, Cursor, Engine, JobKind, JobStep, Options, Partitions, Read, ReadCommand, TableOptions,
+    Budget, Cursor, Engine, JobKind, JobStep, Options, Partitions, ReadCommand, ReadStatus,
+    TableOptions,
 };
 
 use crate::sink::Counter;
@@ -16,8 +17,8 @@ use crate::sink::Counter;
 const NOW: i64 = 1_767_225_600;
 const KEYSPACE: KeyspaceId = KeyspaceId(1);
 
-/// What validates can be written, and reads the same from the memtable and from an SSTable,
-/// forwards and backwards.
+/// Checks that only valid mutations are written, and that they read the same from the memtable and
+/// from an SSTable, in both directions.
 pub fn run(data: &[u8]) {
     let Ok(mutation) = MutationRef::parse(data) else { return };
     let validated = mutation.validate();
@@ -36,8 +37,8 @@ pub fn run(data: &[u8]) {
             job = engine.next_job(JobKind::Flush);
         }
     }
-    assert_eq!(read(&engine, false), before, "a flush changed what is read");
-    assert_eq!(read(&engine, true), before, "a flush changed what is read backwards");
+    assert_eq!(read(&engine, false), before, "flush changed the read result");
+    assert_eq!(read(&engine, true), before, "flush changed the reversed read result");
 }
 
 fn engine() -> Engine {
@@ -54,7 +55,7 @@ fn engine() -> Engine {
     Engine::open(options, Arc::new(MemoryDisk::new()), clock, random, &tables).unwrap()
 }
 
-/// Counts of partitions, static rows, rows and cells of all tables.
+/// Returns the [`Counter`] summary of each table.
 fn read(engine: &Engine, reversed: bool) -> Vec<[u64; 4]> {
     let all = || Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
     (1..4)
@@ -64,7 +65,7 @@ fn read(engine: &Engine, reversed: bool) -> Vec<[u64; 4]> {
             let mut counter = Counter::default();
             let read =
                 engine.read_blocking(&command, &mut Cursor::new(&command), &mut counter).unwrap();
-            assert!(matches!(read, Read::Done));
+            assert!(matches!(read, ReadStatus::Done));
             counter.0
         })
         .collect()

@@ -1,10 +1,10 @@
-//! Pages, as another replica sends them: decoding, merging with an honest page, turning into
+//! Fuzzes replica read pages: decoding, reconciliation with a valid page, and conversion to
 //! mutations.
 //!
-//! Input: flags (1 reversed, 2 a limit of rows, 4 distinct), then the page.
+//! Input: flags (1 reversed, 2 per-partition limit, 4 distinct), then the page.
 
 use helenus_storage::model::{KeyspaceId, MutationRef, PartitionBound, TableId};
-use helenus_storage::replica::{Reconciled, Reconciliation, page_mutations};
+use helenus_storage::replica::{ReconcileStatus, Reconciliation, page_mutations};
 use helenus_storage::{Partitions, ReadCommand};
 
 use crate::sink::Counter;
@@ -14,7 +14,7 @@ const KEYSPACE: KeyspaceId = KeyspaceId(1);
 /// The table of the example in docs/format/replica-page.md.
 const TABLE: TableId = TableId(12);
 
-/// Whatever the bytes are, nothing panics, and what is taken turns into valid mutations.
+/// Checks that nothing panics and that an accepted page converts to valid mutations.
 pub fn run(data: &[u8]) {
     let [flags, page @ ..] = data else { return };
     let all = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
@@ -24,50 +24,51 @@ pub fn run(data: &[u8]) {
         command.rows_per_partition_max = 2;
     }
     command.distinct = flags & 4 != 0;
-    let copied = page_mutations(page.to_vec(), &command, None, KEYSPACE, 100);
-    for mutation in copied.iter().flat_map(|(mutations, _)| mutations) {
-        let mutation = MutationRef::parse(mutation).expect("a mutation of our own");
-        mutation.validate().expect("a mutation of our own");
+    let converted = page_mutations(page.to_vec(), &command, None, KEYSPACE, 100);
+    for mutation in converted.iter().flat_map(|(mutations, _)| mutations) {
+        let mutation = MutationRef::parse(mutation).expect("generated mutations should parse");
+        mutation.validate().expect("generated mutations should be valid");
     }
     merge(&command, [page, page]);
-    merge(&command, [page, &empty(&command)]);
+    merge(&command, [page, &empty_page(&command)]);
 }
 
-/// The page of a replica that has nothing.
-fn empty(command: &ReadCommand) -> Vec<u8> {
+/// Returns the page of a replica with no data.
+fn empty_page(command: &ReadCommand) -> Vec<u8> {
     vec![1, TABLE.0 as u8, u8::from(command.reversed), 8]
 }
 
 fn merge(command: &ReadCommand, pages: [&[u8]; 2]) {
     let mut merge = Reconciliation::new(command.clone(), None, KEYSPACE, 2, 100);
     let mut sink = Counter::default();
-    let empty = empty(command);
+    let empty = empty_page(command);
     let mut rounds = 0;
     loop {
         match merge.run(&mut sink) {
             Err(_) => return,
-            Ok(Reconciled::NeedsPages(wanted)) => {
-                for wanted in wanted {
-                    let page = if rounds == 0 { pages[wanted.replica] } else { &empty };
+            Ok(ReconcileStatus::NeedsPages(requested)) => {
+                for requested in requested {
+                    let page = if rounds == 0 { pages[requested.replica] } else { &empty };
                     let page = page.to_vec();
-                    if merge.add(wanted.replica, page).is_err() {
+                    if merge.add(requested.replica, page).is_err() {
                         return;
                     }
                 }
                 rounds += 1;
             }
-            Ok(Reconciled::Done | Reconciled::Stopped) => break,
+            Ok(ReconcileStatus::Done | ReconcileStatus::Stopped) => break,
         }
     }
-    let repairs = merge.take_repairs().expect("mutations of valid rows");
-    for repair in repairs {
-        let mutation = MutationRef::parse(&repair.mutation).expect("a mutation of our own");
-        mutation.validate().expect("a mutation of our own");
+    let read_repairs = merge.take_read_repairs().expect("valid rows should convert to mutations");
+    for read_repair in read_repairs {
+        let mutation =
+            MutationRef::parse(&read_repair.mutation).expect("generated mutations should parse");
+        mutation.validate().expect("generated mutations should be valid");
     }
 }
 
-/// The bytes of the worked example in a document.
-pub(crate) fn dump(document: &str) -> Vec<u8> {
+/// Extracts the bytes of the hex example in a format document.
+pub(crate) fn parse_hex_example(document: &str) -> Vec<u8> {
     let dump = document.split("```").find_map(|part| part.strip_prefix("hex\n"));
     let mut bytes = Vec::new();
     for line in dump.unwrap_or_default().lines() {
@@ -77,9 +78,9 @@ pub(crate) fn dump(document: &str) -> Vec<u8> {
     bytes
 }
 
-/// The example of the documentation, as it is and in every kind of read.
+/// Returns the documented example with every combination of flags.
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
-    let page = dump(include_str!("../../docs/format/replica-page.md"));
+    let page = parse_hex_example(include_str!("../../docs/format/replica-page.md"));
     (0..8)
         .map(|flags| {
             let mut seed = vec![flags];

@@ -1,4 +1,4 @@
-//! Small inputs that get far, one list for each target.
+//! Seed corpora: small, high-coverage inputs for each target.
 
 use std::path::PathBuf;
 
@@ -15,10 +15,10 @@ use helenus_storage::model::{
     PositionRange, RowBuilder, Slice, TableId, Token,
 };
 
+use crate::auxiliary::AUXILIARY_FILES;
 use crate::files::DIRECTORY;
-use crate::kept::KEPT;
 
-/// Each target's seeds.
+/// Returns the seeds of each target, by target name.
 pub fn all() -> Vec<(&'static str, Vec<Vec<u8>>)> {
     vec![
         ("frames", frames()),
@@ -32,7 +32,7 @@ pub fn all() -> Vec<(&'static str, Vec<Vec<u8>>)> {
         ("internode", crate::internode::seeds()),
         ("pages", crate::pages::seeds()),
         ("commands", crate::commands::seeds()),
-        ("kept", files(&KEPT)),
+        ("kept", files(&AUXILIARY_FILES)),
         ("client", crate::client::seeds()),
     ]
 }
@@ -74,10 +74,10 @@ const STATEMENTS: [&str; 26] = [
 pub(crate) fn requests(version: ProtocolVersion) -> Vec<(Opcode, BytesMut)> {
     let mut values = ValuesBuilder::positional();
     for value in [BoundValue::Bytes(&[0, 0, 0, 1]), BoundValue::Null, BoundValue::Unset] {
-        values.push(value).expect("three values");
+        values.push(value).expect("within the value limit");
     }
     let mut named = ValuesBuilder::named();
-    named.push_named("a", BoundValue::Bytes(b"x")).expect("a value");
+    named.push_named("a", BoundValue::Bytes(b"x")).expect("within the value limit");
     let keyspace = (version == ProtocolVersion::V5).then_some("k");
     let options = QueryOptions {
         values: values.values(),
@@ -175,7 +175,7 @@ pub(crate) fn mutations() -> Vec<Vec<u8>> {
         for column in 0..cells {
             row.cell(Cell::live(ColumnId(column + 1), 9 + i64::from(column), b"value"));
         }
-        row.finish().expect("a row")
+        row.finish().expect("the row is valid")
     };
     let slice = |bytes: &[u8]| Slice::from(std::sync::Arc::<[u8]>::from(bytes));
     let range = PositionRange { start: slice(&[0x30, 1]), end: slice(&[0x30, 9]) };
@@ -188,18 +188,18 @@ pub(crate) fn mutations() -> Vec<Vec<u8>> {
             table.row(&[0x30, 5, 0x80], &row(cells)).range_tombstone(&range, deletion);
             if cells > 1 {
                 table.partition_deletion(deletion);
-                table.static_row(&row(1)).expect("a static row");
+                table.static_row(&row(1)).expect("the static row is valid");
                 mutation.table(TableId(2)).row(&[0x31], &row(2));
             }
-            mutation.finish().expect("a mutation")
+            mutation.finish().expect("the mutation is valid")
         })
         .collect()
 }
 
-/// Every file as it is, each after its number.
-fn files(all: &[(PathBuf, Vec<u8>)]) -> Vec<Vec<u8>> {
-    let whole = all.iter().enumerate();
-    whole.map(|(index, (_, bytes))| [&[index as u8], &bytes[..]].concat()).collect()
+/// Returns each file unchanged, prefixed with its index.
+fn files(entries: &[(PathBuf, Vec<u8>)]) -> Vec<Vec<u8>> {
+    let indexed = entries.iter().enumerate();
+    indexed.map(|(index, (_, bytes))| [&[index as u8], &bytes[..]].concat()).collect()
 }
 
 fn execute() -> Vec<Vec<u8>> {

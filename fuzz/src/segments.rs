@@ -1,6 +1,6 @@
-//! The segments of protocol v5, and the frames inside them.
+//! Fuzzes protocol v5 segments and the frames inside them.
 //!
-//! Input: 1 bit of mode, then bytes of the stream.
+//! Input: a mode byte (bit 0: LZ4), then the stream.
 
 use bytes::BytesMut;
 use cql_lite::wire::FrameHeader;
@@ -9,8 +9,8 @@ use cql_lite::wire::segment::{Segment, SegmentMode, bytes_missing, wrap_envelope
 /// The longest payload of a segment, protocol v5 §2.2.
 const PAYLOAD_BYTES_MAX: usize = (1 << 17) - 1;
 
-/// A segment claims no more than arrived, expands to no more than a segment may hold, and what was
-/// wrapped comes out again.
+/// Checks that a segment consumes no more than the available input, decompresses to no more than
+/// the maximum payload, and that wrapping round-trips.
 pub fn run(data: &[u8]) {
     let [mode, stream @ ..] = data else { return };
     let mode = if mode & 1 == 0 { SegmentMode::Plain } else { SegmentMode::Lz4 };
@@ -39,7 +39,7 @@ pub fn run(data: &[u8]) {
     assert_eq!(unwrapped, sent);
 }
 
-/// A QUERY frame of protocol v5 around a body.
+/// Wraps `body` in a protocol v5 QUERY frame.
 pub(crate) fn envelope(body: &[u8]) -> Vec<u8> {
     let length = (body.len() as u32).to_be_bytes();
     [&[5, 0, 0, 0, 7], &length[..], body].concat()

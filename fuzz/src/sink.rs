@@ -1,14 +1,14 @@
-//! A sink that sums up what it is given, so that two reads can be compared.
+//! A read sink that summarizes its input, so that two reads can be compared.
 
 use helenus_storage::model::{PartitionKey, RowRef};
 use helenus_storage::{Flow, Sink};
 
-/// Partitions, static rows, rows, and a sum over the rows' bytes and positions that does not
-/// depend on their order.
+/// Counts of partitions, static rows and rows, and an order-independent checksum of the rows and
+/// their positions.
 #[derive(Default)]
 pub(crate) struct Counter(pub(crate) [u64; 4]);
 
-fn sum(bytes: &[u8]) -> u64 {
+fn fnv1a(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
     })
@@ -24,8 +24,8 @@ impl Sink for Counter {
     fn row(&mut self, position: &[u8], row: RowRef<'_>) -> Flow {
         self.0[2] += 1;
         self.0[3] = self.0[3]
-            .wrapping_add(sum(position))
-            .wrapping_add(sum(&format!("{row:?}").into_bytes()));
+            .wrapping_add(fnv1a(position))
+            .wrapping_add(fnv1a(&format!("{row:?}").into_bytes()));
         Flow::Continue
     }
 

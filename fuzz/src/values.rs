@@ -1,6 +1,6 @@
-//! Values as clients bind them, of any type: validation, text, keys.
+//! Fuzzes bound values of any type: validation, formatting and key encoding.
 //!
-//! Input: a type as the wire describes it, then two values, split in the middle.
+//! Input: a type in wire format, then two values of equal length.
 
 use std::cmp::Ordering;
 
@@ -9,8 +9,8 @@ use cql_lite::types::{compare, normalize, text, validate};
 use cql_lite::wire::read_type;
 use helenus_platform::codec::Reader;
 
-/// A valid value prints, parses back from what was printed, and has a key that orders as the value
-/// does and decodes to an equal value.
+/// Checks that a valid value can be formatted, and that its key encoding round-trips and preserves
+/// the value's order.
 pub fn run(data: &[u8]) {
     let mut reader = Reader::new(data);
     let Ok(ty) = read_type(&mut reader) else { return };
@@ -24,10 +24,10 @@ pub fn run(data: &[u8]) {
         let _ = cql_lite::parse(&format!("SELECT a FROM b WHERE c = {literal}"));
     }
     let Some(key_a) = key(&ty, a) else { return };
-    let mut back = Vec::new();
-    let decoded = decode_component(&ty, &mut KeySource::new(&key_a, false), &mut back);
+    let mut decoded_value = Vec::new();
+    let decoded = decode_component(&ty, &mut KeySource::new(&key_a, false), &mut decoded_value);
     assert!(decoded.is_ok(), "the key of {a:?} as {ty:?} does not decode");
-    assert_eq!(key(&ty, &back), Some(key_a.clone()), "{a:?} as {ty:?}");
+    assert_eq!(key(&ty, &decoded_value), Some(key_a.clone()), "{a:?} as {ty:?}");
     if validate(&ty, b).is_err() {
         return;
     }

@@ -1,4 +1,4 @@
-//! Settings, with their units, bounds and the reasons for their defaults.
+//! Gossip configuration.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -6,67 +6,68 @@ use std::time::Duration;
 use crate::error::Error;
 use crate::id::{ClusterId, Generation, HostId};
 use crate::message::{CLUSTER_NAME_BYTES_MAX, MESSAGE_BYTES_MAX};
-use crate::state::{Key, VALUE_BYTES_MAX, Value};
+use crate::state::{StateKey, VALUE_BYTES_MAX, Value};
 
-/// Most seeds; they are all asked in the shadow round.
+/// Maximum number of seeds. The shadow round contacts all of them.
 pub const SEEDS_MAX: usize = 64;
-/// A message that holds one node's longest value, with everything around it.
+/// Large enough for one maximum-size value plus framing.
 const MESSAGE_BYTES_MIN: usize = 2 * VALUE_BYTES_MAX;
 
-/// How a node gossips. The defaults of interval, fan-out and threshold were chosen by simulation:
-/// docs/decisions/0003-how-gossip-is-tuned.md.
+/// Gossip settings. The default interval, fan-out and phi threshold were chosen by simulation; see
+/// docs/decisions/0003-gossip-tuning.md.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The cluster's name: a message that names another one is refused.
+    /// The cluster name. Messages with a different name are rejected.
     pub cluster_name: String,
-    /// The cluster's id, once the node belongs to one. Without, it learns the id in the shadow
-    /// round, or its caller founds a cluster.
+    /// The cluster id, once the node belongs to a cluster. If `None`, the node learns it in the
+    /// shadow round or the caller initializes a cluster.
     pub cluster_id: Option<ClusterId>,
-    /// The cluster that the node has been a member of, if it comes back: in the shadow, whoever looks
-    /// around is told that there is one, and only who belongs to it ends the shadow round.
-    pub belongs_to: Option<ClusterId>,
+    /// The cluster of a restarting member. In shadow mode the node reports this id to other
+    /// starting nodes, and only a member of that cluster can complete its shadow round.
+    pub previous_cluster_id: Option<ClusterId>,
     /// The time between rounds: 10 ms to 60 s.
     pub interval: Duration,
-    /// Peers that are up and that each round begins an exchange with: 1 to 16.
+    /// Number of live peers contacted in each round: 1 to 16.
     pub fan_out: usize,
-    /// The phi at which a node is convicted: above 0, at most 64. With the interval it gives the
-    /// silence that is taken for death: about `interval × threshold × 2.3`.
+    /// The phi at which a node is convicted: above 0, at most 64. Conviction takes about `interval
+    /// × threshold × 2.3` without a heartbeat.
     pub phi_threshold: f64,
-    /// Longest message that is sent, in bytes: 2 KiB to 1 MiB. What does not fit comes in a later
-    /// exchange. 64 KiB hold the digests of 2,700 nodes.
+    /// Maximum size of an outgoing message, in bytes: 2 KiB to 1 MiB. The excess is sent in later
+    /// exchanges. 64 KiB holds the digests of 2,700 nodes.
     pub message_bytes_max: usize,
-    /// Most nodes that are kept; more are refused. A node takes about 500 bytes of memory.
+    /// Maximum number of tracked nodes; further nodes are rejected. Each uses about 500 bytes of
+    /// memory.
     pub nodes_max: usize,
-    /// Answers to exchanges that others begin, at most, in each interval.
-    pub answers_max: u32,
-    /// How long the shadow round waits for seeds.
+    /// Maximum number of incoming SYNs responded to per interval.
+    pub responses_max: u32,
+    /// Maximum time that the shadow round waits for seeds.
     pub shadow_timeout: Duration,
-    /// How long what is known of a node that left or was removed is passed on.
+    /// Duration for which the state of a left or removed node is still gossiped.
     pub tombstone_retention: Duration,
-    /// How long after that, any mention of it is refused.
+    /// Duration after that for which gossip about the node is ignored.
     pub quarantine: Duration,
-    /// How long a node that was joining may be down before it is forgotten, and quarantined.
+    /// Downtime after which a joining node is evicted and quarantined.
     pub joining_timeout: Duration,
-    /// How far a node's generation may be ahead of ours, in seconds: what is further comes from a
-    /// clock that is wrong, and would shut out every later life of that node.
+    /// Maximum lead of a peer's generation over ours, in seconds. A larger lead indicates a wrong
+    /// clock and would lock out the node's later generations.
     pub generation_ahead_max: u64,
 }
 
 impl Config {
-    /// The defaults.
+    /// Returns the default configuration for `cluster_name`.
     #[must_use]
     pub fn new(cluster_name: &str) -> Self {
         const DAY: Duration = Duration::from_secs(24 * 3600);
         Config {
             cluster_name: cluster_name.to_owned(),
             cluster_id: None,
-            belongs_to: None,
+            previous_cluster_id: None,
             interval: Duration::from_millis(500),
             fan_out: 2,
             phi_threshold: 4.0,
             message_bytes_max: 64 << 10,
             nodes_max: 10_000,
-            answers_max: 64,
+            responses_max: 64,
             shadow_timeout: Duration::from_secs(10),
             tombstone_retention: 3 * DAY,
             quarantine: 3 * DAY,
@@ -84,13 +85,13 @@ impl Config {
                 (1..=CLUSTER_NAME_BYTES_MAX).contains(&name),
                 "cluster_name",
                 self.cluster_name.clone(),
-                "it must have 1 to 255 bytes",
+                "it must be 1 to 255 bytes long",
             ),
             (
                 self.cluster_id != Some(ClusterId(0)),
                 "cluster_id",
                 "zero".to_owned(),
-                "a cluster's id is not zero",
+                "it must be nonzero",
             ),
             (
                 (10..=60_000).contains(&millis),
@@ -123,30 +124,32 @@ impl Config {
                 "it must be from 1 to 1,000,000",
             ),
             (
-                self.answers_max >= 1,
-                "answers_max",
-                self.answers_max.to_string(),
+                self.responses_max >= 1,
+                "responses_max",
+                self.responses_max.to_string(),
                 "it must be at least 1",
             ),
         ];
-        match checks.into_iter().find(|(holds, ..)| !holds) {
-            Some((_, setting, value, must)) => Err(Error::Config { setting, value, must }),
+        match checks.into_iter().find(|(is_valid, ..)| !is_valid) {
+            Some((_, setting, value, requirement)) => {
+                Err(Error::Config { setting, value, requirement })
+            }
             None => Ok(()),
         }
     }
 }
 
-/// What the node says of itself at its start.
+/// The local node's initial endpoint state.
 #[derive(Clone, Debug)]
-pub struct Local {
-    /// Its host id.
+pub struct LocalNode {
+    /// The node's host id.
     pub host: HostId,
-    /// This life of it; see [`Generation`].
+    /// The node's current [`Generation`].
     pub generation: Generation,
-    /// Where other nodes reach it.
+    /// The node's internode address.
     pub address: SocketAddr,
-    /// Further values; the status is among them, or is `Joining`.
-    pub values: Vec<(Key, Value)>,
+    /// Initial application states. The status defaults to `Joining`.
+    pub values: Vec<(StateKey, Value)>,
 }
 
 #[cfg(test)]
@@ -154,10 +157,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn defaults_hold_and_nonsense_is_named() {
+    fn defaults_are_valid_and_errors_name_the_setting() {
         Config::new("c").validate().unwrap();
         type Change = fn(&mut Config);
-        let wrong: [(&str, Change); 6] = [
+        let invalid: [(&str, Change); 6] = [
             ("cluster_name", |c| c.cluster_name.clear()),
             ("interval", |c| c.interval = Duration::from_millis(9)),
             ("fan_out", |c| c.fan_out = 0),
@@ -165,7 +168,7 @@ mod tests {
             ("message_bytes_max", |c| c.message_bytes_max = 100),
             ("nodes_max", |c| c.nodes_max = 0),
         ];
-        for (name, change) in wrong {
+        for (name, change) in invalid {
             let mut config = Config::new("c");
             change(&mut config);
             let error = config.validate().unwrap_err().to_string();

@@ -1,61 +1,62 @@
-//! What another node lacks of a node's state, as much of it as fits.
+//! Endpoint state deltas, truncated to fit a byte budget.
 //!
-//! The values and the heartbeat go by ascending version, so what fits is always everything up to
-//! some version: the receiver has a consistent piece of the state, and its next digest asks for
-//! the rest.
+//! Application states and the heartbeat are sent in ascending version order, so a truncated delta
+//! is complete up to some version. The receiver's copy stays consistent, and its next digest
+//! requests the rest.
 
 use helenus_platform::codec::{varint_len, zigzag_len};
 
 use crate::id::{Generation, HostId};
-use crate::state::{Entries, Entry};
+use crate::state::{ApplicationStates, VersionedValue};
 
-/// News of one node: its values and heartbeat with versions above `after`, up to some version.
+/// One node's application states and heartbeat with versions above `after`, complete up to some
+/// version.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct NodeDelta {
-    /// Of which node.
+pub struct EndpointDelta {
+    /// The node that the delta describes.
     pub host: HostId,
-    /// Of which life of it.
+    /// The generation that the delta belongs to.
     pub generation: Generation,
-    /// Everything above this version, and up to [`NodeDelta::up_to`], is here. Who has not
-    /// everything up to `after` cannot use it.
+    /// The delta covers versions above this one, up to [`EndpointDelta::max_version`]. It applies
+    /// only if the receiver has all versions up to `after`.
     pub after: u64,
-    /// The version of the heartbeat; 0 if that is not among the news.
+    /// The heartbeat version, or 0 if the heartbeat is not included.
     pub heartbeat: u64,
-    /// The values, by ascending version.
-    pub entries: Vec<Entry>,
+    /// The application states, in ascending version order.
+    pub entries: Vec<VersionedValue>,
 }
 
-impl NodeDelta {
-    /// The receiver will have everything up to this version.
+impl EndpointDelta {
+    /// Returns the version that the receiver reaches by applying this delta.
     #[must_use]
-    pub fn up_to(&self) -> u64 {
-        let newest = self.entries.last().map_or(0, |entry| entry.version);
-        newest.max(self.heartbeat).max(self.after)
+    pub fn max_version(&self) -> u64 {
+        let latest_version = self.entries.last().map_or(0, |entry| entry.version);
+        latest_version.max(self.heartbeat).max(self.after)
     }
 }
 
-/// Bytes of an encoded entry whose version is `step` above the one before.
-fn entry_len(entry: &Entry, step: u64) -> usize {
+/// Returns the encoded size of an entry whose version is `step` above its predecessor's.
+fn entry_len(entry: &VersionedValue, step: u64) -> usize {
     1 + varint_len(step) + varint_len(entry.value.len() as u64) + entry.value.len()
 }
 
-/// Bytes of an encoded delta without its entries.
-fn frame_len(generation: Generation, base: Generation, after: u64, heartbeat: u64) -> usize {
-    // The number of entries is at most KEYS_MAX, which is one byte.
+/// Returns the encoded size of a delta without its entries.
+fn header_len(generation: Generation, base: Generation, after: u64, heartbeat: u64) -> usize {
+    // The entry count is at most KEYS_MAX, so it takes one byte.
     16 + generation_len(generation, base)
         + varint_len(after)
         + varint_len(heartbeat.saturating_sub(after))
         + 1
 }
 
-/// Bytes of a generation, which is written as its distance from the sender's.
+/// Returns the encoded size of a generation, which is stored relative to the sender's.
 pub(crate) fn generation_len(generation: Generation, base: Generation) -> usize {
     zigzag_len(generation.0.wrapping_sub(base.0) as i64)
 }
 
-/// Bytes that the delta takes in a message whose sender has the generation `base`.
-pub(crate) fn encoded_len(delta: &NodeDelta, base: Generation) -> usize {
-    let mut length = frame_len(delta.generation, base, delta.after, delta.heartbeat);
+/// Returns the encoded size of `delta` in a message whose sender has generation `base`.
+pub(crate) fn encoded_len(delta: &EndpointDelta, base: Generation) -> usize {
+    let mut length = header_len(delta.generation, base, delta.after, delta.heartbeat);
     let mut version = delta.after;
     for entry in &delta.entries {
         length += entry_len(entry, entry.version.saturating_sub(version));
@@ -64,35 +65,36 @@ pub(crate) fn encoded_len(delta: &NodeDelta, base: Generation) -> usize {
     length
 }
 
-/// A node's state, to cut deltas from.
+/// A borrowed endpoint state from which deltas are built.
 #[derive(Clone, Copy)]
-pub(crate) struct Source<'a> {
+pub(crate) struct DeltaSource<'a> {
     pub(crate) host: HostId,
     pub(crate) generation: Generation,
     pub(crate) heartbeat: u64,
-    /// The version of the newest value.
-    pub(crate) newest: u64,
-    pub(crate) entries: &'a Entries,
+    /// The highest application state version.
+    pub(crate) latest_version: u64,
+    pub(crate) entries: &'a ApplicationStates,
 }
 
-impl Source<'_> {
-    /// What is above `after`, as much as fits into `budget` bytes; with its length and whether
-    /// that is everything. `None` if there is nothing or nothing fits.
-    pub(crate) fn cut(
+impl DeltaSource<'_> {
+    /// Builds a delta of the versions above `after` within `budget` bytes. Returns it with its size
+    /// and whether it is complete, or `None` if nothing is newer or nothing fits.
+    pub(crate) fn delta_since(
         self,
         after: u64,
         base: Generation,
         budget: usize,
-    ) -> Option<(NodeDelta, usize, bool)> {
-        let Source { host, generation, heartbeat, .. } = self;
-        let entries = if self.newest > after { self.entries.after(after) } else { &[] };
-        let news = heartbeat > after;
-        // The longest that the frame can become, whether the heartbeat gets in or not.
-        let mut length = frame_len(generation, base, after, heartbeat.max(after));
-        if length > budget || (entries.is_empty() && !news) {
+    ) -> Option<(EndpointDelta, usize, bool)> {
+        let DeltaSource { host, generation, heartbeat, .. } = self;
+        let entries = if self.latest_version > after { self.entries.after(after) } else { &[] };
+        let has_new_heartbeat = heartbeat > after;
+        // Upper bound on the header size, with or without the heartbeat.
+        let mut length = header_len(generation, base, after, heartbeat.max(after));
+        if length > budget || (entries.is_empty() && !has_new_heartbeat) {
             return None;
         }
-        let mut delta = NodeDelta { host, generation, after, heartbeat: 0, entries: Vec::new() };
+        let mut delta =
+            EndpointDelta { host, generation, after, heartbeat: 0, entries: Vec::new() };
         let mut version = after;
         for entry in entries {
             let step = entry_len(entry, entry.version - version);
@@ -103,73 +105,82 @@ impl Source<'_> {
             version = entry.version;
             delta.entries.push(entry.clone());
         }
-        let whole = delta.entries.len() == entries.len();
-        // The heartbeat stands between values: it goes along if all those before it do.
-        if news && (whole || heartbeat < version) {
+        let complete = delta.entries.len() == entries.len();
+        // Include the heartbeat only if all lower versions are included.
+        if has_new_heartbeat && (complete || heartbeat < version) {
             delta.heartbeat = heartbeat;
         }
-        (delta.up_to() > after).then_some((delta, length, whole))
+        (delta.max_version() > after).then_some((delta, length, complete))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::{Key, number_value};
+    use crate::state::{StateKey, encode_u64};
 
     const BASE: Generation = Generation(100);
 
-    fn entries() -> Entries {
-        let mut entries = Entries::default();
+    fn entries() -> ApplicationStates {
+        let mut entries = ApplicationStates::default();
         for (version, key) in [(2, 1), (5, 2), (9, 3)] {
-            entries.set(Entry { version, key: Key(key), value: number_value(version) }).unwrap();
+            entries
+                .set(VersionedValue { version, key: StateKey(key), value: encode_u64(version) })
+                .unwrap();
         }
         entries
     }
 
-    fn source(entries: &Entries, heartbeat: u64) -> Source<'_> {
-        Source { host: HostId(7), generation: Generation(101), heartbeat, newest: 9, entries }
+    fn source(entries: &ApplicationStates, heartbeat: u64) -> DeltaSource<'_> {
+        DeltaSource {
+            host: HostId(7),
+            generation: Generation(101),
+            heartbeat,
+            latest_version: 9,
+            entries,
+        }
     }
 
     #[test]
-    fn a_delta_has_everything_above_a_version() {
+    fn delta_contains_all_newer_versions() {
         let entries = entries();
         for heartbeat in [1, 4, 8, 12] {
             for after in 0..13 {
                 let expected: Vec<u64> = [2, 5, 9].into_iter().filter(|v| *v > after).collect();
-                let cut = source(&entries, heartbeat).cut(after, BASE, 1000);
-                let Some((delta, _, whole)) = cut else {
+                let result = source(&entries, heartbeat).delta_since(after, BASE, 1000);
+                let Some((delta, _, complete)) = result else {
                     assert!(expected.is_empty() && heartbeat <= after);
                     continue;
                 };
                 let versions: Vec<u64> = delta.entries.iter().map(|e| e.version).collect();
                 assert_eq!(versions, expected);
-                assert!(whole);
+                assert!(complete);
                 assert_eq!(delta.heartbeat, if heartbeat > after { heartbeat } else { 0 });
             }
         }
     }
 
     #[test]
-    fn what_fits_is_everything_up_to_some_version() {
+    fn truncated_delta_has_no_gaps() {
         let entries = entries();
         let mut sizes = Vec::new();
         for heartbeat in [1, 4, 8, 12] {
             for budget in 0..100 {
-                let Some((delta, length, whole)) = source(&entries, heartbeat).cut(0, BASE, budget)
+                let Some((delta, length, complete)) =
+                    source(&entries, heartbeat).delta_since(0, BASE, budget)
                 else {
                     continue;
                 };
                 assert!(length <= budget && encoded_len(&delta, BASE) <= length);
-                let up_to = delta.up_to();
-                let full = [2, 5, 9].iter().filter(|v| **v <= up_to).count();
-                assert_eq!(delta.entries.len(), full, "a hole below {up_to}");
-                assert_eq!(delta.heartbeat, if heartbeat <= up_to { heartbeat } else { 0 });
-                assert_eq!(whole, up_to == heartbeat.max(9));
+                let max_version = delta.max_version();
+                let expected = [2, 5, 9].iter().filter(|v| **v <= max_version).count();
+                assert_eq!(delta.entries.len(), expected, "gap below version {max_version}");
+                assert_eq!(delta.heartbeat, if heartbeat <= max_version { heartbeat } else { 0 });
+                assert_eq!(complete, max_version == heartbeat.max(9));
                 sizes.push(delta.entries.len());
             }
         }
         sizes.dedup();
-        assert!(sizes.len() > 4, "budgets cut nowhere: {sizes:?}");
+        assert!(sizes.len() > 4, "no budget truncated the delta: {sizes:?}");
     }
 }

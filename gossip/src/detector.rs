@@ -1,40 +1,39 @@
-//! Phi-accrual failure detection: how surprising is it that we have not heard of a node for so
-//! long, given how often we used to?
+//! The phi accrual failure detector.
 //!
-//! After N. Hayashibara, X. Défago, R. Yared, T. Katayama, "The φ Accrual Failure Detector", 2004.
-//! A detector keeps the intervals between the latest arrivals of news of a node. `phi` is
-//! `-log10` of the probability that a node that is alive stays silent for so long. As Cassandra
-//! does, intervals are taken to be exponentially distributed, so `phi = silence / (mean × ln 10)`:
-//! news that comes by way of others arrives irregularly, for which a normal distribution has far
-//! too thin a tail. A node is convicted when phi passes a threshold; the silence which that takes
-//! is known at each arrival, so that watching a node is one comparison.
+//! See N. Hayashibara, X. Défago, R. Yared, T. Katayama, "The φ Accrual Failure Detector", 2004. A
+//! detector tracks the intervals between a node's recent heartbeat arrivals. `phi` is `-log10` of
+//! the probability that a live node stays silent for the observed time. As in Cassandra, intervals
+//! are modeled as exponential, so `phi = silence / (mean × ln 10)`: gossiped heartbeats arrive
+//! irregularly, and a normal distribution's tail is far too thin. A node is convicted when phi
+//! exceeds a threshold. The corresponding timeout is precomputed on arrival, so each check is one
+//! comparison.
 
-/// Intervals that one half of the window holds. The mean is over the newest 32 to 64 of them.
+/// Intervals per half of the arrival window. The mean covers the latest 32 to 64 intervals.
 const HALF_WINDOW: u32 = 32;
-/// The patience is worked out anew after every so many intervals: it moves slowly, and a node of a
-/// large cluster takes in thousands of arrivals a second.
-const PATIENCE_STEP: u32 = 4;
-/// How many intervals the initial guess counts for.
-const GUESS_WEIGHT: u32 = 8;
+/// The conviction timeout is recomputed once per this many intervals. It changes slowly, and a node
+/// in a large cluster sees thousands of arrivals per second.
+const RECOMPUTE_EVERY: u32 = 4;
+/// The weight of the initial mean, in samples.
+const INITIAL_MEAN_WEIGHT: u32 = 8;
 
-/// What all detectors of a node have in common. Times are in microseconds.
+/// Parameters shared by all of a node's detectors. Times are in microseconds.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Tuning {
+pub(crate) struct DetectorConfig {
     /// The phi at which a node is convicted.
     pub(crate) threshold: f64,
-    /// What the mean is taken for before there are arrivals.
-    pub(crate) guess: u64,
-    /// The mean is never taken for less: a burst of news is no reason for haste.
+    /// The mean interval assumed before any arrivals.
+    pub(crate) initial_mean: u64,
+    /// Lower bound on the mean, so that a burst of heartbeats cannot cause early convictions.
     pub(crate) mean_min: u64,
-    /// A longer interval counts as this one, so that one outage does not blind the detector.
+    /// Longer intervals are clamped to this, so that one outage does not desensitize the detector.
     pub(crate) interval_max: u64,
 }
 
-/// The intervals of one node, in two halves: when the newer one is full, the older one is
-/// forgotten. So the window is bounded, and old habits do not count for ever.
+/// One node's arrival window, kept as two halves. When the newer half fills, it replaces the older,
+/// which bounds memory and ages out old samples.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Detector {
-    last: u64,
+pub(crate) struct FailureDetector {
+    last_arrival: u64,
     convict_after: u64,
     newer_sum: u64,
     older_sum: u64,
@@ -42,26 +41,27 @@ pub(crate) struct Detector {
     older_count: u32,
 }
 
-impl Detector {
-    /// News has just arrived for the first time.
-    pub(crate) fn new(now: u64, tuning: &Tuning) -> Self {
-        let mut detector = Detector {
-            last: now,
+impl FailureDetector {
+    /// Creates a detector whose first arrival is at `now`.
+    pub(crate) fn new(now: u64, config: &DetectorConfig) -> Self {
+        let mut detector = FailureDetector {
+            last_arrival: now,
             convict_after: 0,
             newer_sum: 0,
-            older_sum: tuning.guess.saturating_mul(u64::from(GUESS_WEIGHT)),
+            older_sum: config.initial_mean.saturating_mul(u64::from(INITIAL_MEAN_WEIGHT)),
             newer_count: 0,
-            older_count: GUESS_WEIGHT,
+            older_count: INITIAL_MEAN_WEIGHT,
         };
-        detector.convict_after = detector.patience(tuning);
+        detector.convict_after = detector.conviction_timeout(config);
         detector
     }
 
-    /// News has arrived. `counts`: whether the interval tells something of how often news comes.
-    pub(crate) fn arrival(&mut self, now: u64, counts: bool, tuning: &Tuning) {
-        let interval = now.saturating_sub(self.last).min(tuning.interval_max);
-        self.last = self.last.max(now);
-        if !counts {
+    /// Records a heartbeat arrival. The interval enters the window only if `sample_interval` is
+    /// set.
+    pub(crate) fn report(&mut self, now: u64, sample_interval: bool, config: &DetectorConfig) {
+        let interval = now.saturating_sub(self.last_arrival).min(config.interval_max);
+        self.last_arrival = self.last_arrival.max(now);
+        if !sample_interval {
             return;
         }
         if self.newer_count == HALF_WINDOW {
@@ -70,42 +70,41 @@ impl Detector {
         }
         self.newer_sum += interval;
         self.newer_count += 1;
-        if self.newer_count.is_multiple_of(PATIENCE_STEP) {
-            self.convict_after = self.patience(tuning);
+        if self.newer_count.is_multiple_of(RECOMPUTE_EVERY) {
+            self.convict_after = self.conviction_timeout(config);
         }
     }
 
     /// Mean of the intervals in the window.
-    pub(crate) fn mean(&self, tuning: &Tuning) -> u64 {
+    pub(crate) fn mean(&self, config: &DetectorConfig) -> u64 {
         let count = u64::from(self.newer_count + self.older_count).max(1);
-        ((self.newer_sum + self.older_sum) / count).max(tuning.mean_min)
+        ((self.newer_sum + self.older_sum) / count).max(config.mean_min)
     }
 
-    fn patience(&self, tuning: &Tuning) -> u64 {
-        (self.mean(tuning) as f64 * tuning.threshold * std::f64::consts::LN_10) as u64
+    fn conviction_timeout(&self, config: &DetectorConfig) -> u64 {
+        (self.mean(config) as f64 * config.threshold * std::f64::consts::LN_10) as u64
     }
 
-    /// How long nothing has been heard.
+    /// Returns the time since the last arrival.
     pub(crate) fn silence(&self, now: u64) -> u64 {
-        now.saturating_sub(self.last)
+        now.saturating_sub(self.last_arrival)
     }
 
-    /// Whether phi is above the threshold.
-    pub(crate) fn convicts(&self, now: u64) -> bool {
+    /// Returns whether phi exceeds the threshold.
+    pub(crate) fn should_convict(&self, now: u64) -> bool {
         self.silence(now) > self.convict_after
     }
 
-    /// How suspicious the node is.
-    pub(crate) fn phi(&self, now: u64, tuning: &Tuning) -> f64 {
-        self.silence(now) as f64 / (self.mean(tuning) as f64 * std::f64::consts::LN_10)
+    /// Returns the current suspicion level.
+    pub(crate) fn phi(&self, now: u64, config: &DetectorConfig) -> f64 {
+        self.silence(now) as f64 / (self.mean(config) as f64 * std::f64::consts::LN_10)
     }
 }
 
-/// The time as detectors see it: it runs with the clock, except that it stands still while we do.
+/// The failure detectors' clock, which excludes local pauses.
 ///
-/// A process that is stopped for a while hears nothing of anybody. When it goes on, that silence
-/// is its own: it must not convict the world for it. So a step of the clock that is longer than a
-/// few rounds counts only as those.
+/// A paused process receives no heartbeats and must not convict its peers for that on resuming. A
+/// clock step longer than a few rounds therefore counts as only that many rounds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ActiveTime {
     clock: u64,
@@ -118,7 +117,7 @@ impl ActiveTime {
         ActiveTime { clock: now, active: 0, step_max }
     }
 
-    /// Goes on to `now`; whether that was a pause.
+    /// Advances to `now` and returns whether the step was a local pause.
     pub(crate) fn advance(&mut self, now: u64) -> bool {
         let step = now.saturating_sub(self.clock);
         self.clock = self.clock.max(now);
@@ -136,66 +135,70 @@ mod tests {
     use super::*;
 
     const SECOND: u64 = 1_000_000;
-    const TUNING: Tuning =
-        Tuning { threshold: 5.0, guess: SECOND, mean_min: SECOND / 4, interval_max: 10 * SECOND };
+    const CONFIG: DetectorConfig = DetectorConfig {
+        threshold: 5.0,
+        initial_mean: SECOND,
+        mean_min: SECOND / 4,
+        interval_max: 10 * SECOND,
+    };
 
-    fn after(intervals: impl IntoIterator<Item = u64>) -> (Detector, u64) {
-        let (mut detector, mut now) = (Detector::new(0, &TUNING), 0);
+    fn detector_after(intervals: impl IntoIterator<Item = u64>) -> (FailureDetector, u64) {
+        let (mut detector, mut now) = (FailureDetector::new(0, &CONFIG), 0);
         for interval in intervals {
             now += interval;
-            detector.arrival(now, true, &TUNING);
+            detector.report(now, true, &CONFIG);
         }
         (detector, now)
     }
 
     #[test]
-    fn phi_is_the_surprise_of_an_exponential_distribution() {
-        let (detector, now) = after([SECOND; 100]);
+    fn phi_follows_exponential_distribution() {
+        let (detector, now) = detector_after([SECOND; 100]);
         for silence in 0..20 {
-            let phi = detector.phi(now + silence * SECOND, &TUNING);
+            let phi = detector.phi(now + silence * SECOND, &CONFIG);
             let probability = (-(silence as f64)).exp();
             assert!((phi + probability.log10()).abs() < 1e-9, "{silence} s: {phi}");
         }
         // 5 × ln 10 = 11.5
-        assert!(!detector.convicts(now + 11 * SECOND));
-        assert!(detector.convicts(now + 12 * SECOND));
+        assert!(!detector.should_convict(now + 11 * SECOND));
+        assert!(detector.should_convict(now + 12 * SECOND));
     }
 
     #[test]
-    fn it_adapts_to_the_intervals_it_sees_and_forgets_old_ones() {
-        let (slow, _) = after([2 * SECOND; 100]);
-        let (quick, _) = after([SECOND / 2; 100]);
-        assert_eq!(slow.mean(&TUNING), 2 * SECOND);
-        assert_eq!(quick.mean(&TUNING), SECOND / 2);
-        let (changed, _) = after([2 * SECOND; 100].into_iter().chain([SECOND / 2; 64]));
-        assert_eq!(changed.mean(&TUNING), SECOND / 2);
-        let (one_outage, _) = after([SECOND; 50].into_iter().chain([3600 * SECOND]));
-        assert!(one_outage.mean(&TUNING) <= 3 * SECOND / 2);
+    fn mean_adapts_and_ages_out_old_intervals() {
+        let (slow, _) = detector_after([2 * SECOND; 100]);
+        let (quick, _) = detector_after([SECOND / 2; 100]);
+        assert_eq!(slow.mean(&CONFIG), 2 * SECOND);
+        assert_eq!(quick.mean(&CONFIG), SECOND / 2);
+        let (changed, _) = detector_after([2 * SECOND; 100].into_iter().chain([SECOND / 2; 64]));
+        assert_eq!(changed.mean(&CONFIG), SECOND / 2);
+        let (one_outage, _) = detector_after([SECOND; 50].into_iter().chain([3600 * SECOND]));
+        assert!(one_outage.mean(&CONFIG) <= 3 * SECOND / 2);
     }
 
     #[test]
-    fn before_there_are_arrivals_the_guess_counts() {
-        let (none, _) = after([]);
-        assert_eq!(none.mean(&TUNING), SECOND);
-        assert!(!none.convicts(11 * SECOND) && none.convicts(12 * SECOND));
-        let (burst, _) = after([1_000; 100]);
-        assert_eq!(burst.mean(&TUNING), TUNING.mean_min);
+    fn initial_and_minimum_mean_apply() {
+        let (none, _) = detector_after([]);
+        assert_eq!(none.mean(&CONFIG), SECOND);
+        assert!(!none.should_convict(11 * SECOND) && none.should_convict(12 * SECOND));
+        let (burst, _) = detector_after([1_000; 100]);
+        assert_eq!(burst.mean(&CONFIG), CONFIG.mean_min);
     }
 
     #[test]
-    fn an_interval_that_does_not_count_only_ends_the_silence() {
-        let (mut detector, now) = after([SECOND; 64]);
-        detector.arrival(now + 9 * SECOND, false, &TUNING);
-        assert_eq!(detector.mean(&TUNING), SECOND);
+    fn unsampled_arrival_only_resets_silence() {
+        let (mut detector, now) = detector_after([SECOND; 64]);
+        detector.report(now + 9 * SECOND, false, &CONFIG);
+        assert_eq!(detector.mean(&CONFIG), SECOND);
         assert_eq!(detector.silence(now + 9 * SECOND), 0);
     }
 
     #[test]
-    fn active_time_stands_still_while_we_do() {
+    fn active_time_excludes_local_pauses() {
         let mut time = ActiveTime::new(5 * SECOND, SECOND);
         assert!(!time.advance(6 * SECOND));
         assert!(time.advance(60 * SECOND));
-        assert!(!time.advance(59 * SECOND), "a clock that goes back changes nothing");
+        assert!(!time.advance(59 * SECOND), "a backward clock step must be ignored");
         assert!(!time.advance(60 * SECOND + 1));
         assert_eq!(time.now(), 2 * SECOND + 1);
     }

@@ -1,41 +1,41 @@
-//! What a node has: of each node that it knows, generation and highest version.
+//! Gossip digests: the generation and highest known version of each node.
 
 use crate::id::{Generation, HostId};
 
-/// How much is known of a node.
+/// The extent of the sender's knowledge of one node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Digest {
-    /// Which node.
+pub struct GossipDigest {
+    /// The node's host id.
     pub host: HostId,
-    /// Which life of it.
+    /// The node's generation.
     pub generation: Generation,
-    /// Everything up to this version is known.
+    /// All versions up to this one are known.
     pub version: u64,
 }
 
-/// The range of host ids that a list of digests speaks of, in the order of host ids and around
-/// the end: from `start` up to, and without, `end`; all of them if both are the same.
+/// The range of host ids that a digest list covers: from `start` (inclusive) to `end` (exclusive),
+/// wrapping around. Equal bounds cover all ids.
 ///
-/// A node within the range that has no digest is one that the sender does not know.
+/// A node in the range without a digest is unknown to the sender.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Window {
-    /// The first host id that is spoken of.
+pub struct DigestWindow {
+    /// The inclusive start.
     pub start: HostId,
-    /// The first one that is not.
+    /// The exclusive end.
     pub end: HostId,
 }
 
-impl Window {
-    /// All host ids.
-    pub const ALL: Window = Window { start: HostId(0), end: HostId(0) };
+impl DigestWindow {
+    /// The window that covers all host ids.
+    pub const ALL: DigestWindow = DigestWindow { start: HostId(0), end: HostId(0) };
 
-    /// Whether all host ids are spoken of.
+    /// Returns whether the window covers all host ids.
     #[must_use]
     pub fn is_all(&self) -> bool {
         self.start == self.end
     }
 
-    /// Whether `host` is spoken of.
+    /// Returns whether the window covers `host`.
     #[must_use]
     pub fn contains(&self, host: HostId) -> bool {
         match self.start.cmp(&self.end) {
@@ -51,9 +51,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_window_goes_around_the_end() {
+    fn window_wraps_around() {
         let inside = |start, end| {
-            let window = Window { start: HostId(start), end: HostId(end) };
+            let window = DigestWindow { start: HostId(start), end: HostId(end) };
             (0..6).filter(|host| window.contains(HostId(*host))).collect::<Vec<u128>>()
         };
         assert_eq!(inside(2, 4), [2, 3]);

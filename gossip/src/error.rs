@@ -1,99 +1,101 @@
-//! What can be refused, and why.
+//! Gossip error types.
 
 use helenus_platform::codec::CodecError;
 use thiserror::Error;
 
-use crate::state::{KEYS_MAX, Key, Status, VALUE_BYTES_MAX};
+use crate::state::{KEYS_MAX, StateKey, Status, VALUE_BYTES_MAX};
 
-/// Something that the node itself asked for and cannot have.
+/// An invalid local operation.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// A setting that cannot work.
-    #[error("gossip: {setting} is {value}; {must}")]
+    /// A setting is invalid.
+    #[error("gossip: {setting} is {value}; {requirement}")]
     Config {
-        /// Its name.
+        /// The setting's name.
         setting: &'static str,
-        /// What it was set to.
+        /// The configured value.
         value: String,
-        /// What it must be.
-        must: &'static str,
+        /// The violated constraint.
+        requirement: &'static str,
     },
-    /// The value does not fit into a message.
-    #[error("gossip: the value of {key:?} has {bytes} bytes; the most is {VALUE_BYTES_MAX}")]
+    /// An application state value is too long.
+    #[error("gossip: the value of {key:?} is {bytes} bytes long; the limit is {VALUE_BYTES_MAX}")]
     ValueTooLong {
-        /// Whose value.
-        key: Key,
-        /// Its length.
+        /// The application state's key.
+        key: StateKey,
+        /// The value's length in bytes.
         bytes: usize,
     },
-    /// A node has its full number of keys already.
-    #[error("gossip: {key:?} would be one key too many; a node has at most {KEYS_MAX}")]
+    /// The node already has the maximum number of application states.
+    #[error("gossip: cannot add {key:?}; a node has at most {KEYS_MAX} application states")]
     TooManyKeys {
-        /// The one too many.
-        key: Key,
+        /// The rejected key.
+        key: StateKey,
     },
-    /// A value that the key does not allow.
-    #[error("gossip: this value of {key:?} is none that the key can have")]
-    NotAValue {
+    /// The value is invalid for its key.
+    #[error("gossip: invalid value for {key:?}")]
+    InvalidValue {
         /// The key.
-        key: Key,
+        key: StateKey,
     },
-    /// A status that does not follow from the present one.
-    #[error("gossip: a node that is {before:?} cannot become {after:?}")]
-    Status {
-        /// What it is.
+    /// The status transition is not allowed.
+    #[error("gossip: invalid status transition from {before:?} to {after:?}")]
+    InvalidTransition {
+        /// The current status.
         before: Option<Status>,
-        /// What it was to become.
+        /// The requested status.
         after: Status,
     },
-    /// Nothing is known of the node.
+    /// The node is unknown.
     #[error("gossip: no node has the host id {host}")]
     UnknownNode {
-        /// The one that was asked for.
+        /// The requested host id.
         host: crate::HostId,
     },
     /// Only a node that is down can be removed.
-    #[error("gossip: {host} is up; stop it, or let it leave by itself")]
+    #[error("gossip: cannot remove {host} while it is up; stop or decommission it")]
     NodeIsUp {
-        /// The one that was to be removed.
+        /// The node to be removed.
         host: crate::HostId,
     },
-    /// The generation is not above the one that the cluster knows.
-    #[error("gossip: generation {generation} is not above {known}, which the cluster knows of us")]
-    Generation {
-        /// What was to be announced.
+    /// The generation is not newer than the one that the cluster knows.
+    #[error(
+        "gossip: generation {generation} must be above {known}, this node's last known generation"
+    )]
+    StaleGeneration {
+        /// The generation to be announced.
         generation: u64,
-        /// What others have.
+        /// The generation known to the cluster.
         known: u64,
     },
 }
 
-/// Bytes from a peer that are no message.
+/// An error decoding a message from a peer.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum MessageError {
-    /// Cut off, or a number out of its bounds.
+    /// The message is truncated or a number is out of range.
     #[error("gossip message: {0}")]
     Codec(#[from] CodecError),
-    /// Not a gossip message at all.
-    #[error("gossip message: does not begin as one")]
+    /// The bytes are not a gossip message.
+    #[error("gossip message: bad magic number")]
     Magic,
-    /// From a newer release.
-    #[error("gossip message: version {0} is not known; this release knows version 1")]
+    /// The message comes from a newer release.
+    #[error("gossip message: unsupported version {0}; this release supports version 1")]
     Version(u8),
-    /// Damaged on its way.
-    #[error("gossip message: its checksum is wrong")]
+    /// The message was corrupted in transit.
+    #[error("gossip message: checksum mismatch")]
     Checksum,
-    /// Longer than any that is sent.
-    #[error("gossip message: {0} bytes, more than any message has")]
+    /// The message exceeds the size limit.
+    #[error("gossip message: {0} bytes exceeds the size limit")]
     TooLong(usize),
-    /// Something that no sender writes.
-    #[error("gossip message: {what} at byte {offset} is nothing that a node sends")]
-    Nonsense {
-        /// What is wrong.
-        what: &'static str,
-        /// Where.
+    /// The message violates the protocol.
+    #[error("gossip message: invalid {field} at byte {offset}")]
+    Malformed {
+        /// The invalid item.
+        field: &'static str,
+        /// The byte offset of the error.
         offset: usize,
     },
 }

@@ -1,109 +1,108 @@
-//! What has changed, for the node to act on; and what has been counted, for its metrics.
+//! Gossip events and metrics counters.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use crate::id::{ClusterId, Generation, HostId};
 use crate::shadow::ShadowReport;
-use crate::state::Key;
+use crate::state::StateKey;
 
-/// A change of what we know, or of what we think.
+/// A change in endpoint state or liveness.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Event {
-    /// A node that was not known. Whether it is up, `Up` will tell.
+    /// A new node was discovered. `Up` follows separately if it is alive.
     Discovered(HostId),
-    /// A known node began a new life: all it said before is gone.
+    /// A known node has a new generation, which replaces all of its previous state.
     Restarted(HostId),
-    /// We think that it is up.
+    /// The node was marked up.
     Up(HostId),
-    /// We think that it is down.
+    /// The node was marked down.
     Down(HostId),
-    /// A node says something else than before.
+    /// One of a node's application states changed.
     Changed {
-        /// Who.
+        /// The node.
         host: HostId,
-        /// Of what.
-        key: Key,
+        /// The changed application state.
+        key: StateKey,
     },
-    /// It has left the cluster for good.
+    /// The node has permanently left the cluster.
     Left(HostId),
-    /// It was taken out of the cluster.
+    /// The node was removed from the cluster.
     Removed(HostId),
-    /// Nothing is remembered of it any more.
-    Forgotten(HostId),
-    /// Somebody else announces a later life of our own host id: two processes share one identity.
-    /// One of them must stop.
-    Impersonated {
-        /// That life.
+    /// The node's endpoint state was evicted.
+    Evicted(HostId),
+    /// Another process announces a newer generation of our host id. One of the two must stop.
+    DuplicateHostId {
+        /// The other process's generation.
         generation: Generation,
     },
-    /// A node has called, or answered, whose cluster has another name than ours.
-    OtherName {
-        /// Where it is.
+    /// A message arrived from a node with a different cluster name.
+    ClusterNameMismatch {
+        /// The node's address.
         address: SocketAddr,
-        /// That name.
+        /// The node's cluster name.
         name: Arc<str>,
     },
-    /// The others have removed us: we say nothing more. The host id cannot be used again.
-    RemovedOurselves,
-    /// The shadow round is over; `announce` is what comes next.
-    ShadowDone(ShadowReport),
-    /// There was more than is kept: look at the view, as if everything had changed.
+    /// Peers have removed this node. It stops gossiping, and its host id cannot be reused.
+    LocalNodeRemoved,
+    /// The shadow round has ended. Call `announce` next.
+    ShadowRoundComplete(ShadowReport),
+    /// Events were dropped. Reread the view and assume that anything may have changed.
     Overflow,
 }
 
-/// What a seed said in the shadow round.
+/// A seed's response in the shadow round.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct SeedAnswer {
-    /// The address that answered.
+pub struct SeedResponse {
+    /// The seed's address.
     pub address: SocketAddr,
-    /// Who it is.
+    /// The seed's host id.
     pub host: HostId,
-    /// The cluster that it belongs to; `None`: its data directory belongs to none yet.
+    /// The seed's cluster, or `None` if its data directory belongs to none yet.
     pub cluster_id: Option<ClusterId>,
-    /// It has not announced itself either, and so knows nothing of others.
+    /// Whether the seed is itself in shadow mode, and so has no endpoint states to share.
     pub in_shadow: bool,
 }
 
-/// How often what has happened, since the start.
+/// Gossip counters since startup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct Counters {
-    /// Rounds.
+    /// Gossip rounds run.
     pub rounds: u64,
-    /// Exchanges that we began.
-    pub exchanges_begun: u64,
-    /// Exchanges that were answered in time.
-    pub exchanges_answered: u64,
-    /// Exchanges that were not.
+    /// Exchanges started by this node.
+    pub exchanges_started: u64,
+    /// Exchanges acknowledged in time.
+    pub exchanges_acked: u64,
+    /// Exchanges that timed out.
     pub exchanges_timed_out: u64,
-    /// Exchanges that others began and we answered.
-    pub answers: u64,
-    /// SYNs that were not answered because there were too many in one interval.
-    pub answers_refused: u64,
-    /// Bytes that were no message.
-    pub refused_undecodable: u64,
-    /// Messages of another cluster.
-    pub refused_cluster: u64,
-    /// Messages that came after their exchange was over; what they said was used nevertheless.
-    pub late: u64,
+    /// Incoming SYNs responded to.
+    pub responses: u64,
+    /// Incoming SYNs dropped by the per-interval limit.
+    pub responses_throttled: u64,
+    /// Messages that failed to decode.
+    pub rejected_malformed: u64,
+    /// Messages from another cluster.
+    pub rejected_cluster: u64,
+    /// Messages that arrived after their exchange ended. Their states were still applied.
+    pub late_messages: u64,
     /// States whose generation is too far in the future.
-    pub refused_generation: u64,
+    pub rejected_generation: u64,
     /// States of quarantined nodes.
-    pub refused_quarantined: u64,
-    /// Nodes that are one too many.
-    pub refused_full: u64,
-    /// Deltas that did not follow on what we have.
-    pub refused_gap: u64,
-    /// Values that broke a limit.
-    pub refused_value: u64,
-    /// Times that our own process stood still for longer than a few rounds.
-    pub pauses: u64,
-    /// Nodes that we thought up and then down.
+    pub rejected_quarantined: u64,
+    /// Nodes rejected because of the node limit.
+    pub rejected_node_limit: u64,
+    /// Deltas rejected because they would leave a version gap.
+    pub rejected_gap: u64,
+    /// Application states that were invalid or exceeded a limit.
+    pub rejected_value: u64,
+    /// Local process pauses longer than a few rounds.
+    pub local_pauses: u64,
+    /// Nodes convicted by the failure detector.
     pub convictions: u64,
-    /// Outputs that were dropped because nobody took them.
+    /// Outgoing messages dropped because the caller did not take them.
     pub outputs_dropped: u64,
-    /// The longest silence, in microseconds, of a node that turned out to be up all along.
+    /// The longest heartbeat gap, in microseconds, of a node that stayed up.
     pub silence_micros_max: u64,
 }

@@ -1,214 +1,231 @@
-//! SYN, ACK and ACK2: comparing what two nodes have, and handing over what one of them lacks.
+//! The SYN, ACK and ACK2 handlers: compare digests and exchange the missing states.
 
 use std::cmp::Ordering;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::delta::NodeDelta;
-use crate::digest::{Digest, Window};
+use crate::delta::EndpointDelta;
+use crate::digest::{DigestWindow, GossipDigest};
 use crate::id::Generation;
-use crate::message::{Body, Message, Room, digest_len};
-use crate::state::Key;
-use crate::table::Opinion;
-use crate::{Error, Gossip};
+use crate::message::{Body, Message, MessageBudget, digest_len};
+use crate::state::StateKey;
+use crate::table::Liveness;
+use crate::{Error, Gossiper};
 
-/// A delta of a heartbeat alone takes less than this; so it can be told quickly that all fit.
-const BEAT_BYTES: usize = 48;
+/// Upper bound on the size of a heartbeat-only delta, for a quick check that all deltas fit.
+const HEARTBEAT_DELTA_BYTES: usize = 48;
 
-/// What a comparison of digests with our table finds.
+/// The result of comparing a peer's digests with the local table.
 #[derive(Default)]
-struct Difference {
-    /// Of these nodes we have more: their index, and the version up to which the other one is.
+struct DigestDiff {
+    /// Nodes for which we have newer state: the table index and the peer's version.
     ahead: Vec<(u32, u64)>,
-    /// Of these nodes the other one has more; what we have.
-    behind: Vec<Digest>,
-    /// Somebody has this version of our own state, which is above ours.
-    own_ahead: Option<u64>,
+    /// Our digests of the nodes for which the peer has newer state.
+    behind: Vec<GossipDigest>,
+    /// The peer's version of our own state, if it is higher than ours.
+    newer_local_version: Option<u64>,
 }
 
-impl Gossip {
-    /// Answers a SYN.
-    pub(crate) fn answer(&mut self, from: SocketAddr, message: Message, in_shadow: bool) {
+impl Gossiper {
+    /// Responds to a SYN with an ACK.
+    pub(crate) fn handle_syn(&mut self, from: SocketAddr, message: Message, in_shadow: bool) {
         let Body::Syn { window, digests } = message.body else { return };
-        // Before we have announced ourselves, all we can say is whether we know of a cluster.
+        // In shadow mode, respond only to shadow SYNs, and only with our cluster id.
         if in_shadow && !message.shadow {
             return;
         }
-        if self.answers_left == 0 {
-            self.counters.answers_refused += 1;
+        if self.responses_left == 0 {
+            self.counters.responses_throttled += 1;
             return;
         }
-        self.answers_left -= 1;
-        self.counters.answers += 1;
-        let empty = Body::Ack { requests: Vec::new(), deltas: Vec::new(), whole: false };
-        let mut ack = self.message(message.exchange, message.shadow, empty);
+        self.responses_left -= 1;
+        self.counters.responses += 1;
+        let empty = Body::Ack { requests: Vec::new(), deltas: Vec::new(), complete: false };
+        let mut ack = self.new_message(message.exchange_id, message.shadow, empty);
         if in_shadow {
-            ack.cluster_id = self.config.belongs_to.or(ack.cluster_id);
+            ack.cluster_id = self.config.previous_cluster_id.or(ack.cluster_id);
         } else {
             if !message.shadow {
-                self.met(message.host, message.generation, &digests);
+                self.on_syn_contact(message.host, message.generation, &digests);
             }
-            let mut difference = self.compare(window, &digests, message.shadow);
-            if let Some(version) = difference.own_ahead {
-                self.outrun(version);
-                difference = self.compare(window, &digests, message.shadow);
+            let mut diff = self.examine_digests(window, &digests, message.shadow);
+            if let Some(version) = diff.newer_local_version {
+                self.bump_versions_past(version);
+                diff = self.examine_digests(window, &digests, message.shadow);
             }
-            let mut room = Room::of(&ack, self.config.message_bytes_max);
-            let requests = self.requests(difference.behind, &mut room);
-            let (deltas, whole) = self.deltas(&difference.ahead, &mut room);
-            ack.body = Body::Ack { requests, deltas, whole: whole && window.is_all() };
+            let mut budget = MessageBudget::for_message(&ack, self.config.message_bytes_max);
+            let requests = self.fit_requests(diff.behind, &mut budget);
+            let (deltas, complete) = self.build_deltas(&diff.ahead, &mut budget);
+            ack.body = Body::Ack { requests, deltas, complete: complete && window.is_all() };
         }
         self.send(from, ack);
     }
 
-    /// Takes the answer to a SYN of ours.
-    pub(crate) fn answered(&mut self, from: SocketAddr, message: Message) {
+    /// Applies an ACK and responds with an ACK2.
+    pub(crate) fn handle_ack(&mut self, from: SocketAddr, message: Message) {
         if message.shadow {
-            self.counters.late += 1;
+            self.counters.late_messages += 1;
             return;
         }
-        let exchange = message.exchange;
-        let under_way = self
+        let exchange = message.exchange_id;
+        let in_flight = self
             .outstanding
             .iter()
-            .position(|begun| begun.address == from && begun.exchange == exchange);
+            .position(|pending| pending.address == from && pending.exchange == exchange);
         let Body::Ack { requests, deltas, .. } = message.body else { return };
-        match under_way {
-            Some(at) => {
-                self.outstanding.swap_remove(at);
-                self.counters.exchanges_answered += 1;
-                // It has answered what we asked a moment ago.
-                self.is_there(message.host, message.generation);
+        match in_flight {
+            Some(index) => {
+                self.outstanding.swap_remove(index);
+                self.counters.exchanges_acked += 1;
+                // A response to a recent SYN proves that the peer is alive.
+                self.mark_alive(message.host, message.generation);
             }
-            None => self.counters.late += 1,
+            None => self.counters.late_messages += 1,
         }
         let mut hint = 0;
         for delta in deltas {
-            hint = self.apply(message.host, delta, hint);
+            hint = self.apply_delta(message.host, delta, hint);
         }
-        // Each SYN is worth one ACK2 at most, however often its answer arrives.
-        if under_way.is_none() || requests.is_empty() || self.removed {
+        // Send at most one ACK2 per SYN, even if the ACK is duplicated.
+        if in_flight.is_none() || requests.is_empty() || self.removed {
             return;
         }
         let mut ahead = Vec::with_capacity(requests.len());
         let mut hint = 0;
-        for has in requests {
-            let Some(at) = self.table.find_near(has.host, hint) else { continue };
-            hint = at + 1;
-            let row = self.table.rows[at];
-            match has.generation.cmp(&row.generation) {
-                Ordering::Less => ahead.push((at as u32, 0)),
-                Ordering::Equal if has.version < row.version => {
-                    ahead.push((at as u32, has.version));
+        for request in requests {
+            let Some(index) = self.table.find_near(request.host, hint) else { continue };
+            hint = index + 1;
+            let state = self.table.heartbeat_states[index];
+            match request.generation.cmp(&state.generation) {
+                Ordering::Less => ahead.push((index as u32, 0)),
+                Ordering::Equal if request.version < state.version => {
+                    ahead.push((index as u32, request.version));
                 }
                 _ => {}
             }
         }
-        let mut ack2 = self.message(exchange, false, Body::Ack2 { deltas: Vec::new() });
-        let mut room = Room::of(&ack2, self.config.message_bytes_max);
-        let (deltas, _) = self.deltas(&ahead, &mut room);
+        let mut ack2 = self.new_message(exchange, false, Body::Ack2 { deltas: Vec::new() });
+        let mut budget = MessageBudget::for_message(&ack2, self.config.message_bytes_max);
+        let (deltas, _) = self.build_deltas(&ahead, &mut budget);
         if !deltas.is_empty() {
             ack2.body = Body::Ack2 { deltas };
             self.send(from, ack2);
         }
     }
 
-    /// Says goodbye: tells everybody who is up that this life is over, so that nobody has to find
-    /// out by our silence. To be called last; what is lost of it is found out that way.
+    /// Announces shutdown to all live peers, so that they mark this node down immediately. Call
+    /// this last. Peers that miss the message fall back on failure detection.
     pub fn stop(&mut self, now: Duration) -> Result<(), Error> {
-        self.go_on(now);
+        self.advance_clock(now);
         if self.shadow.is_some() || self.removed {
             return Ok(());
         }
-        self.local_update(Key::STOPPING, Arc::from([1]))?;
-        let own = self.own_at();
-        let mut goodbye = self.message(0, false, Body::Ack2 { deltas: Vec::new() });
-        let mut room = Room::of(&goodbye, self.config.message_bytes_max);
-        // All that we have ever said, so that it follows on whatever the others have.
-        let (deltas, _) = self.deltas(&[(own as u32, 0)], &mut room);
-        goodbye.body = Body::Ack2 { deltas };
-        let up = |at: &usize| *at != own && self.table.health[*at].opinion == Opinion::Up;
+        self.set_local_state(StateKey::SHUTDOWN, Arc::from([1]))?;
+        let local = self.local_index();
+        let mut shutdown = self.new_message(0, false, Body::Ack2 { deltas: Vec::new() });
+        let mut budget = MessageBudget::for_message(&shutdown, self.config.message_bytes_max);
+        // Send the full state, so that it applies whatever version a peer has.
+        let (deltas, _) = self.build_deltas(&[(local as u32, 0)], &mut budget);
+        shutdown.body = Body::Ack2 { deltas };
+        let up =
+            |index: &usize| *index != local && self.table.health[*index].liveness == Liveness::Up;
         let up = (0..self.table.len()).filter(up);
-        let peers: Vec<SocketAddr> = up.filter_map(|at| self.table.known[at].address).collect();
+        let peers: Vec<SocketAddr> =
+            up.filter_map(|index| self.table.endpoints[index].address).collect();
         for peer in peers {
-            self.send(peer, goodbye.clone());
+            self.send(peer, shutdown.clone());
         }
         Ok(())
     }
 
-    /// Takes what we asked for.
-    pub(crate) fn completed(&mut self, message: Message) {
+    /// Applies the states requested by our ACK.
+    pub(crate) fn handle_ack2(&mut self, message: Message) {
         let Body::Ack2 { deltas } = message.body else { return };
         let mut hint = 0;
         for delta in deltas {
-            hint = self.apply(message.host, delta, hint);
+            hint = self.apply_delta(message.host, delta, hint);
         }
     }
 
-    /// Compares what another node has with what we have, in one pass over both.
-    fn compare(&mut self, window: Window, digests: &[Digest], shadow: bool) -> Difference {
-        let own = self.own_at();
+    /// Compares a peer's digests with the local table in a single merge pass.
+    fn examine_digests(
+        &mut self,
+        window: DigestWindow,
+        digests: &[GossipDigest],
+        shadow: bool,
+    ) -> DigestDiff {
+        let local = self.local_index();
         let hosts = &self.table.hosts;
-        let mut found = Difference::default();
-        let mut at = 0;
-        let mut claimed = None;
-        for theirs in digests {
-            while hosts.get(at).is_some_and(|host| *host < theirs.host) {
-                if window.contains(hosts[at]) {
-                    found.ahead.push((at as u32, 0));
+        let mut diff = DigestDiff::default();
+        let mut index = 0;
+        let mut claimed_generation = None;
+        for remote in digests {
+            while hosts.get(index).is_some_and(|host| *host < remote.host) {
+                if window.contains(hosts[index]) {
+                    diff.ahead.push((index as u32, 0));
                 }
-                at += 1;
+                index += 1;
             }
-            if hosts.get(at) != Some(&theirs.host) {
-                if !shadow && self.may_learn(theirs) {
-                    let nothing = Digest { generation: Generation(0), version: 0, ..*theirs };
-                    found.behind.push(nothing);
+            if hosts.get(index) != Some(&remote.host) {
+                if !shadow && self.can_add_endpoint(remote) {
+                    let empty_digest =
+                        GossipDigest { generation: Generation(0), version: 0, ..*remote };
+                    diff.behind.push(empty_digest);
                 }
                 continue;
             }
-            let row = self.table.rows[at];
-            let ours = Digest { generation: row.generation, version: row.version, ..*theirs };
-            match theirs.generation.cmp(&row.generation) {
-                Ordering::Less => found.ahead.push((at as u32, 0)),
-                Ordering::Equal if theirs.version < row.version => {
-                    found.ahead.push((at as u32, theirs.version));
+            let state = self.table.heartbeat_states[index];
+            let local_digest =
+                GossipDigest { generation: state.generation, version: state.version, ..*remote };
+            match remote.generation.cmp(&state.generation) {
+                Ordering::Less => diff.ahead.push((index as u32, 0)),
+                Ordering::Equal if remote.version < state.version => {
+                    diff.ahead.push((index as u32, remote.version));
                 }
-                Ordering::Equal if theirs.version == row.version => {}
-                Ordering::Equal if at == own => found.own_ahead = Some(theirs.version),
-                Ordering::Greater if at == own && theirs.generation != Generation::REMOVED => {
-                    claimed = Some(theirs.generation);
+                Ordering::Equal if remote.version == state.version => {}
+                Ordering::Equal if index == local => {
+                    diff.newer_local_version = Some(remote.version)
                 }
-                _ if !shadow && !self.is_absurd(theirs.generation) => found.behind.push(ours),
+                Ordering::Greater if index == local && remote.generation != Generation::REMOVED => {
+                    claimed_generation = Some(remote.generation);
+                }
+                _ if !shadow && !self.is_too_far_ahead(remote.generation) => {
+                    diff.behind.push(local_digest)
+                }
                 _ => {}
             }
-            at += 1;
+            index += 1;
         }
-        for (at, host) in hosts.iter().enumerate().skip(at) {
+        for (index, host) in hosts.iter().enumerate().skip(index) {
             if window.contains(*host) {
-                found.ahead.push((at as u32, 0));
+                diff.ahead.push((index as u32, 0));
             }
         }
-        if let Some(generation) = claimed {
-            self.impersonated(generation);
+        if let Some(generation) = claimed_generation {
+            self.report_duplicate_host_id(generation);
         }
-        found
+        diff
     }
 
-    /// Whether a node that we do not know may get a place.
-    fn may_learn(&self, theirs: &Digest) -> bool {
+    /// Returns whether an unknown node may be added to the table.
+    fn can_add_endpoint(&self, remote: &GossipDigest) -> bool {
         self.table.len() < self.config.nodes_max
-            && !self.quarantine.refuses(theirs.host, theirs.generation)
-            && !self.is_absurd(theirs.generation)
+            && !self.quarantine.contains(remote.host, remote.generation)
+            && !self.is_too_far_ahead(remote.generation)
     }
 
-    /// As many requests as fit into half of the room, beginning anywhere.
-    fn requests(&self, mut behind: Vec<Digest>, room: &mut Room) -> Vec<Digest> {
-        let base = self.own_generation;
-        let half = room.left() / 2;
-        let all: usize = behind.iter().map(|digest| digest_len(digest, base)).sum();
-        if all <= half {
-            room.take(all);
+    /// Keeps as many requests as fit in half of the budget, starting at a random position.
+    fn fit_requests(
+        &self,
+        mut behind: Vec<GossipDigest>,
+        budget: &mut MessageBudget,
+    ) -> Vec<GossipDigest> {
+        let base = self.local_generation;
+        let half = budget.remaining() / 2;
+        let total: usize = behind.iter().map(|digest| digest_len(digest, base)).sum();
+        if total <= half {
+            budget.try_take(total);
             return behind;
         }
         let start = self.random.below(behind.len() as u64) as usize;
@@ -216,29 +233,35 @@ impl Gossip {
         let mut used = 0;
         let fits = behind.iter().take_while(|digest| {
             used += digest_len(digest, base);
-            used <= half && room.take(digest_len(digest, base))
+            used <= half && budget.try_take(digest_len(digest, base))
         });
         let fits = fits.count();
         behind.truncate(fits);
         behind
     }
 
-    /// Deltas of these nodes, as many as fit, and whether that is all.
-    fn deltas(&self, ahead: &[(u32, u64)], room: &mut Room) -> (Vec<NodeDelta>, bool) {
-        let base = self.own_generation;
+    /// Builds as many deltas as fit in the budget, and returns whether all did.
+    fn build_deltas(
+        &self,
+        ahead: &[(u32, u64)],
+        budget: &mut MessageBudget,
+    ) -> (Vec<EndpointDelta>, bool) {
+        let base = self.local_generation;
         let start = match ahead.len() {
-            nodes if nodes * BEAT_BYTES > room.left() => self.random.below(nodes as u64) as usize,
+            nodes if nodes * HEARTBEAT_DELTA_BYTES > budget.remaining() => {
+                self.random.below(nodes as u64) as usize
+            }
             _ => 0,
         };
         let (before, from) = ahead.split_at_checked(start).unwrap_or_default();
         let mut deltas = Vec::with_capacity(ahead.len());
-        for (at, after) in from.iter().chain(before) {
-            let source = self.table.source(*at as usize);
-            match source.cut(*after, base, room.left()) {
-                Some((delta, bytes, whole)) => {
-                    room.take(bytes);
+        for (index, after) in from.iter().chain(before) {
+            let source = self.table.delta_source(*index as usize);
+            match source.delta_since(*after, base, budget.remaining()) {
+                Some((delta, bytes, complete)) => {
+                    budget.try_take(bytes);
                     deltas.push(delta);
-                    if !whole {
+                    if !complete {
                         return (deltas, false);
                     }
                 }

@@ -1,4 +1,4 @@
-//! The state machine: what a node keeps, and what its caller can ask of it.
+//! The gossip state machine and its public API.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -6,62 +6,64 @@ use std::time::Duration;
 
 use helenus_platform::random::Random;
 
-use crate::config::{Config, Local, SEEDS_MAX};
-use crate::detector::{ActiveTime, Detector, Tuning};
-use crate::digest::{Digest, Window};
+use crate::config::{Config, LocalNode, SEEDS_MAX};
+use crate::detector::{ActiveTime, DetectorConfig, FailureDetector};
+use crate::digest::{DigestWindow, GossipDigest};
 use crate::error::{Error, MessageError};
 use crate::event::{Counters, Event};
 use crate::id::{Generation, HostId};
-use crate::message::{Body, Message, Room, digest_len};
-use crate::peers::Outstanding;
+use crate::message::{Body, Message, MessageBudget, digest_len};
+use crate::peers::PendingExchange;
 use crate::quarantine::Quarantine;
-use crate::shadow::{OwnPast, Shadow};
-use crate::state::{Entry, Key, Status, VERSION_MAX, Value, address_of, address_value};
-use crate::table::{Health, Known, Opinion, Row, Table};
-use crate::view::{NodeView, Pulse, View};
+use crate::shadow::{PreviousState, ShadowRound};
+use crate::state::{
+    StateKey, Status, VERSION_MAX, Value, VersionedValue, decode_address, encode_address,
+};
+use crate::table::{EndpointHealth, EndpointState, EndpointTable, HeartbeatState, Liveness};
+use crate::view::{EndpointView, GossipView, HeartbeatStatus};
 
-/// A step of the clock that is longer than so many intervals is a pause of our own process.
+/// A clock step longer than this many intervals is treated as a local pause.
 const PAUSE_ROUNDS: u64 = 2;
-/// Between looks for what can be forgotten.
+/// Interval between sweeps for expired endpoint states.
 const SWEEP_MICROS: u64 = 10_000_000;
-/// Outputs that wait to be taken, at most.
+/// Maximum number of outgoing messages buffered for the caller.
 const OUTPUTS_MAX: usize = 1024;
 
-/// A node's part in the gossip of its cluster.
-pub struct Gossip {
+/// One node's gossip state machine.
+pub struct Gossiper {
     pub(crate) config: Config,
-    pub(crate) tuning: Tuning,
+    pub(crate) detector_config: DetectorConfig,
     cluster_name: Arc<str>,
-    pub(crate) own_host: HostId,
-    pub(crate) own_generation: Generation,
-    pub(crate) own_address: SocketAddr,
-    /// Where our own row is, and the table's edits when that was looked up.
-    own_at: (usize, u64),
-    /// What the cluster knew of us before we announced ourselves.
-    pub(crate) own_past: Option<OwnPast>,
-    /// The highest life that somebody else claimed of us.
-    pub(crate) impersonator: Option<Generation>,
-    /// The seeds, without ourselves.
+    pub(crate) local_host: HostId,
+    pub(crate) local_generation: Generation,
+    pub(crate) local_address: SocketAddr,
+    /// The cached index of the local node, and the table's edit count when it was computed.
+    local_index: (usize, u64),
+    /// This node's state as known to the cluster before it announced itself.
+    pub(crate) previous_state: Option<PreviousState>,
+    /// The highest generation that another process has claimed for our host id.
+    pub(crate) duplicate_generation: Option<Generation>,
+    /// The seeds, excluding this node.
     pub(crate) seeds: Vec<SocketAddr>,
     pub(crate) random: Arc<dyn Random>,
-    pub(crate) table: Table,
+    pub(crate) table: EndpointTable,
     pub(crate) quarantine: Quarantine,
     /// The caller's clock, in microseconds.
     pub(crate) now: u64,
     pub(crate) time: ActiveTime,
-    pub(crate) shadow: Option<Shadow>,
-    /// The others have removed us.
+    pub(crate) shadow: Option<ShadowRound>,
+    /// Whether peers have removed this node.
     pub(crate) removed: bool,
-    pub(crate) outstanding: Vec<Outstanding>,
-    /// Answers that this interval still allows.
-    pub(crate) answers_left: u32,
+    pub(crate) outstanding: Vec<PendingExchange>,
+    /// SYN responses still allowed in this interval.
+    pub(crate) responses_left: u32,
     sweep_at: u64,
-    /// Other nodes that are up, and that are neither up nor gone, at the last round.
-    pub(crate) ups: usize,
-    pub(crate) downs: usize,
+    /// Numbers of live and unreachable peers at the last round. Departed nodes are in neither.
+    pub(crate) live_count: usize,
+    pub(crate) unreachable_count: usize,
     outputs: Vec<(SocketAddr, Message)>,
     events: Vec<Event>,
-    pub(crate) view: Option<View>,
+    pub(crate) view: Option<GossipView>,
     pub(crate) counters: Counters,
 }
 
@@ -69,15 +71,15 @@ pub(crate) fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
-impl Gossip {
-    /// A node that begins its life at `now`, a time of a monotonic clock.
+impl Gossiper {
+    /// Creates a gossiper at monotonic time `now`.
     ///
-    /// With other seeds than itself it begins with a shadow round: it only asks, until
-    /// [`Event::ShadowDone`] has come and [`Gossip::announce`] is called. Without, there is nobody
-    /// to ask; `announce` can be called at once.
+    /// It starts in a shadow round, querying the seeds until [`Event::ShadowRoundComplete`] is
+    /// emitted and [`Gossiper::announce`] is called. If there are no other seeds, `announce` can be
+    /// called immediately.
     pub fn new(
         config: Config,
-        local: Local,
+        local: LocalNode,
         seeds: &[SocketAddr],
         random: Arc<dyn Random>,
         now: Duration,
@@ -85,145 +87,159 @@ impl Gossip {
         config.validate()?;
         if seeds.len() > SEEDS_MAX {
             let value = format!("{} addresses", seeds.len());
-            return Err(Error::Config { setting: "seeds", value, must: "there are at most 64" });
+            return Err(Error::Config {
+                setting: "seeds",
+                value,
+                requirement: "at most 64 are allowed",
+            });
         }
         if local.generation.0 == 0 || local.generation > Generation::MAX {
             let (setting, value) = ("generation", local.generation.to_string());
-            return Err(Error::Config { setting, value, must: "it must be from 1 to 2^48 - 1" });
+            return Err(Error::Config {
+                setting,
+                value,
+                requirement: "it must be from 1 to 2^48 - 1",
+            });
         }
         let interval = micros(config.interval);
-        let tuning = Tuning {
+        let detector_config = DetectorConfig {
             threshold: config.phi_threshold,
-            guess: interval * 3 / 2,
+            initial_mean: interval * 3 / 2,
             mean_min: interval * 5 / 4,
             interval_max: interval * 20,
         };
         let now = micros(now);
-        let mut others = seeds.to_vec();
-        others.retain(|seed| *seed != local.address);
-        others.sort_unstable();
-        others.dedup();
-        let mut gossip = Gossip {
-            tuning,
+        let mut other_seeds = seeds.to_vec();
+        other_seeds.retain(|seed| *seed != local.address);
+        other_seeds.sort_unstable();
+        other_seeds.dedup();
+        let mut gossip = Gossiper {
+            detector_config,
             cluster_name: Arc::from(config.cluster_name.as_str()),
-            own_host: local.host,
-            own_generation: local.generation,
-            own_address: local.address,
-            own_at: (0, 0),
-            own_past: None,
-            impersonator: None,
-            seeds: others,
+            local_host: local.host,
+            local_generation: local.generation,
+            local_address: local.address,
+            local_index: (0, 0),
+            previous_state: None,
+            duplicate_generation: None,
+            seeds: other_seeds,
             random,
-            table: Table::default(),
+            table: EndpointTable::default(),
             quarantine: Quarantine::new(config.nodes_max),
             now,
             time: ActiveTime::new(now, interval * PAUSE_ROUNDS),
-            shadow: Some(Shadow::new(now.saturating_add(micros(config.shadow_timeout)))),
+            shadow: Some(ShadowRound::new(now.saturating_add(micros(config.shadow_timeout)))),
             removed: false,
             outstanding: Vec::new(),
-            answers_left: config.answers_max,
+            responses_left: config.responses_max,
             sweep_at: now,
-            ups: 0,
-            downs: 0,
+            live_count: 0,
+            unreachable_count: 0,
             outputs: Vec::new(),
             events: Vec::new(),
             view: None,
             counters: Counters::default(),
             config,
         };
-        gossip.insert_own(local.values)?;
+        gossip.insert_local(local.values)?;
         Ok(gossip)
     }
 
-    fn insert_own(&mut self, values: Vec<(Key, Value)>) -> Result<(), Error> {
-        let detector = Detector::new(0, &self.tuning);
-        let health = Health { detector, opinion: Opinion::Up, signs: 0, since: 0 };
-        let row = Row { generation: self.own_generation, version: 0, heartbeat: 0, values: 0 };
-        let at = self.table.insert(self.own_host, row, health, Known::default());
-        self.own_at = (at, self.table.edits);
-        self.local_update(Key::ADDRESS, address_value(self.own_address))?;
-        if !values.iter().any(|(key, _)| *key == Key::STATUS) {
-            self.local_update(Key::STATUS, Status::Joining.value())?;
+    fn insert_local(&mut self, values: Vec<(StateKey, Value)>) -> Result<(), Error> {
+        let detector = FailureDetector::new(0, &self.detector_config);
+        let health =
+            EndpointHealth { detector, liveness: Liveness::Up, heartbeats_while_down: 0, since: 0 };
+        let state = HeartbeatState {
+            generation: self.local_generation,
+            version: 0,
+            heartbeat: 0,
+            app_state_version: 0,
+        };
+        let index = self.table.insert(self.local_host, state, health, EndpointState::default());
+        self.local_index = (index, self.table.edit_count);
+        self.set_local_state(StateKey::ADDRESS, encode_address(self.local_address))?;
+        if !values.iter().any(|(key, _)| *key == StateKey::STATUS) {
+            self.set_local_state(StateKey::STATUS, Status::Joining.to_value())?;
         }
         for (key, value) in values {
-            self.local_update(key, value)?;
+            self.set_local_state(key, value)?;
         }
         Ok(())
     }
 
-    /// A round. To be called once in an interval; calling it late is noticed, and harmless.
+    /// Runs one gossip round. Call this once per interval; late calls are detected and harmless.
     pub fn tick(&mut self, now: Duration) {
-        self.go_on(now);
+        self.advance_clock(now);
         if self.removed {
             return;
         }
         self.counters.rounds += 1;
-        self.answers_left = self.config.answers_max;
+        self.responses_left = self.config.responses_max;
         if self.shadow.is_some() {
             self.shadow_tick(self.now);
             return;
         }
-        let at = self.own_at();
-        let row = &mut self.table.rows[at];
-        row.version += 1;
-        row.heartbeat = row.version;
+        let index = self.local_index();
+        let state = &mut self.table.heartbeat_states[index];
+        state.version += 1;
+        state.heartbeat = state.version;
         self.expire_exchanges();
-        self.watch();
+        self.check_failures();
         if self.now >= self.sweep_at {
             self.sweep_at = self.now.saturating_add(SWEEP_MICROS);
             self.sweep();
         }
-        self.begin_exchanges();
+        self.start_exchanges();
     }
 
-    /// Takes a message. `from` is where answers to its sender go: its advertised address, not the
-    /// port that a connection happens to come from.
+    /// Handles a message. `from` is the sender's advertised address, to which responses go, rather
+    /// than the connection's source address.
     pub fn receive(&mut self, now: Duration, from: SocketAddr, message: Message) {
-        self.go_on(now);
+        self.advance_clock(now);
         if self.removed {
             return;
         }
         let same_cluster = match (self.config.cluster_id, message.cluster_id) {
-            (Some(ours), Some(theirs)) => ours == theirs,
-            // Who belongs to no cluster yet may look around, and may tell that to us.
+            (Some(local_id), Some(remote_id)) => local_id == remote_id,
+            // A node without a cluster may only send shadow messages.
             (_, None) => message.shadow,
             (None, Some(_)) => true,
         };
         if message.cluster_name != self.cluster_name || !same_cluster {
-            self.counters.refused_cluster += 1;
-            return self.stranger(from, &message);
+            self.counters.rejected_cluster += 1;
+            return self.handle_foreign_cluster(from, &message);
         }
-        if message.host == self.own_host {
-            self.impersonated(message.generation);
+        if message.host == self.local_host {
+            self.report_duplicate_host_id(message.generation);
             return;
         }
         match (&message.body, self.shadow.is_some()) {
-            (Body::Syn { .. }, in_shadow) => self.answer(from, message, in_shadow),
-            (Body::Ack { .. }, true) => self.shadow_answer(from, message),
-            (Body::Ack { .. }, false) => self.answered(from, message),
+            (Body::Syn { .. }, in_shadow) => self.handle_syn(from, message, in_shadow),
+            (Body::Ack { .. }, true) => self.handle_shadow_ack(from, message),
+            (Body::Ack { .. }, false) => self.handle_ack(from, message),
             (Body::Ack2 { .. }, true) => {}
-            (Body::Ack2 { .. }, false) => self.completed(message),
+            (Body::Ack2 { .. }, false) => self.handle_ack2(message),
         }
     }
 
-    /// Tells of a node whose cluster has another name, and tells it ours if it only looks around: most
-    /// often somebody has mistyped one of the two.
-    fn stranger(&mut self, from: SocketAddr, message: &Message) {
+    /// Reports a cluster name mismatch, which is usually a typo. A shadow SYN gets an empty ACK, so
+    /// that its sender can report the mismatch too.
+    fn handle_foreign_cluster(&mut self, from: SocketAddr, message: &Message) {
         let name = &message.cluster_name;
         if *name == self.cluster_name {
             return;
         }
-        if !matches!(self.events.last(), Some(Event::OtherName { .. })) {
-            self.event(Event::OtherName { address: from, name: Arc::clone(name) });
+        if !matches!(self.events.last(), Some(Event::ClusterNameMismatch { .. })) {
+            self.emit(Event::ClusterNameMismatch { address: from, name: Arc::clone(name) });
         }
-        if matches!(message.body, Body::Syn { .. }) && message.shadow && self.answers_left > 0 {
-            self.answers_left -= 1;
-            let nothing = Body::Ack { requests: Vec::new(), deltas: Vec::new(), whole: false };
-            self.send(from, self.message(message.exchange, true, nothing));
+        if matches!(message.body, Body::Syn { .. }) && message.shadow && self.responses_left > 0 {
+            self.responses_left -= 1;
+            let empty_ack = Body::Ack { requests: Vec::new(), deltas: Vec::new(), complete: false };
+            self.send(from, self.new_message(message.exchange_id, true, empty_ack));
         }
     }
 
-    /// Decodes a message and takes it.
+    /// Decodes and handles a message.
     pub fn receive_bytes(
         &mut self,
         now: Duration,
@@ -236,174 +252,181 @@ impl Gossip {
                 Ok(())
             }
             Err(error) => {
-                self.counters.refused_undecodable += 1;
+                self.counters.rejected_malformed += 1;
                 Err(error)
             }
         }
     }
 
-    /// The messages to send, and where to. If nobody takes them, at most 1024 are kept.
+    /// Takes the outgoing messages and their destinations. At most 1024 are buffered.
     pub fn take_outputs(&mut self) -> Vec<(SocketAddr, Message)> {
         std::mem::take(&mut self.outputs)
     }
 
-    /// What has changed since the last time.
+    /// Takes the events emitted since the last call.
     pub fn take_events(&mut self) -> Vec<Event> {
         std::mem::take(&mut self.events)
     }
 
-    /// Says something of ourselves. A value that is the same as before costs nothing.
-    pub fn local_update(&mut self, key: Key, value: Value) -> Result<(), Error> {
-        let at = self.own_at();
-        let before = self.table.known[at].entries.get(key).map(|entry| entry.value.clone());
+    /// Sets a local application state. Setting an unchanged value is a no-op.
+    pub fn set_local_state(&mut self, key: StateKey, value: Value) -> Result<(), Error> {
+        let index = self.local_index();
+        let before = self.table.endpoints[index].entries.get(key).map(|entry| entry.value.clone());
         if before.as_ref() == Some(&value) {
             return Ok(());
         }
-        if key == Key::STATUS {
-            let after = Status::of(&value).ok_or(Error::NotAValue { key })?;
-            let before = self.table.known[at].status;
+        if key == StateKey::STATUS {
+            let after = Status::from_value(&value).ok_or(Error::InvalidValue { key })?;
+            let before = self.table.endpoints[index].status;
             if !after.may_follow(before) {
-                return Err(Error::Status { before, after });
+                return Err(Error::InvalidTransition { before, after });
             }
         }
-        if key.0 == 0 || (key == Key::ADDRESS && address_of(&value).is_none()) {
-            return Err(Error::NotAValue { key });
+        if key.0 == 0 || (key == StateKey::ADDRESS && decode_address(&value).is_none()) {
+            return Err(Error::InvalidValue { key });
         }
-        let version = self.table.rows[at].version + 1;
-        self.table.set(at, Entry { version, key, value })?;
-        self.table.rows[at].version = version;
-        if let Some(address) = self.table.known[at].address {
-            self.own_address = address;
+        let version = self.table.heartbeat_states[index].version + 1;
+        self.table.set(index, VersionedValue { version, key, value })?;
+        self.table.heartbeat_states[index].version = version;
+        if let Some(address) = self.table.endpoints[index].address {
+            self.local_address = address;
         }
         self.view = None;
         Ok(())
     }
 
-    /// Takes a node that is down out of the cluster, for good: its host id cannot come back.
+    /// Permanently removes a down node from the cluster. Its host id cannot be reused.
     pub fn remove(&mut self, host: HostId) -> Result<(), Error> {
-        let at = self.table.find(host).ok_or(Error::UnknownNode { host })?;
-        if at == self.own_at() || self.table.health[at].opinion == Opinion::Up {
+        let index = self.table.find(host).ok_or(Error::UnknownNode { host })?;
+        if index == self.local_index() || self.table.health[index].liveness == Liveness::Up {
             return Err(Error::NodeIsUp { host });
         }
-        self.make_removed(at);
+        self.mark_removed(index);
         Ok(())
     }
 
-    /// Forgets lives of `host` up to `generation`, and believes no mention of them for a time.
-    pub fn quarantine(&mut self, host: HostId, generation: Generation, lasting: Duration) {
-        if host == self.own_host {
+    /// Evicts generations of `host` up to `generation`, and ignores gossip about them for
+    /// `duration`.
+    pub fn quarantine(&mut self, host: HostId, generation: Generation, duration: Duration) {
+        if host == self.local_host {
             return;
         }
-        if let Some(at) = self.table.find(host)
-            && self.table.rows[at].generation <= generation
+        if let Some(index) = self.table.find(host)
+            && self.table.heartbeat_states[index].generation <= generation
         {
-            self.forget(at);
+            self.evict(index);
         }
-        let until = self.now.saturating_add(micros(lasting));
+        let until = self.now.saturating_add(micros(duration));
         self.quarantine.add(host, generation, until);
     }
 
-    /// The cluster as we see it. Made anew only when something has changed.
-    pub fn view(&mut self) -> View {
+    /// Returns the current view of the cluster. It is rebuilt only after a change.
+    pub fn view(&mut self) -> GossipView {
         if let Some(view) = &self.view {
             return view.clone();
         }
-        let Table { hosts, rows, health, known, .. } = &mut self.table;
-        let parts = hosts.iter().zip(rows).zip(health).zip(known);
-        let nodes = parts.map(|(((host, row), health), known)| {
-            let Known { entries, view, .. } = known;
-            let up = health.opinion == Opinion::Up;
-            let make = || Arc::new(NodeView::new(*host, row.generation, up, entries));
-            Arc::clone(view.get_or_insert_with(make))
+        let EndpointTable { hosts, heartbeat_states: rows, health, endpoints: endpoint, .. } =
+            &mut self.table;
+        let columns = hosts.iter().zip(rows).zip(health).zip(endpoint);
+        let nodes = columns.map(|(((host, state), health), endpoint)| {
+            let EndpointState { entries, view, .. } = endpoint;
+            let up = health.liveness == Liveness::Up;
+            let build = || Arc::new(EndpointView::new(*host, state.generation, up, entries));
+            Arc::clone(view.get_or_insert_with(build))
         });
-        let view = View::new(nodes.collect());
+        let view = GossipView::new(nodes.collect());
         self.view = Some(view.clone());
         view
     }
 
-    /// What a node says under a key.
+    /// Returns a node's application state for `key`.
     #[must_use]
-    pub fn value(&self, host: HostId, key: Key) -> Option<&Value> {
-        let at = self.table.find(host)?;
-        self.table.known[at].entries.get(key).map(|entry| &entry.value)
+    pub fn value(&self, host: HostId, key: StateKey) -> Option<&Value> {
+        let index = self.table.find(host)?;
+        self.table.endpoints[index].entries.get(key).map(|entry| &entry.value)
     }
 
-    /// How much we have of a node.
+    /// Returns the local digest of a node.
     #[must_use]
-    pub fn digest(&self, host: HostId) -> Option<Digest> {
-        let Row { generation, version, .. } = self.table.rows[self.table.find(host)?];
-        Some(Digest { host, generation, version })
+    pub fn digest(&self, host: HostId) -> Option<GossipDigest> {
+        let HeartbeatState { generation, version, .. } =
+            self.table.heartbeat_states[self.table.find(host)?];
+        Some(GossipDigest { host, generation, version })
     }
 
-    /// Whether we think that a node is up.
+    /// Returns whether a node is marked up.
     #[must_use]
     pub fn is_up(&self, host: HostId) -> bool {
-        self.table.find(host).is_some_and(|at| self.table.health[at].opinion == Opinion::Up)
+        self.table.find(host).is_some_and(|index| self.table.health[index].liveness == Liveness::Up)
     }
 
-    /// How suspicious a node is: phi, of which [`Config::phi_threshold`] convicts.
+    /// Returns a node's phi. It is convicted above [`Config::phi_threshold`].
     #[must_use]
     pub fn phi(&self, host: HostId) -> Option<f64> {
-        let at = self.table.find(host)?;
-        Some(self.table.health[at].detector.phi(self.time.now(), &self.tuning))
+        let index = self.table.find(host)?;
+        Some(self.table.health[index].detector.phi(self.time.now(), &self.detector_config))
     }
 
-    /// How all nodes are heard now, by ascending host id.
+    /// Returns the heartbeat status of every node, sorted by host id.
     #[must_use]
-    pub fn pulses(&self) -> Vec<Pulse> {
+    pub fn heartbeats(&self) -> Vec<HeartbeatStatus> {
         let now = self.time.now();
-        let Table { hosts, rows, health, .. } = &self.table;
-        let parts = hosts.iter().zip(rows).zip(health);
-        let pulse = |((host, row), health): ((&HostId, &Row), &Health)| {
-            let is_watched = *host != self.own_host && health.opinion != Opinion::Gone;
-            let silence = if is_watched { health.detector.silence(now) } else { 0 };
-            Pulse {
+        let EndpointTable { hosts, heartbeat_states: rows, health, .. } = &self.table;
+        let columns = hosts.iter().zip(rows).zip(health);
+        let status = |((host, state), health): ((&HostId, &HeartbeatState), &EndpointHealth)| {
+            let is_monitored = *host != self.local_host && health.liveness != Liveness::Departed;
+            let silence = if is_monitored { health.detector.silence(now) } else { 0 };
+            HeartbeatStatus {
                 host: *host,
-                heartbeat: row.heartbeat,
+                heartbeat: state.heartbeat,
                 silence: Duration::from_micros(silence),
-                phi: is_watched.then(|| health.detector.phi(now, &self.tuning)),
+                phi: is_monitored.then(|| health.detector.phi(now, &self.detector_config)),
             }
         };
-        parts.map(pulse).collect()
+        columns.map(status).collect()
     }
 
-    /// Nodes that are known, ourselves among them, and notes of the quarantine.
+    /// Returns the number of known nodes, including this one, and the number of quarantine entries.
     #[must_use]
     pub fn sizes(&self) -> (usize, usize) {
         (self.table.len(), self.quarantine.len())
     }
 
-    /// What has been counted.
+    /// Returns the counters.
     #[must_use]
     pub fn counters(&self) -> &Counters {
         &self.counters
     }
 
-    pub(crate) fn go_on(&mut self, now: Duration) {
+    pub(crate) fn advance_clock(&mut self, now: Duration) {
         self.now = self.now.max(micros(now));
         if self.time.advance(self.now) {
-            self.counters.pauses += 1;
+            self.counters.local_pauses += 1;
         }
     }
 
-    /// Where our own row is.
-    pub(crate) fn own_at(&mut self) -> usize {
-        if self.own_at.1 != self.table.edits {
+    /// Returns the local node's index in the table.
+    pub(crate) fn local_index(&mut self) -> usize {
+        if self.local_index.1 != self.table.edit_count {
             let hosts = &self.table.hosts;
-            let at = hosts.partition_point(|host| *host < self.own_host);
-            debug_assert_eq!(hosts.get(at), Some(&self.own_host), "our own row is never removed");
-            self.own_at = (at, self.table.edits);
+            let index = hosts.partition_point(|host| *host < self.local_host);
+            debug_assert_eq!(
+                hosts.get(index),
+                Some(&self.local_host),
+                "the local node is never removed"
+            );
+            self.local_index = (index, self.table.edit_count);
         }
-        self.own_at.0
+        self.local_index.0
     }
 
-    pub(crate) fn message(&self, exchange: u64, shadow: bool, body: Body) -> Message {
+    pub(crate) fn new_message(&self, exchange: u64, shadow: bool, body: Body) -> Message {
         Message {
             cluster_name: Arc::clone(&self.cluster_name),
             cluster_id: self.config.cluster_id,
-            host: self.own_host,
-            generation: self.own_generation,
-            exchange,
+            host: self.local_host,
+            generation: self.local_generation,
+            exchange_id: exchange,
             shadow,
             body,
         }
@@ -417,70 +440,72 @@ impl Gossip {
         }
     }
 
-    pub(crate) fn event(&mut self, event: Event) {
+    pub(crate) fn emit(&mut self, emit: Event) {
         self.view = None;
         if self.events.len() <= 1024 + 2 * self.config.nodes_max {
-            self.events.push(event);
+            self.events.push(emit);
         } else if self.events.last() != Some(&Event::Overflow) {
             self.events.push(Event::Overflow);
         }
     }
 
-    /// What we have: of all nodes if that fits into a message, otherwise of a window that begins
-    /// anywhere.
-    pub(crate) fn digests(&mut self) -> (Window, Arc<[Digest]>) {
-        let own = self.own_at();
-        // Who only looks around has nothing to say of itself, and wants to hear of it.
-        let skipped = self.shadow.is_some().then_some(own);
-        let body = Body::Syn { window: Window::ALL, digests: Arc::default() };
-        let mut room =
-            Room::of(&self.message(u64::MAX, false, body), self.config.message_bytes_max);
+    /// Returns the digests of all nodes if they fit in a message, and otherwise those of a random
+    /// window.
+    pub(crate) fn digests(&mut self) -> (DigestWindow, Arc<[GossipDigest]>) {
+        let local = self.local_index();
+        // In shadow mode, omit the local digest so that peers send what they know about this node.
+        let skipped = self.shadow.is_some().then_some(local);
+        let body = Body::Syn { window: DigestWindow::ALL, digests: Arc::default() };
+        let mut budget = MessageBudget::for_message(
+            &self.new_message(u64::MAX, false, body),
+            self.config.message_bytes_max,
+        );
         let nodes = self.table.len();
-        let own_generation = self.own_generation;
-        let Table { hosts, rows, .. } = &self.table;
-        let digest = |at: usize| {
-            let Row { generation, version, .. } = rows[at];
-            Digest { host: hosts[at], generation, version }
+        let local_generation = self.local_generation;
+        let EndpointTable { hosts, heartbeat_states: rows, .. } = &self.table;
+        let digest = |index: usize| {
+            let HeartbeatState { generation, version, .. } = rows[index];
+            GossipDigest { host: hosts[index], generation, version }
         };
-        let all = (0..nodes).filter(|at| Some(*at) != skipped).map(digest);
-        if all.clone().all(|digest| room.take(digest_len(&digest, own_generation))) {
-            return (Window::ALL, all.collect());
+        let all = (0..nodes).filter(|index| Some(*index) != skipped).map(digest);
+        if all.clone().all(|digest| budget.try_take(digest_len(&digest, local_generation))) {
+            return (DigestWindow::ALL, all.collect());
         }
-        let mut room = Room::of(
-            &self.message(u64::MAX, false, Body::Ack2 { deltas: Vec::new() }),
+        let mut budget = MessageBudget::for_message(
+            &self.new_message(u64::MAX, false, Body::Ack2 { deltas: Vec::new() }),
             self.config.message_bytes_max,
         );
         let start = self.random.below(nodes as u64) as usize;
         let mut digests = Vec::new();
         let mut end = hosts[start];
-        for at in (start..nodes).chain(0..start) {
-            end = hosts[at];
-            if Some(at) == skipped {
+        for index in (start..nodes).chain(0..start) {
+            end = hosts[index];
+            if Some(index) == skipped {
                 continue;
             }
-            let digest = digest(at);
-            if !room.take(digest_len(&digest, own_generation)) {
+            let digest = digest(index);
+            if !budget.try_take(digest_len(&digest, local_generation)) {
                 break;
             }
             digests.push(digest);
         }
         digests.sort_unstable_by_key(|digest| digest.host);
-        (Window { start: hosts[start], end }, digests.into())
+        (DigestWindow { start: hosts[start], end }, digests.into())
     }
 
-    /// Moves our own counting beyond `version`, which somebody has of us: it stems from a life
-    /// that had the same generation. What we say now must be news.
-    pub(crate) fn outrun(&mut self, version: u64) {
+    /// Renumbers the local states above `version`, which a peer holds from an earlier process with
+    /// the same generation, so that the current values supersede it.
+    pub(crate) fn bump_versions_past(&mut self, version: u64) {
         if version > VERSION_MAX / 2 {
-            self.counters.refused_gap += 1;
+            self.counters.rejected_gap += 1;
             return;
         }
-        let at = self.own_at();
-        let newest = self.table.known[at].entries.restamp(version);
-        let row = &mut self.table.rows[at];
-        row.values = newest;
-        row.version = newest + 1;
-        row.heartbeat = newest + 1;
-        (self.table.known[at].view, self.view) = (None, None);
+        let index = self.local_index();
+        let newest = self.table.endpoints[index].entries.renumber(version);
+        let state = &mut self.table.heartbeat_states[index];
+        state.app_state_version = newest;
+        state.version = newest + 1;
+        state.heartbeat = newest + 1;
+        (self.table.endpoints[index].view, self.view) = (None, None);
     }
 }

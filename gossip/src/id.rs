@@ -1,30 +1,30 @@
-//! Names of things: nodes, clusters, and the lives of a node.
+//! Identifiers: host ids, cluster ids and generations.
 
 use std::fmt;
 
-/// A node's host id: a UUID that its data directory is born with and keeps for ever.
+/// A node's host id: a UUID that is permanently assigned to its data directory.
 ///
-/// Host ids order as their 16 bytes do.
+/// Host ids are ordered by their bytes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HostId(pub u128);
 
-/// A cluster's id: a UUID that is made when the cluster is founded. Never zero.
+/// A cluster's id: a UUID generated at cluster initialization. Never zero.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ClusterId(pub u128);
 
-/// Which life of a node: higher with every start; by convention the seconds since the Unix epoch
-/// at the start, or one more than the last one if that is not lower.
+/// A number that increases on every start of a node. By convention it is the start time in seconds
+/// since the Unix epoch, or the previous generation plus one if that is higher.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Generation(pub u64);
 
 impl Generation {
-    /// The life of a node that was removed by others: above every real one, so that nothing that
-    /// is left of the node can come back. Everybody who removes a node makes the same state of it.
+    /// The generation of a removed node. It exceeds every real generation, so stale gossip cannot
+    /// resurrect the node. All nodes that remove a node produce the same state.
     pub const REMOVED: Generation = Generation(1 << 62);
-    /// Highest number of a real life.
+    /// The highest real generation.
     pub const MAX: Generation = Generation((1 << 48) - 1);
 
-    /// Whether a message may carry this.
+    /// Returns whether this generation may appear in a message.
     pub(crate) fn is_valid(self) -> bool {
         self <= Generation::MAX || self == Generation::REMOVED
     }
@@ -74,13 +74,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_are_shown_as_uuids() {
+    fn ids_display_as_uuids() {
         let id = HostId(0x0123_4567_89ab_cdef_0011_2233_4455_6677);
         assert_eq!(id.to_string(), "01234567-89ab-cdef-0011-223344556677");
     }
 
     #[test]
-    fn a_removal_is_above_every_life() {
+    fn removed_generation_exceeds_all_real_ones() {
         assert!(Generation::REMOVED > Generation::MAX);
         assert!(Generation::REMOVED.is_valid() && !Generation(1 << 50).is_valid());
     }

@@ -1,26 +1,26 @@
-//! Who is in the cluster, who is up, and what they say of themselves.
+//! Gossip: cluster membership, failure detection and dissemination of endpoint states.
 //!
-//! Each node keeps of every node a versioned state ([`state`](mod@state)): generation, heartbeat,
-//! addresses, data centre, rack, status, load, metadata version, feature level. Once in an interval
-//! it bumps its own heartbeat and begins an exchange with a few others: a SYN says what it has
-//! ([`Digest`]), the ACK brings what it lacks and asks for what the other lacks ([`NodeDelta`]),
-//! the ACK2 brings that. This is the Scuttlebutt reconciliation of R. van Renesse, D. Dumitriu,
-//! V. Gough, C. Thomas, "Efficient Reconciliation and Flow Control for Anti-Entropy Protocols",
-//! 2008, as Cassandra uses it. Whether a node is up is each node's own opinion, taken by a
-//! phi-accrual detector from how regularly its heartbeat moves on.
+//! Each node keeps a versioned endpoint state ([`state`](mod@state)) for every node: generation,
+//! heartbeat, addresses, data center, rack, status, load, metadata epoch and feature level. In each
+//! round it increments its heartbeat and starts an exchange with a few peers. The SYN lists its
+//! versions ([`GossipDigest`]), the ACK carries the states it lacks ([`EndpointDelta`]) and
+//! requests those that the peer lacks, and the ACK2 delivers them. This is Scuttlebutt
+//! reconciliation as used by Cassandra (R. van Renesse, D. Dumitriu, V. Gough, C. Thomas,
+//! "Efficient Reconciliation and Flow Control for Anti-Entropy Protocols", 2008). Each node judges
+//! liveness locally, with a phi accrual failure detector over heartbeat arrivals.
 //!
-//! [`Gossip`] is a pure state machine: in go the time and the messages of others, out come
-//! messages and events. It does no I/O, reads no clock and has no threads.
+//! [`Gossiper`] is a pure state machine: time and messages go in, messages and events come out. It
+//! performs no I/O, reads no clock and has no threads.
 //!
 //! ```
 //! use std::{sync::Arc, time::Duration};
-//! use helenus_gossip::{Config, Generation, Gossip, HostId, Local};
+//! use helenus_gossip::{Config, Generation, Gossiper, HostId, LocalNode};
 //! use helenus_platform::random::SeededRandom;
 //!
 //! let address = "127.0.0.1:7000".parse()?;
-//! let local = Local { host: HostId(1), generation: Generation(1), address, values: vec![] };
+//! let local = LocalNode { host: HostId(1), generation: Generation(1), address, values: vec![] };
 //! let random = Arc::new(SeededRandom::new(7));
-//! let mut gossip = Gossip::new(Config::new("test"), local, &[], random, Duration::ZERO)?;
+//! let mut gossip = Gossiper::new(Config::new("test"), local, &[], random, Duration::ZERO)?;
 //! gossip.tick(Duration::from_millis(500));
 //! for (to, message) in gossip.take_outputs() {
 //!     let mut bytes = Vec::new();
@@ -30,19 +30,18 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! What holds, whatever is lost, delayed, repeated or reordered:
+//! These invariants hold under any message loss, delay, duplication or reordering:
 //!
-//! - States order by (generation, version), and a node only ever goes up in that order. A
-//!   removal is the highest state there is, so what is left of a removed node cannot undo it.
-//! - What a node has of another one is everything up to some version, never a state with holes.
-//! - Nothing depends on how long ago something was said; caches and backlogs are not gossiped.
-//! - Memory is bounded by the number of nodes, which is limited; messages are bounded in bytes;
-//!   there is at most one exchange of ours under way with each peer, and so many answers an
-//!   interval.
+//! - States are ordered by (generation, version) and only advance. A removal is the highest state,
+//!   so stale gossip cannot undo it.
+//! - A node's copy of a peer's state is complete up to some version and never has gaps.
+//! - No behavior depends on the age of a value; caches and backlogs are not gossiped.
+//! - Memory is bounded by the node limit and messages by a byte limit. At most one outgoing
+//!   exchange per peer is in flight, and responses are limited per interval.
 //!
-//! Reading order: `state`, `digest`, `delta`, `message`; `table`; `gossip` (the machine),
-//! `exchange` (SYN, ACK, ACK2), `merge` (taking what others say), `peers` (whom to talk to),
-//! `detector`, `shadow`, `quarantine`; `view` and `event` for who uses it.
+//! Reading order: `state`, `digest`, `delta`, `message`; `table`; `gossip` (the state machine),
+//! `exchange` (SYN, ACK, ACK2), `merge` (applying remote states), `peers` (peer selection),
+//! `detector`, `shadow`, `quarantine`; then `view` and `event` for the public outputs.
 
 mod config;
 mod delta;
@@ -62,14 +61,14 @@ pub mod state;
 mod table;
 mod view;
 
-pub use config::{Config, Local, SEEDS_MAX};
-pub use delta::NodeDelta;
-pub use digest::{Digest, Window};
+pub use config::{Config, LocalNode, SEEDS_MAX};
+pub use delta::EndpointDelta;
+pub use digest::{DigestWindow, GossipDigest};
 pub use error::{Error, MessageError};
-pub use event::{Counters, Event, SeedAnswer};
-pub use gossip::Gossip;
+pub use event::{Counters, Event, SeedResponse};
+pub use gossip::Gossiper;
 pub use id::{ClusterId, Generation, HostId};
 pub use message::{Body, CLUSTER_NAME_BYTES_MAX, MESSAGE_BYTES_MAX, Message};
 pub use shadow::{Conflict, ShadowReport};
-pub use state::{Entry, Key, Status, Value};
-pub use view::{NodeView, Pulse, View};
+pub use state::{StateKey, Status, Value, VersionedValue};
+pub use view::{EndpointView, GossipView, HeartbeatStatus};

@@ -1,349 +1,373 @@
-//! Taking what others say: states go up by (generation, version), opinions follow.
+//! Applies remote endpoint states in (generation, version) order and updates liveness.
 
-use crate::Gossip;
-use crate::delta::NodeDelta;
-use crate::detector::Detector;
-use crate::digest::Digest;
+use crate::Gossiper;
+use crate::delta::EndpointDelta;
+use crate::detector::FailureDetector;
+use crate::digest::GossipDigest;
 use crate::event::Event;
 use crate::gossip::micros;
 use crate::id::{Generation, HostId};
-use crate::state::{Entry, Key, Status};
-use crate::table::{Health, Known, Opinion, Row};
+use crate::state::{StateKey, Status, VersionedValue};
+use crate::table::{EndpointHealth, EndpointState, HeartbeatState, Liveness};
 
-/// A node that is not up is up when its heartbeat has moved on so often, or when it has brought us
-/// a newer heartbeat itself. Once is not enough: heartbeats of a node that has died since may
-/// still be on their way.
-const SIGNS_OF_LIFE: u8 = 3;
+/// Relayed heartbeats needed to mark a node up; one received directly from the node suffices. A
+/// single relayed heartbeat could be left over from a node that has since died.
+const HEARTBEATS_TO_MARK_UP: u8 = 3;
 
-impl Gossip {
-    /// Takes news of a node from `sender`. `hint` is about where the node stands in the table;
-    /// returned is where the next one may.
-    pub(crate) fn apply(&mut self, sender: HostId, delta: NodeDelta, hint: usize) -> usize {
+impl Gossiper {
+    /// Applies a delta received from `sender`. `hint` is the node's likely table index; the return
+    /// value is the hint for the next delta.
+    pub(crate) fn apply_delta(
+        &mut self,
+        sender: HostId,
+        delta: EndpointDelta,
+        hint: usize,
+    ) -> usize {
         let direct = sender == delta.host;
-        let Some(at) = self.table.find_near(delta.host, hint) else {
+        let Some(index) = self.table.find_near(delta.host, hint) else {
             self.discover(direct, delta);
             return hint;
         };
-        if delta.host == self.own_host {
-            self.news_of_ourselves(&delta);
-            return at + 1;
+        if delta.host == self.local_host {
+            self.apply_local_delta(&delta);
+            return index + 1;
         }
-        match delta.generation.cmp(&self.table.rows[at].generation) {
+        match delta.generation.cmp(&self.table.heartbeat_states[index].generation) {
             std::cmp::Ordering::Less => {}
-            std::cmp::Ordering::Equal => self.extend(at, direct, delta),
-            std::cmp::Ordering::Greater => self.replace(at, direct, delta),
+            std::cmp::Ordering::Equal => self.apply_same_generation(index, direct, delta),
+            std::cmp::Ordering::Greater => self.apply_new_generation(index, direct, delta),
         }
-        at + 1
+        index + 1
     }
 
-    /// Whether a generation is further in the future than any clock that is about right.
-    pub(crate) fn is_absurd(&self, generation: Generation) -> bool {
-        let most = self.own_generation.0.saturating_add(self.config.generation_ahead_max);
-        let most = most.saturating_add(self.now / 1_000_000);
-        generation.0 > most && generation != Generation::REMOVED
+    /// Returns whether a generation is too far in the future for a roughly correct clock.
+    pub(crate) fn is_too_far_ahead(&self, generation: Generation) -> bool {
+        let limit = self.local_generation.0.saturating_add(self.config.generation_ahead_max);
+        let limit = limit.saturating_add(self.now / 1_000_000);
+        generation.0 > limit && generation != Generation::REMOVED
     }
 
-    /// More of a life that we know.
-    fn extend(&mut self, at: usize, direct: bool, delta: NodeDelta) {
-        let row = &mut self.table.rows[at];
-        if delta.after > row.version {
-            self.counters.refused_gap += 1;
+    fn apply_same_generation(&mut self, index: usize, direct: bool, delta: EndpointDelta) {
+        let state = &mut self.table.heartbeat_states[index];
+        if delta.after > state.version {
+            self.counters.rejected_gap += 1;
             return;
         }
-        // One at or below what we have cannot be news; two things never have one version.
-        let beats = delta.heartbeat > row.version;
+        // Versions are unique, so a heartbeat at or below the known version cannot be new.
+        let has_new_heartbeat = delta.heartbeat > state.version;
         if !delta.entries.is_empty() {
             let host = delta.host;
-            let before = self.table.known[at].status;
-            let mut up_to = delta.up_to();
+            let before = self.table.endpoints[index].status;
+            let mut max_version = delta.max_version();
             for entry in delta.entries {
-                let Entry { version, key, .. } = entry;
-                if version <= self.table.rows[at].version {
+                let VersionedValue { version, key, .. } = entry;
+                if version <= self.table.heartbeat_states[index].version {
                     continue;
                 }
-                if self.table.set(at, entry).is_err() {
-                    // What follows is not taken either: what we have stays without holes.
-                    self.counters.refused_value += 1;
-                    up_to = version - 1;
+                if self.table.set(index, entry).is_err() {
+                    // Skip the remaining entries too, to avoid a version gap.
+                    self.counters.rejected_value += 1;
+                    max_version = version - 1;
                     break;
                 }
-                self.event(Event::Changed { host, key });
+                self.emit(Event::Changed { host, key });
             }
-            let row = &mut self.table.rows[at];
-            row.version = row.version.max(up_to);
-            if beats && delta.heartbeat <= row.version {
-                row.heartbeat = delta.heartbeat;
+            let state = &mut self.table.heartbeat_states[index];
+            state.version = state.version.max(max_version);
+            if has_new_heartbeat && delta.heartbeat <= state.version {
+                state.heartbeat = delta.heartbeat;
             }
-            if self.table.known[at].status != before {
-                self.status_changed(at);
+            if self.table.endpoints[index].status != before {
+                self.on_status_change(index);
             }
-            self.check_stopping(at);
-        } else if beats {
-            row.heartbeat = delta.heartbeat;
-            row.version = row.version.max(delta.heartbeat);
+            self.check_shutdown(index);
+        } else if has_new_heartbeat {
+            state.heartbeat = delta.heartbeat;
+            state.version = state.version.max(delta.heartbeat);
         }
-        if beats {
-            self.heard(at, direct, true);
+        if has_new_heartbeat {
+            self.on_heartbeat(index, direct, true);
         }
     }
 
-    /// The state that a delta of a whole life says; `None` if it is none that we take.
-    fn first_state(&mut self, delta: NodeDelta) -> Option<(Row, Known)> {
+    /// Builds an endpoint state from a delta that starts at version 0. Returns `None` if it is
+    /// rejected.
+    fn build_initial_state(
+        &mut self,
+        delta: EndpointDelta,
+    ) -> Option<(HeartbeatState, EndpointState)> {
         if delta.after > 0 {
-            self.counters.refused_gap += 1;
+            self.counters.rejected_gap += 1;
             return None;
         }
-        if self.is_absurd(delta.generation) {
-            self.counters.refused_generation += 1;
+        if self.is_too_far_ahead(delta.generation) {
+            self.counters.rejected_generation += 1;
             return None;
         }
-        let mut known = Known::default();
+        let mut endpoint = EndpointState::default();
         let mut version = 0;
-        let newest = delta.up_to();
+        let newest = delta.max_version();
         for entry in delta.entries {
             let next = entry.version;
-            if known.set(entry).is_err() {
-                self.counters.refused_value += 1;
+            if endpoint.set(entry).is_err() {
+                self.counters.rejected_value += 1;
                 return None;
             }
             version = next;
         }
         debug_assert!(version <= newest);
-        // Nobody but a remover may use that generation, and it may say nothing else.
-        let removed = known.status == Some(Status::Removed) && known.entries.iter().count() == 1;
-        if (delta.generation == Generation::REMOVED) != (known.status == Some(Status::Removed))
+        // The removal generation is valid only with the `Removed` status and no other state.
+        let removed =
+            endpoint.status == Some(Status::Removed) && endpoint.entries.iter().count() == 1;
+        if (delta.generation == Generation::REMOVED) != (endpoint.status == Some(Status::Removed))
             || (delta.generation == Generation::REMOVED && !removed)
         {
-            self.counters.refused_value += 1;
+            self.counters.rejected_value += 1;
             return None;
         }
         let heartbeat = delta.heartbeat;
         let generation = delta.generation;
-        Some((Row { generation, version: newest, heartbeat, values: version }, known))
+        Some((
+            HeartbeatState { generation, version: newest, heartbeat, app_state_version: version },
+            endpoint,
+        ))
     }
 
-    /// A node that we did not know.
-    fn discover(&mut self, direct: bool, delta: NodeDelta) {
+    /// Adds a previously unknown node.
+    fn discover(&mut self, direct: bool, delta: EndpointDelta) {
         let host = delta.host;
         if self.table.len() >= self.config.nodes_max {
-            self.counters.refused_full += 1;
+            self.counters.rejected_node_limit += 1;
             return;
         }
-        if self.quarantine.refuses(host, delta.generation) {
-            self.counters.refused_quarantined += 1;
+        if self.quarantine.contains(host, delta.generation) {
+            self.counters.rejected_quarantined += 1;
             return;
         }
-        let Some((row, known)) = self.first_state(delta) else { return };
-        let detector = Detector::new(self.time.now(), &self.tuning);
-        let health = Health { detector, opinion: Opinion::Unknown, signs: 0, since: self.now };
-        let at = self.table.insert(host, row, health, known);
-        self.event(Event::Discovered(host));
-        self.status_changed(at);
-        if direct && row.heartbeat > 0 {
-            self.heard(at, true, false);
+        let Some((state, endpoint)) = self.build_initial_state(delta) else { return };
+        let detector = FailureDetector::new(self.time.now(), &self.detector_config);
+        let health = EndpointHealth {
+            detector,
+            liveness: Liveness::Unknown,
+            heartbeats_while_down: 0,
+            since: self.now,
+        };
+        let index = self.table.insert(host, state, health, endpoint);
+        self.emit(Event::Discovered(host));
+        self.on_status_change(index);
+        if direct && state.heartbeat > 0 {
+            self.on_heartbeat(index, true, false);
         }
     }
 
-    /// A later life of a node that we know.
-    fn replace(&mut self, at: usize, direct: bool, delta: NodeDelta) {
+    /// Replaces a known node's state with that of a newer generation.
+    fn apply_new_generation(&mut self, index: usize, direct: bool, delta: EndpointDelta) {
         let host = delta.host;
-        let Some((row, known)) = self.first_state(delta) else { return };
-        self.table.rows[at] = row;
-        self.table.known[at] = known;
-        if row.generation != Generation::REMOVED {
-            self.event(Event::Restarted(host));
+        let Some((state, endpoint)) = self.build_initial_state(delta) else { return };
+        self.table.heartbeat_states[index] = state;
+        self.table.endpoints[index] = endpoint;
+        if state.generation != Generation::REMOVED {
+            self.emit(Event::Restarted(host));
         }
-        self.status_changed(at);
-        self.check_stopping(at);
-        if row.heartbeat > 0 {
-            // The time that it was away says nothing of how often news of it comes.
-            self.heard(at, direct, false);
+        self.on_status_change(index);
+        self.check_shutdown(index);
+        if state.heartbeat > 0 {
+            // The downtime is not a representative heartbeat interval.
+            self.on_heartbeat(index, direct, false);
         }
     }
 
-    /// Makes a node of ours a removed one, as everybody who removes it does.
-    pub(crate) fn make_removed(&mut self, at: usize) {
-        let value = Status::Removed.value();
-        let delta = NodeDelta {
-            host: self.table.hosts[at],
+    /// Replaces a node's state with the canonical removed state.
+    pub(crate) fn mark_removed(&mut self, index: usize) {
+        let value = Status::Removed.to_value();
+        let delta = EndpointDelta {
+            host: self.table.hosts[index],
             generation: Generation::REMOVED,
             after: 0,
             heartbeat: 0,
-            entries: vec![Entry { version: 1, key: Key::STATUS, value }],
+            entries: vec![VersionedValue { version: 1, key: StateKey::STATUS, value }],
         };
-        if self.table.rows[at].generation < Generation::REMOVED {
-            self.replace(at, false, delta);
+        if self.table.heartbeat_states[index].generation < Generation::REMOVED {
+            self.apply_new_generation(index, false, delta);
         }
     }
 
-    /// The opinion follows the status.
-    fn status_changed(&mut self, at: usize) {
-        let host = self.table.hosts[at];
-        let gone = self.table.known[at].status.filter(|status| status.is_gone());
-        let health = &mut self.table.health[at];
-        match gone {
+    /// Updates liveness after a status change.
+    fn on_status_change(&mut self, index: usize) {
+        let host = self.table.hosts[index];
+        let departed = self.table.endpoints[index].status.filter(|status| status.is_departed());
+        let health = &mut self.table.health[index];
+        match departed {
             Some(status) => {
-                let was_up = health.opinion == Opinion::Up;
-                if health.opinion != Opinion::Gone {
-                    health.opinion = Opinion::Gone;
+                let was_up = health.liveness == Liveness::Up;
+                if health.liveness != Liveness::Departed {
+                    health.liveness = Liveness::Departed;
                     health.since = self.now;
                 }
                 if was_up {
-                    self.event(Event::Down(host));
+                    self.emit(Event::Down(host));
                 }
                 let removed = status == Status::Removed;
-                self.event(if removed { Event::Removed(host) } else { Event::Left(host) });
+                self.emit(if removed { Event::Removed(host) } else { Event::Left(host) });
             }
-            None if health.opinion == Opinion::Gone => {
-                health.opinion = Opinion::Unknown;
-                health.signs = 0;
+            None if health.liveness == Liveness::Departed => {
+                health.liveness = Liveness::Unknown;
+                health.heartbeats_while_down = 0;
                 health.since = self.now;
             }
             None => {}
         }
-        self.table.known[at].view = None;
+        self.table.endpoints[index].view = None;
     }
 
-    /// Who has said that it stops is down, without waiting for its silence.
-    fn check_stopping(&mut self, at: usize) {
-        let health = &mut self.table.health[at];
-        if self.table.known[at].is_stopping && health.opinion == Opinion::Up {
-            health.opinion = Opinion::Down;
-            health.signs = 0;
+    /// Marks a node down immediately if it has announced shutdown.
+    fn check_shutdown(&mut self, index: usize) {
+        let health = &mut self.table.health[index];
+        if self.table.endpoints[index].is_shut_down && health.liveness == Liveness::Up {
+            health.liveness = Liveness::Down;
+            health.heartbeats_while_down = 0;
             health.since = self.now;
-            self.table.known[at].view = None;
-            self.event(Event::Down(self.table.hosts[at]));
+            self.table.endpoints[index].view = None;
+            self.emit(Event::Down(self.table.hosts[index]));
         }
     }
 
-    /// The heartbeat of a node has moved on.
-    fn heard(&mut self, at: usize, direct: bool, counts: bool) {
-        if self.table.known[at].is_stopping {
+    /// Records that a node's heartbeat has advanced.
+    fn on_heartbeat(&mut self, index: usize, direct: bool, sample_interval: bool) {
+        if self.table.endpoints[index].is_shut_down {
             return;
         }
-        let health = &mut self.table.health[at];
+        let health = &mut self.table.health[index];
         let now = self.time.now();
-        let is_up = health.opinion == Opinion::Up;
-        if is_up && counts {
+        let is_up = health.liveness == Liveness::Up;
+        if is_up && sample_interval {
             let silence = health.detector.silence(now);
             self.counters.silence_micros_max = self.counters.silence_micros_max.max(silence);
         }
-        health.detector.arrival(now, is_up && counts, &self.tuning);
-        if matches!(health.opinion, Opinion::Unknown | Opinion::Down) {
-            health.signs += 1;
-            if direct || health.signs >= SIGNS_OF_LIFE {
-                health.opinion = Opinion::Up;
-                health.signs = 0;
-                self.table.known[at].view = None;
-                let host = self.table.hosts[at];
-                self.event(Event::Up(host));
+        health.detector.report(now, is_up && sample_interval, &self.detector_config);
+        if matches!(health.liveness, Liveness::Unknown | Liveness::Down) {
+            health.heartbeats_while_down += 1;
+            if direct || health.heartbeats_while_down >= HEARTBEATS_TO_MARK_UP {
+                health.liveness = Liveness::Up;
+                health.heartbeats_while_down = 0;
+                self.table.endpoints[index].view = None;
+                let host = self.table.hosts[index];
+                self.emit(Event::Up(host));
             }
         }
     }
 
-    /// A node asks us for an exchange. That is a sign of life if it has counted at least as far as we
-    /// have heard of it: an older message may have been on its way since before it died. The news of
-    /// it may have come by way of others already, and then its exchange with us brings none.
-    pub(crate) fn met(&mut self, host: HostId, generation: Generation, digests: &[Digest]) {
-        let Some(at) = self.table.find(host) else { return };
-        let own = digests.binary_search_by_key(&host, |digest| digest.host);
-        let said = own.ok().and_then(|own| digests.get(own)).map(|digest| digest.version);
-        if said >= Some(self.table.rows[at].version) {
-            self.is_there(host, generation);
+    /// Treats a SYN as proof of life if the sender's own version is at least the one we know; an
+    /// older SYN may predate its death. This is needed because the exchange brings no new heartbeat
+    /// if peers have already relayed it.
+    pub(crate) fn on_syn_contact(
+        &mut self,
+        host: HostId,
+        generation: Generation,
+        digests: &[GossipDigest],
+    ) {
+        let Some(index) = self.table.find(host) else { return };
+        let position = digests.binary_search_by_key(&host, |digest| digest.host);
+        let reported_version =
+            position.ok().and_then(|position| digests.get(position)).map(|digest| digest.version);
+        if reported_version >= Some(self.table.heartbeat_states[index].version) {
+            self.mark_alive(host, generation);
         }
     }
 
-    /// A node of this life is there at this moment: if it is not up, it is now.
-    pub(crate) fn is_there(&mut self, host: HostId, generation: Generation) {
-        let Some(at) = self.table.find(host) else { return };
-        let is_watched = matches!(self.table.health[at].opinion, Opinion::Unknown | Opinion::Down);
-        if is_watched && self.table.rows[at].generation == generation {
-            self.heard(at, true, false);
+    /// Marks a node up on direct evidence that this generation is alive.
+    pub(crate) fn mark_alive(&mut self, host: HostId, generation: Generation) {
+        let Some(index) = self.table.find(host) else { return };
+        let is_unreachable =
+            matches!(self.table.health[index].liveness, Liveness::Unknown | Liveness::Down);
+        if is_unreachable && self.table.heartbeat_states[index].generation == generation {
+            self.on_heartbeat(index, true, false);
         }
     }
 
-    /// Convicts who has been silent for too long, and counts the others.
-    pub(crate) fn watch(&mut self) {
-        let own = self.own_at();
+    /// Convicts nodes whose phi exceeds the threshold, and counts live and unreachable peers.
+    pub(crate) fn check_failures(&mut self) {
+        let local = self.local_index();
         let now = self.time.now();
         let mut convicted = Vec::new();
-        (self.ups, self.downs) = (0, 0);
-        for (at, health) in self.table.health.iter_mut().enumerate() {
-            match health.opinion {
-                Opinion::Up if at == own => {}
-                Opinion::Up if health.detector.convicts(now) => {
-                    health.opinion = Opinion::Down;
-                    health.signs = 0;
+        (self.live_count, self.unreachable_count) = (0, 0);
+        for (index, health) in self.table.health.iter_mut().enumerate() {
+            match health.liveness {
+                Liveness::Up if index == local => {}
+                Liveness::Up if health.detector.should_convict(now) => {
+                    health.liveness = Liveness::Down;
+                    health.heartbeats_while_down = 0;
                     health.since = self.now;
-                    self.downs += 1;
-                    convicted.push(at);
+                    self.unreachable_count += 1;
+                    convicted.push(index);
                 }
-                Opinion::Up => self.ups += 1,
-                Opinion::Down | Opinion::Unknown => self.downs += 1,
-                Opinion::Gone => {}
+                Liveness::Up => self.live_count += 1,
+                Liveness::Down | Liveness::Unknown => self.unreachable_count += 1,
+                Liveness::Departed => {}
             }
         }
-        for at in convicted {
+        for index in convicted {
             self.counters.convictions += 1;
-            self.table.known[at].view = None;
-            self.event(Event::Down(self.table.hosts[at]));
+            self.table.endpoints[index].view = None;
+            self.emit(Event::Down(self.table.hosts[index]));
         }
     }
 
-    /// Forgets who is gone for long enough, and joined and never made it.
+    /// Evicts and quarantines departed nodes past their retention, and joining nodes that have been
+    /// down too long.
     pub(crate) fn sweep(&mut self) {
         self.quarantine.sweep(self.now);
         let now = self.now;
-        let passed = |since: u64, limit: u64| now.saturating_sub(since) >= limit;
+        let has_elapsed = |since: u64, limit: u64| now.saturating_sub(since) >= limit;
         let retention = micros(self.config.tombstone_retention);
         let joining = micros(self.config.joining_timeout);
         let until = now.saturating_add(micros(self.config.quarantine));
-        let mut at = 0;
-        while at < self.table.len() {
-            let Health { opinion, since, .. } = self.table.health[at];
-            let is_joining = self.table.known[at].status == Some(Status::Joining);
-            let over = match opinion {
-                Opinion::Gone => passed(since, retention),
-                Opinion::Down | Opinion::Unknown => is_joining && passed(since, joining),
-                Opinion::Up => false,
+        let mut index = 0;
+        while index < self.table.len() {
+            let EndpointHealth { liveness: opinion, since, .. } = self.table.health[index];
+            let is_joining = self.table.endpoints[index].status == Some(Status::Joining);
+            let expired = match opinion {
+                Liveness::Departed => has_elapsed(since, retention),
+                Liveness::Down | Liveness::Unknown => is_joining && has_elapsed(since, joining),
+                Liveness::Up => false,
             };
-            if over {
-                let generation = self.table.rows[at].generation;
-                self.quarantine.add(self.table.hosts[at], generation, until);
-                self.forget(at);
+            if expired {
+                let generation = self.table.heartbeat_states[index].generation;
+                self.quarantine.add(self.table.hosts[index], generation, until);
+                self.evict(index);
             } else {
-                at += 1;
+                index += 1;
             }
         }
     }
 
-    pub(crate) fn forget(&mut self, at: usize) {
-        let host = self.table.hosts[at];
-        self.table.remove(at);
-        self.event(Event::Forgotten(host));
+    pub(crate) fn evict(&mut self, index: usize) {
+        let host = self.table.hosts[index];
+        self.table.remove(index);
+        self.emit(Event::Evicted(host));
     }
 
-    /// Others say something of ourselves that we did not say.
-    fn news_of_ourselves(&mut self, delta: &NodeDelta) {
+    /// Handles gossip about the local node that did not originate here.
+    fn apply_local_delta(&mut self, delta: &EndpointDelta) {
         let value = |key| delta.entries.iter().find(|entry| entry.key == key);
-        let status = value(Key::STATUS).and_then(|entry| Status::of(&entry.value));
+        let status = value(StateKey::STATUS).and_then(|entry| Status::from_value(&entry.value));
         if delta.generation == Generation::REMOVED {
             if status == Some(Status::Removed) && !self.removed {
                 self.removed = true;
                 self.take_outputs();
-                self.event(Event::RemovedOurselves);
+                self.emit(Event::LocalNodeRemoved);
             }
-        } else if delta.generation > self.own_generation {
-            self.impersonated(delta.generation);
+        } else if delta.generation > self.local_generation {
+            self.report_duplicate_host_id(delta.generation);
         }
     }
 
-    /// Somebody else claims to be a life of ours.
-    pub(crate) fn impersonated(&mut self, generation: Generation) {
-        let is_new = self.impersonator.is_none_or(|known| known < generation);
-        if generation > self.own_generation && is_new {
-            self.impersonator = Some(generation);
-            self.event(Event::Impersonated { generation });
+    /// Reports that another process claims a newer generation of our host id.
+    pub(crate) fn report_duplicate_host_id(&mut self, generation: Generation) {
+        let is_new = self.duplicate_generation.is_none_or(|seen| seen < generation);
+        if generation > self.local_generation && is_new {
+            self.duplicate_generation = Some(generation);
+            self.emit(Event::DuplicateHostId { generation });
         }
     }
 }

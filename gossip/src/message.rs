@@ -1,32 +1,32 @@
-//! The three messages of an exchange, and their bytes. docs/format/gossip.md tells the same with
-//! an example.
+//! The SYN, ACK and ACK2 messages and their encoding. docs/format/gossip.md has an annotated
+//! example.
 //!
 //! ```text
 //! "HG" | u8 version 1 | u32 CRC-32 of all that follows
 //!      | u8 kind: 1 SYN, 2 ACK, 3 ACK2
-//!      | u8 flags: 01 SHADOW, 02 WHOLE
+//!      | u8 flags: 01 SHADOW, 02 COMPLETE
 //!      | varint length, cluster name (UTF-8, 1 to 255 bytes)
 //!      | 16 bytes cluster id, zero if the sender belongs to no cluster yet
 //!      | 16 bytes host id of the sender | varint generation of the sender
-//!      | varint number of the exchange
+//!      | varint exchange id
 //! SYN  | 16 bytes window start | 16 bytes window end | digests
-//! ACK  | digests (requests) | node deltas
-//! ACK2 | node deltas
+//! ACK  | digests (requests) | deltas
+//! ACK2 | deltas
 //!
-//! digests      varint count, then of each:
+//! digests      varint count, then for each:
 //!              16 bytes host id | zigzag generation - sender's | varint version
-//! node deltas  varint count, then of each:
+//! deltas       varint count, then for each:
 //!              16 bytes host id | zigzag generation - sender's | varint after
-//!              | varint heartbeat - after, 0 if the heartbeat is not there
-//!              | varint count of entries, then of each:
-//!                u8 key | varint version - the one before (after, for the first)
+//!              | varint heartbeat - after, 0 if the heartbeat is absent
+//!              | varint count of entries, then for each:
+//!                u8 key | varint version - previous version (after, for the first)
 //!                | varint length, value (at most 1024 bytes)
 //! ```
 //!
-//! Digests of a SYN stand by ascending host id, each once, all inside of the window. A delta says
-//! something, its versions ascend, and no key is there twice. A message has at most 1 MiB.
-//! Whatever else arrives is refused as a whole. What decodes takes at most 24 times the message's
-//! bytes of memory (a list of empty values does); an ordinary message twice.
+//! A SYN's digests are unique, sorted by host id and within the window. A delta is non-empty, with
+//! ascending versions and unique keys. A message is at most 1 MiB. Any violation rejects the whole
+//! message. A decoded message uses at most 24 times its encoded size in memory (for a list of empty
+//! values), and typically twice.
 
 mod decode;
 
@@ -35,77 +35,77 @@ use std::sync::Arc;
 use helenus_platform::checksum::crc32;
 use helenus_platform::codec::{Put, varint_len};
 
-use crate::delta::{NodeDelta, encoded_len, generation_len};
-use crate::digest::{Digest, Window};
+use crate::delta::{EndpointDelta, encoded_len, generation_len};
+use crate::digest::{DigestWindow, GossipDigest};
 use crate::error::MessageError;
 use crate::id::{ClusterId, Generation, HostId};
 
-/// Longest message, in bytes.
+/// Maximum message size, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
-/// Longest name of a cluster, in bytes.
+/// Maximum length of a cluster name, in bytes.
 pub const CLUSTER_NAME_BYTES_MAX: usize = 255;
 
 pub(crate) const MAGIC: [u8; 2] = *b"HG";
 pub(crate) const VERSION: u8 = 1;
 /// Magic, version and checksum.
 pub(crate) const PREFIX_BYTES: usize = 7;
-/// The sender only looks around: it must not be taken for a member.
+/// The sender is in a shadow round and must not be treated as a member.
 pub(crate) const FLAG_SHADOW: u8 = 1;
-/// Nothing was left out of the deltas for want of room.
-pub(crate) const FLAG_WHOLE: u8 = 2;
+/// No delta was omitted or truncated to fit the size limit.
+pub(crate) const FLAG_COMPLETE: u8 = 2;
 pub(crate) const KIND_SYN: u8 = 1;
 pub(crate) const KIND_ACK: u8 = 2;
 pub(crate) const KIND_ACK2: u8 = 3;
-/// Most bytes that a count takes in a message.
+/// Maximum encoded size of a count.
 const COUNT_BYTES: usize = 4;
 
-/// A message from one node to another.
+/// A gossip message.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Message {
     /// The name of the sender's cluster.
     pub cluster_name: Arc<str>,
     /// The sender's cluster, if it belongs to one.
     pub cluster_id: Option<ClusterId>,
-    /// The sender.
+    /// The sender's host id.
     pub host: HostId,
-    /// The sender's life.
+    /// The sender's generation.
     pub generation: Generation,
-    /// Chosen by who began the exchange; an answer repeats it.
-    pub exchange: u64,
-    /// In a SYN: the sender only looks around. In an ACK: the answer to such a SYN.
+    /// Chosen by the initiator of the exchange and echoed in responses.
+    pub exchange_id: u64,
+    /// Set in a shadow round SYN and in the ACK that responds to it.
     pub shadow: bool,
-    /// What it says.
+    /// The message body.
     pub body: Body,
 }
 
-/// The three kinds of message.
+/// The body of a gossip message.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Body {
-    /// Begins an exchange: what the sender has.
+    /// Starts an exchange with the sender's digests.
     Syn {
-        /// Which nodes it speaks of.
-        window: Window,
-        /// What it has of them, by ascending host id.
-        digests: Arc<[Digest]>,
+        /// The host ids that the digests cover.
+        window: DigestWindow,
+        /// The sender's digests, sorted by host id.
+        digests: Arc<[GossipDigest]>,
     },
-    /// Answers a SYN.
+    /// Responds to a SYN.
     Ack {
-        /// What its sender has of nodes of which the SYN's sender has more.
-        requests: Vec<Digest>,
-        /// What the SYN's sender lacks.
-        deltas: Vec<NodeDelta>,
-        /// Whether nothing was left out for want of room.
-        whole: bool,
+        /// The sender's digests of the nodes for which the initiator has newer state.
+        requests: Vec<GossipDigest>,
+        /// The states that the initiator lacks.
+        deltas: Vec<EndpointDelta>,
+        /// Whether all deltas fit within the size limit.
+        complete: bool,
     },
-    /// Answers the requests of an ACK.
+    /// Responds to the requests in an ACK.
     Ack2 {
-        /// What was asked for.
-        deltas: Vec<NodeDelta>,
+        /// The requested states.
+        deltas: Vec<EndpointDelta>,
     },
 }
 
 impl Message {
-    /// Bytes before the body.
+    /// Returns the encoded size of the header.
     pub(crate) fn header_len(&self) -> usize {
         let name = self.cluster_name.len();
         PREFIX_BYTES
@@ -114,20 +114,20 @@ impl Message {
             + name
             + 32
             + varint_len(self.generation.0)
-            + varint_len(self.exchange)
+            + varint_len(self.exchange_id)
     }
 
-    /// Bytes that [`Message::encode`] appends.
+    /// Returns the number of bytes that [`Message::encode`] appends.
     #[must_use]
     pub fn encoded_len(&self) -> usize {
         let base = self.generation;
-        let digests = |list: &[Digest]| {
-            let each = list.iter().map(|digest| digest_len(digest, base));
-            varint_len(list.len() as u64) + each.sum::<usize>()
+        let digests = |list: &[GossipDigest]| {
+            let sizes = list.iter().map(|digest| digest_len(digest, base));
+            varint_len(list.len() as u64) + sizes.sum::<usize>()
         };
-        let deltas = |list: &[NodeDelta]| {
-            let each = list.iter().map(|delta| encoded_len(delta, base));
-            varint_len(list.len() as u64) + each.sum::<usize>()
+        let deltas = |list: &[EndpointDelta]| {
+            let sizes = list.iter().map(|delta| encoded_len(delta, base));
+            varint_len(list.len() as u64) + sizes.sum::<usize>()
         };
         self.header_len()
             + match &self.body {
@@ -137,21 +137,23 @@ impl Message {
             }
     }
 
-    /// Appends the message's bytes.
+    /// Appends the encoded message to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let mut rest = Vec::with_capacity(self.encoded_len());
-        let (kind, whole) = match self.body {
+        let (kind, complete) = match self.body {
             Body::Syn { .. } => (KIND_SYN, false),
-            Body::Ack { whole, .. } => (KIND_ACK, whole),
+            Body::Ack { complete, .. } => (KIND_ACK, complete),
             Body::Ack2 { .. } => (KIND_ACK2, false),
         };
         rest.put_u8(kind);
-        rest.put_u8(if self.shadow { FLAG_SHADOW } else { 0 } | if whole { FLAG_WHOLE } else { 0 });
+        rest.put_u8(
+            if self.shadow { FLAG_SHADOW } else { 0 } | if complete { FLAG_COMPLETE } else { 0 },
+        );
         rest.put_bytes_varint(self.cluster_name.as_bytes());
         rest.put_u128_be(self.cluster_id.map_or(0, |id| id.0));
         rest.put_u128_be(self.host.0);
         rest.put_varint(self.generation.0);
-        rest.put_varint(self.exchange);
+        rest.put_varint(self.exchange_id);
         match &self.body {
             Body::Syn { window, digests } => {
                 rest.put_u128_be(window.start.0);
@@ -170,18 +172,18 @@ impl Message {
         out.put_bytes(&rest);
     }
 
-    /// Reads a message that takes all of `bytes`.
+    /// Decodes a message, which must span all of `bytes`.
     pub fn decode(bytes: &[u8]) -> Result<Message, MessageError> {
-        decode::message(bytes)
+        decode::read_message(bytes)
     }
 }
 
-/// Bytes of a digest in a message whose sender has the generation `base`.
-pub(crate) fn digest_len(digest: &Digest, base: Generation) -> usize {
+/// Returns the encoded size of `digest` in a message whose sender has generation `base`.
+pub(crate) fn digest_len(digest: &GossipDigest, base: Generation) -> usize {
     16 + generation_len(digest.generation, base) + varint_len(digest.version)
 }
 
-fn put_digests(digests: &[Digest], base: Generation, out: &mut Vec<u8>) {
+fn put_digests(digests: &[GossipDigest], base: Generation, out: &mut Vec<u8>) {
     out.put_varint(digests.len() as u64);
     for digest in digests {
         out.put_u128_be(digest.host.0);
@@ -190,7 +192,7 @@ fn put_digests(digests: &[Digest], base: Generation, out: &mut Vec<u8>) {
     }
 }
 
-fn put_deltas(deltas: &[NodeDelta], base: Generation, out: &mut Vec<u8>) {
+fn put_deltas(deltas: &[EndpointDelta], base: Generation, out: &mut Vec<u8>) {
     out.put_varint(deltas.len() as u64);
     for delta in deltas {
         out.put_u128_be(delta.host.0);
@@ -208,28 +210,28 @@ fn put_deltas(deltas: &[NodeDelta], base: Generation, out: &mut Vec<u8>) {
     }
 }
 
-/// How many bytes of a message are left while its body is put together.
+/// The bytes remaining for a message body under construction.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Room(usize);
+pub(crate) struct MessageBudget(usize);
 
-impl Room {
-    /// What the configured limit leaves of `message`, of which the lists are still empty.
-    pub(crate) fn of(message: &Message, message_bytes_max: usize) -> Room {
+impl MessageBudget {
+    /// Returns the budget for the lists of `message`, which must still be empty.
+    pub(crate) fn for_message(message: &Message, message_bytes_max: usize) -> MessageBudget {
         // Two counts and a window.
-        Room(message_bytes_max.saturating_sub(message.header_len() + 2 * COUNT_BYTES + 32))
+        MessageBudget(message_bytes_max.saturating_sub(message.header_len() + 2 * COUNT_BYTES + 32))
     }
 
-    pub(crate) fn left(self) -> usize {
+    pub(crate) fn remaining(self) -> usize {
         self.0
     }
 
-    /// Takes `bytes`, if they are there.
-    pub(crate) fn take(&mut self, bytes: usize) -> bool {
-        let enough = bytes <= self.0;
-        if enough {
+    /// Deducts `bytes` if they are available, and returns whether they were.
+    pub(crate) fn try_take(&mut self, bytes: usize) -> bool {
+        let fits = bytes <= self.0;
+        if fits {
             self.0 -= bytes;
         }
-        enough
+        fits
     }
 }
 

@@ -1,31 +1,30 @@
-//! Whom to begin an exchange with, and what becomes of exchanges that are not answered.
+//! Peer selection and exchange timeouts.
 //!
-//! As Cassandra does: random nodes that are up; now and then one that is not, so that it is
-//! noticed when it comes back; now and then a seed, so that parts of a cluster that know nothing
-//! of one another come together.
+//! As in Cassandra, each round contacts random live nodes, occasionally an unreachable node to
+//! detect its return, and occasionally a seed so that disjoint parts of a cluster merge.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::Gossip;
+use crate::Gossiper;
 use crate::gossip::micros;
 use crate::message::Body;
-use crate::table::Opinion;
+use crate::table::Liveness;
 
-/// Rounds after which an exchange that is not answered is given up.
-const DEADLINE_ROUNDS: u64 = 2;
-/// Random tries before all candidates are listed.
-const TRIES: usize = 8;
+/// Rounds after which an unacknowledged exchange times out.
+const EXCHANGE_TIMEOUT_ROUNDS: u64 = 2;
+/// Random probes before falling back to a full scan of the candidates.
+const RANDOM_PROBES: usize = 8;
 
-/// An exchange that we began and that is not answered yet. There is at most one with each peer.
+/// An exchange awaiting its ACK. There is at most one per peer.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Outstanding {
+pub(crate) struct PendingExchange {
     pub(crate) address: SocketAddr,
     pub(crate) exchange: u64,
     pub(crate) deadline: u64,
 }
 
-impl Gossip {
+impl Gossiper {
     pub(crate) fn expire_exchanges(&mut self) {
         let before = self.outstanding.len();
         let now = self.now;
@@ -33,27 +32,27 @@ impl Gossip {
         self.counters.exchanges_timed_out += (before - self.outstanding.len()) as u64;
     }
 
-    /// Begins an exchange with each of these nodes now: who has just come greets everybody, so that
-    /// nobody has to hear of it from others. One that is under way is given up for it, since what
-    /// it began with may be lost.
-    pub fn greet(&mut self, now: Duration, peers: &[SocketAddr]) {
-        self.go_on(now);
+    /// Starts an immediate exchange with each of `peers`, so that a node that has just started need
+    /// not wait for its state to spread. Replaces any exchange in flight with them, whose SYN may
+    /// have been lost.
+    pub fn gossip_with(&mut self, now: Duration, peers: &[SocketAddr]) {
+        self.advance_clock(now);
         if self.shadow.is_some() || self.removed {
             return;
         }
         self.outstanding.retain(|exchange| !peers.contains(&exchange.address));
         let mut chosen = Vec::new();
         for peer in peers {
-            if self.is_free(*peer, &chosen) {
+            if self.can_contact(*peer, &chosen) {
                 chosen.push(*peer);
             }
         }
         self.exchange_with(chosen);
     }
 
-    /// Begins this round's exchanges.
-    pub(crate) fn begin_exchanges(&mut self) {
-        let peers = self.choose();
+    /// Starts this round's exchanges.
+    pub(crate) fn start_exchanges(&mut self) {
+        let peers = self.select_peers();
         self.exchange_with(peers);
     }
 
@@ -63,60 +62,61 @@ impl Gossip {
         }
         let (window, digests) = self.digests();
         let interval = micros(self.config.interval);
-        let deadline = self.now.saturating_add(interval * DEADLINE_ROUNDS);
+        let deadline = self.now.saturating_add(interval * EXCHANGE_TIMEOUT_ROUNDS);
         for address in peers {
             let exchange = self.random.next_u64() >> 32;
-            self.outstanding.push(Outstanding { address, exchange, deadline });
-            self.counters.exchanges_begun += 1;
+            self.outstanding.push(PendingExchange { address, exchange, deadline });
+            self.counters.exchanges_started += 1;
             let digests = digests.clone();
-            let syn = self.message(exchange, false, Body::Syn { window, digests });
+            let syn = self.new_message(exchange, false, Body::Syn { window, digests });
             self.send(address, syn);
         }
     }
 
-    fn choose(&mut self) -> Vec<SocketAddr> {
+    fn select_peers(&mut self) -> Vec<SocketAddr> {
         let mut chosen = Vec::with_capacity(self.config.fan_out + 2);
-        for _ in 0..self.config.fan_out.min(self.ups) {
-            chosen.extend(self.pick(&chosen, |opinion| opinion == Opinion::Up));
+        for _ in 0..self.config.fan_out.min(self.live_count) {
+            chosen.extend(self.random_peer(&chosen, |liveness| liveness == Liveness::Up));
         }
-        let down = |opinion| matches!(opinion, Opinion::Down | Opinion::Unknown);
-        let odds = self.downs as f64 / (self.ups + 1) as f64;
-        if self.downs > 0 && self.random.chance(odds) {
-            chosen.extend(self.pick(&chosen, down));
+        let down = |liveness| matches!(liveness, Liveness::Down | Liveness::Unknown);
+        let probability = self.unreachable_count as f64 / (self.live_count + 1) as f64;
+        if self.unreachable_count > 0 && self.random.next_bool(probability) {
+            chosen.extend(self.random_peer(&chosen, down));
         }
         let has_seed = chosen.iter().any(|address| self.seeds.contains(address));
-        if !self.seeds.is_empty() && (!has_seed || self.ups < self.seeds.len()) {
-            let odds = self.seeds.len() as f64 / (self.ups + self.downs).max(1) as f64;
-            if self.ups == 0 || self.random.chance(odds) {
+        if !self.seeds.is_empty() && (!has_seed || self.live_count < self.seeds.len()) {
+            let probability =
+                self.seeds.len() as f64 / (self.live_count + self.unreachable_count).max(1) as f64;
+            if self.live_count == 0 || self.random.next_bool(probability) {
                 let seed = self.seeds[self.random.below(self.seeds.len() as u64) as usize];
-                chosen.extend(Some(seed).filter(|seed| self.is_free(*seed, &chosen)));
+                chosen.extend(Some(seed).filter(|seed| self.can_contact(*seed, &chosen)));
             }
         }
         chosen
     }
 
-    /// Whether we may begin an exchange with `address`.
-    fn is_free(&self, address: SocketAddr, chosen: &[SocketAddr]) -> bool {
-        address != self.own_address
+    /// Returns whether a new exchange with `address` is allowed.
+    fn can_contact(&self, address: SocketAddr, chosen: &[SocketAddr]) -> bool {
+        address != self.local_address
             && !chosen.contains(&address)
             && !self.outstanding.iter().any(|exchange| exchange.address == address)
     }
 
-    /// A random other node of which we think so.
-    fn pick(
+    /// Picks a random peer whose liveness matches `filter`.
+    fn random_peer(
         &mut self,
         chosen: &[SocketAddr],
-        suits: impl Fn(Opinion) -> bool,
+        is_eligible: impl Fn(Liveness) -> bool,
     ) -> Option<SocketAddr> {
-        let own = self.own_at();
-        let candidate = |at: usize| {
-            let address = self.table.known[at].address?;
-            let suits = at != own && suits(self.table.health[at].opinion);
-            (suits && self.is_free(address, chosen)).then_some(address)
+        let local = self.local_index();
+        let candidate = |index: usize| {
+            let address = self.table.endpoints[index].address?;
+            let is_eligible = index != local && is_eligible(self.table.health[index].liveness);
+            (is_eligible && self.can_contact(address, chosen)).then_some(address)
         };
         let nodes = self.table.len();
         let random = || self.random.below(nodes as u64) as usize;
-        if let Some(address) = (0..TRIES).find_map(|_| candidate(random())) {
+        if let Some(address) = (0..RANDOM_PROBES).find_map(|_| candidate(random())) {
             return Some(address);
         }
         let all: Vec<SocketAddr> = (0..nodes).filter_map(candidate).collect();

@@ -1,177 +1,193 @@
-//! The shadow round: before a node announces itself, it asks its seeds what they know.
+//! The shadow round: before announcing itself, a node queries its seeds for the cluster's state.
 //!
-//! So it learns whether a cluster exists and which, whether its address belongs to somebody else,
-//! and whether a later life of itself is known, while it can still do something about it. A seed
-//! answers a shadow SYN without remembering who asked.
+//! It learns whether a cluster exists, whether its address is in use, and whether a newer
+//! generation of itself is known, while it can still react. A seed responds to a shadow SYN without
+//! recording the sender.
 
 use std::net::SocketAddr;
 
-use crate::delta::NodeDelta;
-use crate::detector::Detector;
-use crate::event::{Event, SeedAnswer};
+use crate::delta::EndpointDelta;
+use crate::detector::FailureDetector;
+use crate::event::{Event, SeedResponse};
 use crate::id::{ClusterId, Generation, HostId};
 use crate::message::{Body, Message};
-use crate::state::{Key, Status, address_of};
-use crate::{Error, Gossip};
+use crate::state::{StateKey, Status, decode_address};
+use crate::{Error, Gossiper};
 
-/// Something that speaks against announcing ourselves.
+/// A reason not to announce this node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Conflict {
-    /// The cluster knows a life of ours that is not before this one: our clock was set back, or
-    /// another process has our identity. A generation above `known` is needed.
+    /// The cluster knows a generation of this node that is not older than the current one: the
+    /// clock was set back, or another process has our host id. A generation above `known` is
+    /// required.
     Generation {
-        /// The life that is known.
+        /// The generation known to the cluster.
         known: Generation,
-        /// Where it is, or was, reached.
+        /// The address of that generation.
         address: Option<SocketAddr>,
     },
-    /// Another member is reached under our address.
+    /// Another member uses our address.
     Address {
-        /// Which.
+        /// That member's host id.
         host: HostId,
     },
-    /// We have left, or were removed: this host id cannot join again.
-    Gone {
-        /// How.
+    /// This node has left or was removed, so its host id cannot rejoin.
+    Departed {
+        /// The final status.
         status: Status,
     },
-    /// Seeds belong to different clusters, or to another one than we do.
+    /// A seed belongs to a different cluster than this node or the other seeds.
     Cluster {
-        /// The other one.
+        /// The conflicting cluster id.
         other: ClusterId,
     },
 }
 
-/// What the shadow round has found.
+/// The outcome of a shadow round.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ShadowReport {
-    /// The seeds that answered. The others are silent.
-    pub answers: Vec<SeedAnswer>,
-    /// How many seeds there are, ourselves not among them.
+    /// One response per seed that responded.
+    pub responses: Vec<SeedResponse>,
+    /// The number of seeds, excluding this node.
     pub seeds: usize,
-    /// The cluster that there is. `None`: no seed knows of one, which says that none exists only
-    /// if enough of them have answered.
+    /// The existing cluster. `None` if no seed reported one, which proves that none exists only if
+    /// enough seeds responded.
     pub cluster_id: Option<ClusterId>,
-    /// Whether some seed has told all that it knows; one of its own cluster, for a node that comes back.
+    /// Whether a seed sent its complete state. For a restarting member, the seed must be in the
+    /// same cluster.
     pub complete: bool,
-    /// The latest life of ours that somebody knows.
-    pub own_life: Option<Generation>,
-    /// What speaks against announcing ourselves.
+    /// The latest generation of this node known to a seed.
+    pub known_generation: Option<Generation>,
+    /// Reasons not to announce this node.
     pub conflicts: Vec<Conflict>,
 }
 
-/// What the cluster knows of an earlier life of ours.
+/// The cluster's record of an earlier generation of this node.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct OwnPast {
+pub(crate) struct PreviousState {
     generation: Generation,
     address: Option<SocketAddr>,
     status: Option<Status>,
 }
 
-/// The shadow round under way.
+/// A shadow round in progress.
 #[derive(Debug)]
-pub(crate) struct Shadow {
-    pub(crate) ends_at: u64,
-    answers: Vec<SeedAnswer>,
+pub(crate) struct ShadowRound {
+    pub(crate) deadline: u64,
+    responses: Vec<SeedResponse>,
     complete: bool,
     exchange: u64,
     reported: bool,
 }
 
-impl Shadow {
-    pub(crate) fn new(ends_at: u64) -> Self {
-        Shadow { ends_at, answers: Vec::new(), complete: false, exchange: 0, reported: false }
+impl ShadowRound {
+    pub(crate) fn new(deadline: u64) -> Self {
+        ShadowRound {
+            deadline,
+            responses: Vec::new(),
+            complete: false,
+            exchange: 0,
+            reported: false,
+        }
     }
 }
 
-impl Gossip {
-    /// Asks every seed that has not told all it knows; ends the round when it is over.
+impl Gossiper {
+    /// Sends a shadow SYN to every seed, or ends the round if it is finished.
     pub(crate) fn shadow_tick(&mut self, now: u64) {
         let exchange = self.random.next_u64();
         let Some(shadow) = &mut self.shadow else { return };
         if shadow.reported {
             return;
         }
-        // Either one seed has told all, or all seeds say that they know nothing either.
-        let nobody_knows =
-            shadow.answers.len() == self.seeds.len() && shadow.answers.iter().all(|a| a.in_shadow);
-        if shadow.complete || nobody_knows || now >= shadow.ends_at {
+        // Finish when one seed has sent its complete state, or when all seeds are in shadow mode
+        // too.
+        let all_in_shadow = shadow.responses.len() == self.seeds.len()
+            && shadow.responses.iter().all(|a| a.in_shadow);
+        if shadow.complete || all_in_shadow || now >= shadow.deadline {
             shadow.reported = true;
             let report = self.shadow_report();
-            self.event(Event::ShadowDone(report));
+            self.emit(Event::ShadowRoundComplete(report));
             return;
         }
         shadow.exchange = exchange;
         let (window, digests) = self.digests();
         for seed in self.seeds.clone() {
             let body = Body::Syn { window, digests: digests.clone() };
-            let syn = self.message(exchange, true, body);
+            let syn = self.new_message(exchange, true, body);
             self.send(seed, syn);
         }
     }
 
-    /// Takes what a seed tells us.
-    pub(crate) fn shadow_answer(&mut self, from: SocketAddr, message: Message) {
+    /// Handles a seed's response to a shadow SYN.
+    pub(crate) fn handle_shadow_ack(&mut self, from: SocketAddr, message: Message) {
         let Some(shadow) = &mut self.shadow else { return };
-        let Body::Ack { deltas, whole, .. } = message.body else { return };
-        if !message.shadow || !self.seeds.contains(&from) || message.host == self.own_host {
+        let Body::Ack { deltas, complete: whole, .. } = message.body else { return };
+        if !message.shadow || !self.seeds.contains(&from) || message.host == self.local_host {
             return;
         }
-        if message.exchange != shadow.exchange {
-            self.counters.late += 1;
+        if message.exchange_id != shadow.exchange {
+            self.counters.late_messages += 1;
         }
         let in_shadow = !whole && deltas.is_empty();
         let (host, cluster_id) = (message.host, message.cluster_id);
-        let answer = SeedAnswer { address: from, host, cluster_id, in_shadow };
-        shadow.answers.retain(|other| other.address != from);
-        shadow.answers.push(answer);
-        // Who comes back waits for its own cluster: a stranger that is faster tells it nothing.
-        let is_of_own = self.config.belongs_to.is_none_or(|own| cluster_id == Some(own));
-        shadow.complete |= whole && is_of_own;
+        let response = SeedResponse { address: from, host, cluster_id, in_shadow };
+        shadow.responses.retain(|other| other.address != from);
+        shadow.responses.push(response);
+        // A restarting member waits for its own cluster, even if a foreign seed responds first.
+        let is_own_cluster = self
+            .config
+            .previous_cluster_id
+            .is_none_or(|previous_id| cluster_id == Some(previous_id));
+        shadow.complete |= whole && is_own_cluster;
         for delta in deltas {
-            if delta.host == self.own_host {
-                self.shadow_own(&delta);
+            if delta.host == self.local_host {
+                self.record_previous_state(&delta);
             } else {
-                self.apply(message.host, delta, 0);
+                self.apply_delta(message.host, delta, 0);
             }
         }
     }
 
-    /// Notes the latest life of ours that is known.
-    fn shadow_own(&mut self, delta: &NodeDelta) {
-        let later = self.own_past.as_ref().is_none_or(|past| past.generation <= delta.generation);
-        if later {
+    /// Records the latest known generation of this node.
+    fn record_previous_state(&mut self, delta: &EndpointDelta) {
+        let is_newer = self
+            .previous_state
+            .as_ref()
+            .is_none_or(|previous| previous.generation <= delta.generation);
+        if is_newer {
             let value = |key| delta.entries.iter().find(|e| e.key == key).map(|e| &*e.value);
-            self.own_past = Some(OwnPast {
+            self.previous_state = Some(PreviousState {
                 generation: delta.generation,
-                address: value(Key::ADDRESS).and_then(address_of),
-                status: value(Key::STATUS).and_then(Status::of),
+                address: value(StateKey::ADDRESS).and_then(decode_address),
+                status: value(StateKey::STATUS).and_then(Status::from_value),
             });
         }
     }
 
     fn shadow_report(&self) -> ShadowReport {
         let shadow = self.shadow.as_ref();
-        let answers = shadow.map(|shadow| shadow.answers.clone()).unwrap_or_default();
+        let responses = shadow.map(|shadow| shadow.responses.clone()).unwrap_or_default();
         let mut conflicts = Vec::new();
-        if let Some(past) = self.own_past {
-            if let Some(status) = past.status.filter(|status| status.is_gone()) {
-                conflicts.push(Conflict::Gone { status });
-            } else if past.generation >= self.own_generation {
-                let (known, address) = (past.generation, past.address);
-                conflicts.push(Conflict::Generation { known, address });
+        if let Some(previous) = self.previous_state {
+            if let Some(status) = previous.status.filter(|status| status.is_departed()) {
+                conflicts.push(Conflict::Departed { status });
+            } else if previous.generation >= self.local_generation {
+                let (endpoint, address) = (previous.generation, previous.address);
+                conflicts.push(Conflict::Generation { known: endpoint, address });
             }
         }
-        for (at, known) in self.table.known.iter().enumerate() {
-            let host = self.table.hosts[at];
-            let gone = known.status.is_some_and(Status::is_gone);
-            if host != self.own_host && known.address == Some(self.own_address) && !gone {
+        for (index, endpoint) in self.table.endpoints.iter().enumerate() {
+            let host = self.table.hosts[index];
+            let departed = endpoint.status.is_some_and(Status::is_departed);
+            if host != self.local_host && endpoint.address == Some(self.local_address) && !departed
+            {
                 conflicts.push(Conflict::Address { host });
             }
         }
         let mut cluster_id = self.config.cluster_id;
-        for other in answers.iter().filter_map(|answer| answer.cluster_id) {
+        for other in responses.iter().filter_map(|response| response.cluster_id) {
             let cluster = *cluster_id.get_or_insert(other);
             let conflict = Conflict::Cluster { other };
             if cluster != other && !conflicts.contains(&conflict) {
@@ -179,32 +195,32 @@ impl Gossip {
             }
         }
         let complete = shadow.is_some_and(|shadow| shadow.complete);
-        let own_life = self.own_past.map(|past| past.generation);
+        let known_generation = self.previous_state.map(|previous| previous.generation);
         let seeds = self.seeds.len();
-        ShadowReport { answers, seeds, cluster_id, complete, own_life, conflicts }
+        ShadowReport { responses, seeds, cluster_id, complete, known_generation, conflicts }
     }
 
-    /// Ends the shadow round: from now on the node is a member that others hear of.
+    /// Ends the shadow round and starts gossiping this node's state.
     ///
-    /// `cluster_id` is the cluster that exists, or the one that is founded now. `generation` may
-    /// be raised, as a conflict asks for.
+    /// `cluster_id` is the existing cluster or the one being initialized. `generation` may be
+    /// higher than the initial one, to resolve a conflict.
     pub fn announce(&mut self, cluster_id: ClusterId, generation: Generation) -> Result<(), Error> {
-        let past = self.own_past.map_or(0, |past| past.generation.0);
-        let least = past.saturating_add(1).max(self.own_generation.0);
-        if !(least..=Generation::MAX.0).contains(&generation.0) {
-            return Err(Error::Generation { generation: generation.0, known: least - 1 });
+        let previous = self.previous_state.map_or(0, |previous| previous.generation.0);
+        let minimum = previous.saturating_add(1).max(self.local_generation.0);
+        if !(minimum..=Generation::MAX.0).contains(&generation.0) {
+            return Err(Error::StaleGeneration { generation: generation.0, known: minimum - 1 });
         }
         self.config.cluster_id = Some(cluster_id);
-        self.own_generation = generation;
-        let at = self.own_at();
-        self.table.rows[at].generation = generation;
-        self.table.known[at].view = None;
+        self.local_generation = generation;
+        let index = self.local_index();
+        self.table.heartbeat_states[index].generation = generation;
+        self.table.endpoints[index].view = None;
         self.view = None;
         self.shadow = None;
-        // Nobody was watched so far.
+        // Restart the failure detectors, which did not run in shadow mode.
         let now = self.time.now();
         for health in &mut self.table.health {
-            health.detector = Detector::new(now, &self.tuning);
+            health.detector = FailureDetector::new(now, &self.detector_config);
         }
         Ok(())
     }

@@ -1,9 +1,9 @@
-//! What a node says of itself: values under keys, each with the version at which it was set.
+//! Application states: a node's keyed values, each with the version at which it was set.
 //!
-//! A node has one counter of versions. Setting a value takes the next version and drops the
-//! value's older one, and every round the heartbeat takes the next version. So "everything up to
-//! version v" is a well-defined piece of a node's state: all values and the heartbeat whose
-//! version is at most v. What another node has is always such a piece.
+//! Each node has one version counter. Setting a value takes the next version and replaces the key's
+//! previous value, and the heartbeat takes the next version in every round. The values and
+//! heartbeat with versions up to `v` therefore form a well-defined prefix of the node's state, and
+//! a peer's copy is always such a prefix.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -13,86 +13,86 @@ use helenus_platform::codec::{Put, Reader};
 
 use crate::error::Error;
 
-/// A value as it is gossiped. What the bytes mean is the key's matter.
+/// The bytes of an application state. The key determines their meaning.
 pub type Value = Arc<[u8]>;
 
-/// Longest value, in bytes.
+/// Maximum length of a value, in bytes.
 pub const VALUE_BYTES_MAX: usize = 1024;
-/// Most keys of one node.
+/// Maximum number of application states per node.
 pub const KEYS_MAX: usize = 32;
-/// Highest version; at a thousand rounds a second it lasts 8,900 years.
+/// The highest version. At 1,000 rounds per second it lasts 8,900 years.
 pub const VERSION_MAX: u64 = (1 << 48) - 1;
 
-/// What a value says. Numbers are never reused; a key that is not known is passed on as it is.
+/// The key of an application state. Numbers are never reused, and unknown keys are relayed
+/// unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Key(pub u8);
+pub struct StateKey(pub u8);
 
-impl Key {
+impl StateKey {
     /// A [`Status`]: one byte.
-    pub const STATUS: Key = Key(1);
-    /// Where other nodes reach it: an address.
-    pub const ADDRESS: Key = Key(2);
-    /// Where clients reach it: an address.
-    pub const CLIENT_ADDRESS: Key = Key(3);
-    /// Its data centre: UTF-8.
-    pub const DATA_CENTRE: Key = Key(4);
-    /// Its rack: UTF-8.
-    pub const RACK: Key = Key(5);
-    /// Bytes of data that it holds: u64, big-endian.
-    pub const LOAD: Key = Key(6);
-    /// The newest version of the metadata log that it has applied: u64, big-endian.
-    pub const METADATA_VERSION: Key = Key(7);
-    /// The highest cluster feature level that its binary supports: u64, big-endian.
-    pub const FEATURE_LEVEL: Key = Key(8);
-    /// The version of its binary: UTF-8.
-    pub const RELEASE: Key = Key(9);
-    /// The node is stopping: this life of it says nothing after this, and counts as down at once.
-    /// One byte, 1.
-    pub const STOPPING: Key = Key(10);
-    /// The version of the metadata log that others must have applied to take its requests: u64,
+    pub const STATUS: StateKey = StateKey(1);
+    /// The internode address.
+    pub const ADDRESS: StateKey = StateKey(2);
+    /// The client address.
+    pub const CLIENT_ADDRESS: StateKey = StateKey(3);
+    /// The data center: UTF-8.
+    pub const DATA_CENTER: StateKey = StateKey(4);
+    /// The rack: UTF-8.
+    pub const RACK: StateKey = StateKey(5);
+    /// Bytes of data stored: u64, big-endian.
+    pub const LOAD: StateKey = StateKey(6);
+    /// The latest metadata epoch applied: u64, big-endian.
+    pub const METADATA_EPOCH: StateKey = StateKey(7);
+    /// The highest feature level supported: u64, big-endian.
+    pub const FEATURE_LEVEL: StateKey = StateKey(8);
+    /// The release version: UTF-8.
+    pub const RELEASE_VERSION: StateKey = StateKey(9);
+    /// The node is shutting down: this generation sends no further updates and is marked down
+    /// immediately. One byte, 1.
+    pub const SHUTDOWN: StateKey = StateKey(10);
+    /// The metadata epoch that peers must have applied to serve this node's requests: u64,
     /// big-endian.
-    pub const NEEDED_VERSION: Key = Key(11);
+    pub const REQUIRED_EPOCH: StateKey = StateKey(11);
 }
 
-impl fmt::Debug for Key {
+impl fmt::Debug for StateKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = match *self {
-            Key::STATUS => "status",
-            Key::ADDRESS => "address",
-            Key::CLIENT_ADDRESS => "client address",
-            Key::DATA_CENTRE => "data centre",
-            Key::RACK => "rack",
-            Key::LOAD => "load",
-            Key::METADATA_VERSION => "metadata version",
-            Key::FEATURE_LEVEL => "feature level",
-            Key::RELEASE => "release",
-            Key::STOPPING => "stopping",
-            Key::NEEDED_VERSION => "needed version",
-            Key(other) => return write!(f, "key {other}"),
+            StateKey::STATUS => "status",
+            StateKey::ADDRESS => "address",
+            StateKey::CLIENT_ADDRESS => "client address",
+            StateKey::DATA_CENTER => "data center",
+            StateKey::RACK => "rack",
+            StateKey::LOAD => "load",
+            StateKey::METADATA_EPOCH => "metadata epoch",
+            StateKey::FEATURE_LEVEL => "feature level",
+            StateKey::RELEASE_VERSION => "release version",
+            StateKey::SHUTDOWN => "shutdown",
+            StateKey::REQUIRED_EPOCH => "required epoch",
+            StateKey(other) => return write!(f, "key {other}"),
         };
         f.write_str(name)
     }
 }
 
-/// Where a node stands in its life with the cluster. Whether it is up is not a part of this: that
-/// is an opinion, which each node has for itself.
+/// A node's membership status. Liveness is separate: each node determines it locally.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[repr(u8)]
 pub enum Status {
-    /// It has announced itself and does not serve yet.
+    /// Announced but not serving yet.
     Joining = 1,
-    /// It serves.
+    /// Serving requests.
     Normal = 2,
-    /// It hands its data to others.
+    /// Streaming its data to other nodes.
     Leaving = 3,
-    /// It has gone for good, of its own will.
+    /// Permanently left the cluster by decommissioning.
     Left = 4,
-    /// It was taken out by others while it was down.
+    /// Removed by another node while it was down.
     Removed = 5,
 }
 
 impl Status {
-    /// The status with this number.
+    /// Returns the status with the given wire number.
     #[must_use]
     pub fn from_number(number: u8) -> Option<Status> {
         Some(match number {
@@ -105,28 +105,28 @@ impl Status {
         })
     }
 
-    /// As a value.
+    /// Encodes the status as an application state value.
     #[must_use]
-    pub fn value(self) -> Value {
+    pub fn to_value(self) -> Value {
         Arc::from([self as u8])
     }
 
-    /// What a value says; `None` for a status of a newer release.
+    /// Decodes a status. Returns `None` for an unknown status, such as one from a newer release.
     #[must_use]
-    pub fn of(value: &[u8]) -> Option<Status> {
+    pub fn from_value(value: &[u8]) -> Option<Status> {
         match value {
             [number] => Status::from_number(*number),
             _ => None,
         }
     }
 
-    /// Whether the node has gone for good.
+    /// Returns whether the node has permanently left or been removed.
     #[must_use]
-    pub fn is_gone(self) -> bool {
+    pub fn is_departed(self) -> bool {
         matches!(self, Status::Left | Status::Removed)
     }
 
-    /// Whether a node may say this of itself after `before` (`None`: it has just started).
+    /// Returns whether a node may move to this status from `before`, which is `None` at startup.
     #[must_use]
     pub fn may_follow(self, before: Option<Status>) -> bool {
         use Status::{Joining, Leaving, Left, Normal, Removed};
@@ -136,16 +136,16 @@ impl Status {
             (Some(before), after) if before == after => true,
             (Some(Joining), after) => matches!(after, Normal | Left),
             (Some(Normal), after) => after == Leaving,
-            // A node that could not hand over its data goes back.
+            // A failed decommission returns to `Normal`.
             (Some(Leaving), after) => matches!(after, Normal | Left),
             (Some(Left | Removed), _) => false,
         }
     }
 }
 
-/// An address as a value: u8 4 or 6, the IP address's bytes, u16 port, big-endian.
+/// Encodes an address: u8 4 or 6, the IP address bytes, and a big-endian u16 port.
 #[must_use]
-pub fn address_value(address: SocketAddr) -> Value {
+pub fn encode_address(address: SocketAddr) -> Value {
     let mut bytes = Vec::with_capacity(19);
     match address.ip() {
         IpAddr::V4(ip) => {
@@ -161,9 +161,9 @@ pub fn address_value(address: SocketAddr) -> Value {
     Arc::from(bytes)
 }
 
-/// The address that a value says; `None` if it is none, or one that nobody can connect to.
+/// Decodes an address. Returns `None` if it is malformed or not connectable.
 #[must_use]
-pub fn address_of(value: &[u8]) -> Option<SocketAddr> {
+pub fn decode_address(value: &[u8]) -> Option<SocketAddr> {
     let mut reader = Reader::new(value);
     let ip: IpAddr = match reader.u8().ok()? {
         4 => Ipv4Addr::from_bits(reader.u32_be().ok()?).into(),
@@ -175,41 +175,41 @@ pub fn address_of(value: &[u8]) -> Option<SocketAddr> {
     usable.then(|| SocketAddr::new(ip, port))
 }
 
-/// A number as a value.
+/// Encodes a number as a big-endian value.
 #[must_use]
-pub fn number_value(number: u64) -> Value {
+pub fn encode_u64(number: u64) -> Value {
     let mut bytes = Vec::with_capacity(8);
     bytes.put_u64_be(number);
     Arc::from(bytes)
 }
 
-/// The number that a value says.
+/// Decodes a value written by [`encode_u64`].
 #[must_use]
-pub fn number_of(value: &[u8]) -> Option<u64> {
+pub fn decode_u64(value: &[u8]) -> Option<u64> {
     let mut reader = Reader::new(value);
     let number = reader.u64_be().ok()?;
     reader.is_empty().then_some(number)
 }
 
-/// One value of a node.
+/// An application state with its version.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Entry {
-    /// When it was set, in the node's own counting.
+pub struct VersionedValue {
+    /// The node's version counter when the value was set.
     pub version: u64,
-    /// What it says.
-    pub key: Key,
-    /// How.
+    /// The application state's key.
+    pub key: StateKey,
+    /// The encoded value.
     pub value: Value,
 }
 
-/// The values of a node, by ascending version; one for each key.
+/// A node's application states in ascending version order, one per key.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Entries(Vec<Entry>);
+pub(crate) struct ApplicationStates(Vec<VersionedValue>);
 
-impl Entries {
-    /// Those that were set after `version`.
-    pub(crate) fn after(&self, version: u64) -> &[Entry] {
-        // Nearly always there are none: look at the newest first.
+impl ApplicationStates {
+    /// Returns the entries newer than `version`.
+    pub(crate) fn after(&self, version: u64) -> &[VersionedValue] {
+        // Usually there are none, so check the newest first.
         match self.0.last() {
             Some(newest) if newest.version > version => {
                 let from = self.0.partition_point(|entry| entry.version <= version);
@@ -219,16 +219,16 @@ impl Entries {
         }
     }
 
-    pub(crate) fn get(&self, key: Key) -> Option<&Entry> {
+    pub(crate) fn get(&self, key: StateKey) -> Option<&VersionedValue> {
         self.0.iter().find(|entry| entry.key == key)
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &Entry> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &VersionedValue> {
         self.0.iter()
     }
 
-    /// Replaces the value of the entry's key. The version must be higher than all that are here.
-    pub(crate) fn set(&mut self, entry: Entry) -> Result<(), Error> {
+    /// Inserts or replaces the entry for its key. Its version must exceed all existing ones.
+    pub(crate) fn set(&mut self, entry: VersionedValue) -> Result<(), Error> {
         debug_assert!(self.0.last().is_none_or(|newest| newest.version < entry.version));
         if entry.value.len() > VALUE_BYTES_MAX {
             return Err(Error::ValueTooLong { key: entry.key, bytes: entry.value.len() });
@@ -242,8 +242,8 @@ impl Entries {
         Ok(())
     }
 
-    /// Gives every value a version above `version`, in the order that they have; the highest one.
-    pub(crate) fn restamp(&mut self, mut version: u64) -> u64 {
+    /// Assigns consecutive versions above `version`, preserving order, and returns the highest.
+    pub(crate) fn renumber(&mut self, mut version: u64) -> u64 {
         for entry in &mut self.0 {
             version += 1;
             entry.version = version;
@@ -256,13 +256,13 @@ impl Entries {
 mod tests {
     use super::*;
 
-    fn entry(version: u64, key: u8) -> Entry {
-        Entry { version, key: Key(key), value: number_value(version) }
+    fn entry(version: u64, key: u8) -> VersionedValue {
+        VersionedValue { version, key: StateKey(key), value: encode_u64(version) }
     }
 
     #[test]
-    fn values_stand_by_version_and_a_newer_one_replaces() {
-        let mut entries = Entries::default();
+    fn entries_are_version_ordered_and_replaced_by_key() {
+        let mut entries = ApplicationStates::default();
         for (version, key) in [(1, 1), (2, 2), (3, 3), (7, 1)] {
             entries.set(entry(version, key)).unwrap();
         }
@@ -270,51 +270,58 @@ mod tests {
         assert_eq!(versions(0), [2, 3, 7]);
         assert_eq!(versions(2), [3, 7]);
         assert_eq!(versions(7), []);
-        assert_eq!(entries.get(Key(1)).map(|e| e.version), Some(7));
+        assert_eq!(entries.get(StateKey(1)).map(|e| e.version), Some(7));
     }
 
     #[test]
     fn keys_and_values_are_bounded() {
-        let mut entries = Entries::default();
+        let mut entries = ApplicationStates::default();
         for key in 1..=KEYS_MAX as u8 {
             entries.set(entry(u64::from(key), key)).unwrap();
         }
-        assert!(matches!(entries.set(entry(100, 99)), Err(Error::TooManyKeys { key: Key(99) })));
+        assert!(matches!(
+            entries.set(entry(100, 99)),
+            Err(Error::TooManyKeys { key: StateKey(99) })
+        ));
         entries.set(entry(101, 5)).unwrap();
-        let long = Entry { version: 102, key: Key(5), value: vec![0; VALUE_BYTES_MAX + 1].into() };
+        let long = VersionedValue {
+            version: 102,
+            key: StateKey(5),
+            value: vec![0; VALUE_BYTES_MAX + 1].into(),
+        };
         assert!(matches!(entries.set(long), Err(Error::ValueTooLong { .. })));
-        assert_eq!(entries.get(Key(5)).map(|e| e.version), Some(101));
+        assert_eq!(entries.get(StateKey(5)).map(|e| e.version), Some(101));
     }
 
     #[test]
-    fn restamping_keeps_order_and_values() {
-        let mut entries = Entries::default();
+    fn renumber_preserves_order_and_values() {
+        let mut entries = ApplicationStates::default();
         entries.set(entry(3, 2)).unwrap();
         entries.set(entry(9, 1)).unwrap();
-        assert_eq!(entries.restamp(20), 22);
-        assert_eq!(entries.get(Key(2)).map(|e| e.version), Some(21));
-        assert_eq!(entries.get(Key(1)).map(|e| number_of(&e.value)), Some(Some(9)));
+        assert_eq!(entries.renumber(20), 22);
+        assert_eq!(entries.get(StateKey(2)).map(|e| e.version), Some(21));
+        assert_eq!(entries.get(StateKey(1)).map(|e| decode_u64(&e.value)), Some(Some(9)));
     }
 
     #[test]
-    fn addresses_come_back_and_nonsense_does_not() {
+    fn addresses_round_trip_and_invalid_ones_are_rejected() {
         for text in ["127.0.0.1:7000", "[2001:db8::1]:7001"] {
             let address: SocketAddr = text.parse().unwrap();
-            assert_eq!(address_of(&address_value(address)), Some(address));
+            assert_eq!(decode_address(&encode_address(address)), Some(address));
         }
         for text in ["0.0.0.0:7000", "127.0.0.1:0", "224.0.0.1:7000"] {
-            assert_eq!(address_of(&address_value(text.parse().unwrap())), None, "{text}");
+            assert_eq!(decode_address(&encode_address(text.parse().unwrap())), None, "{text}");
         }
         for bytes in [&[][..], &[4, 1, 2], &[5, 1, 2, 3, 4, 0, 1], &[4, 1, 2, 3, 4, 0, 1, 0]] {
-            assert_eq!(address_of(bytes), None);
+            assert_eq!(decode_address(bytes), None);
         }
     }
 
     #[test]
-    fn a_status_follows_the_way_of_a_node() {
+    fn only_valid_status_transitions_are_allowed() {
         use Status::{Joining, Leaving, Left, Normal, Removed};
         let all = [Joining, Normal, Leaving, Left, Removed];
-        let may: Vec<_> = all
+        let allowed: Vec<_> = all
             .iter()
             .flat_map(|before| all.iter().map(move |after| (*before, *after)))
             .filter(|(before, after)| before != after && after.may_follow(Some(*before)))
@@ -326,11 +333,11 @@ mod tests {
             (Leaving, Normal),
             (Leaving, Left),
         ];
-        assert_eq!(may, expected);
+        assert_eq!(allowed, expected);
         for (number, status) in (1..).zip(all) {
             assert_eq!(status as u8, number);
-            assert_eq!(Status::of(&status.value()), Some(status));
+            assert_eq!(Status::from_value(&status.to_value()), Some(status));
         }
-        assert_eq!((Status::of(&[6]), Status::of(&[])), (None, None));
+        assert_eq!((Status::from_value(&[6]), Status::from_value(&[])), (None, None));
     }
 }

@@ -1,75 +1,75 @@
-//! All nodes that we know of, by ascending host id.
+//! The endpoint state table, sorted by host id.
 //!
-//! What every exchange reads of every node (host id, generation, versions) stands in dense
-//! columns, apart from the values, which are read only when they have changed. Digests come in
-//! the same order, so comparing a thousand of them is one pass over two arrays.
+//! The fields that every exchange reads (host id, generation, versions) are stored in dense
+//! columns, apart from the application states, which are read only after a change. Digests have the
+//! same order, so comparing them is a single pass over two arrays.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use crate::delta::Source;
-use crate::detector::Detector;
+use crate::delta::DeltaSource;
+use crate::detector::FailureDetector;
 use crate::id::{Generation, HostId};
-use crate::state::{Entries, Entry, Key, Status, address_of};
-use crate::view::NodeView;
+use crate::state::{ApplicationStates, StateKey, Status, VersionedValue, decode_address};
+use crate::view::EndpointView;
 
-/// How much we have of a node.
+/// A node's generation and known versions.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Row {
+pub(crate) struct HeartbeatState {
     pub(crate) generation: Generation,
-    /// Everything up to this version.
+    /// All versions up to this one are known.
     pub(crate) version: u64,
     /// The version of the heartbeat.
     pub(crate) heartbeat: u64,
-    /// The version of the newest value. Nearly always a peer has it, and the values themselves
-    /// need not be looked at.
-    pub(crate) values: u64,
+    /// The highest application state version. Peers nearly always have it, in which case the states
+    /// need not be read.
+    pub(crate) app_state_version: u64,
 }
 
-/// What we think of a node.
+/// The local judgment of a node's liveness.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Opinion {
-    /// We have heard of it, and nothing yet says that it is up.
+pub(crate) enum Liveness {
+    /// Discovered, but not yet seen alive.
     Unknown,
-    /// News of it keeps coming.
+    /// Heartbeats are arriving.
     Up,
-    /// It was up, and then silent for too long.
+    /// Convicted by the failure detector, or shut down.
     Down,
-    /// It has left or was removed; nobody watches it.
-    Gone,
+    /// Left or removed, and no longer monitored.
+    Departed,
 }
 
-/// Watching a node.
+/// The failure detection state of one node.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Health {
-    pub(crate) detector: Detector,
-    pub(crate) opinion: Opinion,
-    /// How often its heartbeat has moved on while it was not up.
-    pub(crate) signs: u8,
-    /// When the opinion became `Down` or `Gone`; in microseconds of the caller's clock.
+pub(crate) struct EndpointHealth {
+    pub(crate) detector: FailureDetector,
+    pub(crate) liveness: Liveness,
+    /// Heartbeat advances seen while the node was not marked up.
+    pub(crate) heartbeats_while_down: u8,
+    /// When the node became `Down` or `Departed`, in microseconds of the caller's clock.
     pub(crate) since: u64,
 }
 
-/// A node's values, and what is made of them.
+/// A node's application states and the fields derived from them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Known {
-    pub(crate) entries: Entries,
-    /// Where it is reached.
+pub(crate) struct EndpointState {
+    pub(crate) entries: ApplicationStates,
+    /// The internode address.
     pub(crate) address: Option<SocketAddr>,
     pub(crate) status: Option<Status>,
-    /// It has said that it stops: nothing that is still on its way makes it up again.
-    pub(crate) is_stopping: bool,
-    /// What readers are shown, until something of it changes.
-    pub(crate) view: Option<Arc<NodeView>>,
+    /// The node announced shutdown, so heartbeats still in flight cannot mark it up.
+    pub(crate) is_shut_down: bool,
+    /// The cached view, cleared on any change.
+    pub(crate) view: Option<Arc<EndpointView>>,
 }
 
-impl Known {
-    /// Sets a value, and what is made of it.
-    pub(crate) fn set(&mut self, entry: Entry) -> Result<(), crate::Error> {
+impl EndpointState {
+    /// Sets an application state and updates the derived fields.
+    pub(crate) fn set(&mut self, entry: VersionedValue) -> Result<(), crate::Error> {
         match entry.key {
-            Key::STATUS => self.status = Status::of(&entry.value),
-            Key::ADDRESS => self.address = address_of(&entry.value),
-            Key::STOPPING => self.is_stopping = true,
+            StateKey::STATUS => self.status = Status::from_value(&entry.value),
+            StateKey::ADDRESS => self.address = decode_address(&entry.value),
+            StateKey::SHUTDOWN => self.is_shut_down = true,
             _ => {}
         }
         self.view = None;
@@ -77,18 +77,18 @@ impl Known {
     }
 }
 
-/// The table. An index names a node until the next insertion or removal.
+/// The table of all known nodes. An index is valid until the next insertion or removal.
 #[derive(Debug, Default)]
-pub(crate) struct Table {
+pub(crate) struct EndpointTable {
     pub(crate) hosts: Vec<HostId>,
-    pub(crate) rows: Vec<Row>,
-    pub(crate) health: Vec<Health>,
-    pub(crate) known: Vec<Known>,
-    /// Changes with every insertion and removal.
-    pub(crate) edits: u64,
+    pub(crate) heartbeat_states: Vec<HeartbeatState>,
+    pub(crate) health: Vec<EndpointHealth>,
+    pub(crate) endpoints: Vec<EndpointState>,
+    /// Incremented on every insertion and removal.
+    pub(crate) edit_count: u64,
 }
 
-impl Table {
+impl EndpointTable {
     pub(crate) fn len(&self) -> usize {
         self.hosts.len()
     }
@@ -97,53 +97,59 @@ impl Table {
         self.hosts.binary_search(&host).ok()
     }
 
-    /// As [`Table::find`], quick if the node is at `hint` or not far behind it.
+    /// Like [`EndpointTable::resolve`], but faster if the node is at or shortly after `hint`.
     pub(crate) fn find_near(&self, host: HostId, hint: usize) -> Option<usize> {
         let rest = self.hosts.get(hint..).unwrap_or_default();
         let near = rest.get(..8).unwrap_or(rest);
-        match near.iter().position(|at| *at >= host) {
-            Some(steps) if near.get(steps) == Some(&host) => Some(hint + steps),
+        match near.iter().position(|candidate| *candidate >= host) {
+            Some(offset) if near.get(offset) == Some(&host) => Some(hint + offset),
             _ => self.find(host),
         }
     }
 
-    /// Puts a node in its place; where that is.
-    pub(crate) fn insert(&mut self, host: HostId, row: Row, health: Health, known: Known) -> usize {
-        let at = self.hosts.partition_point(|other| *other < host);
-        debug_assert!(self.hosts.get(at) != Some(&host));
-        self.hosts.insert(at, host);
-        self.rows.insert(at, row);
-        self.health.insert(at, health);
-        self.known.insert(at, known);
-        self.edits += 1;
-        at
+    /// Inserts a node in sorted position and returns its index.
+    pub(crate) fn insert(
+        &mut self,
+        host: HostId,
+        state: HeartbeatState,
+        health: EndpointHealth,
+        endpoint: EndpointState,
+    ) -> usize {
+        let index = self.hosts.partition_point(|other| *other < host);
+        debug_assert!(self.hosts.get(index) != Some(&host));
+        self.hosts.insert(index, host);
+        self.heartbeat_states.insert(index, state);
+        self.health.insert(index, health);
+        self.endpoints.insert(index, endpoint);
+        self.edit_count += 1;
+        index
     }
 
-    pub(crate) fn remove(&mut self, at: usize) {
-        self.hosts.remove(at);
-        self.rows.remove(at);
-        self.health.remove(at);
-        self.known.remove(at);
-        self.edits += 1;
+    pub(crate) fn remove(&mut self, index: usize) {
+        self.hosts.remove(index);
+        self.heartbeat_states.remove(index);
+        self.health.remove(index);
+        self.endpoints.remove(index);
+        self.edit_count += 1;
     }
 
-    /// The state of a node, to cut deltas from.
-    pub(crate) fn source(&self, at: usize) -> Source<'_> {
-        let row = self.rows[at];
-        Source {
-            host: self.hosts[at],
-            generation: row.generation,
-            heartbeat: row.heartbeat,
-            newest: row.values,
-            entries: &self.known[at].entries,
+    /// Borrows a node's state for building deltas.
+    pub(crate) fn delta_source(&self, index: usize) -> DeltaSource<'_> {
+        let state = self.heartbeat_states[index];
+        DeltaSource {
+            host: self.hosts[index],
+            generation: state.generation,
+            heartbeat: state.heartbeat,
+            latest_version: state.app_state_version,
+            entries: &self.endpoints[index].entries,
         }
     }
 
-    /// Sets a value of a node whose version is above all that it has.
-    pub(crate) fn set(&mut self, at: usize, entry: Entry) -> Result<(), crate::Error> {
+    /// Sets a node's application state. Its version must exceed all existing ones.
+    pub(crate) fn set(&mut self, index: usize, entry: VersionedValue) -> Result<(), crate::Error> {
         let version = entry.version;
-        self.known[at].set(entry)?;
-        self.rows[at].values = version;
+        self.endpoints[index].set(entry)?;
+        self.heartbeat_states[index].app_state_version = version;
         Ok(())
     }
 }

@@ -1,108 +1,115 @@
-//! What readers see: an immutable picture of the cluster, without heartbeats and without anything
-//! else that changes all the time.
+//! Immutable snapshots of gossip state for readers. They omit heartbeats and other rapidly changing
+//! fields.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::id::{Generation, HostId};
-use crate::state::{Entries, Entry, Key, Status, address_of, number_of};
+use crate::state::{
+    ApplicationStates, StateKey, Status, VersionedValue, decode_address, decode_u64,
+};
 
-/// One node.
+/// A snapshot of one node's endpoint state.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct NodeView {
-    /// Its host id.
+pub struct EndpointView {
+    /// The node's host id.
     pub host: HostId,
-    /// Its life.
+    /// The node's generation.
     pub generation: Generation,
-    /// Whether we think that it is up. Of ourselves we do.
+    /// Whether the node is marked up. Always true for the local node.
     pub up: bool,
-    /// Its status; `None` if it has said none yet, or one of a newer release.
+    /// The node's status; `None` if it is unset or from a newer release.
     pub status: Option<Status>,
-    /// Where other nodes reach it.
+    /// The internode address.
     pub address: Option<SocketAddr>,
-    /// Where clients reach it.
+    /// The client address.
     pub client_address: Option<SocketAddr>,
-    /// Its data centre.
-    pub data_centre: Option<Arc<str>>,
-    /// Its rack.
+    /// The data center.
+    pub data_center: Option<Arc<str>>,
+    /// The rack.
     pub rack: Option<Arc<str>>,
-    /// Bytes of data that it holds.
+    /// Bytes of data stored.
     pub load: Option<u64>,
-    /// The newest version of the metadata log that it has applied.
-    pub metadata_version: Option<u64>,
-    /// The version of that log that others must have applied to take its requests.
-    pub needed_version: Option<u64>,
-    /// The highest feature level that it supports.
+    /// The latest metadata epoch applied.
+    pub metadata_epoch: Option<u64>,
+    /// The metadata epoch that peers must have applied to serve this node's requests.
+    pub required_epoch: Option<u64>,
+    /// The highest feature level supported.
     pub feature_level: Option<u64>,
-    /// All that it says, known or not, by ascending version.
-    pub values: Vec<Entry>,
+    /// All application states, including unknown keys, in ascending version order.
+    pub values: Vec<VersionedValue>,
 }
 
-impl NodeView {
-    pub(crate) fn new(host: HostId, generation: Generation, up: bool, entries: &Entries) -> Self {
+impl EndpointView {
+    pub(crate) fn new(
+        host: HostId,
+        generation: Generation,
+        up: bool,
+        entries: &ApplicationStates,
+    ) -> Self {
         let value = |key| entries.get(key).map(|entry| &*entry.value);
         let text = |key| value(key).and_then(|v| std::str::from_utf8(v).ok()).map(Arc::from);
-        let number = |key| value(key).and_then(number_of);
-        NodeView {
+        let number = |key| value(key).and_then(decode_u64);
+        EndpointView {
             host,
             generation,
             up,
-            status: value(Key::STATUS).and_then(Status::of),
-            address: value(Key::ADDRESS).and_then(address_of),
-            client_address: value(Key::CLIENT_ADDRESS).and_then(address_of),
-            data_centre: text(Key::DATA_CENTRE),
-            rack: text(Key::RACK),
-            load: number(Key::LOAD),
-            metadata_version: number(Key::METADATA_VERSION),
-            needed_version: number(Key::NEEDED_VERSION),
-            feature_level: number(Key::FEATURE_LEVEL),
+            status: value(StateKey::STATUS).and_then(Status::from_value),
+            address: value(StateKey::ADDRESS).and_then(decode_address),
+            client_address: value(StateKey::CLIENT_ADDRESS).and_then(decode_address),
+            data_center: text(StateKey::DATA_CENTER),
+            rack: text(StateKey::RACK),
+            load: number(StateKey::LOAD),
+            metadata_epoch: number(StateKey::METADATA_EPOCH),
+            required_epoch: number(StateKey::REQUIRED_EPOCH),
+            feature_level: number(StateKey::FEATURE_LEVEL),
             values: entries.iter().cloned().collect(),
         }
     }
 }
 
-/// How a node is heard at one moment: what changes all the time.
+/// A node's heartbeat and failure detector status at one instant.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub struct Pulse {
-    /// Its host id.
+pub struct HeartbeatStatus {
+    /// The node's host id.
     pub host: HostId,
-    /// The version of its heartbeat.
+    /// The heartbeat version.
     pub heartbeat: u64,
-    /// How long nothing was heard of it.
+    /// Time since the last heartbeat arrived.
     pub silence: Duration,
-    /// How suspicious that is ([`crate::Config::phi_threshold`] convicts); none of ourselves, and
-    /// of those who have left, whom nobody watches.
+    /// The suspicion level; see [`crate::Config::phi_threshold`]. `None` for the local node and
+    /// departed nodes, which are not monitored.
     pub phi: Option<f64>,
 }
 
-/// All nodes at one moment, by ascending host id. Cloning one costs nothing.
+/// A snapshot of all nodes, sorted by host id. Cheap to clone.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct View {
-    nodes: Arc<[Arc<NodeView>]>,
+pub struct GossipView {
+    nodes: Arc<[Arc<EndpointView>]>,
 }
 
-impl View {
-    pub(crate) fn new(nodes: Vec<Arc<NodeView>>) -> Self {
-        View { nodes: nodes.into() }
+impl GossipView {
+    pub(crate) fn new(nodes: Vec<Arc<EndpointView>>) -> Self {
+        GossipView { nodes: nodes.into() }
     }
 
-    /// The nodes, ourselves among them, and those that have left or were removed as long as that
-    /// is remembered.
-    pub fn nodes(&self) -> impl ExactSizeIterator<Item = &NodeView> {
+    /// Iterates over all nodes, including the local node and departed nodes that are not yet
+    /// evicted.
+    pub fn nodes(&self) -> impl ExactSizeIterator<Item = &EndpointView> {
         self.nodes.iter().map(|node| &**node)
     }
 
-    /// Whether both are the same picture, and not merely equal ones.
+    /// Returns whether both views are the same snapshot, rather than merely equal.
     #[must_use]
-    pub fn is_same(&self, other: &View) -> bool {
+    pub fn ptr_eq(&self, other: &GossipView) -> bool {
         Arc::ptr_eq(&self.nodes, &other.nodes)
     }
 
-    /// One of them.
+    /// Returns the node with the given host id.
     #[must_use]
-    pub fn get(&self, host: HostId) -> Option<&NodeView> {
-        let at = self.nodes.binary_search_by_key(&host, |node| node.host).ok()?;
-        self.nodes.get(at).map(|node| &**node)
+    pub fn get(&self, host: HostId) -> Option<&EndpointView> {
+        let index = self.nodes.binary_search_by_key(&host, |node| node.host).ok()?;
+        self.nodes.get(index).map(|node| &**node)
     }
 }

@@ -1,18 +1,19 @@
-//! Whole nodes in one process: simulated time, a disk that forgets, an order of execution drawn
-//! from a seed, random work, random faults, and an oracle that keeps what clients were promised.
+//! Deterministic simulation of whole nodes in one process: simulated time, a disk that loses
+//! unsynced data, seeded scheduling, random workloads and faults, and an oracle that checks the
+//! guarantees given to clients.
 //!
-//! A failure is replayed from its seed. The same seed twice gives the same trace hash; that is the
-//! first thing tested, because everything else rests on it.
+//! A failure is replayed from its seed. The same seed always produces the same trace hash. That is
+//! tested first, because everything else depends on it.
 //!
-//! [`run()`] is one node, asked in process; [`cluster`] is several, with a network between them. What
-//! neither checks: performance, and anything that the disk's model leaves out (see
+//! [`run()`] simulates one node with in-process clients, and [`cluster`] simulates several over a
+//! network. Neither checks performance or behavior outside the disk model (see
 //! `helenus_platform::disk::FaultyDisk`).
 
 pub mod cluster;
-mod eager;
+mod early_ack;
 mod oracle;
 mod run;
 mod workload;
 
 pub use oracle::{Oracle, Value, Violation};
-pub use run::{Options, Plant, Report, run};
+pub use run::{InjectedBug, Options, Report, run};

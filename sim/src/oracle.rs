@@ -1,30 +1,30 @@
-//! What clients were promised.
+//! Oracle for the single-node simulation.
 //!
-//! Each key has one writer, so its history is a line: the values that it may have now are the last
-//! one promised and those of writes whose end nobody knows. A value that a client was shown is a
-//! promise too. A write that failed or was cut off is unknown, never absent.
+//! Each key has one writer, so its history is linear. Its valid values are the last acknowledged or
+//! observed one, plus those of writes with unknown outcomes. A write that failed or was interrupted
+//! is indeterminate, never assumed absent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A value: `None` is no row.
+/// A row's value, or `None` if it is absent.
 pub type Value = Option<String>;
 
-/// A promise that was broken.
+/// An invariant violation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// What happened, with the key and the values.
-    pub what: String,
+    /// Description, including the key and values.
+    pub message: String,
 }
 
 #[derive(Debug, Default)]
-struct Key {
-    /// What a read may find: never empty once the key has been touched.
+struct KeyState {
+    /// Values that a read may return. Never empty once the key has been touched.
     possible: BTreeSet<Value>,
-    /// The write that is under way.
+    /// The write in flight.
     pending: Option<Value>,
 }
 
-impl Key {
+impl KeyState {
     fn may_be(&self, value: &Value) -> bool {
         (self.possible.is_empty() && value.is_none())
             || self.possible.contains(value)
@@ -35,15 +35,15 @@ impl Key {
 /// The oracle of one simulation.
 #[derive(Debug, Default)]
 pub struct Oracle {
-    keys: BTreeMap<u64, Key>,
-    /// Increments acknowledged, and increments of which nobody knows.
+    keys: BTreeMap<u64, KeyState>,
+    /// Acknowledged and indeterminate increments per counter.
     counters: BTreeMap<u64, (i64, i64)>,
     violations: Vec<Violation>,
-    promises: u64,
+    checks: u64,
 }
 
 impl Oracle {
-    /// A write of these keys begins; all of them change or none does.
+    /// Records the start of an atomic write.
     pub fn begin(&mut self, writes: &[(u64, Value)]) {
         for (key, value) in writes {
             let key = self.keys.entry(*key).or_default();
@@ -54,9 +54,9 @@ impl Oracle {
         }
     }
 
-    /// The write was acknowledged.
+    /// Records that the write was acknowledged.
     pub fn acknowledge(&mut self, writes: &[(u64, Value)]) {
-        self.promises += 1;
+        self.checks += 1;
         for (key, value) in writes {
             let key = self.keys.entry(*key).or_default();
             key.pending = None;
@@ -64,114 +64,117 @@ impl Oracle {
         }
     }
 
-    /// The write is known not to have happened.
-    pub fn refuse(&mut self, writes: &[(u64, Value)]) {
+    /// Records that the write definitely had no effect.
+    pub fn reject(&mut self, writes: &[(u64, Value)]) {
         for (key, _) in writes {
             self.keys.entry(*key).or_default().pending = None;
         }
     }
 
-    /// A client was shown this value.
+    /// Checks a value returned to the key's writer.
     pub fn observe(&mut self, number: u64, value: &Value) {
-        self.promises += 1;
+        self.checks += 1;
         let key = self.keys.entry(number).or_default();
         if !key.may_be(value) {
             let (possible, pending) = (&key.possible, &key.pending);
-            let what = format!("key {number} is {value:?}; it may be {possible:?} or {pending:?}");
-            self.violations.push(Violation { what });
+            let message =
+                format!("key {number} is {value:?}; it may be {possible:?} or {pending:?}");
+            self.violations.push(Violation { message });
             return;
         }
-        // What is shown stays: it may be replaced by the write under way, never by an older one.
+        // An observed value may be replaced by the write in flight, but never by an older one.
         key.possible = BTreeSet::from([value.clone()]);
     }
 
-    /// A client was shown this value of a key that another writes. What it may be is in line with
-    /// the writer's reads only, but a write under way that has been shown can no longer be lost.
-    /// Written values are unique; an absence is not, so which delete it shows cannot be told.
+    /// Records a value returned to a client other than the key's writer.
+    ///
+    /// The read is not ordered with the writer's operations, so it is not checked, but an observed
+    /// in-flight write can no longer be lost. Absence is ignored, because it does not identify a
+    /// particular delete.
     pub fn observe_foreign(&mut self, number: u64, value: &Value) {
         let key = self.keys.entry(number).or_default();
         if value.is_some() && key.pending.as_ref() == Some(value) {
-            self.promises += 1;
+            self.checks += 1;
             key.possible = BTreeSet::from([value.clone()]);
         }
     }
 
-    /// An increment begins.
+    /// Records the start of an increment.
     pub fn begin_increment(&mut self, counter: u64) {
         self.counters.entry(counter).or_default().1 += 1;
     }
 
-    /// An increment was acknowledged.
+    /// Records that an increment was acknowledged.
     pub fn acknowledge_increment(&mut self, counter: u64) {
-        self.promises += 1;
-        let (known, unknown) = self.counters.entry(counter).or_default();
-        *known += 1;
+        self.checks += 1;
+        let (acknowledged, unknown) = self.counters.entry(counter).or_default();
+        *acknowledged += 1;
         *unknown -= 1;
     }
 
-    /// The increment is known not to have happened.
-    pub fn refuse_increment(&mut self, counter: u64) {
+    /// Records that an increment definitely had no effect.
+    pub fn reject_increment(&mut self, counter: u64) {
         self.counters.entry(counter).or_default().1 -= 1;
     }
 
-    /// A client was shown this count.
+    /// Checks a counter value returned to a client.
     pub fn observe_counter(&mut self, counter: u64, count: i64) {
-        let (known, unknown) = self.counters.get(&counter).copied().unwrap_or_default();
-        if count < known || count > known + unknown {
-            let what = format!(
-                "counter {counter} is {count}; {known} increments were acknowledged and {unknown} \
+        let (acknowledged, unknown) = self.counters.get(&counter).copied().unwrap_or_default();
+        if count < acknowledged || count > acknowledged + unknown {
+            let message = format!(
+                "counter {counter} is {count}; {acknowledged} increments were acknowledged and {unknown} \
                  are unknown"
             );
-            self.violations.push(Violation { what });
+            self.violations.push(Violation { message });
         }
     }
 
-    /// The node died: whatever was under way is unknown from now on.
+    /// Records a crash, which makes all in-flight writes indeterminate.
     pub fn crash(&mut self) {
         for key in self.keys.values_mut() {
             key.possible.extend(key.pending.take());
         }
     }
 
-    /// A batch of which nobody knows must be there as a whole or not at all.
-    pub fn observe_batch(&mut self, written: &[(u64, Value)], found: &BTreeMap<u64, Value>) {
-        let there = written
+    /// Checks that a batch with an unknown outcome was applied fully or not at all.
+    pub fn observe_batch(&mut self, written: &[(u64, Value)], rows: &BTreeMap<u64, Value>) {
+        let applied = written
             .iter()
-            .filter(|(key, value)| found.get(key).cloned().flatten() == *value)
+            .filter(|(key, value)| rows.get(key).cloned().flatten() == *value)
             .count();
-        if there != 0 && there != written.len() {
-            let what = format!("half a batch: of {written:?} there is {found:?}");
-            self.violations.push(Violation { what });
+        if applied != 0 && applied != written.len() {
+            let message = format!("partial batch: wrote {written:?}, read {rows:?}");
+            self.violations.push(Violation { message });
         }
     }
 
-    /// Every key that was ever touched.
+    /// Returns all keys touched so far.
     #[must_use]
     pub fn keys(&self) -> Vec<u64> {
         self.keys.keys().copied().collect()
     }
 
-    /// Every counter that was ever touched.
+    /// Returns all counters touched so far.
     #[must_use]
     pub fn counters(&self) -> Vec<u64> {
         self.counters.keys().copied().collect()
     }
 
-    /// A promise was broken.
-    pub fn violate(&mut self, what: String) {
-        self.violations.push(Violation { what });
+    /// Records a violation.
+    pub fn record_violation(&mut self, message: String) {
+        self.violations.push(Violation { message });
     }
 
-    /// Promises broken so far.
+    /// Returns the violations so far.
     #[must_use]
     pub fn violations(&self) -> &[Violation] {
         &self.violations
     }
 
-    /// Promises given so far.
+    /// Returns the number of acknowledgements and reads checked so far.
     #[must_use]
-    pub fn promises(&self) -> u64 {
-        self.promises
+    pub fn checks(&self) -> u64 {
+        self.checks
     }
 }
 
@@ -184,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_acknowledged_or_shown_must_stay() {
+    fn acknowledged_and_observed_values_must_persist() {
         let mut oracle = Oracle::default();
         oracle.begin(&[(1, value("a"))]);
         oracle.acknowledge(&[(1, value("a"))]);
@@ -197,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_write_may_be_there_or_not_but_nothing_else() {
+    fn indeterminate_write_allows_only_old_or_new_value() {
         let mut oracle = Oracle::default();
         oracle.begin(&[(1, value("a"))]);
         oracle.crash();
@@ -208,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn half_a_batch_is_noticed() {
+    fn partial_batch_is_detected() {
         let mut oracle = Oracle::default();
         let batch = [(1, value("a")), (2, value("b"))];
         oracle.observe_batch(&batch, &BTreeMap::from([(1, value("a")), (2, value("b"))]));

@@ -1,5 +1,5 @@
-//! One simulation: rounds of work that end in a crash, a power cut or a clean stop, each followed
-//! by a restart at which every promise is looked at.
+//! Single-node simulation: rounds of work that end in a crash, a power cut or a clean shutdown,
+//! each followed by a restart and verification.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -7,61 +7,61 @@ use std::time::Duration;
 
 use helenus_common::config::{Config, DurabilityMode};
 use helenus_driver::Session;
-use helenus_node::{Node, World};
+use helenus_node::{Node, Platform};
 use helenus_platform::clock::{Clock, ManualClock};
-use helenus_platform::disk::{CutOptions, FaultyDisk};
+use helenus_platform::disk::{FaultyDisk, PowerCutOptions};
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::runtime::SimRuntime;
 use helenus_transport::Handler;
 
-use crate::eager::Eager;
+use crate::early_ack::EarlyAckHandler;
 use crate::oracle::{Oracle, Violation};
-use crate::workload::{Batches, ClientTask, SCHEMA, Shared, Statements, locked};
+use crate::workload::{Batches, ClientTask, SCHEMA, Statements, WorkloadContext, locked};
 
-/// Polls after which a restart or a stop counts as stuck.
+/// Poll count after which a restart or shutdown is considered stuck.
 const POLLS_MAX: u64 = 5_000_000;
-/// 2026-01-01, in microseconds since the epoch.
+/// 2026-01-01, in microseconds since the Unix epoch.
 const START_MICROS: i64 = 1_767_225_600_000_000;
 
-/// A fault that is planted to see that it is noticed.
+/// A bug injected to prove that the oracle detects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Plant {
-    /// Answers are given before what they promise is durable.
-    AnswerBeforeWatermark,
+pub enum InjectedBug {
+    /// Responses are sent before their writes are durable.
+    AckBeforeWatermark,
 }
 
-/// What to simulate.
+/// Simulation parameters.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// Decides everything that is left to chance.
+    /// Seed for all random choices.
     pub seed: u64,
-    /// How often the node is stopped, one way or another.
+    /// Number of stop and restart cycles.
     pub rounds: u32,
-    /// Clients at work.
+    /// Number of concurrent clients.
     pub clients: u64,
-    /// When a write is answered.
+    /// Commit log durability mode.
     pub durability: DurabilityMode,
-    /// A fault that is planted.
-    pub plant: Option<Plant>,
+    /// A bug to inject.
+    pub injected_bug: Option<InjectedBug>,
 }
 
 impl Options {
-    /// A short run of the default mode.
+    /// Returns a short run in the default durability mode.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         let durability = DurabilityMode::Group;
-        Self { seed, rounds: 6, clients: 5, durability, plant: None }
+        Self { seed, rounds: 6, clients: 5, durability, injected_bug: None }
     }
 }
 
-/// What came of it.
+/// Results of a simulation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// A hash over everything that ran, in its order.
+    /// Hash of the execution trace.
     pub trace_hash: u64,
-    /// Promises that clients were given.
-    pub promises: u64,
-    /// Promises that were broken.
+    /// Number of acknowledgements and reads that the oracle checked.
+    pub checks: u64,
+    /// Invariant violations.
     pub violations: Vec<Violation>,
 }
 
@@ -89,7 +89,7 @@ pub fn run(options: Options) -> Report {
         oracle: Arc::default(),
         batches: Arc::default(),
     };
-    simulation.disk.set_cold(0.5);
+    simulation.disk.set_cache_miss_probability(0.5);
     for round in 0..options.rounds {
         if !simulation.round(round) {
             break;
@@ -98,7 +98,7 @@ pub fn run(options: Options) -> Report {
     let oracle = locked(&simulation.oracle);
     Report {
         trace_hash: simulation.runtime.trace_hash(),
-        promises: oracle.promises(),
+        checks: oracle.checks(),
         violations: oracle.violations().to_vec(),
     }
 }
@@ -114,14 +114,15 @@ impl Simulation {
             memtable_total_bytes: 1 << 20,
             // Small, so that reads wait for the disk and overlap.
             block_cache_bytes: 4 << 10,
-            // Waits for a flush inside a statement, which one thread cannot.
+            // A snapshot blocks on a flush inside a statement, which would deadlock a single
+            // thread.
             auto_snapshot: false,
             ..Config::default()
         }
     }
 
-    fn world(&self) -> World {
-        World {
+    fn platform(&self) -> Platform {
+        Platform {
             disk: Arc::new(self.disk.for_process()),
             clock: self.clock.clone(),
             random: self.random.clone(),
@@ -129,19 +130,19 @@ impl Simulation {
         }
     }
 
-    /// One life of the node; false if it cannot be lived.
+    /// Runs the node from start to stop. Returns `false` if the simulation cannot continue.
     fn round(&self, round: u32) -> bool {
-        let node = match Node::open(self.world(), self.config()) {
+        let node = match Node::open(self.platform(), self.config()) {
             Ok(node) => node,
             Err(error) => {
-                return self.fail(format!("round {round}: the node does not open: {error}"));
+                return self.fail(format!("round {round}: failed to open the node: {error}"));
             }
         };
-        let handler: Arc<dyn Handler> = match self.options.plant {
-            Some(Plant::AnswerBeforeWatermark) => Arc::new(Eager(node.clone())),
+        let handler: Arc<dyn Handler> = match self.options.injected_bug {
+            Some(InjectedBug::AckBeforeWatermark) => Arc::new(EarlyAckHandler(node.clone())),
             None => Arc::new(node.clone()),
         };
-        let session = Session::on(handler);
+        let session = Session::from_handler(handler);
         let prepared = self.block_on({
             let session = session.clone();
             async move {
@@ -156,71 +157,70 @@ impl Simulation {
         let statements = match prepared {
             Ok(Ok(statements)) => statements,
             Ok(Err(error)) => return self.fail(format!("round {round}: preparing: {error}")),
-            Err(stuck) => return self.fail(format!("round {round}: preparing: {stuck}")),
+            Err(stall) => return self.fail(format!("round {round}: preparing: {stall}")),
         };
         let (oracle, batches) = (self.oracle.clone(), self.batches.clone());
         let runtime = self.runtime.clone();
-        let shared = Shared { session, statements, oracle, batches, runtime };
+        let shared = WorkloadContext { session, statements, oracle, batches, runtime };
         let verifier = shared.clone();
         match self.block_on(async move { verifier.verify().await }) {
             Ok(Ok(())) => {}
             Ok(Err(error)) => return self.fail(format!("round {round}: verifying: {error}")),
-            Err(stuck) => return self.fail(format!("round {round}: verifying: {stuck}")),
+            Err(stall) => return self.fail(format!("round {round}: verifying: {stall}")),
         }
         self.start_clients(&shared);
         drop(shared);
-        self.end_life(&node, round)
+        self.run_until_stop(&node, round)
     }
 
-    fn start_clients(&self, shared: &Shared) {
+    fn start_clients(&self, shared: &WorkloadContext) {
         use helenus_platform::runtime::Runtime as _;
         for number in 0..self.options.clients {
             let random = SeededRandom::new(self.random.next_u64());
             let clients = self.options.clients;
             let client = ClientTask { number, clients, random, shared: shared.clone() };
-            self.runtime.spawn("client", Box::pin(client.work()));
+            self.runtime.spawn("client", Box::pin(client.run()));
         }
     }
 
-    /// Lets the clients work for a while, then ends the node's life in one of the ways in which
-    /// lives end.
-    fn end_life(&self, node: &Node, round: u32) -> bool {
-        // Periodic mode promises nothing across a power cut.
+    /// Runs the clients for a while, then stops the node by crash, power cut or clean shutdown.
+    fn run_until_stop(&self, node: &Node, round: u32) -> bool {
+        // Periodic mode does not guarantee durability across a power cut.
         let periodic = self.options.durability == DurabilityMode::Periodic;
-        let way = if periodic { 1 + 2 * self.random.below(2) } else { self.random.below(4) };
-        if way == 0 {
-            let ahead = 1 + self.random.below(60);
-            self.disk.cut_at_sync(self.disk.syncs() + ahead);
+        let stop_kind = if periodic { 1 + 2 * self.random.below(2) } else { self.random.below(4) };
+        if stop_kind == 0 {
+            let syncs_until_cut = 1 + self.random.below(60);
+            self.disk.cut_at_sync(self.disk.syncs() + syncs_until_cut);
         }
-        let work = Duration::from_millis(20 + self.random.below(400));
-        let end = self.clock.monotonic() + work;
-        while self.clock.monotonic() < end && !self.disk.is_off() {
+        let run_time = Duration::from_millis(20 + self.random.below(400));
+        let end = self.clock.monotonic() + run_time;
+        while self.clock.monotonic() < end && !self.disk.is_powered_off() {
             self.runtime.run_for(Duration::from_millis(1));
         }
-        if way == 3 {
+        if stop_kind == 3 {
             let closing = node.clone();
             return match self.block_on(async move { closing.close().await }) {
                 Ok(Ok(())) => {
-                    // The pool's workers end as they do in a process that waits for them.
+                    // Let the pool workers exit, as they would in a real shutdown.
                     self.runtime.run_for(Duration::from_millis(20));
-                    self.die()
+                    self.terminate()
                 }
                 Ok(Err(error)) => self.fail(format!("round {round}: stopping: {error}")),
-                Err(stuck) => {
-                    self.fail(format!("round {round}: stopping: {stuck}: {:?}", self.runtime))
+                Err(stall) => {
+                    self.fail(format!("round {round}: stopping: {stall}: {:?}", self.runtime))
                 }
             };
         }
-        if way == 1 {
+        if stop_kind == 1 {
             self.disk.crash_process();
         } else {
-            let chance = || self.random.chance(0.5);
-            self.disk.power_cut(CutOptions { torn: chance(), reorder: chance() });
+            let coin_flip = || self.random.next_bool(0.5);
+            self.disk.power_cut(PowerCutOptions { torn: coin_flip(), reorder: coin_flip() });
         }
-        self.die()
+        self.terminate()
     }
 
-    fn die(&self) -> bool {
+    fn terminate(&self) -> bool {
         self.runtime.kill();
         self.disk.heal();
         locked(&self.oracle).crash();
@@ -230,12 +230,12 @@ impl Simulation {
     fn block_on<T: Send + 'static>(
         &self,
         future: impl Future<Output = T> + Send + 'static,
-    ) -> Result<T, helenus_platform::runtime::Stuck> {
+    ) -> Result<T, helenus_platform::runtime::Stalled> {
         self.runtime.block_on(POLLS_MAX, future)
     }
 
-    fn fail(&self, what: String) -> bool {
-        locked(&self.oracle).violate(what);
+    fn fail(&self, message: String) -> bool {
+        locked(&self.oracle).record_violation(message);
         false
     }
 }

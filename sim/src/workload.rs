@@ -1,4 +1,4 @@
-//! What the clients of a simulation do.
+//! The single-node workload.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,16 +11,16 @@ use helenus_platform::runtime::{Runtime, SimRuntime};
 
 use crate::oracle::{Oracle, Value};
 
-/// Keys of one client; no other writes them.
+/// Number of keys that only one client writes.
 pub(crate) const KEYS_PER_CLIENT: u64 = 8;
 /// Rows share partitions, so that there are slices to read.
 const ROWS_PER_PARTITION: u64 = 4;
 const COUNTERS: u64 = 3;
-/// The oracle counts the registers, which conditional writes raise, from here on.
+/// Registers, which conditional writes increment, are tracked as oracle counters from this id on.
 const FIRST_REGISTER: u64 = 1000;
 const REGISTERS: u64 = 2;
 
-/// The tables of a simulation.
+/// Schema of the workload.
 pub(crate) const SCHEMA: &[&str] = &[
     "CREATE KEYSPACE sim WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1}",
     "CREATE TABLE sim.rows (p bigint, c bigint, v text, PRIMARY KEY (p, c))",
@@ -28,7 +28,7 @@ pub(crate) const SCHEMA: &[&str] = &[
     "CREATE TABLE sim.registers (k bigint PRIMARY KEY, n bigint)",
 ];
 
-/// The statements of a client, prepared.
+/// The workload's prepared statements.
 #[derive(Clone)]
 pub(crate) struct Statements {
     insert: Prepared,
@@ -39,8 +39,8 @@ pub(crate) struct Statements {
     add: Prepared,
     count: Prepared,
     register: Prepared,
-    raise: Prepared,
-    found: Prepared,
+    update_register: Prepared,
+    create_register: Prepared,
 }
 
 impl Statements {
@@ -56,29 +56,31 @@ impl Statements {
             add: session.prepare("UPDATE sim.counts SET n = n + 1 WHERE k = ?").await?,
             count: session.prepare("SELECT n FROM sim.counts WHERE k = ?").await?,
             register: session.prepare("SELECT n FROM sim.registers WHERE k = ?").await?,
-            raise: session.prepare("UPDATE sim.registers SET n = ? WHERE k = ? IF n = ?").await?,
-            found: session
+            update_register: session
+                .prepare("UPDATE sim.registers SET n = ? WHERE k = ? IF n = ?")
+                .await?,
+            create_register: session
                 .prepare("INSERT INTO sim.registers (k, n) VALUES (?, 1) IF NOT EXISTS")
                 .await?,
         })
     }
 }
 
-fn place(key: u64) -> (i64, i64) {
+fn primary_key(key: u64) -> (i64, i64) {
     let signed = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
     (signed(key / ROWS_PER_PARTITION), signed(key % ROWS_PER_PARTITION))
 }
 
-/// The batch that each client has under way.
+/// The in-flight batch of each client.
 pub(crate) type Batches = BTreeMap<u64, Vec<(u64, Value)>>;
 
-/// What all clients share.
+/// State shared by all clients.
 #[derive(Clone)]
-pub(crate) struct Shared {
+pub(crate) struct WorkloadContext {
     pub(crate) session: Session,
     pub(crate) statements: Statements,
     pub(crate) oracle: Arc<Mutex<Oracle>>,
-    /// Batches that were under way, to be looked at after a crash.
+    /// In-flight batches, verified after a crash.
     pub(crate) batches: Arc<Mutex<Batches>>,
     pub(crate) runtime: SimRuntime,
 }
@@ -87,31 +89,31 @@ pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// One client: writes its own keys, reads everybody's.
+/// A client that writes its own keys and reads all keys.
 pub(crate) struct ClientTask {
     pub(crate) number: u64,
     pub(crate) clients: u64,
     pub(crate) random: SeededRandom,
-    pub(crate) shared: Shared,
+    pub(crate) shared: WorkloadContext,
 }
 
 impl ClientTask {
-    /// Works until the node is gone.
-    pub(crate) async fn work(self) {
+    /// Runs until the node stops.
+    pub(crate) async fn run(self) {
         loop {
             let pause = Duration::from_micros(self.random.below(2_000));
             self.shared.runtime.sleep(pause).await;
-            let done = match self.random.below(100) {
+            let result = match self.random.below(100) {
                 0..40 => self.write_one().await,
                 40..50 => self.write_batch().await,
                 50..60 => self.write_if_absent().await,
                 60..65 => self.increment().await,
-                65..70 => self.raise_register().await,
+                65..70 => self.increment_register().await,
                 70..90 => self.read_one().await,
                 _ => self.read_slice().await,
             };
-            // A refused statement says that the node is dying; the run ends it.
-            if done.is_err() {
+            // A failed statement means that the node is going down.
+            if result.is_err() {
                 return;
             }
         }
@@ -122,15 +124,15 @@ impl ClientTask {
     }
 
     fn new_value(&self) -> String {
-        let filling = "-".repeat(usize::try_from(self.random.below(400)).unwrap_or(0));
-        format!("{:016x}{filling}", self.random.next_u64())
+        let padding = "-".repeat(usize::try_from(self.random.below(400)).unwrap_or(0));
+        format!("{:016x}{padding}", self.random.next_u64())
     }
 
     async fn write_one(&self) -> Result<(), Error> {
-        let Shared { session, statements, .. } = &self.shared;
+        let WorkloadContext { session, statements, .. } = &self.shared;
         let key = self.own_key();
-        let (p, c) = place(key);
-        let value = self.random.chance(0.8).then(|| self.new_value());
+        let (p, c) = primary_key(key);
+        let value = self.random.next_bool(0.8).then(|| self.new_value());
         let writes = [(key, value.clone())];
         locked(&self.shared.oracle).begin(&writes);
         match &value {
@@ -147,7 +149,7 @@ impl ClientTask {
             [0, 3, 5].map(|i| (first + i, Some(self.new_value()))).into();
         let mut text = String::from("BEGIN BATCH ");
         for (key, value) in &writes {
-            let (p, c) = place(*key);
+            let (p, c) = primary_key(*key);
             let value = value.as_deref().unwrap_or_default();
             text += &format!("INSERT INTO sim.rows (p, c, v) VALUES ({p}, {c}, '{value}'); ");
         }
@@ -161,9 +163,9 @@ impl ClientTask {
     }
 
     async fn write_if_absent(&self) -> Result<(), Error> {
-        let Shared { session, statements, .. } = &self.shared;
+        let WorkloadContext { session, statements, .. } = &self.shared;
         let key = self.own_key();
-        let (p, c) = place(key);
+        let (p, c) = primary_key(key);
         let value = self.new_value();
         let writes = [(key, Some(value.clone()))];
         locked(&self.shared.oracle).begin(&writes);
@@ -172,42 +174,42 @@ impl ClientTask {
         if rows.applied()? {
             oracle.acknowledge(&writes);
         } else {
-            oracle.refuse(&writes);
+            oracle.reject(&writes);
         }
         Ok(())
     }
 
     async fn increment(&self) -> Result<(), Error> {
-        let Shared { session, statements, .. } = &self.shared;
+        let WorkloadContext { session, statements, .. } = &self.shared;
         let counter = self.random.below(COUNTERS);
         locked(&self.shared.oracle).begin_increment(counter);
-        session.execute(&statements.add, (place(counter * ROWS_PER_PARTITION).0,)).await?;
+        session.execute(&statements.add, (primary_key(counter * ROWS_PER_PARTITION).0,)).await?;
         locked(&self.shared.oracle).acknowledge_increment(counter);
         Ok(())
     }
 
-    /// All clients contend for the registers: an applied write counts, another one does not.
-    async fn raise_register(&self) -> Result<(), Error> {
-        let Shared { session, statements, .. } = &self.shared;
+    /// Increments a contended register with a conditional write. Only applied writes count.
+    async fn increment_register(&self) -> Result<(), Error> {
+        let WorkloadContext { session, statements, .. } = &self.shared;
         let register = FIRST_REGISTER + self.random.below(REGISTERS);
-        let k = place(register * ROWS_PER_PARTITION).0;
+        let k = primary_key(register * ROWS_PER_PARTITION).0;
         let before = session.execute(&statements.register, (k,)).await?.first::<(i64,)>()?;
         locked(&self.shared.oracle).begin_increment(register);
         let rows = match before {
-            Some((n,)) => session.execute(&statements.raise, (n + 1, k, n)).await?,
-            None => session.execute(&statements.found, (k,)).await?,
+            Some((n,)) => session.execute(&statements.update_register, (n + 1, k, n)).await?,
+            None => session.execute(&statements.create_register, (k,)).await?,
         };
         let mut oracle = locked(&self.shared.oracle);
         match rows.applied()? {
             true => oracle.acknowledge_increment(register),
-            false => oracle.refuse_increment(register),
+            false => oracle.reject_increment(register),
         }
         Ok(())
     }
 
     async fn read_one(&self) -> Result<(), Error> {
-        let mine = self.random.chance(0.5);
-        let client = if mine { self.number } else { self.random.below(self.clients) };
+        let is_own_key = self.random.next_bool(0.5);
+        let client = if is_own_key { self.number } else { self.random.below(self.clients) };
         let key = client * KEYS_PER_CLIENT + self.random.below(KEYS_PER_CLIENT);
         let value = self.shared.read(key).await?;
         let mut oracle = locked(&self.shared.oracle);
@@ -220,59 +222,59 @@ impl ClientTask {
     }
 
     async fn read_slice(&self) -> Result<(), Error> {
-        let Shared { session, statements, .. } = &self.shared;
+        let WorkloadContext { session, statements, .. } = &self.shared;
         let first = self.number * KEYS_PER_CLIENT;
-        let rows = session.execute(&statements.slice, (place(first).0,)).await?;
-        let mut found = BTreeMap::new();
+        let rows = session.execute(&statements.slice, (primary_key(first).0,)).await?;
+        let mut values = BTreeMap::new();
         for row in rows.iter::<(i64, Option<String>)>()? {
             let (c, value) = row?;
-            found.insert(c, value);
+            values.insert(c, value);
         }
         let mut oracle = locked(&self.shared.oracle);
         for key in first..first + ROWS_PER_PARTITION {
-            let value = found.get(&place(key).1).cloned().flatten();
+            let value = values.get(&primary_key(key).1).cloned().flatten();
             oracle.observe(key, &value);
         }
         Ok(())
     }
 }
 
-impl Shared {
-    /// What is stored under a key.
+impl WorkloadContext {
+    /// Reads the value of `key`.
     pub(crate) async fn read(&self, key: u64) -> Result<Value, Error> {
-        let (p, c) = place(key);
+        let (p, c) = primary_key(key);
         let rows = self.session.execute(&self.statements.select, (p, c)).await?;
         Ok(rows.first::<(Option<String>,)>()?.and_then(|(value,)| value))
     }
 
-    /// Looks at every key, counter and batch after a restart.
+    /// Verifies every key, counter and batch after a restart.
     pub(crate) async fn verify(&self) -> Result<(), Error> {
-        let mut found = BTreeMap::new();
+        let mut actual = BTreeMap::new();
         let keys = locked(&self.oracle).keys();
         for key in keys {
             let value = self.read(key).await?;
-            found.insert(key, value);
+            actual.insert(key, value);
         }
         let batches = std::mem::take(&mut *locked(&self.batches));
         for batch in batches.values() {
-            locked(&self.oracle).observe_batch(batch, &found);
+            locked(&self.oracle).observe_batch(batch, &actual);
         }
-        for (key, value) in &found {
+        for (key, value) in &actual {
             locked(&self.oracle).observe(*key, value);
         }
         let counters = locked(&self.oracle).counters();
         for counter in counters {
-            let k = place(counter * ROWS_PER_PARTITION).0;
+            let k = primary_key(counter * ROWS_PER_PARTITION).0;
             let is_register = counter >= FIRST_REGISTER;
             let Statements { register, count, .. } = &self.statements;
             let select = if is_register { register } else { count };
             let rows = self.session.execute(select, (k,)).await?;
-            let found = if is_register {
+            let actual = if is_register {
                 rows.first::<(i64,)>()?.map(|(n,)| n)
             } else {
                 rows.first::<(Counter,)>()?.map(|(n,)| n.0)
             };
-            locked(&self.oracle).observe_counter(counter, found.unwrap_or(0));
+            locked(&self.oracle).observe_counter(counter, actual.unwrap_or(0));
         }
         Ok(())
     }

@@ -1,454 +1,485 @@
-//! The operator's commands: each asks the node that runs on a data directory, over its admin
-//! socket, and shows the answer as nodetool would, or as JSON.
+//! Admin commands. Each sends a request to a running node over the admin socket in its data
+//! directory and prints the response in nodetool's format or as JSON.
 
-mod show;
+mod render;
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use helenus_platform::net::{connect_local, write_all};
+use helenus_platform::net::{connect_unix, write_all};
 use helenus_platform::runtime::TokioRuntime;
 use serde_json::Value;
 
 use helenus_common::config::{Config, parse_size};
 use helenus_node::admin::protocol::{
-    Command, RESPONSE_BYTES_MAX, Request, Response, Scope, VERSION, socket_path,
+    Command, RESPONSE_BYTES_MAX, Request, Response, TableSelection, VERSION, socket_path,
 };
 use helenus_node::admin::read_line;
 
-/// Commands for the node that runs on a data directory.
+/// Commands that operate on a running node.
 #[derive(Debug, Subcommand)]
-pub(super) enum Operate {
-    /// Show the nodes of the cluster: up or down, load, tokens
-    #[command(after_help = "Owns is the part of a keyspace's rows that a node has a replica of, \
-                            if all keyspaces are replicated alike or one is named.\n\n\
-                            Examples:\n  helenus status\n  helenus status shop\n  \
-                            helenus status --json | jq '.[].status'")]
+pub(super) enum AdminCommand {
+    /// Show the status, load and token count of each node in the cluster
+    #[command(
+        after_help = "Owns is the share of a keyspace's data that a node replicates. It is shown if a \
+        keyspace is given or all keyspaces have the same replication \
+        settings.\n\nExamples:\n  helenus status\n  helenus status shop\n  helenus status \
+        --json | jq '.[].status'"
+    )]
     Status {
         #[command(flatten)]
-        node: Node,
-        /// Count the replicas of this keyspace
+        node: NodeArgs,
+        /// Keyspace for which to compute effective ownership
         keyspace: Option<String>,
     },
-    /// Show the tokens of all nodes in their order
+    /// Show the token ring
     #[command(
-        after_help = "Owns is what `helenus status` says.\n\nExamples:\n  helenus ring\n  helenus ring shop"
+        after_help = "Owns has the same meaning as in `helenus status`.\n\nExamples:\n  helenus ring\n  \
+            helenus ring shop"
     )]
     Ring {
         #[command(flatten)]
-        node: Node,
-        /// Count the replicas of this keyspace
+        node: NodeArgs,
+        /// Keyspace for which to compute effective ownership
         keyspace: Option<String>,
     },
-    /// Show what there is to know of the node
+    /// Show node information (uptime, load, memory usage, ...)
     #[command(after_help = "Examples:\n  helenus info\n  helenus info --tokens")]
     Info {
         #[command(flatten)]
-        node: Node,
+        node: NodeArgs,
         /// List all tokens
         #[arg(short = 'T', long)]
         tokens: bool,
     },
-    /// Show the cluster: its name, schema versions, members and who keeps the metadata
+    /// Show the cluster name, schema versions, members and metadata log roles
     #[command(after_help = "Examples:\n  helenus describecluster")]
-    Describecluster(Node),
-    /// Show which nodes have a partition
-    #[command(after_help = "The key is text as for cqlsh, without quotes. Components of a key of \
-                            several columns stand between colons; \\: is a colon in one of \
-                            them.\n\n\
-                            Examples:\n  helenus getendpoints shop orders 42\n  \
-                            helenus getendpoints shop visits berlin:2024-01-31")]
+    Describecluster(NodeArgs),
+    /// Show the replicas that own a partition key
+    #[command(
+        after_help = "Write the key as in cqlsh, without quotes. Separate the components of a composite \
+        key with colons, and escape a literal colon as \\:.\n\nExamples:\n  helenus \
+        getendpoints shop orders 42\n  helenus getendpoints shop visits berlin:2024-01-31"
+    )]
     Getendpoints {
         #[command(flatten)]
-        node: Node,
-        /// The keyspace
+        node: NodeArgs,
+        /// Keyspace name
         keyspace: String,
-        /// The table
+        /// Table name
         table: String,
-        /// The partition key
+        /// Partition key
         #[arg(allow_hyphen_values = true)]
         key: String,
     },
-    /// Show what gossip knows of every node
+    /// Show the gossip state of every node
     #[command(
-        after_help = "Phi says how suspicious a node's silence is; a node is taken for down \
-                            at 4.\n\nExamples:\n  helenus gossipinfo"
+        after_help = "Phi is the failure detector's suspicion level; a node is marked down when it \
+            reaches 4.\n\nExamples:\n  helenus gossipinfo"
     )]
-    Gossipinfo(Node),
-    /// Show the connections to other nodes, and data that is moving between nodes
+    Gossipinfo(NodeArgs),
+    /// Show internode connections and streaming progress
     #[command(after_help = "Examples:\n  helenus netstats")]
-    Netstats(Node),
-    /// Show what is being worked on, and what waits
+    Netstats(NodeArgs),
+    /// Show active and pending tasks per thread pool
     #[command(after_help = "Examples:\n  helenus tpstats")]
-    Tpstats(Node),
-    /// Show how long requests of clients took, all replicas included
+    Tpstats(NodeArgs),
+    /// Show latency histograms of coordinated client requests
     #[command(
-        after_help = "From reading a request to the moment when its answer may leave, in the \
-                            last minutes; the count is that since the start.\n\nExamples:\n  helenus proxyhistograms"
+        after_help = "Latency is measured from reading a request until its response can be sent, over \
+            the last few minutes. Counts are totals since startup.\n\nExamples:\n  helenus \
+            proxyhistograms"
     )]
-    Proxyhistograms(Node),
-    /// Show whether hints are kept for nodes that are away
-    Statushandoff(Node),
-    /// Keep hints for nodes that are away
-    Enablehandoff(Node),
-    /// Keep no more hints until the node is restarted; what is kept is still delivered
-    Disablehandoff(Node),
-    /// Show what is kept for nodes that were away
-    Listpendinghints(Node),
-    /// Remove hints
-    #[command(after_help = "What they held is on the other replicas still; a read at a quorum \
-                            brings it to the node that missed it.\n\n\
-                            Examples:\n  helenus truncatehints\n  helenus truncatehints 10.0.0.3")]
+    Proxyhistograms(NodeArgs),
+    /// Show whether hinted handoff is enabled
+    Statushandoff(NodeArgs),
+    /// Resume storing hints for unavailable nodes
+    Enablehandoff(NodeArgs),
+    /// Stop storing new hints until restart; existing hints are still delivered
+    Disablehandoff(NodeArgs),
+    /// List the pending hints stored on this node
+    Listpendinghints(NodeArgs),
+    /// Delete all hints on this node, or those for one target node
+    #[command(
+        after_help = "The hinted writes remain on the other replicas; a QUORUM read propagates them to the \
+        replica that missed them through read repair.\n\nExamples:\n  helenus \
+        truncatehints\n  helenus truncatehints 10.0.0.3"
+    )]
     Truncatehints {
         #[command(flatten)]
-        node: Node,
-        /// Address or host id of the node that they are for [default: all]
+        node: NodeArgs,
+        /// Address or host id of the target node [default: all]
         target: Option<String>,
     },
-    /// Say whether the node serves clients as a member of its cluster; exit code 1 if not
-    #[command(after_help = "For probes; GET /ready of the metrics port says the same.\n\n\
-                            Examples:\n  helenus ready")]
-    Ready(Node),
-    /// Write memtables to SSTables, and wait for it
+    /// Check that the node is a cluster member and serving clients; exit with 1 if not
+    #[command(
+        after_help = "Intended for readiness probes; equivalent to GET /ready on the metrics \
+        port.\n\nExamples:\n  helenus ready"
+    )]
+    Ready(NodeArgs),
+    /// Flush memtables to SSTables and wait for completion
     #[command(after_help = "Examples:\n  helenus flush\n  helenus flush shop\n  \
                             helenus flush shop orders customers")]
-    Flush(Tables),
-    /// Merge all SSTables of each table into one run, and wait for it
+    Flush(TableArgs),
+    /// Force a major compaction and wait for completion
     #[command(
-        after_help = "Purges what is deleted for longer than gc_grace_seconds. A large table is \
-                      merged part by part of the token ring, and needs room for one of them.\n\n\
-                      Examples:\n  helenus compact shop orders\n  helenus compact\n  \
-                      helenus compact --start-token 0 --end-token 4611686018427387904 shop\n  \
-                      helenus compact --user-defined \
-                      helenus-data/engine/tables/00000400/\
-                      c34d0bff901502800000000000000000.sst"
+        after_help = "Purges tombstones older than gc_grace_seconds. A large table is compacted one \
+            token range at a time and needs free disk space for one range.\n\nExamples:\n  \
+            helenus compact shop orders\n  helenus compact\n  helenus compact --start-token \
+            0 --end-token 4611686018427387904 shop\n  helenus compact --user-defined \
+            helenus-data/engine/tables/00000400/c34d0bff901502800000000000000000.sst"
     )]
     Compact {
         #[command(flatten)]
-        tables: Tables,
-        /// Only SSTables with tokens above this one; needs --end-token
+        tables: TableArgs,
+        /// Start of the token range to compact (exclusive); requires --end-token
         #[arg(long, value_name = "TOKEN", allow_hyphen_values = true, requires = "end_token")]
         start_token: Option<i64>,
-        /// Only SSTables with tokens up to this one; needs --start-token
+        /// End of the token range to compact (inclusive); requires --start-token
         #[arg(long, value_name = "TOKEN", allow_hyphen_values = true, requires = "start_token")]
         end_token: Option<i64>,
-        /// Merge the SSTables with these paths or file names, which stand for KEYSPACE and TABLES
+        /// Treat the positional arguments as paths or file names of the SSTables to compact
         #[arg(long, conflicts_with = "start_token", requires = "keyspace")]
         user_defined: bool,
     },
-    /// Show what is being compacted, how far it is, and what waits
+    /// Show active and pending compactions
     #[command(after_help = "Examples:\n  helenus compactionstats")]
-    Compactionstats(Node),
-    /// Stop what is being compacted; the node itself goes on
-    #[command(after_help = "Nothing is changed by what was done so far. Compactions begin again \
-                            after a minute; ALTER TABLE … WITH compaction = {…, 'enabled': false} \
-                            keeps a table from it.\n\nExamples:\n  helenus stop COMPACTION")]
+    Compactionstats(NodeArgs),
+    /// Stop running compactions
+    #[command(
+        after_help = "Partial output is discarded. Compactions resume after one minute; to disable them \
+        for a table, use ALTER TABLE … WITH compaction = {…, 'enabled': \
+        false}.\n\nExamples:\n  helenus stop COMPACTION"
+    )]
     Stop {
         #[command(flatten)]
-        node: Node,
-        /// What to stop
+        node: NodeArgs,
+        /// Type of operation to stop
         #[arg(value_enum, ignore_case = true)]
-        what: Stoppable,
+        operation: OperationType,
     },
-    /// Say how fast compactions write, all together, until the node is restarted
-    #[command(after_help = "compaction.bytes_per_second of the configuration is for good.\n\n\
+    /// Set the total compaction throughput limit until the next restart
+    #[command(after_help = "To persist the limit, configure compaction.bytes_per_second.\n\n\
                             Examples:\n  helenus setcompactionthroughput 64MiB\n  \
                             helenus setcompactionthroughput 0")]
     Setcompactionthroughput {
         #[command(flatten)]
-        node: Node,
-        /// Bytes a second, with a unit (KiB, MiB, GiB) or without; 0 is as fast as they can
-        #[arg(value_parser = size, value_name = "SIZE")]
+        node: NodeArgs,
+        /// Bytes per second, with an optional unit (KiB, MiB, GiB); 0 disables throttling
+        #[arg(value_parser = parse_size_arg, value_name = "SIZE")]
         bytes_per_second: u64,
     },
-    /// Read every byte of the SSTables of each table, and name those that are damaged
-    #[command(after_help = "Reads in the background, beside requests; what is in memtables still \
-                            is not looked at. Exit code 1 if anything is damaged.\n\n\
-                            Examples:\n  helenus verify\n  helenus verify shop orders")]
-    Verify(Tables),
-    /// Serve no more requests, and flush everything; before an upgrade
-    #[command(after_help = "The node goes on running and answers every request with an error \
-                            that makes drivers try another node, until it is restarted.\n\n\
-                            Examples:\n  helenus drain && systemctl restart helenus")]
-    Drain(Node),
-    /// Hand this node's data to the others, and leave the cluster for good
+    /// Verify SSTables in full and report corrupt files
     #[command(
-        after_help = "The node serves until its ranges are on the others, and then ends. It can \
-                            only come back with an empty data directory.\n\n\
-                            Examples:\n  helenus decommission\n  helenus decommission --force"
+        after_help = "Runs in the background while the node serves requests. Memtables are not checked. \
+        Exits with 1 if corruption is found.\n\nExamples:\n  helenus verify\n  helenus \
+        verify shop orders"
+    )]
+    Verify(TableArgs),
+    /// Stop serving requests and flush all tables, for example before an upgrade
+    #[command(
+        after_help = "The process keeps running. Until it is restarted, it rejects every request with an \
+        error that makes drivers retry on another node.\n\nExamples:\n  helenus drain && \
+        systemctl restart helenus"
+    )]
+    Drain(NodeArgs),
+    /// Stream this node's data to other nodes and remove it from the cluster
+    #[command(
+        after_help = "The node serves requests until its ranges have been streamed, and then exits. It \
+            can rejoin only with an empty data directory.\n\nExamples:\n  helenus \
+            decommission\n  helenus decommission --force"
     )]
     Decommission {
         #[command(flatten)]
-        node: Node,
-        /// Also if a keyspace cannot keep all the replicas that it asks for
+        node: NodeArgs,
+        /// Decommission even if a keyspace would fall below its replication factor
         #[arg(long)]
         force: bool,
     },
-    /// Remove another node that was lost while it joined, or when it had just left
-    #[command(after_help = "Writes, and others that join or leave, may wait for such a node. One \
-                            that owns ranges cannot be removed yet: start it again.\n\n\
-                            Examples:\n  helenus removenode 10.0.0.4")]
+    /// Remove a node that failed while bootstrapping or just after leaving the ring
+    #[command(
+        after_help = "Such a node can block writes and other topology changes. Removing a node that owns \
+        ranges is not supported yet; restart it instead.\n\nExamples:\n  helenus removenode \
+        10.0.0.4"
+    )]
     Removenode {
         #[command(flatten)]
-        node: Node,
-        /// Its address or host id
+        node: NodeArgs,
+        /// Address or host id of the node to remove
         target: String,
     },
-    /// Show figures of tables
+    /// Show table statistics
     #[command(after_help = "Examples:\n  helenus tablestats shop\n  \
                             helenus tablestats shop.orders --json")]
     Tablestats {
         #[command(flatten)]
-        node: Node,
-        /// Keyspaces, and tables as KEYSPACE.TABLE [default: all]
+        node: NodeArgs,
+        /// Keyspaces, or tables as KEYSPACE.TABLE [default: all]
         names: Vec<String>,
     },
-    /// Show how tables are read and written, and how large their partitions are
+    /// Show latency and partition size histograms for tables
     #[command(
-        after_help = "Latencies are the engine's, without the way to the client, and SSTables \
-                            those that a read of one partition looks at; both are of the last \
-                            minutes. Partitions are counted in every SSTable that has them.\n\n\
-                            Examples:\n  helenus tablehistograms shop orders\n  \
-                            helenus tablehistograms shop.orders"
+        after_help = "Latencies are local to the storage engine. SSTables is the number consulted per \
+            single-partition read. Both cover the last few minutes. A partition is counted \
+            once for each SSTable that contains it.\n\nExamples:\n  helenus tablehistograms \
+            shop orders\n  helenus tablehistograms shop.orders"
     )]
     Tablehistograms {
         #[command(flatten)]
-        node: Node,
+        node: NodeArgs,
         /// A keyspace and a table, or KEYSPACE.TABLE [default: all]
         #[arg(num_args = 0..=2, value_name = "KEYSPACE TABLE")]
         name: Vec<String>,
     },
-    /// Take damaged SSTables out of their tables, and keep their files
-    #[command(after_help = "A damaged SSTable is named by the log, `helenus info` and `helenus \
-                            tablestats`; reads that need it fail. Better than to set it aside is \
-                            to stop the node and to put the file back from a copy. What only it \
-                            held is missing afterwards, and rows that it deleted may be back; the \
-                            file is kept in DATA_DIR/engine/damaged.\n\n\
-                            Examples:\n  helenus setaside \
-                            helenus-data/engine/tables/00000400/c34d0bff901502800000000000000000.sst")]
-    Setaside {
+    /// Remove corrupt SSTables from service without deleting the files
+    #[command(
+        after_help = "Corrupt SSTables are reported in the log and by `helenus info` and `helenus \
+        tablestats`; reads that need them fail. If you have a backup, stop the node and \
+        restore the file instead. After quarantine, data stored only in that file is missing \
+        and rows that it deleted may reappear. The file is moved to \
+        DATA_DIR/engine/damaged.\n\nExamples:\n  helenus quarantine \
+        helenus-data/engine/tables/00000400/c34d0bff901502800000000000000000.sst"
+    )]
+    Quarantine {
         #[command(flatten)]
-        node: Node,
-        /// Paths or names of their files
+        node: NodeArgs,
+        /// Paths or file names of the SSTables
         #[arg(required = true, value_name = "FILE")]
         files: Vec<String>,
     },
-    /// Keep the rows as they are now, by hard links, under a name
-    #[command(after_help = "The snapshot is of one instant, over all its tables. It stands in \
-                            DATA_DIR/snapshots/TAG; `helenus restore` is the way back.\n\n\
-                            Examples:\n  helenus snapshot -t before-upgrade\n  \
-                            helenus snapshot -t orders shop.orders shop.customers")]
+    /// Take a snapshot of keyspaces or tables using hard links
+    #[command(
+        after_help = "The snapshot is point-in-time consistent across its tables. It is stored in \
+        DATA_DIR/snapshots/TAG; use `helenus restore` to restore it.\n\nExamples:\n  helenus \
+        snapshot -t before-upgrade\n  helenus snapshot -t orders shop.orders shop.customers"
+    )]
     Snapshot {
         #[command(flatten)]
-        node: Node,
-        /// Its name [default: the time in milliseconds]
+        node: NodeArgs,
+        /// Snapshot name [default: the current time in milliseconds]
         #[arg(short, long, value_name = "TAG")]
         tag: Option<String>,
-        /// Keyspaces, and tables as KEYSPACE.TABLE [default: all]
+        /// Keyspaces, or tables as KEYSPACE.TABLE [default: all]
         names: Vec<String>,
     },
-    /// List snapshots with the space that they take
-    #[command(after_help = "True size is what clearing the snapshot would free.\n\n\
+    /// List snapshots and their disk usage
+    #[command(after_help = "True size is the space that clearing the snapshot would free.\n\n\
                             Examples:\n  helenus listsnapshots")]
-    Listsnapshots(Node),
-    /// Remove a snapshot, or all
+    Listsnapshots(NodeArgs),
+    /// Remove one snapshot or all snapshots
     #[command(after_help = "Examples:\n  helenus clearsnapshot -t before-upgrade\n  \
                             helenus clearsnapshot --all")]
     Clearsnapshot {
         #[command(flatten)]
-        node: Node,
-        /// The snapshot's name
+        node: NodeArgs,
+        /// Name of the snapshot to remove
         #[arg(short, long, value_name = "TAG", required_unless_present = "all")]
         tag: Option<String>,
-        /// Remove every snapshot
+        /// Remove all snapshots
         #[arg(long, conflicts_with = "tag")]
         all: bool,
     },
 }
 
-/// What an operator can stop.
+/// Operation types that `helenus stop` can cancel.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
-pub(super) enum Stoppable {
+pub(super) enum OperationType {
     /// All compactions
     #[value(name = "COMPACTION")]
     Compaction,
 }
 
-fn size(text: &str) -> Result<u64, String> {
-    parse_size(text).ok_or_else(|| "not a size, such as 64MiB".to_owned())
+fn parse_size_arg(text: &str) -> Result<u64, String> {
+    parse_size(text).ok_or_else(|| "expected a size such as 64MiB".to_owned())
 }
 
-/// Which node, and how the answer is shown.
+/// Options shared by all admin commands: the target node and the output format.
 #[derive(Debug, Args)]
-pub(super) struct Node {
-    /// The node's data directory [default: HELENUS_DATA_DIR, else ./helenus-data]
+pub(super) struct NodeArgs {
+    /// Data directory of the node [default: HELENUS_DATA_DIR, or ./helenus-data]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Print JSON
+    /// Print the output as JSON
     #[arg(long)]
     json: bool,
 }
 
-/// Some tables of a node.
+/// Selects tables on a node.
 #[derive(Debug, Args)]
-pub(super) struct Tables {
+pub(super) struct TableArgs {
     #[command(flatten)]
-    node: Node,
-    /// Only of this keyspace
+    node: NodeArgs,
+    /// Keyspace [default: all]
     keyspace: Option<String>,
-    /// Only these of its tables
+    /// Tables in the keyspace [default: all]
     tables: Vec<String>,
 }
 
-impl Tables {
-    fn split(self) -> (Node, Scope) {
-        (self.node, Scope { keyspace: self.keyspace, tables: self.tables })
+impl TableArgs {
+    fn into_parts(self) -> (NodeArgs, TableSelection) {
+        (self.node, TableSelection { keyspace: self.keyspace, tables: self.tables })
     }
 }
 
-/// How an answer is shown to a person.
-type Show = fn(&mut dyn Write, Value) -> io::Result<()>;
+/// Renders a command's result as human-readable text.
+type RenderFn = fn(&mut dyn Write, Value) -> io::Result<()>;
 
-/// Asks the node, and prints what it answers.
+/// Sends the command to the node and prints the result.
 ///
 /// # Errors
-/// What the node says, or that there is none.
-pub(super) fn run(operate: Operate) -> Result<(), String> {
-    let (node, command, show): (Node, Command, Show) = match operate {
-        Operate::Status { node, keyspace } => (node, Command::Status { keyspace }, show::status),
-        Operate::Describecluster(node) => (node, Command::DescribeCluster, show::describecluster),
-        Operate::Gossipinfo(node) => (node, Command::GossipInfo, show::gossipinfo),
-        Operate::Netstats(node) => (node, Command::NetStats, show::netstats),
-        Operate::Tpstats(node) => (node, Command::TpStats, show::tpstats),
-        Operate::Proxyhistograms(node) => (node, Command::ProxyHistograms, show::proxyhistograms),
-        Operate::Statushandoff(node) => (node, Command::StatusHandoff, show::statushandoff),
-        Operate::Enablehandoff(node) => (node, Command::EnableHandoff, show::nothing),
-        Operate::Disablehandoff(node) => (node, Command::DisableHandoff, show::nothing),
-        Operate::Listpendinghints(node) => {
-            (node, Command::ListPendingHints, show::listpendinghints)
+///
+/// Fails if the node is unreachable or returns an error.
+pub(super) fn run(admin_command: AdminCommand) -> Result<(), String> {
+    let (node, command, show): (NodeArgs, Command, RenderFn) = match admin_command {
+        AdminCommand::Status { node, keyspace } => {
+            (node, Command::Status { keyspace }, render::status)
         }
-        Operate::Truncatehints { node, target } => {
-            (node, Command::TruncateHints { target }, show::nothing)
+        AdminCommand::Describecluster(node) => {
+            (node, Command::DescribeCluster, render::describecluster)
         }
-        Operate::Ready(node) => (node, Command::Ready, show::ready),
-        Operate::Getendpoints { node, keyspace, table, key } => {
-            (node, Command::GetEndpoints { keyspace, table, key }, show::getendpoints)
+        AdminCommand::Gossipinfo(node) => (node, Command::GossipInfo, render::gossipinfo),
+        AdminCommand::Netstats(node) => (node, Command::NetStats, render::netstats),
+        AdminCommand::Tpstats(node) => (node, Command::TpStats, render::tpstats),
+        AdminCommand::Proxyhistograms(node) => {
+            (node, Command::ProxyHistograms, render::proxyhistograms)
         }
-        Operate::Ring { node, keyspace } => (node, Command::Ring { keyspace }, show::ring),
-        Operate::Info { node, tokens: false } => (node, Command::Info, show::info),
-        Operate::Info { node, tokens: true } => (node, Command::Info, show::info_with_tokens),
-        Operate::Flush(tables) => {
-            let (node, scope) = tables.split();
-            (node, Command::Flush(scope), show::nothing)
+        AdminCommand::Statushandoff(node) => (node, Command::StatusHandoff, render::statushandoff),
+        AdminCommand::Enablehandoff(node) => (node, Command::EnableHandoff, render::no_output),
+        AdminCommand::Disablehandoff(node) => (node, Command::DisableHandoff, render::no_output),
+        AdminCommand::Listpendinghints(node) => {
+            (node, Command::ListPendingHints, render::listpendinghints)
         }
-        Operate::Compact { tables, start_token, end_token, user_defined } => {
-            let (node, scope) = tables.split();
+        AdminCommand::Truncatehints { node, target } => {
+            (node, Command::TruncateHints { target }, render::no_output)
+        }
+        AdminCommand::Ready(node) => (node, Command::Ready, render::ready),
+        AdminCommand::Getendpoints { node, keyspace, table, key } => {
+            (node, Command::GetEndpoints { keyspace, table, key }, render::getendpoints)
+        }
+        AdminCommand::Ring { node, keyspace } => (node, Command::Ring { keyspace }, render::ring),
+        AdminCommand::Info { node, tokens: false } => (node, Command::Info, render::info),
+        AdminCommand::Info { node, tokens: true } => {
+            (node, Command::Info, render::info_with_tokens)
+        }
+        AdminCommand::Flush(tables) => {
+            let (node, scope) = tables.into_parts();
+            (node, Command::Flush(scope), render::no_output)
+        }
+        AdminCommand::Compact { tables, start_token, end_token, user_defined } => {
+            let (node, scope) = tables.into_parts();
             let command = match user_defined {
                 true => Command::CompactFiles {
                     files: scope.keyspace.into_iter().chain(scope.tables).collect(),
                 },
                 false => Command::Compact { scope, tokens: start_token.zip(end_token) },
             };
-            (node, command, show::nothing)
+            (node, command, render::no_output)
         }
-        Operate::Compactionstats(node) => (node, Command::CompactionStats, show::compactionstats),
-        Operate::Stop { node, what: Stoppable::Compaction } => {
-            (node, Command::StopCompaction, show::stopped)
+        AdminCommand::Compactionstats(node) => {
+            (node, Command::CompactionStats, render::compactionstats)
         }
-        Operate::Setcompactionthroughput { node, bytes_per_second } => {
-            (node, Command::SetCompactionThroughput { bytes_per_second }, show::nothing)
+        AdminCommand::Stop { node, operation: OperationType::Compaction } => {
+            (node, Command::StopCompaction, render::stop)
         }
-        Operate::Verify(tables) => {
-            let (node, scope) = tables.split();
-            (node, Command::Verify(scope), show::verified)
+        AdminCommand::Setcompactionthroughput { node, bytes_per_second } => {
+            (node, Command::SetCompactionThroughput { bytes_per_second }, render::no_output)
         }
-        Operate::Drain(node) => (node, Command::Drain, show::nothing),
-        Operate::Decommission { node, force } => {
-            (node, Command::Decommission { force }, show::nothing)
+        AdminCommand::Verify(tables) => {
+            let (node, scope) = tables.into_parts();
+            (node, Command::Verify(scope), render::verify)
         }
-        Operate::Removenode { node, target } => {
-            (node, Command::RemoveNode { target }, show::nothing)
+        AdminCommand::Drain(node) => (node, Command::Drain, render::no_output),
+        AdminCommand::Decommission { node, force } => {
+            (node, Command::Decommission { force }, render::no_output)
         }
-        Operate::Tablestats { node, names } => {
-            (node, Command::TableStats { names }, show::tablestats)
+        AdminCommand::Removenode { node, target } => {
+            (node, Command::RemoveNode { target }, render::no_output)
         }
-        Operate::Tablehistograms { node, name } => {
+        AdminCommand::Tablestats { node, names } => {
+            (node, Command::TableStats { names }, render::tablestats)
+        }
+        AdminCommand::Tablehistograms { node, name } => {
             let names = if name.len() == 2 { vec![name.join(".")] } else { name };
-            (node, Command::TableHistograms { names }, show::tablehistograms)
+            (node, Command::TableHistograms { names }, render::tablehistograms)
         }
-        Operate::Setaside { node, files } => (node, Command::SetAside { files }, show::setaside),
-        Operate::Snapshot { node, tag, names } => {
-            (node, Command::Snapshot { tag, names }, show::snapshot)
+        AdminCommand::Quarantine { node, files } => {
+            (node, Command::Quarantine { files }, render::quarantine)
         }
-        Operate::Listsnapshots(node) => (node, Command::ListSnapshots, show::listsnapshots),
-        Operate::Clearsnapshot { node, tag, all: _ } => {
-            (node, Command::ClearSnapshot { tag }, show::clearsnapshot)
+        AdminCommand::Snapshot { node, tag, names } => {
+            (node, Command::Snapshot { tag, names }, render::snapshot)
+        }
+        AdminCommand::Listsnapshots(node) => (node, Command::ListSnapshots, render::listsnapshots),
+        AdminCommand::Clearsnapshot { node, tag, all: _ } => {
+            (node, Command::ClearSnapshot { tag }, render::clearsnapshot)
         }
     };
-    let from_environment = std::env::var_os("HELENUS_DATA_DIR").map(PathBuf::from);
-    let data_dir = node.data_dir.or(from_environment).unwrap_or(Config::default().data_dir);
-    let result = ask(&data_dir, command)?;
+    let env_data_dir = std::env::var_os("HELENUS_DATA_DIR").map(PathBuf::from);
+    let data_dir = node.data_dir.or(env_data_dir).unwrap_or(Config::default().data_dir);
+    let result = send_command(&data_dir, command)?;
     let mut out = io::stdout().lock();
-    let printed = if node.json {
+    let write_result = if node.json {
         serde_json::to_writer_pretty(&mut out, &result)
             .map_err(io::Error::from)
             .and_then(|()| writeln!(out))
     } else {
         show(&mut out, result)
     };
-    match printed {
-        // Somebody like `head` has read enough.
+    match write_result {
+        // The reader (for example `head`) closed the pipe.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-        printed => printed.map_err(|error| format!("printing: {error}")),
+        write_result => write_result.map_err(|error| format!("failed to write output: {error}")),
     }
 }
 
-/// Asks the node on `data_dir`; its result.
-fn ask(data_dir: &Path, command: Command) -> Result<Value, String> {
+/// Sends `command` to the node running on `data_dir` and returns its result.
+fn send_command(data_dir: &Path, command: Command) -> Result<Value, String> {
     let request = Request { version: VERSION, command };
     let mut line = serde_json::to_vec(&request).map_err(|error| error.to_string())?;
     line.push(b'\n');
     let runtime = TokioRuntime::new(1).map_err(|e| format!("cannot start a thread: {e}"))?;
     let path = socket_path(data_dir);
-    let answer = runtime.block_on(async {
-        let mut stream = connect_local(&path).await.map_err(|e| nobody(data_dir, &path, &e))?;
-        let lost = |error: io::Error| match error.kind() {
+    let response_bytes = runtime.block_on(async {
+        let mut stream =
+            connect_unix(&path).await.map_err(|e| connect_error(data_dir, &path, &e))?;
+        let describe_io_error = |error: io::Error| match error.kind() {
             io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
-                "the node ended before it had answered; its log says why".to_string()
+                "the node exited before responding; check its log".to_string()
             }
-            _ => format!("talking to the node through {}: {error}", path.display()),
+            _ => format!("failed to communicate with the node through {}: {error}", path.display()),
         };
-        write_all(&mut *stream, &line).await.map_err(lost)?;
-        read_line(&mut *stream, RESPONSE_BYTES_MAX).await.map_err(lost)
+        write_all(&mut *stream, &line).await.map_err(describe_io_error)?;
+        read_line(&mut *stream, RESPONSE_BYTES_MAX).await.map_err(describe_io_error)
     })?;
-    let response: Response = serde_json::from_slice(&answer)
-        .map_err(|error| format!("the node's answer cannot be understood: {error}"))?;
+    let response: Response = serde_json::from_slice(&response_bytes)
+        .map_err(|error| format!("malformed response from the node: {error}"))?;
     match response.error {
         Some(error) => Err(error),
         None => Ok(response.result.unwrap_or(Value::Null)),
     }
 }
 
-/// Why nobody could be asked.
-fn nobody(data_dir: &Path, socket: &Path, error: &io::Error) -> String {
+/// Explains a failed connection to the admin socket.
+fn connect_error(data_dir: &Path, socket: &Path, error: &io::Error) -> String {
     let dir = data_dir.display();
     if !data_dir.exists() {
         return format!(
-            "there is no data directory {dir}: say where the node's is with --data-dir"
+            "data directory {dir} does not exist; specify the node's directory with \
+             --data-dir"
         );
     }
     match error.kind() {
         io::ErrorKind::NotFound => format!(
-            "no node runs on {dir} (a program that embeds the database cannot be asked); start \
+            "no node is running on {dir} (embedded databases have no admin socket); start \
              one with `helenus serve --data-dir {dir}`"
         ),
         io::ErrorKind::ConnectionRefused => format!(
-            "no node runs on {dir}: the last one was killed; start it again with `helenus serve \
-             --data-dir {dir}`"
+            "no node is running on {dir} (the previous process was killed); restart it \
+             with `helenus serve --data-dir {dir}`"
         ),
         io::ErrorKind::PermissionDenied => format!(
-            "the node on {dir} takes commands only from the user who runs it ({})",
+            "permission denied: the node on {dir} accepts commands only from the user \
+             that runs it ({})",
             socket.display()
         ),
         _ => format!("cannot reach the node on {dir} through {}: {error}", socket.display()),

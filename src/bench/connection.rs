@@ -1,4 +1,4 @@
-//! One connection under load: requests leave at their times, answers are matched by stream.
+//! A load-generating connection: sends requests on schedule and matches responses by stream id.
 
 use std::future::poll_fn;
 use std::io;
@@ -16,11 +16,11 @@ use cql_lite::wire::{
 use helenus_platform::net::{Stream, write_all};
 use helenus_platform::runtime::BoxFuture;
 
-use super::workload::Dice;
-use super::{LINGER, Phase, TICK};
+use super::workload::ConnectionRng;
+use super::{DRAIN_TIMEOUT, Phase, TICK};
 
 const READ_BYTES: usize = 64 << 10;
-/// Requests that are put into the output before it is written.
+/// Maximum number of requests buffered before a write.
 const BURST: usize = 64;
 
 /// A connection with its prepared statements.
@@ -41,10 +41,10 @@ impl Connection {
         let mut connection = Self { stream, codec, prepared: Vec::new() };
         match connection.call(&Request::Startup(options)).await? {
             Response::Ready => Ok(connection),
-            Response::Authenticate(class) => {
-                Err(format!("the node asks for a password ({class}), which bench cannot give"))
-            }
-            other => Err(format!("the node answers {} to STARTUP", other.opcode())),
+            Response::Authenticate(class) => Err(format!(
+                "the node requires authentication ({class}), which bench does not support"
+            )),
+            other => Err(format!("unexpected {} response to STARTUP", other.opcode())),
         }
     }
 
@@ -56,16 +56,16 @@ impl Connection {
     pub(super) async fn prepare(&mut self, text: &str) -> Result<(), String> {
         match self.call(&Request::Prepare(Prepare { text, keyspace: None })).await? {
             Response::Result(ResultBody::Prepared(prepared)) => self.prepared.push(prepared),
-            other => return Err(format!("the node answers {} to PREPARE", other.opcode())),
+            other => return Err(format!("unexpected {} response to PREPARE", other.opcode())),
         }
         Ok(())
     }
 
-    /// One request, and its answer; an error is an error.
+    /// Sends one request and waits for its response. An `ERROR` response becomes `Err`.
     async fn call(&mut self, request: &Request<'_>) -> Result<Response, String> {
         let mut output = BytesMut::new();
         self.codec.encode(0, request, false, &mut output);
-        write_all(&mut *self.stream, &output).await.map_err(|error| lost(&error))?;
+        write_all(&mut *self.stream, &output).await.map_err(|error| describe_io_error(&error))?;
         loop {
             match self.codec.decode().map_err(|error| error.to_string())? {
                 Some((0, body)) => match body.response {
@@ -73,7 +73,7 @@ impl Connection {
                     response => return Ok(response),
                 },
                 Some(_) => {}
-                None => self.fill().await.map_err(|error| lost(&error))?,
+                None => self.fill().await.map_err(|error| describe_io_error(&error))?,
             }
         }
     }
@@ -90,7 +90,7 @@ impl Connection {
     }
 }
 
-fn lost(error: &io::Error) -> String {
+fn describe_io_error(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
             "the node closed the connection".to_string()
@@ -99,79 +99,79 @@ fn lost(error: &io::Error) -> String {
     }
 }
 
-/// What is under way on a stream.
+/// A request that is awaiting its response.
 #[derive(Clone, Copy)]
-struct UnderWay {
-    /// When the request should have left.
-    since: Duration,
+struct InFlight {
+    /// The scheduled send time, from which latency is measured.
+    scheduled_at: Duration,
     is_read: bool,
 }
 
-/// A connection while a phase lasts.
-pub(super) struct Load {
+/// Drives one connection for the duration of a phase.
+pub(super) struct LoadDriver {
     phase: Arc<Phase>,
     index: u64,
     connection: Connection,
-    dice: Dice,
-    streams: Vec<Option<UnderWay>>,
-    free: Vec<i16>,
+    rng: ConnectionRng,
+    streams: Vec<Option<InFlight>>,
+    free_streams: Vec<i16>,
     output: BytesMut,
     values: ValuesBuilder,
-    /// The time of the next request, where there is a rate.
-    next: Duration,
-    is_over: bool,
+    /// Scheduled time of the next request, if a rate is set.
+    next_due: Duration,
+    done_sending: bool,
     timer: Option<BoxFuture<'static, ()>>,
 }
 
-impl Load {
+impl LoadDriver {
     pub(super) fn new(phase: Arc<Phase>, index: u64, connection: Connection) -> Self {
         let interval = phase.interval.unwrap_or_default();
-        // Appointments of the connections are spread over one interval.
+        // Stagger the connections' schedules across one interval.
         let offset = interval.mul_f64(index as f64 / phase.connections.max(1) as f64);
-        Load {
+        LoadDriver {
             index,
             connection,
-            dice: phase.workload.dice(index),
+            rng: phase.workload.connection_rng(index),
             streams: vec![None; usize::try_from(phase.in_flight).unwrap_or(1)],
-            free: (0..phase.in_flight).rev().collect(),
+            free_streams: (0..phase.in_flight).rev().collect(),
             output: BytesMut::new(),
             values: ValuesBuilder::positional(),
-            next: phase.begin + offset,
-            is_over: false,
+            next_due: phase.start + offset,
+            done_sending: false,
             timer: None,
             phase,
         }
     }
 
-    /// Applies load until the phase is over; the connection, to go on with.
+    /// Generates load until the phase ends, then returns the connection for reuse.
     pub(super) async fn run(mut self) -> Result<Connection, String> {
         poll_fn(|context| self.poll(context)).await?;
         Ok(self.connection)
     }
 
     fn is_idle(&self) -> bool {
-        self.free.len() == self.streams.len()
+        self.free_streams.len() == self.streams.len()
     }
 
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<(), String>> {
         loop {
-            let answered = self.take_answers(context)?;
+            let received = self.poll_responses(context)?;
             let now = self.phase.clock.monotonic();
-            self.ask(now)?;
-            let wrote = self.write(context).map_err(|error| lost(&error))?;
-            if self.is_over && self.is_idle() {
+            self.send_due(now)?;
+            let wrote = self.write(context).map_err(|error| describe_io_error(&error))?;
+            if self.done_sending && self.is_idle() {
                 return Poll::Ready(Ok(()));
             }
-            if now > self.phase.end.saturating_add(LINGER) {
-                self.give_up();
+            if now > self.phase.end.saturating_add(DRAIN_TIMEOUT) {
+                self.fail_outstanding();
                 return Poll::Ready(Ok(()));
             }
-            // Whatever moved may have made room for more.
-            let can_ask = !self.is_over
-                && !self.free.is_empty()
+            // Any progress may have freed a stream or emptied the output buffer.
+            let can_send = !self.done_sending
+                && !self.free_streams.is_empty()
                 && self.output.is_empty()
-                && (self.phase.interval.is_none() || self.next <= now);
-            if !answered && !wrote && !can_ask {
+                && (self.phase.interval.is_none() || self.next_due <= now);
+            if !received && !wrote && !can_send {
                 if self.poll_timer(context, now) {
                     continue;
                 }
@@ -180,90 +180,91 @@ impl Load {
         }
     }
 
-    /// Waits for the next appointment, or the end; true if it has come already.
+    /// Arms the timer for the next scheduled request or the end of the phase. Returns `true` if it
+    /// has already fired.
     fn poll_timer(&mut self, context: &mut Context<'_>, now: Duration) -> bool {
         let next = match self.phase.interval {
-            Some(_) if !self.free.is_empty() && self.next > now => self.next,
+            Some(_) if !self.free_streams.is_empty() && self.next_due > now => self.next_due,
             _ => now + TICK,
         };
-        let until = if self.is_over { now + TICK } else { next.min(self.phase.end) };
-        let pause = until.saturating_sub(now).max(Duration::from_micros(50));
-        let timer = self.timer.insert(self.phase.runtime.sleep(pause));
+        let until = if self.done_sending { now + TICK } else { next.min(self.phase.end) };
+        let delay = until.saturating_sub(now).max(Duration::from_micros(50));
+        let timer = self.timer.insert(self.phase.runtime.sleep(delay));
         Pin::new(timer).poll(context).is_ready()
     }
 
-    /// Too late: what is not answered, and what could not even be asked, has failed.
-    fn give_up(&mut self) {
-        let mut missing = self.streams.len() - self.free.len();
-        if let (Some(interval), false) = (self.phase.interval, self.is_over) {
-            let left = self.phase.end.saturating_sub(self.next).as_secs_f64();
-            missing += (left / interval.as_secs_f64().max(1e-9)).ceil() as usize;
+    /// Records a failure for every request that is still in flight or was scheduled but never sent.
+    fn fail_outstanding(&mut self) {
+        let mut missing = self.streams.len() - self.free_streams.len();
+        if let (Some(interval), false) = (self.phase.interval, self.done_sending) {
+            let remaining = self.phase.end.saturating_sub(self.next_due).as_secs_f64();
+            missing += (remaining / interval.as_secs_f64().max(1e-9)).ceil() as usize;
         }
-        let place = usize::try_from(self.index).unwrap_or(0);
-        let Some(recorder) = self.phase.recorders.get(place) else { return };
+        let slot = usize::try_from(self.index).unwrap_or(0);
+        let Some(recorder) = self.phase.recorders.get(slot) else { return };
         let mut recorder = recorder.lock().unwrap_or_else(PoisonError::into_inner);
-        (0..missing).for_each(|_| recorder.failed("not answered in time"));
+        (0..missing).for_each(|_| recorder.record_failure("request timed out"));
     }
 
-    fn take_answers(&mut self, context: &mut Context<'_>) -> Result<bool, String> {
-        let mut moved = false;
+    fn poll_responses(&mut self, context: &mut Context<'_>) -> Result<bool, String> {
+        let mut progressed = false;
         while let Poll::Ready(read) = self.connection.poll_fill(context) {
-            if read.map_err(|error| lost(&error))? == 0 {
-                return Err(lost(&io::ErrorKind::UnexpectedEof.into()));
+            if read.map_err(|error| describe_io_error(&error))? == 0 {
+                return Err(describe_io_error(&io::ErrorKind::UnexpectedEof.into()));
             }
-            moved = true;
+            progressed = true;
             while let Some((stream, body)) =
                 self.connection.codec.decode().map_err(|error| error.to_string())?
             {
-                self.answered(stream, &body.response);
+                self.on_response(stream, &body.response);
             }
         }
-        Ok(moved)
+        Ok(progressed)
     }
 
-    fn answered(&mut self, stream: i16, response: &Response) {
-        let place = usize::try_from(stream).ok().and_then(|at| self.streams.get_mut(at));
-        let Some(under_way) = place.and_then(Option::take) else { return };
-        self.free.push(stream);
-        let latency = self.phase.clock.monotonic().saturating_sub(under_way.since);
-        let place = usize::try_from(self.index).unwrap_or(0);
-        let Some(recorder) = self.phase.recorders.get(place) else { return };
+    fn on_response(&mut self, stream: i16, response: &Response) {
+        let slot = usize::try_from(stream).ok().and_then(|index| self.streams.get_mut(index));
+        let Some(in_flight) = slot.and_then(Option::take) else { return };
+        self.free_streams.push(stream);
+        let latency = self.phase.clock.monotonic().saturating_sub(in_flight.scheduled_at);
+        let slot = usize::try_from(self.index).unwrap_or(0);
+        let Some(recorder) = self.phase.recorders.get(slot) else { return };
         let mut recorder = recorder.lock().unwrap_or_else(PoisonError::into_inner);
         match response {
-            Response::Error(error) => recorder.failed(&error.message),
+            Response::Error(error) => recorder.record_failure(&error.message),
             Response::Result(ResultBody::Rows(rows)) if rows.is_empty() => {
-                recorder.answered(under_way.is_read, latency, true);
+                recorder.record_success(in_flight.is_read, latency, true);
             }
-            _ => recorder.answered(under_way.is_read, latency, false),
+            _ => recorder.record_success(in_flight.is_read, latency, false),
         }
     }
 
-    /// Makes the requests whose time has come, as far as streams are free.
-    fn ask(&mut self, now: Duration) -> Result<(), String> {
+    /// Encodes the requests that are due, while stream ids are available.
+    fn send_due(&mut self, now: Duration) -> Result<(), String> {
         for _ in 0..BURST {
-            // What is due before the end is done, be it late: leaving it out would leave out
-            // the worst.
-            let due = if self.phase.interval.is_some() { self.next } else { now };
-            if self.is_over || due >= self.phase.end {
-                self.is_over = true;
+            // Send every request scheduled before the end, however late: skipping them would hide
+            // the worst latencies.
+            let due = if self.phase.interval.is_some() { self.next_due } else { now };
+            if self.done_sending || due >= self.phase.end {
+                self.done_sending = true;
                 return Ok(());
             }
             if due > now {
                 return Ok(());
             }
-            let Some(stream) = self.free.pop() else { return Ok(()) };
-            let number = self.phase.made.fetch_add(1, Ordering::Relaxed);
+            let Some(stream) = self.free_streams.pop() else { return Ok(()) };
+            let number = self.phase.issued.fetch_add(1, Ordering::Relaxed);
             if number >= self.phase.requests_max {
-                self.free.push(stream);
-                self.is_over = true;
+                self.free_streams.push(stream);
+                self.done_sending = true;
                 return Ok(());
             }
             if let Some(interval) = self.phase.interval {
-                self.next += interval;
+                self.next_due += interval;
             }
             self.values = ValuesBuilder::positional();
-            let asked = self.phase.workload.ask(number, &self.dice, &mut self.values);
-            let statement = self.connection.prepared.get(asked.statement);
+            let operation = self.phase.workload.next_operation(number, &self.rng, &mut self.values);
+            let statement = self.connection.prepared.get(operation.statement);
             let statement = statement.ok_or_else(|| "no such statement".to_string())?;
             let options = QueryOptions {
                 consistency: self.phase.consistency,
@@ -275,25 +276,24 @@ impl Load {
             let execute = Execute { id: &statement.id, result_metadata_id: Some(id), options };
             let request = Request::Execute(execute);
             self.connection.codec.encode(stream, &request, false, &mut self.output);
-            let under_way = UnderWay { since: due, is_read: asked.is_read };
-            if let Some(place) = usize::try_from(stream).ok().and_then(|s| self.streams.get_mut(s))
-            {
-                *place = Some(under_way);
+            let in_flight = InFlight { scheduled_at: due, is_read: operation.is_read };
+            if let Some(slot) = usize::try_from(stream).ok().and_then(|s| self.streams.get_mut(s)) {
+                *slot = Some(in_flight);
             }
         }
         Ok(())
     }
 
     fn write(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
-        let mut moved = false;
+        let mut progressed = false;
         while !self.output.is_empty() {
             match self.connection.stream.poll_write(context, &self.output)? {
                 Poll::Pending => break,
                 Poll::Ready(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Poll::Ready(bytes) => self.output.advance(bytes),
             }
-            moved = true;
+            progressed = true;
         }
-        Ok(moved)
+        Ok(progressed)
     }
 }

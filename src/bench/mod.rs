@@ -1,9 +1,8 @@
-//! `helenus bench`: load on a node over the network, and an honest figure of what it took.
+//! `helenus bench`: a load generator that reports throughput and latency.
 //!
-//! With `--rate`, requests have appointed times, and a latency counts from that time, not from
-//! the moment at which the request could be sent: a node that stalls is charged for everything
-//! that should have happened meanwhile. Without it, each connection keeps a number of requests in
-//! flight, and latency is what a client sees that never asks for more than is answered.
+//! With `--rate` the load is open-loop: latency is measured from each request's scheduled time
+//! rather than its send time, which corrects for coordinated omission. Without it the load is
+//! closed-loop: each connection keeps a fixed number of requests in flight.
 
 mod connection;
 mod report;
@@ -27,77 +26,77 @@ use helenus_common::config::parse_duration;
 use report::{Recorder, Summary};
 use workload::Workload;
 
-/// How long what should have been done by the end may still take; the rest has failed.
-const LINGER: Duration = Duration::from_secs(10);
+/// Time allowed for outstanding requests after a phase ends. Any that remain count as failed.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const TICK: Duration = Duration::from_secs(1);
 
-/// What is done.
+/// The type of workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum Kind {
-    /// Insert rows with keys in order
+pub(super) enum WorkloadKind {
+    /// Insert rows with sequential keys
     Write,
-    /// Select rows by random keys
+    /// Read rows by random key
     Read,
-    /// Select and insert rows by random keys
+    /// Read and insert rows by random key
     Mixed,
-    /// Append points to many series; some requests read the newest 100 of one
+    /// Append points to many series, and read the latest 100 points of a series
     Timeseries,
 }
 
-/// The options of `helenus bench`.
+/// Options for `helenus bench`.
 #[derive(Debug, Args)]
 pub(super) struct BenchOptions {
-    /// What is done
-    kind: Kind,
-    /// Where the node is: HOST or HOST:PORT
+    /// Workload to run
+    kind: WorkloadKind,
+    /// Address of the node
     #[arg(default_value = "127.0.0.1:9042", value_name = "HOST[:PORT]")]
     node: String,
-    /// How long
+    /// Duration of the run
     #[arg(long, default_value = "10s", value_parser = duration)]
     duration: Duration,
-    /// End after so many requests, if that is before the duration is over
+    /// Stop after N requests, or when the duration elapses
     #[arg(long, value_name = "N")]
     requests: Option<u64>,
-    /// Requests a second, all connections together [default: as many as are answered]
+    /// Target requests per second across all connections [default: unlimited]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
-    /// Connections
+    /// Number of connections
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=10_000))]
     connections: u16,
-    /// Requests that one connection has under way at most
+    /// Maximum in-flight requests per connection
     #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(i16).range(1..))]
     in_flight: i16,
-    /// Rows that reads and mixed work choose from, or series of a time series
+    /// Number of distinct rows (read, mixed) or series (timeseries)
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..))]
     rows: u64,
-    /// Columns of a row beside its key
+    /// Number of non-key columns per row
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..=1000))]
     columns: u16,
-    /// Bytes of each
+    /// Size of each column value in bytes
     #[arg(long, default_value_t = 34, value_parser = clap::value_parser!(u32).range(0..=60_000))]
     column_bytes: u32,
-    /// Percent of requests that read [default: 50 for mixed, 5 for timeseries]
+    /// Percentage of requests that are reads [default: 50 for mixed, 5 for timeseries]
     #[arg(long, value_parser = clap::value_parser!(u8).range(0..=100))]
     read_percent: Option<u8>,
-    /// Keyspace, made if it is not there
+    /// Keyspace to use; created if it does not exist
     #[arg(long, default_value = "helenus_bench")]
     keyspace: String,
     /// Consistency level: ONE, QUORUM, LOCAL_QUORUM, ALL, ...
     #[arg(long, default_value = "ONE", value_parser = consistency)]
     consistency: Consistency,
-    /// Version of the native protocol: 3, 4 or 5
+    /// Native protocol version: 3, 4 or 5
     #[arg(long, default_value = "5", value_parser = version)]
     protocol: ProtocolVersion,
-    /// Compress with LZ4
+    /// Enable LZ4 compression
     #[arg(long)]
     lz4: bool,
-    /// Do not write the rows first that reads and mixed work choose from
+    /// Do not populate the table before a read or mixed workload
     #[arg(long)]
     no_populate: bool,
-    /// Threads of this program
+    /// Number of client threads
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
     threads: u16,
-    /// Seed of keys and values
+    /// Random seed for keys and values
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Print the summary as JSON
@@ -107,23 +106,23 @@ pub(super) struct BenchOptions {
 
 fn duration(text: &str) -> Result<Duration, String> {
     let parsed = parse_duration(text).filter(|duration| *duration > Duration::ZERO);
-    parsed.ok_or_else(|| "a duration has a unit: 500ms, 10s, 5m, 1h".to_string())
+    parsed.ok_or_else(|| "expected a duration with a unit: 500ms, 10s, 5m, 1h".to_string())
 }
 
 fn consistency(text: &str) -> Result<Consistency, String> {
     Consistency::from_name(&text.to_uppercase()).ok_or_else(|| {
         let names = (0..=0x0A_u16).filter_map(|code| Consistency::decode(code).ok());
         let names: Vec<&str> = names.map(Consistency::name).collect();
-        format!("one of {}", names.join(", "))
+        format!("expected one of {}", names.join(", "))
     })
 }
 
 fn version(text: &str) -> Result<ProtocolVersion, String> {
     let number = text.parse().ok().and_then(ProtocolVersion::from_number);
-    number.ok_or_else(|| "3, 4 or 5".to_string())
+    number.ok_or_else(|| "expected 3, 4 or 5".to_string())
 }
 
-/// A phase of the bench: what all its connections share.
+/// State shared by all connections during one benchmark phase.
 struct Phase {
     clock: Arc<dyn Clock>,
     runtime: Arc<dyn Runtime>,
@@ -131,21 +130,22 @@ struct Phase {
     consistency: Consistency,
     in_flight: i16,
     connections: u64,
-    /// Between two appointments of one connection; none: as soon as another is answered.
+    /// Time between scheduled requests on one connection, or `None` for closed-loop load.
     interval: Option<Duration>,
-    begin: Duration,
-    /// No request is due from here on.
+    start: Duration,
+    /// No requests are scheduled at or after this time.
     end: Duration,
     requests_max: u64,
-    made: AtomicU64,
-    /// One of each connection.
+    issued: AtomicU64,
+    /// One recorder per connection.
     recorders: Vec<Mutex<Recorder>>,
 }
 
-/// Runs the bench; prints live lines to standard error and the summary to standard output.
+/// Runs the benchmark, printing progress to standard error and the summary to standard output.
 ///
 /// # Errors
-/// Say what kept it from running, or that requests failed.
+///
+/// Fails if setup fails or any request fails.
 pub(super) fn run(options: &BenchOptions) -> Result<(), String> {
     let address = resolve(&options.node)?;
     let runtime = TokioRuntime::new(options.threads.into());
@@ -157,13 +157,13 @@ pub(super) fn run(options: &BenchOptions) -> Result<(), String> {
     match summary.errors {
         0 => Ok(()),
         errors => Err(format!(
-            "{errors} requests failed, the first with: {}",
+            "{errors} requests failed; first error: {}",
             summary.first_error.unwrap_or_default()
         )),
     }
 }
 
-/// Connects, makes the tables, fills them if reads need it, and applies the load.
+/// Connects, creates the schema, populates it if the workload needs rows, and runs the load.
 async fn bench(
     options: &BenchOptions,
     network: &dyn Network,
@@ -171,27 +171,27 @@ async fn bench(
     runtime: Arc<dyn Runtime>,
     clock: Arc<dyn Clock>,
 ) -> Result<Summary, String> {
-    let failed = |error: String| format!("{address}: {error}");
+    let with_address = |error: String| format!("{address}: {error}");
     let mut connections = Vec::new();
     for _ in 0..options.connections {
         let stream = network.connect(address).await;
-        let stream = stream.map_err(|error| failed(format!("cannot connect: {error}")))?;
+        let stream = stream.map_err(|error| with_address(format!("cannot connect: {error}")))?;
         let opened = Connection::open(stream, options.protocol, options.lz4).await;
-        connections.push(opened.map_err(failed)?);
+        connections.push(opened.map_err(with_address)?);
     }
     let workload = Workload::new(options);
     if let Some(first) = connections.first_mut() {
         for statement in workload.schema() {
-            first.query(&statement).await.map_err(failed)?;
+            first.query(&statement).await.map_err(with_address)?;
         }
     }
     for connection in &mut connections {
         for statement in workload.statements() {
-            connection.prepare(&statement).await.map_err(failed)?;
+            connection.prepare(&statement).await.map_err(with_address)?;
         }
     }
-    let whole = |workload: Workload, requests_max, duration, rate: Option<u32>| {
-        let begin = clock.monotonic();
+    let new_phase = |workload: Workload, requests_max, duration, rate: Option<u32>| {
+        let start = clock.monotonic();
         let interval = rate
             .map(|rate| Duration::from_secs_f64(f64::from(options.connections) / f64::from(rate)));
         Arc::new(Phase {
@@ -202,30 +202,30 @@ async fn bench(
             in_flight: options.in_flight,
             connections: options.connections.into(),
             interval,
-            begin,
-            end: begin.saturating_add(duration),
+            start,
+            end: start.saturating_add(duration),
             requests_max,
-            made: AtomicU64::new(0),
+            issued: AtomicU64::new(0),
             recorders: (0..options.connections).map(|_| Mutex::default()).collect(),
         })
     };
     if workload.reads_rows() && !options.no_populate {
-        let fill = whole(workload.filling(), options.rows, Duration::MAX, None);
-        eprintln!("writing {} rows first", options.rows);
-        connections = fill.run(connections, |_| ()).await?;
+        let populate_phase = new_phase(workload.for_populate(), options.rows, Duration::MAX, None);
+        eprintln!("populating {} rows", options.rows);
+        connections = populate_phase.run(connections, |_| ()).await?;
     }
     let phase =
-        whole(workload, options.requests.unwrap_or(u64::MAX), options.duration, options.rate);
+        new_phase(workload, options.requests.unwrap_or(u64::MAX), options.duration, options.rate);
     phase.run(connections, |line| eprintln!("{line}")).await?;
     Ok(phase.summary(options))
 }
 
-/// The first address that `HOST` or `HOST:PORT` stands for.
+/// Resolves `HOST` or `HOST:PORT` to its first address.
 fn resolve(node: &str) -> Result<SocketAddr, String> {
     const PORT: u16 = 9042;
     let with_port = node.to_socket_addrs().or_else(|_| (node, PORT).to_socket_addrs());
     with_port
         .map_err(|error| format!("{node}: {error}"))?
         .next()
-        .ok_or_else(|| format!("{node} stands for no address"))
+        .ok_or_else(|| format!("{node} did not resolve to any address"))
 }

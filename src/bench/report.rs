@@ -1,4 +1,4 @@
-//! What was measured: a line each second, and the summary.
+//! Benchmark measurements: per-second progress lines and the final summary.
 
 use std::io::Write;
 use std::sync::atomic::Ordering;
@@ -10,62 +10,62 @@ use hdrhistogram::Histogram;
 use helenus_platform::runtime::BoxFuture;
 use serde::Serialize;
 
-use super::connection::{Connection, Load};
+use super::connection::{Connection, LoadDriver};
 use super::{BenchOptions, Phase, TICK};
 
-/// Figures are kept with three digits.
+/// Significant digits of the histograms.
 const DIGITS: u8 = 3;
-/// A longer latency is taken for this one: an hour.
+/// Latencies are clamped to one hour.
 const LATENCY_NANOS_MAX: u64 = 3_600_000_000_000;
 
 /// Latencies in nanoseconds.
 type Latencies = Histogram<u64>;
 
-fn latencies() -> Option<Latencies> {
-    // Fails for impossible bounds only.
+fn new_histogram() -> Option<Latencies> {
+    // Fails only for an invalid precision.
     Histogram::new(DIGITS).ok()
 }
 
-/// What one connection has seen.
+/// Latencies and errors recorded by one connection.
 #[derive(Default)]
 pub(super) struct Recorder {
     reads: Option<Latencies>,
     writes: Option<Latencies>,
-    /// Of the present second.
-    second: Option<Latencies>,
+    /// Latencies since the last progress line.
+    current_second: Option<Latencies>,
     errors: u64,
     first_error: Option<String>,
-    /// Reads that found nothing.
+    /// Reads that returned no rows.
     misses: u64,
 }
 
 fn record(histogram: &mut Option<Latencies>, nanos: u64) {
     if histogram.is_none() {
-        *histogram = latencies();
+        *histogram = new_histogram();
     }
     if let Some(histogram) = histogram {
-        // It grows up to what is asked of it here.
+        // The histogram resizes automatically.
         let _ = histogram.record(nanos.min(LATENCY_NANOS_MAX));
     }
 }
 
 impl Recorder {
-    pub(super) fn answered(&mut self, is_read: bool, latency: Duration, is_miss: bool) {
+    pub(super) fn record_success(&mut self, is_read: bool, latency: Duration, is_miss: bool) {
         let nanos = u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);
         record(if is_read { &mut self.reads } else { &mut self.writes }, nanos);
-        record(&mut self.second, nanos);
+        record(&mut self.current_second, nanos);
         self.misses += u64::from(is_read && is_miss);
     }
 
-    pub(super) fn failed(&mut self, message: &str) {
+    pub(super) fn record_failure(&mut self, message: &str) {
         self.errors += 1;
         self.first_error.get_or_insert_with(|| message.to_string());
     }
 }
 
-/// Latencies of one kind of request, in microseconds.
+/// Throughput and latency of one request type. Latencies are in microseconds.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub(super) struct Figures {
+pub(super) struct LatencyStats {
     pub(super) requests: u64,
     pub(super) per_second: f64,
     pub(super) mean_us: f64,
@@ -77,139 +77,145 @@ pub(super) struct Figures {
     pub(super) max_us: f64,
 }
 
-/// What came of it all.
+/// The results of a benchmark run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(super) struct Summary {
     pub(super) workload: String,
     pub(super) connections: u16,
     pub(super) in_flight: i16,
-    /// The rate that was asked for; latencies then count from the intended start.
+    /// The target rate. If set, latency is measured from each request's scheduled time.
     pub(super) rate: Option<u32>,
     pub(super) seconds: f64,
     pub(super) requests: u64,
     pub(super) per_second: f64,
     pub(super) errors: u64,
     pub(super) first_error: Option<String>,
-    /// Reads that found nothing.
+    /// Reads that returned no rows.
     pub(super) misses: u64,
-    pub(super) reads: Option<Figures>,
-    pub(super) writes: Option<Figures>,
+    pub(super) reads: Option<LatencyStats>,
+    pub(super) writes: Option<LatencyStats>,
 }
 
 fn micros(nanos: u64) -> f64 {
     nanos as f64 / 1000.0
 }
 
-fn figures(histogram: &Latencies, seconds: f64) -> Option<Figures> {
-    let at = |quantile| micros(histogram.value_at_quantile(quantile));
-    (!histogram.is_empty()).then(|| Figures {
+fn latency_stats(histogram: &Latencies, seconds: f64) -> Option<LatencyStats> {
+    let quantile_us = |quantile| micros(histogram.value_at_quantile(quantile));
+    (!histogram.is_empty()).then(|| LatencyStats {
         requests: histogram.len(),
         per_second: histogram.len() as f64 / seconds,
         mean_us: histogram.mean() / 1000.0,
-        p50_us: at(0.5),
-        p90_us: at(0.9),
-        p99_us: at(0.99),
-        p99_9_us: at(0.999),
-        p99_99_us: at(0.9999),
+        p50_us: quantile_us(0.5),
+        p90_us: quantile_us(0.9),
+        p99_us: quantile_us(0.99),
+        p99_9_us: quantile_us(0.999),
+        p99_99_us: quantile_us(0.9999),
         max_us: micros(histogram.max()),
     })
 }
 
 impl Phase {
-    /// Applies the load on all connections; `show` gets a line each second. Gives the connections
-    /// back, in order.
+    /// Runs the phase on all connections and returns them for reuse. Calls `report_progress` once
+    /// per second.
     pub(super) async fn run(
         self: &Arc<Self>,
         connections: Vec<Connection>,
-        show: impl Fn(String),
+        report_progress: impl Fn(String),
     ) -> Result<Vec<Connection>, String> {
         let count = connections.len();
         let (sender, mut receiver) = helenus_platform::channel::bounded(count.max(1));
         for (index, connection) in (0..).zip(connections) {
             let (phase, sender) = (self.clone(), sender.clone());
             let task = async move {
-                let ended = Load::new(phase, index, connection).run().await;
-                drop(sender.send(ended).await);
+                let result = LoadDriver::new(phase, index, connection).run().await;
+                drop(sender.send(result).await);
             };
             self.runtime.spawn("bench", Box::pin(task));
         }
         drop(sender);
-        let mut back = Vec::with_capacity(count);
+        let mut finished = Vec::with_capacity(count);
         let mut tick = self.runtime.sleep(TICK);
-        while back.len() < count {
-            match self.next(&mut receiver, &mut tick).await {
-                Next::Ended(connection) => back.push(connection?),
-                Next::Gone => return Err("a connection's task ended".to_string()),
-                Next::Tick => {
-                    show(self.line());
+        while finished.len() < count {
+            match self.next_event(&mut receiver, &mut tick).await {
+                PhaseEvent::Finished(connection) => finished.push(connection?),
+                PhaseEvent::ChannelClosed => {
+                    return Err("a connection task exited unexpectedly".to_string());
+                }
+                PhaseEvent::Tick => {
+                    report_progress(self.progress_line());
                     tick = self.runtime.sleep(TICK);
                 }
             }
         }
-        Ok(back)
+        Ok(finished)
     }
 
-    async fn next(
+    async fn next_event(
         &self,
         receiver: &mut helenus_platform::channel::Receiver<Result<Connection, String>>,
         tick: &mut BoxFuture<'static, ()>,
-    ) -> Next {
-        let mut ended = std::pin::pin!(receiver.recv());
+    ) -> PhaseEvent {
+        let mut result = std::pin::pin!(receiver.recv());
         std::future::poll_fn(|context| {
-            if let Poll::Ready(ended) = ended.as_mut().poll(context) {
-                return Poll::Ready(ended.map_or(Next::Gone, Next::Ended));
+            if let Poll::Ready(result) = result.as_mut().poll(context) {
+                return Poll::Ready(result.map_or(PhaseEvent::ChannelClosed, PhaseEvent::Finished));
             }
-            tick.as_mut().poll(context).map(|()| Next::Tick)
+            tick.as_mut().poll(context).map(|()| PhaseEvent::Tick)
         })
         .await
     }
 
-    /// The last second in a line.
-    fn line(&self) -> String {
-        let (mut all, mut errors) = (latencies(), 0);
+    /// Formats the stats for the last second and resets them.
+    fn progress_line(&self) -> String {
+        let (mut merged, mut errors) = (new_histogram(), 0);
         for recorder in &self.recorders {
             let mut recorder = recorder.lock().unwrap_or_else(PoisonError::into_inner);
             errors += recorder.errors;
-            if let (Some(all), Some(second)) = (&mut all, recorder.second.take()) {
-                // Both grow as they must.
-                let _ = all.add(second);
+            if let (Some(merged), Some(current_second)) =
+                (&mut merged, recorder.current_second.take())
+            {
+                // Cannot fail: both histograms resize automatically.
+                let _ = merged.add(current_second);
             }
         }
-        let seconds = self.clock.monotonic().saturating_sub(self.begin).as_secs();
-        let Some(all) = all else { return String::new() };
+        let seconds = self.clock.monotonic().saturating_sub(self.start).as_secs();
+        let Some(merged) = merged else { return String::new() };
         let millis = |nanos| micros(nanos) / 1000.0;
         format!(
             "{seconds:>5} s {:>9} requests/s   p50 {:>8.3} ms   p99 {:>8.3} ms   max {:>8.3} ms   \
              errors {errors}",
-            all.len(),
-            millis(all.value_at_quantile(0.5)),
-            millis(all.value_at_quantile(0.99)),
-            millis(all.max())
+            merged.len(),
+            millis(merged.value_at_quantile(0.5)),
+            millis(merged.value_at_quantile(0.99)),
+            millis(merged.max())
         )
     }
 
-    /// What came of it.
+    /// Merges the recorders into the final summary.
     pub(super) fn summary(&self, options: &BenchOptions) -> Summary {
-        let elapsed = self.clock.monotonic().saturating_sub(self.begin);
+        let elapsed = self.clock.monotonic().saturating_sub(self.start);
         let seconds = elapsed.as_secs_f64().max(1e-9);
-        let (mut reads, mut writes) = (latencies(), latencies());
+        let (mut reads, mut writes) = (new_histogram(), new_histogram());
         let (mut errors, mut misses, mut first_error) = (0, 0, None);
         for recorder in &self.recorders {
             let recorder = recorder.lock().unwrap_or_else(PoisonError::into_inner);
-            for (all, part) in [(&mut reads, &recorder.reads), (&mut writes, &recorder.writes)] {
-                if let (Some(all), Some(part)) = (all, part) {
-                    let _ = all.add(part);
+            for (merged, histogram) in
+                [(&mut reads, &recorder.reads), (&mut writes, &recorder.writes)]
+            {
+                if let (Some(merged), Some(histogram)) = (merged, histogram) {
+                    let _ = merged.add(histogram);
                 }
             }
             errors += recorder.errors;
             misses += recorder.misses;
             first_error = first_error.or_else(|| recorder.first_error.clone());
         }
-        let reads = reads.and_then(|reads| figures(&reads, seconds));
-        let writes = writes.and_then(|writes| figures(&writes, seconds));
-        let answered = |figures: &Option<Figures>| figures.as_ref().map_or(0, |f| f.requests);
-        let requests = answered(&reads) + answered(&writes);
-        debug_assert!(requests <= self.made.load(Ordering::Relaxed));
+        let reads = reads.and_then(|reads| latency_stats(&reads, seconds));
+        let writes = writes.and_then(|writes| latency_stats(&writes, seconds));
+        let request_count = |stats: &Option<LatencyStats>| stats.as_ref().map_or(0, |f| f.requests);
+        let requests = request_count(&reads) + request_count(&writes);
+        debug_assert!(requests <= self.issued.load(Ordering::Relaxed));
         Summary {
             workload: format!("{:?}", options.kind).to_lowercase(),
             connections: options.connections,
@@ -227,32 +233,33 @@ impl Phase {
     }
 }
 
-enum Next {
-    Ended(Result<Connection, String>),
-    Gone,
+enum PhaseEvent {
+    Finished(Result<Connection, String>),
+    ChannelClosed,
     Tick,
 }
 
 /// Prints the summary.
 ///
 /// # Errors
-/// Those of standard output.
+///
+/// Fails if standard output cannot be written.
 pub(super) fn print(summary: &Summary, json: bool) -> Result<(), String> {
     let mut out = std::io::stdout().lock();
-    let printed = if json {
+    let write_result = if json {
         serde_json::to_writer_pretty(&mut out, summary)
             .map_err(std::io::Error::from)
             .and_then(|()| writeln!(out))
     } else {
-        text(&mut out, summary)
+        write_text(&mut out, summary)
     };
-    printed.map_err(|error| format!("printing: {error}"))
+    write_result.map_err(|error| format!("failed to write output: {error}"))
 }
 
-fn text(out: &mut dyn Write, summary: &Summary) -> std::io::Result<()> {
+fn write_text(out: &mut dyn Write, summary: &Summary) -> std::io::Result<()> {
     writeln!(
         out,
-        "{}: {} requests in {:.2} s, {:.0} a second, over {} connections with {} in flight each",
+        "{}: {} requests in {:.2} s, {:.0} requests/s, {} connections with {} in flight each",
         summary.workload,
         summary.requests,
         summary.seconds,
@@ -261,23 +268,26 @@ fn text(out: &mut dyn Write, summary: &Summary) -> std::io::Result<()> {
         summary.in_flight
     )?;
     if let Some(rate) = summary.rate {
-        writeln!(out, "asked for {rate} a second; latencies count from the intended start")?;
+        writeln!(
+            out,
+            "target rate {rate} requests/s; latency is measured from the scheduled start time"
+        )?;
     }
-    writeln!(out, "errors {}, reads that found nothing {}", summary.errors, summary.misses)?;
-    for (name, figures) in [("reads", &summary.reads), ("writes", &summary.writes)] {
-        let Some(figures) = figures else { continue };
+    writeln!(out, "errors {}, read misses {}", summary.errors, summary.misses)?;
+    for (name, stats) in [("reads", &summary.reads), ("writes", &summary.writes)] {
+        let Some(stats) = stats else { continue };
         writeln!(
             out,
             "{name:<7} {:>9.0}/s  mean {:.0} µs  p50 {:.0}  p90 {:.0}  p99 {:.0}  p99.9 {:.0}  \
              p99.99 {:.0}  max {:.0}",
-            figures.per_second,
-            figures.mean_us,
-            figures.p50_us,
-            figures.p90_us,
-            figures.p99_us,
-            figures.p99_9_us,
-            figures.p99_99_us,
-            figures.max_us
+            stats.per_second,
+            stats.mean_us,
+            stats.p50_us,
+            stats.p90_us,
+            stats.p99_us,
+            stats.p99_9_us,
+            stats.p99_99_us,
+            stats.max_us
         )?;
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! The bench against a node in the same process, on simulated time.
+//! Runs the benchmark against an in-process node on simulated time.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -13,29 +13,29 @@ use helenus_platform::runtime::{BoxFuture, SimRuntime};
 
 use super::*;
 use helenus_common::config::Config;
-use helenus_node::{Node, World};
+use helenus_node::{Node, Platform};
 
 #[derive(Parser)]
-struct Line {
+struct TestCli {
     #[command(flatten)]
     options: BenchOptions,
 }
 
-/// A network on which every answer takes a while, one after the other.
-struct Slow {
+/// A network that delays every read on the client side.
+struct SlowNetwork {
     network: MemoryNetwork,
     runtime: SimRuntime,
-    pause: Duration,
+    delay: Duration,
 }
 
 struct SlowStream {
     inner: Box<dyn Stream>,
     runtime: SimRuntime,
-    pause: Duration,
+    delay: Duration,
     sleep: Option<BoxFuture<'static, ()>>,
 }
 
-impl Network for Slow {
+impl Network for SlowNetwork {
     fn bind(&self, address: SocketAddr) -> BoxFuture<'_, std::io::Result<Box<dyn Listener>>> {
         self.network.bind(address)
     }
@@ -43,8 +43,8 @@ impl Network for Slow {
     fn connect(&self, address: SocketAddr) -> BoxFuture<'_, std::io::Result<Box<dyn Stream>>> {
         Box::pin(async move {
             let inner = self.network.connect(address).await?;
-            let (runtime, pause) = (self.runtime.clone(), self.pause);
-            Ok(Box::new(SlowStream { inner, runtime, pause, sleep: None }) as Box<dyn Stream>)
+            let (runtime, delay) = (self.runtime.clone(), self.delay);
+            Ok(Box::new(SlowStream { inner, runtime, delay, sleep: None }) as Box<dyn Stream>)
         })
     }
 }
@@ -56,8 +56,8 @@ impl Stream for SlowStream {
         buffer: &mut BytesMut,
         max: usize,
     ) -> Poll<std::io::Result<usize>> {
-        if !self.pause.is_zero() {
-            let sleep = self.sleep.get_or_insert_with(|| self.runtime.sleep(self.pause));
+        if !self.delay.is_zero() {
+            let sleep = self.sleep.get_or_insert_with(|| self.runtime.sleep(self.delay));
             if Pin::new(sleep).poll(context).is_pending() {
                 return Poll::Pending;
             }
@@ -82,21 +82,21 @@ impl Stream for SlowStream {
     }
 }
 
-/// Runs a bench against a new node, each answer of which takes `pause`.
-fn run(line: &str, pause: Duration) -> Result<Summary, String> {
-    let options = Line::try_parse_from(["bench"].into_iter().chain(line.split(' ')));
+/// Runs a benchmark against a new node, delaying each response by `delay`.
+fn run(args: &str, delay: Duration) -> Result<Summary, String> {
+    let options = TestCli::try_parse_from(["bench"].into_iter().chain(args.split(' ')));
     let options = options.map_err(|error| error.to_string())?.options;
     let clock = Arc::new(ManualClock::new(1_700_000_000_000_000));
     let runtime = SimRuntime::new(1, clock.clone());
-    let world = World {
+    let platform = Platform {
         disk: Arc::new(MemoryDisk::new()),
         clock: clock.clone(),
         random: Arc::new(SeededRandom::new(1)),
         runtime: Arc::new(runtime.clone()),
     };
     let config = Config { data_dir: "/d".into(), metrics_port: 0, ..Config::default() };
-    let node = Node::open(world, config).unwrap();
-    let network = Slow { network: MemoryNetwork::new(), runtime: runtime.clone(), pause };
+    let node = Node::open(platform, config).unwrap();
+    let network = SlowNetwork { network: MemoryNetwork::new(), runtime: runtime.clone(), delay };
     let tasks: Arc<dyn Runtime> = Arc::new(runtime.clone());
     let test = async move {
         let serving = node.serve(&network, ([127, 0, 0, 1], 0).into()).await.unwrap();
@@ -106,19 +106,19 @@ fn run(line: &str, pause: Duration) -> Result<Summary, String> {
 }
 
 #[test]
-fn every_workload_does_what_it_says() {
-    for (line, reads) in [
+fn workloads_produce_expected_read_write_mix() {
+    for (args, reads) in [
         ("write --requests 500 --connections 3 --columns 2", 0..=0),
         ("read --requests 500 --rows 50 --lz4", 500..=500),
         ("mixed --requests 500 --rows 50 --protocol 4", 150..=350),
         ("timeseries --requests 500 --rows 5 --in-flight 1 --protocol 3", 1..=80),
     ] {
-        let summary = run(line, Duration::from_micros(1)).unwrap();
-        assert_eq!((summary.requests, summary.errors), (500, 0), "{line}: {summary:?}");
+        let summary = run(args, Duration::from_micros(1)).unwrap();
+        assert_eq!((summary.requests, summary.errors), (500, 0), "{args}: {summary:?}");
         let read = summary.reads.as_ref().map_or(0, |reads| reads.requests);
-        assert!(reads.contains(&read), "{line}: {read} reads");
-        if !line.starts_with("timeseries") {
-            assert_eq!(summary.misses, 0, "{line}");
+        assert!(reads.contains(&read), "{args}: {read} reads");
+        if !args.starts_with("timeseries") {
+            assert_eq!(summary.misses, 0, "{args}");
         }
     }
     let summary = run("read --requests 50 --no-populate", Duration::from_micros(1)).unwrap();
@@ -126,37 +126,37 @@ fn every_workload_does_what_it_says() {
 }
 
 #[test]
-fn a_slow_node_is_charged_for_every_request_that_had_to_wait() {
-    // Ten times more than it can do: the last request waits for nine seconds.
-    let line = "write --rate 100 --duration 1s --connections 1 --in-flight 1";
-    let summary = run(line, Duration::from_millis(100)).unwrap();
+fn fixed_rate_corrects_for_coordinated_omission() {
+    // Ten times the node's capacity: the last request is delayed by nine seconds.
+    let args = "write --rate 100 --duration 1s --connections 1 --in-flight 1";
+    let summary = run(args, Duration::from_millis(100)).unwrap();
     assert_eq!((summary.requests, summary.errors), (100, 0), "{summary:?}");
     let writes = summary.writes.unwrap();
     assert!(writes.max_us > 8_900_000.0, "{writes:?}");
     assert!(writes.p50_us > 4_000_000.0, "{writes:?}");
     assert!(summary.seconds > 9.5, "{}", summary.seconds);
-    // And more than can be waited for: what was never answered has failed.
-    let line = "write --rate 1000 --duration 1s --connections 1 --in-flight 1";
-    let summary = run(line, Duration::from_millis(100)).unwrap();
+    // The backlog outlasts the drain timeout, so the remaining requests count as failed.
+    let args = "write --rate 1000 --duration 1s --connections 1 --in-flight 1";
+    let summary = run(args, Duration::from_millis(100)).unwrap();
     assert!(summary.errors > 800, "{summary:?}");
     assert!((990..=1010).contains(&(summary.requests + summary.errors)), "{summary:?}");
-    // In time: a latency is what the answer takes.
-    let line = "write --rate 10 --duration 5s --connections 5";
-    let writes = run(line, Duration::from_millis(100)).unwrap().writes.unwrap();
+    // Below capacity, latency equals the response time.
+    let args = "write --rate 10 --duration 5s --connections 5";
+    let writes = run(args, Duration::from_millis(100)).unwrap().writes.unwrap();
     assert!(writes.max_us < 250_000.0, "{writes:?}");
     assert_eq!(writes.requests, 50);
 }
 
 #[test]
-fn what_cannot_be_is_refused_with_what_could_be() {
-    for (line, complaint) in [
-        ("write --duration 10", "a duration has a unit"),
+fn invalid_options_are_rejected_with_hints() {
+    for (args, expected) in [
+        ("write --duration 10", "expected a duration with a unit"),
         ("write --consistency SOME", "LOCAL_QUORUM"),
         ("write --protocol 9", "3, 4 or 5"),
         ("grow", "timeseries"),
         ("write --keyspace system", "is not user-modifiable"),
     ] {
-        let error = run(line, Duration::from_micros(1)).err().unwrap();
-        assert!(error.contains(complaint), "{line}: {error}");
+        let error = run(args, Duration::from_micros(1)).err().unwrap();
+        assert!(error.contains(expected), "{args}: {error}");
     }
 }

@@ -1,51 +1,52 @@
-//! What is asked: the tables, the statements and their values.
+//! Benchmark workloads: schema, statements and generated values.
 
 use cql_lite::wire::{BoundValue, ValuesBuilder};
 use helenus_platform::random::{Random, SeededRandom};
 
-use super::{BenchOptions, Kind};
+use super::{BenchOptions, WorkloadKind};
 
-/// Bytes that values are cut out of, so that making them costs nothing.
-const NOISE_BYTES: usize = 256 << 10;
-/// The place of each statement among those that are prepared.
+/// Size of the pre-generated random buffer from which values are sliced.
+const RANDOM_POOL_BYTES: usize = 256 << 10;
+/// Index of each statement in the list of prepared statements.
 const INSERT: usize = 0;
 const SELECT: usize = 1;
 
-/// What one run does.
+/// The parameters of a benchmark run.
 #[derive(Clone)]
 pub(super) struct Workload {
-    kind: Kind,
+    kind: WorkloadKind,
     keyspace: String,
     rows: u64,
     columns: u16,
     column_bytes: usize,
     read_percent: u64,
     seed: u64,
-    noise: std::sync::Arc<[u8]>,
+    random_pool: std::sync::Arc<[u8]>,
 }
 
-/// One request.
-pub(super) struct Asked {
-    /// The place of its statement.
+/// A generated request.
+pub(super) struct Operation {
+    /// Index of the prepared statement.
     pub(super) statement: usize,
     pub(super) is_read: bool,
 }
 
-/// The dice of one connection.
-pub(super) struct Dice(SeededRandom);
+/// Per-connection random number generator.
+pub(super) struct ConnectionRng(SeededRandom);
 
 impl Workload {
     pub(super) fn new(options: &BenchOptions) -> Self {
-        let by_default = match options.kind {
-            Kind::Write => 0,
-            Kind::Read => 100,
-            Kind::Mixed => 50,
-            Kind::Timeseries => 5,
+        let default_read_percent = match options.kind {
+            WorkloadKind::Write => 0,
+            WorkloadKind::Read => 100,
+            WorkloadKind::Mixed => 50,
+            WorkloadKind::Timeseries => 5,
         };
-        let mut noise = vec![0; NOISE_BYTES];
-        SeededRandom::new(options.seed).fill(&mut noise);
-        let fixed = matches!(options.kind, Kind::Write | Kind::Read);
-        let percent = options.read_percent.filter(|_| !fixed).map_or(by_default, u64::from);
+        let mut random_pool = vec![0; RANDOM_POOL_BYTES];
+        SeededRandom::new(options.seed).fill(&mut random_pool);
+        let fixed = matches!(options.kind, WorkloadKind::Write | WorkloadKind::Read);
+        let percent =
+            options.read_percent.filter(|_| !fixed).map_or(default_read_percent, u64::from);
         Self {
             kind: options.kind,
             keyspace: options.keyspace.clone(),
@@ -54,32 +55,32 @@ impl Workload {
             column_bytes: options.column_bytes as usize,
             read_percent: percent,
             seed: options.seed,
-            noise: noise.into(),
+            random_pool: random_pool.into(),
         }
     }
 
-    /// The work of writing the rows that this one reads.
-    pub(super) fn filling(&self) -> Self {
-        Self { kind: Kind::Write, read_percent: 0, ..self.clone() }
+    /// Returns the write workload that populates the rows this workload reads.
+    pub(super) fn for_populate(&self) -> Self {
+        Self { kind: WorkloadKind::Write, read_percent: 0, ..self.clone() }
     }
 
-    /// Whether it reads rows that have to be there before.
+    /// Returns whether the workload reads pre-existing rows.
     pub(super) fn reads_rows(&self) -> bool {
-        matches!(self.kind, Kind::Read | Kind::Mixed)
+        matches!(self.kind, WorkloadKind::Read | WorkloadKind::Mixed)
     }
 
-    pub(super) fn dice(&self, connection: u64) -> Dice {
-        Dice(SeededRandom::new(self.seed ^ (connection + 1).wrapping_mul(0x9e37_79b9)))
+    pub(super) fn connection_rng(&self, connection: u64) -> ConnectionRng {
+        ConnectionRng(SeededRandom::new(self.seed ^ (connection + 1).wrapping_mul(0x9e37_79b9)))
     }
 
     fn table(&self) -> String {
         match self.kind {
-            Kind::Timeseries => format!("{}.series", self.keyspace),
+            WorkloadKind::Timeseries => format!("{}.series", self.keyspace),
             _ => format!("{}.rows_{}", self.keyspace, self.columns),
         }
     }
 
-    /// What makes keyspace and table.
+    /// Returns the statements that create the keyspace and table.
     pub(super) fn schema(&self) -> Vec<String> {
         let keyspace = format!(
             "CREATE KEYSPACE IF NOT EXISTS {} WITH replication = {{'class': 'SimpleStrategy', \
@@ -87,7 +88,7 @@ impl Workload {
             self.keyspace
         );
         let table = match self.kind {
-            Kind::Timeseries => format!(
+            WorkloadKind::Timeseries => format!(
                 "CREATE TABLE IF NOT EXISTS {} (series bigint, at bigint, value blob, \
                  PRIMARY KEY (series, at)) WITH CLUSTERING ORDER BY (at DESC)",
                 self.table()
@@ -103,52 +104,57 @@ impl Workload {
         vec![keyspace, table]
     }
 
-    /// What is prepared, in the order of the places.
+    /// Returns the statements to prepare, indexed by `INSERT` and `SELECT`.
     pub(super) fn statements(&self) -> [String; 2] {
         let table = self.table();
-        if self.kind == Kind::Timeseries {
+        if self.kind == WorkloadKind::Timeseries {
             return [
                 format!("INSERT INTO {table} (series, at, value) VALUES (?, ?, ?)"),
                 format!("SELECT at, value FROM {table} WHERE series = ? LIMIT 100"),
             ];
         }
         let names: String = (0..self.columns).map(|n| format!(", c{n}")).collect();
-        let marks = ", ?".repeat(self.columns.into());
+        let markers = ", ?".repeat(self.columns.into());
         [
-            format!("INSERT INTO {table} (key{names}) VALUES (?{marks})"),
+            format!("INSERT INTO {table} (key{names}) VALUES (?{markers})"),
             format!("SELECT * FROM {table} WHERE key = ?"),
         ]
     }
 
-    /// Chooses the request with this number, and puts its values into `values`.
-    pub(super) fn ask(&self, number: u64, dice: &Dice, values: &mut ValuesBuilder) -> Asked {
-        let is_read = dice.0.below(100) < self.read_percent;
+    /// Generates request `number` and appends its bound values to `values`.
+    pub(super) fn next_operation(
+        &self,
+        number: u64,
+        rng: &ConnectionRng,
+        values: &mut ValuesBuilder,
+    ) -> Operation {
+        let is_read = rng.0.below(100) < self.read_percent;
         let put = |values: &mut ValuesBuilder, bytes: &[u8]| {
-            // At most a thousand values, where 65535 are possible.
+            // Cannot fail: there are at most 1,000 columns and the limit is 65,535 values.
             drop(values.push(BoundValue::Bytes(bytes)));
         };
-        if self.kind == Kind::Timeseries {
-            put(values, &dice.0.below(self.rows).to_be_bytes());
+        if self.kind == WorkloadKind::Timeseries {
+            put(values, &rng.0.below(self.rows).to_be_bytes());
             if !is_read {
                 put(values, &number.to_be_bytes());
-                put(values, self.noise(dice));
+                put(values, self.random_value(rng));
             }
         } else {
             let row = match self.kind {
-                Kind::Write => number,
-                _ => dice.0.below(self.rows),
+                WorkloadKind::Write => number,
+                _ => rng.0.below(self.rows),
             };
             put(values, format!("{row:010}").as_bytes());
             if !is_read {
-                (0..self.columns).for_each(|_| put(values, self.noise(dice)));
+                (0..self.columns).for_each(|_| put(values, self.random_value(rng)));
             }
         }
-        Asked { statement: if is_read { SELECT } else { INSERT }, is_read }
+        Operation { statement: if is_read { SELECT } else { INSERT }, is_read }
     }
 
-    fn noise(&self, dice: &Dice) -> &[u8] {
-        let room = self.noise.len().saturating_sub(self.column_bytes);
-        let at = usize::try_from(dice.0.below(room as u64 + 1)).unwrap_or(0);
-        self.noise.get(at..at + self.column_bytes).unwrap_or_default()
+    fn random_value(&self, rng: &ConnectionRng) -> &[u8] {
+        let max_offset = self.random_pool.len().saturating_sub(self.column_bytes);
+        let offset = usize::try_from(rng.0.below(max_offset as u64 + 1)).unwrap_or(0);
+        self.random_pool.get(offset..offset + self.column_bytes).unwrap_or_default()
     }
 }

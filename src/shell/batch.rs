@@ -1,5 +1,5 @@
-//! Running pieces of text: from `-e`, a file, a pipe, or a line that was typed.
-#![expect(clippy::disallowed_methods, reason = "files that the user names, not the database's")]
+//! Executes statements from `-e`, a file, a pipe or the interactive prompt.
+#![expect(clippy::disallowed_methods, reason = "accesses user-specified files, not database files")]
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -8,116 +8,120 @@ use std::path::{Path, PathBuf};
 use super::command::{self, Command};
 use super::commands;
 use super::describe::describe;
-use super::execute::{execute, time};
-use super::failure::Failure;
+use super::error::ShellError;
+use super::execute::{execute, print_timing};
 use super::report::report;
-use super::script::{Piece, split};
+use super::script::{RawStatement, split};
 use super::session::Session;
 
-/// SOURCE within SOURCE goes at most this deep.
+/// Maximum nesting depth of `SOURCE` commands.
 const SOURCE_DEPTH_MAX: usize = 16;
-/// A statement longer than this is none.
+/// Maximum size of one statement.
 const STATEMENT_BYTES_MAX: usize = 256 << 20;
 
-/// What running something came to.
+/// The result of running one or more statements.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Outcome {
-    /// The exit code: that of the first statement that failed.
+    /// Exit code of the first failed statement, or 0.
     pub(super) code: u8,
-    /// Whether EXIT was said, or nobody reads any more.
-    pub(super) ended: bool,
+    /// Whether the shell should exit, after `EXIT` or because its output was closed.
+    pub(super) should_exit: bool,
 }
 
 impl Outcome {
-    /// Nothing went wrong.
-    pub(super) const FINE: Outcome = Outcome { code: 0, ended: false };
+    /// Success; the shell continues.
+    pub(super) const SUCCESS: Outcome = Outcome { code: 0, should_exit: false };
 
     fn and(self, next: Outcome) -> Outcome {
-        Outcome { code: if self.code == 0 { next.code } else { self.code }, ended: next.ended }
+        Outcome {
+            code: if self.code == 0 { next.code } else { self.code },
+            should_exit: next.should_exit,
+        }
     }
 }
 
-/// Runs every statement of a text; one that goes on at the end is run too.
+/// Runs every statement in `text`, including a final unterminated one.
 pub(super) fn run_text(session: &mut Session, text: &str) -> Outcome {
-    let pieces = split(text);
-    let mut outcome = Outcome::FINE;
-    for piece in pieces.complete.into_iter().chain(pieces.rest) {
-        outcome = outcome.and(run_piece(session, piece, None));
-        if outcome.ended {
+    let statements = split(text);
+    let mut outcome = Outcome::SUCCESS;
+    for statement in statements.complete.into_iter().chain(statements.rest) {
+        outcome = outcome.and(run_statement(session, statement, None));
+        if outcome.should_exit {
             break;
         }
     }
     outcome
 }
 
-/// Runs a script, statement by statement as they come. A statement that the end of the script
-/// cuts off is not run: half a DELETE may be worse than none.
+/// Runs a script, executing each statement as soon as it is complete. An unterminated final
+/// statement is not run, because a truncated `DELETE` could do harm.
 ///
-/// `read_line` appends the next line, or nothing at the end. It holds nothing between two lines, so
-/// that a statement can read from where its script comes from.
+/// `read_line` appends the next line, or nothing at end of input. It must not hold a lock between
+/// calls, so that a statement can read from the same input.
 pub(super) fn run_script(
     session: &mut Session,
     read_line: &mut dyn FnMut(&mut String) -> std::io::Result<usize>,
     name: &str,
 ) -> Outcome {
-    let mut outcome = Outcome::FINE;
+    let mut outcome = Outcome::SUCCESS;
     let mut text = String::new();
     let mut line = 1;
     loop {
-        let before = text.len();
+        let previous_len = text.len();
         let read = read_line(&mut text);
-        let problem = match read {
-            Ok(_) if text.len() > STATEMENT_BYTES_MAX => Some("a statement is too long".to_owned()),
+        let error_message = match read {
+            Ok(_) if text.len() > STATEMENT_BYTES_MAX => Some("statement is too long".to_owned()),
             Ok(_) => None,
             Err(error) => Some(error.to_string()),
         };
-        if let Some(problem) = problem {
-            eprintln!("{name}: {problem}");
-            return Outcome { code: 1, ended: false };
+        if let Some(error_message) = error_message {
+            eprintln!("{name}: {error_message}");
+            return Outcome { code: 1, should_exit: false };
         }
-        let at_end = text.len() == before;
-        // A statement can only end where a semicolon is, or a command's line.
-        let worth =
-            at_end || text.get(before..).is_some_and(|new| new.contains(';')) || before == 0;
-        if !worth {
+        let at_end = text.len() == previous_len;
+        // Only a semicolon or the end of a shell command's line can complete a statement.
+        let may_be_complete = at_end
+            || text.get(previous_len..).is_some_and(|new| new.contains(';'))
+            || previous_len == 0;
+        if !may_be_complete {
             continue;
         }
-        let pieces = split(&text);
-        for piece in &pieces.complete {
-            let place = line + text.get(..piece.offset).map_or(0, newlines);
-            outcome = outcome.and(run_piece(session, *piece, Some((name, place))));
-            if outcome.ended {
+        let statements = split(&text);
+        for statement in &statements.complete {
+            let location = line + text.get(..statement.offset).map_or(0, count_newlines);
+            outcome = outcome.and(run_statement(session, *statement, Some((name, location))));
+            if outcome.should_exit {
                 return outcome;
             }
         }
-        let done = pieces.rest.map_or(text.len(), |rest| rest.offset);
+        let consumed = statements.rest.map_or(text.len(), |rest| rest.offset);
         if at_end {
-            if pieces.rest.is_some() {
+            if statements.rest.is_some() {
                 eprintln!("{name}:{line}: Incomplete statement at end of file");
-                return outcome.and(Outcome { code: 2, ended: false });
+                return outcome.and(Outcome { code: 2, should_exit: false });
             }
             return outcome;
         }
-        line += text.get(..done).map_or(0, newlines);
-        text.drain(..done);
+        line += text.get(..consumed).map_or(0, count_newlines);
+        text.drain(..consumed);
     }
 }
 
-fn newlines(text: &str) -> usize {
+fn count_newlines(text: &str) -> usize {
     text.bytes().filter(|byte| *byte == b'\n').count()
 }
 
 /// Runs the script in a file.
 pub(super) fn run_file(session: &mut Session, path: &Path) -> Outcome {
     if session.sources.len() >= SOURCE_DEPTH_MAX {
-        eprintln!("{}: SOURCE within SOURCE, {SOURCE_DEPTH_MAX} deep", path.display());
-        return Outcome { code: 2, ended: false };
+        eprintln!("{}: SOURCE nesting exceeds {SOURCE_DEPTH_MAX} levels", path.display());
+        return Outcome { code: 2, should_exit: false };
     }
     let file = match File::open(path) {
         Ok(file) => file,
         Err(error) => {
-            eprintln!("{}", Failure::file(path, &error));
-            return Outcome { code: 1, ended: false };
+            eprintln!("{}", ShellError::file(path, &error));
+            return Outcome { code: 1, should_exit: false };
         }
     };
     session.sources.push(path.to_path_buf());
@@ -128,48 +132,52 @@ pub(super) fn run_file(session: &mut Session, path: &Path) -> Outcome {
     outcome
 }
 
-/// A file that a command names: from the home directory if it begins with `~/`.
-pub(super) fn user_path(name: &str) -> PathBuf {
+/// Expands a leading `~/` to the home directory.
+pub(super) fn expand_home(name: &str) -> PathBuf {
     match (name.strip_prefix("~/"), std::env::var_os("HOME")) {
         (Some(rest), Some(home)) => PathBuf::from(home).join(rest),
         _ => PathBuf::from(name),
     }
 }
 
-/// Runs one piece, and reports what goes wrong; `place` is the file and line it comes from.
-fn run_piece(session: &mut Session, piece: Piece<'_>, place: Option<(&str, usize)>) -> Outcome {
-    let failure = match dispatch(session, piece.text) {
+/// Runs one statement and reports any error. `location` is its source file and line.
+fn run_statement(
+    session: &mut Session,
+    statement: RawStatement<'_>,
+    location: Option<(&str, usize)>,
+) -> Outcome {
+    let failure = match dispatch(session, statement.text) {
         Ok(outcome) => return outcome,
-        Err(Failure::OutputClosed) => return Outcome { code: 0, ended: true },
+        Err(ShellError::OutputClosed) => return Outcome { code: 0, should_exit: true },
         Err(failure) => failure,
     };
-    let refused = matches!(failure, Failure::Refused(_));
-    // The schema may have been changed by somebody else since it was read.
-    session.forget_schema();
-    let schema = if refused { session.schema().ok() } else { None };
+    let rejected = matches!(failure, ShellError::Server(_));
+    // Another client may have changed the schema since it was cached.
+    session.invalidate_schema();
+    let schema = if rejected { session.schema().ok() } else { None };
     let colors = session.settings.colors;
     let keyspace = session.keyspace.as_deref();
-    let text = report(&failure, piece.text, schema.as_deref(), keyspace, colors);
-    match place {
+    let text = report(&failure, statement.text, schema.as_deref(), keyspace, colors);
+    match location {
         Some((name, line)) => eprint!("{name}:{line}:{text}"),
         None => eprint!("{text}"),
     }
-    // Ctrl-C ends a script, and at the prompt only the statement.
-    let ended = matches!(failure, Failure::Interrupted) && !session.settings.interactive;
-    Outcome { code: failure.exit_code(), ended }
+    // Ctrl-C aborts a script, but at the prompt it cancels only the statement.
+    let should_exit = matches!(failure, ShellError::Interrupted) && !session.settings.interactive;
+    Outcome { code: failure.exit_code(), should_exit }
 }
 
-fn dispatch(session: &mut Session, text: &str) -> Result<Outcome, Failure> {
-    let began = session.now();
+fn dispatch(session: &mut Session, text: &str) -> Result<Outcome, ShellError> {
+    let start = session.now();
     match command::parse(text)? {
         Command::Cql => execute(session, text)?,
         Command::Describe => {
             describe(session, text)?;
-            time(session, began)?;
+            print_timing(session, start)?;
         }
-        Command::Exit => return Ok(Outcome { code: 0, ended: true }),
-        Command::Source(file) => return Ok(run_file(session, &user_path(&file))),
+        Command::Exit => return Ok(Outcome { code: 0, should_exit: true }),
+        Command::Source(file) => return Ok(run_file(session, &expand_home(&file))),
         other => commands::run(session, other, text)?,
     }
-    Ok(Outcome::FINE)
+    Ok(Outcome::SUCCESS)
 }

@@ -1,15 +1,15 @@
-//! The shell's own commands, as they are typed.
+//! Parser for the shell's built-in commands.
 
 use cql_lite::wire::Consistency;
 
-use super::failure::Failure;
+use super::error::ShellError;
 
-/// A command of the shell, or a statement for the node.
+/// A shell command or a CQL statement.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Command {
-    /// A statement for the node.
+    /// A CQL statement, sent to the node unchanged.
     Cql,
-    /// DESCRIBE: a statement of which the answer is printed in its own way.
+    /// DESCRIBE, which the node executes but the shell formats specially.
     Describe,
     /// CONSISTENCY
     Consistency(Option<Consistency>),
@@ -21,13 +21,13 @@ pub(super) enum Command {
     Expand(Option<bool>),
     /// TIMING
     Timing(Option<bool>),
-    /// PAGING; zero switches it off
+    /// PAGING
     Paging(Option<Paging>),
     /// OUTPUT
     Output(Option<String>),
     /// SOURCE
     Source(String),
-    /// CAPTURE: none to ask, an empty one to end
+    /// CAPTURE: `None` shows the current state, and an empty path stops capturing.
     Capture(Option<String>),
     /// LOGIN
     Login(String, Option<String>),
@@ -49,18 +49,18 @@ pub(super) enum Command {
     Exit,
 }
 
-/// What PAGING is to be.
+/// The argument of PAGING.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Paging {
-    /// Pages of the size that was last chosen.
+    /// Enables paging with the previous page size.
     On,
-    /// Everything at once.
+    /// Disables paging.
     Off,
-    /// Pages of so many rows.
+    /// Enables paging with this number of rows per page.
     Size(i32),
 }
 
-/// The words of a text; those in single or double quotes may hold spaces.
+/// Splits `text` into words. Single or double quotes enclose a word that contains spaces.
 pub(super) fn words(text: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut characters = text.chars().peekable();
@@ -90,50 +90,53 @@ pub(super) fn words(text: &str) -> Vec<String> {
     words
 }
 
-/// What `text`, one piece of a script, asks for.
-pub(super) fn parse(text: &str) -> Result<Command, Failure> {
+/// Parses one statement of a script.
+pub(super) fn parse(text: &str) -> Result<Command, ShellError> {
     if let Some(topic) = text.strip_prefix('?') {
         return Ok(Command::Help(words(topic)));
     }
     let words = words(text);
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     let Some((first, rest)) = words.split_first() else { return Ok(Command::Cql) };
-    let usage = |form: &str| Err(Failure::Usage(format!("Improper {first} command: {form}")));
+    let usage =
+        |syntax: &str| Err(ShellError::Usage(format!("Improper {first} command: {syntax}")));
     Ok(match (first.to_ascii_uppercase().as_str(), rest) {
         ("DESCRIBE" | "DESC", _) => Command::Describe,
         ("CONSISTENCY", []) => Command::Consistency(None),
-        ("CONSISTENCY", [level]) => Command::Consistency(Some(consistency(level)?)),
-        ("SERIAL", [word]) if is(word, "CONSISTENCY") => Command::SerialConsistency(None),
-        ("SERIAL", [word, level]) if is(word, "CONSISTENCY") => {
-            let level = consistency(level)?;
-            if !level.is_serial() {
-                return usage("SERIAL CONSISTENCY is SERIAL or LOCAL_SERIAL");
+        ("CONSISTENCY", [parsed]) => Command::Consistency(Some(parse_consistency(parsed)?)),
+        ("SERIAL", [word]) if is_keyword(word, "CONSISTENCY") => Command::SerialConsistency(None),
+        ("SERIAL", [word, parsed]) if is_keyword(word, "CONSISTENCY") => {
+            let parsed = parse_consistency(parsed)?;
+            if !parsed.is_serial() {
+                return usage("SERIAL CONSISTENCY must be SERIAL or LOCAL_SERIAL");
             }
-            Command::SerialConsistency(Some(level))
+            Command::SerialConsistency(Some(parsed))
         }
-        ("TRACING", _) => Command::Tracing(switch(first, rest)?),
-        ("EXPAND", _) => Command::Expand(switch(first, rest)?),
-        ("TIMING" | "ELAPSED", _) => Command::Timing(switch(first, rest)?),
+        ("TRACING", _) => Command::Tracing(parse_on_off(first, rest)?),
+        ("EXPAND", _) => Command::Expand(parse_on_off(first, rest)?),
+        ("TIMING" | "ELAPSED", _) => Command::Timing(parse_on_off(first, rest)?),
         ("PAGING", []) => Command::Paging(None),
-        ("PAGING", [how]) => Command::Paging(Some(match how.parse() {
+        ("PAGING", [mode]) => Command::Paging(Some(match mode.parse() {
             Ok(size) if size > 0 => Paging::Size(size),
-            _ if is(how, "ON") => Paging::On,
-            _ if is(how, "OFF") => Paging::Off,
+            _ if is_keyword(mode, "ON") => Paging::On,
+            _ if is_keyword(mode, "OFF") => Paging::Off,
             _ => return usage("PAGING [ON | OFF | <rows>]"),
         })),
         ("OUTPUT", []) => Command::Output(None),
         ("OUTPUT", [format]) => Command::Output(Some(format.to_ascii_lowercase())),
         ("SOURCE", [file]) => Command::Source((*file).to_owned()),
         ("CAPTURE", []) => Command::Capture(None),
-        ("CAPTURE", [word]) if is(word, "OFF") => Command::Capture(Some(String::new())),
+        ("CAPTURE", [word]) if is_keyword(word, "OFF") => Command::Capture(Some(String::new())),
         ("CAPTURE", [file]) => Command::Capture(Some((*file).to_owned())),
         ("LOGIN", [user]) => Command::Login((*user).to_owned(), None),
         ("LOGIN", [user, password]) => {
             Command::Login((*user).to_owned(), Some((*password).to_owned()))
         }
-        ("SHOW", [what]) if is(what, "VERSION") => Command::ShowVersion,
-        ("SHOW", [what]) if is(what, "HOST") => Command::ShowHost,
-        ("SHOW", [what, id]) if is(what, "SESSION") => Command::ShowSession((*id).to_owned()),
+        ("SHOW", [subject]) if is_keyword(subject, "VERSION") => Command::ShowVersion,
+        ("SHOW", [subject]) if is_keyword(subject, "HOST") => Command::ShowHost,
+        ("SHOW", [subject, id]) if is_keyword(subject, "SESSION") => {
+            Command::ShowSession((*id).to_owned())
+        }
         ("CLEAR" | "CLS", []) => Command::Clear,
         ("HISTORY", []) => Command::History(None),
         ("HISTORY", [count]) => match count.parse() {
@@ -153,31 +156,32 @@ pub(super) fn parse(text: &str) -> Result<Command, Failure> {
         ("SHOW", _) => {
             return usage("SHOW VERSION | HOST | SESSION <id>; DESCRIBE TABLES lists the tables");
         }
-        ("CLEAR" | "CLS" | "EXIT" | "QUIT" | "HISTORY", _) => return usage("too many words"),
+        ("CLEAR" | "CLS" | "EXIT" | "QUIT" | "HISTORY", _) => return usage("too many arguments"),
         _ => Command::Cql,
     })
 }
 
-fn is(word: &str, expected: &str) -> bool {
+fn is_keyword(word: &str, expected: &str) -> bool {
     word.eq_ignore_ascii_case(expected)
 }
 
-fn switch(command: &str, rest: &[&str]) -> Result<Option<bool>, Failure> {
+fn parse_on_off(command: &str, rest: &[&str]) -> Result<Option<bool>, ShellError> {
     match rest {
         [] => Ok(None),
-        [word] if is(word, "ON") => Ok(Some(true)),
-        [word] if is(word, "OFF") => Ok(Some(false)),
-        _ => Err(Failure::Usage(format!("Improper {command} command: {command} [ON | OFF]"))),
+        [word] if is_keyword(word, "ON") => Ok(Some(true)),
+        [word] if is_keyword(word, "OFF") => Ok(Some(false)),
+        _ => Err(ShellError::Usage(format!("Improper {command} command: {command} [ON | OFF]"))),
     }
 }
 
-fn consistency(name: &str) -> Result<Consistency, Failure> {
-    let level = Consistency::from_name(&name.to_ascii_uppercase());
-    level.filter(|level| *level != Consistency::NodeLocal).ok_or_else(|| {
-        let known: Vec<_> = Consistency::ALL.iter().map(|level| level.name()).collect();
-        Failure::Usage(format!(
-            "Improper CONSISTENCY command: '{name}' is no level; levels are {}",
-            known.join(", ").replace(", NODE_LOCAL", "")
+fn parse_consistency(name: &str) -> Result<Consistency, ShellError> {
+    let parsed = Consistency::from_name(&name.to_ascii_uppercase());
+    parsed.filter(|parsed| *parsed != Consistency::NodeLocal).ok_or_else(|| {
+        let names: Vec<_> = Consistency::ALL.iter().map(|parsed| parsed.name()).collect();
+        ShellError::Usage(format!(
+            "Improper CONSISTENCY command: unknown consistency level '{name}'; expected \
+             one of {}",
+            names.join(", ").replace(", NODE_LOCAL", "")
         ))
     })
 }
@@ -187,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_are_told_from_statements() {
+    fn parses_commands_and_statements() {
         let cases = [
             ("SELECT * FROM t", Command::Cql),
             ("desc tables", Command::Describe),
@@ -209,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_commands_say_what_would_be_right() {
+    fn invalid_commands_report_usage() {
         for (text, hint) in [
             ("CONSISTENCY most", "LOCAL_QUORUM"),
             ("SERIAL CONSISTENCY QUORUM", "LOCAL_SERIAL"),
@@ -217,7 +221,9 @@ mod tests {
             ("TRACING maybe", "[ON | OFF]"),
             ("SHOW me", "SESSION"),
         ] {
-            let Err(Failure::Usage(message)) = parse(text) else { panic!("{text} was taken") };
+            let Err(ShellError::Usage(message)) = parse(text) else {
+                panic!("{text} was accepted")
+            };
             assert!(message.contains(hint), "{message}");
         }
     }

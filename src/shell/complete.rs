@@ -1,37 +1,37 @@
-//! What may come next while a statement is typed.
+//! Tab completion.
 //!
-//! The words before the cursor decide: names of the schema where a name belongs, else the keywords
-//! that can follow in such a statement.
+//! The words before the cursor determine the candidates: schema names where a name is expected, and
+//! otherwise the keywords that can follow.
 
 use cql_lite::lexer::{Lexer, TokenKind};
 use cql_lite::types::names::maybe_quote;
 
+use super::builtins::{FUNCTIONS, TYPES};
 use super::copy::options::OPTION_NAMES;
 use super::help;
-use super::hints::{FUNCTIONS, TYPES};
 use super::schema::{Column, Schema};
 use super::script::split;
 use helenus_schema::TableOptions;
 
-/// Something that can be typed next.
+/// A completion candidate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Candidate {
-    /// What to insert.
+    /// The text to insert.
     pub(super) text: String,
-    /// What it is.
+    /// A short description, such as `keyword` or a column's type.
     pub(super) note: String,
 }
 
 /// The candidates at a cursor, and the part of the text that they replace.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Completion {
-    /// Where the word begins that is being typed, in bytes.
+    /// Byte offset of the word being completed.
     pub(super) start: usize,
-    /// What it may become.
+    /// Possible replacements for that word.
     pub(super) candidates: Vec<Candidate>,
 }
 
-const STARTERS: [&str; 16] = [
+const STATEMENT_KEYWORDS: [&str; 16] = [
     "ALTER",
     "APPLY BATCH",
     "BEGIN",
@@ -68,7 +68,7 @@ const COMMANDS: [&str; 17] = [
     "TRACING",
     "DESCRIBE",
 ];
-const LEVELS: [&str; 11] = [
+const CONSISTENCY_LEVELS: [&str; 11] = [
     "ALL",
     "ANY",
     "EACH_QUORUM",
@@ -81,7 +81,7 @@ const LEVELS: [&str; 11] = [
     "THREE",
     "TWO",
 ];
-const DESCRIBED: [&str; 16] = [
+const DESCRIBE_TARGETS: [&str; 16] = [
     "AGGREGATE",
     "AGGREGATES",
     "CLUSTER",
@@ -99,7 +99,7 @@ const DESCRIBED: [&str; 16] = [
     "TYPE",
     "TYPES",
 ];
-const OBJECTS: [&str; 10] = [
+const SCHEMA_OBJECTS: [&str; 10] = [
     "AGGREGATE",
     "FUNCTION",
     "INDEX",
@@ -113,25 +113,25 @@ const OBJECTS: [&str; 10] = [
 ];
 
 struct Word {
-    /// Upper case, unless it is quoted.
+    /// The word in upper case, unless it is quoted.
     upper: String,
-    /// The name that it stands for.
+    /// The identifier that the word denotes.
     name: String,
     is_name: bool,
 }
 
-struct Context<'a> {
+struct CompletionContext<'a> {
     schema: &'a Schema,
     keyspace: Option<&'a str>,
-    /// The words of the statement before the one that is being typed.
+    /// The statement's words before the one being completed.
     words: Vec<Word>,
-    /// All words of the statement, the ones behind the cursor too.
-    all: Vec<Word>,
-    /// The keyspace before the dot, if there is one right before the cursor.
+    /// All words of the statement, including those after the cursor.
+    all_words: Vec<Word>,
+    /// The keyspace qualifier, if the word being completed follows a dot.
     qualifier: Option<String>,
 }
 
-/// What may be typed at `cursor` in `text`.
+/// Returns the completions at byte offset `cursor` in `text`.
 pub(super) fn complete(
     text: &str,
     cursor: usize,
@@ -139,29 +139,29 @@ pub(super) fn complete(
     keyspace: Option<&str>,
 ) -> Completion {
     let before = text.get(..cursor).unwrap_or(text);
-    let pieces = split(before);
-    let last_line = before.rfind('\n').map_or(0, |at| at + 1);
-    // A command that ends with its line is whole already, and still being typed.
-    let open_command = pieces
+    let statements = split(before);
+    let last_line = before.rfind('\n').map_or(0, |index| index + 1);
+    // A line command counts as complete even while it is still being typed.
+    let open_command = statements
         .complete
         .last()
         .filter(|piece| super::script::is_line_command(piece.text) && piece.offset >= last_line)
-        .filter(|_| pieces.rest.is_none() && !before.trim_end().ends_with(';'));
-    let statement = pieces.rest.or(open_command.copied()).map_or(cursor, |piece| piece.offset);
+        .filter(|_| statements.rest.is_none() && !before.trim_end().ends_with(';'));
+    let statement = statements.rest.or(open_command.copied()).map_or(cursor, |piece| piece.offset);
     let typed = before.get(statement..).unwrap_or_default();
     let partial = partial_start(typed);
     if in_string(typed) {
         return Completion { start: cursor, candidates: Vec::new() };
     }
-    let (done, partial_text) = typed.split_at_checked(partial).unwrap_or((typed, ""));
-    let mut words = words(done);
+    let (preceding, partial_text) = typed.split_at_checked(partial).unwrap_or((typed, ""));
+    let mut words = words(preceding);
     let mut qualifier = None;
     if words.last().is_some_and(|word| word.upper == ".") {
         words.pop();
         qualifier = words.pop().map(|word| word.name);
     }
     let all = self::words(text.get(statement..).unwrap_or_default());
-    let context = Context { schema, keyspace, words, all, qualifier };
+    let context = CompletionContext { schema, keyspace, words, all_words: all, qualifier };
     let lower = partial_text.chars().any(char::is_lowercase);
     let mut candidates = context.candidates();
     for candidate in &mut candidates {
@@ -169,17 +169,17 @@ pub(super) fn complete(
             candidate.text.make_ascii_lowercase();
         }
     }
-    let wanted = partial_text.to_lowercase();
-    candidates.retain(|candidate| candidate.text.to_lowercase().starts_with(&wanted));
+    let prefix = partial_text.to_lowercase();
+    candidates.retain(|candidate| candidate.text.to_lowercase().starts_with(&prefix));
     candidates.dedup_by(|a, b| a.text == b.text);
     Completion { start: statement + partial, candidates }
 }
 
-/// Where the word begins that ends at the end of `text`.
+/// Returns the start offset of the last word in `text`.
 fn partial_start(text: &str) -> usize {
-    let part = |c: char| c.is_alphanumeric() || c == '_';
-    let start = text.char_indices().rev().take_while(|(_, c)| part(*c)).last();
-    let start = start.map_or(text.len(), |(at, _)| at);
+    let is_word_char = |c: char| c.is_alphanumeric() || c == '_';
+    let start = text.char_indices().rev().take_while(|(_, c)| is_word_char(*c)).last();
+    let start = start.map_or(text.len(), |(index, _)| index);
     let quotes = text.get(..start).unwrap_or_default().matches('"').count();
     if quotes % 2 == 1 { start.saturating_sub(1) } else { start }
 }
@@ -211,10 +211,10 @@ fn words(text: &str) -> Vec<Word> {
 }
 
 fn keywords<'a>(words: impl IntoIterator<Item = &'a str>) -> Vec<Candidate> {
-    noted(words, "keyword")
+    with_note(words, "keyword")
 }
 
-fn noted<'a>(words: impl IntoIterator<Item = &'a str>, note: &str) -> Vec<Candidate> {
+fn with_note<'a>(words: impl IntoIterator<Item = &'a str>, note: &str) -> Vec<Candidate> {
     let candidate = |text: &str| Candidate { text: text.to_owned(), note: note.to_owned() };
     words.into_iter().map(candidate).collect()
 }
@@ -224,7 +224,7 @@ fn names<'a>(names: impl IntoIterator<Item = &'a String>, note: &str) -> Vec<Can
     names.into_iter().map(candidate).collect()
 }
 
-impl Context<'_> {
+impl CompletionContext<'_> {
     fn candidates(&self) -> Vec<Candidate> {
         if let Some(keyspace) = &self.qualifier {
             return self.members(keyspace);
@@ -236,24 +236,24 @@ impl Context<'_> {
         let first = self.words.first().map(|word| word.upper.as_str());
         match (first, word(1).unwrap_or_default()) {
             (None, _) => {
-                let mut all: Vec<_> = STARTERS.into_iter().chain(COMMANDS).collect();
+                let mut all: Vec<_> = STATEMENT_KEYWORDS.into_iter().chain(COMMANDS).collect();
                 all.sort_unstable();
                 keywords(all)
             }
             (Some("USE"), "USE") => self.keyspaces(),
-            (Some("CONSISTENCY"), "CONSISTENCY") => keywords(LEVELS),
+            (Some("CONSISTENCY"), "CONSISTENCY") => keywords(CONSISTENCY_LEVELS),
             (Some("SERIAL"), "SERIAL") => keywords(["CONSISTENCY"]),
             (Some("SERIAL"), "CONSISTENCY") => keywords(["LOCAL_SERIAL", "SERIAL"]),
             (Some("TRACING" | "EXPAND" | "TIMING" | "PAGING"), _) => keywords(["OFF", "ON"]),
             (Some("OUTPUT"), _) => keywords(["CSV", "JSON", "TABLE"]),
             (Some("SHOW"), "SHOW") => keywords(["HOST", "SESSION", "VERSION"]),
             (Some("CAPTURE"), _) => keywords(["OFF"]),
-            (Some("HELP"), _) => noted(help::topics(), "topic"),
+            (Some("HELP"), _) => with_note(help::topics(), "topic"),
             (Some("SOURCE" | "LOGIN" | "HISTORY" | "CLEAR" | "EXIT" | "QUIT"), _) => Vec::new(),
-            (Some("DESCRIBE" | "DESC"), last) => self.described(last),
-            (Some("COPY"), last) => self.copied(last),
-            (Some("CREATE" | "ALTER" | "DROP"), last) => self.defined(last, word(2)),
-            (_, last) => self.statement(last, word(2)),
+            (Some("DESCRIBE" | "DESC"), last) => self.describe_candidates(last),
+            (Some("COPY"), last) => self.copy_candidates(last),
+            (Some("CREATE" | "ALTER" | "DROP"), last) => self.ddl_candidates(last, word(2)),
+            (_, last) => self.statement_candidates(last, word(2)),
         }
     }
 
@@ -268,10 +268,11 @@ impl Context<'_> {
         names(self.schema.keyspaces.keys(), "keyspace")
     }
 
-    /// Tables of the keyspace in use, and the other keyspaces.
+    /// Returns the tables of the current keyspace, followed by all keyspace names.
     fn tables(&self) -> Vec<Candidate> {
-        let own = self.keyspace.and_then(|name| self.schema.keyspaces.get(name));
-        let mut tables = own.map_or_else(Vec::new, |own| names(own.tables.keys(), "table"));
+        let current = self.keyspace.and_then(|name| self.schema.keyspaces.get(name));
+        let mut tables =
+            current.map_or_else(Vec::new, |current| names(current.tables.keys(), "table"));
         let dotted = self.schema.keyspaces.keys();
         tables.extend(dotted.map(|name| Candidate {
             text: format!("{}.", maybe_quote(name)),
@@ -281,19 +282,22 @@ impl Context<'_> {
     }
 
     fn types(&self) -> Vec<Candidate> {
-        let own = self.keyspace.and_then(|name| self.schema.keyspaces.get(name));
-        let mut types = own.map_or_else(Vec::new, |own| names(own.types.keys(), "type"));
-        types.extend(noted(TYPES, "type"));
+        let current = self.keyspace.and_then(|name| self.schema.keyspaces.get(name));
+        let mut types =
+            current.map_or_else(Vec::new, |current| names(current.types.keys(), "type"));
+        types.extend(with_note(TYPES, "type"));
         types
     }
 
-    /// The columns of the table that the statement names.
+    /// Returns the columns of the table that the statement refers to.
     fn columns(&self) -> &[Column] {
-        let opens = ["FROM", "INTO", "UPDATE", "COPY", "TABLE", "ON"];
-        let at = self.all.iter().position(|word| opens.contains(&word.upper.as_str()));
-        let Some(at) = at else { return &[] };
-        let name = |index: usize| self.all.get(at + index).map(|word| word.name.as_str());
-        let dotted = self.all.get(at + 2).is_some_and(|word| word.upper == ".");
+        let table_keywords = ["FROM", "INTO", "UPDATE", "COPY", "TABLE", "ON"];
+        let keyword_index =
+            self.all_words.iter().position(|word| table_keywords.contains(&word.upper.as_str()));
+        let Some(keyword_index) = keyword_index else { return &[] };
+        let name =
+            |index: usize| self.all_words.get(keyword_index + index).map(|word| word.name.as_str());
+        let dotted = self.all_words.get(keyword_index + 2).is_some_and(|word| word.upper == ".");
         let (keyspace, table) = if dotted { (name(1), name(3)) } else { (self.keyspace, name(1)) };
         table.and_then(|table| self.schema.columns(keyspace, table)).unwrap_or_default()
     }
@@ -306,8 +310,8 @@ impl Context<'_> {
         self.columns().iter().map(candidate).collect()
     }
 
-    /// Columns that the list in parentheses does not have yet.
-    fn unlisted(&self) -> Vec<Candidate> {
+    /// Returns the columns not yet in the parenthesized list.
+    fn unlisted_columns(&self) -> Vec<Candidate> {
         let open = self.words.iter().rposition(|word| word.upper == "(").unwrap_or(0);
         let listed = self.words.get(open..).unwrap_or_default();
         let mut columns = self.column_names();
@@ -316,13 +320,13 @@ impl Context<'_> {
     }
 
     fn has(&self, word: &str) -> bool {
-        self.words.iter().any(|known| known.upper == word)
+        self.words.iter().any(|existing| existing.upper == word)
     }
 
-    fn described(&self, last: &str) -> Vec<Candidate> {
+    fn describe_candidates(&self, last: &str) -> Vec<Candidate> {
         match last {
             "DESCRIBE" | "DESC" => {
-                let mut all = keywords(DESCRIBED);
+                let mut all = keywords(DESCRIBE_TARGETS);
                 all.extend(self.tables());
                 all
             }
@@ -333,11 +337,11 @@ impl Context<'_> {
         }
     }
 
-    fn copied(&self, last: &str) -> Vec<Candidate> {
+    fn copy_candidates(&self, last: &str) -> Vec<Candidate> {
         match last {
             "COPY" => self.tables(),
-            "(" | "," => self.unlisted(),
-            "WITH" | "AND" => noted(OPTION_NAMES, "option"),
+            "(" | "," => self.unlisted_columns(),
+            "WITH" | "AND" => with_note(OPTION_NAMES, "option"),
             "TO" | "FROM" => Vec::new(),
             _ if self.has("WITH") => keywords(["AND"]),
             _ if self.has("TO") || self.has("FROM") => keywords(["WITH"]),
@@ -346,13 +350,13 @@ impl Context<'_> {
         }
     }
 
-    fn defined(&self, last: &str, previous: Option<&str>) -> Vec<Candidate> {
+    fn ddl_candidates(&self, last: &str, previous: Option<&str>) -> Vec<Candidate> {
         let second = self.words.get(1).map(|word| word.upper.as_str());
         match (last, second) {
             ("CREATE" | "ALTER" | "DROP", _) if self.words.len() == 1 => {
                 let custom =
                     if last == "CREATE" { ["CUSTOM INDEX", "OR REPLACE"] } else { ["", ""] };
-                keywords(OBJECTS.into_iter().chain(custom).filter(|word| !word.is_empty()))
+                keywords(SCHEMA_OBJECTS.into_iter().chain(custom).filter(|word| !word.is_empty()))
             }
             ("MATERIALIZED", _) => keywords(["VIEW"]),
             ("KEYSPACE", _) if !self.has("CREATE") => self.keyspaces(),
@@ -362,10 +366,10 @@ impl Context<'_> {
                 keywords(["IF NOT EXISTS"])
             }
             ("WITH" | "AND", Some("KEYSPACE")) => {
-                noted(["durable_writes", "replication"], "option")
+                with_note(["durable_writes", "replication"], "option")
             }
             ("WITH" | "AND", _) => {
-                let mut options = noted(TableOptions::NAMES, "option");
+                let mut options = with_note(TableOptions::NAMES, "option");
                 options.extend(keywords(["CLUSTERING ORDER BY"]));
                 options
             }
@@ -375,14 +379,16 @@ impl Context<'_> {
             ("(" | ",", Some("INDEX")) => self.column_names(),
             (",", Some("TABLE")) => keywords(["PRIMARY KEY"]),
             ("<", _) => self.types(),
-            _ if self.open() && self.words.last().is_some_and(|word| word.is_name) => self.types(),
+            _ if self.in_parentheses() && self.words.last().is_some_and(|word| word.is_name) => {
+                self.types()
+            }
             _ => self.after_definition(second),
         }
     }
 
-    /// Whether a parenthesis is open.
-    fn open(&self) -> bool {
-        let count = |what: &str| self.words.iter().filter(|word| word.upper == what).count();
+    /// Returns whether a parenthesis is unclosed.
+    fn in_parentheses(&self) -> bool {
+        let count = |symbol: &str| self.words.iter().filter(|word| word.upper == symbol).count();
         count("(") > count(")")
     }
 
@@ -398,7 +404,7 @@ impl Context<'_> {
         }
     }
 
-    fn statement(&self, last: &str, previous: Option<&str>) -> Vec<Candidate> {
+    fn statement_candidates(&self, last: &str, previous: Option<&str>) -> Vec<Candidate> {
         let first = self.words.first().map_or("", |word| word.upper.as_str());
         match (first, last) {
             (_, "FROM" | "INTO" | "UPDATE" | "TRUNCATE" | "TABLE") => self.tables(),
@@ -410,13 +416,13 @@ impl Context<'_> {
             (_, "WHERE" | "AND" | "SET" | "BY" | "IF") => {
                 let mut all = self.column_names();
                 match last {
-                    "WHERE" | "AND" => all.extend(noted(["token("], "function")),
+                    "WHERE" | "AND" => all.extend(with_note(["token("], "function")),
                     "IF" => all.extend(keywords(["EXISTS", "NOT EXISTS"])),
                     _ => {}
                 }
                 all
             }
-            ("INSERT", "(" | ",") if !self.has("VALUES") => self.unlisted(),
+            ("INSERT", "(" | ",") if !self.has("VALUES") => self.unlisted_columns(),
             ("INSERT", ")") if !self.has("VALUES") => keywords(["VALUES ("]),
             ("INSERT", ")") => keywords(["IF NOT EXISTS", "USING TIMESTAMP", "USING TTL"]),
             ("SELECT", _) if !self.has("FROM") => {
@@ -426,7 +432,7 @@ impl Context<'_> {
                 } else {
                     all.extend(keywords(["AS", "FROM"]));
                 }
-                all.extend(noted(FUNCTIONS, "function"));
+                all.extend(with_note(FUNCTIONS, "function"));
                 all
             }
             ("LIST", "LIST") => keywords(["ALL PERMISSIONS", "ROLES", "USERS"]),
@@ -448,7 +454,7 @@ impl Context<'_> {
                 ];
                 if descending { keywords(order) } else { keywords(compare) }
             }
-            _ => self.following(first),
+            _ => self.clause_keywords(first),
         }
     }
 
@@ -456,7 +462,7 @@ impl Context<'_> {
         self.columns().iter().any(|column| column.name.eq_ignore_ascii_case(upper))
     }
 
-    fn following(&self, first: &str) -> Vec<Candidate> {
+    fn clause_keywords(&self, first: &str) -> Vec<Candidate> {
         match first {
             "SELECT" => keywords([
                 "WHERE",
@@ -521,48 +527,51 @@ mod tests {
         schema
     }
 
-    /// The candidates where `|` stands.
-    fn at(text: &str) -> Vec<String> {
+    /// Returns the candidates at the position marked by `|`.
+    fn candidates_at(text: &str) -> Vec<String> {
         let cursor = text.find('|').unwrap();
         let completion = complete(&text.replace('|', ""), cursor, &schema(), Some("app"));
         completion.candidates.into_iter().map(|candidate| candidate.text).collect()
     }
 
     #[test]
-    fn statements_and_commands_begin() {
-        assert_eq!(at("SEL|"), ["SELECT"]);
-        assert_eq!(at("sel|"), ["select"]);
-        assert_eq!(at("SELECT 1; cons|"), ["consistency"]);
-        assert_eq!(at("CONSISTENCY LOCAL_Q|"), ["LOCAL_QUORUM"]);
-        assert_eq!(at("EXPAND O|"), ["OFF", "ON"]);
-        assert_eq!(at("CREATE TA|"), ["TABLE"]);
+    fn completes_statement_and_command_keywords() {
+        assert_eq!(candidates_at("SEL|"), ["SELECT"]);
+        assert_eq!(candidates_at("sel|"), ["select"]);
+        assert_eq!(candidates_at("SELECT 1; cons|"), ["consistency"]);
+        assert_eq!(candidates_at("CONSISTENCY LOCAL_Q|"), ["LOCAL_QUORUM"]);
+        assert_eq!(candidates_at("EXPAND O|"), ["OFF", "ON"]);
+        assert_eq!(candidates_at("CREATE TA|"), ["TABLE"]);
     }
 
     #[test]
-    fn names_of_the_schema_come_where_names_belong() {
-        assert_eq!(at("SELECT * FROM us|"), ["users"]);
-        assert_eq!(at("SELECT * FROM app.|"), ["users", "address"]);
-        assert_eq!(at("USE s|"), ["system"]);
-        assert_eq!(at("SELECT na| FROM users"), ["name"]);
-        assert_eq!(at("SELECT * FROM users WHERE i|"), ["id"]);
-        assert_eq!(at("INSERT INTO users (id, |"), ["name", "\"Odd\""]);
-        assert_eq!(at("UPDATE users SET na|"), ["name"]);
-        assert_eq!(at("COPY users (i|"), ["id"]);
-        assert_eq!(at("DESC TABLE us|"), ["users"]);
-        assert_eq!(at("CREATE TABLE x (a addr|"), ["address"]);
-        assert_eq!(at("SELECT * FROM users WHERE id = 1 ORD|"), ["ORDER BY"]);
+    fn completes_schema_names() {
+        assert_eq!(candidates_at("SELECT * FROM us|"), ["users"]);
+        assert_eq!(candidates_at("SELECT * FROM app.|"), ["users", "address"]);
+        assert_eq!(candidates_at("USE s|"), ["system"]);
+        assert_eq!(candidates_at("SELECT na| FROM users"), ["name"]);
+        assert_eq!(candidates_at("SELECT * FROM users WHERE i|"), ["id"]);
+        assert_eq!(candidates_at("INSERT INTO users (id, |"), ["name", "\"Odd\""]);
+        assert_eq!(candidates_at("UPDATE users SET na|"), ["name"]);
+        assert_eq!(candidates_at("COPY users (i|"), ["id"]);
+        assert_eq!(candidates_at("DESC TABLE us|"), ["users"]);
+        assert_eq!(candidates_at("CREATE TABLE x (a addr|"), ["address"]);
+        assert_eq!(candidates_at("SELECT * FROM users WHERE id = 1 ORD|"), ["ORDER BY"]);
     }
 
     #[test]
-    fn options_come_after_with() {
-        assert_eq!(at("CREATE TABLE x (a int PRIMARY KEY) WITH gc_|"), ["gc_grace_seconds"]);
-        assert_eq!(at("CREATE KEYSPACE x WITH rep|"), ["replication"]);
-        assert_eq!(at("COPY users TO 'x' WITH HEAD|"), ["HEADER"]);
-        assert!(at("SELECT * FROM users WHERE name = 'SEL|").is_empty());
+    fn completes_options_after_with() {
+        assert_eq!(
+            candidates_at("CREATE TABLE x (a int PRIMARY KEY) WITH gc_|"),
+            ["gc_grace_seconds"]
+        );
+        assert_eq!(candidates_at("CREATE KEYSPACE x WITH rep|"), ["replication"]);
+        assert_eq!(candidates_at("COPY users TO 'x' WITH HEAD|"), ["HEADER"]);
+        assert!(candidates_at("SELECT * FROM users WHERE name = 'SEL|").is_empty());
     }
 
     #[test]
-    fn the_word_that_is_typed_is_replaced() {
+    fn replaces_the_partial_word() {
         let text = "SELECT 1; SELECT * FROM us";
         assert_eq!(complete(text, text.len(), &schema(), Some("app")).start, 24);
         let text = "INSERT INTO users (\"Od";

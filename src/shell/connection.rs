@@ -1,6 +1,6 @@
-//! One connection to a node: the handshake, then requests and their answers.
+//! A native protocol connection: handshake, requests and responses.
 //!
-//! The newest protocol version that both sides speak is used, with LZ4 if the node offers it.
+//! Negotiates the newest protocol version that both sides support, and LZ4 if the node offers it.
 
 use std::future::poll_fn;
 use std::io;
@@ -15,24 +15,24 @@ use cql_lite::wire::{
 use helenus_platform::net::{Network, Stream, write_all};
 use helenus_platform::runtime::Runtime;
 
-use super::failure::Failure;
-use super::wait::within;
+use super::error::ShellError;
+use super::wait::with_timeout;
 
-/// Most bytes that one read takes from the socket.
+/// Maximum size of one socket read.
 const READ_BYTES_MAX: usize = 256 << 10;
 
-/// How to introduce oneself to a node.
+/// Credentials and handshake settings.
 #[derive(Debug, Clone)]
-pub(super) struct Login {
-    /// The user; none to be asked for one only if the node wants it.
+pub(super) struct ConnectOptions {
+    /// The user name, used only if the node requires authentication.
     pub(super) username: Option<String>,
-    /// Its password.
+    /// The password.
     pub(super) password: Option<String>,
-    /// The one version to speak; none to try all, newest first.
+    /// The protocol version to use, or `None` to try each, newest first.
     pub(super) version: Option<ProtocolVersion>,
-    /// Whether to ask for LZ4.
+    /// Whether to request LZ4 compression.
     pub(super) compression: bool,
-    /// How long connecting and the handshake may take.
+    /// Timeout for connecting and the handshake.
     pub(super) timeout: Duration,
 }
 
@@ -52,57 +52,62 @@ impl std::fmt::Debug for Connection {
 }
 
 impl Connection {
-    /// Connects to `address` and logs in, within the time that `login` allows.
+    /// Connects to `address` and authenticates, within `login.timeout`.
     pub(super) async fn open(
         network: &dyn Network,
         runtime: &dyn Runtime,
         address: SocketAddr,
-        login: &Login,
-    ) -> Result<Self, Failure> {
-        let opened = within(runtime, login.timeout, Self::negotiate(network, address, login)).await;
-        opened.unwrap_or_else(|| {
+        login: &ConnectOptions,
+    ) -> Result<Self, ShellError> {
+        let result =
+            with_timeout(runtime, login.timeout, Self::negotiate(network, address, login)).await;
+        result.unwrap_or_else(|| {
             let seconds = login.timeout.as_secs_f32();
-            let hint = "--connect-timeout waits longer";
-            Err(Failure::lost(format!("no connection to {address} within {seconds} s; {hint}")))
+            let hint = "use --connect-timeout to increase the limit";
+            Err(ShellError::connection(format!(
+                "connecting to {address} timed out after {seconds} s; {hint}"
+            )))
         })
     }
 
     async fn negotiate(
         network: &dyn Network,
         address: SocketAddr,
-        login: &Login,
-    ) -> Result<Self, Failure> {
+        login: &ConnectOptions,
+    ) -> Result<Self, ShellError> {
         let all = ProtocolVersion::ALL;
         let versions: Vec<_> = login
             .version
             .map_or_else(|| all.iter().rev().copied().collect(), |version| vec![version]);
-        let mut refused = None;
+        let mut rejection = None;
         for version in versions {
             let stream = network.connect(address).await;
-            let stream = stream
-                .map_err(|error| Failure::lost(format!("cannot connect to {address}: {error}")))?;
-            match Self::greet(stream, version, login).await {
-                Err(Failure::Refused(body)) if body.kind == ErrorKind::Protocol => {
-                    refused = Some(Failure::Refused(body));
+            let stream = stream.map_err(|error| {
+                ShellError::connection(format!("cannot connect to {address}: {error}"))
+            })?;
+            match Self::handshake(stream, version, login).await {
+                Err(ShellError::Server(body)) if body.kind == ErrorKind::Protocol => {
+                    rejection = Some(ShellError::Server(body));
                 }
-                done => return done,
+                result => return result,
             }
         }
-        Err(refused.unwrap_or_else(|| Failure::lost("no protocol version to speak".to_owned())))
+        Err(rejection
+            .unwrap_or_else(|| ShellError::connection("no supported protocol version".to_owned())))
     }
 
-    /// Asks what the node supports, starts the connection and logs in.
-    async fn greet(
+    /// Performs the `OPTIONS`, `STARTUP` and authentication exchange.
+    async fn handshake(
         stream: Box<dyn Stream>,
         version: ProtocolVersion,
-        login: &Login,
-    ) -> Result<Self, Failure> {
+        login: &ConnectOptions,
+    ) -> Result<Self, ShellError> {
         let codec = ClientCodec::new(version, false);
         let mut connection =
             Self { stream, codec, out: BytesMut::new(), next_stream: 0, lz4: false };
-        let supported = connection.ask(&Request::Options, false).await?;
+        let supported = connection.call(&Request::Options, false).await?;
         let Response::Supported(options) = supported.response else {
-            return Err(Failure::unexpected(&supported.response));
+            return Err(ShellError::unexpected(&supported.response));
         };
         let offers = |name: &str, value: &str| {
             options.iter().any(|(key, values)| key == name && values.iter().any(|v| v == value))
@@ -112,71 +117,71 @@ impl Connection {
         let mut startup = connection.codec.startup_options();
         startup.push(("DRIVER_NAME", "helenus shell"));
         startup.push(("DRIVER_VERSION", env!("CARGO_PKG_VERSION")));
-        let answer = connection.ask(&Request::Startup(startup), false).await?;
-        match answer.response {
+        let reply = connection.call(&Request::Startup(startup), false).await?;
+        match reply.response {
             Response::Ready => Ok(connection),
             Response::Authenticate(_) => connection.authenticate(login).await,
-            other => Err(Failure::unexpected(&other)),
+            other => Err(ShellError::unexpected(&other)),
         }
     }
 
-    async fn authenticate(mut self, login: &Login) -> Result<Self, Failure> {
+    async fn authenticate(mut self, login: &ConnectOptions) -> Result<Self, ShellError> {
         let (Some(username), Some(password)) = (&login.username, &login.password) else {
-            return Err(Failure::LoginNeeded);
+            return Err(ShellError::AuthenticationRequired);
         };
-        // SASL PLAIN: no authorization id, the user, the password.
+        // SASL PLAIN: empty authorization id, user name, password.
         let token = format!("\0{username}\0{password}");
-        let answer = self.ask(&Request::AuthResponse(Some(token.as_bytes())), false).await?;
-        match answer.response {
+        let reply = self.call(&Request::AuthResponse(Some(token.as_bytes())), false).await?;
+        match reply.response {
             Response::AuthSuccess(_) => Ok(self),
-            other => Err(Failure::unexpected(&other)),
+            other => Err(ShellError::unexpected(&other)),
         }
     }
 
-    /// The version that is spoken.
+    /// Returns the negotiated protocol version.
     pub(super) fn version(&self) -> ProtocolVersion {
         self.codec.version()
     }
 
-    /// Whether what is sent is compressed.
+    /// Returns whether frames are compressed.
     pub(super) fn is_compressed(&self) -> bool {
         self.lz4
     }
 
-    /// Sends a request and waits for its answer; an answer that is an error is
-    /// [`Failure::Refused`].
-    pub(super) async fn ask(
+    /// Sends a request and waits for its response. An `ERROR` response becomes
+    /// [`ShellError::Server`].
+    pub(super) async fn call(
         &mut self,
         request: &Request<'_>,
         tracing: bool,
-    ) -> Result<ResponseBody, Failure> {
+    ) -> Result<ResponseBody, ShellError> {
         let stream = self.send(request, tracing).await?;
         loop {
-            let (answered, body) = self.receive().await?;
-            if answered != stream {
-                // An event; nothing else is under way.
+            let (response_stream, body) = self.receive().await?;
+            if response_stream != stream {
+                // A server event; no other request is in flight.
                 continue;
             }
             return match body.response {
-                Response::Error(error) => Err(Failure::Refused(error)),
+                Response::Error(error) => Err(ShellError::Server(error)),
                 _ => Ok(body),
             };
         }
     }
 
-    /// Sends a request and returns the stream that its answer will carry.
+    /// Sends a request and returns its stream id.
     pub(super) async fn send(
         &mut self,
         request: &Request<'_>,
         tracing: bool,
-    ) -> Result<i16, Failure> {
+    ) -> Result<i16, ShellError> {
         let stream = self.queue(request, tracing);
         self.flush().await?;
         Ok(stream)
     }
 
-    /// Appends a request to what the next [`Self::flush`] sends. Callers keep the number of
-    /// requests under way far below the 32768 streams that there are.
+    /// Buffers a request for the next [`Self::flush`] and returns its stream id. Callers must keep
+    /// the number of in-flight requests well below the 32768 stream ids.
     pub(super) fn queue(&mut self, request: &Request<'_>, tracing: bool) -> i16 {
         let stream = self.next_stream;
         self.next_stream = stream.checked_add(1).unwrap_or(0);
@@ -184,51 +189,53 @@ impl Connection {
         stream
     }
 
-    /// Bytes that wait to be sent.
+    /// Returns the number of buffered bytes.
     pub(super) fn queued_bytes(&self) -> usize {
         self.out.len()
     }
 
-    /// Sends what is queued.
-    pub(super) async fn flush(&mut self) -> Result<(), Failure> {
-        let sent = write_all(self.stream.as_mut(), &self.out).await;
+    /// Sends the buffered requests.
+    pub(super) async fn flush(&mut self) -> Result<(), ShellError> {
+        let result = write_all(self.stream.as_mut(), &self.out).await;
         self.out.clear();
-        sent.map_err(|error| lost(&error))
+        result.map_err(|error| connection_lost(&error))
     }
 
-    /// An answer that has come already, if there is one.
-    pub(super) fn received(&mut self) -> Result<Option<(i16, ResponseBody)>, Failure> {
-        self.codec.decode().map_err(|error| Failure::lost(format!("an answer is broken: {error}")))
+    /// Decodes a response from the input buffer, if a complete one has arrived.
+    pub(super) fn try_receive(&mut self) -> Result<Option<(i16, ResponseBody)>, ShellError> {
+        self.codec
+            .decode()
+            .map_err(|error| ShellError::connection(format!("malformed response: {error}")))
     }
 
-    /// The next answer, and its stream.
-    pub(super) async fn receive(&mut self) -> Result<(i16, ResponseBody), Failure> {
+    /// Waits for the next response and returns it with its stream id.
+    pub(super) async fn receive(&mut self) -> Result<(i16, ResponseBody), ShellError> {
         loop {
-            if let Some(answer) = self.received()? {
-                return Ok(answer);
+            if let Some(reply) = self.try_receive()? {
+                return Ok(reply);
             }
             let input = self.codec.input();
             if input.len() > RESPONSE_BYTES_MAX {
-                return Err(Failure::lost("an answer is too large".to_owned()));
+                return Err(ShellError::connection("response exceeds the size limit".to_owned()));
             }
             let stream = &mut self.stream;
             let read = poll_fn(|context| stream.poll_read(context, input, READ_BYTES_MAX)).await;
-            if read.map_err(|error| lost(&error))? == 0 {
-                return Err(lost(&io::ErrorKind::UnexpectedEof.into()));
+            if read.map_err(|error| connection_lost(&error))? == 0 {
+                return Err(connection_lost(&io::ErrorKind::UnexpectedEof.into()));
             }
         }
     }
 }
 
-fn lost(error: &io::Error) -> Failure {
-    Failure::lost(match error.kind() {
+fn connection_lost(error: &io::Error) -> ShellError {
+    ShellError::connection(match error.kind() {
         io::ErrorKind::UnexpectedEof => "the node closed the connection".to_owned(),
-        _ => format!("the connection broke: {error}"),
+        _ => format!("connection failed: {error}"),
     })
 }
 
-/// Whether an error says that the request was wrong, and not that the node failed.
-pub(super) fn is_wrong_request(error: &ErrorBody) -> bool {
+/// Returns whether `error` indicates an invalid request rather than a server failure.
+pub(super) fn is_client_error(error: &ErrorBody) -> bool {
     matches!(
         error.kind,
         ErrorKind::Syntax

@@ -1,97 +1,98 @@
-//! DESCRIBE: the node answers with rows; this prints them as cqlsh does.
+//! Formats the results of DESCRIBE statements as cqlsh does.
 
 use std::collections::BTreeMap;
 
 use cql_lite::types::frames::{list_elements, map_entries};
 use cql_lite::wire::{Query, Request, Response, ResultBody, Rows};
 
-use super::execute::plain;
-use super::failure::Failure;
+use super::error::ShellError;
+use super::execute::plain_text;
 use super::print::table::columnize;
 use super::session::Session;
 
-/// Sends a DESCRIBE statement and prints its answer.
-pub(super) fn describe(session: &mut Session, text: &str) -> Result<(), Failure> {
-    let mut rows = Described::default();
-    let mut state: Option<Vec<u8>> = None;
+/// Executes a DESCRIBE statement and prints the result.
+pub(super) fn describe(session: &mut Session, text: &str) -> Result<(), ShellError> {
+    let mut rows = DescribeResult::default();
+    let mut paging_state: Option<Vec<u8>> = None;
     loop {
-        let options = session.options(state.as_deref());
-        let body = session.ask(&Request::Query(Query { text, options }), false)?;
+        let options = session.options(paging_state.as_deref());
+        let body = session.call(&Request::Query(Query { text, options }), false)?;
         let Response::Result(ResultBody::Rows(page)) = body.response else {
-            return Err(Failure::unexpected(&body.response));
+            return Err(ShellError::unexpected(&body.response));
         };
         rows.add(&page);
-        state = page.metadata.paging_state;
-        if state.is_none() {
+        paging_state = page.metadata.paging_state;
+        if paging_state.is_none() {
             break;
         }
     }
     let columns = session.sink.columns();
-    let text = if rows.has("create_statement") {
-        rows.texts("create_statement").map(|statement| format!("\n{statement}\n")).collect()
-    } else if rows.has("cluster") {
-        rows.cluster()
-    } else if rows.texts("type").all(|kind| kind == "keyspace") {
-        let names: Vec<_> = rows.texts("name").collect();
+    let text = if rows.has_column("create_statement") {
+        rows.column_values("create_statement").map(|statement| format!("\n{statement}\n")).collect()
+    } else if rows.has_column("cluster") {
+        rows.format_cluster()
+    } else if rows.column_values("type").all(|kind| kind == "keyspace") {
+        let names: Vec<_> = rows.column_values("name").collect();
         format!("\n{}\n", columnize(&names, columns))
     } else {
-        rows.lists(session.keyspace.as_deref(), columns)
+        rows.format_by_keyspace(session.keyspace.as_deref(), columns)
     };
-    session.sink.answer(&text)
+    session.sink.write_result(&text)
 }
 
-/// A line for each range, in the order of the ring: its last token and its replicas. None if that is
-/// no map of lists.
+/// Formats one line per range in ring order: its end token and its replicas. Returns `None` if
+/// `map` is not a serialized map of lists.
 fn range_lines(map: &[u8]) -> Option<String> {
     let mut ranges = map_entries(map).ok()?;
     ranges.sort_by_cached_key(|(token, _)| String::from_utf8_lossy(token).parse::<i128>().ok());
     let line = |(token, replicas)| {
-        let replicas = list_elements(replicas).ok()?.map(|one| one.map(String::from_utf8_lossy));
+        let replicas =
+            list_elements(replicas).ok()?.map(|replica| replica.map(String::from_utf8_lossy));
         let replicas = replicas.collect::<Result<Vec<_>, _>>().ok()?.join(", ");
         Some(format!(" {:>39}  [{replicas}]\n", String::from_utf8_lossy(token)))
     };
     ranges.into_iter().map(line).collect()
 }
 
-/// The rows of all pages, by the names of the columns.
+/// The rows of all result pages as text, with their column names.
 #[derive(Default)]
-struct Described {
+struct DescribeResult {
     names: Vec<String>,
     rows: Vec<Vec<String>>,
 }
 
-impl Described {
+impl DescribeResult {
     fn add(&mut self, page: &Rows) {
         let columns = page.metadata.columns.as_deref().unwrap_or_default();
         self.names = columns.iter().map(|column| column.name.clone()).collect();
         for row in page.iter() {
-            let texts = columns.iter().zip(row).map(|(column, bytes)| {
+            let column_values = columns.iter().zip(row).map(|(column, bytes)| {
                 let ranges = bytes.filter(|_| column.name == "range_ownership");
-                ranges.and_then(range_lines).unwrap_or_else(|| plain(&column.ty, bytes))
+                ranges.and_then(range_lines).unwrap_or_else(|| plain_text(&column.ty, bytes))
             });
-            self.rows.push(texts.collect());
+            self.rows.push(column_values.collect());
         }
     }
 
-    fn has(&self, column: &str) -> bool {
+    fn has_column(&self, column: &str) -> bool {
         self.names.iter().any(|name| name == column)
     }
 
-    fn texts(&self, column: &str) -> impl Iterator<Item = String> {
+    fn column_values(&self, column: &str) -> impl Iterator<Item = String> {
         let index = self.names.iter().position(|name| name == column).unwrap_or(usize::MAX);
         self.rows.iter().map(move |row| row.get(index).cloned().unwrap_or_default())
     }
 
-    fn cluster(&self) -> String {
+    fn format_cluster(&self) -> String {
         let mut out = String::new();
-        let first = |column| self.texts(column).next().unwrap_or_default();
+        let first = |column| self.column_values(column).next().unwrap_or_default();
         out.push_str(&format!("\nCluster: {}\n", first("cluster")));
         out.push_str(&format!(
             "Partitioner: {}\nSnitch: {}\n",
             first("partitioner"),
             first("snitch")
         ));
-        if self.has("range_ownership") {
+        if self.has_column("range_ownership") {
             out.push_str("\nRange ownership:\n");
             out.push_str(&first("range_ownership"));
         }
@@ -99,10 +100,10 @@ impl Described {
         out
     }
 
-    /// Names of tables, types and so on, under the names of their keyspaces.
-    fn lists(&self, keyspace: Option<&str>, columns: usize) -> String {
+    /// Lists object names grouped by keyspace.
+    fn format_by_keyspace(&self, keyspace: Option<&str>, columns: usize) -> String {
         let mut lists: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        for (owner, name) in self.texts("keyspace_name").zip(self.texts("name")) {
+        for (owner, name) in self.column_values("keyspace_name").zip(self.column_values("name")) {
             lists.entry(owner).or_default().push(name);
         }
         let mut out = String::new();

@@ -1,4 +1,4 @@
-//! The line editor: statements over several lines, completion, colours while typing, history.
+//! The line editor: multi-line input, completion, syntax highlighting and history.
 
 use std::borrow::Cow;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -18,12 +18,12 @@ use super::script::split;
 
 const MENU: &str = "completion";
 
-/// What completion knows: the schema and the keyspace in use.
+/// The schema and current keyspace, shared with the completer.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Names(Arc<Mutex<(Arc<Schema>, Option<String>)>>);
+pub(super) struct CompletionState(Arc<Mutex<(Arc<Schema>, Option<String>)>>);
 
-impl Names {
-    /// From now on completion knows this.
+impl CompletionState {
+    /// Replaces the schema and keyspace used for completion.
     pub(super) fn set(&self, schema: Arc<Schema>, keyspace: Option<String>) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = (schema, keyspace);
     }
@@ -33,8 +33,8 @@ impl Names {
     }
 }
 
-/// An editor that completes what `names` knows.
-pub(super) fn editor(names: Names, colors: bool) -> Reedline {
+/// Builds a line editor that completes names from `state`.
+pub(super) fn editor(state: CompletionState, colors: bool) -> Reedline {
     let mut keys = default_emacs_keybindings();
     keys.add_binding(
         KeyModifiers::NONE,
@@ -53,30 +53,30 @@ pub(super) fn editor(names: Names, colors: bool) -> Reedline {
     let menu = ColumnarMenu::default().with_name(MENU).with_columns(4);
     let editor = Reedline::create()
         .with_ansi_colors(colors)
-        .with_completer(Box::new(CqlCompleter(names)))
+        .with_completer(Box::new(CqlCompleter(state)))
         .with_quick_completions(true)
         .with_partial_completions(true)
         .with_menu(ReedlineMenu::EngineCompleter(Box::new(menu)))
         .with_edit_mode(Box::new(Emacs::new(keys)))
-        .with_validator(Box::new(Whole))
+        .with_validator(Box::new(StatementValidator))
         .use_bracketed_paste(true);
     let editor = if colors { editor.with_highlighter(Box::new(CqlHighlighter)) } else { editor };
     match history::open() {
-        Some(kept) => editor.with_history(Box::new(kept)),
+        Some(history) => editor.with_history(Box::new(history)),
         None => editor,
     }
 }
 
-struct CqlCompleter(Names);
+struct CqlCompleter(CompletionState);
 
 impl Completer for CqlCompleter {
     fn complete(&mut self, line: &str, position: usize) -> CompletionResult {
         let (schema, keyspace) = self.0.get();
         let completion = complete(line, position, &schema, keyspace.as_deref());
         let suggestions = completion.candidates.into_iter().map(|candidate| {
-            let goes_on = candidate.text.ends_with(['.', '(', '{']);
+            let is_prefix = candidate.text.ends_with(['.', '(', '{']);
             Suggestion {
-                append_whitespace: !goes_on,
+                append_whitespace: !is_prefix,
                 span: Span { start: completion.start.min(position), end: position },
                 value: candidate.text,
                 ..Suggestion::default()
@@ -86,10 +86,10 @@ impl Completer for CqlCompleter {
     }
 }
 
-/// Enter sends what is whole, and begins a new line in what is not.
-struct Whole;
+/// Makes Enter submit complete statements and insert a newline otherwise.
+struct StatementValidator;
 
-impl Validator for Whole {
+impl Validator for StatementValidator {
     fn validate(&self, line: &str) -> ValidationResult {
         if split(line).rest.is_some() {
             ValidationResult::Incomplete
@@ -106,7 +106,7 @@ impl Highlighter for CqlHighlighter {
         let plain = Color::Default.normal();
         let mut styled = StyledText::new();
         let mut lexer = Lexer::new(line);
-        let mut at = 0;
+        let mut offset = 0;
         while let Ok(token) = lexer.next_token() {
             let style = match token.kind {
                 TokenKind::End => break,
@@ -124,23 +124,23 @@ impl Highlighter for CqlHighlighter {
                 | TokenKind::Hex => Color::Green.normal(),
                 _ => plain,
             };
-            styled.push((plain, line.get(at..token.start).unwrap_or_default().to_owned()));
+            styled.push((plain, line.get(offset..token.start).unwrap_or_default().to_owned()));
             styled.push((style, token.source(line).to_owned()));
-            at = token.end;
+            offset = token.end;
         }
-        styled.push((plain, line.get(at..).unwrap_or_default().to_owned()));
+        styled.push((plain, line.get(offset..).unwrap_or_default().to_owned()));
         styled
     }
 }
 
-/// `user@helenus:keyspace> `
+/// The prompt: `user@helenus:keyspace> `.
 #[derive(Debug)]
 pub(super) struct ShellPrompt {
     text: String,
 }
 
 impl ShellPrompt {
-    /// The prompt of a user in a keyspace.
+    /// Creates the prompt for a user and keyspace.
     pub(super) fn new(user: Option<&str>, keyspace: Option<&str>) -> Self {
         let user = user.map_or_else(String::new, |user| format!("{user}@"));
         let keyspace = keyspace.map_or_else(String::new, |keyspace| format!(":{keyspace}"));

@@ -1,4 +1,4 @@
-//! Executing a statement, and printing its answer page by page.
+//! Executes a statement and prints its result page by page.
 
 use std::sync::Arc;
 
@@ -7,41 +7,41 @@ use cql_lite::types::{CqlType, ValueError};
 use cql_lite::wire::{ColumnSpec, Query, Request, Response, ResultBody, Rows};
 
 use super::copy::csv;
-use super::failure::Failure;
-use super::print::paint::{Paint, painted};
+use super::error::ShellError;
+use super::print::color::{Highlight, colored};
 use super::print::table::Page;
 use super::print::value::ValueStyle;
 use super::schema::{ColumnKind, Schema};
-use super::session::{Format, Session};
+use super::session::{OutputFormat, Session};
 use super::sink;
 use super::trace;
 
-/// Sends a statement to the node and prints what it answers.
-pub(super) fn execute(session: &mut Session, text: &str) -> Result<(), Failure> {
-    let began = session.now();
-    let mut state: Option<Vec<u8>> = None;
+/// Executes a CQL statement and prints the result.
+pub(super) fn execute(session: &mut Session, text: &str) -> Result<(), ShellError> {
+    let start = session.now();
+    let mut paging_state: Option<Vec<u8>> = None;
     let mut printed = 0;
-    let mut printer: Option<Printer> = None;
+    let mut printer: Option<ResultPrinter> = None;
     let mut warnings: Vec<String> = Vec::new();
     let mut traces = Vec::new();
     loop {
-        let options = session.options(state.as_deref());
+        let options = session.options(paging_state.as_deref());
         let tracing = session.settings.tracing;
-        let body = session.ask(&Request::Query(Query { text, options }), tracing)?;
+        let body = session.call(&Request::Query(Query { text, options }), tracing)?;
         match body.response {
             Response::Result(ResultBody::Rows(rows)) => {
                 let first = printer.is_none();
-                let printer = printer.get_or_insert_with(|| Printer::new(session, &rows));
-                printer.page(session, &rows, first, printed)?;
+                let printer = printer.get_or_insert_with(|| ResultPrinter::new(session, &rows));
+                printer.print_page(session, &rows, first, printed)?;
                 printed += rows.len();
-                state = rows.metadata.paging_state;
+                paging_state = rows.metadata.paging_state;
             }
             Response::Result(ResultBody::SetKeyspace(keyspace)) => {
                 session.keyspace = Some(keyspace);
             }
-            Response::Result(ResultBody::SchemaChange(_)) => session.forget_schema(),
+            Response::Result(ResultBody::SchemaChange(_)) => session.invalidate_schema(),
             Response::Result(ResultBody::Void) => {}
-            other => return Err(Failure::unexpected(&other)),
+            other => return Err(ShellError::unexpected(&other)),
         }
         for warning in body.warnings {
             if !warnings.contains(&warning) {
@@ -49,34 +49,37 @@ pub(super) fn execute(session: &mut Session, text: &str) -> Result<(), Failure> 
             }
         }
         traces.extend(body.tracing_id);
-        if state.is_none() {
+        if paging_state.is_none() {
             break;
         }
-        let waits = session.settings.interactive && session.sink.is_screen();
-        if waits && !sink::more()? {
+        let should_prompt = session.settings.interactive && session.sink.is_terminal();
+        if should_prompt && !sink::prompt_more()? {
             break;
         }
     }
     if let Some(printer) = printer {
-        printer.end(session, printed)?;
+        printer.print_footer(session, printed)?;
     }
-    warn(session, &warnings)?;
+    print_warnings(session, &warnings)?;
     for id in traces {
         trace::print_session(session, &id)?;
     }
-    time(session, began)
+    print_timing(session, start)
 }
 
-/// Prints how long a statement took, if that is asked for.
-pub(super) fn time(session: &mut Session, began: std::time::Duration) -> Result<(), Failure> {
+/// Prints the elapsed time if TIMING is on.
+pub(super) fn print_timing(
+    session: &mut Session,
+    start: std::time::Duration,
+) -> Result<(), ShellError> {
     if session.settings.timing {
-        let millis = (session.now() - began).as_secs_f64() * 1_000.0;
-        session.sink.answer(&format!("\nTime: {millis:.3} ms\n"))?;
+        let millis = (session.now() - start).as_secs_f64() * 1_000.0;
+        session.sink.write_result(&format!("\nTime: {millis:.3} ms\n"))?;
     }
     Ok(())
 }
 
-fn warn(session: &mut Session, warnings: &[String]) -> Result<(), Failure> {
+fn print_warnings(session: &mut Session, warnings: &[String]) -> Result<(), ShellError> {
     if warnings.is_empty() {
         return Ok(());
     }
@@ -85,72 +88,73 @@ fn warn(session: &mut Session, warnings: &[String]) -> Result<(), Failure> {
         text.push_str(warning);
         text.push_str("\n\n");
     }
-    if session.settings.format == Format::Table {
-        session.sink.answer(&text)
+    if session.settings.format == OutputFormat::Table {
+        session.sink.write_result(&text)
     } else {
-        // What reads JSON or CSV does not expect it between the rows.
+        // Keep warnings out of machine-readable output.
         eprint!("{text}");
         Ok(())
     }
 }
 
-/// Prints the pages of one answer.
-struct Printer {
+/// Prints the pages of one result.
+struct ResultPrinter {
     columns: Vec<ColumnSpec>,
     names: Vec<String>,
     style: ValueStyle,
 }
 
-impl Printer {
+impl ResultPrinter {
     fn new(session: &mut Session, rows: &Rows) -> Self {
         let columns = rows.metadata.columns.clone().unwrap_or_default();
-        let visible = session.sink.is_screen() || session.settings.force_colors;
+        let visible = session.sink.is_terminal() || session.settings.force_colors;
         let colors = session.settings.colors && visible;
-        // Without the schema the names have one colour only: no reason not to print the rows.
+        // The schema only selects header colors, so a failure to load it is ignored.
         let schema = if colors { session.schema().ok() } else { None };
-        let names = columns.iter().map(|column| name(column, colors, schema.as_ref())).collect();
-        Printer { columns, names, style: ValueStyle::table(colors) }
+        let names =
+            columns.iter().map(|column| column_header(column, colors, schema.as_ref())).collect();
+        ResultPrinter { columns, names, style: ValueStyle::table(colors) }
     }
 
-    fn page(
+    fn print_page(
         &self,
         session: &mut Session,
         rows: &Rows,
         first: bool,
-        before: usize,
-    ) -> Result<(), Failure> {
+        row_offset: usize,
+    ) -> Result<(), ShellError> {
         match session.settings.format {
-            Format::Table => self.table(session, rows, first, before),
-            Format::Json => {
+            OutputFormat::Table => self.print_table(session, rows, first, row_offset),
+            OutputFormat::Json => {
                 let mut text = String::new();
                 for row in rows.iter() {
                     json_line(&mut text, &self.columns, &row, json::to_json)?;
                 }
-                session.sink.answer(&text)
+                session.sink.write_result(&text)
             }
-            Format::Csv => {
+            OutputFormat::Csv => {
                 let mut text = String::new();
                 if first {
                     let names = self.columns.iter().map(|column| column.name.as_str());
-                    csv::write_names(&mut text, names);
+                    csv::write_header(&mut text, names);
                 }
                 let style = ValueStyle::file();
                 for row in rows.iter() {
                     let types = self.columns.iter().map(|column| &column.ty);
                     csv::Dialect::default().write_row(&mut text, types.zip(row), &style);
                 }
-                session.sink.answer(&text)
+                session.sink.write_result(&text)
             }
         }
     }
 
-    fn table(
+    fn print_table(
         &self,
         session: &mut Session,
         rows: &Rows,
         first: bool,
-        before: usize,
-    ) -> Result<(), Failure> {
+        row_offset: usize,
+    ) -> Result<(), ShellError> {
         if rows.is_empty() && !first {
             return Ok(());
         }
@@ -168,43 +172,44 @@ impl Printer {
         };
         let mut text = if first { "\n".to_owned() } else { String::new() };
         if session.settings.expand && !rows.is_empty() {
-            text.push_str(&page.expanded(before));
+            text.push_str(&page.expanded(row_offset));
         } else {
-            text.push_str(&page.table(first || session.sink.is_screen()));
+            text.push_str(&page.table(first || session.sink.is_terminal()));
         }
-        session.sink.answer(&text)
+        session.sink.write_result(&text)
     }
 
-    fn end(&self, session: &mut Session, printed: usize) -> Result<(), Failure> {
+    fn print_footer(&self, session: &mut Session, printed: usize) -> Result<(), ShellError> {
         match session.settings.format {
-            Format::Table => {
+            OutputFormat::Table => {
                 let gap = if session.settings.expand && printed > 0 { "" } else { "\n" };
-                session.sink.answer(&format!("{gap}({printed} rows)\n"))
+                session.sink.write_result(&format!("{gap}({printed} rows)\n"))
             }
-            Format::Json | Format::Csv => Ok(()),
+            OutputFormat::Json | OutputFormat::Csv => Ok(()),
         }
     }
 }
 
-fn name(column: &ColumnSpec, colors: bool, schema: Option<&Arc<Schema>>) -> String {
+fn column_header(column: &ColumnSpec, colors: bool, schema: Option<&Arc<Schema>>) -> String {
     let columns = schema.and_then(|schema| schema.columns(Some(&column.keyspace), &column.table));
-    let known = columns.unwrap_or_default().iter().find(|known| known.name == column.name);
-    let with = match known.map(|column| column.kind) {
-        Some(ColumnKind::PartitionKey) => Paint::PartitionKey,
-        Some(ColumnKind::Clustering) => Paint::Clustering,
-        Some(ColumnKind::Static) => Paint::Static,
-        Some(ColumnKind::Regular) | None => Paint::Column,
+    let schema_column =
+        columns.unwrap_or_default().iter().find(|schema_column| schema_column.name == column.name);
+    let color = match schema_column.map(|column| column.kind) {
+        Some(ColumnKind::PartitionKey) => Highlight::PartitionKey,
+        Some(ColumnKind::Clustering) => Highlight::Clustering,
+        Some(ColumnKind::Static) => Highlight::Static,
+        Some(ColumnKind::Regular) | None => Highlight::Column,
     };
-    painted(colors, with, &column.name)
+    colored(colors, color, &column.name)
 }
 
-/// Appends a row as a JSON object on a line of its own; `print` makes JSON of each value.
+/// Appends a row as one line of JSON, using `print` to encode each value.
 pub(super) fn json_line(
     out: &mut String,
     columns: &[ColumnSpec],
     row: &[Option<&[u8]>],
     print: fn(&CqlType, Option<&[u8]>) -> Result<String, ValueError>,
-) -> Result<(), Failure> {
+) -> Result<(), ShellError> {
     out.push('{');
     for (index, (column, bytes)) in columns.iter().zip(row).enumerate() {
         if index > 0 {
@@ -213,7 +218,10 @@ pub(super) fn json_line(
         out.push_str(&json::quote(&column.name));
         out.push_str(": ");
         let printed = print(&column.ty, *bytes).map_err(|error| {
-            Failure::Failed(format!("a value of type {}: {}", column.ty, error.message))
+            ShellError::Other(format!(
+                "failed to encode a value of type {} as JSON: {}",
+                column.ty, error.message
+            ))
         })?;
         out.push_str(&printed);
     }
@@ -221,7 +229,7 @@ pub(super) fn json_line(
     Ok(())
 }
 
-/// The text of a value, without quotes.
-pub(super) fn plain(ty: &CqlType, bytes: Option<&[u8]>) -> String {
+/// Formats a value as unquoted text.
+pub(super) fn plain_text(ty: &CqlType, bytes: Option<&[u8]>) -> String {
     bytes.and_then(|bytes| cast_text(ty, bytes).ok()).unwrap_or_default()
 }

@@ -1,40 +1,41 @@
-//! HELP: the syntax of every statement and command, from `help.txt`.
+//! The HELP command, backed by `help.txt`.
 
-/// `== TOPIC` lines with their texts.
+/// Help topics, each introduced by a `== TOPIC` line.
 const TEXT: &str = include_str!("help.txt");
 
-/// The topics, in order.
+/// Returns the topic names in file order.
 pub(super) fn topics() -> impl Iterator<Item = &'static str> {
     TEXT.lines().filter_map(|line| line.strip_prefix("== "))
 }
 
-/// The text of a topic.
+/// Returns the text of a topic.
 fn topic(name: &str) -> Option<&'static str> {
-    let head = topics().find(|topic| topic.eq_ignore_ascii_case(name))?;
-    let start = TEXT.find(&format!("== {head}\n"))? + head.len() + 4;
+    let heading = topics().find(|topic| topic.eq_ignore_ascii_case(name))?;
+    let start = TEXT.find(&format!("== {heading}\n"))? + heading.len() + 4;
     let rest = TEXT.get(start..)?;
     Some(rest.get(..rest.find("\n== ").unwrap_or(rest.len()))?.trim_end())
 }
 
-/// What HELP answers for these topics.
-pub(super) fn text(asked: &[String]) -> String {
-    if asked.is_empty() {
+/// Returns the help text for the requested topics, or the introduction if there are none.
+pub(super) fn text(requested: &[String]) -> String {
+    if requested.is_empty() {
         return format!("\n{}\n", topic("INTRODUCTION").unwrap_or_default());
     }
-    // Topics of several words may be written with or without underscores between them.
-    let whole = asked.join("_");
-    if let Some(text) = topic(&whole) {
+    // Multi-word topics may be written with spaces or underscores.
+    let joined = requested.join("_");
+    if let Some(text) = topic(&joined) {
         return format!("\n{text}\n\n");
     }
     let mut out = String::new();
-    for name in asked {
+    for name in requested {
         match topic(name) {
             Some(text) => out.push_str(&format!("\n{text}\n\n")),
             None => {
-                let near = helenus_common::suggest::nearest(name, topics());
-                let near = near.map_or(String::new(), |near| format!(" Did you mean {near}?"));
+                let suggestion = helenus_common::suggest::nearest(name, topics());
+                let suggestion = suggestion
+                    .map_or(String::new(), |suggestion| format!(" Did you mean {suggestion}?"));
                 out.push_str(&format!(
-                    "There is no help on '{name}'.{near} HELP lists the topics.\n"
+                    "No help on '{name}'.{suggestion} Use HELP to list the topics.\n"
                 ));
             }
         }
@@ -47,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_listed_topic_has_a_text() {
+    fn introduction_lists_every_topic() {
         let introduction = topic("INTRODUCTION").unwrap();
         let listed: Vec<_> = introduction
             .split_whitespace()
@@ -66,10 +67,10 @@ mod tests {
     }
 
     #[test]
-    fn topics_are_found_and_near_ones_named() {
-        let asked = |text: &str| super::text(&[text.to_owned()]);
-        assert!(asked("select").contains("SELECT"));
+    fn finds_topics_and_suggests_close_matches() {
+        let help_for = |text: &str| super::text(&[text.to_owned()]);
+        assert!(help_for("select").contains("SELECT"));
         assert!(text(&["create".to_owned(), "table".to_owned()]).contains("PRIMARY KEY"));
-        assert!(asked("selct").contains("Did you mean SELECT?"));
+        assert!(help_for("selct").contains("Did you mean SELECT?"));
     }
 }

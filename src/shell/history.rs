@@ -1,5 +1,8 @@
-//! What was typed, kept from session to session. Statements with passwords are not kept.
-#![expect(clippy::disallowed_methods, reason = "a file of the user's, not of the database")]
+//! Persistent command history. Statements that contain passwords are not saved.
+#![expect(
+    clippy::disallowed_methods,
+    reason = "accesses the user's history file, not database files"
+)]
 
 use std::path::PathBuf;
 
@@ -8,37 +11,37 @@ use reedline::{
     SearchDirection, SearchQuery,
 };
 
-/// Statements that are kept.
+/// Maximum number of history entries.
 pub(super) const STATEMENTS_MAX: usize = 10_000;
 
-/// Where statements are kept: `helenus/history` in the directory of XDG for state.
+/// Returns the history file's path: `helenus/history` in the XDG state directory.
 pub(super) fn path() -> Option<PathBuf> {
-    let named =
+    let env_path =
         |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    let state = named("XDG_STATE_HOME").filter(|path| path.is_absolute());
-    let state = state.or_else(|| named("HOME").map(|home| home.join(".local").join("state")))?;
+    let state = env_path("XDG_STATE_HOME").filter(|path| path.is_absolute());
+    let state = state.or_else(|| env_path("HOME").map(|home| home.join(".local").join("state")))?;
     Some(state.join("helenus").join("history"))
 }
 
-/// The history; without a file if there can be none.
-pub(super) fn open() -> Option<Safe> {
+/// Opens the history file. Returns `None` if it cannot be created.
+pub(super) fn open() -> Option<FilteredHistory> {
     let path = path()?;
     std::fs::create_dir_all(path.parent()?).ok()?;
     let file = FileBackedHistory::with_file(STATEMENTS_MAX, path.clone()).ok()?;
-    restrict(&path);
-    Some(Safe(file))
+    restrict_permissions(&path);
+    Some(FilteredHistory(file))
 }
 
-/// Statements may hold what is nobody else's business.
-fn restrict(path: &std::path::Path) {
+/// Makes the file readable only by its owner, because statements may contain sensitive data.
+fn restrict_permissions(path: &std::path::Path) {
     use std::os::unix::fs::PermissionsExt;
-    // A file system without permissions is no reason to have no history.
+    // Best effort: the file system may not support permissions.
     drop(std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600)));
 }
 
-/// The last `count` statements, numbered.
-pub(super) fn shown(count: usize) -> String {
-    let Some(history) = open() else { return "There is no history.\n".to_owned() };
+/// Returns the last `count` statements, numbered.
+pub(super) fn format_recent(count: usize) -> String {
+    let Some(history) = open() else { return "No history is available.\n".to_owned() };
     let query = SearchQuery::everything(SearchDirection::Backward, None);
     let mut items = history.0.search(query).unwrap_or_default();
     let total = items.len();
@@ -56,11 +59,11 @@ fn is_secret(statement: &str) -> bool {
     upper.contains("PASSWORD") || upper.trim_start().starts_with("LOGIN")
 }
 
-/// A history that forgets secrets at once.
+/// A history that does not save statements containing secrets.
 #[derive(Debug)]
-pub(super) struct Safe(FileBackedHistory);
+pub(super) struct FilteredHistory(FileBackedHistory);
 
-impl History for Safe {
+impl History for FilteredHistory {
     fn save(&mut self, item: HistoryItem) -> Result<HistoryItem> {
         if is_secret(&item.command_line) { Ok(item) } else { self.0.save(item) }
     }
@@ -107,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_are_not_kept() {
+    fn detects_statements_with_secrets() {
         assert!(is_secret("CREATE ROLE a WITH password = 'x'"));
         assert!(is_secret(" login bob secret"));
         assert!(!is_secret("SELECT * FROM logins"));

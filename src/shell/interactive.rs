@@ -1,41 +1,43 @@
-//! The shell at a terminal: a prompt, a statement, an answer, and again.
+//! The interactive read-eval-print loop.
 
 use reedline::{Reedline, Signal};
 
 use super::batch::run_text;
 use super::commands;
-use super::editor::{Names, ShellPrompt, editor};
-use super::failure::Failure;
+use super::editor::{CompletionState, ShellPrompt, editor};
+use super::error::ShellError;
 use super::session::Session;
 use super::sink::Sink;
 
-/// Talks with the user until EXIT or Ctrl-D.
-pub(super) fn talk(session: &mut Session) -> Result<(), Failure> {
+/// Runs the prompt loop until EXIT or Ctrl-D.
+pub(super) fn run(session: &mut Session) -> Result<(), ShellError> {
     let banner = format!("{}{}\n", commands::host(session)?, commands::version(session)?);
-    Sink::say(&format!("{banner}Use HELP for help.\n"))?;
-    let names = Names::default();
-    let mut editor = editor(names.clone(), session.settings.colors);
+    Sink::print(&format!("{banner}Use HELP for help.\n"))?;
+    let completion_state = CompletionState::default();
+    let mut editor = editor(completion_state.clone(), session.settings.colors);
     loop {
-        // A node that does not tell its schema can still be talked to.
+        // The schema is needed only for completion, so a failure to load it is ignored.
         if let Ok(schema) = session.schema() {
-            names.set(schema, session.keyspace.clone());
+            completion_state.set(schema, session.keyspace.clone());
         }
-        let prompt =
-            ShellPrompt::new(session.login.username.as_deref(), session.keyspace.as_deref());
-        match read(&mut editor, &prompt)? {
-            Signal::Success(text) if run_text(session, &text).ended => return Ok(()),
+        let prompt = ShellPrompt::new(
+            session.connect_options.username.as_deref(),
+            session.keyspace.as_deref(),
+        );
+        match read_input(&mut editor, &prompt)? {
+            Signal::Success(text) if run_text(session, &text).should_exit => return Ok(()),
             Signal::CtrlD => return Ok(()),
             _ => {}
         }
     }
 }
 
-fn read(editor: &mut Reedline, prompt: &ShellPrompt) -> Result<Signal, Failure> {
-    let read = editor.read_line(prompt);
+fn read_input(editor: &mut Reedline, prompt: &ShellPrompt) -> Result<Signal, ShellError> {
+    let result = editor.read_line(prompt);
     if let Some(error) = editor.take_history_save_error() {
-        eprintln!("the history is not kept: {error}");
+        eprintln!("failed to save history: {error}");
     }
-    // So that another shell sees it, and nothing is lost if this one is killed.
+    // Sync after every statement, so that other shells see it and it survives a kill.
     drop(editor.sync_history());
-    read.map_err(|error| Failure::Failed(format!("reading the terminal: {error}")))
+    result.map_err(|error| ShellError::Other(format!("failed to read from the terminal: {error}")))
 }

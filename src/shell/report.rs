@@ -1,26 +1,26 @@
-//! Telling what went wrong: the message, the place in the statement, and the nearest name.
+//! Error reports: the message, its location in the statement and a "did you mean" suggestion.
 
 use cql_lite::lexer::{Keyword, Lexer, TokenKind};
 use cql_lite::parser::parse;
 use cql_lite::wire::{ErrorBody, ErrorKind};
 
-use super::failure::Failure;
-use super::hints::FUNCTIONS;
-use super::print::paint::{Paint, painted, width};
+use super::builtins::FUNCTIONS;
+use super::error::ShellError;
+use super::print::color::{Highlight, colored, width};
 use super::schema::Schema;
 use helenus_common::suggest::nearest;
 use helenus_schema::TableOptions;
 
-/// A part of a statement, in bytes.
+/// A byte range in a statement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Span {
     start: usize,
     end: usize,
 }
 
-/// What the node complains of: a name that it does not know, or a constant of the wrong type.
+/// The subject of an error message: an unknown name, or a constant of the wrong type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Named {
+enum NameKind {
     Column,
     Table,
     Keyspace,
@@ -30,71 +30,81 @@ enum Named {
     Constant,
 }
 
-/// What DESCRIBE takes beside names.
-const DESCRIBED: [&str; 7] =
+/// The keywords that DESCRIBE accepts in place of a name.
+const DESCRIBE_KEYWORDS: [&str; 7] =
     ["AGGREGATES", "CLUSTER", "FUNCTIONS", "KEYSPACES", "SCHEMA", "TABLES", "TYPES"];
 
-/// The node's sentences about names, around the name.
-const SENTENCES: [(&str, &str, Named); 17] = [
-    ("Undefined column name ", " in table", Named::Column),
-    ("Undefined column name ", "", Named::Column),
-    ("Unknown column '", "'", Named::Column),
-    ("Column with name '", "'", Named::Column),
-    ("Unknown identifier ", "", Named::Column),
-    ("table ", " does not exist", Named::Table),
-    ("Table '", "' doesn't exist", Named::Table),
-    ("Table '", "' not found", Named::Table),
-    ("'", "' not found in keyspace", Named::Table),
-    ("keyspace ", " does not exist", Named::Keyspace),
-    ("Keyspace '", "' do", Named::Keyspace),
-    ("'", "' not found in keyspaces", Named::Keyspace),
-    ("Unknown type ", "", Named::Type),
-    ("Type '", "' doesn't exist", Named::Type),
-    ("Unknown function '", "'", Named::Function),
-    ("Unknown property '", "'", Named::Option),
-    ("constant (", ") for", Named::Constant),
+/// Server messages that mention a name, as `(prefix, suffix, kind)`.
+const MESSAGE_PATTERNS: [(&str, &str, NameKind); 17] = [
+    ("Undefined column name ", " in table", NameKind::Column),
+    ("Undefined column name ", "", NameKind::Column),
+    ("Unknown column '", "'", NameKind::Column),
+    ("Column with name '", "'", NameKind::Column),
+    ("Unknown identifier ", "", NameKind::Column),
+    ("table ", " does not exist", NameKind::Table),
+    ("Table '", "' doesn't exist", NameKind::Table),
+    ("Table '", "' not found", NameKind::Table),
+    ("'", "' not found in keyspace", NameKind::Table),
+    ("keyspace ", " does not exist", NameKind::Keyspace),
+    ("Keyspace '", "' do", NameKind::Keyspace),
+    ("'", "' not found in keyspaces", NameKind::Keyspace),
+    ("Unknown type ", "", NameKind::Type),
+    ("Type '", "' doesn't exist", NameKind::Type),
+    ("Unknown function '", "'", NameKind::Function),
+    ("Unknown property '", "'", NameKind::Option),
+    ("constant (", ") for", NameKind::Constant),
 ];
 
-/// The failure in full: its message and, where the statement shows it, the place and a guess at
-/// what was meant.
+/// Formats `failure`. Where possible, adds the offending part of the statement and a suggestion.
 pub(super) fn report(
-    failure: &Failure,
+    failure: &ShellError,
     statement: &str,
     schema: Option<&Schema>,
     keyspace: Option<&str>,
     colors: bool,
 ) -> String {
-    let mut out = painted(colors, Paint::Red, &failure.to_string());
+    let mut out = colored(colors, Highlight::Red, &failure.to_string());
     out.push('\n');
-    let Failure::Refused(error) = failure else { return out };
-    let (span, guess) = match error.kind {
+    let ShellError::Server(error) = failure else { return out };
+    let (span, suggestion) = match error.kind {
         ErrorKind::Syntax => {
-            let property = name_in(&error.message).filter(|(_, named)| *named == Named::Option);
+            let property = extract_name(&error.message)
+                .filter(|(_, name_kind)| *name_kind == NameKind::Option);
             match property {
-                Some((name, named)) => known_name(&name, named, statement, schema, keyspace),
-                None => syntax(error, statement),
+                Some((name, name_kind)) => {
+                    locate_and_suggest(&name, name_kind, statement, schema, keyspace)
+                }
+                None => locate_syntax_error(error, statement),
             }
         }
-        _ => match name_in(&error.message) {
-            Some((name, named)) => known_name(&name, named, statement, schema, keyspace),
+        _ => match extract_name(&error.message) {
+            Some((name, name_kind)) => {
+                locate_and_suggest(&name, name_kind, statement, schema, keyspace)
+            }
             None => (None, None),
         },
     };
     match span {
-        Some(span) => point(&mut out, statement, span, guess.as_deref(), colors),
+        Some(span) => push_caret_line(&mut out, statement, span, suggestion.as_deref(), colors),
         None => {
-            if let Some(guess) = guess {
-                out.push_str(&format!("  did you mean {guess}?\n"));
+            if let Some(suggestion) = suggestion {
+                out.push_str(&format!("  did you mean {suggestion}?\n"));
             }
         }
     }
     out
 }
 
-/// Appends the line of the statement that holds `span`, with carets below it.
-fn point(out: &mut String, statement: &str, span: Span, guess: Option<&str>, colors: bool) {
+/// Appends the line of `statement` that contains `span`, underlined with carets.
+fn push_caret_line(
+    out: &mut String,
+    statement: &str,
+    span: Span,
+    suggestion: Option<&str>,
+    colors: bool,
+) {
     let before = statement.get(..span.start).unwrap_or_default();
-    let line_start = before.rfind('\n').map_or(0, |at| at + 1);
+    let line_start = before.rfind('\n').map_or(0, |index| index + 1);
     let line = statement.get(line_start..).unwrap_or_default();
     let line = line.split('\n').next().unwrap_or_default();
     let tab_free = |text: &str| text.replace('\t', " ");
@@ -102,50 +112,53 @@ fn point(out: &mut String, statement: &str, span: Span, guess: Option<&str>, col
     let end = span.end.min(line_start + line.len()).max(span.start);
     let carets = width(&tab_free(statement.get(span.start..end).unwrap_or_default())).max(1);
     out.push_str(&format!("  {}\n  {}", tab_free(line), " ".repeat(indent)));
-    out.push_str(&painted(colors, Paint::Red, &"^".repeat(carets)));
-    if let Some(guess) = guess {
-        out.push_str(&format!(" did you mean {guess}?"));
+    out.push_str(&colored(colors, Highlight::Red, &"^".repeat(carets)));
+    if let Some(suggestion) = suggestion {
+        out.push_str(&format!(" did you mean {suggestion}?"));
     }
     out.push('\n');
 }
 
-/// The place of a syntax error, and a keyword that was meant perhaps.
-fn syntax(error: &ErrorBody, statement: &str) -> (Option<Span>, Option<String>) {
-    let own = parse(statement).err();
-    let told = position_in(&error.message);
-    let place = told.or(own.as_ref().map(|own| (own.line, own.column)));
-    let Some((line, column)) = place else { return (None, None) };
+/// Returns the location of a syntax error and the closest keyword, if any.
+fn locate_syntax_error(error: &ErrorBody, statement: &str) -> (Option<Span>, Option<String>) {
+    let local_error = parse(statement).err();
+    let reported = parse_position(&error.message);
+    let position =
+        reported.or(local_error.as_ref().map(|local_error| (local_error.line, local_error.column)));
+    let Some((line, column)) = position else { return (None, None) };
     let start = match line {
-        // The end of the statement.
+        // Line 0 means the end of the statement.
         0 => statement.trim_end().len(),
         line => offset_of(statement, line, column),
     };
     let span = token_at(statement, start);
     let word = statement.get(span.start..span.end).unwrap_or_default();
     let is_word = !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_alphabetic());
-    let known = Keyword::lookup(word.as_bytes()).is_some();
-    if !is_word || known {
+    let is_keyword = Keyword::lookup(word.as_bytes()).is_some();
+    if !is_word || is_keyword {
         return (Some(span), None);
     }
-    let expected = own.and_then(|own| own.expected);
+    let expected = local_error.and_then(|local_error| local_error.expected);
     let expected = expected.as_deref().and_then(|name| name.strip_prefix("K_"));
     let expected = expected.map(str::to_ascii_lowercase);
-    let wanted = expected.as_deref().and_then(|one| nearest(word, [one].into_iter()));
-    let guess = wanted.or_else(|| nearest(word, Keyword::ALL.iter().map(|keyword| keyword.word())));
-    (Some(span), guess.map(str::to_ascii_uppercase))
+    let expected_match =
+        expected.as_deref().and_then(|keyword| nearest(word, [keyword].into_iter()));
+    let suggestion =
+        expected_match.or_else(|| nearest(word, Keyword::ALL.iter().map(|keyword| keyword.word())));
+    (Some(span), suggestion.map(str::to_ascii_uppercase))
 }
 
-/// The `line L:C` that a syntax error's message begins with.
-fn position_in(message: &str) -> Option<(u32, u32)> {
-    let place = message.strip_prefix("line ")?.split(' ').next()?;
-    let (line, column) = place.split_once(':')?;
+/// Parses the `line L:C` prefix of a syntax error message.
+fn parse_position(message: &str) -> Option<(u32, u32)> {
+    let position = message.strip_prefix("line ")?.split(' ').next()?;
+    let (line, column) = position.split_once(':')?;
     if line == "0" {
         return Some((0, 0));
     }
     Some((line.parse().ok()?, column.parse().ok()?))
 }
 
-/// The byte at a line, from 1, and a column in UTF-16 units, from 0.
+/// Converts a 1-based line and a 0-based column in UTF-16 code units to a byte offset.
 fn offset_of(text: &str, line: u32, column: u32) -> usize {
     let mut start = 0;
     for _ in 1..line {
@@ -155,16 +168,16 @@ fn offset_of(text: &str, line: u32, column: u32) -> usize {
     }
     let mut units = 0;
     let rest = text.get(start..).unwrap_or_default();
-    for (at, character) in rest.char_indices() {
+    for (index, character) in rest.char_indices() {
         if units >= column as usize || character == '\n' {
-            return start + at;
+            return start + index;
         }
         units += character.len_utf16();
     }
     text.len()
 }
 
-/// The token that begins at `start`, or the one character there.
+/// Returns the span of the token at `start`, or of one character if there is no valid token.
 fn token_at(text: &str, start: usize) -> Span {
     let rest = text.get(start..).unwrap_or_default();
     let length = match Lexer::new(rest).next_token() {
@@ -174,16 +187,16 @@ fn token_at(text: &str, start: usize) -> Span {
     Span { start, end: start + length }
 }
 
-/// The name that a message complains about.
-fn name_in(message: &str) -> Option<(String, Named)> {
-    for (before, after, named) in SENTENCES {
-        let Some(at) = message.find(before) else { continue };
-        // A word of its own, not the end of another one.
-        let inside = message.get(..at).and_then(|text| text.chars().next_back());
-        if inside.is_some_and(char::is_alphanumeric) {
+/// Extracts the offending name from an error message.
+fn extract_name(message: &str) -> Option<(String, NameKind)> {
+    for (before, after, name_kind) in MESSAGE_PATTERNS {
+        let Some(index) = message.find(before) else { continue };
+        // The prefix must start at a word boundary.
+        let preceding = message.get(..index).and_then(|text| text.chars().next_back());
+        if preceding.is_some_and(char::is_alphanumeric) {
             continue;
         }
-        let rest = message.get(at + before.len()..)?;
+        let rest = message.get(index + before.len()..)?;
         let end = if after.is_empty() {
             Some(rest.find([' ', ',', ';']).unwrap_or(rest.len()))
         } else {
@@ -191,72 +204,80 @@ fn name_in(message: &str) -> Option<(String, Named)> {
         };
         let Some(name) = end.and_then(|end| rest.get(..end)) else { continue };
         if !name.is_empty() && !name.contains(' ') {
-            return Some((name.trim_matches('"').to_owned(), named));
+            return Some((name.trim_matches('"').to_owned(), name_kind));
         }
     }
     None
 }
 
-fn known_name(
+fn locate_and_suggest(
     name: &str,
-    named: Named,
+    name_kind: NameKind,
     statement: &str,
     schema: Option<&Schema>,
     keyspace: Option<&str>,
 ) -> (Option<Span>, Option<String>) {
-    // The name may carry its keyspace.
+    // The name may be qualified with a keyspace.
     let bare = name.rsplit('.').next().unwrap_or(name);
     let span = find_name(statement, bare);
-    let guess = match named {
-        Named::Function => nearest(bare, FUNCTIONS.into_iter()).map(str::to_owned),
-        Named::Option => nearest(bare, TableOptions::NAMES.into_iter()).map(str::to_owned),
-        _ => schema.and_then(|schema| guess(bare, named, statement, schema, keyspace)),
+    let suggestion = match name_kind {
+        NameKind::Function => nearest(bare, FUNCTIONS.into_iter()).map(str::to_owned),
+        NameKind::Option => nearest(bare, TableOptions::NAMES.into_iter()).map(str::to_owned),
+        _ => schema.and_then(|schema| suggest_name(bare, name_kind, statement, schema, keyspace)),
     };
-    (span, guess)
+    (span, suggestion)
 }
 
-fn guess(
+fn suggest_name(
     name: &str,
-    named: Named,
+    name_kind: NameKind,
     statement: &str,
     schema: &Schema,
     keyspace: Option<&str>,
 ) -> Option<String> {
     let words = names(statement);
-    let is_description = words.first().is_some_and(|word| word.starts_with("desc"));
-    if is_description && let Some(word) = nearest(&name.to_ascii_uppercase(), DESCRIBED.into_iter())
+    let is_describe = words.first().is_some_and(|word| word.starts_with("desc"));
+    if is_describe
+        && let Some(word) = nearest(&name.to_ascii_uppercase(), DESCRIBE_KEYWORDS.into_iter())
     {
         return Some(word.to_owned());
     }
-    // The keyspaces that the statement may be about.
-    let written = words.iter().find(|word| schema.keyspaces.contains_key(*word));
-    let home = written.map(String::as_str).or(keyspace).and_then(|name| schema.keyspaces.get(name));
-    match named {
-        Named::Keyspace => {
+    // Prefer a keyspace that the statement mentions to the current one.
+    let mentioned = words.iter().find(|word| schema.keyspaces.contains_key(*word));
+    let target_keyspace =
+        mentioned.map(String::as_str).or(keyspace).and_then(|name| schema.keyspaces.get(name));
+    match name_kind {
+        NameKind::Keyspace => {
             nearest(name, schema.keyspaces.keys().map(String::as_str)).map(str::to_owned)
         }
-        Named::Table => {
-            let near = home.and_then(|home| nearest(name, home.tables.keys().map(String::as_str)));
-            near.map(str::to_owned).or_else(|| {
-                let owner =
-                    schema.keyspaces.iter().find(|(_, held)| held.tables.contains_key(name));
+        NameKind::Table => {
+            let nearest_table = target_keyspace.and_then(|target_keyspace| {
+                nearest(name, target_keyspace.tables.keys().map(String::as_str))
+            });
+            nearest_table.map(str::to_owned).or_else(|| {
+                let owner = schema
+                    .keyspaces
+                    .iter()
+                    .find(|(_, metadata)| metadata.tables.contains_key(name));
                 owner.map(|(owner, _)| format!("{owner}.{name}"))
             })
         }
-        Named::Column => {
-            let tables = home?.tables.iter().filter(|(table, _)| words.contains(table));
+        NameKind::Column => {
+            let tables = target_keyspace?.tables.iter().filter(|(table, _)| words.contains(table));
             let columns = tables.flat_map(|(_, columns)| columns.iter().map(|c| c.name.as_str()));
             nearest(name, columns).map(str::to_owned)
         }
-        Named::Type => {
-            let types = home.into_iter().flat_map(|home| home.types.keys().map(String::as_str));
-            nearest(name, types.chain(super::hints::TYPES)).map(str::to_owned)
+        NameKind::Type => {
+            let types = target_keyspace
+                .into_iter()
+                .flat_map(|target_keyspace| target_keyspace.types.keys().map(String::as_str));
+            nearest(name, types.chain(super::builtins::TYPES)).map(str::to_owned)
         }
-        Named::Function | Named::Option | Named::Constant => None,
+        NameKind::Function | NameKind::Option | NameKind::Constant => None,
     }
 }
 
-/// The names that a statement holds.
+/// Returns the identifiers and keywords in `statement`.
 fn names(statement: &str) -> Vec<String> {
     let mut lexer = Lexer::new(statement);
     let mut names = Vec::new();
@@ -307,23 +328,23 @@ mod tests {
         schema
     }
 
-    fn told(kind: ErrorKind, message: &str, statement: &str) -> String {
-        let failure = Failure::Refused(ErrorBody::new(kind, message));
+    fn render(kind: ErrorKind, message: &str, statement: &str) -> String {
+        let failure = ShellError::Server(ErrorBody::new(kind, message));
         report(&failure, statement, Some(&schema()), Some("app"), false)
     }
 
     #[test]
-    fn a_syntax_error_points_at_its_token() {
+    fn syntax_error_underlines_token() {
         let statement = "SELECT *\n  FORM users";
         let message = parse(statement).unwrap_err().message;
-        let text = told(ErrorKind::Syntax, &message, statement);
+        let text = render(ErrorKind::Syntax, &message, statement);
         assert!(text.ends_with("\n    FORM users\n    ^^^^ did you mean FROM?\n"), "{text}");
-        let text = told(ErrorKind::Syntax, "line 0:-1 no viable alternative", "SELECT * FROM");
+        let text = render(ErrorKind::Syntax, "line 0:-1 no viable alternative", "SELECT * FROM");
         assert!(text.ends_with("  SELECT * FROM\n               ^\n"), "{text}");
     }
 
     #[test]
-    fn unknown_names_are_found_and_the_nearest_is_named() {
+    fn unknown_names_are_located_with_suggestions() {
         let cases = [
             ("table usres does not exist", "SELECT * FROM usres", "^^^^^ did you mean users?"),
             (
@@ -346,7 +367,7 @@ mod tests {
             ("keyspace apq does not exist", "SELECT * FROM apq.users", "^^^ did you mean app?"),
         ];
         for (message, statement, expected) in cases {
-            let text = told(ErrorKind::Invalid, message, statement);
+            let text = render(ErrorKind::Invalid, message, statement);
             assert!(text.trim_end().ends_with(expected), "{text}");
         }
     }

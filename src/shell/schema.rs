@@ -1,71 +1,73 @@
-//! What the node has: keyspaces, tables, columns, types. For completion, colours and hints.
+//! A client-side schema cache for completion, header colors and suggestions.
 
 use std::collections::BTreeMap;
 
 use cql_lite::types::{CqlType, Value, decode};
 use cql_lite::wire::Rows;
 
-use super::failure::Failure;
+use super::error::ShellError;
 use super::session::Session;
 
-/// What a column is in its table.
+/// The role of a column in its table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ColumnKind {
-    /// A part of the partition key.
+    /// A partition key column.
     PartitionKey,
     /// A clustering column.
     Clustering,
     /// A static column.
     Static,
-    /// Any other.
+    /// A regular column.
     Regular,
 }
 
-/// A column.
+/// Column metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Column {
-    /// Its name.
+    /// The column name.
     pub(super) name: String,
-    /// What it is.
+    /// The column's role.
     pub(super) kind: ColumnKind,
-    /// Its place in the key.
+    /// The position within the partition key or clustering columns.
     pub(super) position: i32,
-    /// Its type, as `system_schema` has it.
+    /// The CQL type, as stored in `system_schema`.
     pub(super) ty: String,
 }
 
-/// What a keyspace holds.
+/// The tables and types of a keyspace.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Keyspace {
-    /// Tables and views, with their columns: keys first, then by name.
+    /// Tables and views with their columns: primary key first, then the rest by name.
     pub(super) tables: BTreeMap<String, Vec<Column>>,
     /// User-defined types, with the names of their fields.
     pub(super) types: BTreeMap<String, Vec<String>>,
 }
 
-/// All keyspaces by name.
+/// The schema of all keyspaces.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Schema {
-    /// All keyspaces by name.
+    /// Keyspaces by name.
     pub(super) keyspaces: BTreeMap<String, Keyspace>,
 }
 
 impl Schema {
-    /// Asks the node for its schema.
-    pub(super) fn load(session: &mut Session) -> Result<Self, Failure> {
+    /// Loads the schema from the node's system tables.
+    pub(super) fn load(session: &mut Session) -> Result<Self, ShellError> {
         let mut schema = Schema::default();
-        for name in texts(session, "SELECT keyspace_name FROM system_schema.keyspaces", 1)? {
+        for name in
+            query_text_rows(session, "SELECT keyspace_name FROM system_schema.keyspaces", 1)?
+        {
             let Some(name) = name.into_iter().next() else { continue };
             schema.keyspaces.insert(name, Keyspace::default());
         }
         let select = "SELECT keyspace_name, table_name, column_name, kind, position, type FROM";
         for table in ["system_schema.columns", "system_virtual_schema.columns"] {
-            for row in texts(session, &format!("{select} {table}"), 6)? {
+            for row in query_text_rows(session, &format!("{select} {table}"), 6)? {
                 schema.add_column(row);
             }
         }
         let select = "SELECT keyspace_name, type_name, field_names FROM system_schema.types";
-        for row in session.rows(select)? {
+        for row in session.query_all(select)? {
             if let [
                 Some(Value::Text(keyspace)),
                 Some(Value::Text(name)),
@@ -102,7 +104,7 @@ impl Schema {
         keyspace.tables.entry(table).or_default().push(Column { name, kind, position, ty });
     }
 
-    /// The columns of a table; `keyspace` none is none.
+    /// Returns a table's columns, or `None` if `keyspace` is `None` or the table is unknown.
     pub(super) fn columns(&self, keyspace: Option<&str>, table: &str) -> Option<&[Column]> {
         self.keyspaces.get(keyspace?)?.tables.get(table).map(Vec::as_slice)
     }
@@ -116,14 +118,18 @@ fn text(value: &Value) -> Option<String> {
     }
 }
 
-fn texts(session: &mut Session, query: &str, columns: usize) -> Result<Vec<Vec<String>>, Failure> {
-    let rows = session.rows(query)?;
+fn query_text_rows(
+    session: &mut Session,
+    query: &str,
+    columns: usize,
+) -> Result<Vec<Vec<String>>, ShellError> {
+    let rows = session.query_all(query)?;
     let texts = rows.iter().map(|row| row.iter().flatten().filter_map(text).collect::<Vec<_>>());
     Ok(texts.filter(|row| row.len() == columns).collect())
 }
 
-/// The values of rows.
-pub(super) fn values(rows: &Rows) -> Vec<Vec<Option<Value>>> {
+/// Decodes every value in `rows`.
+pub(super) fn decode_rows(rows: &Rows) -> Vec<Vec<Option<Value>>> {
     let columns = rows.metadata.columns.as_deref().unwrap_or_default();
     let value = |ty: &CqlType, bytes: Option<&[u8]>| bytes.and_then(|bytes| decode(ty, bytes).ok());
     rows.iter()

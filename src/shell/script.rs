@@ -1,11 +1,11 @@
-//! Cutting what was typed into statements.
+//! Splits input into statements.
 //!
-//! A statement of CQL ends with a semicolon outside of strings, comments and batches. A command of
-//! the shell's own ends with its line.
+//! A CQL statement ends at a semicolon outside strings, comments and batches. A shell command also
+//! ends at the end of its line.
 
 use cql_lite::lexer::{Keyword, Lexer, Symbol, TokenKind};
 
-/// The first words of commands that need no semicolon.
+/// First words of the commands that need no semicolon.
 const LINE_COMMANDS: [&str; 22] = [
     "?",
     "capture",
@@ -31,25 +31,25 @@ const LINE_COMMANDS: [&str; 22] = [
     "debug",
 ];
 
-/// A statement or command, and where it stands in the text.
+/// A statement or command, with its position in the input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Piece<'a> {
-    /// Its text, without the semicolon.
+pub(super) struct RawStatement<'a> {
+    /// The text, without the semicolon.
     pub(super) text: &'a str,
-    /// Where it begins, in bytes.
+    /// The byte offset in the input.
     pub(super) offset: usize,
 }
 
-/// A text that was cut.
+/// The result of [`split`].
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Pieces<'a> {
-    /// What is whole.
-    pub(super) complete: Vec<Piece<'a>>,
-    /// What still goes on, if anything does.
-    pub(super) rest: Option<Piece<'a>>,
+pub(super) struct SplitInput<'a> {
+    /// The terminated statements.
+    pub(super) complete: Vec<RawStatement<'a>>,
+    /// The trailing unterminated statement, if any.
+    pub(super) rest: Option<RawStatement<'a>>,
 }
 
-/// Whether `text` begins with a command that ends with its line.
+/// Returns whether `text` starts with a command that ends at the end of its line.
 pub(super) fn is_line_command(text: &str) -> bool {
     if text.starts_with('?') {
         return true;
@@ -59,21 +59,21 @@ pub(super) fn is_line_command(text: &str) -> bool {
         .is_some_and(|word| LINE_COMMANDS.iter().any(|line| line.eq_ignore_ascii_case(word)))
 }
 
-/// Cuts `input`.
-pub(super) fn split(input: &str) -> Pieces<'_> {
+/// Splits `input` into statements.
+pub(super) fn split(input: &str) -> SplitInput<'_> {
     let mut complete = Vec::new();
     let mut from = 0;
     loop {
-        match next_piece(input, from) {
-            Found::Nothing => return Pieces { complete, rest: None },
-            Found::Open(start) => {
+        match scan_statement(input, from) {
+            ScanResult::Empty => return SplitInput { complete, rest: None },
+            ScanResult::Incomplete(start) => {
                 let text = input.get(start..).unwrap_or_default().trim_end();
-                return Pieces { complete, rest: Some(Piece { text, offset: start }) };
+                return SplitInput { complete, rest: Some(RawStatement { text, offset: start }) };
             }
-            Found::Whole { start, end, next } => {
+            ScanResult::Complete { start, end, next } => {
                 let text = input.get(start..end).unwrap_or_default().trim_end();
                 if !text.is_empty() {
-                    complete.push(Piece { text, offset: start });
+                    complete.push(RawStatement { text, offset: start });
                 }
                 from = next;
             }
@@ -81,13 +81,13 @@ pub(super) fn split(input: &str) -> Pieces<'_> {
     }
 }
 
-enum Found {
-    Nothing,
-    Open(usize),
-    Whole { start: usize, end: usize, next: usize },
+enum ScanResult {
+    Empty,
+    Incomplete(usize),
+    Complete { start: usize, end: usize, next: usize },
 }
 
-fn next_piece(input: &str, from: usize) -> Found {
+fn scan_statement(input: &str, from: usize) -> ScanResult {
     let rest = input.get(from..).unwrap_or_default();
     let mut lexer = Lexer::new(rest);
     let start = loop {
@@ -95,30 +95,34 @@ fn next_piece(input: &str, from: usize) -> Found {
         match lexer.skip_hidden() {
             Ok(true) => {}
             Ok(false) => break from + offset,
-            // A comment without an end.
-            Err(_) => return Found::Open(from + offset),
+            // An unterminated comment.
+            Err(_) => return ScanResult::Incomplete(from + offset),
         }
     };
     let rest = input.get(start..).unwrap_or_default();
     if rest.is_empty() {
-        return Found::Nothing;
+        return ScanResult::Empty;
     }
     if is_line_command(rest) {
         let end = line_end(rest);
-        return Found::Whole { start, end: start + end, next: (start + end + 1).min(input.len()) };
+        return ScanResult::Complete {
+            start,
+            end: start + end,
+            next: (start + end + 1).min(input.len()),
+        };
     }
     match statement_end(rest) {
-        Some(end) => Found::Whole { start, end: start + end, next: start + end + 1 },
-        None => Found::Open(start),
+        Some(end) => ScanResult::Complete { start, end: start + end, next: start + end + 1 },
+        None => ScanResult::Incomplete(start),
     }
 }
 
-/// Where a command ends: at its line's end or a semicolon outside of quotes.
+/// Returns the end of a line command: the first newline or unquoted semicolon.
 fn line_end(text: &str) -> usize {
     let mut quoted = None;
-    for (at, character) in text.char_indices() {
+    for (index, character) in text.char_indices() {
         match (quoted, character) {
-            (_, '\n') | (None, ';') => return at,
+            (_, '\n') | (None, ';') => return index,
             (None, '\'' | '"') => quoted = Some(character),
             (Some(open), close) if open == close => quoted = None,
             _ => {}
@@ -127,7 +131,7 @@ fn line_end(text: &str) -> usize {
     text.len()
 }
 
-/// Where the semicolon stands that ends the statement; `None` if it goes on.
+/// Returns the offset of the terminating semicolon, or `None` if the statement is incomplete.
 fn statement_end(text: &str) -> Option<usize> {
     let mut base = 0;
     let mut lexer = Lexer::new(text);
@@ -148,10 +152,10 @@ fn statement_end(text: &str) -> Option<usize> {
                 };
                 (first, previous) = (false, token.kind);
             }
-            // The text ends inside of a string or comment.
+            // The input ends inside a string or comment.
             Err(error) if error.found.is_none() => return None,
-            // A character that CQL does not have: the node will say so; here the statement goes
-            // on to its semicolon.
+            // Skip the invalid character and keep looking for the semicolon; the node reports the
+            // error.
             Err(_) => {
                 let rest = text.get(base + lexer.offset()..)?;
                 base += lexer.offset() + rest.chars().next().map_or(1, char::len_utf8);
@@ -167,13 +171,13 @@ mod tests {
     use super::*;
 
     fn texts(input: &str) -> (Vec<&str>, Option<&str>) {
-        let pieces = split(input);
-        let complete = pieces.complete.iter().map(|piece| piece.text).collect();
-        (complete, pieces.rest.map(|piece| piece.text))
+        let statements = split(input);
+        let complete = statements.complete.iter().map(|statement| statement.text).collect();
+        (complete, statements.rest.map(|statement| statement.text))
     }
 
     #[test]
-    fn semicolons_end_statements_but_not_in_strings_comments_and_batches() {
+    fn semicolons_in_strings_comments_and_batches_are_ignored() {
         let (complete, rest) = texts(
             "SELECT ';' FROM t; -- a; b\n INSERT INTO t (a) VALUES ($$x;y$$) ;; /* ; */ SELECT 1",
         );
@@ -186,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_end_with_their_line() {
+    fn shell_commands_end_at_newline() {
         let (complete, rest) =
             texts("consistency quorum\nDESCRIBE TABLES; EXPAND ON\nSELECT * FROM");
         assert_eq!(complete, ["consistency quorum", "DESCRIBE TABLES", "EXPAND ON"]);
@@ -197,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_open_goes_on_and_what_is_wrong_ends() {
+    fn unterminated_tokens_continue_and_invalid_characters_are_skipped() {
         assert_eq!(texts("SELECT 'a;\n b").1, Some("SELECT 'a;\n b"));
         assert_eq!(texts("SELECT $$a;").1, Some("SELECT $$a;"));
         assert_eq!(texts("/* a ; "), (vec![], Some("/* a ;")));
@@ -207,8 +211,8 @@ mod tests {
     }
 
     #[test]
-    fn pieces_know_where_they_stand() {
-        let pieces = split("USE a;\n  SELECT 1;");
-        assert_eq!(pieces.complete[1].offset, 9);
+    fn statements_record_their_offset() {
+        let statements = split("USE a;\n  SELECT 1;");
+        assert_eq!(statements.complete[1].offset, 9);
     }
 }

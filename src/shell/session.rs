@@ -1,4 +1,4 @@
-//! The shell's state, and its way to ask the node.
+//! Shell session state and request execution.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,92 +11,93 @@ use cql_lite::wire::{
 use helenus_platform::clock::{Clock, RealClock};
 use helenus_platform::runtime::{Interrupts, TokioRuntime};
 
-use super::connection::{Connection, Login};
-use super::failure::Failure;
+use super::connection::{ConnectOptions, Connection};
+use super::error::ShellError;
 use super::schema::{self, Schema};
 use super::sink::Sink;
 use super::target::Target;
-use super::wait::{Ended, attend};
+use super::wait::{WaitOutcome, interruptible};
 
-/// Rows of a page, unless PAGING says otherwise: for a screen, and for a program.
-const PAGE_ROWS_SCREEN: i32 = 100;
-const PAGE_ROWS_PIPE: i32 = 1000;
+/// Default page sizes for a terminal and for piped output.
+const PAGE_SIZE_TERMINAL: i32 = 100;
+const PAGE_SIZE_PIPE: i32 = 1000;
 
-/// How answers are written.
+/// The output format for result rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum Format {
-    /// Aligned columns, as cqlsh does
+pub(super) enum OutputFormat {
+    /// Aligned columns, as in cqlsh
     Table,
-    /// One JSON object a row
+    /// One JSON object per row
     Json,
     /// Comma-separated values with a header
     Csv,
 }
 
-/// What the user has chosen.
+/// User-adjustable settings.
 #[derive(Debug)]
 pub(super) struct Settings {
-    /// The level of statements.
+    /// The consistency level for statements.
     pub(super) consistency: Consistency,
-    /// The level of their linearizable part.
+    /// The serial consistency level for conditional statements.
     pub(super) serial_consistency: Consistency,
     /// Whether every request is traced.
     pub(super) tracing: bool,
-    /// Rows of a page.
-    pub(super) page_rows: i32,
-    /// Whether answers come in pages at all.
+    /// Rows per page.
+    pub(super) page_size: i32,
+    /// Whether paging is enabled.
     pub(super) paging: bool,
-    /// Whether rows are printed one below the other.
+    /// Whether rows are printed vertically (EXPAND).
     pub(super) expand: bool,
-    /// Whether the time of each statement is printed.
+    /// Whether each statement's elapsed time is printed.
     pub(super) timing: bool,
-    /// How answers are written.
-    pub(super) format: Format,
-    /// Whether there are colours.
+    /// The output format.
+    pub(super) format: OutputFormat,
+    /// Whether to use colors.
     pub(super) colors: bool,
-    /// Whether there are colours even where no screen is.
+    /// Whether to use colors even if the output is not a terminal.
     pub(super) force_colors: bool,
-    /// How long an answer may take.
+    /// The timeout for each request.
     pub(super) request_timeout: Duration,
-    /// Whether a person types.
+    /// Whether the shell is reading from an interactive prompt.
     pub(super) interactive: bool,
 }
 
-/// The shell's state.
+/// The state of a shell session.
 pub(super) struct Session {
     pub(super) runtime: Arc<TokioRuntime>,
     pub(super) target: Target,
-    pub(super) login: Login,
+    pub(super) connect_options: ConnectOptions,
     pub(super) settings: Settings,
     pub(super) sink: Sink,
     pub(super) clock: RealClock,
-    /// The keyspace that USE chose.
+    /// The current keyspace, set by USE.
     pub(super) keyspace: Option<String>,
-    /// The schema as last seen; none before it is needed, and after it changed.
+    /// The cached schema; loaded lazily and invalidated on change.
     schema: Option<Arc<Schema>>,
-    /// None after the connection broke, or a statement was given up.
+    /// `None` after a connection failure or an abandoned request.
     connection: Option<Connection>,
     pub(super) interrupts: Interrupts,
-    /// Files of SOURCE that are being read, innermost last.
+    /// The stack of files being executed by SOURCE, innermost last.
     pub(super) sources: Vec<std::path::PathBuf>,
 }
 
 impl Session {
-    /// A session with `target`, not connected yet.
+    /// Creates a session for `target` without connecting.
     pub(super) fn new(
         runtime: Arc<TokioRuntime>,
         target: Target,
-        login: Login,
+        connect_options: ConnectOptions,
         settings: Settings,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, ShellError> {
         let interrupts = runtime.block_on(async { Interrupts::new() });
-        let interrupts =
-            interrupts.map_err(|error| Failure::Failed(format!("waiting for Ctrl-C: {error}")))?;
+        let interrupts = interrupts.map_err(|error| {
+            ShellError::Other(format!("failed to install the Ctrl-C handler: {error}"))
+        })?;
         let (sink, clock) = (Sink::new(), RealClock::new());
         let mut session = Session {
             runtime,
             target,
-            login,
+            connect_options,
             settings,
             sink,
             clock,
@@ -106,108 +107,115 @@ impl Session {
             interrupts,
             sources: Vec::new(),
         };
-        if session.settings.page_rows == 0 {
-            let screen = session.sink.is_screen() || session.settings.interactive;
-            session.settings.page_rows = if screen { PAGE_ROWS_SCREEN } else { PAGE_ROWS_PIPE };
+        if session.settings.page_size == 0 {
+            let is_terminal = session.sink.is_terminal() || session.settings.interactive;
+            session.settings.page_size =
+                if is_terminal { PAGE_SIZE_TERMINAL } else { PAGE_SIZE_PIPE };
         }
         Ok(session)
     }
 
-    /// The connection, made again if it is gone; with the keyspace that was in use.
-    pub(super) fn connect(&mut self) -> Result<&mut Connection, Failure> {
+    /// Returns the connection, reconnecting and restoring the current keyspace if necessary.
+    pub(super) fn connect(&mut self) -> Result<&mut Connection, ShellError> {
         if self.connection.is_none() {
-            let opening = async {
+            let connect = async {
                 let runtime = self.runtime.as_ref();
                 let network = self.target.network.as_ref();
                 let mut connection =
-                    Connection::open(network, runtime, self.target.address, &self.login).await?;
+                    Connection::open(network, runtime, self.target.address, &self.connect_options)
+                        .await?;
                 if let Some(keyspace) = &self.keyspace {
                     let text = format!("USE {}", maybe_quote(keyspace));
                     let options = QueryOptions::default();
-                    connection.ask(&Request::Query(Query { text: &text, options }), false).await?;
+                    connection.call(&Request::Query(Query { text: &text, options }), false).await?;
                 }
                 Ok(connection)
             };
-            let limit = self.login.timeout * 2;
-            let opened = attend(self.runtime.as_ref(), &mut self.interrupts, limit, opening);
+            let timeout = self.connect_options.timeout * 2;
+            let opened =
+                interruptible(self.runtime.as_ref(), &mut self.interrupts, timeout, connect);
             let opened = self.runtime.block_on(opened);
             self.connection = Some(match opened {
-                Ended::Done(opened) => opened?,
-                Ended::TimedOut => {
-                    return Err(Failure::lost("connecting took too long".to_owned()));
+                WaitOutcome::Done(opened) => opened?,
+                WaitOutcome::TimedOut => {
+                    return Err(ShellError::connection("connection attempt timed out".to_owned()));
                 }
-                Ended::Interrupted => return Err(Failure::Interrupted),
+                WaitOutcome::Interrupted => return Err(ShellError::Interrupted),
             });
         }
-        self.connection.as_mut().ok_or(Failure::Interrupted)
+        self.connection.as_mut().ok_or(ShellError::Interrupted)
     }
 
-    /// Lets the connection go; the next request makes another.
+    /// Drops the connection. The next request reconnects.
     pub(super) fn disconnect(&mut self) {
         self.connection = None;
     }
 
-    /// Asks the node. If the answer does not come in time, or the user cancels, the connection is
-    /// let go, which ends the request on the node too.
-    pub(super) fn ask(
+    /// Sends a request and waits for the response. A timeout or Ctrl-C drops the connection, which
+    /// also cancels the request on the node.
+    pub(super) fn call(
         &mut self,
         request: &Request<'_>,
         tracing: bool,
-    ) -> Result<ResponseBody, Failure> {
+    ) -> Result<ResponseBody, ShellError> {
         self.connect()?;
-        let Some(connection) = self.connection.as_mut() else { return Err(Failure::Interrupted) };
-        let limit = self.settings.request_timeout;
-        let asking = connection.ask(request, tracing);
-        let asked = attend(self.runtime.as_ref(), &mut self.interrupts, limit, asking);
-        let failure = match self.runtime.block_on(asked) {
-            Ended::Done(Ok(body)) => return Ok(body),
-            Ended::Done(Err(refused @ Failure::Refused(_))) => return Err(refused),
-            Ended::Done(Err(lost)) => lost,
-            Ended::TimedOut => Failure::lost(format!(
-                "no answer within {} s; --request-timeout waits longer",
-                limit.as_secs_f32()
+        let Some(connection) = self.connection.as_mut() else {
+            return Err(ShellError::Interrupted);
+        };
+        let timeout = self.settings.request_timeout;
+        let pending = connection.call(request, tracing);
+        let guarded = interruptible(self.runtime.as_ref(), &mut self.interrupts, timeout, pending);
+        let failure = match self.runtime.block_on(guarded) {
+            WaitOutcome::Done(Ok(body)) => return Ok(body),
+            WaitOutcome::Done(Err(server_error @ ShellError::Server(_))) => {
+                return Err(server_error);
+            }
+            WaitOutcome::Done(Err(error)) => error,
+            WaitOutcome::TimedOut => ShellError::connection(format!(
+                "request timed out after {} s; use --request-timeout to increase the limit",
+                timeout.as_secs_f32()
             )),
-            Ended::Interrupted => Failure::Interrupted,
+            WaitOutcome::Interrupted => ShellError::Interrupted,
         };
         self.connection = None;
         Err(failure)
     }
 
-    /// The options of a statement, as the user has chosen them.
+    /// Returns the query options for the current settings.
     pub(super) fn options<'a>(&self, paging_state: Option<&'a [u8]>) -> QueryOptions<'a> {
         QueryOptions {
             consistency: self.settings.consistency,
             serial_consistency: Some(self.settings.serial_consistency),
-            page_size: self.settings.paging.then_some(self.settings.page_rows),
+            page_size: self.settings.paging.then_some(self.settings.page_size),
             paging_state,
             ..QueryOptions::default()
         }
     }
 
-    /// All rows of a query for the shell's own use.
-    pub(super) fn rows(&mut self, text: &str) -> Result<Vec<Vec<Option<Value>>>, Failure> {
-        let mut all = Vec::new();
-        let mut state: Option<Vec<u8>> = None;
+    /// Runs an internal query and returns the rows of all pages.
+    pub(super) fn query_all(&mut self, text: &str) -> Result<Vec<Vec<Option<Value>>>, ShellError> {
+        let mut all_rows = Vec::new();
+        let mut paging_state: Option<Vec<u8>> = None;
         loop {
             let options = QueryOptions {
-                page_size: Some(PAGE_ROWS_PIPE),
-                paging_state: state.as_deref(),
+                page_size: Some(PAGE_SIZE_PIPE),
+                paging_state: paging_state.as_deref(),
                 ..QueryOptions::default()
             };
-            let body = self.ask(&Request::Query(Query { text, options }), false)?;
+            let body = self.call(&Request::Query(Query { text, options }), false)?;
             let Response::Result(ResultBody::Rows(rows)) = body.response else {
-                return Err(Failure::unexpected(&body.response));
+                return Err(ShellError::unexpected(&body.response));
             };
-            all.extend(schema::values(&rows));
-            state = rows.metadata.paging_state;
-            if state.is_none() {
-                return Ok(all);
+            all_rows.extend(schema::decode_rows(&rows));
+            paging_state = rows.metadata.paging_state;
+            if paging_state.is_none() {
+                return Ok(all_rows);
             }
         }
     }
 
-    /// The schema, as fresh as this session's own changes.
-    pub(super) fn schema(&mut self) -> Result<Arc<Schema>, Failure> {
+    /// Returns the cached schema, which reflects at least this session's own changes.
+    pub(super) fn schema(&mut self) -> Result<Arc<Schema>, ShellError> {
         if let Some(schema) = &self.schema {
             return Ok(schema.clone());
         }
@@ -216,12 +224,12 @@ impl Session {
         Ok(schema)
     }
 
-    /// The schema has changed, or may have.
-    pub(super) fn forget_schema(&mut self) {
+    /// Discards the cached schema.
+    pub(super) fn invalidate_schema(&mut self) {
         self.schema = None;
     }
 
-    /// Seconds and fractions since some moment in the past.
+    /// Returns the monotonic time.
     pub(super) fn now(&self) -> Duration {
         self.clock.monotonic()
     }

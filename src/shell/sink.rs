@@ -1,6 +1,5 @@
-//! Where output goes: the screen, a pipe, or the file of CAPTURE; and how a long answer waits for
-//! its reader.
-#![expect(clippy::disallowed_methods, reason = "files that the user names, not the database's")]
+//! Shell output (terminal, pipe or CAPTURE file), and the pager and password prompts.
+#![expect(clippy::disallowed_methods, reason = "accesses user-specified files, not database files")]
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufWriter, IsTerminal, Write};
@@ -9,9 +8,9 @@ use std::path::{Path, PathBuf};
 use crossterm::event::{Event, KeyCode, KeyEventKind, KeyModifiers, read};
 use crossterm::terminal;
 
-use super::failure::Failure;
+use super::error::ShellError;
 
-/// Where output goes.
+/// The destination of query output.
 #[derive(Debug)]
 pub(super) struct Sink {
     capture: Option<(PathBuf, BufWriter<File>)>,
@@ -19,69 +18,69 @@ pub(super) struct Sink {
 }
 
 impl Sink {
-    /// To standard output.
+    /// Creates a sink that writes to standard output.
     pub(super) fn new() -> Self {
         Sink { capture: None, terminal: io::stdout().is_terminal() }
     }
 
-    /// Whether a person reads what is printed.
-    pub(super) fn is_screen(&self) -> bool {
+    /// Returns whether query output goes to a terminal.
+    pub(super) fn is_terminal(&self) -> bool {
         self.terminal && self.capture.is_none()
     }
 
-    /// Columns of the screen.
+    /// Returns the terminal width in columns, or 80 if it is unknown.
     pub(super) fn columns(&self) -> usize {
         let size = self.terminal.then(terminal::size).and_then(Result::ok);
         size.map_or(80, |(columns, _)| usize::from(columns.max(20)))
     }
 
-    /// The file that answers go to.
-    pub(super) fn captured(&self) -> Option<&Path> {
+    /// Returns the path of the capture file, if any.
+    pub(super) fn capture_path(&self) -> Option<&Path> {
         self.capture.as_ref().map(|(path, _)| path.as_path())
     }
 
-    /// Sends answers to the end of a file from now on.
-    pub(super) fn capture(&mut self, path: &Path) -> Result<(), Failure> {
+    /// Starts appending query output to `path`.
+    pub(super) fn start_capture(&mut self, path: &Path) -> Result<(), ShellError> {
         let file = OpenOptions::new().create(true).append(true).open(path);
-        let file = file.map_err(|error| Failure::file(path, &error))?;
+        let file = file.map_err(|error| ShellError::file(path, &error))?;
         self.capture = Some((path.to_owned(), BufWriter::new(file)));
         Ok(())
     }
 
-    /// Sends answers to the screen again.
-    pub(super) fn release(&mut self) -> Result<(), Failure> {
+    /// Flushes and closes the capture file.
+    pub(super) fn stop_capture(&mut self) -> Result<(), ShellError> {
         let Some((path, mut file)) = self.capture.take() else { return Ok(()) };
-        file.flush().map_err(|error| Failure::file(&path, &error))
+        file.flush().map_err(|error| ShellError::file(&path, &error))
     }
 
-    /// Prints an answer.
-    pub(super) fn answer(&mut self, text: &str) -> Result<(), Failure> {
+    /// Writes query output to the capture file or standard output.
+    pub(super) fn write_result(&mut self, text: &str) -> Result<(), ShellError> {
         match &mut self.capture {
             Some((path, file)) => {
                 let written = file.write_all(text.as_bytes()).and_then(|()| file.flush());
-                written.map_err(|error| Failure::file(path, &error))
+                written.map_err(|error| ShellError::file(path, &error))
             }
-            None => Self::say(text),
+            None => Self::print(text),
         }
     }
 
-    /// Prints what is for the person only, capture or not.
-    pub(super) fn say(text: &str) -> Result<(), Failure> {
+    /// Writes a message to standard output, bypassing capture.
+    pub(super) fn print(text: &str) -> Result<(), ShellError> {
         let mut out = io::stdout().lock();
         let written = out.write_all(text.as_bytes()).and_then(|()| out.flush());
         written.map_err(|error| match error.kind() {
-            io::ErrorKind::BrokenPipe => Failure::OutputClosed,
-            _ => Failure::Failed(format!("printing: {error}")),
+            io::ErrorKind::BrokenPipe => ShellError::OutputClosed,
+            _ => ShellError::Other(format!("failed to write output: {error}")),
         })
     }
 }
 
-/// Asks whether to go on with the next page; false for `q`, Escape and Ctrl-C.
-pub(super) fn more() -> Result<bool, Failure> {
-    let _raw = Raw::begin()?;
-    Sink::say("---MORE---")?;
-    let go_on = loop {
-        let Some(key) = key()? else { continue };
+/// Prompts for the next page. Returns `false` for `q`, Escape, Ctrl-C and Ctrl-D.
+pub(super) fn prompt_more() -> Result<bool, ShellError> {
+    let _raw = RawModeGuard::enable()?;
+    Sink::print("---MORE---")?;
+    let proceed = loop {
+        let Some(key) = read_key()? else { continue };
         match key {
             (KeyCode::Char('q' | 'Q'), _) | (KeyCode::Esc, _) => break false,
             (KeyCode::Char('c' | 'd'), KeyModifiers::CONTROL) => break false,
@@ -91,53 +90,54 @@ pub(super) fn more() -> Result<bool, Failure> {
             _ => {}
         }
     };
-    Sink::say("\r          \r")?;
-    Ok(go_on)
+    Sink::print("\r          \r")?;
+    Ok(proceed)
 }
 
-/// Asks for a password without showing it.
-pub(super) fn password(prompt: &str) -> Result<String, Failure> {
-    let _raw = Raw::begin()?;
-    Sink::say(prompt)?;
+/// Prompts for a password without echoing it.
+pub(super) fn prompt_password(prompt: &str) -> Result<String, ShellError> {
+    let _raw = RawModeGuard::enable()?;
+    Sink::print(prompt)?;
     let mut password = String::new();
     loop {
-        match key()? {
+        match read_key()? {
             Some((KeyCode::Enter, _)) => break,
             Some((KeyCode::Char('c' | 'd'), KeyModifiers::CONTROL)) => {
-                Sink::say("\r\n")?;
-                return Err(Failure::Interrupted);
+                Sink::print("\r\n")?;
+                return Err(ShellError::Interrupted);
             }
             Some((KeyCode::Backspace, _)) => drop(password.pop()),
             Some((KeyCode::Char(character), _)) => password.push(character),
             _ => {}
         }
     }
-    Sink::say("\r\n")?;
+    Sink::print("\r\n")?;
     Ok(password)
 }
 
-fn key() -> Result<Option<(KeyCode, KeyModifiers)>, Failure> {
-    let event = read().map_err(|error| Failure::Failed(format!("reading a key: {error}")))?;
+fn read_key() -> Result<Option<(KeyCode, KeyModifiers)>, ShellError> {
+    let event = read()
+        .map_err(|error| ShellError::Other(format!("failed to read from the terminal: {error}")))?;
     Ok(match event {
         Event::Key(key) if key.kind != KeyEventKind::Release => Some((key.code, key.modifiers)),
         _ => None,
     })
 }
 
-/// Keys come one by one and unseen while it lives.
-struct Raw;
+/// Keeps the terminal in raw mode until dropped.
+struct RawModeGuard;
 
-impl Raw {
-    fn begin() -> Result<Self, Failure> {
-        let begun = terminal::enable_raw_mode();
-        begun.map_err(|error| Failure::Failed(format!("reading keys: {error}")))?;
-        Ok(Raw)
+impl RawModeGuard {
+    fn enable() -> Result<Self, ShellError> {
+        let result = terminal::enable_raw_mode();
+        result.map_err(|error| ShellError::Other(format!("failed to enable raw mode: {error}")))?;
+        Ok(RawModeGuard)
     }
 }
 
-impl Drop for Raw {
+impl Drop for RawModeGuard {
     fn drop(&mut self) {
-        // Nothing is left to be done about a terminal that does not obey.
+        // Best effort: `drop` cannot report the error.
         drop(terminal::disable_raw_mode());
     }
 }

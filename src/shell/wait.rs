@@ -1,4 +1,4 @@
-//! Waiting for one thing while another may come first.
+//! Timeout and Ctrl-C combinators for futures.
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
@@ -7,47 +7,47 @@ use std::time::Duration;
 
 use helenus_platform::runtime::{Interrupts, Runtime};
 
-/// What ended a wait.
+/// The outcome of [`interruptible`].
 #[derive(Debug)]
-pub(super) enum Ended<T> {
-    /// It is done.
+pub(super) enum WaitOutcome<T> {
+    /// The future completed.
     Done(T),
-    /// The time is over.
+    /// The timeout elapsed.
     TimedOut,
     /// The user pressed Ctrl-C.
     Interrupted,
 }
 
-/// Waits for `future` for at most `limit`.
-pub(super) async fn within<F: Future>(
+/// Awaits `future`. Returns `None` if `timeout` elapses first.
+pub(super) async fn with_timeout<F: Future>(
     runtime: &dyn Runtime,
-    limit: Duration,
+    timeout: Duration,
     future: F,
 ) -> Option<F::Output> {
-    let (mut future, mut timer) = (pin!(future), runtime.sleep(limit));
+    let (mut future, mut timer) = (pin!(future), runtime.sleep(timeout));
     poll_fn(|context| match future.as_mut().poll(context) {
-        Poll::Ready(done) => Poll::Ready(Some(done)),
+        Poll::Ready(output) => Poll::Ready(Some(output)),
         Poll::Pending => timer.as_mut().poll(context).map(|()| None),
     })
     .await
 }
 
-/// Waits for `future` for at most `limit` or until Ctrl-C.
-pub(super) async fn attend<F: Future>(
+/// Awaits `future` until it completes, `timeout` elapses or the user presses Ctrl-C.
+pub(super) async fn interruptible<F: Future>(
     runtime: &dyn Runtime,
     interrupts: &mut Interrupts,
-    limit: Duration,
+    timeout: Duration,
     future: F,
-) -> Ended<F::Output> {
-    let (mut future, mut timer) = (pin!(future), runtime.sleep(limit));
+) -> WaitOutcome<F::Output> {
+    let (mut future, mut timer) = (pin!(future), runtime.sleep(timeout));
     poll_fn(|context| {
-        if let Poll::Ready(done) = future.as_mut().poll(context) {
-            return Poll::Ready(Ended::Done(done));
+        if let Poll::Ready(output) = future.as_mut().poll(context) {
+            return Poll::Ready(WaitOutcome::Done(output));
         }
         if interrupts.poll_next(context).is_ready() {
-            return Poll::Ready(Ended::Interrupted);
+            return Poll::Ready(WaitOutcome::Interrupted);
         }
-        timer.as_mut().poll(context).map(|()| Ended::TimedOut)
+        timer.as_mut().poll(context).map(|()| WaitOutcome::TimedOut)
     })
     .await
 }

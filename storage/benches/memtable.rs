@@ -1,10 +1,9 @@
-//! What the memtable costs: nanoseconds of CPU per write and read, heap per byte of data.
+//! Memtable benchmark: CPU nanoseconds per write and read, and heap bytes per byte of data.
 //!
-//! `cargo bench -p helenus-storage --bench memtable` takes a million rows of each shape;
-//! `cargo test --benches` takes a few thousand, to see that everything still runs and that the
-//! hash of what was read back is still the same.
-#![expect(clippy::disallowed_methods, reason = "reads its own memory and time from /proc")]
-#![expect(clippy::print_stdout, clippy::print_stderr, reason = "prints what it measured")]
+//! `cargo bench -p helenus-storage --bench memtable` uses a million rows of each shape. `cargo test
+//! --benches` is a smoke test with a few thousand. Both print a hash of the rows read back.
+#![expect(clippy::disallowed_methods, reason = "reads memory and CPU usage from /proc")]
+#![expect(clippy::print_stdout, clippy::print_stderr, reason = "a benchmark prints its results")]
 
 use std::process::ExitCode;
 
@@ -18,7 +17,7 @@ use helenus_storage::model::{
     PartitionKeyRef, PositionRange, RowBuilder, Slice, TableId, Token, Unfiltered, position,
 };
 
-/// The allocator of the node.
+/// The same allocator as the node.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -26,47 +25,47 @@ const TABLE: TableId = TableId(1);
 const SHARDS: usize = 16;
 const ROWS: u32 = 1_000_000;
 const ROWS_SMOKE: u32 = 4_000;
-/// Mutations are encoded in batches, outside of the time that is measured.
+/// Mutations are encoded in batches, outside the timed section.
 const BATCH: u32 = 1_000;
-/// Rows of a slice that is read from a wide partition.
+/// Rows per slice read from a wide partition.
 const SLICE_ROWS: u32 = 100;
 
-/// What the rows look like.
+/// Data layout of a workload.
 #[derive(Clone, Copy)]
 struct Shape {
     name: &'static str,
     columns: u32,
     value_bytes: usize,
-    /// Rows of a partition; with more than one they arrive in clustering order.
+    /// If greater than one, rows are written in clustering order.
     rows_per_partition: u32,
-    /// Heap per byte of values that DESIGN allows.
+    /// Design limit on heap bytes per value byte.
     overhead_max: f64,
 }
 
 const SHAPES: [Shape; 4] = [
     Shape {
-        name: "one row of 200 bytes a partition",
+        name: "one row of 200 bytes per partition",
         columns: 1,
         value_bytes: 200,
         rows_per_partition: 1,
         overhead_max: 1.6,
     },
     Shape {
-        name: "one row of 5 x 34 bytes a partition",
+        name: "one row of 5 x 34 bytes per partition",
         columns: 5,
         value_bytes: 34,
         rows_per_partition: 1,
         overhead_max: 2.2,
     },
     Shape {
-        name: "1000 rows of 200 bytes a partition",
+        name: "1000 rows of 200 bytes per partition",
         columns: 1,
         value_bytes: 200,
         rows_per_partition: 1000,
         overhead_max: 1.6,
     },
     Shape {
-        name: "1000 rows of 5 x 34 bytes a partition",
+        name: "1000 rows of 5 x 34 bytes per partition",
         columns: 5,
         value_bytes: 34,
         rows_per_partition: 1000,
@@ -77,14 +76,15 @@ const SHAPES: [Shape; 4] = [
 fn main() -> ExitCode {
     let full = std::env::args().any(|argument| argument == "--bench");
     let clock = RealClock::new();
-    // All are kept, so that each takes fresh memory from the system and can be weighed.
-    let mut kept = Vec::new();
+    // Keep every memtable alive, so that each allocates fresh memory and its resident size is
+    // measurable.
+    let mut memtables = Vec::new();
     for shape in SHAPES {
         let memtable = Memtable::new(TABLE, SHARDS, LogPosition::START);
-        let measured = measure(&memtable, shape, if full { ROWS } else { ROWS_SMOKE }, &clock);
-        kept.push(memtable);
-        match measured {
-            Ok(within) if within || !full => {}
+        let result = measure(&memtable, shape, if full { ROWS } else { ROWS_SMOKE }, &clock);
+        memtables.push(memtable);
+        match result {
+            Ok(is_within_limit) if is_within_limit || !full => {}
             Ok(_) => return ExitCode::FAILURE,
             Err(error) => {
                 eprintln!("{}: {error}", shape.name);
@@ -113,20 +113,20 @@ impl Shape {
     fn mutation(self, row: u32, partitions: u32) -> Result<Vec<u8>> {
         let timestamp = 1_700_000_000_000_000 + i64::from(row);
         let value: Vec<u8> = (0..self.value_bytes).map(|byte| (byte as u32 ^ row) as u8).collect();
-        let mut built = RowBuilder::new();
-        built.liveness(Liveness::new(timestamp));
+        let mut builder = RowBuilder::new();
+        builder.liveness(Liveness::new(timestamp));
         for column in 1..=self.columns {
-            built.cell(Cell::live(ColumnId(column), timestamp, &value));
+            builder.cell(Cell::live(ColumnId(column), timestamp, &value));
         }
         let name = self.key_name(row, partitions);
         let key = PartitionKeyRef { token: token(&name), key: name.as_bytes() };
         let mut mutation = MutationBuilder::new(KeyspaceId(1), key);
-        mutation.table(TABLE).row(&self.position(row, partitions), &built.finish()?);
+        mutation.table(TABLE).row(&self.position(row, partitions), &builder.finish()?);
         mutation.finish()
     }
 }
 
-/// Any hash that spreads: the storage engine does not compute tokens.
+/// Any well-distributed hash works, because the engine accepts arbitrary tokens.
 fn token(name: &str) -> Token {
     let hash = name.bytes().fold(0xCBF2_9CE4_8422_2325u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01B3)
@@ -134,7 +134,7 @@ fn token(name: &str) -> Token {
     Token(hash.wrapping_mul(0x9E37_79B9_7F4A_7C15) as i64)
 }
 
-/// Writes, reads and weighs rows of one shape; says whether their weight is within bounds.
+/// Benchmarks one shape. Returns whether its memory overhead is within the limit.
 fn measure(memtable: &Memtable, shape: Shape, rows: u32, clock: &RealClock) -> Result<bool> {
     let partitions = (rows / shape.rows_per_partition).max(1);
     let resident_before = resident_bytes();
@@ -164,7 +164,7 @@ fn apply_all(
         let batch = first..rows.min(first + BATCH);
         let mutations: Vec<_> =
             batch.map(|row| shape.mutation(row, partitions)).collect::<Result<_>>()?;
-        let start = busy_nanos(clock);
+        let start = thread_cpu_nanos(clock);
         for (index, bytes) in mutations.iter().enumerate() {
             let mutation = MutationRef::parse(bytes)?;
             for update in mutation.tables() {
@@ -172,12 +172,12 @@ fn apply_all(
                 memtable.apply(mutation.key(), &update?, position)?;
             }
         }
-        nanos += busy_nanos(clock) - start;
+        nanos += thread_cpu_nanos(clock) - start;
     }
     Ok(nanos as f64 / f64::from(rows))
 }
 
-/// Reads a row of every partition, or a slice of every wide one: time per read, hash of the rows.
+/// Reads a row or slice from every partition. Returns nanoseconds per read and a hash of the rows.
 fn read_all(
     memtable: &Memtable,
     shape: Shape,
@@ -186,13 +186,13 @@ fn read_all(
     clock: &RealClock,
 ) -> Result<(f64, u64)> {
     let mut hash = 0u64;
-    let start = busy_nanos(clock);
+    let start = thread_cpu_nanos(clock);
     for number in 0..partitions {
-        // Any order but that of the tokens.
+        // Read in an order unrelated to token order.
         let name = shape.key_name(number, partitions);
         let key = PartitionKey { token: token(&name), key: Slice::copy(name.as_bytes()) };
         let Some(partition) = memtable.partition(&key) else { continue };
-        let mut range = PositionRange::whole();
+        let mut range = PositionRange::full();
         if shape.rows_per_partition > 1 {
             let middle = (rows / partitions / 2) * partitions;
             range.start = Slice::from(shape.position(middle, partitions));
@@ -203,19 +203,18 @@ fn read_all(
             }
         }
     }
-    let nanos = (busy_nanos(clock) - start) as f64;
+    let nanos = (thread_cpu_nanos(clock) - start) as f64;
     Ok((nanos / f64::from(partitions), hash))
 }
 
-/// Time that this thread has run, not counting when others had its core; where the system does
-/// not say, plain time.
-fn busy_nanos(clock: &RealClock) -> u64 {
+/// Returns this thread's CPU time, falling back to elapsed time if `/proc` is unavailable.
+fn thread_cpu_nanos(clock: &RealClock) -> u64 {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     let busy = text.split(' ').next().and_then(|nanos| nanos.parse().ok());
     busy.unwrap_or_else(|| clock.monotonic().as_nanos() as u64)
 }
 
-/// Resident memory of this process; 0 where the system does not say.
+/// Returns the resident set size, or 0 if `/proc` is unavailable.
 fn resident_bytes() -> u64 {
     const PAGE_BYTES: u64 = 4096;
     let text = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();

@@ -1,14 +1,15 @@
-//! What replaying the commit log costs: MB of log per second, from opening the directory until
-//! the engine serves, and seconds of CPU.
+//! Commit log replay benchmark: throughput and CPU time of opening the engine.
 //!
-//! `cargo bench -p helenus-storage --bench replay` replays a million single-row writes that fit
-//! into memory, on one thread and on all, and then the same log with too little memory, where
-//! replay has to flush on its way; `cargo test --benches` takes a few thousand rows, to see that it
-//! still runs. The log stands in the system's cache, so it is the replay that is measured, not
-//! the device.
+//! `cargo bench -p helenus-storage --bench replay` replays a million single-row writes that fit in
+//! memory, on one thread and on all cores, then again with a memory limit that forces flushes
+//! during replay. `cargo test --benches` is a smoke test with a few thousand rows. The log is in
+//! the page cache, so the device is not measured.
 #![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
-#![expect(clippy::print_stdout, reason = "prints what it measured")]
-#![expect(clippy::disallowed_methods, reason = "makes its own directory, reads its own CPU time")]
+#![expect(clippy::print_stdout, reason = "a benchmark prints its results")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "uses a real directory and reads CPU usage from /proc"
+)]
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,15 +18,17 @@ use std::time::Duration;
 use helenus_platform::clock::{Clock, RealClock};
 use helenus_platform::codec::Put;
 use helenus_platform::disk::RealDisk;
-use helenus_platform::fork::{ForkJoin, InTurn, Threads};
+use helenus_platform::fork::{ForkJoin, Sequential, Threads};
 use helenus_platform::random::SeededRandom;
 use helenus_storage::model::{
     Cell, ColumnId, KeyspaceId, Liveness, MutationBuilder, PartitionKeyRef, RowBuilder, TableId,
     Token, position,
 };
-use helenus_storage::{Budget, Durability, Engine, JobKind, JobStep, Options, TableOptions, Write};
+use helenus_storage::{
+    Budget, Durability, Engine, JobKind, JobStep, Options, TableOptions, WriteOutcome,
+};
 
-/// The allocator of the node.
+/// The same allocator as the node.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -35,9 +38,9 @@ const COLUMNS: u32 = 5;
 const VALUE_BYTES: usize = 34;
 const ROWS: u32 = 1_000_000;
 const ROWS_SMOKE: u32 = 4_000;
-/// Runs of each; the median counts.
+/// Runs per case; the median is reported.
 const RUNS: usize = 3;
-/// What DESIGN holds replay to.
+/// Design target for replay throughput.
 const MB_PER_SECOND_MIN: f64 = 200.0;
 
 struct Dir(PathBuf);
@@ -54,22 +57,22 @@ fn main() {
     let dir = std::env::temp_dir().join(format!("helenus-replay-{}", std::process::id()));
     let dir = Dir(dir);
     std::fs::create_dir_all(&dir.0).unwrap();
-    let roomy = if full { 4 << 30 } else { 64 << 20 };
-    let log_bytes = fill(&dir.0, rows, roomy);
+    let ample_memory = if full { 4 << 30 } else { 64 << 20 };
+    let log_bytes = fill(&dir.0, rows, ample_memory);
     println!("{rows} rows of {COLUMNS} x {VALUE_BYTES} bytes, {} MB of log", log_bytes / 1_000_000);
-    let alone: Arc<dyn ForkJoin> = Arc::new(InTurn);
+    let serial: Arc<dyn ForkJoin> = Arc::new(Sequential);
     let threads: Arc<dyn ForkJoin> = Arc::new(Threads);
-    let mut measure = Measure { dir: &dir.0, rows, log_bytes, memory: roomy, runs: RUNS };
-    measure.print("one thread", &alone);
-    let rate = measure.print(&format!("{} threads", threads.width()), &threads);
+    let mut bench = ReplayBench { dir: &dir.0, rows, log_bytes, memory: ample_memory, runs: RUNS };
+    bench.print("one thread", &serial);
+    let rate = bench.print(&format!("{} threads", threads.parallelism()), &threads);
     if full {
-        let verdict = if rate >= MB_PER_SECOND_MIN { "within" } else { "MISSES" };
+        let verdict = if rate >= MB_PER_SECOND_MIN { "meets" } else { "MISSES" };
         println!("{verdict} {MB_PER_SECOND_MIN} MB/s");
     }
-    // The last, because it leaves SSTables and a shorter log.
-    measure.memory = log_bytes as usize * 5 / 8;
-    measure.runs = 1;
-    measure.print("threads, flushing on the way", &threads);
+    // Runs last, because it leaves SSTables and a shorter log behind.
+    bench.memory = log_bytes as usize * 5 / 8;
+    bench.runs = 1;
+    bench.print("threads, flushing during replay", &threads);
 }
 
 fn options(dir: &Path, memory: usize, fork: &Arc<dyn ForkJoin>) -> Options {
@@ -91,20 +94,20 @@ fn open(dir: &Path, memory: usize, fork: &Arc<dyn ForkJoin>) -> Engine {
     Engine::open(options(dir, memory, fork), disk, clock, random, &tables).unwrap()
 }
 
-/// Writes the rows and leaves the directory as a killed process would; the bytes of log.
+/// Writes the rows and leaves the directory as a killed process would. Returns the log size.
 fn fill(dir: &Path, rows: u32, memory: usize) -> u64 {
-    let fork: Arc<dyn ForkJoin> = Arc::new(InTurn);
+    let fork: Arc<dyn ForkJoin> = Arc::new(Sequential);
     let engine = open(dir, memory, &fork);
     let mut last = None;
     for row in 0..rows {
         let mutation = mutation(row);
         loop {
             match engine.write(&[&mutation]).unwrap() {
-                Write::Done { position, .. } => {
+                WriteOutcome::Done { position, .. } => {
                     last = Some(position);
                     break;
                 }
-                Write::Full => sync(&engine),
+                WriteOutcome::Full => sync(&engine),
             }
         }
         if row % 1000 == 0 {
@@ -122,25 +125,25 @@ fn sync(engine: &Engine) {
 
 fn mutation(row: u32) -> Vec<u8> {
     let timestamp = 1_700_000_000_000_000 + i64::from(row);
-    let mut built = RowBuilder::new();
-    built.liveness(Liveness::new(timestamp));
+    let mut builder = RowBuilder::new();
+    builder.liveness(Liveness::new(timestamp));
     for column in 1..=COLUMNS {
         let value: Vec<u8> = (0..VALUE_BYTES as u32).map(|i| (i ^ row ^ column) as u8).collect();
-        built.cell(Cell::live(ColumnId(column), timestamp, &value));
+        builder.cell(Cell::live(ColumnId(column), timestamp, &value));
     }
     let key = format!("k{row:09}");
-    // A token as random as a Murmur3 one, and never the same twice.
+    // Tokens are unique and as well distributed as Murmur3's.
     let token = Token(i64::from(row).wrapping_mul(0x9e37_79b9_7f4a_7c15_u64 as i64));
     let mut mutation =
         MutationBuilder::new(KEYSPACE, PartitionKeyRef { token, key: key.as_bytes() });
-    let mut place = Vec::new();
-    place.put_u8(position::ROW);
-    mutation.table(TABLE).row(&place, &built.finish().unwrap());
+    let mut row_position = Vec::new();
+    row_position.put_u8(position::ROW);
+    mutation.table(TABLE).row(&row_position, &builder.finish().unwrap());
     mutation.finish().unwrap()
 }
 
-/// A directory to be opened again and again.
-struct Measure<'a> {
+/// A data directory that is opened repeatedly.
+struct ReplayBench<'a> {
     dir: &'a Path,
     rows: u32,
     log_bytes: u64,
@@ -148,21 +151,21 @@ struct Measure<'a> {
     runs: usize,
 }
 
-impl Measure<'_> {
-    /// Opens the directory and prints the run of median length; its MB per second.
+impl ReplayBench<'_> {
+    /// Prints the median run and returns its throughput in MB/s.
     fn print(&self, name: &str, fork: &Arc<dyn ForkJoin>) -> f64 {
         let clock = RealClock::new();
         let mut runs = Vec::new();
         for _ in 0..self.runs {
-            let (began, cpu) = (clock.monotonic(), cpu_time());
+            let (start, cpu) = (clock.monotonic(), cpu_time());
             let engine = open(self.dir, self.memory, fork);
-            let (took, cpu) = (clock.monotonic() - began, cpu_time() - cpu);
+            let (elapsed, cpu) = (clock.monotonic() - start, cpu_time() - cpu);
             assert_eq!(engine.metrics().replayed_records.get(), u64::from(self.rows));
-            runs.push((took, cpu, engine.metrics().flushes.get()));
+            runs.push((elapsed, cpu, engine.metrics().flushes.get()));
         }
         runs.sort();
-        let (took, cpu, flushes) = runs[self.runs / 2];
-        let seconds = took.as_secs_f64();
+        let (elapsed, cpu, flushes) = runs[self.runs / 2];
+        let seconds = elapsed.as_secs_f64();
         let rate = self.log_bytes as f64 / 1e6 / seconds;
         println!(
             "{name:<30} {rate:5.0} MB/s  {seconds:.2} s, {:.2} s of CPU, {flushes} flushes",
@@ -172,11 +175,12 @@ impl Measure<'_> {
     }
 }
 
-/// What this process has used of the processor.
+/// Returns this process's CPU time.
 fn cpu_time() -> Duration {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    let after = stat.rsplit(')').next().unwrap_or_default();
-    let fields: Vec<u64> = after.split(' ').skip(12).take(2).map(|n| n.parse().unwrap()).collect();
-    // The kernel counts in hundredths of a second.
+    let after_name = stat.rsplit(')').next().unwrap_or_default();
+    let fields: Vec<u64> =
+        after_name.split(' ').skip(12).take(2).map(|n| n.parse().unwrap()).collect();
+    // Clock ticks are 10 ms.
     Duration::from_millis(fields.iter().sum::<u64>() * 10)
 }

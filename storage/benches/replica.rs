@@ -1,5 +1,5 @@
-//! What a read for another node costs beside a read for a client of this one: one small partition
-//! of a memtable, and a slice of a wide one.
+//! Compares replica reads (pages and digests) with local reads, for single-row and wide partitions
+//! in a memtable.
 #![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 use std::hint::black_box;
@@ -15,10 +15,11 @@ use helenus_storage::model::{
 };
 use helenus_storage::replica::{ReplicaCommand, ReplicaRead};
 use helenus_storage::{
-    Budget, Cursor, Engine, Flow, Options, Partitions, Read, ReadCommand, Sink, TableOptions, Write,
+    Budget, Cursor, Engine, Flow, Options, Partitions, ReadCommand, ReadStatus, Sink, TableOptions,
+    WriteOutcome,
 };
 
-/// The allocator of the node.
+/// The same allocator as the node.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -26,11 +27,11 @@ const TABLE: TableId = TableId(1);
 const KEYSPACE: KeyspaceId = KeyspaceId(1);
 const NOW: i64 = 1_700_000_000;
 
-/// Copies the values, as an answer to a client would.
+/// Copies the row bytes, as encoding a client response would.
 #[derive(Default)]
-struct Copying(Vec<u8>);
+struct CopyingSink(Vec<u8>);
 
-impl Sink for Copying {
+impl Sink for CopyingSink {
     fn partition(&mut self, _: &PartitionKey, _: Option<RowRef<'_>>) -> Flow {
         Flow::Continue
     }
@@ -66,7 +67,7 @@ fn fill(engine: &Engine, key: &PartitionKey, rows: u8) {
         let mut mutation = MutationBuilder::new(KEYSPACE, key.as_ref());
         mutation.table(TABLE).row(&position::row(&[0x30, n]), &row.finish().unwrap());
         let written = engine.write(&[&mutation.finish().unwrap()]).unwrap();
-        assert!(matches!(written, Write::Done { .. }));
+        assert!(matches!(written, WriteOutcome::Done { .. }));
     }
 }
 
@@ -82,14 +83,14 @@ fn compare(criterion: &mut Criterion, name: &str, partitions: u32, rows: u8) {
     };
     let mut group = criterion.benchmark_group(name);
     group.bench_function("read", |bencher| {
-        let mut sink = Copying::default();
+        let mut sink = CopyingSink::default();
         bencher.iter(|| {
             let command = command();
             sink.0.clear();
             let mut cursor = Cursor::new(&command);
             let read =
                 engine.read(&command, &mut cursor, &mut sink, &mut Budget::UNLIMITED.clone());
-            assert!(matches!(read, Ok(Read::Done)));
+            assert!(matches!(read, Ok(ReadStatus::Done)));
             black_box(sink.0.len());
         });
     });
@@ -97,8 +98,8 @@ fn compare(criterion: &mut Criterion, name: &str, partitions: u32, rows: u8) {
         group.bench_function(name, |bencher| {
             bencher.iter(|| {
                 let mut read = ReplicaRead::new(ReplicaCommand::new(command()));
-                let ended = engine.read_replica(&mut read, &mut Budget::UNLIMITED.clone());
-                assert!(matches!(ended, Ok(Read::Done)));
+                let result = engine.read_replica(&mut read, &mut Budget::UNLIMITED.clone());
+                assert!(matches!(result, Ok(ReadStatus::Done)));
                 black_box(if digest {
                     read.digest().map(|d| d as usize)
                 } else {

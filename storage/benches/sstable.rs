@@ -1,7 +1,7 @@
-//! SSTables on their own: writing, reading by key, scanning, slices of a wide partition.
+//! SSTable microbenchmarks: writes, point reads, scans and slices of a wide partition.
 //!
-//! `cargo bench -p helenus-storage --bench sstable`; a smoke size by default,
-//! `HELENUS_BENCH_ROWS=1000000` for figures worth writing down.
+//! Run with `cargo bench -p helenus-storage --bench sstable`. The default size is a smoke test; set
+//! `HELENUS_BENCH_ROWS=1000000` for meaningful results.
 #![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 use std::hint::black_box;
@@ -12,8 +12,8 @@ use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use helenus_platform::disk::{Disk, MemoryDisk};
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_storage::model::{
-    Cell, ColumnId, Deletion, Liveness, PartitionBound, PartitionHead, PartitionKey, PositionRange,
-    RowBuilder, Slice, SsTableId, TableId, Unfiltered,
+    Cell, ColumnId, Deletion, Liveness, PartitionBound, PartitionHeader, PartitionKey,
+    PositionRange, RowBuilder, Slice, SsTableId, TableId, Unfiltered,
 };
 use helenus_storage::sstable::{
     BlockCache, BlockingAccess, CacheAccess, SsTable, SsTableWriter, WriterOptions, murmur3_token,
@@ -42,14 +42,14 @@ fn writer(disk: &MemoryDisk, id: u8) -> SsTableWriter {
     SsTableWriter::create(&disk, dir, SsTableId([id; 16]), WriterOptions::new(TableId(1))).unwrap()
 }
 
-fn head(number: u64) -> PartitionHead {
+fn head(number: u64) -> PartitionHeader {
     let key = Slice::copy(format!("{number:016}").as_bytes());
     let key = PartitionKey { token: murmur3_token(&key), key };
-    PartitionHead { key, deletion: Deletion::NONE, static_row: None }
+    PartitionHeader { key, deletion: Deletion::NONE, static_row: None }
 }
 
 /// Single-row partitions, in token order.
-fn narrow_input() -> Vec<(PartitionHead, Unfiltered)> {
+fn narrow_input() -> Vec<(PartitionHeader, Unfiltered)> {
     let random = SeededRandom::new(1);
     let mut heads: Vec<_> = (0..rows()).map(head).collect();
     heads.sort_by(|a, b| a.key.cmp(&b.key));
@@ -66,7 +66,7 @@ fn narrow_input() -> Vec<(PartitionHead, Unfiltered)> {
 fn write_narrow(
     disk: &MemoryDisk,
     id: u8,
-    input: &[(PartitionHead, Unfiltered)],
+    input: &[(PartitionHeader, Unfiltered)],
     cache: &BlockCache,
 ) -> Arc<SsTable> {
     let mut writer = writer(disk, id);
@@ -101,7 +101,7 @@ fn writing(c: &mut Criterion) {
     let cache = BlockCache::new(0);
     let mut group = c.benchmark_group("write");
     group.throughput(Throughput::Elements(rows())).sample_size(10);
-    group.bench_function("partitions of one row", |b| {
+    group.bench_function("single-row partitions", |b| {
         b.iter(|| {
             let table = write_narrow(&disk, 1, &input, &cache);
             disk.remove(table.path()).unwrap();
@@ -117,7 +117,7 @@ fn by_key(c: &mut Criterion) {
     let table = write_narrow(&disk, 1, &input, &cache);
     let random = SeededRandom::new(3);
     let access = CacheAccess::new(&cache);
-    let whole = PositionRange::whole();
+    let whole = PositionRange::full();
     let mut group = c.benchmark_group("by key");
     group.throughput(Throughput::Elements(1));
     let pick = || &input[(random.next_u64() % rows()) as usize].0.key;
@@ -143,7 +143,7 @@ fn by_key(c: &mut Criterion) {
     group.finish();
     let mut group = c.benchmark_group("scan");
     group.throughput(Throughput::Elements(rows())).sample_size(10);
-    group.bench_function("partitions of one row", |b| {
+    group.bench_function("single-row partitions", |b| {
         b.iter(|| {
             let mut cursor = table.cursor();
             let mut bound = PartitionBound::Min;
@@ -192,7 +192,7 @@ fn wide(c: &mut Criterion) {
             b.iter(|| {
                 let mut cursor = table.cursor();
                 cursor.seek_partition(&access, &key).unwrap().unwrap();
-                cursor.slice(&PositionRange::whole(), reversed);
+                cursor.slice(&PositionRange::full(), reversed);
                 while let Some(item) = cursor.next(&access).unwrap() {
                     black_box(item);
                 }

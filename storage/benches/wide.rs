@@ -1,15 +1,19 @@
-//! Partitions of any length in constant memory: written in turns, flushed, compacted into one run,
-//! then read by slices of 100 in both directions. The last slices must be as fast as the first.
+//! Checks that very wide partitions use constant memory. Writes them interleaved, flushes, runs a
+//! major compaction, then reads 100-row slices in both directions. The last slices must be as fast
+//! as the first.
 //!
 //! ```text
 //! cargo bench -p helenus-storage --bench wide                                     one of 10,000,000
 //! cargo bench -p helenus-storage --bench wide -- --partitions 100 --rows 1000000  100 of 1,000,000
 //! ```
 //!
-//! Under `cargo test --benches` it runs in a smoke size. It fails if a promise does not hold.
+//! `cargo test --benches` runs a smoke test. The benchmark fails if a limit is exceeded.
 #![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
-#![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
-#![expect(clippy::disallowed_methods, reason = "makes its own directory, reads its own memory")]
+#![expect(clippy::print_stdout, reason = "a benchmark prints its results")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "uses a real directory and reads memory usage from /proc"
+)]
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -25,34 +29,34 @@ use helenus_storage::model::{
 };
 use helenus_storage::{
     Budget, CompactionOptions, Cursor, Durability, Engine, Flow, JobKind, JobStep, Options,
-    Partitions, Read, ReadCommand, Sink, TableOptions, Write,
+    Partitions, ReadCommand, ReadStatus, Sink, TableOptions, WriteOutcome,
 };
 
-/// The allocator of the node.
+/// The same allocator as the node.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const TABLE: TableId = TableId(1);
 const KEYSPACE: KeyspaceId = KeyspaceId(1);
 const SLICE: u32 = 100;
-/// The most memory that the process may have had, in MiB.
+/// Limit on peak resident memory.
 const PEAK_MIB_MAX: u64 = 500;
-/// So many times as long as the first slices the last ones may take.
+/// Maximum ratio of the last slices' latency to the first slices'.
 const RATIO_MAX: f64 = 2.0;
 
 fn main() {
     let arguments: Vec<String> = std::env::args().collect();
     let full = arguments.iter().any(|argument| argument == "--bench");
-    let asked = |name: &str| -> Option<u64> {
+    let flag_value = |name: &str| -> Option<u64> {
         let at = arguments.iter().position(|argument| argument == name)?;
         Some(arguments.get(at + 1)?.parse().unwrap())
     };
-    let partitions = asked("--partitions").unwrap_or(1);
-    let rows = asked("--rows").unwrap_or(if full { 10_000_000 } else { 3_000 });
+    let partitions = flag_value("--partitions").unwrap_or(1);
+    let rows = flag_value("--rows").unwrap_or(if full { 10_000_000 } else { 3_000 });
     let dir = std::env::temp_dir().join(format!("helenus-wide-rows-{}", std::process::id()));
-    let wide = Wide { engine: open(dir.clone()), clock: RealClock::new(), partitions, rows };
+    let wide = WideBench { engine: open(dir.clone()), clock: RealClock::new(), partitions, rows };
     println!("{partitions} partitions of {rows} rows");
-    wide.timed("written", Wide::write);
+    wide.timed("written", WideBench::write);
     wide.timed("flushed", |wide| {
         wide.engine.flush(None).unwrap();
         wide.run(JobKind::Flush);
@@ -71,7 +75,7 @@ fn main() {
     }
     wide.engine.close().unwrap();
     std::fs::remove_dir_all(&dir).unwrap();
-    assert!(peak_mib() < PEAK_MIB_MAX, "memory follows the size of partitions");
+    assert!(peak_mib() < PEAK_MIB_MAX, "peak memory grows with partition size");
 }
 
 fn open(dir: PathBuf) -> Engine {
@@ -106,19 +110,19 @@ fn value(number: u64) -> String {
     format!("value {number} of a wide partition, long enough to be a row of text")
 }
 
-struct Wide {
+struct WideBench {
     engine: Engine,
     clock: RealClock,
     partitions: u64,
     rows: u64,
 }
 
-impl Wide {
-    fn timed(&self, what: &str, work: impl FnOnce(&Wide)) {
-        let began = self.clock.monotonic();
+impl WideBench {
+    fn timed(&self, phase: &str, work: impl FnOnce(&WideBench)) {
+        let start = self.clock.monotonic();
         work(self);
-        let took = (self.clock.monotonic() - began).as_secs_f64();
-        println!("{what}: {took:.1} s, at most {} MiB so far", peak_mib());
+        let elapsed = (self.clock.monotonic() - start).as_secs_f64();
+        println!("{phase}: {elapsed:.1} s, peak memory {} MiB", peak_mib());
     }
 
     fn run(&self, kind: JobKind) {
@@ -130,20 +134,20 @@ impl Wide {
         }
     }
 
-    /// Row after row, each in all partitions.
+    /// Writes each row number to every partition before moving on to the next.
     fn write(&self) {
         for number in 0..self.rows {
             for partition in 0..self.partitions {
                 let timestamp = 1_700_000_000_000_000 + number as i64;
-                let mut built = RowBuilder::new();
-                built.liveness(Liveness::new(timestamp));
+                let mut builder = RowBuilder::new();
+                builder.liveness(Liveness::new(timestamp));
                 let value = value(number);
-                built.cell(Cell::live(ColumnId(1), timestamp, value.as_bytes()));
+                builder.cell(Cell::live(ColumnId(1), timestamp, value.as_bytes()));
                 let key = key(partition);
                 let mut mutation = MutationBuilder::new(KEYSPACE, key.as_ref());
-                mutation.table(TABLE).row(&row(&components(number)), &built.finish().unwrap());
+                mutation.table(TABLE).row(&row(&components(number)), &builder.finish().unwrap());
                 let mutation = mutation.finish().unwrap();
-                while self.engine.write(&[&mutation]).unwrap() == Write::Full {
+                while self.engine.write(&[&mutation]).unwrap() == WriteOutcome::Full {
                     self.run(JobKind::LogSync);
                     self.run(JobKind::Flush);
                 }
@@ -156,32 +160,35 @@ impl Wide {
         self.run(JobKind::LogSync);
     }
 
-    /// All rows of the middle partition.
+    /// Reads all rows of the middle partition, one slice at a time.
     fn read_slices(&self, reversed: bool, full: bool) {
         let key = key(self.partitions / 2);
-        let (mut times, mut seen) = (Vec::new(), 0);
-        while seen < self.rows {
-            let whole = PositionRange::of_prefix(&[0x30]);
-            let range = match (seen, reversed) {
+        let (mut times, mut rows_read) = (Vec::new(), 0);
+        while rows_read < self.rows {
+            let whole = PositionRange::for_prefix(&[0x30]);
+            let range = match (rows_read, reversed) {
                 (0, _) => whole,
-                (_, false) => PositionRange::new(after_prefix(&components(seen - 1)), whole.end),
-                (_, true) => {
-                    PositionRange::new(whole.start, before_prefix(&components(self.rows - seen)))
+                (_, false) => {
+                    PositionRange::new(after_prefix(&components(rows_read - 1)), whole.end)
                 }
+                (_, true) => PositionRange::new(
+                    whole.start,
+                    before_prefix(&components(self.rows - rows_read)),
+                ),
             };
             let mut command = ReadCommand::new(TABLE, Partitions::One(key.clone()), 1_700_000_000);
             command.slices = vec![range];
             command.reversed = reversed;
             command.rows_per_partition_max = SLICE;
-            let mut rows = Rows::default();
-            let began = self.clock.monotonic();
+            let mut rows = PositionSink::default();
+            let start = self.clock.monotonic();
             let read = self.engine.read_blocking(&command, &mut Cursor::default(), &mut rows);
-            times.push(self.clock.monotonic() - began);
-            assert!(matches!(read.unwrap(), Read::Done));
+            times.push(self.clock.monotonic() - start);
+            assert!(matches!(read.unwrap(), ReadStatus::Done));
             for position in rows.0 {
-                let number = if reversed { self.rows - 1 - seen } else { seen };
+                let number = if reversed { self.rows - 1 - rows_read } else { rows_read };
                 assert!(position == row(&components(number)).as_bytes(), "row {number}");
-                seen += 1;
+                rows_read += 1;
             }
         }
         let tenth = (times.len() / 10).max(1);
@@ -198,11 +205,11 @@ fn median(times: &[Duration]) -> Duration {
     sorted[sorted.len() / 2]
 }
 
-/// Positions of the rows that were read.
+/// Collects the positions of the rows read.
 #[derive(Default)]
-struct Rows(Vec<Vec<u8>>);
+struct PositionSink(Vec<Vec<u8>>);
 
-impl Sink for Rows {
+impl Sink for PositionSink {
     fn partition(&mut self, _: &PartitionKey, _: Option<RowRef<'_>>) -> Flow {
         Flow::Continue
     }

@@ -1,20 +1,20 @@
-//! The one error of this crate: what kind of failure, what was being done, and where.
+//! The storage error type: a kind, a message and a location.
 //!
-//! | kind       | what it means to the caller                       | retry?               |
+//! | kind       | meaning                                           | retry?               |
 //! |------------|---------------------------------------------------|----------------------|
-//! | Corrupt    | bytes fail their checksum or break their layout   | no: name the place   |
-//! | Io         | the disk refused                                  | no: see the cause    |
+//! | Corrupt    | checksum mismatch or malformed data               | no: see the location |
+//! | Io         | a disk operation failed                           | no: see the cause    |
 //! | DiskFull   | no space left on the device                       | after space is freed |
 //! | Full       | memtables are full and flushing has not caught up | yes, later           |
 //! | Closed     | the engine was closed or has failed before        | after a restart      |
-//! | Invalid    | the caller asked for something that cannot be     | no                   |
+//! | Invalid    | invalid argument or request                       | no                   |
 //! | TooLarge   | a value exceeds a named limit                     | no                   |
 //! | NotFound   | no such table, file or section                    | no                   |
 //! | Newer      | written by a newer version of the format          | with a newer binary  |
 //! | Locked     | the directory is in use by another process        | after it ends        |
-//! | Overloaded | too much work is waiting already                  | yes, later           |
+//! | Overloaded | too much work is already queued                   | yes, later           |
 //!
-//! The error is one pointer wide, so that a `Result` on a hot path costs nothing.
+//! The error is one pointer wide to keep `Result` cheap on hot paths.
 
 use std::borrow::Cow;
 use std::error::Error as StdError;
@@ -29,13 +29,13 @@ use crate::model::TableId;
 /// `Result` with this crate's [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// What kind of failure an [`Error`] is; the table above says what to do about each.
+/// The category of an [`Error`]. The module documentation lists which kinds can be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// Bytes fail their checksum or break their layout.
+    /// Checksum mismatch or malformed data.
     Corrupt,
-    /// The disk refused.
+    /// A disk operation failed.
     Io,
     /// No space is left on the device.
     DiskFull,
@@ -43,7 +43,7 @@ pub enum ErrorKind {
     Full,
     /// The engine was closed, or has failed before.
     Closed,
-    /// The caller asked for something that cannot be.
+    /// Invalid argument or request.
     Invalid,
     /// A value exceeds a named limit.
     TooLarge,
@@ -53,26 +53,26 @@ pub enum ErrorKind {
     Newer,
     /// The directory is in use by another process.
     Locked,
-    /// Too much work is waiting already.
+    /// Too much work is already queued.
     Overloaded,
 }
 
-/// Where a failure happened.
+/// The location of a failure.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub enum Place {
-    /// Nowhere in particular.
+pub enum ErrorLocation {
+    /// No location is known.
     #[default]
     Unknown,
-    /// At this offset of the bytes that were being decoded.
+    /// An offset in the buffer being decoded.
     Offset(usize),
-    /// In this file, and at this offset if one is known.
+    /// A file, with an offset if known.
     File {
         /// The file's path.
         path: PathBuf,
-        /// Bytes from its start.
+        /// Byte offset from the start of the file.
         offset: Option<u64>,
     },
-    /// In this table.
+    /// A table.
     Table(TableId),
 }
 
@@ -81,92 +81,97 @@ pub struct Error(Box<Inner>);
 
 struct Inner {
     kind: ErrorKind,
-    what: Cow<'static, str>,
-    place: Place,
+    message: Cow<'static, str>,
+    location: ErrorLocation,
     source: Option<Box<dyn StdError + Send + Sync>>,
 }
 
 impl Error {
-    /// An error of this kind; `what` says what is wrong, or what was being done.
-    pub fn new(kind: ErrorKind, what: impl Into<Cow<'static, str>>) -> Error {
-        Error(Box::new(Inner { kind, what: what.into(), place: Place::Unknown, source: None }))
+    /// Creates an error. `message` describes the problem or the failed operation.
+    pub fn new(kind: ErrorKind, message: impl Into<Cow<'static, str>>) -> Error {
+        Error(Box::new(Inner {
+            kind,
+            message: message.into(),
+            location: ErrorLocation::Unknown,
+            source: None,
+        }))
     }
 
-    /// Bytes that break their layout.
-    pub fn corrupt(what: impl Into<Cow<'static, str>>) -> Error {
-        Error::new(ErrorKind::Corrupt, what)
+    /// Creates an [`ErrorKind::Corrupt`] error.
+    pub fn corrupt(message: impl Into<Cow<'static, str>>) -> Error {
+        Error::new(ErrorKind::Corrupt, message)
     }
 
-    /// A request that cannot be met as it stands.
-    pub fn invalid(what: impl Into<Cow<'static, str>>) -> Error {
-        Error::new(ErrorKind::Invalid, what)
+    /// Creates an [`ErrorKind::Invalid`] error.
+    pub fn invalid(message: impl Into<Cow<'static, str>>) -> Error {
+        Error::new(ErrorKind::Invalid, message)
     }
 
-    /// A failed disk operation on `path`; a full device gets its own kind.
-    pub fn io(what: impl Into<Cow<'static, str>>, path: &Path, source: io::Error) -> Error {
+    /// Wraps a failed disk operation on `path`. A full device maps to [`ErrorKind::DiskFull`].
+    pub fn io(message: impl Into<Cow<'static, str>>, path: &Path, source: io::Error) -> Error {
         let kind = match source.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => ErrorKind::DiskFull,
             io::ErrorKind::NotFound => ErrorKind::NotFound,
             _ => ErrorKind::Io,
         };
-        Error::new(kind, what).at_file(path, None).caused_by(source)
+        Error::new(kind, message).at_file(path, None).caused_by(source)
     }
 
-    /// The same error, placed.
+    /// Sets the location.
     #[must_use]
-    pub fn at(mut self, place: Place) -> Error {
-        self.0.place = place;
+    pub fn at(mut self, location: ErrorLocation) -> Error {
+        self.0.location = location;
         self
     }
 
-    /// The same error, placed in a file.
+    /// Sets the location to a file.
     #[must_use]
     pub fn at_file(self, path: &Path, offset: Option<u64>) -> Error {
-        self.at(Place::File { path: path.to_owned(), offset })
+        self.at(ErrorLocation::File { path: path.to_owned(), offset })
     }
 
-    /// The same error with its cause.
+    /// Sets the source error.
     #[must_use]
     pub fn caused_by(mut self, source: impl Into<Box<dyn StdError + Send + Sync>>) -> Error {
         self.0.source = Some(source.into());
         self
     }
 
-    /// An error around this one: same kind and place, saying what was being done when it arose.
+    /// Wraps this error with the operation that failed, keeping its kind and location.
     #[must_use]
-    pub fn during(self, what: impl Into<Cow<'static, str>>) -> Error {
-        let (kind, place) = (self.kind(), self.place().clone());
-        Error::new(kind, what).at(place).caused_by(self)
+    pub fn context(self, message: impl Into<Cow<'static, str>>) -> Error {
+        let (kind, location) = (self.kind(), self.location().clone());
+        Error::new(kind, message).at(location).caused_by(self)
     }
 
-    /// What kind of failure this is.
+    /// Returns the error's category.
     pub fn kind(&self) -> ErrorKind {
         self.0.kind
     }
 
-    /// Where it happened.
-    pub fn place(&self) -> &Place {
-        &self.0.place
+    /// Returns the error's location.
+    pub fn location(&self) -> &ErrorLocation {
+        &self.0.location
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for ErrorLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Place::Unknown => Ok(()),
-            Place::Offset(offset) => write!(f, " at byte {offset}"),
-            Place::File { path, offset: None } => write!(f, " in {}", path.display()),
-            Place::File { path, offset: Some(offset) } => {
+            ErrorLocation::Unknown => Ok(()),
+            ErrorLocation::Offset(offset) => write!(f, " at byte {offset}"),
+            ErrorLocation::File { path, offset: None } => write!(f, " in {}", path.display()),
+            ErrorLocation::File { path, offset: Some(offset) } => {
                 write!(f, " in {} at byte {offset}", path.display())
             }
-            Place::Table(table) => write!(f, " in table {}", table.0),
+            ErrorLocation::Table(table) => write!(f, " in table {}", table.0),
         }
     }
 }
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{}", self.0.what, self.0.place)?;
+        write!(f, "{}{}", self.0.message, self.0.location)?;
         match &self.0.source {
             Some(source) => write!(f, ": {source}"),
             None => Ok(()),
@@ -191,7 +196,7 @@ impl StdError for Error {
 
 impl From<CodecError> for Error {
     fn from(error: CodecError) -> Error {
-        Error::corrupt(error.what).at(Place::Offset(error.offset))
+        Error::corrupt(error.expected).at(ErrorLocation::Offset(error.offset))
     }
 }
 
@@ -202,11 +207,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn display_names_the_deed_the_place_and_the_cause() {
+    fn display_includes_operation_location_and_cause() {
         let full = io::Error::from(io::ErrorKind::StorageFull);
         let error = Error::io("writing a segment", Path::new("/d/1.log"), full);
         assert_eq!(error.kind(), ErrorKind::DiskFull);
-        let text = error.during("flushing").to_string();
+        let text = error.context("flushing").to_string();
         assert!(
             text.starts_with("flushing in /d/1.log: writing a segment in /d/1.log: "),
             "{text}"
@@ -214,8 +219,8 @@ mod tests {
     }
 
     #[test]
-    fn a_decoding_error_keeps_its_offset() {
-        let error = Error::from(CodecError { offset: 7, what: "a row ends early" });
+    fn codec_error_keeps_its_offset() {
+        let error = Error::from(CodecError { offset: 7, expected: "a row ends early" });
         assert_eq!(error.kind(), ErrorKind::Corrupt);
         assert_eq!(error.to_string(), "a row ends early at byte 7");
     }

@@ -1,6 +1,6 @@
-//! The storage engine of Helenus: commit log, memtable, SSTable, compaction.
+//! The Helenus storage engine: commit log, memtables, SSTables and compaction.
 //!
-//! A library over comparable bytes that owns no thread and never waits.
+//! Keys are byte-comparable. The engine spawns no threads, and reads and writes never block.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -29,8 +29,9 @@
 //! # Ok::<(), helenus_storage::Error>(())
 //! ```
 //!
-//! Who embeds it carries out its background work, on threads of its own: see [`Engine::next_job`].
-//! A [`write`](Engine::write) may be answered once [`Engine::answer_position`] has reached it.
+//! The embedding application runs background work on its own threads; see [`Engine::next_job`]. A
+//! [`write`](Engine::write) may be acknowledged once [`Engine::acknowledged_position`] reaches its
+//! position.
 
 pub mod compaction;
 pub mod engine;
@@ -46,11 +47,12 @@ pub mod replica;
 pub mod sstable;
 
 pub use engine::{
-    Begun, Damage, EndedEarly, Engine, Job, JobKind, JobStep, RunningCompaction, Snapshot,
-    SnapshotFile, TableLatencies, TableStats, Write, restore,
+    AbortedCompactions, CorruptSsTable, Engine, Job, JobKind, JobStep, ReadTracker,
+    RunningCompaction, Snapshot, SnapshotFile, TableLatencies, TableStats, WriteOutcome, restore,
 };
-pub use error::{Error, ErrorKind, Place, Result};
+pub use error::{Error, ErrorKind, ErrorLocation, Result};
 pub use options::{CompactionOptions, Compression, Durability, Options, TableOptions};
 pub use read::{
-    BlockList, Budget, Cursor, Flow, Partitions, Read, ReadCommand, Sink, SourceFate, Survey,
+    BlockList, Budget, Cursor, Flow, Partitions, ReadCommand, ReadExplanation, ReadStatus, Sink,
+    SourceDecision,
 };

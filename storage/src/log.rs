@@ -1,16 +1,16 @@
-//! The commit log: what makes an acknowledged write survive.
+//! The commit log, which makes acknowledged writes durable.
 //!
-//! Whoever writes calls [`CommitLog::append`], which only copies into a buffer under a short
-//! lock. One worker calls [`CommitLog::sync_step`], which writes and syncs; in periodic mode,
-//! writers that come by [`CommitLog::append_deferred`] write for themselves. Two watermarks tell
-//! how far that has come, and an answer leaves when the watermark of the mode has passed its
-//! record's end. Nothing here knows what a record means: it is mutations as bytes, and the ids
-//! of the tables they touch.
+//! [`CommitLog::append`] only copies the record into a buffer under a short lock. A single worker
+//! calls [`CommitLog::sync_step`] to write and sync. In periodic mode, callers of
+//! [`CommitLog::append_deferred`] write the buffer themselves. The `written` and `durable`
+//! watermarks track progress, and a write is acknowledged once the watermark for the durability
+//! mode reaches the end of its record. Records are opaque: serialized mutations plus the ids of the
+//! tables they touch.
 //!
-//! Reading order: `format` (the bytes), `tail` (appending), `worker` (writing and syncing),
-//! `write_out` (writing without the worker),
-//! `segment` (files), `recovery` (what a start finds), `replay` (reading back), `ledger` (which
-//! segments are still needed), `inspect` (for people).
+//! Suggested reading order: `format` (on-disk layout), `tail` (appending), `worker` (writing and
+//! syncing), `write_out` (writing without the worker), `segment` (files), `recovery` (finding the
+//! end of the log), `replay` (reading records), `ledger` (segment retention), `inspect` (text
+//! dump).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -40,76 +40,76 @@ mod write_out;
 
 pub use inspect::inspect;
 pub use options::{
-    Durability, GROUP_PACE_DEFAULT, LogOptions, PACE_MAX, PERIODIC_PACE_DEFAULT,
-    PERIODIC_SYNC_DEFAULT, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN,
+    Durability, GROUP_INTERVAL_DEFAULT, GROUP_INTERVAL_MAX, LogOptions, PERIODIC_SYNC_DEFAULT,
+    PERIODIC_WRITE_INTERVAL_DEFAULT, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN,
 };
 pub use replay::{LogRecord, RecordView, Records, Replay, ReplaySegment};
 pub use worker::SyncStep;
 
-use format::RecordHead;
-use ledger::{Ledger, Sealed};
+use format::RecordPrefix;
+use ledger::{SealedSegment, SegmentLedger};
 use segment::SegmentStore;
-use tail::{Placed, Refusal, State, Tail};
-use worker::{Syncing, Worker, failed_before};
+use tail::{AppendRejection, LogState, RecordExtent, Tail};
+use worker::{SyncState, Worker, log_failed};
 
 /// A commit log that is open for writing.
 pub struct CommitLog {
-    // Fixed after open.
+    // Immutable after open.
     durability: Durability,
     segment_bytes: u64,
     record_bytes_max: usize,
     clock: Arc<dyn Clock>,
     store: SegmentStore,
 
-    // Synchronised by themselves.
+    // Internally synchronized.
     written: AtomicU64,
     durable: AtomicU64,
-    moved: Signal,
-    work: Signal,
+    watermark_signal: Signal,
+    work_signal: Signal,
     failed: OnceLock<Arc<Error>>,
     counters: Counters,
-    ledger: Arc<Ledger>,
+    ledger: Arc<SegmentLedger>,
 
-    // Guarded; the order of locking is recycling, worker, syncing, tail, ledger.
+    // Lock order: recycling, worker, syncing, tail, ledger.
     recycling: Mutex<()>,
     worker: Mutex<Worker>,
-    syncing: Mutex<Syncing>,
+    syncing: Mutex<SyncState>,
     tail: Mutex<Tail>,
 }
 
-/// The answer to [`CommitLog::append`].
+/// The outcome of [`CommitLog::append`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Append<T> {
-    /// The record was taken.
-    Done(Appended<T>),
-    /// Too much is waiting to be written: try again when the written watermark has moved.
+pub enum AppendOutcome<T> {
+    /// The record was appended.
+    Done(AppendedRecord<T>),
+    /// The write buffer is full. Retry after the written watermark advances.
     Full,
-    /// The caller did not want it any more.
-    Refused,
+    /// The caller's precondition did not hold, so nothing was appended.
+    PreconditionFailed,
 }
 
-/// Where a record was put.
+/// The position of an appended record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Appended<T> {
+pub struct AppendedRecord<T> {
     /// Log position of the record's first byte.
     pub start: LogPosition,
-    /// Log position behind its last byte: the record is written, or durable, when the watermark
-    /// has reached this.
+    /// Log position just past the record. The record is written, or durable, once that watermark
+    /// reaches it.
     pub end: LogPosition,
-    /// What `in_lock` returned.
+    /// The return value of `in_lock`.
     pub value: T,
 }
 
-/// What the log has done since it was opened.
+/// Commit log stats since it was opened.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LogStats {
-    /// Rounds of writing.
+    /// Number of write rounds.
     pub writes: u64,
     /// Bytes written.
     pub bytes: u64,
-    /// Calls of fdatasync for records.
+    /// Number of `fdatasync` calls for records.
     pub syncs: u64,
-    /// Segment files that are part of the log, the active one included.
+    /// Number of live segments, including the active one.
     pub segments: u64,
 }
 
@@ -121,12 +121,12 @@ struct Counters {
 }
 
 impl Counters {
-    fn wrote(&self, bytes: usize) {
+    fn record_write(&self, bytes: usize) {
         self.writes.fetch_add(1, Ordering::Relaxed);
         self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    fn synced(&self) {
+    fn record_sync(&self) {
         self.syncs.fetch_add(1, Ordering::Relaxed);
     }
 }
@@ -136,10 +136,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl CommitLog {
-    /// Opens the log in `dir`, an existing directory, or begins one there.
+    /// Opens or creates the log in `dir`, which must exist.
     ///
-    /// What earlier runs left is in the [`Replay`]. It decides now what belongs to the log:
-    /// after this, the same records come back at every start until they are recycled.
+    /// The [`Replay`] contains the records of earlier runs. Recovery fixes the end of the log, so
+    /// every later start replays the same records until they are recycled.
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -149,11 +149,11 @@ impl CommitLog {
     ) -> Result<(CommitLog, Replay)> {
         options.check()?;
         let store = SegmentStore::new(disk, dir, random, clock.clone(), options.spares_max);
-        let ledger = Arc::new(Ledger::default());
+        let ledger = Arc::new(SegmentLedger::default());
         let recovered = recovery::recover(&store, options)?;
-        let position = recovered.active.first();
+        let position = recovered.active.data_start();
         let tail = Tail::new(recovered.active, options.buffer_bytes_max);
-        let replay = Replay::new(recovered.kept, recovered.skipped, options, &ledger);
+        let replay = Replay::new(recovered.retained, recovered.skipped, options, &ledger);
         let log = CommitLog {
             durability: options.durability,
             segment_bytes: options.segment_bytes,
@@ -162,214 +162,218 @@ impl CommitLog {
             store,
             written: AtomicU64::new(position),
             durable: AtomicU64::new(position),
-            moved: Signal::new(),
-            work: Signal::new(),
+            watermark_signal: Signal::new(),
+            work_signal: Signal::new(),
             failed: OnceLock::new(),
             counters: Counters::default(),
             ledger,
             recycling: Mutex::new(()),
             worker: Mutex::new(Worker::new(position)),
-            syncing: Mutex::new(Syncing::default()),
+            syncing: Mutex::new(SyncState::default()),
             tail: Mutex::new(tail),
         };
         Ok((log, replay))
     }
 
-    /// Adds one record: all of `mutations`, which touch `tables`, or none of them.
+    /// Atomically appends one record of `mutations`, which touch `tables`.
     ///
-    /// `in_lock` gets the record's end position and runs under the append lock, after which no
-    /// earlier record can be added: what it captures stands in the order of the log.
+    /// `in_lock` receives the record's end position and runs under the append lock, so its effects
+    /// are ordered consistently with the log.
     pub fn append<T>(
         &self,
         mutations: &[&[u8]],
         tables: &[TableId],
         in_lock: impl FnOnce(LogPosition) -> T,
-    ) -> Result<Append<T>> {
-        self.place(mutations, tables, || true, in_lock, true)
+    ) -> Result<AppendOutcome<T>> {
+        self.append_inner(mutations, tables, || true, in_lock, true)
     }
 
-    /// As [`CommitLog::append`], but nobody is told of the record: the caller must call
-    /// [`CommitLog::write_out`] afterwards, once for as many records as it likes.
+    /// Like [`CommitLog::append`], but does not wake the worker. The caller must call
+    /// [`CommitLog::write_out`] afterwards; one call covers any number of records.
     pub fn append_deferred<T>(
         &self,
         mutations: &[&[u8]],
         tables: &[TableId],
         in_lock: impl FnOnce(LogPosition) -> T,
-    ) -> Result<Append<T>> {
-        self.place(mutations, tables, || true, in_lock, false)
+    ) -> Result<AppendOutcome<T>> {
+        self.append_inner(mutations, tables, || true, in_lock, false)
     }
 
-    /// As [`CommitLog::append`], or deferred if it is not to be announced, unless `may` says no:
-    /// it is asked under the lock that the record is added under.
+    /// Appends only if `precondition`, evaluated under the append lock, holds. The append is
+    /// deferred unless `wake_worker` is set.
     pub(crate) fn append_if<T>(
         &self,
         mutations: &[&[u8]],
         tables: &[TableId],
-        may: impl FnOnce() -> bool,
+        precondition: impl FnOnce() -> bool,
         in_lock: impl FnOnce(LogPosition) -> T,
-        announce: bool,
-    ) -> Result<Append<T>> {
-        self.place(mutations, tables, may, in_lock, announce)
+        wake_worker: bool,
+    ) -> Result<AppendOutcome<T>> {
+        self.append_inner(mutations, tables, precondition, in_lock, wake_worker)
     }
 
-    fn place<T>(
+    fn append_inner<T>(
         &self,
         mutations: &[&[u8]],
         tables: &[TableId],
-        may: impl FnOnce() -> bool,
+        precondition: impl FnOnce() -> bool,
         in_lock: impl FnOnce(LogPosition) -> T,
-        announce: bool,
-    ) -> Result<Append<T>> {
+        wake_worker: bool,
+    ) -> Result<AppendOutcome<T>> {
         let bytes = mutations.iter().map(|mutation| mutation.len()).sum::<usize>();
         if bytes > self.record_bytes_max {
             return Err(self.too_large(bytes));
         }
-        let head = RecordHead::new(mutations, tables);
+        let head = RecordPrefix::new(mutations, tables);
         if head.size() > self.record_bytes_max + RECORD_FRAMING_MAX {
             return Err(self.too_large(head.size()));
         }
         let mut tail = lock(&self.tail);
-        if !may() {
-            return Ok(Append::Refused);
+        if !precondition() {
+            return Ok(AppendOutcome::PreconditionFailed);
         }
-        let Placed { start, end } = match tail.append(&head, mutations, tables, &self.ledger) {
-            Ok(placed) => placed,
-            Err(refusal) => return refused(refusal),
+        let RecordExtent { start, end } = match tail.append(&head, mutations, tables, &self.ledger)
+        {
+            Ok(extent) => extent,
+            Err(rejection) => return map_rejection(rejection),
         };
         let end = LogPosition(end);
         let value = in_lock(end);
-        let wake = announce && tail.announce();
+        let wake = wake_worker && tail.should_wake_worker();
         drop(tail);
         if wake {
-            self.work.notify_all();
+            self.work_signal.notify_all();
         }
-        Ok(Append::Done(Appended { start: LogPosition(start), end, value }))
+        Ok(AppendOutcome::Done(AppendedRecord { start: LogPosition(start), end, value }))
     }
 
     fn too_large(&self, bytes: usize) -> Error {
-        let text = format!(
+        let message = format!(
             "Mutation of {bytes} bytes is too large for the maximum size of {} bytes",
             self.record_bytes_max
         );
-        Error::new(ErrorKind::TooLarge, text)
+        Error::new(ErrorKind::TooLarge, message)
     }
 
-    /// Runs `action` while no record can be added. Records added before end at or below the
-    /// position it gets, later ones start at or above it.
+    /// Runs `action` under the append lock, passing the tail position. Earlier records end at or
+    /// before it, and later ones start at or after it.
     pub fn with_lock<T>(&self, action: impl FnOnce(LogPosition) -> T) -> T {
         let tail = lock(&self.tail);
         action(LogPosition(tail.position()))
     }
 
-    /// Records that end at or before this are in the system's cache: `kill -9` cannot take them.
+    /// Returns the position up to which records are in the page cache and survive a process crash.
     #[must_use]
     pub fn written(&self) -> LogPosition {
         LogPosition(self.written.load(Ordering::SeqCst))
     }
 
-    /// Records that end at or before this are on the platter: a power cut cannot take them.
+    /// Returns the position up to which records are synced and survive a power loss.
     #[must_use]
     pub fn durable(&self) -> LogPosition {
         LogPosition(self.durable.load(Ordering::SeqCst))
     }
 
-    /// The watermark that answers wait for in this log's mode.
+    /// Returns the watermark that responses wait for in this log's durability mode.
     #[must_use]
-    pub fn answerable(&self) -> LogPosition {
-        if self.durability.answers_when_durable() { self.durable() } else { self.written() }
+    pub fn acknowledged_position(&self) -> LogPosition {
+        if self.durability.acknowledges_after_sync() { self.durable() } else { self.written() }
     }
 
-    /// Moves when a watermark has, or when the log has failed.
+    /// Returns the signal notified when a watermark advances or the log fails.
     #[must_use]
     pub fn signal(&self) -> &Signal {
-        &self.moved
+        &self.watermark_signal
     }
 
-    /// Moves when [`CommitLog::sync_step`] has something to do.
+    /// Returns the signal notified when [`CommitLog::sync_step`] has work.
     #[must_use]
     pub fn work_signal(&self) -> &Signal {
-        &self.work
+        &self.work_signal
     }
 
-    /// The failure after which the log takes no more writes, if there was one. Whatever waits
-    /// for a watermark then waits in vain: it is to be answered with an error.
+    /// Returns the fatal error that stopped the log, if any. The watermarks no longer advance after
+    /// it, so pending requests must be failed.
     #[must_use]
     pub fn failed(&self) -> Option<Arc<Error>> {
         self.failed.get().cloned()
     }
 
-    /// Why there is no next segment, if the disk has had no room for one when it was last asked. What
-    /// fits into the active segment is still taken.
-    pub fn no_room(&self) -> Option<Arc<Error>> {
-        lock(&self.tail).no_room()
+    /// Returns the error if the last segment allocation ran out of disk space. Records that fit in
+    /// the active segment are still accepted.
+    pub fn disk_full_error(&self) -> Option<Arc<Error>> {
+        lock(&self.tail).disk_full_error()
     }
 
-    /// Most bytes of mutations that one record can hold.
+    /// Returns the maximum total mutation size of one record.
     #[must_use]
     pub fn record_bytes_max(&self) -> usize {
         self.record_bytes_max
     }
 
-    /// Removes the segments in which every table's dirty interval is covered by durable files,
-    /// and says how many these were.
+    /// Removes the segments whose dirty intervals are all covered by durable SSTables, and returns
+    /// their number.
     ///
-    /// `covered` is asked for a table and the positions from the start of its first record in
-    /// the segment to the end of its last. A table that exists no more is covered.
+    /// `covered` receives a table and the interval from the start of its first record in the
+    /// segment to the end of its last. A dropped table counts as covered.
     ///
-    /// `release` gets the gaps that there may be from now on, see [`CommitLog::gaps`], before any
-    /// segment goes; if it fails, none does.
+    /// `release` receives the resulting gaps (see [`CommitLog::gaps`]) before any segment is
+    /// removed. If it fails, none is removed.
     pub fn recycle(
         &self,
         covered: &dyn Fn(TableId, LogPosition, LogPosition) -> bool,
         release: &dyn Fn(BTreeSet<LogPosition>) -> Result<()>,
     ) -> Result<usize> {
-        let _alone = lock(&self.recycling);
+        let _recycling_guard = lock(&self.recycling);
         let segments = self.ledger.covered(self.durable().0, covered);
         if segments.is_empty() {
             return Ok(0);
         }
-        // Those of before and after: a crash may come before any segment has gone.
+        // Include the gaps from both before and after, since a crash may precede the removal.
         let mut gaps = self.gaps();
         gaps.extend(self.gaps_without(&segments));
         release(gaps)?;
-        // The last one first: so no segment is ever there of which the one before is gone, other
-        // than those that `release` was told of.
+        // Remove newest first, so that the only missing predecessors are those reported to
+        // `release`.
         for sealed in segments.iter().rev() {
-            self.store.retire(&sealed.path, sealed.base, sealed.damaged)?;
+            self.store.retire(&sealed.path, sealed.base, sealed.is_corrupt)?;
             self.ledger.remove(sealed.base);
         }
         Ok(segments.len())
     }
 
-    /// Where segments began that are not part of the log any more although the segment behind them
-    /// still is. For [`LogOptions::gaps`] of the next start.
+    /// Returns the base positions of removed segments whose successor is still live. Pass these as
+    /// [`LogOptions::gaps`] on the next start.
     #[must_use]
     pub fn gaps(&self) -> BTreeSet<LogPosition> {
         self.gaps_without(&[])
     }
 
-    fn gaps_without(&self, gone: &[Sealed]) -> BTreeSet<LogPosition> {
+    fn gaps_without(&self, removed: &[SealedSegment]) -> BTreeSet<LogPosition> {
         let links = {
-            // Under the append lock no segment moves from the tail to the ledger.
+            // The append lock keeps segments from moving from the tail to the ledger.
             let tail = lock(&self.tail);
             let mut links = self.ledger.links();
             links.extend(tail.segments().map(|segment| (segment.base(), segment.previous())));
             links
         };
-        let is_gone = |base: &u64| gone.iter().any(|sealed| sealed.base == *base);
-        let left: BTreeMap<u64, Option<u64>> =
-            links.into_iter().filter(|(base, _)| !is_gone(base)).collect();
-        let named = left.values().flatten();
-        named.filter(|base| !left.contains_key(base)).map(|base| LogPosition(*base)).collect()
+        let is_removed = |base: &u64| removed.iter().any(|sealed| sealed.base == *base);
+        let remaining: BTreeMap<u64, Option<u64>> =
+            links.into_iter().filter(|(base, _)| !is_removed(base)).collect();
+        let predecessors = remaining.values().flatten();
+        predecessors
+            .filter(|base| !remaining.contains_key(base))
+            .map(|base| LogPosition(*base))
+            .collect()
     }
 
-    /// The tables to flush for the oldest segment to become free, and where it begins.
+    /// Returns the base of the oldest dirty segment and the tables that must be flushed to free it.
     #[must_use]
     pub fn oldest_dirty(&self) -> Option<(LogPosition, Vec<TableId>)> {
         self.ledger.oldest()
     }
 
-    /// What the log has done since it was opened.
+    /// Returns stats since the log was opened.
     #[must_use]
     pub fn stats(&self) -> LogStats {
         LogStats {
@@ -382,51 +386,52 @@ impl CommitLog {
 
     fn publish_written(&self, position: u64) {
         self.written.store(position, Ordering::SeqCst);
-        if !self.durability.answers_when_durable() {
-            self.moved.notify_all();
+        if !self.durability.acknowledges_after_sync() {
+            self.watermark_signal.notify_all();
         }
     }
 
     fn publish_durable(&self, position: u64) {
         self.durable.store(position, Ordering::SeqCst);
-        self.moved.notify_all();
+        self.watermark_signal.notify_all();
     }
 
     fn check_open(&self) -> Result<()> {
         match &lock(&self.tail).state {
-            State::Open => Ok(()),
-            State::Closed => Err(closed()),
-            State::Failed(error) => Err(failed_before(error)),
+            LogState::Open => Ok(()),
+            LogState::Closed => Err(closed()),
+            LogState::Failed(error) => Err(log_failed(error)),
         }
     }
 
-    /// Ends the log's working life, once; returns what callers are to be told.
+    /// Marks the log as permanently failed and returns the error for the caller. The first cause is
+    /// retained.
     fn fail(&self, error: Error) -> Error {
-        let told = failed_before(&error);
+        let caller_error = log_failed(&error);
         let error = self.failed.get_or_init(|| Arc::new(error)).clone();
-        lock(&self.tail).state = State::Failed(error);
-        self.moved.notify_all();
-        self.work.notify_all();
-        told
+        lock(&self.tail).state = LogState::Failed(error);
+        self.watermark_signal.notify_all();
+        self.work_signal.notify_all();
+        caller_error
     }
 }
 
-/// Most bytes by which a record of the largest size may exceed its mutations: table ids, lengths.
-/// The smallest segment still holds such a record with all headers around it.
+/// Maximum overhead (table ids and lengths) of a maximum-size record. Such a record and all headers
+/// still fit in the smallest segment.
 const RECORD_FRAMING_MAX: usize = 256;
 
 fn closed() -> Error {
     Error::new(ErrorKind::Closed, "the commit log is closed")
 }
 
-fn refused<T>(refusal: Refusal) -> Result<Append<T>> {
-    match refusal {
-        Refusal::Full => Ok(Append::Full),
-        Refusal::NoSegment(cause) => {
-            let text = format!("no room for another commit log segment: {cause}");
-            Err(Error::new(ErrorKind::DiskFull, text))
+fn map_rejection<T>(rejection: AppendRejection) -> Result<AppendOutcome<T>> {
+    match rejection {
+        AppendRejection::Full => Ok(AppendOutcome::Full),
+        AppendRejection::NoSegment(cause) => {
+            let message = format!("no disk space for a new commit log segment: {cause}");
+            Err(Error::new(ErrorKind::DiskFull, message))
         }
-        Refusal::Closed => Err(closed()),
-        Refusal::Failed(cause) => Err(failed_before(&cause)),
+        AppendRejection::Closed => Err(closed()),
+        AppendRejection::Failed(cause) => Err(log_failed(&cause)),
     }
 }

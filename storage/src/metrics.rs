@@ -1,11 +1,11 @@
-//! Counters of one engine, read by whoever publishes them.
+//! Storage engine metrics.
 //!
-//! All are monotonic counts since the engine was opened unless named `_now`. Relaxed atomics:
-//! a reader may see one counter a moment before another.
+//! Names ending in `_now` are gauges; all others are monotonic counters since the engine was
+//! opened. Updates use relaxed atomics, so a reader does not see a consistent snapshot.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// One count.
+/// An atomic counter or gauge.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
@@ -13,7 +13,7 @@ impl Counter {
     /// Adds `n`.
     #[inline]
     pub fn add(&self, n: u64) {
-        // Every core counts here: nothing to add must not cost a turn at the shared line.
+        // Skip zero increments to avoid contention on the shared cache line.
         if n > 0 {
             self.0.fetch_add(n, Ordering::Relaxed);
         }
@@ -24,7 +24,7 @@ impl Counter {
         self.0.store(n, Ordering::Relaxed);
     }
 
-    /// The value.
+    /// Returns the current value.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
@@ -32,12 +32,12 @@ impl Counter {
 
 macro_rules! metrics {
     ($($(#[doc = $doc:literal])+ $name:ident,)+) => {
-        /// Every counter of an engine.
+        /// All metrics of an engine.
         #[derive(Debug, Default)]
         pub struct Metrics { $($(#[doc = $doc])+ pub $name: Counter,)+ }
 
         impl Metrics {
-            /// Name, one-line description and value of every counter, in declaration order.
+            /// Returns the name, description and value of every metric, in declaration order.
             pub fn all(&self) -> Vec<(&'static str, &'static str, u64)> {
                 vec![$((stringify!($name), concat!($($doc),+), self.$name.get()),)+]
             }
@@ -50,35 +50,35 @@ metrics! {
     writes,
     /// Bytes of mutations appended to the commit log.
     write_bytes,
-    /// Times that a write found no memory for it until a flush ended.
+    /// Writes deferred or rejected because memtable memory was full.
     writes_full,
-    /// Calls of `read`.
+    /// Calls to `read`.
     reads,
-    /// Reads answered by the path for one partition in one source.
+    /// Reads served by the single-partition, single-source fast path.
     reads_fast,
-    /// Live rows handed to readers.
+    /// Live rows returned by reads.
     read_rows,
-    /// Tombstones that readers stepped over.
+    /// Tombstones scanned by reads.
     read_tombstones,
-    /// Reads stopped because they met too many tombstones.
+    /// Reads aborted at the tombstone limit.
     reads_tombstone_limit,
     /// Reads that had to wait for blocks.
     reads_waited,
-    /// Blocks fetched for waiting readers.
+    /// Blocks fetched for waiting reads.
     blocks_fetched,
     /// SSTables skipped by key range.
     skipped_by_key,
     /// SSTables skipped by bloom filter.
     skipped_by_filter,
-    /// SSTables skipped because no slice meets their clustering range.
+    /// SSTables skipped because no slice intersects their clustering range.
     skipped_by_position,
-    /// SSTables skipped because a partition deletion is newer than all they hold.
+    /// SSTables skipped because a partition tombstone shadows all their data.
     skipped_by_timestamp,
     /// Memtables flushed.
     flushes,
     /// Bytes of SSTables written by flushes.
     flush_bytes,
-    /// Flushes that failed and will be tried again.
+    /// Flushes that failed and will be retried.
     flush_failures,
     /// Compactions completed.
     compactions,
@@ -86,22 +86,22 @@ metrics! {
     compaction_bytes_read,
     /// Bytes of SSTables written by compactions.
     compaction_bytes_written,
-    /// Rows of which compaction left nothing.
+    /// Rows dropped entirely by compaction.
     rows_purged,
-    /// SSTables dropped whole because all in them had expired.
+    /// Fully expired SSTables dropped without rewriting.
     sstables_expired,
     /// Compactions that failed.
     compaction_failures,
-    /// Compactions that were stopped because somebody asked for it.
+    /// Compactions stopped by an operator.
     compactions_stopped,
     /// Times that purging was suspended because the clock jumped.
     clock_jumps_now,
     /// Records replayed at open.
     replayed_records,
-    /// Records skipped at replay: flushed, truncated or of an unknown table.
+    /// Records skipped during replay because they were flushed, truncated or for an unknown table.
     replay_skipped,
-    /// SSTables of which something is known to be damaged.
-    sstables_damaged_now,
+    /// SSTables with known corruption.
+    sstables_corrupt_now,
     /// Orphan files removed at open.
     orphans_removed,
     /// Heap bytes held by memtables.
@@ -118,6 +118,6 @@ mod tests {
         metrics.flushes.add(3);
         let all = metrics.all();
         assert!(all.iter().any(|(name, _, value)| *name == "flushes" && *value == 3));
-        assert!(all.iter().all(|(_, what, _)| !what.is_empty()));
+        assert!(all.iter().all(|(_, help, _)| !help.is_empty()));
     }
 }

@@ -1,5 +1,4 @@
-//! What the engine stores: partitions of rows of cells, the bytes they are, and how two versions
-//! of them become one.
+//! The data model: partitions, rows and cells, with their encodings and reconciliation rules.
 
 pub mod cell;
 mod column_set;
@@ -24,12 +23,14 @@ pub use deletion::Deletion;
 pub use dropped_columns::{ColumnDrop, DroppedColumns};
 pub use ids::{ColumnId, KeyspaceId, LogPosition, SsTableId, TableId, Token};
 pub use key::{MAX_KEY_BYTES, PartitionBound, PartitionKey, PartitionKeyRef};
-pub(crate) use merge::lives_for_ever;
-pub use merge::{Canonical, Liveliness, canonical_row, live_row, merge_rows, purge_row, see_row};
+pub(crate) use merge::is_permanently_live;
+pub use merge::{
+    CanonicalRowStats, LiveRowStats, canonical_row, live_row, live_row_ref, merge_rows, purge_row,
+};
 pub use mutation::{MutationBuilder, MutationRef, TableUpdateRef};
 pub use position::PositionRange;
 pub use range_tombstones::{Markers, RangeTombstones};
 pub use row::{Entry, RowBuilder, RowRef};
 pub use slice::Slice;
 pub(crate) use stream::UnfilteredRef;
-pub use stream::{PartitionHead, Unfiltered};
+pub use stream::{PartitionHeader, Unfiltered};

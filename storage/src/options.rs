@@ -1,14 +1,14 @@
-//! What an embedder chooses when it opens an engine, and what it chooses for one table.
+//! Engine and table options.
 //!
-//! Every figure has a default that works; sizes are in bytes and durations in seconds unless the
-//! name says otherwise.
+//! All options have usable defaults. Sizes are in bytes and durations in seconds unless the name
+//! indicates otherwise.
 
 mod compaction;
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use helenus_platform::fork::{ForkJoin, InTurn};
+use helenus_platform::fork::{ForkJoin, Sequential};
 
 pub use crate::log::Durability;
 use crate::model::DroppedColumns;
@@ -16,60 +16,61 @@ pub use compaction::{
     CompactionOptions, OverlapInclusion, StrategyOptions, TimeWindowOptions, UnifiedOptions,
 };
 
-/// Options of one engine (one data directory).
+/// Options for an engine and its data directory.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The directory that this engine alone owns.
+    /// The data directory, owned exclusively by this engine.
     pub dir: PathBuf,
-    /// Identity of this node: stamped on every SSTable as its origin.
+    /// This node's host id, recorded as the origin of every SSTable.
     pub host_id: [u8; 16],
-    /// When an answer may leave: see the commit log.
+    /// The commit log sync mode.
     pub durability: Durability,
-    /// Size of one commit-log segment; a mutation may be at most half of it.
+    /// Size of a commit log segment. A mutation may take at most half of it.
     pub segment_bytes: u64,
-    /// The commit log's size at which the tables that pin its oldest segment are flushed.
+    /// Commit log size at which the tables that pin its oldest segment are flushed.
     pub log_bytes_max: u64,
-    /// One table's memtable is flushed when it has reached this.
+    /// Size at which a table's memtable is flushed.
     pub memtable_bytes_max: usize,
-    /// All memtables together: writers are slowed above half of it and told `Full` at it.
+    /// Limit for all memtables together. Writers wake the flush worker above half of it and receive
+    /// `Full` at the limit.
     pub memtable_total_bytes_max: usize,
     /// Token-range shards per memtable.
     pub memtable_shards: usize,
-    /// Budget of the block cache.
+    /// Capacity of the block cache.
     pub block_cache_bytes: usize,
-    /// Uncompressed size at which an SSTable data block is closed.
+    /// Target uncompressed size of an SSTable data block.
     pub block_bytes: usize,
-    /// Compaction aims at output files of about this size, unless the table says otherwise.
+    /// Default target size of compaction output files.
     pub sstable_bytes_target: u64,
-    /// Compaction does not cut the ring into smaller files than this until they are dense enough
-    /// for all of the base shards, unless the table says otherwise.
+    /// Default minimum size of compaction output files until the data is dense enough to fill all
+    /// base shards.
     pub sstable_bytes_min: u64,
-    /// Compaction leaves files apart if a merged row of theirs would be longer than this: while a
-    /// row is written, it is in memory several times.
+    /// Files are not compacted together if a merged row would exceed this size, since writing a row
+    /// holds several copies in memory.
     pub merged_row_bytes_max: usize,
-    /// Wall and monotonic clock may drift apart this far before purging is suspended.
+    /// Maximum drift between the wall and monotonic clocks before purging is suspended.
     pub clock_jump_max_seconds: i64,
-    /// A restart later than this after the last recorded time suspends purging.
+    /// Maximum gap between the last recorded time and a restart before purging is suspended.
     pub clock_gap_max_seconds: i64,
-    /// Compaction takes a cell for expired only this long after its expiry: a request may have
-    /// an earlier idea of the time than this node, and must see the same everywhere.
+    /// Delay after expiry before compaction treats a cell as expired. A request's `now` may lag
+    /// this node's clock, and it must see the same data on every replica.
     pub expiry_margin_seconds: i64,
-    /// Tables that the directory knows and the opener does not name are dropped with their data.
-    /// For an opener whose list of tables is beyond doubt; without it they are kept, unserved, and
-    /// the commit log keeps what it has for them.
-    pub drop_unnamed_tables: bool,
-    /// Start although the commit log is damaged below its durable position, dropping the
-    /// damaged part. Loses acknowledged writes; an operator's last resort.
-    pub skip_damaged_log: bool,
-    /// Runs the replay of the commit log, which is cut into pieces.
+    /// Drops tables that are on disk but not listed when opening. Enable only if the list is
+    /// authoritative. Otherwise such tables are retained but not served, and their commit log
+    /// records are kept.
+    pub drop_unlisted_tables: bool,
+    /// Starts even if the commit log is corrupt below its durable position, skipping the corrupt
+    /// records. A last resort that loses acknowledged writes.
+    pub skip_corrupt_log: bool,
+    /// Executor for parallel commit log replay.
     pub fork: Arc<dyn ForkJoin>,
-    /// A deliberate fault, so that the test harness can prove that it would notice.
-    #[cfg(any(test, feature = "planted-faults"))]
-    pub planted_fault: Option<PlantedFault>,
+    /// An injected fault, used to prove that the test harness detects it.
+    #[cfg(any(test, feature = "fault-injection"))]
+    pub injected_fault: Option<InjectedFault>,
 }
 
 impl Options {
-    /// Defaults for a data directory.
+    /// Returns the default options for a data directory.
     pub fn new(dir: impl Into<PathBuf>) -> Options {
         Options {
             dir: dir.into(),
@@ -88,43 +89,43 @@ impl Options {
             clock_jump_max_seconds: 3600,
             clock_gap_max_seconds: 10 * 24 * 3600,
             expiry_margin_seconds: 3600,
-            drop_unnamed_tables: false,
-            skip_damaged_log: false,
-            fork: Arc::new(InTurn),
-            #[cfg(any(test, feature = "planted-faults"))]
-            planted_fault: None,
+            drop_unlisted_tables: false,
+            skip_corrupt_log: false,
+            fork: Arc::new(Sequential),
+            #[cfg(any(test, feature = "fault-injection"))]
+            injected_fault: None,
         }
     }
 }
 
-/// Deliberate faults: a harness that does not catch each of them proves nothing.
-#[cfg(any(test, feature = "planted-faults"))]
+/// Deliberate bugs that the test harness must detect.
+#[cfg(any(test, feature = "fault-injection"))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PlantedFault {
+pub enum InjectedFault {
     /// A flush recycles the commit log before its SSTable is in the manifest.
     RecycleTooEarly,
-    /// Compaction purges tombstones that still hide older data elsewhere.
+    /// Compaction purges tombstones that still shadow data in other SSTables.
     PurgeTooEarly,
     /// The commit log publishes positions as durable without fdatasync.
     SkipLogSync,
 }
 
-/// Options of one table; changed by `alter_table`.
+/// Per-table options. Can be changed with `alter_table`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TableOptions {
-    /// A tombstone may be purged this long after the deletion.
+    /// Time after a deletion before its tombstone may be purged.
     pub gc_grace_seconds: i64,
-    /// Wanted false-positive rate of SSTable bloom filters; 1.0 = no filter.
+    /// Target false positive rate of SSTable Bloom filters. 1.0 disables the filter.
     pub bloom_fp_chance: f64,
-    /// Compression of SSTable blocks, as of those that are written from now on.
+    /// Block compression for newly written SSTables.
     pub compression: Compression,
-    /// Zstandard's level, up to 22; others have none.
+    /// Zstandard compression level, up to 22. Ignored by other algorithms.
     pub compression_level: i32,
-    /// A block that compression does not make smaller by this factor is stored as it is.
+    /// Blocks that compress by less than this ratio are stored uncompressed.
     pub compress_ratio_min: f64,
-    /// Uncompressed size at which a data block is closed; that of the engine if it is not said.
+    /// Target uncompressed size of a data block. Defaults to the engine's.
     pub block_bytes: Option<usize>,
-    /// How SSTables are compacted.
+    /// Compaction options.
     pub compaction: CompactionOptions,
     /// Columns whose cells reads ignore and compaction purges.
     pub dropped_columns: DroppedColumns,
@@ -145,27 +146,27 @@ impl Default for TableOptions {
     }
 }
 
-/// Zstandard's level where none is asked for.
+/// Default Zstandard compression level.
 pub const ZSTD_LEVEL: i32 = 3;
 
-/// How SSTable blocks are compressed.
+/// The compression algorithm for SSTable blocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Compression {
-    /// Stored as they are.
+    /// No compression.
     None,
-    /// LZ4, block format: fast both ways.
+    /// LZ4 block format: fast compression and decompression.
     #[default]
     Lz4,
-    /// Snappy: much as LZ4.
+    /// Snappy: comparable to LZ4.
     Snappy,
-    /// Deflate: smaller than LZ4, several times slower.
+    /// Deflate: smaller output than LZ4, but several times slower.
     Deflate,
-    /// Zstandard: smaller than deflate, and faster.
+    /// Zstandard: smaller output than Deflate, and faster.
     Zstd,
 }
 
 impl Compression {
-    /// Every one there is.
+    /// All algorithms.
     pub const ALL: [Compression; 5] = [
         Compression::None,
         Compression::Lz4,

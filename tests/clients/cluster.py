@@ -1,4 +1,4 @@
-"""Several nodes on this machine's loopback addresses, as one cluster."""
+"""A multi-node test cluster on loopback addresses."""
 
 import itertools
 import os
@@ -24,7 +24,7 @@ def free_port():
 
 
 class Member:
-    """One node; what `serve` is given beside its addresses comes from the cluster."""
+    """One node. Its `serve` arguments, other than addresses, come from the cluster."""
 
     def __init__(self, nodes, number):
         self.nodes = nodes
@@ -62,7 +62,7 @@ class Member:
         deadline = time.monotonic() + seconds
         while not self.serves():
             assert self.process.poll() is None, f"the node stopped:\n{self.log()}"
-            assert time.monotonic() < deadline, f"the node does not serve:\n{self.log()}"
+            assert time.monotonic() < deadline, f"the node did not start in time:\n{self.log()}"
             time.sleep(0.02)
 
     def kill(self):
@@ -82,36 +82,36 @@ class Member:
         return self.process.wait(30)
 
     def command(self, *arguments):
-        """What a command of the operator prints about this node."""
-        done = subprocess.run(
+        """Runs an admin command against this node and returns its output."""
+        result = subprocess.run(
             [BINARY, *arguments, "--data-dir", str(self.directory / "data")],
             capture_output=True, text=True, timeout=120,
         )
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout
+        assert result.returncode == 0, result.stdout + result.stderr
+        return result.stdout
 
 
 class Nodes:
-    """A cluster to be."""
+    """A test cluster whose nodes are initially stopped."""
 
     def __init__(self, directory, count=3, arguments=()):
         self.directory = directory
         self.arguments = arguments
-        # Each cluster has a network of its own, so that none meets the nodes of another test.
+        # A separate subnet per cluster isolates it from other tests.
         self.network = 20 + (os.getpid() + next(NETWORKS)) % 200
         self.port, self.internode_port = free_port(), free_port()
         self.members = [Member(self, number) for number in range(1, count + 1)]
         self.seeds = [member.address for member in self.members]
 
     def start(self, order=None, pause=0.0):
-        """Starts all nodes in this order, and answers how many seconds it took until all served."""
-        begin = time.monotonic()
+        """Starts the nodes in `order` and returns the seconds until all serve clients."""
+        started = time.monotonic()
         for number in order or range(len(self.members)):
             self.members[number].start()
             time.sleep(pause)
         for member in self.members:
             member.wait()
-        return time.monotonic() - begin
+        return time.monotonic() - started
 
     def wait_until_all_up(self, seconds=60):
         """Waits until every node reports every node as up and normal."""
@@ -122,16 +122,16 @@ class Nodes:
                 time.sleep(0.1)
 
     def session(self, *members, keyspace=None, timeout=20, speculative=None, retries=True):
-        """A session on these members only, or on all; with `speculative`, another node is asked
-        after so many seconds; without `retries`, the first error of a node is the caller's."""
-        only = [member.address for member in members]
-        policy = WhiteListRoundRobinPolicy(only) if only else RoundRobinPolicy()
+        """Connects to `members`, or to all nodes. `speculative` is the speculative execution delay
+        in seconds. If `retries` is false, the first error is raised to the caller."""
+        addresses = [member.address for member in members]
+        policy = WhiteListRoundRobinPolicy(addresses) if addresses else RoundRobinPolicy()
         profile = ExecutionProfile(load_balancing_policy=policy, request_timeout=timeout)
         if not retries:
             profile.retry_policy = FallthroughRetryPolicy()
         if speculative is not None:
             profile.speculative_execution_policy = ConstantSpeculativeExecutionPolicy(speculative, 5)
-        contacts = only or [member.address for member in self.members]
+        contacts = addresses or [member.address for member in self.members]
         cluster = Cluster(
             contacts, port=self.port, protocol_version=5, connect_timeout=10,
             execution_profiles={EXEC_PROFILE_DEFAULT: profile}, idle_heartbeat_interval=2,

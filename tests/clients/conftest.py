@@ -1,4 +1,4 @@
-"""A node for the tests, and sessions on it at each protocol version."""
+"""Fixtures: a shared node, and a session for each protocol version."""
 
 import os
 import pathlib
@@ -22,7 +22,7 @@ def free_port():
 
 
 class Node:
-    """One running node with a data directory of its own."""
+    """A running node with its own data directory."""
 
     def __init__(self, directory, *arguments):
         self.directory = directory
@@ -48,7 +48,7 @@ class Node:
             except OSError:
                 log = (self.directory / "node.log").read_text()
                 assert self.process.poll() is None, f"the node stopped:\n{log}"
-                assert time.monotonic() < deadline, f"the node does not serve:\n{log}"
+                assert time.monotonic() < deadline, f"the node did not start in time:\n{log}"
                 time.sleep(0.01)
 
     def kill(self):
@@ -56,7 +56,7 @@ class Node:
         self.process.wait()
 
     def stop(self):
-        """Asks the node to stop, as an operator would, and returns its exit code."""
+        """Stops the node gracefully and returns its exit code."""
         self.process.send_signal(signal.SIGTERM)
         return self.process.wait(20)
 

@@ -1,7 +1,7 @@
-"""Three nodes: formed in any order, killed, paused, caught up, grown and shrunk.
+"""Three-node tests: startup, failures, hinted handoff, bootstrap and decommission.
 
-CLUSTER_FAILURES (4 unless told) is the number of failures in a row of the failure test, and
-HINT_SECONDS (5) how long a node is away in the test of hints.
+CLUSTER_FAILURES (default 4) sets the number of injected failures. HINT_SECONDS (default 5) sets
+the downtime in the hinted handoff test.
 """
 
 import collections
@@ -29,12 +29,12 @@ def nodes(tmp_path):
     nodes.close()
 
 
-def at(cql, level):
-    return SimpleStatement(cql, consistency_level=level)
+def with_consistency(cql, consistency):
+    return SimpleStatement(cql, consistency_level=consistency)
 
 
-def patiently(action, seconds=8):
-    """Does it again until the nodes have heard of one another."""
+def retry(action, seconds=8):
+    """Retries `action` until it succeeds, such as while gossip converges."""
     deadline = time.monotonic() + seconds
     while True:
         try:
@@ -46,45 +46,45 @@ def patiently(action, seconds=8):
 
 
 def versions(session):
-    """The schema versions that a node knows of itself and of the others."""
+    """Returns the schema versions that a node reports for itself and its peers."""
     rows = list(session.execute("SELECT schema_version FROM system.local"))
     rows += session.execute("SELECT schema_version FROM system.peers_v2")
     return [row.schema_version for row in rows]
 
 
 def table_events(session):
-    """What happens to tables from now on, as a connection of its own to the session's node hears it."""
+    """Collects table schema change events on a dedicated connection to the session's node."""
     (host,) = session.get_pool_state()
-    heard = []
+    received = []
 
-    def note(event):
+    def on_event(event):
         if event["target_type"] == "TABLE":
-            heard.append((event["change_type"], event["table"]))
+            received.append((event["change_type"], event["table"]))
 
-    session.cluster.connection_factory(host.endpoint).register_watchers({"SCHEMA_CHANGE": note}, register_timeout=5)
-    return heard
+    session.cluster.connection_factory(host.endpoint).register_watchers({"SCHEMA_CHANGE": on_event}, register_timeout=5)
+    return received
 
 
 @pytest.mark.parametrize("order", [(0, 1, 2), (2, 1, 0), (1, 2, 0)])
-def test_whatever_the_order_of_start_it_is_one_cluster(nodes, order):
-    took = nodes.start(order, pause=0.3)
-    assert took < 10, f"{took:.1f} s"
+def test_cluster_forms_in_any_start_order(nodes, order):
+    elapsed = nodes.start(order, pause=0.3)
+    assert elapsed < 10, f"{elapsed:.1f} s"
     first, last = nodes.session(nodes.members[0]), nodes.session(nodes.members[2])
     first.execute(f"CREATE KEYSPACE k WITH replication = {RF3}")
     first.execute("CREATE TABLE k.t (p int PRIMARY KEY, v text)")
-    patiently(lambda: last.execute(at("INSERT INTO k.t (p, v) VALUES (1, 'x')", ConsistencyLevel.ALL)))
+    retry(lambda: last.execute(with_consistency("INSERT INTO k.t (p, v) VALUES (1, 'x')", ConsistencyLevel.ALL)))
     for member in nodes.members:
         session = nodes.session(member)
-        known = versions(session)
-        assert len(known) == 3 and len(set(known)) == 1
-        assert session.execute(at("SELECT v FROM k.t WHERE p = 1", ConsistencyLevel.ONE)).one().v == "x"
+        schema_versions = versions(session)
+        assert len(schema_versions) == 3 and len(set(schema_versions)) == 1
+        assert session.execute(with_consistency("SELECT v FROM k.t WHERE p = 1", ConsistencyLevel.ONE)).one().v == "x"
         session.cluster.shutdown()
     assert len({s.cluster.metadata.cluster_name for s in (first, last)}) == 1
     first.cluster.shutdown()
     last.cluster.shutdown()
 
 
-def test_too_few_replicas_are_unavailable_with_the_numbers(nodes):
+def test_unavailable_reports_required_and_alive_replicas(nodes):
     nodes.start()
     session = nodes.session(nodes.members[0])
     session.execute(f"CREATE KEYSPACE k WITH replication = {RF3}")
@@ -94,7 +94,7 @@ def test_too_few_replicas_are_unavailable_with_the_numbers(nodes):
     deadline = time.monotonic() + 20
     while True:
         try:
-            session.execute(at("INSERT INTO k.t (p, v) VALUES (1, 'x')", ConsistencyLevel.QUORUM))
+            session.execute(with_consistency("INSERT INTO k.t (p, v) VALUES (1, 'x')", ConsistencyLevel.QUORUM))
         except NoHostAvailable as error:
             unavailable = next(iter(error.errors.values()))
             assert isinstance(unavailable, Unavailable)
@@ -102,13 +102,13 @@ def test_too_few_replicas_are_unavailable_with_the_numbers(nodes):
             break
         except Exception:
             assert time.monotonic() < deadline
-    session.execute(at("INSERT INTO k.t (p, v) VALUES (1, 'x')", ConsistencyLevel.ONE))
+    session.execute(with_consistency("INSERT INTO k.t (p, v) VALUES (1, 'x')", ConsistencyLevel.ONE))
     with pytest.raises(InvalidRequest, match="replicas"):
         session.execute("INSERT INTO k.t (p, v) VALUES (1, 'x') IF NOT EXISTS")
     session.cluster.shutdown()
 
 
-def test_a_client_sees_a_failure_for_two_seconds_at_most_and_loses_nothing(nodes):
+def test_node_failure_causes_at_most_two_seconds_of_errors_and_no_data_loss(nodes):
     nodes.start()
     session = nodes.session(speculative=0.2, timeout=4)
     session.execute(f"CREATE KEYSPACE k WITH replication = {RF3}")
@@ -118,46 +118,46 @@ def test_a_client_sees_a_failure_for_two_seconds_at_most_and_loses_nothing(nodes
     for statement in (insert, select):
         statement.consistency_level = ConsistencyLevel.QUORUM
         statement.is_idempotent = True
-    promised, failures, stop = {}, [], threading.Event()
+    acknowledged, failures, stop = {}, [], threading.Event()
 
     def work(worker):
         value = 0
         while not stop.is_set():
             key = worker * 1000 + value % 50
-            begun = time.monotonic()
+            started = time.monotonic()
             try:
                 session.execute(insert, (key, value))
-                promised[key] = value
-                found = session.execute(select, (key,)).one()
-                assert found is not None and found.v == value, (key, value, found)
+                acknowledged[key] = value
+                actual = session.execute(select, (key,)).one()
+                assert actual is not None and actual.v == value, (key, value, actual)
             except AssertionError as error:
-                failures.append((begun, begun, error))
+                failures.append((started, started, error))
                 return
             except Exception as error:
-                failures.append((begun, time.monotonic(), error))
-                # Nobody knows whether it is there; only what is promised is looked at.
-                promised.pop(key, None)
+                failures.append((started, time.monotonic(), error))
+                # The outcome is unknown; only acknowledged writes are checked.
+                acknowledged.pop(key, None)
             value += 1
 
     workers = [threading.Thread(target=work, args=(worker,)) for worker in range(4)]
     for worker in workers:
         worker.start()
-    chance, longest = random.Random(int(os.environ.get("CLUSTER_SEED", 7))), 0.0
+    rng, longest = random.Random(int(os.environ.get("CLUSTER_SEED", 7))), 0.0
     for round_ in range(int(os.environ.get("CLUSTER_FAILURES", 4))):
-        member = nodes.members[chance.randrange(3)]
-        kind = chance.choice(["kill", "pause"])
+        member = nodes.members[rng.randrange(3)]
+        kind = rng.choice(["kill", "pause"])
         del failures[:]
         time.sleep(1)
         assert not failures, failures[0]
-        begun = time.monotonic()
+        started = time.monotonic()
         if kind == "kill":
             member.kill()
         else:
             member.pause()
         time.sleep(7)
-        seen = [end - begun for _, end, error in list(failures)]
-        wrong = [error for *_, error in list(failures) if isinstance(error, AssertionError)]
-        assert not wrong, wrong[0]
+        seen = [end - started for _, end, error in list(failures)]
+        unexpected = [error for *_, error in list(failures) if isinstance(error, AssertionError)]
+        assert not unexpected, unexpected[0]
         longest = max([longest, *seen])
         assert longest <= 2.0, f"round {round_}, {kind}: {longest:.1f} s: {failures[-1]}"
         if kind == "kill":
@@ -169,58 +169,58 @@ def test_a_client_sees_a_failure_for_two_seconds_at_most_and_loses_nothing(nodes
     stop.set()
     for worker in workers:
         worker.join()
-    print(f"errors were seen for at most {longest:.2f} s; {len(promised)} keys")
-    for key, value in promised.items():
-        found = session.execute(select, (key,)).one()
-        assert found is not None and found.v >= value, (key, value, found)
+    print(f"errors were seen for at most {longest:.2f} s; {len(acknowledged)} keys")
+    for key, value in acknowledged.items():
+        actual = session.execute(select, (key,)).one()
+        assert actual is not None and actual.v >= value, (key, value, actual)
     session.cluster.shutdown()
 
 
-def test_a_node_that_was_away_has_everything_soon_after_it_is_back(nodes):
+def test_hints_catch_up_a_restarted_node(nodes):
     nodes.start()
     session = nodes.session(nodes.members[0])
     session.execute(f"CREATE KEYSPACE k WITH replication = {RF3}")
     session.execute("CREATE TABLE k.t (p int PRIMARY KEY, v text)")
     insert = session.prepare("INSERT INTO k.t (p, v) VALUES (?, ?)")
     insert.consistency_level = ConsistencyLevel.QUORUM
-    away = nodes.members[2]
-    away.kill()
+    down_node = nodes.members[2]
+    down_node.kill()
     seconds = float(os.environ.get("HINT_SECONDS", 5))
-    begun, written = time.monotonic(), 0
-    while time.monotonic() - begun < seconds:
+    started, written = time.monotonic(), 0
+    while time.monotonic() - started < seconds:
         futures = [session.execute_async(insert, (written + i, "x" * 50)) for i in range(50)]
         for future in futures:
             future.result()
         written += 50
-        # About 1,000 a second.
-        time.sleep(max(0, written / 1000 - (time.monotonic() - begun)))
-    away.start()
-    away.wait()
-    back = time.monotonic()
-    local = nodes.session(away)
+        # Limit the rate to about 1,000 writes per second.
+        time.sleep(max(0, written / 1000 - (time.monotonic() - started)))
+    down_node.start()
+    down_node.wait()
+    restarted_at = time.monotonic()
+    local = nodes.session(down_node)
     while True:
-        count = local.execute(at("SELECT count(*) FROM k.t", ConsistencyLevel.ONE)).one().count
+        count = local.execute(with_consistency("SELECT count(*) FROM k.t", ConsistencyLevel.ONE)).one().count
         if count == written:
             break
-        assert time.monotonic() - back < 60, f"{count} of {written} rows after 60 s"
+        assert time.monotonic() - restarted_at < 60, f"{count} of {written} rows after 60 s"
         time.sleep(0.2)
-    print(f"{written} rows were there {time.monotonic() - back:.1f} s after the node was back")
+    print(f"{written} rows arrived {time.monotonic() - restarted_at:.1f} s after the restart")
     session.cluster.shutdown()
     local.cluster.shutdown()
 
 
 def counts(nodes, table):
-    """How many rows each node has by itself."""
-    found = []
+    """Returns each node's local row count."""
+    actual = []
     for member in nodes.members:
         local = nodes.session(member)
-        cql = at(f"SELECT count(*) FROM {table}", ConsistencyLevel.ONE)
-        found.append(local.execute(cql).one().count)
+        cql = with_consistency(f"SELECT count(*) FROM {table}", ConsistencyLevel.ONE)
+        actual.append(local.execute(cql).one().count)
         local.cluster.shutdown()
-    return found
+    return actual
 
 
-def test_what_was_truncated_comes_back_neither_by_hints_nor_by_moving_data(nodes):
+def test_hints_and_streaming_do_not_resurrect_truncated_data(nodes):
     nodes.start()
     session = nodes.session(nodes.members[0])
     session.execute(f"CREATE KEYSPACE k WITH replication = {RF3}")
@@ -232,14 +232,14 @@ def test_what_was_truncated_comes_back_neither_by_hints_nor_by_moving_data(nodes
         for future in [session.execute_async(statement, (n,)) for n in range(first, end)]:
             future.result()
 
-    away = nodes.members[2]
-    away.kill()
+    down_node = nodes.members[2]
+    down_node.kill()
     write(0, 500)
     session.execute("TRUNCATE k.t")
     write(500, 520)
-    away.start()
-    away.wait()
-    # Hints come in their order: with the last of them here, the first have been too.
+    down_node.start()
+    down_node.wait()
+    # Hints are delivered in order, so the last one implies all earlier ones.
     deadline = time.monotonic() + 30
     while counts(nodes, "k.t")[2] != 20:
         assert time.monotonic() < deadline, counts(nodes, "k.t")
@@ -256,15 +256,15 @@ def test_what_was_truncated_comes_back_neither_by_hints_nor_by_moving_data(nodes
     session.execute("TRUNCATE m.t")
     fill.consistency_level = ConsistencyLevel.ALL
     write(0, 10, fill)
-    # Whatever was under way has arrived.
+    # Let in-flight streaming finish.
     time.sleep(3)
     assert counts(nodes, "m.t") == [10, 10, 10]
     session.cluster.shutdown()
 
 
-def test_a_cluster_grows_and_shrinks_and_keeps_every_row(nodes):
+def test_bootstrap_and_decommission_preserve_all_rows(nodes):
     first, *others = nodes.members
-    # It begins alone, as one that was not meant to have others.
+    # Start as a standalone node with no seeds.
     first.start(seeds=[])
     first.wait()
     session = nodes.session(first)
@@ -276,15 +276,15 @@ def test_a_cluster_grows_and_shrinks_and_keeps_every_row(nodes):
         session.execute(insert, (p, c, f"{p}/{c}"))
     session.execute("DELETE FROM k.t WHERE p = 7")
     rows -= {(7, c) for c in range(5)}
-    # Writing goes on while the others join. Whether a write that failed is there, nobody has promised.
-    stop, late, unknown, errors = threading.Event(), set(), set(), []
+    # Keep writing during bootstrap. The outcome of a failed write is unknown.
+    stop, concurrent_rows, unknown, errors = threading.Event(), set(), set(), []
 
     def work():
         number = 1000
         while not stop.is_set():
             try:
                 session.execute(insert, (number, 0, f"{number}/0"))
-                late.add((number, 0))
+                concurrent_rows.add((number, 0))
             except Exception as error:
                 unknown.add((number, 0))
                 errors.append(error)
@@ -298,23 +298,23 @@ def test_a_cluster_grows_and_shrinks_and_keeps_every_row(nodes):
         member.wait(40)
     stop.set()
     worker.join()
-    assert late and len(errors) < len(late) / 10, (len(errors), len(late), errors[:1])
-    rows |= late
+    assert concurrent_rows and len(errors) < len(concurrent_rows) / 10, (len(errors), len(concurrent_rows), errors[:1])
+    rows |= concurrent_rows
 
-    def check(session, level):
-        found = {(row.p, row.c) for row in session.execute(at("SELECT p, c FROM k.t", level))}
-        wrong = sorted((rows ^ found) - unknown)
-        assert not wrong, (level, len(found), len(rows), wrong[:5])
+    def check(session, consistency):
+        actual = {(row.p, row.c) for row in session.execute(with_consistency("SELECT p, c FROM k.t", consistency))}
+        unexpected = sorted((rows ^ actual) - unknown)
+        assert not unexpected, (consistency, len(actual), len(rows), unexpected[:5])
 
-    everywhere = nodes.session()
-    check(everywhere, ConsistencyLevel.ONE)
-    everywhere.execute(f"ALTER KEYSPACE k WITH replication = {RF3}")
-    # Until the data has moved it is read where it was.
-    check(everywhere, ConsistencyLevel.QUORUM)
+    cluster_session = nodes.session()
+    check(cluster_session, ConsistencyLevel.ONE)
+    cluster_session.execute(f"ALTER KEYSPACE k WITH replication = {RF3}")
+    # Reads use the previous replicas until streaming completes.
+    check(cluster_session, ConsistencyLevel.QUORUM)
     deadline = time.monotonic() + 30
     while True:
         try:
-            check(everywhere, ConsistencyLevel.ALL)
+            check(cluster_session, ConsistencyLevel.ALL)
             for member in nodes.members:
                 local = nodes.session(member)
                 check(local, ConsistencyLevel.ONE)
@@ -323,16 +323,16 @@ def test_a_cluster_grows_and_shrinks_and_keeps_every_row(nodes):
         except AssertionError:
             assert time.monotonic() < deadline
             time.sleep(0.5)
-    everywhere.execute(f"ALTER KEYSPACE k WITH replication = {RF1}")
+    cluster_session.execute(f"ALTER KEYSPACE k WITH replication = {RF1}")
     time.sleep(1)
     nodes.members[1].command("decommission")
     check(nodes.session(nodes.members[0]), ConsistencyLevel.ONE)
     check(nodes.session(nodes.members[2]), ConsistencyLevel.ONE)
-    everywhere.cluster.shutdown()
+    cluster_session.cluster.shutdown()
     session.cluster.shutdown()
 
 
-def test_an_embedded_directory_becomes_a_node_of_three(nodes):
+def test_embedded_directory_grows_into_a_cluster(nodes):
     first, *others = nodes.members
     statements = [
         f"CREATE KEYSPACE k WITH replication = {RF1}",
@@ -355,12 +355,12 @@ def test_an_embedded_directory_becomes_a_node_of_three(nodes):
     session = nodes.session()
     session.execute(f"ALTER KEYSPACE k WITH replication = {RF3}")
 
-    def everything(level):
-        found = {(row.p, row.v) for row in session.execute(at("SELECT p, v FROM k.t", level))}
-        assert found == {(p, "embedded") for p in range(100)}, (level, len(found))
+    def check_all_rows(consistency):
+        actual = {(row.p, row.v) for row in session.execute(with_consistency("SELECT p, v FROM k.t", consistency))}
+        assert actual == {(p, "embedded") for p in range(100)}, (consistency, len(actual))
 
-    everything(ConsistencyLevel.QUORUM)
-    patiently(lambda: everything(ConsistencyLevel.ALL), 30)
+    check_all_rows(ConsistencyLevel.QUORUM)
+    retry(lambda: check_all_rows(ConsistencyLevel.ALL), 30)
     session.cluster.shutdown()
 
 
@@ -371,28 +371,28 @@ def test_logged_batches_counters_and_pages_over_three_nodes(nodes):
     session.set_keyspace("k")
     session.execute("CREATE TABLE t (p int, c int, v text, PRIMARY KEY (p, c))")
     session.execute("CREATE TABLE n (p int PRIMARY KEY, v counter)")
-    level = ConsistencyLevel.QUORUM
+    consistency = ConsistencyLevel.QUORUM
     for batch in range(20):
         rows = "; ".join(f"INSERT INTO t (p, c, v) VALUES ({p}, {batch}, '{p}')" for p in range(20))
-        session.execute(at(f"BEGIN BATCH {rows}; APPLY BATCH", level))
+        session.execute(with_consistency(f"BEGIN BATCH {rows}; APPLY BATCH", consistency))
     for _ in range(30):
-        session.execute(at("UPDATE n SET v = v + 2 WHERE p = 1", level))
-    assert session.execute(at("SELECT v FROM n WHERE p = 1", level)).one().v == 60
+        session.execute(with_consistency("UPDATE n SET v = v + 2 WHERE p = 1", consistency))
+    assert session.execute(with_consistency("SELECT v FROM n WHERE p = 1", consistency)).one().v == 60
     for fetch_size in (7, 100, 5000):
-        statement = SimpleStatement("SELECT p, c FROM t", consistency_level=level, fetch_size=fetch_size)
-        found = [(row.p, row.c) for row in session.execute(statement)]
-        assert len(found) == 400 and len(set(found)) == 400
-    one = SimpleStatement("SELECT c FROM t WHERE p = 3 ORDER BY c DESC LIMIT 5", consistency_level=level)
+        statement = SimpleStatement("SELECT p, c FROM t", consistency_level=consistency, fetch_size=fetch_size)
+        actual = [(row.p, row.c) for row in session.execute(statement)]
+        assert len(actual) == 400 and len(set(actual)) == 400
+    one = SimpleStatement("SELECT c FROM t WHERE p = 3 ORDER BY c DESC LIMIT 5", consistency_level=consistency)
     assert [row.c for row in session.execute(one)] == [19, 18, 17, 16, 15]
-    some = SimpleStatement("SELECT c FROM t WHERE p IN (1, 5, 9) AND c > 17", consistency_level=level)
+    some = SimpleStatement("SELECT c FROM t WHERE p IN (1, 5, 9) AND c > 17", consistency_level=consistency)
     assert sorted(row.c for row in session.execute(some)) == [18, 18, 18, 19, 19, 19]
-    assert session.execute(at("SELECT count(*) FROM t", level)).one().count == 400
+    assert session.execute(with_consistency("SELECT count(*) FROM t", consistency)).one().count == 400
     session.execute("TRUNCATE t")
-    assert not list(session.execute(at("SELECT * FROM t", ConsistencyLevel.ALL)))
+    assert not list(session.execute(with_consistency("SELECT * FROM t", ConsistencyLevel.ALL)))
     session.cluster.shutdown()
 
 
-def test_what_reads_before_it_writes_works_through_every_node(nodes):
+def test_read_before_write_works_through_every_coordinator(nodes):
     nodes.start()
     session = nodes.session()
     session.execute(f"CREATE KEYSPACE one WITH replication = {RF1}")
@@ -401,71 +401,71 @@ def test_what_reads_before_it_writes_works_through_every_node(nodes):
     session.execute("CREATE TABLE all.n (p int PRIMARY KEY, v counter)")
     session.execute("CREATE TABLE all.l (p int PRIMARY KEY, l list<int>)")
     locals_ = [nodes.session(member) for member in nodes.members]
-    level = ConsistencyLevel.QUORUM
+    consistency = ConsistencyLevel.QUORUM
 
-    # Whoever is asked, a replica counts.
+    # Any coordinator forwards increments to a counter leader.
     for local in locals_:
         for p in range(12):
-            local.execute(at(f"UPDATE one.n SET v = v + 5, s = s - 1 WHERE p = {p} AND c = 1", level))
+            local.execute(with_consistency(f"UPDATE one.n SET v = v + 5, s = s - 1 WHERE p = {p} AND c = 1", consistency))
         updates = "; ".join(f"UPDATE one.n SET v = v + 1 WHERE p = {p} AND c = 1" for p in range(12))
-        # One row twice.
-        local.execute(at(f"BEGIN COUNTER BATCH {updates}; {updates}; APPLY BATCH", level))
-        # And one static row, for which no statement but the batch has one place.
+        # Update the same row twice in one batch.
+        local.execute(with_consistency(f"BEGIN COUNTER BATCH {updates}; {updates}; APPLY BATCH", consistency))
+        # Likewise for a static row.
         updates = "; ".join(f"UPDATE one.n SET s = s + 2 WHERE p = {p}" for p in range(12))
-        local.execute(at(f"BEGIN COUNTER BATCH {updates}; {updates}; APPLY BATCH", level))
-        local.execute(at("UPDATE one.n SET v = v + 1, v = v + 1 WHERE p = 11 AND c = 3", level))
+        local.execute(with_consistency(f"BEGIN COUNTER BATCH {updates}; {updates}; APPLY BATCH", consistency))
+        local.execute(with_consistency("UPDATE one.n SET v = v + 1, v = v + 1 WHERE p = 11 AND c = 3", consistency))
     for local in locals_:
-        found = [(row.p, row.v, row.s) for row in local.execute("SELECT p, v, s FROM one.n WHERE c = 1 ALLOW FILTERING")]
-        assert sorted(found) == [(p, 21, 9) for p in range(12)]
+        actual = [(row.p, row.v, row.s) for row in local.execute("SELECT p, v, s FROM one.n WHERE c = 1 ALLOW FILTERING")]
+        assert sorted(actual) == [(p, 21, 9) for p in range(12)]
         assert local.execute("SELECT v FROM one.n WHERE p = 11 AND c = 3").one().v == 6
 
-    # Through all of them at once, nothing is lost and nothing counted twice.
+    # Concurrent increments through all coordinators apply exactly once.
     increments = [local.prepare("UPDATE one.n SET v = v + 1 WHERE p = 1 AND c = 2") for local in locals_]
     shared = [local.prepare("UPDATE all.n SET v = v + 1 WHERE p = ?") for local in locals_]
     futures = []
     for number in range(300):
-        which = number % 3
-        futures.append(locals_[which].execute_async(increments[which]))
-        shared[which].consistency_level = level
-        futures.append(locals_[which].execute_async(shared[which], (number % 5,)))
+        index = number % 3
+        futures.append(locals_[index].execute_async(increments[index]))
+        shared[index].consistency_level = consistency
+        futures.append(locals_[index].execute_async(shared[index], (number % 5,)))
     for future in futures:
         future.result()
     for local in locals_:
         assert local.execute("SELECT v FROM one.n WHERE p = 1 AND c = 2").one().v == 300
-        rows = local.execute(at("SELECT v FROM all.n", level))
+        rows = local.execute(with_consistency("SELECT v FROM all.n", consistency))
         assert [row.v for row in rows] == [60] * 5
-    locals_[0].execute(at("DELETE v FROM one.n WHERE p = 3 AND c = 1", level))
-    gone = "SELECT v FROM one.n WHERE p = 3 AND c = 1"
-    assert all(not [row for row in local.execute(gone) if row.v is not None] for local in locals_)
+    locals_[0].execute(with_consistency("DELETE v FROM one.n WHERE p = 3 AND c = 1", consistency))
+    select_deleted = "SELECT v FROM one.n WHERE p = 3 AND c = 1"
+    assert all(not [row for row in local.execute(select_deleted) if row.v is not None] for local in locals_)
 
-    # The places in a list are those that the replicas know of.
-    session.execute(at("INSERT INTO all.l (p, l) VALUES (1, [1, 2, 3, 2, 4])", level))
-    locals_[1].execute(at("UPDATE all.l SET l[0] = 9 WHERE p = 1", level))
-    locals_[2].execute(at("DELETE l[1] FROM all.l WHERE p = 1", level))
-    locals_[0].execute(at("UPDATE all.l SET l = l - [2] WHERE p = 1", level))
+    # List indexes resolve against the replicas' data.
+    session.execute(with_consistency("INSERT INTO all.l (p, l) VALUES (1, [1, 2, 3, 2, 4])", consistency))
+    locals_[1].execute(with_consistency("UPDATE all.l SET l[0] = 9 WHERE p = 1", consistency))
+    locals_[2].execute(with_consistency("DELETE l[1] FROM all.l WHERE p = 1", consistency))
+    locals_[0].execute(with_consistency("UPDATE all.l SET l = l - [2] WHERE p = 1", consistency))
     for local in locals_:
-        assert local.execute(at("SELECT l FROM all.l WHERE p = 1", level)).one().l == [9, 3, 4]
+        assert local.execute(with_consistency("SELECT l FROM all.l WHERE p = 1", consistency)).one().l == [9, 3, 4]
     with pytest.raises(InvalidRequest, match="out of bound"):
-        locals_[1].execute(at("UPDATE all.l SET l[3] = 9 WHERE p = 1", level))
+        locals_[1].execute(with_consistency("UPDATE all.l SET l[3] = 9 WHERE p = 1", consistency))
     for one in [session, *locals_]:
         one.cluster.shutdown()
 
 
-def test_ddl_through_all_nodes_at_once_makes_one_history(nodes):
+def test_concurrent_ddl_produces_one_history(nodes):
     nodes.start()
     sessions = [nodes.session(member) for member in nodes.members]
     sessions[0].execute(f"CREATE KEYSPACE k WITH replication = {RF3}")
     events = [table_events(session) for session in sessions]
-    seconds, wrong, done = float(os.environ.get("DDL_SECONDS", 5)), [], collections.Counter()
+    seconds, unexpected, done = float(os.environ.get("DDL_SECONDS", 5)), [], collections.Counter()
     stop = time.monotonic() + seconds
 
     def work(session, seed):
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         while time.monotonic() < stop:
-            name = f"t{chance.randrange(4)}"
-            cql = chance.choice([
+            name = f"t{rng.randrange(4)}"
+            cql = rng.choice([
                 f"CREATE TABLE k.{name} (p int PRIMARY KEY)", f"DROP TABLE k.{name}",
-                f"ALTER TABLE k.{name} ADD c{chance.randrange(3)} int",
+                f"ALTER TABLE k.{name} ADD c{rng.randrange(3)} int",
                 f"ALTER TABLE k.{name} WITH comment = '{seed}'",
             ])
             try:
@@ -475,7 +475,7 @@ def test_ddl_through_all_nodes_at_once_makes_one_history(nodes):
                 expected = ("already exist", "doesn't exist", "does not exist", "unconfigured", "conflicts",
                             "Unknown", "not found", "undefined", "Cannot re-add", "Invalid column")
                 if not any(text in str(error) for text in expected):
-                    wrong.append((cql, error))
+                    unexpected.append((cql, error))
 
     workers = [
         threading.Thread(target=work, args=(sessions[i % 3], i))
@@ -485,9 +485,9 @@ def test_ddl_through_all_nodes_at_once_makes_one_history(nodes):
         worker.start()
     for worker in workers:
         worker.join()
-    assert not wrong, wrong[0]
-    known = [version for session in sessions for version in versions(session)]
-    assert len(known) == 9 and len(set(known)) == 1
+    assert not unexpected, unexpected[0]
+    schema_versions = [version for session in sessions for version in versions(session)]
+    assert len(schema_versions) == 9 and len(set(schema_versions)) == 1
     tables = [
         sorted(row.table_name for row in
                session.execute("SELECT table_name FROM system_schema.tables WHERE keyspace_name = 'k'"))
@@ -495,15 +495,15 @@ def test_ddl_through_all_nodes_at_once_makes_one_history(nodes):
     ]
     assert tables[0] == tables[1] == tables[2]
 
-    # Whoever listens at whichever node hears of the same changes, in their order.
-    def heard():
+    # Every node emits the same events in the same order.
+    def events_match():
         assert events[0] == events[1] == events[2]
         kinds = collections.Counter(change for change, _ in events[0])
         assert (kinds["CREATED"], kinds["DROPPED"]) == (done["CREATE"], done["DROP"]), (kinds, done)
-        # An ALTER that changes nothing is no event.
+        # A no-op ALTER emits no event.
         assert 0 < kinds["UPDATED"] <= done["ALTER"], (kinds, done)
 
-    patiently(heard)
+    retry(events_match)
     print(f"{sum(done.values())} changes, {len(events[0])} events at each node")
     for session in sessions:
         session.cluster.shutdown()
@@ -515,7 +515,7 @@ def test_traces_are_readable_through_every_node(nodes):
     session = nodes.session(retries=False)
     hosts = sorted(session.cluster.metadata.all_hosts())
     query = "SELECT key FROM system.local"
-    traces = [patiently(lambda: session.execute(query, trace=True, host=host)).get_query_trace() for host in hosts]
+    traces = [retry(lambda: session.execute(query, trace=True, host=host)).get_query_trace() for host in hosts]
     assert [trace.coordinator for trace in traces] == [member.address for member in nodes.members]
     assert [trace.events[0].description for trace in traces] == [f"Parsing {query}"] * 3
 

@@ -1,4 +1,4 @@
-"""cqlsh as it comes from PyPI, unmodified: what a person sees who types at it."""
+"""Tests the output of unmodified cqlsh from PyPI."""
 
 import csv
 import os
@@ -16,8 +16,8 @@ class Shell:
         self.node, self.directory = node, directory
 
     def run(self, text, *arguments, keyspace=None, ok=True, compression=None):
-        """What cqlsh prints for these lines; errors go to the same place. Its driver compresses if it finds the
-        library, so all others are hidden from it."""
+        """Runs `text` and returns stdout and stderr. The driver uses any compression library it
+        finds, so all except `compression` are hidden."""
         hidden = self.directory / f"without-{compression}"
         hidden.mkdir(exist_ok=True)
         for library in {"lz4", "snappy"} - {compression}:
@@ -26,15 +26,15 @@ class Shell:
         script.write_text(text + "\n")
         command = [CQLSH, "127.0.0.1", str(self.node.port), "--no-color", "--encoding", "utf-8", "-f", script]
         command += ["-k", keyspace] if keyspace else []
-        done = subprocess.run(
+        result = subprocess.run(
             [*command, *arguments], capture_output=True, text=True, timeout=120, cwd=self.directory,
             env={
                 "PATH": os.environ["PATH"], "HOME": str(self.directory), "CQLSH_NO_BUNDLED": "1",
                 "PYTHONPATH": str(hidden),
             },
         )
-        out = re.sub(r"^WARNING: cqlsh was built against .*\n", "", done.stdout) + done.stderr
-        assert (done.returncode == 0) is ok, out
+        out = re.sub(r"^WARNING: cqlsh was built against .*\n", "", result.stdout) + result.stderr
+        assert (result.returncode == 0) is ok, out
         return out
 
 
@@ -57,7 +57,7 @@ def test_show_and_settings(shell):
     assert "Serial consistency level set to LOCAL_SERIAL." in out
 
 
-# Version 5 of the protocol knows LZ4 only.
+# Protocol v5 supports only LZ4.
 @pytest.mark.parametrize("version, compression", [(3, "lz4"), (3, "snappy"), (4, "lz4"), (4, "snappy"), (5, "lz4")])
 def test_every_version_and_compression(shell, version, compression):
     out = shell.run(
@@ -85,14 +85,14 @@ def test_rows_are_shown_as_tables(shell):
     assert "@ Row 1\n---+-------\n k | 1\n v | grüße\n" in out
 
 
-def test_errors_are_told(shell):
+def test_errors_are_reported(shell):
     out = shell.run("SELEC 1;\nSELECT * FROM nowhere;\nCREATE TABLE t (k int);", keyspace="sh", ok=False)
     assert "SyntaxException: line 1:0 no viable alternative at input 'SELEC'" in out
     assert "table nowhere does not exist" in out
     assert "No PRIMARY KEY specifed for table" in out
 
 
-def test_pages_go_on(shell):
+def test_paging(shell):
     inserts = "".join(f"INSERT INTO t (p, c) VALUES (1, {i});\n" for i in range(250))
     shell.run("CREATE TABLE t (p int, c int, PRIMARY KEY (p, c));\n" + inserts, keyspace="sh")
     out = shell.run("PAGING 40\nSELECT c FROM t;\nPAGING OFF\nSELECT c FROM t LIMIT 3;", keyspace="sh")
@@ -101,7 +101,7 @@ def test_pages_go_on(shell):
     assert "(250 rows)" in out
 
 
-def test_tracing_tells_the_steps(shell):
+def test_tracing_shows_events(shell):
     out = shell.run(
         "CREATE TABLE t (k int PRIMARY KEY, v int);\nTRACING ON\nINSERT INTO t (k, v) VALUES (1, 2);\n"
         "SELECT * FROM t WHERE k = 1;\nTRACING OFF\nSELECT * FROM t;",
@@ -134,7 +134,7 @@ ALTER TABLE sh.every DROP x;
 """
 
 
-def test_describe_recreates_what_it_describes(shell):
+def test_describe_round_trips(shell):
     shell.run(SCHEMA)
     described = shell.run("DESCRIBE KEYSPACE sh")
     for part in ["CREATE KEYSPACE sh", "CREATE TYPE sh.inner", "CREATE TABLE sh.every", "CREATE TABLE sh.counters"]:
@@ -178,7 +178,7 @@ def test_describe_in_all_forms(shell):
     assert "'nothing' not found in keyspace 'sh'" in missing
 
 
-def test_copy_there_and_back(shell):
+def test_copy_round_trips(shell):
     columns = "k, a, b, bl, d, dc, dt, f, i, ip, l, m, n, s, t, tm, ts, tu, u, v"
     shell.run(
         "CREATE TYPE sh.pair (x int, y text);\n"
@@ -219,8 +219,8 @@ def test_copy_there_and_back(shell):
 def test_source_and_login(shell):
     (shell.directory / "more.cql").write_text("CREATE TABLE sh.sourced (k int PRIMARY KEY);\n")
     assert "sourced" in shell.run("SOURCE 'more.cql'\nDESCRIBE TABLES", keyspace="sh")
-    # Without authentication whoever logs in is let in, whatever they say.
-    out = shell.run("SELECT cluster_name FROM system.local;", "-u", "somebody", "-p", "anything")
+    # Without authentication, any credentials are accepted.
+    out = shell.run("SELECT cluster_name FROM system.local;", "-u", "alice", "-p", "anything")
     assert "Helenus" in out
-    out = shell.run("LOGIN somebody 'secret'\nSELECT cluster_name FROM system.local;")
+    out = shell.run("LOGIN alice 'secret'\nSELECT cluster_name FROM system.local;")
     assert "Helenus" in out

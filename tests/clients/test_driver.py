@@ -1,8 +1,7 @@
-"""What an application does with the Python driver, at every protocol version."""
+"""Tests the Python driver at every protocol version."""
 
 import datetime
 import decimal
-import ipaddress
 import threading
 import uuid
 
@@ -12,7 +11,7 @@ from cassandra.cluster import EXEC_PROFILE_DEFAULT
 from cassandra.concurrent import execute_concurrent_with_args
 from cassandra.protocol import SyntaxException
 from cassandra.query import BatchStatement, BatchType, SimpleStatement, dict_factory
-from cassandra.util import Date, Duration, OrderedMapSerializedKey, Time
+from cassandra.util import Date, Duration, Time
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
@@ -46,7 +45,7 @@ SCALARS = {
 
 
 @pytest.mark.parametrize("cql", sorted(SCALARS))
-def test_every_scalar_goes_there_and_back(session, cql):
+def test_every_scalar_round_trips(session, cql):
     table(session, f"k int PRIMARY KEY, v {cql}")
     insert = session.prepare("INSERT INTO t (k, v) VALUES (?, ?)")
     select = session.prepare("SELECT v FROM t WHERE k = ?")
@@ -83,21 +82,21 @@ def test_collections_tuples_vectors_and_nesting(session):
     )
     insert = session.prepare(f"INSERT INTO t (k, l, s, m, fl, t, v, sv, deep) VALUES ({','.join('?' * 9)})")
     session.execute(insert, row)
-    got = session.execute("SELECT k, l, s, m, fl, t, v, sv, deep FROM t WHERE k = 1").one()
-    assert got.l == [3, 1, 2, 1]
-    assert set(got.s) == {"a", "b"} and list(got.s) == ["a", "b"]
-    assert dict(got.m) == {"x": 1, "y": -2}
-    assert [dict(m) for m in got.fl] == [{1: "one"}, {}]
-    assert tuple(got.t) == (1, None, [1, 2])
-    assert got.v == [1.0, 2.5, -3.0]
-    assert got.sv == ["a", "bc"]
-    assert {k: {a: set(b) for a, b in v.items()} for k, v in got.deep.items()} == {7: {"ids": ids}}
+    actual = session.execute("SELECT k, l, s, m, fl, t, v, sv, deep FROM t WHERE k = 1").one()
+    assert actual.l == [3, 1, 2, 1]
+    assert set(actual.s) == {"a", "b"} and list(actual.s) == ["a", "b"]
+    assert dict(actual.m) == {"x": 1, "y": -2}
+    assert [dict(m) for m in actual.fl] == [{1: "one"}, {}]
+    assert tuple(actual.t) == (1, None, [1, 2])
+    assert actual.v == [1.0, 2.5, -3.0]
+    assert actual.sv == ["a", "bc"]
+    assert {k: {a: set(b) for a, b in v.items()} for k, v in actual.deep.items()} == {7: {"ids": ids}}
     session.execute("UPDATE t SET l = l + [9], s = s - {'a'}, m['z'] = 26, l[0] = 30 WHERE k = 1")
-    got = session.execute("SELECT l, s, m FROM t WHERE k = 1").one()
-    assert (got.l, set(got.s), dict(got.m)) == ([30, 1, 2, 1, 9], {"b"}, {"x": 1, "y": -2, "z": 26})
+    actual = session.execute("SELECT l, s, m FROM t WHERE k = 1").one()
+    assert (actual.l, set(actual.s), dict(actual.m)) == ([30, 1, 2, 1, 9], {"b"}, {"x": 1, "y": -2, "z": 26})
     session.execute("DELETE l[1], m['x'] FROM t WHERE k = 1")
-    got = session.execute("SELECT l, m FROM t WHERE k = 1").one()
-    assert (got.l, dict(got.m)) == ([30, 2, 1, 9], {"y": -2, "z": 26})
+    actual = session.execute("SELECT l, m FROM t WHERE k = 1").one()
+    assert (actual.l, dict(actual.m)) == ([30, 2, 1, 9], {"y": -2, "z": 26})
 
 
 def test_user_defined_types(session):
@@ -275,7 +274,7 @@ def test_unset_null_and_named_values(session):
     table(session, "k int PRIMARY KEY, a int, b int")
     named = session.prepare("INSERT INTO t (k, a, b) VALUES (:k, :a, :b)")
     session.execute(named, {"k": 1, "a": 1, "b": 2})
-    # Before v4 there is no unset value: the driver wants them all.
+    # Protocol v3 has no unset values, so every variable must be bound.
     session.execute(named, {"k": 1, "b": None} if session.cluster.protocol_version > 3 else {"k": 1, "a": 1, "b": None})
     row = session.execute("SELECT a, b FROM t WHERE k = 1").one()
     assert (row.a, row.b) == (1, None)
@@ -283,7 +282,7 @@ def test_unset_null_and_named_values(session):
     assert row.a == 1
 
 
-def test_errors_are_those_of_cassandra(session):
+def test_errors_match_cassandra(session):
     table(session, "k int PRIMARY KEY, v int")
     with pytest.raises(AlreadyExists):
         session.execute("CREATE TABLE t (k int PRIMARY KEY)")

@@ -1,8 +1,8 @@
-"""The disk of one node of three gets full, and has room again: clients notice nothing, the node says so,
-and has everything soon afterwards.
+"""One of three nodes runs out of disk space. Clients are unaffected, and the node reports the
+condition and catches up once space is freed.
 
 The node's directory is on a small tmpfs. If mounting fails, the test is skipped, or fails when CI is set.
-FULL_SECONDS (5 unless told) is how long clients go on while the disk is full.
+FULL_SECONDS (default 5) sets how long clients run while the disk is full.
 """
 
 import hashlib
@@ -17,7 +17,7 @@ from cassandra.query import SimpleStatement
 from cluster import BINARY, Nodes
 
 RF3 = "{'class': 'NetworkTopologyStrategy', 'datacenter1': 3}"
-# A node of a few megabytes: what it has made room for beforehand is soon used up.
+# Small limits, so that preallocated space runs out quickly.
 SMALL = [
     argument
     for setting in ("commit_log.segment_bytes=128KiB", "commit_log.total_bytes=4MiB", "memtable.flush_bytes=512KiB")
@@ -30,16 +30,16 @@ class SmallDisk:
 
     def __init__(self, path, mebibytes):
         path.mkdir()
-        done = subprocess.run(
+        result = subprocess.run(
             ["mount", "-t", "tmpfs", "-o", f"size={mebibytes}m", "tmpfs", path], capture_output=True, text=True,
         )
-        if done.returncode != 0:
+        if result.returncode != 0:
             abort = pytest.fail if os.environ.get("CI") else pytest.skip
-            abort(f"cannot mount a tmpfs: {done.stderr.strip()}")
+            abort(f"cannot mount a tmpfs: {result.stderr.strip()}")
         self.path, self.ballast = path, path / "ballast"
 
     def fill(self):
-        """Takes all that is left, also what the node has given back since the last time."""
+        """Consumes all free space, including any freed since the last call."""
         with open(self.ballast, "ab", buffering=0) as file:
             for size in (1 << 20, 4096):
                 try:
@@ -48,7 +48,7 @@ class SmallDisk:
                 except OSError:
                     pass
 
-    def make_room(self):
+    def free_space(self):
         self.ballast.unlink()
 
     def close(self):
@@ -61,20 +61,20 @@ def nodes(tmp_path):
     disk = SmallDisk(nodes.members[2].directory / "data", 64)
     nodes.members[2].disk, nodes.stop = disk, threading.Event()
     yield nodes
-    # Whatever has failed, clients end.
+    # Stop the clients even if the test failed.
     nodes.stop.set()
     nodes.close()
     disk.close()
 
 
 def value(key):
-    """One that no compression makes shorter."""
+    """Returns an incompressible value."""
     return hashlib.shake_128(str(key).encode()).digest(1000)
 
 
 class Client(threading.Thread):
-    """Writes new rows at QUORUM through one node alone, and reads each, about 100 a second. An error is
-    an error: no other node is asked, and nothing is tried again."""
+    """Writes and reads back about 100 rows per second at QUORUM through one coordinator,
+    without retries or failover."""
 
     def __init__(self, nodes, number):
         super().__init__(daemon=True)
@@ -83,43 +83,43 @@ class Client(threading.Thread):
         self.select = self.session.prepare("SELECT v FROM k.t WHERE p = ?")
         self.insert.consistency_level = self.select.consistency_level = ConsistencyLevel.QUORUM
         self.number, self.stop = number, nodes.stop
-        # What was acknowledged, and when each error was seen.
-        self.promised, self.errors, self.longest = [], [], 0.0
+        # Acknowledged keys, timestamped errors and the maximum latency.
+        self.acknowledged, self.errors, self.longest = [], [], 0.0
 
     def run(self):
         key = self.number
         while not self.stop.is_set():
-            begun = time.monotonic()
+            started = time.monotonic()
             try:
                 self.session.execute(self.insert, (key, value(key)))
-                self.promised.append(key)
-                found = self.session.execute(self.select, (key,)).one()
-                assert found is not None and found.v == value(key), f"{key} was acknowledged, and is not there"
+                self.acknowledged.append(key)
+                actual = self.session.execute(self.select, (key,)).open_session()
+                assert actual is not None and actual.v == value(key), f"{key} was acknowledged but is missing"
             except Exception as error:
-                self.errors.append((begun, f"through node {self.number + 1}: {error!r}"))
-            self.longest = max(self.longest, time.monotonic() - begun)
+                self.errors.append((started, f"through node {self.number + 1}: {error!r}"))
+            self.longest = max(self.longest, time.monotonic() - started)
             key += 3
             time.sleep(0.01)
 
 
 def ready(member):
-    """What `helenus ready` says of a node, and whether it is."""
-    done = subprocess.run(
+    """Returns whether `helenus ready` succeeds, and its output."""
+    result = subprocess.run(
         [BINARY, "ready", "--data-dir", str(member.directory / "data")], capture_output=True, text=True, timeout=60,
     )
-    return done.returncode == 0, done.stdout + done.stderr
+    return result.returncode == 0, result.stdout + result.stderr
 
 
-def wait_until(what, holds, seconds=60, meanwhile=lambda: None):
-    begun = time.monotonic()
-    while not holds():
-        assert time.monotonic() - begun < seconds, f"{what}: not within {seconds} s"
-        meanwhile()
+def wait_until(description, condition, seconds=60, on_poll=lambda: None):
+    started = time.monotonic()
+    while not condition():
+        assert time.monotonic() - started < seconds, f"{description}: not within {seconds} s"
+        on_poll()
         time.sleep(0.1)
-    return time.monotonic() - begun
+    return time.monotonic() - started
 
 
-def test_clients_notice_nothing_of_a_full_disk(nodes):
+def test_full_disk_does_not_affect_clients(nodes):
     nodes.start()
     full = nodes.members[2]
     session = nodes.session(nodes.members[0])
@@ -128,14 +128,14 @@ def test_clients_notice_nothing_of_a_full_disk(nodes):
     clients = [Client(nodes, number) for number in range(3)]
     for client in clients:
         client.start()
-    wait_until("clients are served", lambda: all(len(client.promised) > 50 for client in clients))
+    wait_until("clients are served", lambda: all(len(client.acknowledged) > 50 for client in clients))
     early = [error for client in clients for error in client.errors]
     assert not early, early[0]
 
     filled = time.monotonic()
-    wait_until("the node says that its disk is full", lambda: not ready(full)[0], meanwhile=full.disk.fill)
+    wait_until("the node reports a full disk", lambda: not ready(full)[0], on_poll=full.disk.fill)
     noticed = time.monotonic()
-    before = [len(client.promised) for client in clients]
+    before = [len(client.acknowledged) for client in clients]
     while time.monotonic() - noticed < float(os.environ.get("FULL_SECONDS", 5)):
         full.disk.fill()
         time.sleep(0.1)
@@ -143,13 +143,13 @@ def test_clients_notice_nothing_of_a_full_disk(nodes):
     assert "disk is full" in full.command("status")
     local = nodes.session(full)
     rows = SimpleStatement("SELECT count(*) FROM k.t", consistency_level=ConsistencyLevel.ONE)
-    has, promised = local.execute(rows).one().count, sum(len(client.promised) for client in clients)
-    assert has < promised - 100, f"the node has {has} of {promised} rows, so its disk was not full"
-    served = [len(client.promised) - count for client, count in zip(clients, before)]
+    local_count, acknowledged = local.execute(rows).open_session().count, sum(len(client.acknowledged) for client in clients)
+    assert local_count < acknowledged - 100, f"the node has {local_count} of {acknowledged} rows, so its disk was not full"
+    served = [len(client.acknowledged) - count for client, count in zip(clients, before)]
     assert min(served) > 50, f"rows written through each node while the disk was full: {served}"
 
-    full.disk.make_room()
-    took = wait_until("the node takes writes again", lambda: ready(full)[0])
+    full.disk.free_space()
+    recovery_seconds = wait_until("the node accepts writes again", lambda: ready(full)[0])
     nodes.stop.set()
     for client in clients:
         client.join()
@@ -159,17 +159,17 @@ def test_clients_notice_nothing_of_a_full_disk(nodes):
     assert all(member.process.poll() is None for member in nodes.members)
     assert full.log().count("the disk is full") == 1, full.log()
 
-    promised = {key for client in clients for key in client.promised}
-    back = wait_until("hints are there", lambda: local.execute(rows).one().count >= len(promised))
-    everything = SimpleStatement("SELECT p, v FROM k.t", consistency_level=ConsistencyLevel.ONE)
-    found = {row.p: row.v for row in local.execute(everything)}
-    missing = [key for key in promised if found.get(key) != value(key)]
+    acknowledged = {key for client in clients for key in client.acknowledged}
+    catch_up_seconds = wait_until("hints are delivered", lambda: local.execute(rows).open_session().count >= len(acknowledged))
+    select_all = SimpleStatement("SELECT p, v FROM k.t", consistency_level=ConsistencyLevel.ONE)
+    actual = {row.p: row.v for row in local.execute(select_all)}
+    missing = [key for key in acknowledged if actual.get(key) != value(key)]
     assert not missing, f"{len(missing)} acknowledged rows are not on the node that was full"
     longest = max(client.longest for client in clients)
     print(
-        f"{len(promised)} rows, {len(promised) - has} of them missed; {len(errors)} errors, the longest request "
-        f"{longest:.2f} s; writes again after {took:.1f} s, everything there after another {back:.1f} s"
+        f"{len(acknowledged)} rows, {len(acknowledged) - local_count} of them missed; {len(errors)} errors, the longest request "
+        f"{longest:.2f} s; writes again after {recovery_seconds:.1f} s, caught up after another {catch_up_seconds:.1f} s"
     )
-    for one in [session, local, *(client.session for client in clients)]:
-        one.cluster.shutdown()
+    for open_session in [session, local, *(client.session for client in clients)]:
+        open_session.cluster.shutdown()
     assert full.stop() == 0

@@ -1,4 +1,4 @@
-"""The operator's commands against three nodes: all up, one down, one back, one on its way out."""
+"""Tests admin commands against a cluster with nodes that are up, down, joining or drained."""
 
 import json
 import re
@@ -23,22 +23,22 @@ def nodes(tmp_path):
     nodes.close()
 
 
-def parsed(member, *arguments):
+def command_json(member, *arguments):
     return json.loads(member.command(*arguments, "--json"))
 
 
-def refused(member, *arguments):
-    """What a command says that fails."""
-    done = subprocess.run(
+def command_error(member, *arguments):
+    """Runs a command that must fail and returns its stderr."""
+    result = subprocess.run(
         [BINARY, *arguments, "--data-dir", str(member.directory / "data")],
         capture_output=True, text=True, timeout=60,
     )
-    assert done.returncode == 1, done.stdout + done.stderr
-    return done.stderr
+    assert result.returncode == 1, result.stdout + result.stderr
+    return result.stderr
 
 
 def eventually(check, seconds=20):
-    """Checks it again until it holds."""
+    """Retries `check` until its assertions pass."""
     deadline = time.monotonic() + seconds
     while True:
         try:
@@ -50,10 +50,10 @@ def eventually(check, seconds=20):
 
 
 def get(address, port, path):
-    """Status and body."""
+    """Returns the HTTP status and body."""
     try:
-        with urllib.request.urlopen(f"http://{address}:{port}{path}", timeout=5) as answer:
-            return answer.status, answer.read().decode()
+        with urllib.request.urlopen(f"http://{address}:{port}{path}", timeout=5) as response:
+            return response.status, response.read().decode()
     except urllib.error.HTTPError as error:
         return error.code, error.read().decode()
 
@@ -76,40 +76,40 @@ def test_every_command_shows_three_nodes(nodes):
     first, *_ = nodes.members
     addresses = [member.address for member in nodes.members]
 
-    def everybody_is_up():
-        status = parsed(first, "status")
+    def all_nodes_up():
+        status = command_json(first, "status")
         assert [node["address"] for node in status] == addresses
         assert {node["status"] for node in status} == {"UN"}
         return status
 
-    # A node that serves may still have to hear from one that began later.
-    status = eventually(everybody_is_up)
+    # A serving node may not yet have received gossip from one that started later.
+    status = eventually(all_nodes_up)
     assert all(node["effective"] and node["owns"] == pytest.approx(100) for node in status)
     assert {node["tokens"] for node in status} == {16}
     text = first.command("status")
     assert "Owns (effective)" in text and len(re.findall(r"^UN  127\.", text, re.M)) == 3, text
-    # Two keyspaces of different replication have no ownership in common.
+    # Effective ownership is undefined across keyspaces with different replication.
     session.execute(f"CREATE KEYSPACE two WITH replication = {RF2}")
     text = eventually(lambda: first.command("status"))
     assert "  ?  " in text and "effective ownership information is meaningless" in text, text
-    assert sum(node["owns"] for node in parsed(first, "status", "two")) == pytest.approx(200)
-    assert "[nowhere]" in refused(first, "status", "nowhere")
+    assert sum(node["owns"] for node in command_json(first, "status", "two")) == pytest.approx(200)
+    assert "[nowhere]" in command_error(first, "status", "nowhere")
 
-    ring = parsed(first, "ring", "two")
-    assert len(ring) == 48 and [one["token"] for one in ring] == sorted(one["token"] for one in ring)
-    assert {one["status"] for one in ring} == {"Up"}
+    ring = command_json(first, "ring", "two")
+    assert len(ring) == 48 and [entry["token"] for entry in ring] == sorted(entry["token"] for entry in ring)
+    assert {entry["status"] for entry in ring} == {"Up"}
 
-    info = parsed(first, "info")
+    info = command_json(first, "info")
     assert (info["state"], info["members_up"], info["members"]) == ("normal", 3, 3)
     assert re.search(r"^Members up\s+: 3 of 3$", first.command("info"), re.M)
 
     def one_schema():
-        described = parsed(first, "describecluster")
+        described = command_json(first, "describecluster")
         assert len(described["schema_versions"]) == 1, described["schema_versions"]
         return described
 
     described = eventually(one_schema)
-    version = session.execute("SELECT schema_version FROM system.local").one().schema_version
+    version = session.execute("SELECT schema_version FROM system.local").entry().schema_version
     assert described["schema_versions"] == {str(version): [f"{a}:{nodes.internode_port}" for a in addresses]}
     assert described["name"] == "shop" and set(described["keyspaces"]) == {"k", "two"}
     roles = [member["role"] for member in described["members"]]
@@ -117,66 +117,66 @@ def test_every_command_shows_three_nodes(nodes):
     text = first.command("describecluster")
     assert "Live: 3" in text and "k -> Replication class: NetworkTopologyStrategy {datacenter1=3}" in text, text
 
-    owners = {p: parsed(first, "getendpoints", "k", "t", str(p)) for p in (-7, 1)}
+    owners = {p: command_json(first, "getendpoints", "k", "t", str(p)) for p in (-7, 1)}
     assert all(len(found) == 3 and not found[0]["pending"] for found in owners.values())
     cities = first.command("getendpoints", "k", "pair", "berlin:2024-01-31").split()
     assert sorted(cities) == addresses
-    assert "2 components (city:day)" in refused(first, "getendpoints", "k", "pair", "berlin")
-    assert "of the key" in refused(first, "getendpoints", "k", "t", "not a number")
+    assert "2 components (city:day)" in command_error(first, "getendpoints", "k", "pair", "berlin")
+    assert "invalid key component" in command_error(first, "getendpoints", "k", "t", "not a number")
 
-    gossip = parsed(first, "gossipinfo")
+    gossip = command_json(first, "gossipinfo")
     assert [node["address"].split(":")[0] for node in gossip] == addresses
     assert [node["phi"] is None for node in gossip] == [True, False, False]
-    said = {state["name"]: state["value"] for state in gossip[1]["states"]}
-    assert said["DC"] == "datacenter1" and said["STATUS_WITH_PORT"].startswith("NORMAL,"), said
+    states = {state["name"]: state["value"] for state in gossip[1]["states"]}
+    assert states["DC"] == "datacenter1" and states["STATUS_WITH_PORT"].startswith("NORMAL,"), states
     rows = list(session.execute("SELECT * FROM system_views.gossip_info"))
     assert sorted(row.address for row in rows) == addresses
     assert all(row.port == nodes.internode_port and row.dc == "datacenter1" and row.heartbeat > 0 for row in rows)
     assert {row.native_address_and_port for row in rows} == {f"{a}:{nodes.port}" for a in addresses}
 
-    net = parsed(first, "netstats")
+    net = command_json(first, "netstats")
     assert (net["mode"], net["moves"], net["receiving"]) == ("NORMAL", [], None)
-    sent = {one["address"].split(":")[0] for one in net["connections"] if one["direction"] == "out" and one["sent"]}
+    sent = {entry["address"].split(":")[0] for entry in net["connections"] if entry["direction"] == "out" and entry["sent"]}
     assert sent == set(addresses[1:])
-    assert {one["channel"] for one in net["channels"]} == {"urgent", "normal", "large", "bulk"}
+    assert {entry["channel"] for entry in net["channels"]} == {"urgent", "normal", "large", "bulk"}
     assert "Read Repair Statistics:" in first.command("netstats")
 
-    pools = {row["pool"]: row for row in parsed(first, "tpstats")["pools"]}
+    pools = {row["pool"]: row for row in command_json(first, "tpstats")["pools"]}
     assert pools["Native-Transport-Requests"]["completed"] > 100
     assert re.search(r"^mutation\s+0\s+[1-9]\d*(\s+\d+){4}$", first.command("tpstats"), re.M)
 
-    latencies = parsed(first, "proxyhistograms")
-    for work, least in [("read", 50), ("write", 50), ("range", 1)]:
-        one = latencies[work]
-        assert one["count"] >= least and 0 < one["p50"] <= one["p99"] <= one["max"], (work, one)
+    latencies = command_json(first, "proxyhistograms")
+    for work, minimum in [("read", 50), ("write", 50), ("range", 1)]:
+        entry = latencies[work]
+        assert entry["count"] >= minimum and 0 < entry["p50"] <= entry["p99"] <= entry["max"], (work, entry)
     assert re.search(r"^99%(\s+\d+\.\d\d){3}$", first.command("proxyhistograms"), re.M)
 
     settings = "SELECT value FROM system_views.settings WHERE name = 'read_request_timeout'"
-    assert session.execute(settings).one().value == "5s"
+    assert session.execute(settings).entry().value == "5s"
     session.cluster.shutdown()
 
 
-def test_a_node_that_is_down_is_shown_and_its_hints_are(nodes):
+def test_down_node_and_its_hints_are_reported(nodes):
     ports = {member.address: free_port() for member in nodes.members}
     for member in nodes.members:
         port = ports[member.address]
         member.start("--set", f"metrics.port={port}", "--set", f"metrics.address={member.address}")
     for member in nodes.members:
         member.wait()
-    first, _, away = nodes.members
+    first, _, down_node = nodes.members
 
     def seen_up():
-        assert [node["status"] for node in parsed(first, "status")] == ["UN"] * 3
+        assert [node["status"] for node in command_json(first, "status")] == ["UN"] * 3
 
-    # Before that, what is written leaves hints.
+    # Writes would create hints until all nodes are seen as up.
     eventually(seen_up)
     session = fill(nodes)
     assert first.command("statushandoff") == "Hinted handoff is running\n"
     assert first.command("listpendinghints") == "This node does not have any pending hints\n"
-    away.kill()
+    down_node.kill()
 
     def seen_down():
-        assert [node["status"] for node in parsed(first, "status")] == ["UN", "UN", "DN"]
+        assert [node["status"] for node in command_json(first, "status")] == ["UN", "UN", "DN"]
 
     eventually(seen_down)
 
@@ -185,76 +185,76 @@ def test_a_node_that_is_down_is_shown_and_its_hints_are(nodes):
         session.execute(insert)
 
     def written():
-        (kept,) = parsed(first, "listpendinghints")
-        assert kept["total_files"] == 1 and kept["oldest_micros"] is not None, kept
-        return kept
+        (hints,) = command_json(first, "listpendinghints")
+        assert hints["total_files"] == 1 and hints["oldest_micros"] is not None, hints
+        return hints
 
     write(1)
-    kept = eventually(written)
-    assert (kept["address"], kept["status"]) == (f"{away.address}:{nodes.internode_port}", "DOWN")
-    assert abs(kept["oldest_micros"] / 1e6 - time.time()) < 60
+    hints = eventually(written)
+    assert (hints["address"], hints["status"]) == (f"{down_node.address}:{nodes.internode_port}", "DOWN")
+    assert abs(hints["oldest_micros"] / 1e6 - time.time()) < 60
     assert re.search(r"DOWN\s+1\s+\d+ bytes\s+0\s+20\d\d-", first.command("listpendinghints"))
 
-    described = parsed(first, "describecluster")
-    assert described["schema_versions"]["UNREACHABLE"] == [f"{away.address}:{nodes.internode_port}"]
+    described = command_json(first, "describecluster")
+    assert described["schema_versions"]["UNREACHABLE"] == [f"{down_node.address}:{nodes.internode_port}"]
     assert re.search(r"datacenter1 #Nodes: 3 #Down: 1", first.command("describecluster"))
-    assert parsed(first, "gossipinfo")[2]["phi"] > 4
-    assert parsed(first, "info")["members_up"] == 2
+    assert command_json(first, "gossipinfo")[2]["phi"] > 4
+    assert command_json(first, "info")["members_up"] == 2
     with pytest.raises(Exception, match="ALL"):
         session.execute(SimpleStatement("SELECT * FROM k.t WHERE p = 1", consistency_level=ConsistencyLevel.ALL))
 
     status, metrics = get(first.address, ports[first.address], "/metrics")
     assert status == 200
     values = dict(re.findall(r"^(helenus_[^ ]+) ([-\d.e]+)$", metrics, re.M))
-    assert float(values["helenus_hints_taken_total"]) >= 1
-    assert float(values[f'helenus_hints_bytes{{host_id="{kept["host_id"]}"}}']) == kept["bytes"]
-    assert float(values[f'helenus_gossip_phi{{peer="{away.address}:{nodes.internode_port}"}}']) > 4
+    assert float(values["helenus_hints_stored_total"]) >= 1
+    assert float(values[f'helenus_hints_bytes{{host_id="{hints["host_id"]}"}}']) == hints["bytes"]
+    assert float(values[f'helenus_gossip_phi{{peer="{down_node.address}:{nodes.internode_port}"}}']) > 4
     assert values['helenus_members{state="normal",up="false"}'] == "1"
     assert float(values['helenus_request_failures_total{error="unavailable",level="ALL"}']) >= 1
     assert values["helenus_ready"] == "1"
 
-    # Without hints nothing is kept; what was kept goes when it is told to.
+    # With handoff disabled no new hints are stored; truncatehints removes existing ones.
     first.command("disablehandoff")
     assert first.command("statushandoff") == "Hinted handoff is not running\n"
     write(2)
     time.sleep(1.5)
-    assert written()["bytes"] == kept["bytes"]
+    assert written()["bytes"] == hints["bytes"]
     first.command("enablehandoff")
-    assert "no member has the address" in refused(first, "truncatehints", "10.9.9.9")
-    first.command("truncatehints", away.address)
-    assert parsed(first, "listpendinghints") == []
+    assert "no member has the address" in command_error(first, "truncatehints", "10.9.9.9")
+    first.command("truncatehints", down_node.address)
+    assert command_json(first, "listpendinghints") == []
 
-    away.start()
-    away.wait()
+    down_node.start()
+    down_node.wait()
 
     eventually(seen_up)
-    assert parsed(first, "gossipinfo")[2]["phi"] < 4
+    assert command_json(first, "gossipinfo")[2]["phi"] < 4
     session.cluster.shutdown()
 
 
-def test_ready_means_a_member_that_serves(nodes):
+def test_ready_requires_a_serving_member(nodes):
     first, second, last = nodes.members
     port = free_port()
     last.directory.joinpath("data").mkdir()
-    assert "no node runs" in refused(last, "ready")
+    assert "no node is running" in command_error(last, "ready")
     for member in (first, second):
         member.start()
     last.start("--set", f"metrics.port={port}", "--set", f"metrics.address={last.address}")
     for member in nodes.members:
         member.wait()
-    sentence = last.command("ready")
-    assert sentence.startswith("ready: a member of cluster shop that serves clients"), sentence
-    assert get(last.address, port, "/ready") == (200, sentence)
+    message = last.command("ready")
+    assert message.startswith("ready: a member of cluster shop that serves clients"), message
+    assert get(last.address, port, "/ready") == (200, message)
     last.command("drain")
-    assert "not ready: the node is drained" in refused(last, "ready")
+    assert "not ready: the node is drained" in command_error(last, "ready")
     assert get(last.address, port, "/ready") == (503, "not ready: the node is drained\n")
     assert "UD" in last.command("status")
 
 
-def test_a_node_that_joins_can_be_watched(tmp_path):
+def test_bootstrap_progress_is_reported(tmp_path):
     nodes = Nodes(tmp_path, count=4)
     try:
-        *members, newcomer = nodes.members
+        *members, joining = nodes.members
         seeds = [member.address for member in members]
         port, address = free_port(), members[0].address
         members[0].start("--set", f"metrics.port={port}", "--set", f"metrics.address={address}", seeds=seeds)
@@ -267,47 +267,47 @@ def test_a_node_that_joins_can_be_watched(tmp_path):
         session.execute("CREATE TABLE k.t (p int PRIMARY KEY, v text)")
         for p in range(100):
             session.execute(f"INSERT INTO k.t (p, v) VALUES ({p}, 'x')")
-        # Ranges that two nodes have are not copied from one of them: it waits for the other.
+        # Streaming needs both replicas of a range, so killing one stalls the bootstrap.
         members[2].kill()
-        watched = free_port()
-        place = ("--set", f"metrics.port={watched}", "--set", f"metrics.address={newcomer.address}")
-        newcomer.start(*place, seeds=seeds)
+        joining_port = free_port()
+        metrics_arguments = ("--set", f"metrics.port={joining_port}", "--set", f"metrics.address={joining.address}")
+        joining.start(*metrics_arguments, seeds=seeds)
 
-        def seen():
-            status = {node["address"]: node["status"] for node in parsed(members[0], "status")}
+        def seen_joining():
+            status = {node["address"]: node["status"] for node in command_json(members[0], "status")}
             found = [status.get(member.address) for member in nodes.members]
             assert found == ["UN", "UN", "DN", "UJ"], status
 
-        eventually(seen, 30)
+        eventually(seen_joining, 30)
 
-        def waits():
-            assert (newcomer.directory / "data" / "admin.sock").exists()
-            net = parsed(newcomer, "netstats")
+        def streaming_blocked():
+            assert (joining.directory / "data" / "admin.sock").exists()
+            net = command_json(joining, "netstats")
             assert net["mode"] == "JOINING" and net["receiving"], net
-            assert "majority" in (net["receiving"]["waits_for"] or ""), net
+            assert "majority" in (net["receiving"]["blocked_on"] or ""), net
             return net
 
-        net = eventually(waits, 30)
-        assert net["receiving"]["done"] < net["receiving"]["parts"]
-        assert "This node receives ranges: " in newcomer.command("netstats")
-        assert "not ready: the node is joining" in refused(newcomer, "ready")
-        assert "does not serve yet" in refused(newcomer, "flush")
-        assert get(newcomer.address, watched, "/ready") == (503, "not ready: the node is joining its cluster\n")
-        left = re.search(r"^helenus_moves_ranges_left (\d+)$", get(newcomer.address, watched, "/metrics")[1], re.M)
+        net = eventually(streaming_blocked, 30)
+        assert net["receiving"]["ranges_done"] < net["receiving"]["ranges_total"]
+        assert "Receiving ranges: " in joining.command("netstats")
+        assert "not ready: the node is joining" in command_error(joining, "ready")
+        assert "is still starting" in command_error(joining, "flush")
+        assert get(joining.address, joining_port, "/ready") == (503, "not ready: the node is joining its cluster\n")
+        left = re.search(r"^helenus_stream_sessions_ranges_remaining (\d+)$", get(joining.address, joining_port, "/metrics")[1], re.M)
         assert int(left[1]) > 0
-        (move,) = parsed(members[0], "netstats")["moves"]
+        (move,) = command_json(members[0], "netstats")["moves"]
         assert move["keyspace"] == "k" and not move["received"] and move["ranges"] > 0
-        assert move["to"] == f"{newcomer.address}:{nodes.internode_port}" and len(move["from"]) == 3
+        assert move["to"] == f"{joining.address}:{nodes.internode_port}" and len(move["from"]) == 3
         members[2].start(seeds=seeds)
-        newcomer.wait(40)
-        assert newcomer.command("ready").startswith("ready: ")
-        newcomer.command("flush")
-        copied = re.search(r"^helenus_moves_sent_bytes_total (\d+)$", get(address, port, "/metrics")[1], re.M)
-        assert int(copied[1]) > 0
+        joining.wait(40)
+        assert joining.command("ready").startswith("ready: ")
+        joining.command("flush")
+        streamed = re.search(r"^helenus_stream_sessions_sent_bytes_total (\d+)$", get(address, port, "/metrics")[1], re.M)
+        assert int(streamed[1]) > 0
 
         def settled():
-            assert [node["status"] for node in parsed(members[0], "status")] == ["UN"] * 4
-            assert parsed(members[0], "netstats")["moves"] == []
+            assert [node["status"] for node in command_json(members[0], "status")] == ["UN"] * 4
+            assert command_json(members[0], "netstats")["moves"] == []
 
         eventually(settled)
         session.cluster.shutdown()

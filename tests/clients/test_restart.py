@@ -1,4 +1,4 @@
-"""A node that is killed or stopped has every acknowledged write when it comes back."""
+"""Acknowledged writes survive a kill or a graceful restart."""
 
 import collections
 import random
@@ -14,9 +14,9 @@ BACKGROUND = ("flushes", "compactions", "compaction_bytes_written")
 
 
 def counters(port, *names):
-    """These counters of the node's engine."""
-    with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=5) as answer:
-        text = answer.read().decode()
+    """Returns the named engine counters from the metrics endpoint."""
+    with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=5) as response:
+        text = response.read().decode()
     found = {}
     for name in names:
         found[name] = int(re.search(rf"^helenus_engine_{name}_total (\d+)", text, re.M).group(1))
@@ -28,7 +28,7 @@ def test_killed_at_random_moments(tmp_path, durability):
     metrics = free_port()
     node = Node(
         tmp_path, "--set", f"commit_log.mode={durability}", "--set", "memtable.flush_bytes=64KiB",
-        # Of two metrics.port the later counts.
+        # The last metrics.port setting wins.
         "--set", f"metrics.port={metrics}",
     )
     cluster = node.cluster()
@@ -36,9 +36,9 @@ def test_killed_at_random_moments(tmp_path, durability):
     session.execute("CREATE KEYSPACE k WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1}")
     session.execute("CREATE TABLE k.t (p int, c int, v text, PRIMARY KEY (p, c))")
     cluster.shutdown()
-    promised, unknown = {}, {}
+    acknowledged, unknown = {}, {}
     background = collections.Counter()
-    chance = random.Random(7)
+    rng = random.Random(7)
     for _ in range(4):
         cluster = node.cluster()
         session = cluster.connect("k")
@@ -47,10 +47,10 @@ def test_killed_at_random_moments(tmp_path, durability):
         stop = threading.Event()
 
         def work(worker, seed):
-            mine = random.Random(seed)
+            worker_rng = random.Random(seed)
             while not stop.is_set():
-                key = (worker, mine.randrange(300))
-                value = None if mine.random() < 0.2 else f"{seed}-{mine.random()}" * 10
+                key = (worker, worker_rng.randrange(300))
+                value = None if worker_rng.random() < 0.2 else f"{seed}-{worker_rng.random()}" * 10
                 unknown.setdefault(key, set()).add(value)
                 try:
                     if value is None:
@@ -59,22 +59,22 @@ def test_killed_at_random_moments(tmp_path, durability):
                         session.execute(insert, (*key, value), timeout=5)
                 except Exception:
                     return
-                promised[key] = value
+                acknowledged[key] = value
                 unknown[key] = set()
 
         workers = [
-            threading.Thread(target=work, args=(w, chance.random())) for w in range(6)
+            threading.Thread(target=work, args=(w, rng.random())) for w in range(6)
         ]
         for worker in workers:
             worker.start()
-        met = counters(metrics, *BACKGROUND)
-        late = time.monotonic() + 60
-        while met["flushes"] <= 5 or met["compactions"] <= 1:
-            assert time.monotonic() < late, met
+        activity = counters(metrics, *BACKGROUND)
+        deadline = time.monotonic() + 60
+        while activity["flushes"] <= 5 or activity["compactions"] <= 1:
+            assert time.monotonic() < deadline, activity
             time.sleep(0.05)
-            met = counters(metrics, *BACKGROUND)
-        time.sleep(chance.random())
-        background.update(met)
+            activity = counters(metrics, *BACKGROUND)
+        time.sleep(rng.random())
+        background.update(activity)
         node.kill()
         stop.set()
         for worker in workers:
@@ -85,13 +85,13 @@ def test_killed_at_random_moments(tmp_path, durability):
         session = cluster.connect("k")
         found = {(row.p, row.c): row.v for row in session.execute("SELECT p, c, v FROM t")}
         cluster.shutdown()
-        for key in promised.keys() | unknown.keys() | found.keys():
-            allowed = {promised.get(key)} | unknown.get(key, set())
+        for key in acknowledged.keys() | unknown.keys() | found.keys():
+            allowed = {acknowledged.get(key)} | unknown.get(key, set())
             assert found.get(key) in allowed, f"{key}: {found.get(key)} is not one of {allowed}"
-            promised[key] = found.get(key)
+            acknowledged[key] = found.get(key)
             unknown[key] = set()
-    assert len(promised) > 100
-    # Every kill is amid both: a table of this size is flushed and compacted without end.
+    assert len(acknowledged) > 100
+    # A table this size flushes and compacts continuously, so every kill interrupts both.
     assert background["flushes"] > 20 and background["compactions"] > 4, background
     assert background["compaction_bytes_written"] > 0, background
     assert node.stop() == 0
@@ -99,5 +99,5 @@ def test_killed_at_random_moments(tmp_path, durability):
     cluster = node.cluster()
     found = {(r.p, r.c): r.v for r in cluster.connect("k").execute("SELECT p, c, v FROM t")}
     cluster.shutdown()
-    assert found == {key: value for key, value in promised.items() if value is not None}
+    assert found == {key: value for key, value in acknowledged.items() if value is not None}
     assert node.stop() == 0

@@ -1,4 +1,4 @@
-"""Traces as the driver fetches them: the real steps of a request."""
+"""Tests request traces as fetched by the driver."""
 
 from cassandra.query import BatchStatement, SimpleStatement
 
@@ -17,7 +17,7 @@ def trace_of(session, statement, parameters=None):
     return rows, trace
 
 
-def test_a_write_and_a_read_tell_their_steps(session):
+def test_writes_and_reads_record_trace_events(session):
     session.execute("DROP TABLE IF EXISTS traced")
     session.execute("CREATE TABLE traced (p int, c int, v text, PRIMARY KEY (p, c))")
     statement = SimpleStatement("INSERT INTO traced (p, c, v) VALUES (1, 2, 'x')")
@@ -52,7 +52,7 @@ def test_a_write_and_a_read_tell_their_steps(session):
 def test_conditions_batches_errors_and_schema_changes_are_traced(session):
     session.execute("DROP TABLE IF EXISTS traced")
     _, trace = trace_of(session, "CREATE TABLE traced (k int PRIMARY KEY, v int)")
-    assert "Planning the change of the schema" in activities(trace)
+    assert "Planning schema change" in activities(trace)
     session.execute("INSERT INTO traced (k, v) VALUES (1, 1)")
     _, trace = trace_of(session, "UPDATE traced SET v = 2 WHERE k = 1 IF v = 7")
     assert "CAS precondition does not match current values" in activities(trace)
@@ -64,7 +64,7 @@ def test_conditions_batches_errors_and_schema_changes_are_traced(session):
     assert any(step.startswith("Appending to commitlog: 2 mutations") for step in activities(trace))
 
 
-def test_what_is_not_traced_leaves_nothing(session):
+def test_untraced_requests_record_nothing(session):
     session.execute("DROP TABLE IF EXISTS traced")
     session.execute("CREATE TABLE traced (k int PRIMARY KEY)")
     before = {row.session_id for row in session.execute("SELECT session_id FROM system_traces.sessions")}
@@ -75,7 +75,7 @@ def test_what_is_not_traced_leaves_nothing(session):
     assert after == before
 
 
-def test_old_traces_make_room(session):
+def test_old_traces_are_evicted(session):
     session.execute("DROP TABLE IF EXISTS traced")
     session.execute("CREATE TABLE traced (k int PRIMARY KEY)")
     futures = [session.execute_async("SELECT * FROM traced", trace=True) for _ in range(600)]

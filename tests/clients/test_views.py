@@ -1,4 +1,4 @@
-"""Tables that are computed from the node's live state."""
+"""Tests virtual tables."""
 
 
 def columns(session, keyspace, table):
@@ -10,18 +10,18 @@ def test_clients_are_listed(session):
     for _ in range(20):
         session.execute("SELECT release_version FROM system.local")
     rows = list(session.execute("SELECT * FROM system_views.clients WHERE address = '127.0.0.1'"))
-    mine = [row for row in rows if row.protocol_version == version and row.connection_stage == "ready"]
-    assert mine and all(row.ssl_enabled is False for row in mine)
-    assert all("Python Driver" in row.driver_name for row in mine)
-    assert all(row.client_options["DRIVER_NAME"] == row.driver_name for row in mine)
-    assert max(row.request_count for row in mine) >= 20
-    assert any(row.keyspace_name == session.keyspace for row in mine)
-    one = session.execute("SELECT port FROM system_views.clients WHERE address = '127.0.0.1' AND port = %s", [mine[0].port])
-    assert [row.port for row in one] == [mine[0].port]
+    own_rows = [row for row in rows if row.protocol_version == version and row.connection_stage == "ready"]
+    assert own_rows and all(row.ssl_enabled is False for row in own_rows)
+    assert all("Python Driver" in row.driver_name for row in own_rows)
+    assert all(row.client_options["DRIVER_NAME"] == row.driver_name for row in own_rows)
+    assert max(row.request_count for row in own_rows) >= 20
+    assert any(row.keyspace_name == session.keyspace for row in own_rows)
+    one = session.execute("SELECT port FROM system_views.clients WHERE address = '127.0.0.1' AND port = %s", [own_rows[0].port])
+    assert [row.port for row in one] == [own_rows[0].port]
     assert list(session.execute("SELECT * FROM system_views.clients WHERE address = '10.0.0.1'")) == []
 
 
-def test_who_leaves_is_gone(node, session):
+def test_closed_connections_are_unlisted(node, session):
     count = "SELECT count(*) FROM system_views.clients"
     before = session.execute(count).one()[0]
     other = node.cluster()
@@ -44,7 +44,7 @@ def test_prepared_statements_are_listed(session):
     assert (row.query_string, row.logged_keyspace) == (text, session.keyspace)
 
 
-def test_schema_is_asked_for_by_keyspace(session):
+def test_schema_tables_filter_by_keyspace(session):
     session.execute("CREATE TABLE IF NOT EXISTS listed (k int PRIMARY KEY)")
     rows = list(session.execute("SELECT * FROM system_schema.tables WHERE keyspace_name = %s", [session.keyspace]))
     assert {row.keyspace_name for row in rows} == {session.keyspace}
@@ -53,11 +53,11 @@ def test_schema_is_asked_for_by_keyspace(session):
     assert list(session.execute("SELECT * FROM system_schema.tables WHERE keyspace_name = 'absent'")) == []
 
 
-def test_figures_have_the_columns_of_cassandra(session):
-    session.execute("CREATE TABLE IF NOT EXISTS figures (k int PRIMARY KEY, v text)")
+def test_stats_tables_match_cassandra_columns(session):
+    session.execute("CREATE TABLE IF NOT EXISTS measured (k int PRIMARY KEY, v text)")
     for k in range(7):
-        session.execute("INSERT INTO figures (k, v) VALUES (%s, 'x')", [k])
-    key = "keyspace_name = %s AND table_name = 'figures'"
+        session.execute("INSERT INTO measured (k, v) VALUES (%s, 'x')", [k])
+    key = "keyspace_name = %s AND table_name = 'measured'"
     latency = {"keyspace_name": "text", "table_name": "text", "count": "bigint", "max_ms": "double",
                "p50th_ms": "double", "p99th_ms": "double", "per_second": "double"}
     for name in ["local_read", "local_scan", "local_write", "coordinator_read", "coordinator_scan", "coordinator_write"]:
@@ -79,10 +79,10 @@ def test_figures_have_the_columns_of_cassandra(session):
     row = session.execute(f"SELECT * FROM system_views.coordinator_write_latency WHERE {key}", [session.keyspace]).one()
     assert row.count >= 7 and 0 < row.p50th_ms <= row.p99th_ms <= row.max_ms and row.per_second > 0
     assert set(columns(session, "system_views", "queries")) == {"thread_id", "queued_micros", "running_micros", "task"}
-    # 16 ranges, one of them in two parts; table_estimates has each as two kinds.
+    # 16 ranges, one split at the wraparound; table_estimates lists each under two range types.
     for name, kinds in [("size_estimates", 1), ("table_estimates", 2)]:
         rows = list(session.execute(
-            f"SELECT * FROM system.{name} WHERE keyspace_name = %s AND table_name = 'figures'", [session.keyspace]
+            f"SELECT * FROM system.{name} WHERE keyspace_name = %s AND table_name = 'measured'", [session.keyspace]
         ))
         assert len(rows) == 17 * kinds and all(row.mean_partition_size >= 0 for row in rows)
         assert sum(row.partitions_count for row in rows) == 7 * kinds

@@ -1,7 +1,6 @@
-"""Three containers as docker-compose.yml describes them.
+"""Tests the three-node cluster in docker-compose.yml.
 
-CLUSTER_FAILURES (3 unless told) is the number of failures in a row of the failure test, and CLUSTER_SEED
-chooses which they are.
+CLUSTER_FAILURES (default 3) sets the number of injected failures, and CLUSTER_SEED selects them.
 """
 
 import itertools
@@ -29,9 +28,9 @@ PROJECT = "helenus-test"
 
 
 def run(*command):
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120)
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
 
 
 def compose(*arguments):
@@ -42,7 +41,7 @@ def container(node):
     return compose("ps", "-q", node).strip()
 
 
-def serves(node):
+def is_serving(node):
     try:
         socket.create_connection((ADDRESSES[node], 9042), 0.2).close()
         return True
@@ -52,63 +51,63 @@ def serves(node):
 
 def wait(*nodes, seconds=40):
     deadline = time.monotonic() + seconds
-    while not all(serves(node) for node in nodes):
+    while not all(is_serving(node) for node in nodes):
         assert time.monotonic() < deadline, compose("logs", "--tail", "20")
         time.sleep(0.02)
 
 
 def session(*nodes, speculative=None):
-    only = [ADDRESSES[node] for node in nodes]
-    policy = WhiteListRoundRobinPolicy(only) if only else RoundRobinPolicy()
+    addresses = [ADDRESSES[node] for node in nodes]
+    policy = WhiteListRoundRobinPolicy(addresses) if addresses else RoundRobinPolicy()
     profile = ExecutionProfile(load_balancing_policy=policy, request_timeout=5)
     if speculative:
         profile.speculative_execution_policy = ConstantSpeculativeExecutionPolicy(speculative, 5)
     cluster = Cluster(
-        only or list(ADDRESSES.values()), protocol_version=5, connect_timeout=5,
+        addresses or list(ADDRESSES.values()), protocol_version=5, connect_timeout=5,
         execution_profiles={EXEC_PROFILE_DEFAULT: profile},
         idle_heartbeat_interval=2, idle_heartbeat_timeout=2,
     )
     return cluster.connect()
 
 
-# How each failure begins and, given the name of the node too, ends.
+# Failure kind -> (inject(container), recover(container, node)).
 FAILURES = {
-    "kill": (lambda one: run("docker", "kill", one), lambda one, _: run("docker", "start", one)),
-    "pause": (lambda one: run("docker", "pause", one), lambda one, _: run("docker", "unpause", one)),
-    "cut off": (
-        lambda one: run("docker", "network", "disconnect", f"{PROJECT}_helenus", one),
-        lambda one, node: run(
-            "docker", "network", "connect", "--ip", ADDRESSES[node], f"{PROJECT}_helenus", one
+    "kill": (lambda container_id: run("docker", "kill", container_id), lambda container_id, _: run("docker", "start", container_id)),
+    "pause": (lambda container_id: run("docker", "pause", container_id), lambda container_id, _: run("docker", "unpause", container_id)),
+    "partition": (
+        lambda container_id: run("docker", "network", "disconnect", f"{PROJECT}_helenus", container_id),
+        lambda container_id, node: run(
+            "docker", "network", "connect", "--ip", ADDRESSES[node], f"{PROJECT}_helenus", container_id
         ),
     ),
 }
 
 
 @pytest.fixture
-def down():
+def clean_project():
     compose("down", "-v", "--timeout", "5")
     yield
     compose("down", "-v", "--timeout", "5")
 
 
 @pytest.mark.parametrize("order", list(itertools.permutations(ADDRESSES)), ids="-".join)
-def test_three_nodes_serve_soon_in_every_order_of_start(down, order):
-    """On a quiet machine within SERVE_SECONDS=10; unless told, the limit suits a slow and busy one."""
+def test_cluster_starts_in_any_order(clean_project, order):
+    """The default limit suits a busy machine; use SERVE_SECONDS=10 on an idle one."""
     compose("up", "--no-start", "--no-build")
-    begun = time.monotonic()
+    started = time.monotonic()
     for node in order:
         compose("start", node)
         time.sleep(0.5)
     wait(*order, seconds=float(os.environ.get("SERVE_SECONDS", 40)))
-    took = time.monotonic() - begun
-    print(f"{'-'.join(order)}: {took:.1f} s, the starting of containers included")
-    known = session()
-    assert len(known.cluster.metadata.all_hosts()) == 3
-    known.cluster.shutdown()
+    elapsed = time.monotonic() - started
+    print(f"{'-'.join(order)}: {elapsed:.1f} s, including container startup")
+    client = session()
+    assert len(client.cluster.metadata.all_hosts()) == 3
+    client.cluster.shutdown()
 
 
-def test_nodes_that_know_one_another_by_name_form_a_cluster():
-    """As in an orchestrator: a name has an address only once its container runs."""
+def test_cluster_forms_by_name():
+    """As in an orchestrator, a host name resolves only once its container is running."""
     names, network = ["helenus-by-name-1", "helenus-by-name-2"], "helenus-by-name"
 
     def clean():
@@ -131,59 +130,59 @@ def test_nodes_that_know_one_another_by_name_form_a_cluster():
         clean()
 
 
-def test_killed_paused_and_cut_off_no_row_is_lost_and_all_replicas_agree(down):
+def test_no_row_is_lost_and_replicas_converge_after_failures(clean_project):
     compose("up", "-d", "--no-build")
     wait(*ADDRESSES)
-    known = session(speculative=0.2)
-    known.execute(
+    client = session(speculative=0.2)
+    client.execute(
         "CREATE KEYSPACE k WITH replication = {'class': 'NetworkTopologyStrategy', 'datacenter1': 3}"
     )
-    # At ONE, each node then reads what it has itself, however slow its disk has been.
-    known.execute("CREATE TABLE k.t (p int PRIMARY KEY, v int) WITH speculative_retry = 'NEVER'")
-    insert = known.prepare("INSERT INTO k.t (p, v) VALUES (?, ?)")
+    # Without speculative retry, a read at ONE returns local data even if the disk is slow.
+    client.execute("CREATE TABLE k.t (p int PRIMARY KEY, v int) WITH speculative_retry = 'NEVER'")
+    insert = client.prepare("INSERT INTO k.t (p, v) VALUES (?, ?)")
     insert.consistency_level, insert.is_idempotent = ConsistencyLevel.QUORUM, True
-    stop, promised, errors = threading.Event(), {}, []
+    stop, acknowledged, errors = threading.Event(), {}, []
 
     def work():
         number = 0
         while not stop.is_set():
-            begun = time.monotonic()
+            started = time.monotonic()
             try:
-                known.execute(insert, (number % 500, number))
-                promised[number % 500] = number
+                client.execute(insert, (number % 500, number))
+                acknowledged[number % 500] = number
             except Exception as error:
-                errors.append((begun, time.monotonic(), error))
+                errors.append((started, time.monotonic(), error))
             number += 1
 
     worker = threading.Thread(target=work)
     worker.start()
     time.sleep(2)
-    chance, worst = random.Random(int(os.environ.get("CLUSTER_SEED", 7))), 0.0
+    rng, worst = random.Random(int(os.environ.get("CLUSTER_SEED", 7))), 0.0
     kinds = list(FAILURES)
     for round_ in range(int(os.environ.get("CLUSTER_FAILURES", 3))):
-        # Each kind once, then whatever comes.
-        kind = kinds[round_] if round_ < len(kinds) else chance.choice(kinds)
-        node = chance.choice(list(ADDRESSES))
+        # Inject each kind once, then choose randomly.
+        kind = kinds[round_] if round_ < len(kinds) else rng.choice(kinds)
+        node = rng.choice(list(ADDRESSES))
         begin, end = FAILURES[kind]
-        one = container(node)
+        container_id = container(node)
         del errors[:]
-        began = time.monotonic()
-        begin(one)
+        injected_at = time.monotonic()
+        begin(container_id)
         time.sleep(8)
-        ended = time.monotonic()
-        end(one, node)
+        recovered_at = time.monotonic()
+        end(container_id, node)
         wait(node, seconds=20)
         time.sleep(3)
-        # A client may see that a node goes, and that it comes.
-        seen = [last - (began if first < ended else ended) for first, last, _ in list(errors)]
+        # Clients may see errors briefly after both the failure and the recovery.
+        seen = [last - (injected_at if first < recovered_at else recovered_at) for first, last, _ in list(errors)]
         worst = max([worst, *seen])
         print(f"{kind} {node}: {len(seen)} errors, the last after {max([0.0, *seen]):.1f} s")
         assert worst <= 2.0, (round_, kind, node, errors[-1])
     print(f"errors were seen for at most {worst:.1f} s")
     stop.set()
     worker.join()
-    assert len(promised) == 500
-    # What the node missed comes to it as hints.
+    assert len(acknowledged) == 500
+    # Hinted handoff delivers the missed writes.
     deadline = time.monotonic() + 60
     while True:
         seen = []
@@ -198,5 +197,5 @@ def test_killed_paused_and_cut_off_no_row_is_lost_and_all_replicas_agree(down):
             break
         assert time.monotonic() < deadline, [len(rows) for rows in seen]
         time.sleep(1)
-    assert all(seen[0][p] >= v for p, v in promised.items())
-    known.cluster.shutdown()
+    assert all(seen[0][p] >= v for p, v in acknowledged.items())
+    client.cluster.shutdown()

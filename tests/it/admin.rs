@@ -1,4 +1,4 @@
-//! The operator's commands against a real node, and the way back from a snapshot.
+//! Admin commands against a real node, including snapshot restore.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -11,7 +11,7 @@ use crate::process::{Node, TempDir};
 use crate::raw_client::RawClient;
 use crate::scylla_driver::session;
 
-/// Runs a command for the node on `dir`; its exit code, what it prints, and what it complains of.
+/// Runs an admin command for the node in `dir` and returns its exit code, stdout and stderr.
 pub(crate) fn helenus(dir: &Path, arguments: &[&str]) -> (i32, String, String) {
     let output = Command::new(env!("CARGO_BIN_EXE_helenus"))
         .args(arguments)
@@ -23,10 +23,10 @@ pub(crate) fn helenus(dir: &Path, arguments: &[&str]) -> (i32, String, String) {
     (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
 }
 
-/// As [`helenus`], of a command that must succeed.
-pub(crate) fn done(dir: &Path, arguments: &[&str]) -> String {
-    let (code, out, complaint) = helenus(dir, arguments);
-    assert_eq!(code, 0, "{arguments:?}: {complaint}");
+/// Like [`helenus`], but asserts success and returns stdout.
+pub(crate) fn helenus_ok(dir: &Path, arguments: &[&str]) -> String {
+    let (code, out, stderr) = helenus(dir, arguments);
+    assert_eq!(code, 0, "{arguments:?}: {stderr}");
     out
 }
 
@@ -34,7 +34,7 @@ async fn run(session: &Session, statement: &str) {
     session.query_unpaged(statement, ()).await.unwrap();
 }
 
-pub(crate) async fn found(session: &Session) {
+pub(crate) async fn create_schema(session: &Session) {
     run(
         session,
         "CREATE KEYSPACE shop WITH replication = {'class': 'SimpleStrategy', \
@@ -75,45 +75,49 @@ async fn hits(session: &Session) -> i64 {
 }
 
 #[tokio::test]
-async fn what_was_in_a_snapshot_comes_back_and_nothing_else() {
+async fn restore_recovers_exactly_the_snapshot() {
     let dir = TempDir::new();
     let node = Node::start(dir.path(), &["snapshot.auto=false"]);
     let shop = session(&node).await;
-    found(&shop).await;
+    create_schema(&shop).await;
     write(&shop, 0..60, "first").await;
-    done(dir.path(), &["flush", "shop", "orders"]);
+    helenus_ok(dir.path(), &["flush", "shop", "orders"]);
     write(&shop, 50..90, "second").await;
     run(&shop, "DELETE FROM shop.orders WHERE k = 7").await;
     let expected = orders(&shop).await;
     assert_eq!((expected.len(), hits(&shop).await), (89, 100));
 
-    let said = done(dir.path(), &["snapshot", "-t", "before"]);
-    assert_eq!(said, "Snapshot directory: before\n");
-    let (code, _, complaint) = helenus(dir.path(), &["snapshot", "-t", "before"]);
-    assert_eq!((code, complaint.contains("already exists")), (1, true), "{complaint}");
+    let output = helenus_ok(dir.path(), &["snapshot", "-t", "before"]);
+    assert_eq!(output, "Snapshot directory: before\n");
+    let (code, _, stderr) = helenus(dir.path(), &["snapshot", "-t", "before"]);
+    assert_eq!((code, stderr.contains("already exists")), (1, true), "{stderr}");
 
     write(&shop, 80..120, "third").await;
     run(&shop, "DROP TABLE shop.hits").await;
     run(&shop, "TRUNCATE shop.orders").await;
-    done(dir.path(), &["compact"]);
-    let listed = done(dir.path(), &["listsnapshots"]);
-    assert!(listed.contains("Total TrueDiskSpaceUsed: "), "{listed}");
-    assert!(!listed.contains("TrueDiskSpaceUsed: 0 bytes"), "{listed}");
+    helenus_ok(dir.path(), &["compact"]);
+    let listing = helenus_ok(dir.path(), &["listsnapshots"]);
+    assert!(listing.contains("Total TrueDiskSpaceUsed: "), "{listing}");
+    assert!(!listing.contains("TrueDiskSpaceUsed: 0 bytes"), "{listing}");
     node.kill();
 
-    // The disk is lost, the snapshot had been copied away.
-    let away = TempDir::new();
-    let taken = dir.path().join("data/snapshots/before");
-    let copied =
-        Command::new("cp").arg("-r").arg(taken).arg(away.path().join("copy")).status().unwrap();
+    // Simulate disk loss after the snapshot was backed up.
+    let backup_dir = TempDir::new();
+    let snapshot_dir = dir.path().join("data/snapshots/before");
+    let copied = Command::new("cp")
+        .arg("-r")
+        .arg(snapshot_dir)
+        .arg(backup_dir.path().join("copy"))
+        .status()
+        .unwrap();
     assert!(copied.success());
-    let snapshot = away.path().join("copy");
+    let snapshot = backup_dir.path().join("copy");
     let snapshot = snapshot.to_str().unwrap();
-    let (code, _, complaint) = helenus(dir.path(), &["restore", snapshot]);
-    assert_eq!((code, complaint.contains("is not empty")), (1, true), "{complaint}");
+    let (code, _, stderr) = helenus(dir.path(), &["restore", snapshot]);
+    assert_eq!((code, stderr.contains("is not empty")), (1, true), "{stderr}");
     std::fs::remove_dir_all(dir.path().join("data")).unwrap();
-    let said = done(dir.path(), &["restore", snapshot]);
-    assert!(said.starts_with("restored snapshot before of "), "{said}");
+    let output = helenus_ok(dir.path(), &["restore", snapshot]);
+    assert!(output.starts_with("restored snapshot before of "), "{output}");
 
     for _ in 0..2 {
         let node = Node::start(dir.path(), &[]);
@@ -122,7 +126,7 @@ async fn what_was_in_a_snapshot_comes_back_and_nothing_else() {
         assert_eq!(hits(&shop).await, 100);
         node.kill();
     }
-    // It goes on from there.
+    // The restored node accepts new writes and schema changes.
     let node = Node::start(dir.path(), &[]);
     let shop = session(&node).await;
     write(&shop, 0..1, "later").await;
@@ -133,19 +137,19 @@ async fn what_was_in_a_snapshot_comes_back_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn rows_that_truncate_and_drop_remove_are_kept() {
+async fn truncate_and_drop_take_automatic_snapshots() {
     let dir = TempDir::new();
     let node = Node::start(dir.path(), &[]);
     let shop = session(&node).await;
-    found(&shop).await;
+    create_schema(&shop).await;
     write(&shop, 0..10, "x").await;
     run(&shop, "TRUNCATE shop.empty").await;
-    assert!(done(dir.path(), &["listsnapshots"]).contains("There are no snapshots"));
+    assert!(helenus_ok(dir.path(), &["listsnapshots"]).contains("There are no snapshots"));
     run(&shop, "TRUNCATE shop.orders").await;
     run(&shop, "DROP KEYSPACE shop").await;
-    let listed = done(dir.path(), &["listsnapshots", "--json"]);
-    let listed: serde_json::Value = serde_json::from_str(&listed).unwrap();
-    let names: Vec<(String, String)> = listed
+    let listing = helenus_ok(dir.path(), &["listsnapshots", "--json"]);
+    let listing: serde_json::Value = serde_json::from_str(&listing).unwrap();
+    let names: Vec<(String, String)> = listing
         .as_array()
         .unwrap()
         .iter()
@@ -160,105 +164,105 @@ async fn rows_that_truncate_and_drop_remove_are_kept() {
     assert!(truncated.0.starts_with("truncated-") && truncated.0.ends_with("-orders"));
     assert!(names.iter().any(|(tag, table)| tag.ends_with("-shop") && table == "hits"));
 
-    // The dropped table, its type and its keyspace with it.
-    let back = TempDir::new();
+    // The snapshot restores the dropped table with its type and keyspace.
+    let restore_dir = TempDir::new();
     let snapshot = dir.path().join("data/snapshots").join(&truncated.0);
-    done(back.path(), &["restore", snapshot.to_str().unwrap()]);
-    let other = Node::start(back.path(), &[]);
+    helenus_ok(restore_dir.path(), &["restore", snapshot.to_str().unwrap()]);
+    let other = Node::start(restore_dir.path(), &[]);
     assert_eq!(orders(&session(&other).await).await.len(), 10);
     drop(other);
 
-    assert!(done(dir.path(), &["clearsnapshot", "-t", &truncated.0]).contains(&truncated.0));
+    assert!(helenus_ok(dir.path(), &["clearsnapshot", "-t", &truncated.0]).contains(&truncated.0));
     assert!(!snapshot.exists());
-    done(dir.path(), &["clearsnapshot", "--all"]);
-    assert!(done(dir.path(), &["listsnapshots"]).contains("There are no snapshots"));
-    let (code, _, complaint) = helenus(dir.path(), &["clearsnapshot"]);
-    assert_eq!(code, 2, "{complaint}");
+    helenus_ok(dir.path(), &["clearsnapshot", "--all"]);
+    assert!(helenus_ok(dir.path(), &["listsnapshots"]).contains("There are no snapshots"));
+    let (code, _, stderr) = helenus(dir.path(), &["clearsnapshot"]);
+    assert_eq!(code, 2, "{stderr}");
 }
 
 #[tokio::test]
-async fn a_drained_node_has_everything_in_sstables_and_says_why_it_refuses() {
+async fn drain_flushes_memtables_and_rejects_requests() {
     let dir = TempDir::new();
     let node = Node::start(dir.path(), &[]);
     let shop = session(&node).await;
-    found(&shop).await;
+    create_schema(&shop).await;
     write(&shop, 0..20, "x").await;
-    let figures = done(dir.path(), &["tablestats", "shop.orders", "--json"]);
-    let figures: serde_json::Value = serde_json::from_str(&figures).unwrap();
-    assert_eq!(figures[0]["sstable_count"], 0);
-    assert_eq!(figures[0]["local_write_count"], 20);
-    assert!(figures[0]["memtable_data_size"].as_u64().unwrap() > 0);
-    let ring = done(dir.path(), &["ring", "shop"]);
+    let stats = helenus_ok(dir.path(), &["tablestats", "shop.orders", "--json"]);
+    let stats: serde_json::Value = serde_json::from_str(&stats).unwrap();
+    assert_eq!(stats[0]["sstable_count"], 0);
+    assert_eq!(stats[0]["local_write_count"], 20);
+    assert!(stats[0]["memtable_data_size"].as_u64().unwrap() > 0);
+    let ring = helenus_ok(dir.path(), &["ring", "shop"]);
     assert_eq!(ring.matches("127.0.0.1  rack1  Up      Normal").count(), 16, "{ring}");
     assert_eq!(ring.matches("  100.00%  ").count(), 16, "{ring}");
-    let (code, _, complaint) = helenus(dir.path(), &["ring", "nowhere"]);
-    assert_eq!((code, complaint.contains("[nowhere] does not exist")), (1, true), "{complaint}");
-    done(dir.path(), &["drain"]);
-    let figures = done(dir.path(), &["tablestats", "shop.orders"]);
-    assert!(figures.contains("\t\tSSTable count: 1\n"), "{figures}");
-    assert!(figures.contains("\t\tMemtable data size: 0\n"), "{figures}");
-    assert!(figures.contains("\t\tLocal read latency: NaN ms\n"), "{figures}");
-    let histograms = done(dir.path(), &["tablehistograms", "shop", "orders", "--json"]);
+    let (code, _, stderr) = helenus(dir.path(), &["ring", "nowhere"]);
+    assert_eq!((code, stderr.contains("[nowhere] does not exist")), (1, true), "{stderr}");
+    helenus_ok(dir.path(), &["drain"]);
+    let stats = helenus_ok(dir.path(), &["tablestats", "shop.orders"]);
+    assert!(stats.contains("\t\tSSTable count: 1\n"), "{stats}");
+    assert!(stats.contains("\t\tMemtable data size: 0\n"), "{stats}");
+    assert!(stats.contains("\t\tLocal read latency: NaN ms\n"), "{stats}");
+    let histograms = helenus_ok(dir.path(), &["tablehistograms", "shop", "orders", "--json"]);
     let histograms: serde_json::Value = serde_json::from_str(&histograms).unwrap();
     assert_eq!(histograms[0]["partition_size"]["count"], 20);
     assert_eq!(histograms[0]["write_latency"]["count"], 20);
     assert!(histograms[0]["write_latency"]["p50"].as_f64().unwrap() > 0.0, "{histograms}");
-    let histograms = done(dir.path(), &["tablehistograms", "shop.orders"]);
+    let histograms = helenus_ok(dir.path(), &["tablehistograms", "shop.orders"]);
     assert!(histograms.starts_with("shop/orders histograms\nPercentile "), "{histograms}");
-    assert!(done(dir.path(), &["status"]).contains("\nUD  127.0.0.1"));
-    assert!(done(dir.path(), &["info"]).contains("Native Transport active: false"));
-    let refused = shop.query_unpaged("SELECT * FROM shop.orders", ()).await.unwrap_err();
-    assert!(refused.to_string().contains("The node is drained"), "{refused}");
+    assert!(helenus_ok(dir.path(), &["status"]).contains("\nUD  127.0.0.1"));
+    assert!(helenus_ok(dir.path(), &["info"]).contains("Native Transport active: false"));
+    let error = shop.query_unpaged("SELECT * FROM shop.orders", ()).await.unwrap_err();
+    assert!(error.to_string().contains("The node is drained"), "{error}");
     assert_eq!(node.stop().code(), Some(0));
     let node = Node::start(dir.path(), &[]);
     assert_eq!(orders(&session(&node).await).await.len(), 20);
 }
 
 #[tokio::test]
-async fn a_node_that_is_asked_to_stop_leaves_nothing_to_replay() {
+async fn clean_shutdown_leaves_nothing_to_replay() {
     let dir = TempDir::new();
     let node = Node::start(dir.path(), &[]);
     let shop = session(&node).await;
-    found(&shop).await;
+    create_schema(&shop).await;
     write(&shop, 0..20, "x").await;
     drop(shop);
     assert_eq!(node.stop().code(), Some(0));
     let node = Node::start(dir.path(), &[]);
-    let figures = done(dir.path(), &["tablestats", "shop.orders"]);
-    assert!(figures.contains("\t\tSSTable count: 1\n"), "{figures}");
-    assert!(figures.contains("\t\tMemtable data size: 0\n"), "{figures}");
+    let stats = helenus_ok(dir.path(), &["tablestats", "shop.orders"]);
+    assert!(stats.contains("\t\tSSTable count: 1\n"), "{stats}");
+    assert!(stats.contains("\t\tMemtable data size: 0\n"), "{stats}");
     assert_eq!(orders(&session(&node).await).await.len(), 20);
 }
 
 #[tokio::test]
-async fn commands_say_what_there_is_and_where_there_is_nobody() {
+async fn commands_report_status_or_missing_node() {
     let dir = TempDir::new();
-    let (code, _, complaint) = helenus(dir.path(), &["status"]);
-    assert_eq!((code, complaint.contains("there is no data directory")), (1, true), "{complaint}");
+    let (code, _, stderr) = helenus(dir.path(), &["status"]);
+    assert_eq!((code, stderr.contains("does not exist; specify")), (1, true), "{stderr}");
     let node = Node::start(dir.path(), &[]);
     let socket = dir.path().join("data/admin.sock");
     assert_eq!(std::fs::metadata(&socket).unwrap().permissions().mode() & 0o777, 0o600);
-    let status = done(dir.path(), &["status"]);
+    let status = helenus_ok(dir.path(), &["status"]);
     assert!(status.starts_with("Datacenter: datacenter1\n=======================\n"), "{status}");
     assert!(status.contains("\nUN  127.0.0.1  "), "{status}");
     let info: serde_json::Value =
-        serde_json::from_str(&done(dir.path(), &["info", "--json"])).unwrap();
+        serde_json::from_str(&helenus_ok(dir.path(), &["info", "--json"])).unwrap();
     assert_eq!(info["tokens"].as_array().unwrap().len(), 16);
-    let (code, _, complaint) = helenus(dir.path(), &["flush", "nothing"]);
+    let (code, _, stderr) = helenus(dir.path(), &["flush", "nothing"]);
     assert_eq!(code, 1);
-    assert!(complaint.contains("Keyspace [nothing] does not exist."), "{complaint}");
+    assert!(stderr.contains("Keyspace [nothing] does not exist."), "{stderr}");
 
     node.kill();
-    let (code, _, complaint) = helenus(dir.path(), &["status"]);
-    assert_eq!((code, complaint.contains("was killed")), (1, true), "{complaint}");
+    let (code, _, stderr) = helenus(dir.path(), &["status"]);
+    assert_eq!((code, stderr.contains("was killed")), (1, true), "{stderr}");
     let node = Node::start(dir.path(), &[]);
-    assert!(done(dir.path(), &["status"]).contains("UN"));
+    assert!(helenus_ok(dir.path(), &["status"]).contains("UN"));
     node.stop();
-    let (code, _, complaint) = helenus(dir.path(), &["status"]);
-    assert_eq!((code, complaint.contains("no node runs on")), (1, true), "{complaint}");
+    let (code, _, stderr) = helenus(dir.path(), &["status"]);
+    assert_eq!((code, stderr.contains("no node is running on")), (1, true), "{stderr}");
 }
 
-/// The SSTables of a node.
+/// Returns the paths of a node's SSTables.
 fn sstables(dir: &Path) -> Vec<std::path::PathBuf> {
     let tables = std::fs::read_dir(dir.join("data/engine/tables")).unwrap();
     let files = tables.flat_map(|table| std::fs::read_dir(table.unwrap().path()).unwrap());
@@ -266,59 +270,62 @@ fn sstables(dir: &Path) -> Vec<std::path::PathBuf> {
 }
 
 #[tokio::test]
-async fn a_damaged_sstable_is_shown_and_set_aside_while_the_rest_is_served() {
+async fn corrupt_sstable_is_reported_and_quarantined() {
     let dir = TempDir::new();
     let node = Node::start(dir.path(), &[]);
     let shop = session(&node).await;
-    found(&shop).await;
+    create_schema(&shop).await;
     write(&shop, 0..60, "first").await;
-    done(dir.path(), &["flush", "shop", "hits"]);
-    let of_hits = sstables(dir.path());
-    done(dir.path(), &["flush", "shop", "orders"]);
-    let damaged = sstables(dir.path()).into_iter().find(|path| !of_hits.contains(path)).unwrap();
+    helenus_ok(dir.path(), &["flush", "shop", "hits"]);
+    let hits_sstables = sstables(dir.path());
+    helenus_ok(dir.path(), &["flush", "shop", "orders"]);
+    let corrupted =
+        sstables(dir.path()).into_iter().find(|path| !hits_sstables.contains(path)).unwrap();
     drop(shop);
     assert_eq!(node.stop().code(), Some(0));
-    let mut bytes = std::fs::read(&damaged).unwrap();
+    let mut bytes = std::fs::read(&corrupted).unwrap();
     let footer = bytes.len() - 30;
     bytes[footer] ^= 1;
-    std::fs::write(&damaged, &bytes).unwrap();
+    std::fs::write(&corrupted, &bytes).unwrap();
 
     let node = Node::start(dir.path(), &[]);
     let shop = session(&node).await;
     assert_eq!(hits(&shop).await, 60);
-    let file = damaged.display().to_string();
-    let refused = shop.query_unpaged("SELECT k, v FROM shop.orders WHERE k = 1", ()).await;
-    let refused = refused.unwrap_err().to_string();
-    assert!(refused.contains(&file), "{refused}");
+    let file = corrupted.display().to_string();
+    let error = shop.query_unpaged("SELECT k, v FROM shop.orders WHERE k = 1", ()).await;
+    let error = error.unwrap_err().to_string();
+    assert!(error.contains(&file), "{error}");
     write(&shop, 60..70, "second").await;
-    for (command, says) in [
-        (&["status"][..], "Damaged SSTables: 1".to_string()),
+    for (command, expected) in [
+        (&["status"][..], "Corrupt SSTables: 1".to_string()),
         (&["info"], format!("{file} of shop.orders (unreadable): ")),
-        (&["tablestats", "shop.orders"], format!("Damaged SSTable: {file}")),
+        (&["tablestats", "shop.orders"], format!("Corrupt SSTable: {file}")),
     ] {
-        let said = done(dir.path(), command);
-        assert!(said.contains(&says), "{said}");
+        let output = helenus_ok(dir.path(), command);
+        assert!(output.contains(&expected), "{output}");
     }
-    let said = done(dir.path(), &["tablestats", "shop.hits"]);
-    assert!(!said.contains("Damaged"), "{said}");
-    let said = done(dir.path(), &["verify", "shop", "hits"]);
-    assert!(said.starts_with("Every byte of 1 SSTables"), "{said}");
-    let (code, _, said) = helenus(dir.path(), &["verify"]);
-    assert_eq!((code, said.contains("1 of 2 SSTables are damaged")), (1, true), "{said}");
-    assert!(said.contains(&file), "{said}");
-    // What is whole is not given up, and what is no SSTable is not looked for.
-    let whole = of_hits[0].display().to_string();
-    for (given, complaint) in [(whole.as_str(), "every byte"), ("/etc/passwd", "not the name")] {
-        let (code, _, said) = helenus(dir.path(), &["setaside", given]);
-        assert_eq!(code, 1, "{said}");
-        assert!(said.contains(complaint), "{said}");
+    let output = helenus_ok(dir.path(), &["tablestats", "shop.hits"]);
+    assert!(!output.contains("Corrupt"), "{output}");
+    let output = helenus_ok(dir.path(), &["verify", "shop", "hits"]);
+    assert!(output.starts_with("Verified 1 SSTables"), "{output}");
+    let (code, _, output) = helenus(dir.path(), &["verify"]);
+    assert_eq!((code, output.contains("1 of 2 SSTables are corrupt")), (1, true), "{output}");
+    assert!(output.contains(&file), "{output}");
+    // Intact SSTables and other files cannot be quarantined.
+    let intact = hits_sstables[0].display().to_string();
+    for (argument, expected_error) in
+        [(intact.as_str(), "passes verification"), ("/etc/passwd", "not a valid SSTable")]
+    {
+        let (code, _, output) = helenus(dir.path(), &["quarantine", argument]);
+        assert_eq!(code, 1, "{output}");
+        assert!(output.contains(expected_error), "{output}");
     }
-    let said = done(dir.path(), &["setaside", &file]);
-    let kept = said.trim().strip_prefix("Set aside: ").unwrap();
-    assert_eq!(std::fs::read(kept).unwrap(), bytes);
-    assert!(!damaged.exists());
+    let output = helenus_ok(dir.path(), &["quarantine", &file]);
+    let quarantined = output.trim().strip_prefix("Quarantined: ").unwrap();
+    assert_eq!(std::fs::read(quarantined).unwrap(), bytes);
+    assert!(!corrupted.exists());
     assert_eq!(orders(&shop).await.len(), 10);
-    assert!(!done(dir.path(), &["status"]).contains("Damaged"));
+    assert!(!helenus_ok(dir.path(), &["status"]).contains("Corrupt"));
     drop(shop);
     node.kill();
     let node = Node::start(dir.path(), &[]);
@@ -359,7 +366,7 @@ fn commands_tolerate_concurrent_drop_and_truncate() {
             scope.spawn(move || {
                 loop {
                     for command in commands {
-                        done(dir, &[command]);
+                        helenus_ok(dir, &[command]);
                     }
                     if churn.is_finished() {
                         break;

@@ -1,4 +1,4 @@
-//! Clients that know a result's columns from before an ALTER.
+//! Clients whose cached result metadata predates an ALTER.
 
 use cql_lite::wire::{
     BoundValue, ColumnSpec, ErrorKind, Execute, ProtocolVersion, QueryOptions, Request, Response,
@@ -8,7 +8,7 @@ use cql_lite::wire::{
 use crate::process::{Node, TempDir};
 use crate::raw_client::{PreparedId, RawClient};
 
-/// The columns that an answer names, if it does.
+/// Executes `statement` and returns the column names, if the response includes metadata.
 fn columns(
     client: &mut RawClient,
     statement: &PreparedId,
@@ -16,7 +16,7 @@ fn columns(
 ) -> Option<Vec<String>> {
     let options = QueryOptions { skip_metadata: true, ..QueryOptions::default() };
     let execute = Execute { id: statement.id(), result_metadata_id: id, options };
-    match client.ask(&Request::Execute(execute)) {
+    match client.request(&Request::Execute(execute)) {
         Response::Result(ResultBody::Rows(rows)) => {
             let names =
                 |columns: &Vec<ColumnSpec>| columns.iter().map(|c| c.name.clone()).collect();
@@ -27,7 +27,7 @@ fn columns(
 }
 
 #[test]
-fn nobody_takes_a_new_column_for_one_that_was_there() {
+fn changed_columns_resend_result_metadata() {
     let dir = TempDir::new();
     let node = Node::start(dir.path(), &[]);
     let mut admin = RawClient::open(&node, ProtocolVersion::V5, false);
@@ -36,24 +36,27 @@ fn nobody_takes_a_new_column_for_one_that_was_there() {
     );
     admin.run("CREATE TABLE k.t (k int PRIMARY KEY, m text, z text)");
     admin.run("INSERT INTO k.t (k, m, z) VALUES (1, 'm', 'z')");
-    let all = "SELECT * FROM k.t WHERE k = 1";
-    let mut old = RawClient::open_as(&node, Some("Apache Cassandra Java Driver"));
-    let (of_old, of_new) = (old.prepare(all), admin.prepare(all));
-    let named = old.prepare("SELECT k, z FROM k.t WHERE k = 1");
+    let select_all = "SELECT * FROM k.t WHERE k = 1";
+    let mut v4_client = RawClient::open_as(&node, Some("Apache Cassandra Java Driver"));
+    let (v4_statement, v5_statement) = (v4_client.prepare(select_all), admin.prepare(select_all));
+    let named = v4_client.prepare("SELECT k, z FROM k.t WHERE k = 1");
     admin.run("ALTER TABLE k.t ADD b text");
     let after = Some(["k", "b", "m", "z"].map(str::to_owned).to_vec());
-    // Before v5 a client cannot say what it knows, however often it asks.
+    // Before v5 a client cannot identify its cached metadata, so every response includes it.
     assert_eq!(
-        [columns(&mut old, &of_old, None), columns(&mut old, &of_old, None)],
+        [
+            columns(&mut v4_client, &v4_statement, None),
+            columns(&mut v4_client, &v4_statement, None)
+        ],
         [after.clone(), after.clone()]
     );
-    assert_eq!(columns(&mut old, &named, None), None);
-    assert_eq!(old.prepare(all).id(), of_old.id());
-    assert_eq!(columns(&mut admin, &of_new, Some(of_new.metadata_id())), after);
-    let known = admin.prepare(all);
-    assert_eq!(columns(&mut admin, &known, Some(known.metadata_id())), None);
+    assert_eq!(columns(&mut v4_client, &named, None), None);
+    assert_eq!(v4_client.prepare(select_all).id(), v4_statement.id());
+    assert_eq!(columns(&mut admin, &v5_statement, Some(v5_statement.metadata_id())), after);
+    let current = admin.prepare(select_all);
+    assert_eq!(columns(&mut admin, &current, Some(current.metadata_id())), None);
 
-    // A field more in a type is another type of the column, too.
+    // Adding a UDT field also changes the column's type.
     admin.run("CREATE TYPE k.u (a int)");
     admin.run("ALTER TABLE k.t ADD u u");
     let typed = admin.prepare("SELECT u FROM k.t WHERE k = 1");
@@ -81,7 +84,7 @@ fn start(dir: &TempDir, settings: &[&str]) -> Node {
 fn is_unprepared(client: &mut RawClient, statement: &PreparedId) -> bool {
     let options = QueryOptions { skip_metadata: true, ..QueryOptions::default() };
     let execute = Execute { id: statement.id(), result_metadata_id: None, options };
-    is_unprepared_response(client.ask(&Request::Execute(execute)), statement)
+    is_unprepared_response(client.request(&Request::Execute(execute)), statement)
 }
 
 fn is_unprepared_response(response: Response, statement: &PreparedId) -> bool {

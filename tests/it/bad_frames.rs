@@ -1,5 +1,5 @@
-//! Bytes that no driver would send: what is answered, that the connection goes on or ends as it
-//! should, that somebody else on the node notices nothing, and that memory stays bounded.
+//! Malformed frames: checks the error, whether the connection survives, that other clients are
+//! unaffected and that memory stays bounded.
 
 use std::time::{Duration, Instant};
 
@@ -11,9 +11,11 @@ use cql_lite::wire::{
 use helenus_platform::random::{Random, SeededRandom};
 
 use crate::process::{Node, TempDir};
-use crate::raw_client::{Heard, Neighbour, RawClient, frame, frame_claiming, segment, segments};
+use crate::raw_client::{
+    Bystander, RawClient, Received, frame, frame_with_length, segment, segments,
+};
 
-/// What a node under attack may hold, in a build without optimisation.
+/// Peak memory limit for a node under attack, in a debug build.
 const MEMORY_MAX: u64 = 160 << 20;
 const COMPRESSED: u8 = 0x01;
 const CUSTOM_PAYLOAD: u8 = 0x04;
@@ -21,8 +23,8 @@ const OPTIONS: u8 = Opcode::Options as u8;
 const QUERY: u8 = Opcode::Query as u8;
 const STARTUP: u8 = Opcode::Startup as u8;
 
-/// Every way of speaking.
-const KINDS: [(ProtocolVersion, bool); 6] = [
+/// Every protocol version, with and without compression.
+const PROTOCOLS: [(ProtocolVersion, bool); 6] = [
     (ProtocolVersion::V3, false),
     (ProtocolVersion::V3, true),
     (ProtocolVersion::V4, false),
@@ -32,24 +34,24 @@ const KINDS: [(ProtocolVersion, bool); 6] = [
 ];
 const MODES: [(SegmentMode, bool); 2] = [(SegmentMode::Plain, false), (SegmentMode::Lz4, true)];
 
-/// A node with somebody on it who must not be disturbed.
-struct Besieged {
+/// A node with a concurrent client that must not be affected.
+struct Fixture {
     node: Node,
-    neighbour: Neighbour,
+    bystander: Bystander,
     _dir: TempDir,
 }
 
-impl Besieged {
+impl Fixture {
     fn start(settings: &[&str]) -> Self {
         let dir = TempDir::new();
         let node = Node::start(dir.path(), settings);
-        let neighbour = Neighbour::start(&node);
-        Besieged { node, neighbour, _dir: dir }
+        let bystander = Bystander::start(&node);
+        Fixture { node, bystander, _dir: dir }
     }
 
-    /// The siege is over: the neighbour was served, memory was bounded, the node stops cleanly.
-    fn lift(self) {
-        let rounds = self.neighbour.finish();
+    /// Asserts that the bystander was served, memory stayed bounded and the node stops cleanly.
+    fn finish(self) {
+        let rounds = self.bystander.finish();
         assert!(rounds >= 10, "{rounds}");
         if let Some(peak) = self.node.peak_memory() {
             assert!(peak < MEMORY_MAX, "{} MiB", peak >> 20);
@@ -70,7 +72,7 @@ fn long_string(text: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The body of a good QUERY.
+/// Returns the body of a valid QUERY.
 fn query_body(version: ProtocolVersion, text: &str) -> Vec<u8> {
     let mut body = long_string(text.as_bytes());
     body.extend(Consistency::One.code().to_be_bytes());
@@ -79,14 +81,14 @@ fn query_body(version: ProtocolVersion, text: &str) -> Vec<u8> {
 }
 
 #[test]
-fn a_bad_message_costs_an_error_and_the_connection_goes_on() {
-    let besieged = Besieged::start(&[]);
-    for (version, lz4) in KINDS {
+fn malformed_message_fails_without_closing_connection() {
+    let fixture = Fixture::start(&[]);
+    for (version, lz4) in PROTOCOLS {
         let number = version.number();
-        let mut client = RawClient::open(&besieged.node, version, lz4);
+        let mut client = RawClient::open(&fixture.node, version, lz4);
         let mut expect = |flags, opcode, body: &[u8], expected: &str| {
             client.send_frame(&frame(number, flags, 3, opcode, body));
-            let error = client.hear_error();
+            let error = client.receive_error();
             assert_eq!(error.kind, ErrorKind::Protocol, "{version} {expected}: {error:?}");
             assert!(error.message.contains(expected), "{version} {expected}: {error:?}");
             client.assert_alive();
@@ -99,27 +101,27 @@ fn a_bad_message_costs_an_error_and_the_connection_goes_on() {
         }
         expect(0, STARTUP, b"\0\0", "Unexpected message STARTUP");
         expect(0, Opcode::AuthResponse as u8, b"", "Unexpected message AUTH_RESPONSE");
-        expect(0, QUERY, b"\x7f\xff\xff\xffabc", "ends early");
-        expect(0, QUERY, b"\xff\xff\xff\xffabc", "negative length -1 of a string");
+        expect(0, QUERY, b"\x7f\xff\xff\xffabc", "truncated message");
+        expect(0, QUERY, b"\xff\xff\xff\xffabc", "negative string length -1");
         expect(0, QUERY, &long_string(b"\xc3\x28 is no UTF-8"), "UTF-8");
         expect(0, Opcode::Register as u8, b"\0\x01\0\x01x", "Invalid value 'x' for Type");
-        expect(0, Opcode::Register as u8, b"\xff\xff", "ends early");
+        expect(0, Opcode::Register as u8, b"\xff\xff", "truncated message");
         expect(0, Opcode::Batch as u8, b"\x05\0\0\0\x01\0", "Invalid BATCH message type 5");
-        expect(0, Opcode::Batch as u8, b"\0\xff\xff", "ends early");
+        expect(0, Opcode::Batch as u8, b"\0\xff\xff", "truncated message");
         expect(0, Opcode::Batch as u8, b"\0\0\x01\x07", "Invalid query kind in BATCH messages");
         let mut body = query_body(version, "SELECT key FROM system.local");
         let consistency = body.len() - if version.has_segments() { 6 } else { 3 };
         body[consistency + 1] = 0x63;
         expect(0, QUERY, &body, "Unknown code 99 for a consistency level");
-        // A count of values without the values.
+        // A value count without the values.
         body[consistency + 1] = 1;
         *body.last_mut().unwrap() = 1;
         body.extend([0xff, 0xff]);
-        expect(0, QUERY, &body, "ends early");
+        expect(0, QUERY, &body, "truncated message");
         if version >= ProtocolVersion::V4 {
-            expect(CUSTOM_PAYLOAD, QUERY, b"\xff\xff", "ends early");
+            expect(CUSTOM_PAYLOAD, QUERY, b"\xff\xff", "truncated message");
             body.extend([0x7f, 0xff, 0xff, 0xff]);
-            expect(0, QUERY, &body, "ends early");
+            expect(0, QUERY, &body, "truncated message");
         } else {
             expect(CUSTOM_PAYLOAD, QUERY, b"", "CUSTOM_PAYLOAD");
         }
@@ -127,15 +129,15 @@ fn a_bad_message_costs_an_error_and_the_connection_goes_on() {
             expect(COMPRESSED, QUERY, b"abc", "without compression");
         }
     }
-    besieged.lift();
+    fixture.finish();
 }
 
 fn client_sends_bare_bodies(version: ProtocolVersion, lz4: bool) -> bool {
     !lz4 && !version.has_segments()
 }
 
-/// One request of every kind, with every field it may have.
-fn full_requests(version: ProtocolVersion, mut each: impl FnMut(&Request<'_>)) {
+/// Visits one request of each type, with all optional fields set.
+fn full_requests(version: ProtocolVersion, mut visit: impl FnMut(&Request<'_>)) {
     let v5 = version.has_segments();
     let mut values = ValuesBuilder::positional();
     values.push(BoundValue::Bytes(b"local")).unwrap();
@@ -152,15 +154,15 @@ fn full_requests(version: ProtocolVersion, mut each: impl FnMut(&Request<'_>)) {
         ..QueryOptions::default()
     };
     let text = "SELECT key FROM system.local WHERE key = ?";
-    each(&Request::Query(cql_lite::wire::Query { text, options }));
-    let options_of_batch =
+    visit(&Request::Query(cql_lite::wire::Query { text, options }));
+    let batch_options =
         QueryOptions { values: Values::EMPTY, page_size: None, paging_state: None, ..options };
     let named = QueryOptions { values: named.values(), ..options };
-    each(&Request::Query(cql_lite::wire::Query { text, options: named }));
+    visit(&Request::Query(cql_lite::wire::Query { text, options: named }));
     let keyspace = v5.then_some("system");
-    each(&Request::Prepare(cql_lite::wire::Prepare { text, keyspace }));
+    visit(&Request::Prepare(cql_lite::wire::Prepare { text, keyspace }));
     let result_metadata_id = v5.then_some(&b"id"[..]);
-    each(&Request::Execute(cql_lite::wire::Execute { id: b"id", result_metadata_id, options }));
+    visit(&Request::Execute(cql_lite::wire::Execute { id: b"id", result_metadata_id, options }));
     let mut batch = BatchBuilder::new();
     let source = StatementSource::Text(text);
     batch.push(&BatchStatement { source, values: values.values() }).unwrap();
@@ -168,15 +170,15 @@ fn full_requests(version: ProtocolVersion, mut each: impl FnMut(&Request<'_>)) {
     batch.push(&BatchStatement { source, values: values.values() }).unwrap();
     let statements = batch.statements(version);
     let kind = BatchKind::Logged;
-    each(&Request::Batch(cql_lite::wire::Batch { kind, statements, options: options_of_batch }));
-    each(&Request::Register(vec![cql_lite::wire::EventKind::SchemaChange]));
+    visit(&Request::Batch(cql_lite::wire::Batch { kind, statements, options: batch_options }));
+    visit(&Request::Register(vec![cql_lite::wire::EventKind::SchemaChange]));
 }
 
 #[test]
-fn a_body_cut_at_any_byte_is_refused() {
-    let besieged = Besieged::start(&[]);
-    for (version, lz4) in KINDS {
-        let mut client = RawClient::open(&besieged.node, version, lz4);
+fn truncated_bodies_are_rejected() {
+    let fixture = Fixture::start(&[]);
+    for (version, lz4) in PROTOCOLS {
+        let mut client = RawClient::open(&fixture.node, version, lz4);
         full_requests(version, |request| {
             let mut body = Vec::new();
             request.encode_body(version, &mut body);
@@ -186,18 +188,18 @@ fn a_body_cut_at_any_byte_is_refused() {
                 client.send_frame(&frame);
             }
             for end in 0..body.len() {
-                let error = client.hear_error();
+                let error = client.receive_error();
                 let case = format!("{version} {opcode} cut at {end} of {}", body.len());
                 assert_eq!(error.kind, ErrorKind::Protocol, "{case}: {error:?}");
-                assert!(error.message.contains("ends early"), "{case}: {error:?}");
+                assert!(error.message.contains("truncated message"), "{case}: {error:?}");
             }
         });
         client.assert_alive();
     }
-    besieged.lift();
+    fixture.finish();
 }
 
-/// An LZ4 block that says one byte and then repeats it about `bytes` times.
+/// Returns an LZ4 block that expands one byte about `bytes` times.
 fn bomb(bytes: usize) -> Vec<u8> {
     let mut block = vec![0x1f, b' ', 1, 0];
     block.extend(vec![255; bytes / 255]);
@@ -206,119 +208,121 @@ fn bomb(bytes: usize) -> Vec<u8> {
     block
 }
 
-/// What [`bomb`] becomes.
+/// Returns the decompressed size of [`bomb`].
 fn bomb_bytes(bytes: usize) -> usize {
     1 + 4 + 15 + bytes / 255 * 255 + 5
 }
 
 #[test]
-fn compressed_bodies_that_lie_or_explode_are_refused() {
-    let besieged = Besieged::start(&[]);
+fn decompression_bombs_and_wrong_lengths_are_rejected() {
+    let fixture = Fixture::start(&[]);
     for version in [ProtocolVersion::V3, ProtocolVersion::V4] {
-        let mut client = RawClient::open(&besieged.node, version, true);
+        let mut client = RawClient::open(&fixture.node, version, true);
         assert!(client.compresses_bodies());
         let number = version.number();
         let mut send = |claimed: u32, block: &[u8]| {
             let mut body = claimed.to_be_bytes().to_vec();
             body.extend(block);
             client.send_frame(&frame(number, COMPRESSED, 3, QUERY, &body));
-            let error = client.hear_error();
+            let error = client.receive_error();
             assert_eq!(error.kind, ErrorKind::Protocol, "{error:?}");
             client.assert_alive();
             error.message
         };
         for claimed in [256 << 20, 1 << 30, i32::MAX as u32, 1 << 31, u32::MAX] {
-            assert!(send(claimed, &bomb(1 << 20)).contains("claims to hold"));
-            assert!(send(claimed, b"").contains("claims to hold"));
+            assert!(send(claimed, &bomb(1 << 20)).contains("invalid uncompressed length"));
+            assert!(send(claimed, b"").contains("invalid uncompressed length"));
         }
-        // A bomb that tells the truth, over the largest frame: 70 KiB that become 17 MiB.
+        // A correctly declared bomb above the frame limit: 70 KiB expand to 17 MiB.
         let large = 17 << 20;
-        assert!(send(bomb_bytes(large) as u32, &bomb(large)).contains("claims to hold"));
-        // Bombs that claim little: nothing is written past the claim.
+        assert!(
+            send(bomb_bytes(large) as u32, &bomb(large)).contains("invalid uncompressed length")
+        );
+        // Understated lengths: nothing is written beyond the declared size.
         for claimed in [1, 100, 1 << 20] {
-            assert!(send(claimed, &bomb(8 << 20)).contains("cannot be decompressed"));
+            assert!(send(claimed, &bomb(8 << 20)).contains("failed to decompress"));
         }
         for block in [&b"\xff"[..], b"\x10", b"\x1fx\xff\xff", b"\x00\x00\x00"] {
             send(100, block);
         }
-        assert!(send(0, b"").contains("ends early"));
-        // One that goes off within bounds is text like any other, and no CQL.
+        assert!(send(0, b"").contains("truncated message"));
+        // A bomb within the limit is decompressed, and then fails as an invalid request.
         for _ in 0..20 {
             let bytes = 15 << 20;
             let mut body = (bomb_bytes(bytes) as u32).to_be_bytes().to_vec();
             body.extend(bomb(bytes));
             client.send_frame(&frame(number, COMPRESSED, 3, QUERY, &body));
-            assert_eq!(client.hear_error().kind, ErrorKind::Protocol);
+            assert_eq!(client.receive_error().kind, ErrorKind::Protocol);
         }
         client.assert_alive();
     }
-    besieged.lift();
+    fixture.finish();
 }
 
 #[test]
-fn a_bad_segment_ends_the_connection_with_its_reason() {
-    let besieged = Besieged::start(&[]);
+fn invalid_segment_closes_connection_with_error() {
+    let fixture = Fixture::start(&[]);
     for (mode, lz4) in MODES {
-        let open = || RawClient::open(&besieged.node, ProtocolVersion::V5, lz4);
-        let refused = |bytes: &[u8], expected: &str| {
+        let open = || RawClient::open(&fixture.node, ProtocolVersion::V5, lz4);
+        let assert_rejected = |bytes: &[u8], expected: &str| {
             let mut client = open();
             client.send_raw(bytes);
-            let error = client.hear_error();
+            let error = client.receive_error();
             assert_eq!(error.kind, ErrorKind::Protocol);
             assert!(error.message.contains(expected), "{expected}: {error:?}");
-            assert_eq!(client.hear(), Heard::Closed);
+            assert_eq!(client.receive(), Received::Closed);
         };
-        let good =
+        let valid =
             frame(5, 0, 3, QUERY, &query_body(ProtocolVersion::V5, "SELECT * FROM nowhere.t"));
-        let whole = segment(&good, good.len(), 0, true, mode);
+        let intact = segment(&valid, valid.len(), 0, true, mode);
         let header_bytes = if lz4 { 8 } else { 6 };
         for bit in 0..header_bytes * 8 {
-            let mut damaged = whole.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            refused(&damaged, "the checksum of a segment's header is wrong");
+            let mut corrupted = intact.clone();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            assert_rejected(&corrupted, "segment header checksum mismatch");
         }
-        for at in [header_bytes, whole.len() - 5, whole.len() - 4, whole.len() - 1] {
-            let mut damaged = whole.clone();
-            damaged[at] ^= 0x40;
-            refused(&damaged, "the checksum of a segment's payload is wrong");
+        for offset in [header_bytes, intact.len() - 5, intact.len() - 4, intact.len() - 1] {
+            let mut corrupted = intact.clone();
+            corrupted[offset] ^= 0x40;
+            assert_rejected(&corrupted, "segment payload checksum mismatch");
         }
-        let crosses = "an envelope crosses the border of its segment";
-        let half = &good[..good.len() / 2];
+        let boundary_error = "envelope crosses a segment boundary";
+        let half = &valid[..valid.len() / 2];
         let mut two = segment(half, half.len(), 0, true, mode);
-        two.extend(&whole);
-        refused(&two, crosses);
-        let mut part_then_whole = segment(half, half.len(), 0, false, mode);
-        part_then_whole.extend(&whole);
-        refused(&part_then_whole, crosses);
+        two.extend(&intact);
+        assert_rejected(&two, boundary_error);
+        let mut partial_then_complete = segment(half, half.len(), 0, false, mode);
+        partial_then_complete.extend(&intact);
+        assert_rejected(&partial_then_complete, boundary_error);
         if lz4 {
             let block = bomb(1 << 20);
             for claimed in [1, 1000, (1 << 17) - 1] {
-                let lying = segment(&block, block.len(), claimed, true, mode);
-                refused(&lying, "a segment's payload cannot be decompressed");
+                let forged = segment(&block, block.len(), claimed, true, mode);
+                assert_rejected(&forged, "segment payload cannot be decompressed");
             }
         }
-        // Everything before the damage has been answered.
+        // Requests before the corruption still get responses.
         let mut client = open();
-        let mut bytes = whole.clone();
-        bytes.extend(&whole);
+        let mut bytes = intact.clone();
+        bytes.extend(&intact);
         *bytes.last_mut().unwrap() ^= 1;
         client.send_raw(&bytes);
-        assert_eq!(client.hear_error().kind, ErrorKind::Invalid);
-        assert!(client.hear_error().message.contains("checksum"));
-        assert_eq!(client.hear(), Heard::Closed);
+        assert_eq!(client.receive_error().kind, ErrorKind::Invalid);
+        assert!(client.receive_error().message.contains("checksum"));
+        assert_eq!(client.receive(), Received::Closed);
     }
-    besieged.lift();
+    fixture.finish();
 }
 
 #[test]
-fn a_frame_over_the_maximum_is_passed_over() {
-    let besieged = Besieged::start(&[]);
-    for (version, lz4) in KINDS {
-        let mut client = RawClient::open(&besieged.node, version, lz4);
+fn oversized_frame_is_skipped() {
+    let fixture = Fixture::start(&[]);
+    for (version, lz4) in PROTOCOLS {
+        let mut client = RawClient::open(&fixture.node, version, lz4);
         let body = vec![b' '; (16 << 20) + 1];
         let frame = frame(version.number(), 0, 3, QUERY, &body);
         client.send_frame(&frame);
-        let error = client.hear_error();
+        let error = client.receive_error();
         assert_eq!(error.kind, ErrorKind::Invalid);
         assert_eq!(
             error.message,
@@ -326,57 +330,57 @@ fn a_frame_over_the_maximum_is_passed_over() {
         );
         client.assert_alive();
     }
-    besieged.lift();
+    fixture.finish();
 }
 
 #[test]
-fn the_first_frame_may_not_be_long() {
-    let besieged = Besieged::start(&[]);
-    for (version, lz4) in KINDS {
+fn oversized_first_frame_closes_connection() {
+    let fixture = Fixture::start(&[]);
+    for (version, lz4) in PROTOCOLS {
         let number = version.number();
         let too_long = "Request is too big: length 100001 exceeds maximum allowed length 100000.";
-        // Its header alone, or all of it: the reason arrives either way.
+        // The error arrives whether or not the body is sent.
         for sent in [0, 100_001] {
-            let mut client = RawClient::connect(&besieged.node, version, lz4);
-            client.send_raw(&frame_claiming(number, 0, 3, STARTUP, 100_001, &vec![0; sent]));
-            assert_eq!(client.hear_error().message, too_long);
-            assert_eq!(client.hear(), Heard::Closed);
+            let mut client = RawClient::connect(&fixture.node, version, lz4);
+            client.send_raw(&frame_with_length(number, 0, 3, STARTUP, 100_001, &vec![0; sent]));
+            assert_eq!(client.receive_error().message, too_long);
+            assert_eq!(client.receive(), Received::Closed);
         }
-        let mut client = RawClient::connect(&besieged.node, version, lz4);
-        client.send_raw(&frame_claiming(number, 0, 3, STARTUP, u32::MAX, b""));
-        assert!(client.hear_error().message.contains("length 4294967295"));
-        assert_eq!(client.hear(), Heard::Closed);
+        let mut client = RawClient::connect(&fixture.node, version, lz4);
+        client.send_raw(&frame_with_length(number, 0, 3, STARTUP, u32::MAX, b""));
+        assert!(client.receive_error().message.contains("length 4294967295"));
+        assert_eq!(client.receive(), Received::Closed);
     }
-    besieged.lift();
+    fixture.finish();
 }
 
 #[test]
-fn what_comes_instead_of_startup_is_refused() {
-    let besieged = Besieged::start(&[]);
+fn invalid_first_messages_are_rejected() {
+    let fixture = Fixture::start(&[]);
     for version in [0_u8, 1, 2, 6, 0x42, 0x7f] {
-        let mut client = RawClient::connect(&besieged.node, ProtocolVersion::V5, false);
+        let mut client = RawClient::connect(&fixture.node, ProtocolVersion::V5, false);
         client.send_raw(&frame(version, 0, 9, OPTIONS, b""));
         if matches!(version, 1 | 2) {
-            // Answered in that version's own short frame, which this client does not read.
-            assert_eq!(client.hear(), Heard::Closed);
+            // The error uses that version's shorter header, which this client cannot parse.
+            assert_eq!(client.receive(), Received::Closed);
             continue;
         }
-        let error = client.hear_error();
+        let error = client.receive_error();
         let expected = format!(
             "Invalid or unsupported protocol version ({version}); supported versions are \
              (3/v3, 4/v4, 5/v5)"
         );
         assert_eq!((error.kind, error.message), (ErrorKind::Protocol, expected));
-        assert_eq!(client.hear(), Heard::Closed);
+        assert_eq!(client.receive(), Received::Closed);
     }
-    for (version, lz4) in KINDS {
+    for (version, lz4) in PROTOCOLS {
         let number = version.number();
-        let mut client = RawClient::connect(&besieged.node, version, lz4);
+        let mut client = RawClient::connect(&fixture.node, version, lz4);
         for (opcode, body) in
             [(QUERY, query_body(version, "SELECT 1")), (Opcode::Register as u8, b"\0\0".to_vec())]
         {
             client.send_raw(&frame(number, 0, 1, opcode, &body));
-            let message = client.hear_error().message;
+            let message = client.receive_error().message;
             assert!(message.contains("expecting STARTUP or OPTIONS"), "{message}");
         }
         let mut startup = |options: &[(&str, &str)]| {
@@ -386,7 +390,7 @@ fn what_comes_instead_of_startup_is_refused() {
                 body.extend(string(value));
             }
             client.send_raw(&frame(number, 0, 1, STARTUP, &body));
-            client.hear_error().message
+            client.receive_error().message
         };
         assert_eq!(startup(&[]), "Missing value CQL_VERSION in STARTUP message");
         assert_eq!(startup(&[("CQL_VERSION", "x")]), "Invalid version value: x");
@@ -395,45 +399,45 @@ fn what_comes_instead_of_startup_is_refused() {
             "Unknown compression algorithm: zip"
         );
         client.send_raw(&frame(number, 0, 1, STARTUP, b"\xff\xff"));
-        assert!(client.hear_error().message.contains("ends early"));
+        assert!(client.receive_error().message.contains("truncated message"));
         client.send_raw(&frame(number, 0, 1, OPTIONS, b""));
-        assert!(matches!(client.hear(), Heard::Answer(1, Response::Supported(_))));
+        assert!(matches!(client.receive(), Received::Response(1, Response::Supported(_))));
     }
-    besieged.lift();
+    fixture.finish();
 }
 
 #[test]
-fn a_startup_that_never_comes_ends_the_connection() {
-    let besieged = Besieged::start(&["limits.startup_timeout=300ms"]);
-    let began = Instant::now();
+fn missing_startup_times_out() {
+    let fixture = Fixture::start(&["limits.startup_timeout=300ms"]);
+    let start = Instant::now();
     let starts: [&[u8]; 4] = [b"", b"\x04", b"\x04\0\0\0\x01\0\0\0\x10\0\x01", b"\x05\0\0\0"];
     let mut clients: Vec<RawClient> = starts
         .iter()
         .map(|bytes| {
-            let mut client = RawClient::connect(&besieged.node, ProtocolVersion::V4, false);
+            let mut client = RawClient::connect(&fixture.node, ProtocolVersion::V4, false);
             client.send_raw(bytes);
             client
         })
         .collect();
-    // OPTIONS do not count as one.
-    let mut polite = RawClient::connect(&besieged.node, ProtocolVersion::V4, false);
-    polite.send_raw(&frame(4, 0, 1, OPTIONS, b""));
-    assert!(matches!(polite.hear(), Heard::Answer(1, Response::Supported(_))));
-    clients.push(polite);
+    // OPTIONS does not satisfy the startup timeout.
+    let mut options_only = RawClient::connect(&fixture.node, ProtocolVersion::V4, false);
+    options_only.send_raw(&frame(4, 0, 1, OPTIONS, b""));
+    assert!(matches!(options_only.receive(), Received::Response(1, Response::Supported(_))));
+    clients.push(options_only);
     for client in &mut clients {
-        assert_eq!(client.hear(), Heard::Closed);
+        assert_eq!(client.receive(), Received::Closed);
     }
-    assert!(began.elapsed() >= Duration::from_millis(300));
-    // Who is set up may be silent for as long as they like: the neighbour's connection is older.
-    besieged.lift();
+    assert!(start.elapsed() >= Duration::from_millis(300));
+    // The timeout does not apply after STARTUP: the bystander's connection is older.
+    fixture.finish();
 }
 
 #[test]
-fn half_sent_frames_wait_without_harm() {
-    let besieged = Besieged::start(&[]);
+fn partial_frames_do_not_affect_other_clients() {
+    let fixture = Fixture::start(&[]);
     let mut stalled = Vec::new();
-    for (index, (version, lz4)) in KINDS.into_iter().cycle().take(60).enumerate() {
-        let mut client = RawClient::open(&besieged.node, version, lz4);
+    for (index, (version, lz4)) in PROTOCOLS.into_iter().cycle().take(60).enumerate() {
+        let mut client = RawClient::open(&fixture.node, version, lz4);
         let padding = " ".repeat(if index < 12 { 1 << 20 } else { 100 });
         let text = format!("SELECT key FROM system.local{padding}");
         let frame = frame(version.number(), 0, 7, QUERY, &query_body(version, &text));
@@ -445,69 +449,69 @@ fn half_sent_frames_wait_without_harm() {
         client.send_raw(&bytes[..half]);
         stalled.push((client, bytes[half..].to_vec()));
     }
-    // Headers that promise the largest frame there is, and nothing after them.
-    let mut promising = Vec::new();
+    // Headers that declare a maximum-size frame whose body never arrives.
+    let mut headers_only = Vec::new();
     for _ in 0..200 {
-        let mut client = RawClient::open(&besieged.node, ProtocolVersion::V4, false);
-        client.send_raw(&frame_claiming(4, 0, 3, QUERY, 16 << 20, b"SELECT"));
-        promising.push(client);
+        let mut client = RawClient::open(&fixture.node, ProtocolVersion::V4, false);
+        client.send_raw(&frame_with_length(4, 0, 3, QUERY, 16 << 20, b"SELECT"));
+        headers_only.push(client);
     }
-    RawClient::open(&besieged.node, ProtocolVersion::V4, false).assert_alive();
+    RawClient::open(&fixture.node, ProtocolVersion::V4, false).assert_alive();
     for (client, rest) in &mut stalled {
         client.send_raw(rest);
-        match client.hear() {
-            Heard::Answer(7, Response::Result(_)) => client.assert_alive(),
+        match client.receive() {
+            Received::Response(7, Response::Result(_)) => client.assert_alive(),
             other => panic!("{other:?}"),
         }
     }
-    drop(promising);
-    besieged.lift();
+    drop(headers_only);
+    fixture.finish();
 }
 
 #[test]
-fn random_bytes_get_errors_or_a_closed_connection() {
-    let besieged = Besieged::start(&["limits.startup_timeout=2s"]);
+fn random_input_causes_error_or_disconnect() {
+    let fixture = Fixture::start(&["limits.startup_timeout=2s"]);
     let random = SeededRandom::new(11);
     for round in 0..600_u64 {
-        let (version, lz4) = KINDS[random.below(KINDS.len() as u64) as usize];
+        let (version, lz4) = PROTOCOLS[random.below(PROTOCOLS.len() as u64) as usize];
         let mut client = match round % 4 {
-            0 => RawClient::connect(&besieged.node, version, lz4),
-            _ => RawClient::open(&besieged.node, version, lz4),
+            0 => RawClient::connect(&fixture.node, version, lz4),
+            _ => RawClient::open(&fixture.node, version, lz4),
         };
         let mut bytes = vec![0; random.below(2000) as usize];
         random.fill(&mut bytes);
         match round % 4 {
             0 | 1 => client.send_raw(&bytes),
-            // A good header, random bytes behind it.
+            // A valid header followed by random bytes.
             2 => {
                 let opcodes = [0x01, 0x05, 0x07, 0x09, 0x0A, 0x0B, 0x0D, 0x0F];
                 let opcode = opcodes[random.below(8) as usize];
                 let flags = if random.below(4) == 0 { random.next_u64() as u8 } else { 0 };
                 client.send_frame(&frame(version.number(), flags, 5, opcode, &bytes));
             }
-            // A good frame with a few bytes damaged.
+            // A valid frame with a few corrupted bytes.
             _ => {
-                let mut good = Vec::new();
-                let wanted = random.below(6);
+                let mut valid = Vec::new();
+                let chosen = random.below(6);
                 let mut index = 0;
                 full_requests(version, |request| {
-                    if index == wanted {
+                    if index == chosen {
                         let mut body = Vec::new();
                         request.encode_body(version, &mut body);
-                        good = frame(version.number(), 0, 5, request.opcode() as u8, &body);
+                        valid = frame(version.number(), 0, 5, request.opcode() as u8, &body);
                     }
                     index += 1;
                 });
                 for _ in 0..1 + random.below(4) {
-                    let at = random.below(good.len() as u64) as usize;
-                    good[at] = random.next_u64() as u8;
+                    let offset = random.below(valid.len() as u64) as usize;
+                    valid[offset] = random.next_u64() as u8;
                 }
-                client.send_frame(&good);
+                client.send_frame(&valid);
             }
         }
-        client.end();
-        // Whatever comes is a well-formed answer; then the connection ends.
-        while let Heard::Answer(..) = client.hear() {}
+        client.shutdown_write();
+        // Every response must be well-formed until the connection closes.
+        while let Received::Response(..) = client.receive() {}
     }
-    besieged.lift();
+    fixture.finish();
 }

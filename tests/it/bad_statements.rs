@@ -1,5 +1,5 @@
-//! Statements and bound values that make no sense or are far too large: each gets an error that
-//! names the thing, in Cassandra's words where it has them, and the node goes on as before.
+//! Invalid and oversized statements and values. Each gets a specific error, matching Cassandra's
+//! where one exists, and the node keeps working.
 
 use cql_lite::wire::{
     BatchBuilder, BatchKind, BatchStatement, BoundValue, Consistency, ErrorBody, ErrorKind,
@@ -7,36 +7,36 @@ use cql_lite::wire::{
 };
 
 use crate::process::{Node, TempDir};
-use crate::raw_client::{Heard, Neighbour, RawClient};
+use crate::raw_client::{Bystander, RawClient, Received};
 
-/// What a node may hold that is asked for the impossible, in a build without optimisation.
+/// Peak memory limit for these tests, in a debug build.
 const MEMORY_MAX: u64 = 320 << 20;
 const KEYSPACE: &str = "CREATE KEYSPACE k WITH replication = {'class': 'SimpleStrategy', \
                         'replication_factor': 1}";
 
-/// A node with an empty keyspace `k`, and a client of it.
-struct Stage {
+/// A node with an empty keyspace `k`, and a connected client.
+struct Fixture {
     client: RawClient,
     node: Node,
     _dir: TempDir,
 }
 
-impl Stage {
+impl Fixture {
     fn new(settings: &[&str]) -> Self {
         let dir = TempDir::new();
         let node = Node::start(dir.path(), settings);
         let mut client = RawClient::open(&node, ProtocolVersion::V5, false);
         client.run(KEYSPACE);
-        Stage { client, node, _dir: dir }
+        Fixture { client, node, _dir: dir }
     }
 
     fn with_tables(settings: &[&str], tables: &[&str]) -> Self {
-        let mut stage = Self::new(settings);
-        tables.iter().for_each(|table| stage.client.run(table));
-        stage
+        let mut fixture = Self::new(settings);
+        tables.iter().for_each(|table| fixture.client.run(table));
+        fixture
     }
 
-    fn end(mut self) {
+    fn finish(mut self) {
         self.client.assert_alive();
         if let Some(peak) = self.node.peak_memory() {
             assert!(peak < MEMORY_MAX, "{} MiB", peak >> 20);
@@ -49,7 +49,7 @@ fn bytes(value: &[u8]) -> BoundValue<'_> {
     BoundValue::Bytes(value)
 }
 
-fn error_of(response: Response, case: &str) -> ErrorBody {
+fn expect_error(response: Response, case: &str) -> ErrorBody {
     match response {
         Response::Error(error) => error,
         other => panic!("{case}: {other:?}"),
@@ -57,16 +57,16 @@ fn error_of(response: Response, case: &str) -> ErrorBody {
 }
 
 fn assert_invalid(response: Response, expected: &str, case: &str) {
-    let error = error_of(response, case);
+    let error = expect_error(response, case);
     assert_eq!((error.kind, error.message.as_str()), (ErrorKind::Invalid, expected), "{case}");
 }
 
 const VOID: Response = Response::Result(ResultBody::Void);
 
 #[test]
-fn values_of_the_wrong_length_are_refused_for_every_type() {
+fn malformed_values_are_rejected_for_every_type() {
     let nine = &[1_u8; 9][..];
-    let minus = &[0xff_u8; 18][..];
+    let all_ones = &[0xff_u8; 18][..];
     let cases: &[(&str, &[u8], &str)] = &[
         ("ascii", b"\xe9", "Invalid byte for ascii: -23"),
         ("bigint", nine, "Expected 8 or 0 byte long (9)"),
@@ -89,72 +89,77 @@ fn values_of_the_wrong_length_are_refused_for_every_type() {
         ("list<int>", b"\0", "Not enough bytes to read a list"),
         ("set<int>", b"\x7f\xff\xff\xff", "Not enough bytes to read a set"),
         ("map<int, int>", b"\0\0\0\x01\0\0", "Not enough bytes to read a map"),
-        ("list<int>", minus, "The data cannot be deserialized as a list"),
+        ("list<int>", all_ones, "The data cannot be deserialized as a list"),
         ("frozen<list<int>>", b"\0\0\0\x01\0\0\0\x01x", "Expected 4 or 0 byte int (1)"),
         ("frozen<set<int>>", b"\0\0\0\0x", "Unexpected extraneous bytes after set value"),
         ("frozen<map<int, int>>", b"\0", "Not enough bytes to read a map"),
         ("tuple<int, text>", b"\0", "Not enough bytes to read size of 0th component"),
-        ("tuple<int, text>", minus, "Invalid remaining data after end of tuple value"),
+        ("tuple<int, text>", all_ones, "Invalid remaining data after end of tuple value"),
         ("frozen<u>", b"\0", "Not enough bytes to read size of 0th field a"),
-        ("u", minus, "Invalid remaining data after end of UDT value"),
+        ("u", all_ones, "Invalid remaining data after end of UDT value"),
         ("vector<float, 3>", nine, "Not enough bytes to read a vector<float, 3>"),
-        ("vector<float, 3>", minus, "Unexpected 6 extraneous bytes after vector<float, 3> value"),
+        (
+            "vector<float, 3>",
+            all_ones,
+            "Unexpected 6 extraneous bytes after vector<float, 3> value",
+        ),
     ];
-    let mut stage = Stage::with_tables(&[], &["CREATE TYPE k.u (a int, b text)"]);
+    let mut fixture = Fixture::with_tables(&[], &["CREATE TYPE k.u (a int, b text)"]);
     for (index, (ty, value, expected)) in cases.iter().enumerate() {
-        stage.client.run(&format!("CREATE TABLE k.t{index} (k int PRIMARY KEY, v {ty})"));
-        let insert = stage.client.prepare(&format!("INSERT INTO k.t{index} (k, v) VALUES (1, ?)"));
-        assert_invalid(stage.client.execute(&insert, &[bytes(value)]), expected, ty);
-        assert!(stage.client.rows(&format!("SELECT * FROM k.t{index}")).is_empty(), "{ty}");
+        fixture.client.run(&format!("CREATE TABLE k.t{index} (k int PRIMARY KEY, v {ty})"));
+        let insert =
+            fixture.client.prepare(&format!("INSERT INTO k.t{index} (k, v) VALUES (1, ?)"));
+        assert_invalid(fixture.client.execute(&insert, &[bytes(value)]), expected, ty);
+        assert!(fixture.client.rows(&format!("SELECT * FROM k.t{index}")).is_empty(), "{ty}");
     }
-    stage.end();
+    fixture.finish();
 }
 
 #[test]
-fn constants_of_the_wrong_type_are_refused() {
+fn mistyped_constants_are_rejected() {
     let types = ["boolean", "int", "text", "uuid", "timestamp", "blob", "list<int>", "frozen<u>"];
-    let mut stage = Stage::with_tables(&[], &["CREATE TYPE k.u (a int, b text)"]);
+    let mut fixture = Fixture::with_tables(&[], &["CREATE TYPE k.u (a int, b text)"]);
     for (index, ty) in types.iter().enumerate() {
-        stage.client.run(&format!("CREATE TABLE k.t{index} (k int PRIMARY KEY, v {ty})"));
-        let mut refused = |value: &str, expected: String| {
+        fixture.client.run(&format!("CREATE TABLE k.t{index} (k int PRIMARY KEY, v {ty})"));
+        let mut assert_rejected = |value: &str, expected: String| {
             let text = format!("INSERT INTO k.t{index} (k, v) VALUES (1, {value})");
-            assert_invalid(stage.client.query(&text), &expected, &text);
+            assert_invalid(fixture.client.query(&text), &expected, &text);
         };
         let constant = |kind: &str, text: &str| {
             format!("Invalid {kind} constant ({text}) for \"v\" of type {ty}")
         };
-        refused("1.5", constant("FLOAT", "1.5"));
-        refused("1h", constant("DURATION", "1h"));
+        assert_rejected("1.5", constant("FLOAT", "1.5"));
+        assert_rejected("1h", constant("DURATION", "1h"));
         if *ty != "boolean" {
-            refused("true", constant("BOOLEAN", "true"));
+            assert_rejected("true", constant("BOOLEAN", "true"));
         }
         if !matches!(*ty, "int" | "timestamp") {
-            refused("1", constant("INTEGER", "1"));
+            assert_rejected("1", constant("INTEGER", "1"));
         }
         if *ty != "blob" {
-            refused("0xff", constant("HEX", "0xff"));
+            assert_rejected("0xff", constant("HEX", "0xff"));
         }
-        refused("{1}", format!("Invalid set literal for v of type {ty}"));
-        refused("{'a': 1}", format!("Invalid map literal for v of type {ty}"));
-        refused("(1, 2)", format!("Invalid tuple type literal for v of type {ty}"));
+        assert_rejected("{1}", format!("Invalid set literal for v of type {ty}"));
+        assert_rejected("{'a': 1}", format!("Invalid map literal for v of type {ty}"));
+        assert_rejected("(1, 2)", format!("Invalid tuple type literal for v of type {ty}"));
         match *ty {
-            "list<int>" => refused(
+            "list<int>" => assert_rejected(
                 "['a']",
                 "Invalid list literal for v: value 'a' is not of type int".to_owned(),
             ),
-            _ => refused("[1]", format!("Invalid list literal for v of type {ty}")),
+            _ => assert_rejected("[1]", format!("Invalid list literal for v of type {ty}")),
         }
     }
-    stage.end();
+    fixture.finish();
 }
 
-const KEYED: &str =
+const TEXT_KEY_TABLE: &str =
     "CREATE TABLE k.t (k text, c text, v text, l list<text>, s text static, PRIMARY KEY (k, c))";
 
 #[test]
-fn too_few_too_many_null_and_unset_values_are_refused_where_they_make_no_sense() {
-    let mut stage = Stage::with_tables(&[], &[KEYED]);
-    let client = &mut stage.client;
+fn invalid_bind_counts_nulls_and_unsets_are_rejected() {
+    let mut fixture = Fixture::with_tables(&[], &[TEXT_KEY_TABLE]);
+    let client = &mut fixture.client;
     let insert = client.prepare("INSERT INTO k.t (k, c, v) VALUES (?, ?, ?)");
     let (a, null, unset) = (bytes(b"a"), BoundValue::Null, BoundValue::Unset);
     for count in [0, 1, 2, 4, 100] {
@@ -210,17 +215,17 @@ fn too_few_too_many_null_and_unset_values_are_refused_where_they_make_no_sense()
         let statement = client.prepare(text);
         assert_invalid(client.execute(&statement, &[value]), expected, text);
     }
-    stage.end();
+    fixture.finish();
 }
 
 #[test]
-fn keys_over_64_kib_are_refused_and_those_below_are_not() {
+fn keys_are_limited_to_64_kib() {
     let composite = "CREATE TABLE k.two (a text, b text, c text, d text, v text, \
                      PRIMARY KEY ((a, b), c, d))";
-    let mut stage = Stage::with_tables(&[], &[KEYED, composite]);
-    let client = &mut stage.client;
-    let (most, over) = (vec![b'x'; 65_535], vec![b'x'; 65_536]);
-    let (a, most, over) = (bytes(b"a"), bytes(&most), bytes(&over));
+    let mut fixture = Fixture::with_tables(&[], &[TEXT_KEY_TABLE, composite]);
+    let client = &mut fixture.client;
+    let (at_limit, over_limit) = (vec![b'x'; 65_535], vec![b'x'; 65_536]);
+    let (a, at_limit, over_limit) = (bytes(b"a"), bytes(&at_limit), bytes(&over_limit));
     let too_long = |bytes: usize| format!("Key length of {bytes} is longer than maximum of 65535");
     let writes = [
         "INSERT INTO k.t (k, c, v) VALUES (?, ?, 'v')",
@@ -231,30 +236,35 @@ fn keys_over_64_kib_are_refused_and_those_below_are_not() {
     ];
     for text in writes {
         let statement = client.prepare(text);
-        assert_invalid(client.execute(&statement, &[over, a]), &too_long(65_536), text);
-        let of_row = if text.contains("'other'") { [65_536, 5] } else { [65_536, 0] };
-        assert_invalid(client.execute(&statement, &[a, over]), &too_long(of_row[0]), text);
-        let done = client.execute(&statement, &[most, most]);
-        assert!(matches!(done, Response::Result(_)), "{text}: {done:?}");
+        assert_invalid(client.execute(&statement, &[over_limit, a]), &too_long(65_536), text);
+        let clustering_lengths = if text.contains("'other'") { [65_536, 5] } else { [65_536, 0] };
+        assert_invalid(
+            client.execute(&statement, &[a, over_limit]),
+            &too_long(clustering_lengths[0]),
+            text,
+        );
+        let response = client.execute(&statement, &[at_limit, at_limit]);
+        assert!(matches!(response, Response::Result(_)), "{text}: {response:?}");
     }
     let select = client.prepare("SELECT v FROM k.t WHERE k = ?");
-    assert_invalid(client.execute(&select, &[over]), &too_long(65_536), "SELECT");
-    // Of a composite key the whole counts, with its framing; of a row each value by itself.
+    assert_invalid(client.execute(&select, &[over_limit]), &too_long(65_536), "SELECT");
+    // A composite partition key is limited as a whole, including framing. Clustering values are
+    // limited individually.
     let insert = client.prepare("INSERT INTO k.two (a, b, c, d, v) VALUES (?, ?, ?, ?, 'v')");
-    assert_invalid(client.execute(&insert, &[most, a, a, a]), &too_long(65_542), "composite");
-    assert_invalid(client.execute(&insert, &[a, a, over, a]), &too_long(65_537), "row");
-    assert_eq!(client.execute(&insert, &[a, a, most, most]), VOID);
+    assert_invalid(client.execute(&insert, &[at_limit, a, a, a]), &too_long(65_542), "composite");
+    assert_invalid(client.execute(&insert, &[a, a, over_limit, a]), &too_long(65_537), "row");
+    assert_eq!(client.execute(&insert, &[a, a, at_limit, at_limit]), VOID);
     assert_eq!(client.rows("SELECT v FROM k.two").len(), 1);
-    stage.end();
+    fixture.finish();
 }
 
 #[test]
-fn a_mutation_over_the_maximum_is_refused_with_the_setting_behind_it() {
-    let tables = [KEYED, "CREATE TABLE k.l (k int PRIMARY KEY, v list<blob>)"];
-    let mut stage = Stage::with_tables(&["commit_log.segment_bytes=1_048_576"], &tables);
-    let client = &mut stage.client;
-    let refused = |response: Response, case: &str| {
-        let error = error_of(response, case);
+fn oversized_mutation_error_names_the_setting() {
+    let tables = [TEXT_KEY_TABLE, "CREATE TABLE k.l (k int PRIMARY KEY, v list<blob>)"];
+    let mut fixture = Fixture::with_tables(&["commit_log.segment_bytes=1_048_576"], &tables);
+    let client = &mut fixture.client;
+    let assert_rejected = |response: Response, case: &str| {
+        let error = expect_error(response, case);
         assert_eq!(error.kind, ErrorKind::Invalid, "{case}: {error:?}");
         let message = &error.message;
         assert!(message.starts_with("Rejected an oversized mutation ("), "{case}: {message}");
@@ -265,10 +275,11 @@ fn a_mutation_over_the_maximum_is_refused_with_the_setting_behind_it() {
     let insert = client.prepare("INSERT INTO k.t (k, c, v) VALUES ('the key', 'c', ?)");
     assert_eq!(client.execute(&insert, &[bytes(&[b'x'; 500_000])]), VOID);
     for size in [524_280, 524_288, 600_000, 15 << 20] {
-        let message = refused(client.execute(&insert, &[bytes(&vec![b'y'; size])]), "one value");
+        let message =
+            assert_rejected(client.execute(&insert, &[bytes(&vec![b'y'; size])]), "one value");
         assert!(message.contains("for keyspace: k. Top keys are: t.the key."), "{message}");
     }
-    // A small request that is a large write: every row gets the value.
+    // A small request can be a large mutation: the value is copied to every row.
     let many = client.prepare("UPDATE k.t SET v = ? WHERE k IN ? AND c IN ?");
     let names = |count: u32| {
         let mut list = count.to_be_bytes().to_vec();
@@ -280,64 +291,65 @@ fn a_mutation_over_the_maximum_is_refused_with_the_setting_behind_it() {
     };
     let (keys, rows) = (names(100), names(600));
     let values = [bytes(&[b'z'; 100_000]), bytes(&keys), bytes(&rows)];
-    refused(client.execute(&many, &values), "many rows");
-    // A list of nothing: four bytes of request a cell.
+    assert_rejected(client.execute(&many, &values), "many rows");
+    // A list of empty elements: each cell costs only four request bytes.
     let count = 3_000_000_u32;
     let mut list = count.to_be_bytes().to_vec();
     list.resize(4 + 4 * count as usize, 0);
     let insert_list = client.prepare("INSERT INTO k.l (k, v) VALUES (1, ?)");
-    refused(client.execute(&insert_list, &[bytes(&list)]), "empty elements");
+    assert_rejected(client.execute(&insert_list, &[bytes(&list)]), "empty elements");
     let rows = client.rows("SELECT v FROM k.t");
     assert_eq!(rows.iter().collect::<Vec<_>>(), [[Some(&[b'x'; 500_000][..])]]);
     assert!(client.rows("SELECT v FROM k.l").is_empty());
-    stage.end();
+    fixture.finish();
 }
 
 #[test]
-fn what_nests_a_thousand_deep_is_refused() {
+fn deep_nesting_is_rejected() {
     let tables = [
         "CREATE TABLE k.l (k int PRIMARY KEY, v list<int>)",
         "CREATE TABLE k.t (k text PRIMARY KEY)",
     ];
-    let mut stage = Stage::with_tables(&[], &tables);
-    let client = &mut stage.client;
-    let around = |open: &str, inside: &str, close: &str, depth: usize| {
+    let mut fixture = Fixture::with_tables(&[], &tables);
+    let client = &mut fixture.client;
+    let nest = |open: &str, inside: &str, close: &str, depth: usize| {
         format!("{}{inside}{}", open.repeat(depth), close.repeat(depth))
     };
     for depth in [1000, 100_000] {
         let texts = [
-            format!("INSERT INTO k.l (k, v) VALUES (1, {})", around("[", "1", "]", depth)),
-            format!("INSERT INTO k.l (k, v) VALUES (1, {})", around("{", "1", "}", depth)),
-            format!("INSERT INTO k.l (k, v) VALUES (1, {})", around("{a: ", "1", "}", depth)),
-            format!("SELECT k FROM k.t WHERE k = {}", around("(", "'a'", ")", depth)),
-            format!("SELECT k FROM k.t WHERE {}", around("(", "k = 'a'", ")", depth)),
-            format!("SELECT {} FROM k.t", around("- ", "1", "", depth)),
-            format!("SELECT {} FROM k.t", around("blobastext(", "k", ")", depth)),
-            format!("SELECT {} FROM k.t", around("CAST(", "k", " AS text)", depth)),
-            format!("SELECT {}1 FROM k.t", around("(text) ", "", "", depth)),
-            format!("CREATE TABLE k.n (k {} PRIMARY KEY)", around("tuple<", "int", ">", depth)),
-            format!("CREATE TABLE k.n (k {} PRIMARY KEY)", around("frozen<", "int", ">", depth)),
-            format!("CREATE TYPE k.n (a {})", around("vector<", "int", ", 2>", depth)),
-            format!("ALTER TABLE k.t ADD v {}", around("list<", "int", ">", depth)),
+            format!("INSERT INTO k.l (k, v) VALUES (1, {})", nest("[", "1", "]", depth)),
+            format!("INSERT INTO k.l (k, v) VALUES (1, {})", nest("{", "1", "}", depth)),
+            format!("INSERT INTO k.l (k, v) VALUES (1, {})", nest("{a: ", "1", "}", depth)),
+            format!("SELECT k FROM k.t WHERE k = {}", nest("(", "'a'", ")", depth)),
+            format!("SELECT k FROM k.t WHERE {}", nest("(", "k = 'a'", ")", depth)),
+            format!("SELECT {} FROM k.t", nest("- ", "1", "", depth)),
+            format!("SELECT {} FROM k.t", nest("blobastext(", "k", ")", depth)),
+            format!("SELECT {} FROM k.t", nest("CAST(", "k", " AS text)", depth)),
+            format!("SELECT {}1 FROM k.t", nest("(text) ", "", "", depth)),
+            format!("CREATE TABLE k.n (k {} PRIMARY KEY)", nest("tuple<", "int", ">", depth)),
+            format!("CREATE TABLE k.n (k {} PRIMARY KEY)", nest("frozen<", "int", ">", depth)),
+            format!("CREATE TYPE k.n (a {})", nest("vector<", "int", ", 2>", depth)),
+            format!("ALTER TABLE k.t ADD v {}", nest("list<", "int", ">", depth)),
         ];
         for text in texts {
-            let error = error_of(client.query(&text), &text[..50]);
+            let error = expect_error(client.query(&text), &text[..50]);
             assert_eq!(error.kind, ErrorKind::Syntax, "{}: {error:?}", &text[..50]);
             let message = &error.message;
             assert!(message.contains("nested too deeply (more than 128 levels)"), "{message}");
         }
-        let json = around("[", "1", "]", depth);
+        let json = nest("[", "1", "]", depth);
         let text = format!("INSERT INTO k.l JSON '{{\"k\": 1, \"v\": {json}}}'");
-        let error = error_of(client.query(&text), "JSON");
-        assert!(error.message.contains("it nests too deep"), "{error:?}");
-        let ty = around("org.apache.cassandra.db.marshal.ListType(", "Int32Type", ")", depth);
-        let error = error_of(client.query(&format!("CREATE TYPE k.n (a '{ty}')")), "a type string");
+        let error = expect_error(client.query(&text), "JSON");
+        assert!(error.message.contains("nesting is too deep"), "{error:?}");
+        let ty = nest("org.apache.cassandra.db.marshal.ListType(", "Int32Type", ")", depth);
+        let error =
+            expect_error(client.query(&format!("CREATE TYPE k.n (a '{ty}')")), "a type string");
         assert!(error.message.starts_with("Custom type"));
-        assert!(error.message.len() < 5000, "an error quotes only so much of a statement");
+        assert!(error.message.len() < 5000, "errors quote a bounded excerpt of the statement");
     }
-    // As deep as a type can be, and a value that goes on where the type has ended.
+    // A type near the nesting limit, and a value nested more deeply than its type.
     let depth = 60;
-    let ty = around("frozen<list<", "int", ">>", depth);
+    let ty = nest("frozen<list<", "int", ">>", depth);
     client.run(&format!("CREATE TABLE k.deep (k int PRIMARY KEY, v {ty})"));
     let insert = client.prepare("INSERT INTO k.deep (k, v) VALUES (1, ?)");
     let nested = |depth: usize| {
@@ -353,53 +365,57 @@ fn what_nests_a_thousand_deep_is_refused() {
     assert_eq!(client.execute(&insert, &[bytes(&nested(depth))]), VOID);
     let expected = format!("Expected 4 or 0 byte int ({})", nested(1000 - depth).len());
     assert_invalid(client.execute(&insert, &[bytes(&nested(1000))]), &expected, "1000 deep");
-    stage.end();
+    fixture.finish();
 }
 
-/// `item` as often as it fits into a statement of 15 MiB.
-fn filled(open: &str, item: &str, close: &str) -> String {
+/// Builds a 15 MiB statement by repeating `item`.
+fn fill_statement(open: &str, item: &str, close: &str) -> String {
     let count = ((15 << 20) - open.len() - close.len()) / item.len();
     format!("{open}{}{close}", item.repeat(count))
 }
 
 #[test]
-fn statements_of_millions_of_tokens_are_refused_in_bounded_memory() {
+fn huge_statements_are_rejected_in_bounded_memory() {
     let tables = [
         "CREATE TABLE k.t (k int PRIMARY KEY, v int)",
         "CREATE TABLE k.l (k int PRIMARY KEY, v list<int>)",
     ];
-    let mut stage = Stage::with_tables(&[], &tables);
-    let neighbour = Neighbour::start(&stage.node);
-    let client = &mut stage.client;
+    let mut fixture = Fixture::with_tables(&[], &tables);
+    let bystander = Bystander::start(&fixture.node);
+    let client = &mut fixture.client;
     let texts = [
-        filled("BEGIN BATCH ", "DELETE FROM k.t WHERE k=1;", " APPLY BATCH"),
-        filled("INSERT INTO k.l (k, v) VALUES (1, [", "1,", "1])"),
-        filled("INSERT INTO k.l (k, v) VALUES (1, {", "1:1,", "1:1})"),
-        filled("INSERT INTO k.l (", "k,", "k) VALUES (1)"),
-        filled("SELECT v FROM k.t WHERE k IN (", "1,", "1)"),
-        filled("SELECT v FROM k.t WHERE k IN (", "?,", "?)"),
-        filled("SELECT v FROM k.t WHERE ", "k=1 AND ", "k=1"),
-        filled("SELECT ", "k,", "k FROM k.t"),
-        filled("SELECT ", "1+", "1 FROM k.t"),
-        filled("CREATE TABLE k.x (k int PRIMARY KEY, ", "a int,", "b int)"),
-        filled("CREATE TABLE k.x (k int PRIMARY KEY) WITH caching = {", "'a':'b',", "'b':'b'}"),
-        filled("UPDATE k.t SET v=1 WHERE k=1 IF ", "v=1 AND ", "v=1"),
+        fill_statement("BEGIN BATCH ", "DELETE FROM k.t WHERE k=1;", " APPLY BATCH"),
+        fill_statement("INSERT INTO k.l (k, v) VALUES (1, [", "1,", "1])"),
+        fill_statement("INSERT INTO k.l (k, v) VALUES (1, {", "1:1,", "1:1})"),
+        fill_statement("INSERT INTO k.l (", "k,", "k) VALUES (1)"),
+        fill_statement("SELECT v FROM k.t WHERE k IN (", "1,", "1)"),
+        fill_statement("SELECT v FROM k.t WHERE k IN (", "?,", "?)"),
+        fill_statement("SELECT v FROM k.t WHERE ", "k=1 AND ", "k=1"),
+        fill_statement("SELECT ", "k,", "k FROM k.t"),
+        fill_statement("SELECT ", "1+", "1 FROM k.t"),
+        fill_statement("CREATE TABLE k.x (k int PRIMARY KEY, ", "a int,", "b int)"),
+        fill_statement(
+            "CREATE TABLE k.x (k int PRIMARY KEY) WITH caching = {",
+            "'a':'b',",
+            "'b':'b'}",
+        ),
+        fill_statement("UPDATE k.t SET v=1 WHERE k=1 IF ", "v=1 AND ", "v=1"),
     ];
     for text in texts {
-        let error = error_of(client.query(&text), &text[..50]);
+        let error = expect_error(client.query(&text), &text[..50]);
         assert_eq!(error.kind, ErrorKind::Syntax, "{error:?}");
         let message = &error.message;
-        // A chain of operators is as deep as it is long.
+        // An operator chain nests once per operator.
         let is_chain = text.starts_with("SELECT 1+") && message.contains("nested too deeply");
         let is_long = message.contains("the statement has more than 524288 tokens");
         assert!(is_long || is_chain, "{message}");
     }
-    let text = filled("INSERT INTO k.l JSON '{\"k\":1,\"v\":[", "1,", "1]}'");
-    let error = error_of(client.query(&text), "JSON");
-    assert!(error.message.contains("it has more than 524288 values"), "{error:?}");
-    // One token of 15 MiB is no reason to refuse, and no reason to send all of it back.
-    let text = filled("INSERT INTO k.t (k, v) VALUES (1, '", "x", "')");
-    let error = error_of(client.query(&text), "a long constant");
+    let text = fill_statement("INSERT INTO k.l JSON '{\"k\":1,\"v\":[", "1,", "1]}'");
+    let error = expect_error(client.query(&text), "JSON");
+    assert!(error.message.contains("more than 524288 values"), "{error:?}");
+    // A single 15 MiB token passes the token limit, and the error does not echo it in full.
+    let text = fill_statement("INSERT INTO k.t (k, v) VALUES (1, '", "x", "')");
+    let error = expect_error(client.query(&text), "a long constant");
     assert_eq!(error.kind, ErrorKind::Invalid);
     assert!(error.message.len() < 5000);
     let count = 3_000_000_u32;
@@ -408,15 +424,15 @@ fn statements_of_millions_of_tokens_are_refused_in_bounded_memory() {
     let select = client.prepare("SELECT v FROM k.t WHERE k IN ?");
     let expected = "The IN restriction on k has 3000000 values, the maximum is 65535";
     assert_invalid(client.execute(&select, &[bytes(&list)]), expected, "IN");
-    assert!(neighbour.finish() >= 10);
-    stage.end();
+    assert!(bystander.finish() >= 10);
+    fixture.finish();
 }
 
 #[test]
-fn in_restrictions_that_multiply_are_refused() {
+fn large_in_cartesian_product_is_rejected() {
     let table = "CREATE TABLE k.t (a blob, b blob, c blob, d blob, PRIMARY KEY ((a, b), c, d))";
-    let mut stage = Stage::with_tables(&[], &[table]);
-    let client = &mut stage.client;
+    let mut fixture = Fixture::with_tables(&[], &[table]);
+    let client = &mut fixture.client;
     let list = |count: u32, size: usize| {
         let mut list = count.to_be_bytes().to_vec();
         for index in 0..count {
@@ -434,33 +450,36 @@ fn in_restrictions_that_multiply_are_refused() {
             "DELETE FROM k.t WHERE a = 0x00 AND b = 0x00 AND c IN ? AND d IN ?",
         ] {
             let statement = client.prepare(text);
-            let error = error_of(client.execute(&statement, &[bytes(&list), bytes(&list)]), text);
+            let error =
+                expect_error(client.execute(&statement, &[bytes(&list), bytes(&list)]), text);
             assert_eq!(error.kind, ErrorKind::Invalid);
             let expected = "The IN restrictions of this statement name more than 65535 ";
             assert!(error.message.starts_with(expected), "{error:?}");
         }
     }
-    stage.end();
+    fixture.finish();
 }
 
 #[test]
-fn a_statement_of_100_mib_is_refused() {
-    for (settings, over) in [(&[][..], 16 << 20), (&["limits.frame_bytes=200_000_000"], 16 << 20)] {
-        let mut stage = Stage::new(settings);
+fn statement_of_100_mib_is_rejected() {
+    for (settings, over_limit) in
+        [(&[][..], 16 << 20), (&["limits.frame_bytes=200_000_000"], 16 << 20)]
+    {
+        let mut fixture = Fixture::new(settings);
         let text = format!("SELECT key FROM system.local{}", " ".repeat(100 << 20));
-        let error = error_of(stage.client.query(&text), "100 MiB");
+        let error = expect_error(fixture.client.query(&text), "100 MiB");
         assert_eq!(error.kind, ErrorKind::Invalid);
-        assert!(error.message.contains(&over.to_string()), "{error:?}");
+        assert!(error.message.contains(&over_limit.to_string()), "{error:?}");
         assert!(error.message.contains(&(100 << 20).to_string()[..4]), "{error:?}");
-        stage.end();
+        fixture.finish();
     }
 }
 
 #[test]
-fn the_largest_batch_there_is_neither_stops_nor_swells_the_node() {
-    let mut stage = Stage::with_tables(&[], &["CREATE TABLE k.t (k int PRIMARY KEY, v int)"]);
-    let neighbour = Neighbour::start(&stage.node);
-    let client = &mut stage.client;
+fn largest_batch_runs_in_bounded_memory() {
+    let mut fixture = Fixture::with_tables(&[], &["CREATE TABLE k.t (k int PRIMARY KEY, v int)"]);
+    let bystander = Bystander::start(&fixture.node);
+    let client = &mut fixture.client;
     let insert = client.prepare("INSERT INTO k.t (k, v) VALUES (?, 1)");
     let keys: Vec<[u8; 4]> = (0..65_535_u32).map(u32::to_be_bytes).collect();
     let batch = |same: bool| {
@@ -474,33 +493,33 @@ fn the_largest_batch_there_is_neither_stops_nor_swells_the_node() {
         batch
     };
     let options = QueryOptions::default();
-    let mut ask = |builder: &BatchBuilder| {
+    let mut run_batch = |builder: &BatchBuilder| {
         let statements = builder.statements(ProtocolVersion::V5);
         let kind = BatchKind::Logged;
-        client.ask(&Request::Batch(cql_lite::wire::Batch { kind, statements, options }))
+        client.request(&Request::Batch(cql_lite::wire::Batch { kind, statements, options }))
     };
-    assert_invalid(ask(&batch(false)), "Batch too large", "65535 partitions");
-    assert_eq!(ask(&batch(true)), VOID);
+    assert_invalid(run_batch(&batch(false)), "Batch too large", "65535 partitions");
+    assert_eq!(run_batch(&batch(true)), VOID);
     assert_eq!(client.rows("SELECT * FROM k.t").len(), 1);
-    assert!(neighbour.finish() >= 10);
-    stage.end();
+    assert!(bystander.finish() >= 10);
+    fixture.finish();
 }
 
 #[test]
-fn unknown_options_and_levels_are_refused_by_name() {
-    let mut stage = Stage::with_tables(&[], &["CREATE TABLE k.t (k int PRIMARY KEY, v int)"]);
-    let client = &mut stage.client;
-    let mut refused = |text: &str, kind: ErrorKind, expected: &str| {
-        let error = error_of(client.query(text), text);
+fn invalid_options_and_consistency_levels_are_rejected() {
+    let mut fixture = Fixture::with_tables(&[], &["CREATE TABLE k.t (k int PRIMARY KEY, v int)"]);
+    let client = &mut fixture.client;
+    let mut assert_rejected = |text: &str, kind: ErrorKind, expected: &str| {
+        let error = expect_error(client.query(text), text);
         assert_eq!((error.kind, error.message.as_str()), (kind, expected), "{text}");
     };
     let mut table = |with: &str, kind: ErrorKind, expected: &str| {
-        refused(
+        assert_rejected(
             &format!("CREATE TABLE k.x (k int PRIMARY KEY) WITH {with}"),
             kind.clone(),
             expected,
         );
-        refused(&format!("ALTER TABLE k.t WITH {with}"), kind, expected);
+        assert_rejected(&format!("ALTER TABLE k.t WITH {with}"), kind, expected);
     };
     table("wings = 1", ErrorKind::Syntax, "Unknown property 'wings'");
     table(
@@ -508,14 +527,15 @@ fn unknown_options_and_levels_are_refused_by_name() {
         ErrorKind::Config,
         "Unable to find compaction strategy class 'org.apache.cassandra.db.compaction.Nope'",
     );
-    for (class, own, other) in [
+    for (class, valid_option, other) in [
         ("SizeTieredCompactionStrategy", "'bucket_low': 0.6", "scaling_parameters"),
         ("LeveledCompactionStrategy", "'sstable_size_in_mb': 160", "scaling_parameters"),
         ("TimeWindowCompactionStrategy", "'compaction_window_unit': 'DAYS'", "fanout_size"),
         ("UnifiedCompactionStrategy", "'scaling_parameters': 'T4'", "bucket_low"),
     ] {
-        let options =
-            format!("compaction = {{'class': '{class}', {own}, 'wings': '2', '{other}': '1'}}");
+        let options = format!(
+            "compaction = {{'class': '{class}', {valid_option}, 'wings': '2', '{other}': '1'}}"
+        );
         let mut unknown = ["wings", other];
         unknown.sort_unstable();
         let unknown = unknown.join(", ");
@@ -536,13 +556,17 @@ fn unknown_options_and_levels_are_refused_by_name() {
     );
     let keyspace = "CREATE KEYSPACE x WITH replication = {'class': 'SimpleStrategy', \
                     'replication_factor': 1";
-    refused(
+    assert_rejected(
         &format!("{keyspace}, 'wings': 2}}"),
         ErrorKind::Config,
         "Unrecognized strategy option {wings} passed to SimpleStrategy for keyspace x",
     );
-    refused(&format!("{keyspace}}} AND wings = 2"), ErrorKind::Syntax, "Unknown property 'wings'");
-    for (text, level, serial, expected) in [
+    assert_rejected(
+        &format!("{keyspace}}} AND wings = 2"),
+        ErrorKind::Syntax,
+        "Unknown property 'wings'",
+    );
+    for (text, consistency, serial, expected) in [
         (
             "SELECT * FROM k.t",
             Consistency::Any,
@@ -564,15 +588,15 @@ fn unknown_options_and_levels_are_refused_by_name() {
     ] {
         let serial_consistency = serial;
         let options = QueryOptions {
-            consistency: level,
+            consistency,
             serial_consistency,
             values: Values::EMPTY,
             ..QueryOptions::default()
         };
-        let response = client.ask(&Request::Query(Query { text, options }));
+        let response = client.request(&Request::Query(Query { text, options }));
         assert_invalid(response, expected, text);
     }
     client.send(1, &Request::Startup(vec![("WINGS", "2")]));
-    assert!(matches!(client.hear(), Heard::Answer(1, Response::Error(_))));
-    stage.end();
+    assert!(matches!(client.receive(), Received::Response(1, Response::Error(_))));
+    fixture.finish();
 }

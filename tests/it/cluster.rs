@@ -1,4 +1,4 @@
-//! Several nodes, each a process of its own, on addresses of the loopback network.
+//! Multi-process cluster tests on loopback addresses.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -8,87 +8,87 @@ use scylla::client::session::Session;
 use scylla::client::session_builder::SessionBuilder;
 use scylla::policies::host_filter::AllowListHostFilter;
 
-use crate::admin::done;
+use crate::admin::helenus_ok;
 use crate::process::{Node, TempDir};
 
 pub(crate) const NODES: usize = 3;
 
-/// Data directories and addresses for some nodes, each of which knows all of them as seeds.
-pub(crate) struct Cluster {
+/// Data directories and addresses for a cluster in which every node is a seed.
+pub(crate) struct TestCluster {
     pub(crate) dirs: Vec<TempDir>,
     ips: Vec<IpAddr>,
-    /// What all are told beside where the others are.
+    /// Settings for every node, in addition to the seed list.
     settings: &'static [&'static str],
 }
 
-impl Cluster {
-    pub(crate) fn new(settings: &'static [&'static str]) -> Cluster {
+impl TestCluster {
+    pub(crate) fn new(settings: &'static [&'static str]) -> TestCluster {
         static NEXT: AtomicU8 = AtomicU8::new(0);
         let second = 100 + NEXT.fetch_add(1, Ordering::Relaxed);
         let third = (std::process::id() % 250) as u8;
         let ip = |node: usize| IpAddr::from([127, second, third, node as u8 + 1]);
-        Cluster {
+        TestCluster {
             dirs: (0..NODES).map(|_| TempDir::new()).collect(),
             ips: (0..NODES).map(ip).collect(),
             settings,
         }
     }
 
-    pub(crate) fn begin(&self, node: usize) -> Node {
+    pub(crate) fn spawn(&self, node: usize) -> Node {
         let seeds: Vec<String> = self.ips.iter().map(ToString::to_string).collect();
         let seeds = format!("cluster.seeds={}", seeds.join(","));
         let rack = format!("rack=r{node}");
         let mut settings = vec!["listen.internode_port=7000", seeds.as_str(), rack.as_str()];
         settings.extend_from_slice(self.settings);
         let address = SocketAddr::new(self.ips[node], 9042);
-        Node::begin(self.dirs[node].path(), address, &settings)
+        Node::spawn(self.dirs[node].path(), address, &settings)
     }
 
-    /// Starts all, in that order, and waits until they serve.
+    /// Starts the nodes in `order` and waits until all are ready.
     pub(crate) fn start(&self, order: [usize; NODES], pause: Duration) -> Vec<Node> {
-        let began = Instant::now();
+        let start = Instant::now();
         let mut nodes: Vec<(usize, Node)> = Vec::new();
         for node in order {
-            nodes.push((node, self.begin(node)));
+            nodes.push((node, self.spawn(node)));
             std::thread::sleep(pause);
         }
         nodes.sort_by_key(|(number, _)| *number);
         let mut nodes: Vec<Node> = nodes.into_iter().map(|(_, node)| node).collect();
-        nodes.iter_mut().for_each(Node::wait_until_it_serves);
-        assert!(began.elapsed() < Duration::from_secs(10), "{:?}", began.elapsed());
+        nodes.iter_mut().for_each(Node::wait_until_ready);
+        assert!(start.elapsed() < Duration::from_secs(10), "{:?}", start.elapsed());
         nodes
     }
 }
 
-/// A driver that talks to that node only, and knows of all.
+/// Returns a driver session that discovers all nodes but connects only to `node`.
 pub(crate) async fn session(node: &Node) -> Session {
-    let only = AllowListHostFilter::new([node.address]).unwrap();
+    let filter = AllowListHostFilter::new([node.address]).unwrap();
     let builder = SessionBuilder::new().known_node_addr(node.address);
-    builder.host_filter(std::sync::Arc::new(only)).build().await.unwrap()
+    builder.host_filter(std::sync::Arc::new(filter)).build().await.unwrap()
 }
 
-/// Waits until that driver knows of all nodes, which their node tells it at once.
-async fn await_known(session: &Session) {
+/// Waits until the driver has discovered all nodes, which `system.peers` must already list.
+async fn await_discovery(session: &Session) {
     let peers = session.query_unpaged("SELECT host_id FROM system.peers", ()).await.unwrap();
     assert_eq!(peers.into_rows_result().unwrap().rows_num(), NODES - 1);
-    let end = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + Duration::from_secs(10);
     while session.get_cluster_state().get_nodes_info().len() != NODES {
-        assert!(Instant::now() < end, "the driver does not know of all nodes");
-        // What it has begun to read before counts for it, too.
+        assert!(Instant::now() < deadline, "the driver did not discover all nodes");
+        // A refresh may return the result of an earlier in-flight one, so retry.
         session.refresh_metadata().await.unwrap();
     }
 }
 
-/// Waits until `helenus status` of a node shows so many nodes up, and so many down.
-pub(crate) fn await_status(cluster: &Cluster, node: usize, up: usize, down: usize) {
-    let end = Instant::now() + Duration::from_secs(15);
+/// Waits until `helenus status` on `node` shows `up` live and `down` dead nodes.
+pub(crate) fn await_status(cluster: &TestCluster, node: usize, up: usize, down: usize) {
+    let deadline = Instant::now() + Duration::from_secs(15);
     loop {
-        let status = done(cluster.dirs[node].path(), &["status"]);
-        let count = |begin| status.lines().filter(|line| line.starts_with(begin)).count();
+        let status = helenus_ok(cluster.dirs[node].path(), &["status"]);
+        let count = |prefix| status.lines().filter(|line| line.starts_with(prefix)).count();
         if (count("UN"), count("DN")) == (up, down) {
             return;
         }
-        assert!(Instant::now() < end, "not {up} up and {down} down:\n{status}");
+        assert!(Instant::now() < deadline, "expected {up} up and {down} down:\n{status}");
         std::thread::sleep(Duration::from_millis(50));
     }
 }
@@ -97,24 +97,24 @@ pub(crate) async fn run(session: &Session, statement: &str) {
     session.query_unpaged(statement, ()).await.unwrap();
 }
 
-/// Waits until all vote on the metadata: from then on any one of them can be missed.
+/// Waits until every node is a metadata voter, so that any one of them may fail.
 pub(crate) async fn await_voters(session: &Session) {
     let select = "SELECT value FROM system_views.helenus WHERE name = 'metadata_voters'";
-    let end = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + Duration::from_secs(30);
     loop {
         let result = session.query_unpaged(select, ()).await.unwrap().into_rows_result().unwrap();
         if result.single_row::<(String,)>().unwrap().0 == NODES.to_string() {
             return;
         }
-        assert!(Instant::now() < end, "not all nodes vote");
+        assert!(Instant::now() < deadline, "not all nodes became voters");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
 #[tokio::test]
-async fn three_nodes_found_one_cluster_in_any_order_and_share_the_schema() {
+async fn cluster_initializes_in_any_start_order_and_shares_schema() {
     for (order, pause) in [([0, 1, 2], 0), ([2, 0, 1], 300)] {
-        let cluster = Cluster::new(&[]);
+        let cluster = TestCluster::new(&[]);
         let mut nodes = cluster.start(order, Duration::from_millis(pause));
         let first = session(&nodes[0]).await;
         run(
@@ -128,34 +128,34 @@ async fn three_nodes_found_one_cluster_in_any_order_and_share_the_schema() {
         run(&third, "SELECT * FROM app.t").await;
 
         await_voters(&third).await;
-        await_known(&third).await;
+        await_discovery(&third).await;
         assert!(third.await_schema_agreement().await.is_ok());
         await_status(&cluster, 2, NODES, 0);
-        // Who was away finds what has happened, and comes back as who it was.
+        // A restarted node catches up on the schema and keeps its identity.
         nodes.remove(1).kill();
         run(&third, "CREATE TABLE app.without (k int PRIMARY KEY)").await;
         await_status(&cluster, 2, NODES - 1, 1);
-        let mut back = cluster.begin(1);
-        back.wait_until_it_serves();
-        let second = session(&back).await;
+        let mut restarted = cluster.spawn(1);
+        restarted.wait_until_ready();
+        let second = session(&restarted).await;
         run(&second, "SELECT * FROM app.without").await;
         run(&second, "CREATE TABLE app.u (k int PRIMARY KEY)").await;
         run(&first, "SELECT * FROM app.u").await;
-        for node in nodes.into_iter().chain([back]) {
+        for node in nodes.into_iter().chain([restarted]) {
             assert_eq!(node.stop().code(), Some(0));
         }
     }
 }
 
 #[test]
-fn a_node_that_waits_for_others_stops_when_asked() {
-    let cluster = Cluster::new(&[]);
-    let node = cluster.begin(2);
-    node.wait_until_it_says("waiting: ");
+fn node_waiting_for_seeds_stops_on_sigterm() {
+    let cluster = TestCluster::new(&[]);
+    let node = cluster.spawn(2);
+    node.wait_for_log("waiting: ");
     assert_eq!(node.stop().code(), Some(0));
 }
 
-/// Whether a conditional write was applied.
+/// Runs a conditional write and returns whether it was applied.
 async fn is_applied(session: &Session, statement: &str, key: i32) -> bool {
     let result =
         session.query_unpaged(statement, (key,)).await.unwrap().into_rows_result().unwrap();
@@ -164,9 +164,9 @@ async fn is_applied(session: &Session, statement: &str, key: i32) -> bool {
 }
 
 #[tokio::test]
-async fn the_node_of_a_partition_decides_conditions_for_all_others() {
+async fn conditional_writes_are_forwarded_to_the_replica() {
     const KEYS: i32 = 30;
-    let cluster = Cluster::new(&[]);
+    let cluster = TestCluster::new(&[]);
     let mut nodes = cluster.start([0, 1, 2], Duration::ZERO);
     let first = session(&nodes[0]).await;
     run(
@@ -180,18 +180,18 @@ async fn the_node_of_a_partition_decides_conditions_for_all_others() {
     let sessions = [&first, &second, &third];
     let insert = "INSERT INTO one.t (k, v) VALUES (?, 0) IF NOT EXISTS";
     for key in 0..KEYS {
-        // All at once: one of them is the first.
-        let asked = sessions.map(|session| is_applied(session, insert, key));
-        let applied = futures_util::future::join_all(asked).await;
+        // Exactly one of the concurrent inserts is applied.
+        let attempts = sessions.map(|session| is_applied(session, insert, key));
+        let applied = futures_util::future::join_all(attempts).await;
         assert_eq!(applied.iter().filter(|is_applied| **is_applied).count(), 1, "key {key}");
     }
     for session in sessions {
-        // Prepared here and unknown there; a batch, whose names have no keyspace.
+        // Covers a statement prepared only on the coordinator, and a batch with unqualified names.
         session.use_keyspace("one", false).await.unwrap();
         let prepared = session.prepare("UPDATE t SET v = ? WHERE k = ? IF v = ?").await.unwrap();
-        let before = if std::ptr::eq(session, &first) { 0 } else { 2 };
+        let expected = if std::ptr::eq(session, &first) { 0 } else { 2 };
         for key in 0..KEYS {
-            let result = session.execute_unpaged(&prepared, (1, key, before)).await.unwrap();
+            let result = session.execute_unpaged(&prepared, (1, key, expected)).await.unwrap();
             let rows = result.into_rows_result().unwrap();
             assert_eq!(rows.rows_num(), 1);
             assert_eq!(rows.column_specs().get_by_index(0).unwrap().name(), "[applied]");
@@ -204,18 +204,18 @@ async fn the_node_of_a_partition_decides_conditions_for_all_others() {
         let all = all.into_rows_result().unwrap();
         assert!(all.rows::<(i32,)>().unwrap().all(|row| row.unwrap() == (2,)));
     }
-    // Without its node nobody decides.
+    // Conditional writes are unavailable while the partition's replica is down.
     nodes.remove(2).kill();
     await_status(&cluster, 0, NODES - 1, 1);
-    let (mut decided, mut unavailable) = (0, 0);
+    let (mut succeeded, mut unavailable) = (0, 0);
     for key in 0..KEYS {
         match first.query_unpaged(insert, (key,)).await {
-            Ok(_) => decided += 1,
+            Ok(_) => succeeded += 1,
             Err(error) => {
                 assert!(error.to_string().contains("SERIAL"), "{error}");
                 unavailable += 1;
             }
         }
     }
-    assert!(decided > 0 && unavailable > 0, "{decided} decided, {unavailable} not");
+    assert!(succeeded > 0 && unavailable > 0, "{succeeded} succeeded, {unavailable} unavailable");
 }

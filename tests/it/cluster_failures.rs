@@ -1,5 +1,5 @@
-//! One node of three is killed, restarted, stands still, and has a full disk: clients of the others hardly
-//! notice, nothing that was acknowledged is lost, and the node gets what it has missed.
+//! Failures of one node out of three: kill, restart, pause and full disk. Clients of the other
+//! nodes are barely affected, no acknowledged write is lost, and the node catches up.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -13,38 +13,38 @@ use scylla::statement::Consistency;
 use scylla::statement::prepared::PreparedStatement;
 use tokio::task::JoinHandle;
 
-use crate::cluster::{Cluster, NODES, await_status, await_voters, run, session};
-use crate::full_disk::{SmallDisk, take_what_is_left};
+use crate::cluster::{NODES, TestCluster, await_status, await_voters, run, session};
+use crate::full_disk::{SmallDisk, fill_disk};
 use crate::process::Node;
 
-/// The node that suffers; clients talk to the other two.
+/// The node that fails. Clients connect to the other two.
 const VICTIM: usize = 2;
 const CLIENTS: usize = 4;
-/// What a node has made room for beforehand is soon used up.
-const SMALL: &[&str] = &[
+/// Small settings, so that preallocated disk space runs out quickly.
+const SMALL_BUFFERS: &[&str] = &[
     "commit_log.segment_bytes=128KiB",
     "commit_log.total_bytes=4MiB",
     "memtable.flush_bytes=512KiB",
 ];
-/// How long a client may be without a success. The bound is 2 s; this is a debug build beside other
-/// tests.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
-/// How long a node that is back may lack something.
-const BEHIND_MAX: Duration = Duration::from_secs(30);
+/// Maximum time without a successful request. The target is 2 s, relaxed for a debug build running
+/// alongside other tests.
+const OUTAGE_MAX: Duration = Duration::from_secs(5);
+/// Maximum time for a recovered node to catch up.
+const CATCH_UP_MAX: Duration = Duration::from_secs(30);
 
 fn value(key: i32) -> Vec<u8> {
     key.to_be_bytes().repeat(250)
 }
 
-/// What all clients have seen.
+/// Results observed by all clients.
 #[derive(Default)]
-struct Seen {
-    /// Those of the rows that were acknowledged.
+struct Observations {
+    /// Keys of acknowledged writes.
     keys: BTreeSet<i32>,
     errors: Vec<String>,
-    /// The longest time that one of them was without a success.
-    silence: Duration,
-    is_over: bool,
+    /// The longest time that any client had no successful request.
+    longest_outage: Duration,
+    should_stop: bool,
 }
 
 /// Writes rows at QUORUM through one node, and reads each at QUORUM through another.
@@ -53,23 +53,24 @@ struct Client {
     insert: PreparedStatement,
     reader: Arc<Session>,
     select: PreparedStatement,
-    seen: Arc<Mutex<Seen>>,
+    observations: Arc<Mutex<Observations>>,
 }
 
 impl Client {
     async fn run(self, first: i32) {
-        let mut served = Instant::now();
+        let mut last_success = Instant::now();
         for key in (first..).step_by(CLIENTS) {
-            let done = self.write_and_read(key).await;
-            let pause = if done.is_ok() { 5 } else { 100 };
+            let result = self.write_and_read(key).await;
+            let pause = if result.is_ok() { 5 } else { 100 };
             {
-                let mut seen = self.seen.lock().unwrap();
-                seen.silence = seen.silence.max(served.elapsed());
-                match done {
-                    Ok(()) => served = Instant::now(),
-                    Err(error) => seen.errors.push(error),
+                let mut observations = self.observations.lock().unwrap();
+                observations.longest_outage =
+                    observations.longest_outage.max(last_success.elapsed());
+                match result {
+                    Ok(()) => last_success = Instant::now(),
+                    Err(error) => observations.errors.push(error),
                 }
-                if seen.is_over {
+                if observations.should_stop {
                     return;
                 }
             }
@@ -81,17 +82,17 @@ impl Client {
         let value = value(key);
         let written = self.writer.execute_unpaged(&self.insert, (key, &value)).await;
         written.map_err(|error| error.to_string())?;
-        self.seen.lock().unwrap().keys.insert(key);
+        self.observations.lock().unwrap().keys.insert(key);
         let read = self.reader.execute_unpaged(&self.select, (key,)).await;
         let rows = read.map_err(|error| error.to_string())?.into_rows_result().unwrap();
         let row: Option<(Vec<u8>,)> = rows.maybe_first_row().unwrap();
-        assert!(row == Some((value,)), "row {key} was acknowledged, and is not there");
+        assert!(row == Some((value,)), "acknowledged row {key} is missing");
         Ok(())
     }
 }
 
-/// A statement at QUORUM that is tried once: its first error is the client's.
-async fn quorum(session: &Session, text: &str) -> PreparedStatement {
+/// Prepares a QUORUM statement without retries, so that every error is visible.
+async fn prepare_quorum(session: &Session, text: &str) -> PreparedStatement {
     let mut statement = session.prepare(text).await.unwrap();
     statement.set_consistency(Consistency::Quorum);
     statement.set_request_timeout(Some(Duration::from_secs(3)));
@@ -99,11 +100,11 @@ async fn quorum(session: &Session, text: &str) -> PreparedStatement {
     statement
 }
 
-/// The keys of all rows, as a node tells them at that level.
-async fn keys_at(session: &Session, level: Consistency) -> Result<BTreeSet<i32>, String> {
+/// Returns the keys of all rows, read at `consistency`.
+async fn keys_at(session: &Session, consistency: Consistency) -> Result<BTreeSet<i32>, String> {
     let select = session.prepare("SELECT k, v FROM k.t").await;
     let mut select = select.map_err(|error| error.to_string())?;
-    select.set_consistency(level);
+    select.set_consistency(consistency);
     select.set_page_size(1000);
     let (mut keys, mut state) = (BTreeSet::new(), PagingState::start());
     loop {
@@ -111,8 +112,8 @@ async fn keys_at(session: &Session, level: Consistency) -> Result<BTreeSet<i32>,
         let (page, next) = page.map_err(|error| error.to_string())?;
         let page = page.into_rows_result().unwrap();
         for row in page.rows::<(i32, Vec<u8>)>().unwrap() {
-            let (key, found) = row.unwrap();
-            assert!(found == value(key), "row {key} has another value");
+            let (key, actual) = row.unwrap();
+            assert!(actual == value(key), "row {key} has the wrong value");
             keys.insert(key);
         }
         match next.into_paging_control_flow() {
@@ -122,14 +123,14 @@ async fn keys_at(session: &Session, level: Consistency) -> Result<BTreeSet<i32>,
     }
 }
 
-/// Clients at work.
-struct Load {
-    seen: Arc<Mutex<Seen>>,
+/// A set of running clients.
+struct Workload {
+    observations: Arc<Mutex<Observations>>,
     clients: Vec<JoinHandle<()>>,
 }
 
-impl Load {
-    async fn start(cluster: &Cluster, nodes: &[Node]) -> Load {
+impl Workload {
+    async fn start(cluster: &TestCluster, nodes: &[Node]) -> Workload {
         let sessions = [Arc::new(session(&nodes[0]).await), Arc::new(session(&nodes[1]).await)];
         await_voters(&sessions[0]).await;
         (0..nodes.len()).for_each(|node| await_status(cluster, node, NODES, 0));
@@ -140,111 +141,121 @@ impl Load {
         )
         .await;
         run(&sessions[0], "CREATE TABLE k.t (k int PRIMARY KEY, v blob)").await;
-        let seen: Arc<Mutex<Seen>> = Arc::default();
+        let observations: Arc<Mutex<Observations>> = Arc::default();
         let mut clients = Vec::new();
         for number in 0..CLIENTS {
             let writer = sessions[number % 2].clone();
             let reader = sessions[(number + 1) % 2].clone();
-            let insert = quorum(&writer, "INSERT INTO k.t (k, v) VALUES (?, ?)").await;
-            let select = quorum(&reader, "SELECT v FROM k.t WHERE k = ?").await;
-            let client = Client { writer, insert, reader, select, seen: seen.clone() };
+            let insert = prepare_quorum(&writer, "INSERT INTO k.t (k, v) VALUES (?, ?)").await;
+            let select = prepare_quorum(&reader, "SELECT v FROM k.t WHERE k = ?").await;
+            let client =
+                Client { writer, insert, reader, select, observations: observations.clone() };
             clients.push(tokio::spawn(client.run(number as i32)));
         }
-        Load { seen, clients }
+        Workload { observations, clients }
     }
 
     fn acknowledged(&self) -> BTreeSet<i32> {
-        self.seen.lock().unwrap().keys.clone()
+        self.observations.lock().unwrap().keys.clone()
     }
 
-    /// Waits until so many more rows are acknowledged.
+    /// Waits until `rows` more writes are acknowledged.
     async fn await_more(&self, rows: usize) {
-        let count = || self.seen.lock().unwrap().keys.len();
-        let (end, wanted) = (Instant::now() + Duration::from_secs(30), count() + rows);
-        while count() < wanted {
-            let error = self.seen.lock().unwrap().errors.last().cloned();
-            assert!(Instant::now() < end, "clients are not served: {error:?}");
+        let count = || self.observations.lock().unwrap().keys.len();
+        let (deadline, expected) = (Instant::now() + Duration::from_secs(30), count() + rows);
+        while count() < expected {
+            let error = self.observations.lock().unwrap().errors.last().cloned();
+            assert!(Instant::now() < deadline, "clients are making no progress: {error:?}");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 
-    /// After a failure: waits until the node has what it has missed, and looks whether clients have
-    /// been served all the time.
-    async fn outlives(&self, failure: &str, victim: &Node) {
-        let back = Instant::now();
-        // It takes new writes, too.
+    /// Waits for the recovered node to catch up, and asserts that clients were served throughout
+    /// the failure.
+    async fn assert_recovers(&self, failure: &str, victim: &Node) {
+        let recovered_at = Instant::now();
+        // Include writes made after the recovery.
         self.await_more(50).await;
-        let wanted = self.acknowledged();
+        let expected = self.acknowledged();
         let local = session(victim).await;
         loop {
-            // All rows are on every node, and at ONE each tells what it has itself.
-            let found = keys_at(&local, Consistency::One).await;
-            if found.as_ref().is_ok_and(|found| wanted.is_subset(found)) {
+            // Every node replicates all rows, so a read at ONE returns local data.
+            let actual = keys_at(&local, Consistency::One).await;
+            if actual.as_ref().is_ok_and(|actual| expected.is_subset(actual)) {
                 break;
             }
-            let has = found.map(|found| wanted.intersection(&found).count());
-            assert!(back.elapsed() < BEHIND_MAX, "{failure}: {has:?} of {} rows", wanted.len());
+            let present = actual.map(|actual| expected.intersection(&actual).count());
+            assert!(
+                recovered_at.elapsed() < CATCH_UP_MAX,
+                "{failure}: {present:?} of {} rows",
+                expected.len()
+            );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        let behind = back.elapsed();
-        let silence = std::mem::take(&mut self.seen.lock().unwrap().silence);
-        eprintln!("{failure}: {silence:.2?} without a success, all rows there after {behind:.1?}");
-        assert!(silence < SILENCE_MAX, "{failure}: a client was without a success for {silence:?}");
+        let catch_up_time = recovered_at.elapsed();
+        let longest_outage = std::mem::take(&mut self.observations.lock().unwrap().longest_outage);
+        eprintln!(
+            "{failure}: longest outage {longest_outage:.2?}, caught up after {catch_up_time:.1?}"
+        );
+        assert!(
+            longest_outage < OUTAGE_MAX,
+            "{failure}: a client had no successful request for {longest_outage:?}"
+        );
     }
 
-    async fn stop(self) -> Seen {
-        self.seen.lock().unwrap().is_over = true;
+    async fn stop(self) -> Observations {
+        self.observations.lock().unwrap().should_stop = true;
         for client in self.clients {
             client.await.unwrap();
         }
-        std::mem::take(&mut *self.seen.lock().unwrap())
+        std::mem::take(&mut *self.observations.lock().unwrap())
     }
 }
 
-/// Keeps the node's disk full until it has refused some writes, and makes room again.
-async fn fill_for_a_while(disk: &SmallDisk<'_>, victim: &Node, load: &Load) {
+/// Keeps the node's disk full until it has rejected some writes, then frees the space.
+async fn fill_disk_temporarily(disk: &SmallDisk<'_>, victim: &Node, load: &Workload) {
     let ballast = disk.path().join("ballast");
     let local = session(victim).await;
-    let end = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + Duration::from_secs(30);
     loop {
-        take_what_is_left(&ballast);
-        let wanted = load.acknowledged();
-        let found = keys_at(&local, Consistency::One).await;
-        // A few may be on their way.
-        if found.is_ok_and(|found| wanted.difference(&found).count() > 100) {
+        fill_disk(&ballast);
+        let expected = load.acknowledged();
+        let actual = keys_at(&local, Consistency::One).await;
+        // A few missing rows may simply be in flight.
+        if actual.is_ok_and(|actual| expected.difference(&actual).count() > 100) {
             break;
         }
-        assert!(Instant::now() < end, "the node takes all writes: its disk is not full");
+        assert!(Instant::now() < deadline, "the node accepts all writes: its disk is not full");
     }
-    victim.wait_until_it_says("the disk is full: this node refuses writes");
+    victim.wait_for_log("the disk is full: rejecting writes");
     std::fs::remove_file(&ballast).unwrap();
 }
 
-// On several threads: what waits for a process here must not hold up the clients.
+// Multi-threaded, so that blocking on a process does not stall the clients.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_fails_is_hardly_noticed_and_gets_what_it_has_missed() {
-    let cluster = Cluster::new(SMALL);
+async fn failed_node_catches_up_without_disrupting_clients() {
+    let cluster = TestCluster::new(SMALL_BUFFERS);
     let mut nodes = cluster.start([0, 1, 2], Duration::ZERO);
     let mut victim = nodes.remove(VICTIM);
-    let load = Load::start(&cluster, &nodes).await;
+    let load = Workload::start(&cluster, &nodes).await;
     load.await_more(100).await;
 
     victim.kill();
     load.await_more(300).await;
-    victim = cluster.begin(VICTIM);
-    victim.wait_until_it_serves();
-    load.outlives("kill -9", &victim).await;
+    victim = cluster.spawn(VICTIM);
+    victim.wait_until_ready();
+    load.assert_recovers("kill -9", &victim).await;
 
     assert_eq!(victim.stop().code(), Some(0));
     load.await_more(300).await;
-    victim = cluster.begin(VICTIM);
-    victim.wait_until_it_serves();
-    load.outlives("a restart in good order", &victim).await;
+    victim = cluster.spawn(VICTIM);
+    victim.wait_until_ready();
+    load.assert_recovers("a clean restart", &victim).await;
 
     victim.pause();
     tokio::join!(load.await_more(300), tokio::time::sleep(Duration::from_secs(3)));
     victim.resume();
-    load.outlives("a pause", &victim).await;
+    load.assert_recovers("a pause", &victim).await;
 
     verify_and_stop(load, nodes, victim).await;
 }
@@ -252,28 +263,28 @@ async fn a_node_that_fails_is_hardly_noticed_and_gets_what_it_has_missed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires permission to mount file systems"]
 async fn replica_with_full_disk_catches_up_without_disrupting_clients() {
-    let cluster = Cluster::new(SMALL);
+    let cluster = TestCluster::new(SMALL_BUFFERS);
     let disk = SmallDisk::mount(&cluster.dirs[VICTIM], 64);
     let mut nodes = cluster.start([0, 1, 2], Duration::ZERO);
     let victim = nodes.remove(VICTIM);
-    let load = Load::start(&cluster, &nodes).await;
+    let load = Workload::start(&cluster, &nodes).await;
     load.await_more(100).await;
 
-    fill_for_a_while(&disk, &victim, &load).await;
-    load.outlives("a full disk", &victim).await;
+    fill_disk_temporarily(&disk, &victim, &load).await;
+    load.assert_recovers("a full disk", &victim).await;
 
     verify_and_stop(load, nodes, victim).await;
 }
 
 /// Checks that every acknowledged row is readable through every node, then stops the cluster.
-async fn verify_and_stop(load: Load, nodes: Vec<Node>, victim: Node) {
-    let Seen { keys, errors, .. } = load.stop().await;
+async fn verify_and_stop(load: Workload, nodes: Vec<Node>, victim: Node) {
+    let Observations { keys, errors, .. } = load.stop().await;
     eprintln!("{} rows, {} errors, the last: {:?}", keys.len(), errors.len(), errors.last());
-    assert!(errors.len() < keys.len() / 4, "errors did not end");
+    assert!(errors.len() < keys.len() / 4, "too many errors");
     for node in nodes.iter().chain([&victim]) {
-        let found = keys_at(&session(node).await, Consistency::Quorum).await.unwrap();
-        let lost = keys.difference(&found).count();
-        assert_eq!(lost, 0, "acknowledged rows that {} does not find", node.address);
+        let actual = keys_at(&session(node).await, Consistency::Quorum).await.unwrap();
+        let lost = keys.difference(&actual).count();
+        assert_eq!(lost, 0, "acknowledged rows missing on {}", node.address);
     }
     for node in nodes.into_iter().chain([victim]) {
         assert_eq!(node.stop().code(), Some(0));

@@ -1,4 +1,4 @@
-//! Data directories that cannot be served: in use, somebody else's, damaged.
+//! Unusable data directories: locked, foreign, read-only or corrupt.
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -8,24 +8,24 @@ use crate::full_disk::mount;
 use crate::process::{Node, TempDir};
 use crate::scylla_driver::session;
 
-fn files(dir: &Path, found: &mut Vec<PathBuf>) {
+fn collect_files(dir: &Path, paths: &mut Vec<PathBuf>) {
     let mut entries: Vec<PathBuf> =
         std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
     entries.sort();
     for path in entries {
         if path.is_dir() {
-            files(&path, found);
+            collect_files(&path, paths);
         } else {
-            found.push(path);
+            paths.push(path);
         }
     }
 }
 
 #[test]
-fn a_directory_in_use_is_refused_with_who_holds_it() {
+fn locked_directory_error_names_the_holder() {
     let dir = TempDir::new();
     let node = Node::start(dir.path(), &[]);
-    let (code, message) = Node::refused(dir.path(), &[]);
+    let (code, message) = Node::start_failing(dir.path(), &[]);
     assert_eq!(code, 1);
     let holder = format!("LOCK is in use by helenus (pid {})", node.id());
     assert!(message.contains(&holder), "{message}");
@@ -33,31 +33,31 @@ fn a_directory_in_use_is_refused_with_who_holds_it() {
 }
 
 #[test]
-fn a_directory_of_somebody_else_is_left_alone() {
+fn foreign_directory_is_rejected_unmodified() {
     let dir = TempDir::new();
     let data = dir.path().join("data");
     std::fs::create_dir_all(&data).unwrap();
     std::fs::write(data.join("letters.txt"), "mine").unwrap();
-    let (code, message) = Node::refused(dir.path(), &[]);
+    let (code, message) = Node::start_failing(dir.path(), &[]);
     assert_eq!(code, 1);
     assert!(message.contains("letters.txt"), "{message}");
     assert_eq!(std::fs::read(data.join("letters.txt")).unwrap(), b"mine");
 }
 
 #[test]
-fn a_path_that_cannot_be_a_directory_is_named() {
+fn non_directory_path_is_reported() {
     let dir = TempDir::new();
     std::fs::write(dir.path().join("data"), "a file").unwrap();
-    let (code, message) = Node::refused(dir.path(), &[]);
+    let (code, message) = Node::start_failing(dir.path(), &[]);
     assert_eq!(code, 1);
     assert!(message.contains("data"), "{message}");
 }
 
-/// The files below `dir` with their bytes.
+/// Returns the files under `dir` with their contents.
 fn contents(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
-    let mut all = Vec::new();
-    files(dir, &mut all);
-    all.into_iter().map(|path| (path.clone(), std::fs::read(path).unwrap())).collect()
+    let mut paths = Vec::new();
+    collect_files(dir, &mut paths);
+    paths.into_iter().map(|path| (path.clone(), std::fs::read(path).unwrap())).collect()
 }
 
 fn is_root() -> bool {
@@ -65,81 +65,81 @@ fn is_root() -> bool {
 }
 
 #[test]
-fn a_directory_that_may_not_be_written_is_refused_and_left_as_it_is() {
-    const NOBODY: u32 = 65_534;
+fn unwritable_directory_is_rejected_unmodified() {
+    const UNPRIVILEGED_UID: u32 = 65_534;
     let dir = TempDir::new();
-    filled(dir.path());
+    populate(dir.path());
     let data = dir.path().join("data");
     let before = contents(&data);
     let (code, message) = if is_root() {
-        // Root may write whatever the permissions say; so the node is somebody else's.
-        Node::refused_as(dir.path(), NOBODY)
+        // Root bypasses permissions, so run the node as another user.
+        Node::start_failing_as(dir.path(), UNPRIVILEGED_UID)
     } else {
         let writable = std::fs::metadata(&data).unwrap().permissions();
         let mut read_only = writable.clone();
         read_only.set_mode(0o555);
         std::fs::set_permissions(&data, read_only.clone()).unwrap();
         std::fs::set_permissions(data.join("LOCK"), read_only).unwrap();
-        let refused = Node::refused(dir.path(), &[]);
+        let result = Node::start_failing(dir.path(), &[]);
         std::fs::set_permissions(&data, writable.clone()).unwrap();
         std::fs::set_permissions(data.join("LOCK"), writable).unwrap();
-        refused
+        result
     };
     assert_eq!(code, 1, "{message}");
     assert!(message.contains(&data.join("LOCK").display().to_string()), "{message}");
-    assert!(message.contains("let the user who runs the node own it"), "{message}");
-    assert!(contents(&data) == before, "something was changed");
+    assert!(message.contains("make the node's user the owner"), "{message}");
+    assert!(contents(&data) == before, "the directory was modified");
     let node = Node::start(dir.path(), &[]);
     assert_eq!(rows(&node).unwrap().len(), 500);
 }
 
-/// A directory mounted over itself read-only; mounted away when dropped.
-struct ReadOnly(PathBuf);
+/// A read-only bind mount of a directory onto itself, unmounted on drop.
+struct ReadOnlyMount(PathBuf);
 
-impl ReadOnly {
+impl ReadOnlyMount {
     fn mount(path: &Path) -> Self {
         mount(&["--bind", &path.display().to_string()], path);
-        let mounted = ReadOnly(path.to_path_buf());
+        let mounted = ReadOnlyMount(path.to_path_buf());
         mount(&["-o", "remount,bind,ro"], path);
         mounted
     }
 }
 
-impl Drop for ReadOnly {
+impl Drop for ReadOnlyMount {
     fn drop(&mut self) {
         drop(Command::new("umount").arg("-l").arg(&self.0).status());
     }
 }
 
-/// `src/node/tests/read_only.rs` has the same on a simulated disk, which needs no mount.
+/// The node crate tests the same on a simulated disk, which needs no mount.
 #[test]
 #[ignore = "requires permission to mount file systems"]
-fn a_file_system_that_is_mounted_read_only_is_refused_with_what_to_do() {
+fn read_only_file_system_is_rejected_with_remedy() {
     let dir = TempDir::new();
-    filled(dir.path());
+    populate(dir.path());
     let data = dir.path().join("data");
     let before = contents(&data);
-    let mounted = ReadOnly::mount(&data);
-    let (code, message) = Node::refused(dir.path(), &[]);
+    let mounted = ReadOnlyMount::mount(&data);
+    let (code, message) = Node::start_failing(dir.path(), &[]);
     assert_eq!(code, 1, "{message}");
     assert!(message.contains(&data.join("LOCK").display().to_string()), "{message}");
     assert!(message.contains("mount its file system read-write"), "{message}");
-    assert!(contents(&data) == before, "something was changed");
+    assert!(contents(&data) == before, "the directory was modified");
     drop(mounted);
     let node = Node::start(dir.path(), &[]);
     assert_eq!(rows(&node).unwrap().len(), 500);
 }
 
 #[test]
-fn a_place_where_no_directory_can_be_made_is_refused_with_what_to_do() {
-    let (code, message) = Node::refused(Path::new("/sys/helenus"), &[]);
+fn uncreatable_directory_is_rejected_with_remedy() {
+    let (code, message) = Node::start_failing(Path::new("/sys/helenus"), &[]);
     assert_eq!(code, 1, "{message}");
     assert!(message.contains("cannot create /sys/helenus/data"), "{message}");
     assert!(message.contains("--data-dir"), "{message}");
 }
 
-/// Writes enough that there are SSTables, log segments and metadata, and stops the node.
-fn filled(dir: &Path) {
+/// Writes enough data to create SSTables, commit log segments and metadata, then stops the node.
+fn populate(dir: &Path) {
     let node = Node::start(dir, &["memtable.flush_bytes=65536"]);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
@@ -161,7 +161,7 @@ fn filled(dir: &Path) {
     assert_eq!(node.stop().code(), Some(0));
 }
 
-/// All rows as a driver reads them, or the error it gets.
+/// Reads all rows through the driver.
 fn rows(node: &Node) -> Result<Vec<(i32, String)>, String> {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
@@ -176,23 +176,23 @@ fn rows(node: &Node) -> Result<Vec<(i32, String)>, String> {
 }
 
 #[test]
-fn one_damaged_file_is_named_and_never_served() {
+fn corrupt_file_is_reported_and_never_served() {
     let dir = TempDir::new();
-    filled(dir.path());
+    populate(dir.path());
     let data = dir.path().join("data");
-    let mut all = Vec::new();
-    files(&data, &mut all);
-    assert!(all.len() >= 5, "{all:?}");
+    let mut paths = Vec::new();
+    collect_files(&data, &mut paths);
+    assert!(paths.len() >= 5, "{paths:?}");
     let expected: Vec<(i32, String)> = (0..500).map(|key| (key, "x".repeat(500))).collect();
-    for path in all {
-        let whole = std::fs::read(&path).unwrap();
-        if whole.is_empty() || path.ends_with("LOCK") {
+    for path in paths {
+        let original = std::fs::read(&path).unwrap();
+        if original.is_empty() || path.ends_with("LOCK") {
             continue;
         }
-        let mut damaged = whole.clone();
-        let at = damaged.len() / 3;
-        damaged[at] ^= 0x10;
-        std::fs::write(&path, &damaged).unwrap();
+        let mut corrupted = original.clone();
+        let offset = corrupted.len() / 3;
+        corrupted[offset] ^= 0x10;
+        std::fs::write(&path, &corrupted).unwrap();
         let probe =
             Command::new(env!("CARGO_BIN_EXE_helenus")).arg("inspect").arg(&path).output().unwrap();
         assert!(probe.status.code().is_some_and(|code| code <= 1), "{}", path.display());
@@ -201,7 +201,7 @@ fn one_damaged_file_is_named_and_never_served() {
         copy_all(dir.path(), copy.path());
         match std::panic::catch_unwind(|| Node::start(copy.path(), &[])) {
             Ok(node) => match rows(&node) {
-                // A flipped bit in what nothing depends on (the unused rest of a log segment).
+                // The flip hit unused bytes, such as the tail of a commit log segment.
                 Ok(rows) => assert_eq!(rows, expected, "{name}"),
                 Err(error) => assert!(error.contains(&name), "{name}: {error}"),
             },
@@ -210,58 +210,58 @@ fn one_damaged_file_is_named_and_never_served() {
                 assert!(message.contains(&name), "{name}: {message}");
             }
         }
-        std::fs::write(&path, &whole).unwrap();
+        std::fs::write(&path, &original).unwrap();
     }
     let node = Node::start(dir.path(), &[]);
     assert_eq!(rows(&node).unwrap(), expected);
 }
 
-/// What `helenus inspect` says of a file.
+/// Runs `helenus inspect` and returns its exit code and output.
 fn inspect(path: &Path) -> (Option<i32>, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_helenus"));
     let output = command.arg("inspect").arg(path).output().unwrap();
-    let said = if output.status.success() { output.stdout } else { output.stderr };
-    (output.status.code(), String::from_utf8(said).unwrap())
+    let description = if output.status.success() { output.stdout } else { output.stderr };
+    (output.status.code(), String::from_utf8(description).unwrap())
 }
 
 #[test]
-fn every_file_of_a_directory_can_be_inspected() {
+fn every_data_file_can_be_inspected() {
     let dir = TempDir::new();
-    filled(dir.path());
+    populate(dir.path());
     let node = Node::start(dir.path(), &[]);
     let mut snapshot = Command::new(env!("CARGO_BIN_EXE_helenus"));
     snapshot.args(["snapshot", "-t", "kept", "--data-dir"]).arg(dir.path().join("data"));
     assert!(snapshot.status().unwrap().success());
     let id = node.id();
     assert_eq!(node.stop().code(), Some(0));
-    let mut all = Vec::new();
-    files(&dir.path().join("data"), &mut all);
-    assert!(all.len() > 12, "{all:?}");
-    for path in &all {
-        let (code, said) = inspect(path);
-        assert_eq!(code, Some(0), "{}: {said}", path.display());
-        assert!(!said.trim().is_empty(), "{}", path.display());
+    let mut paths = Vec::new();
+    collect_files(&dir.path().join("data"), &mut paths);
+    assert!(paths.len() > 12, "{paths:?}");
+    for path in &paths {
+        let (code, description) = inspect(path);
+        assert_eq!(code, Some(0), "{}: {description}", path.display());
+        assert!(!description.trim().is_empty(), "{}", path.display());
     }
     let data = dir.path().join("data");
-    let says = |name: &str| inspect(&data.join(name)).1;
-    assert_eq!(says("LOCK"), format!("a lock, last held by helenus (pid {id})\n"));
-    assert!(says("engine/LOCK").contains("storage engine"), "{}", says("engine/LOCK"));
-    assert_eq!(says("engine/FORMAT"), "a storage directory of format version 1\n");
-    let current = says("engine/CURRENT");
-    assert!(current.starts_with("in force is manifest-"), "{current}");
-    assert!(says("snapshots/kept/manifest.json").contains("k.t, table"));
-    for (name, damage) in [("engine/FORMAT", "helenus-storage 99\n"), ("engine/CURRENT", "?")] {
-        std::fs::write(data.join(name), damage).unwrap();
-        let (code, said) = inspect(&data.join(name));
-        assert_eq!(code, Some(1), "{said}");
-        assert!(said.contains(name), "{said}");
+    let describe = |name: &str| inspect(&data.join(name)).1;
+    assert_eq!(describe("LOCK"), format!("lock file, last held by helenus (pid {id})\n"));
+    assert!(describe("engine/LOCK").contains("storage engine"), "{}", describe("engine/LOCK"));
+    assert_eq!(describe("engine/FORMAT"), "storage directory, format version 1\n");
+    let current = describe("engine/CURRENT");
+    assert!(current.starts_with("active manifest manifest-"), "{current}");
+    assert!(describe("snapshots/kept/manifest.json").contains("k.t, table"));
+    for (name, garbage) in [("engine/FORMAT", "helenus-storage 99\n"), ("engine/CURRENT", "?")] {
+        std::fs::write(data.join(name), garbage).unwrap();
+        let (code, description) = inspect(&data.join(name));
+        assert_eq!(code, Some(1), "{description}");
+        assert!(description.contains(name), "{description}");
     }
 }
 
 fn copy_all(from: &Path, to: &Path) {
-    let mut all = Vec::new();
-    files(from, &mut all);
-    for path in all {
+    let mut paths = Vec::new();
+    collect_files(from, &mut paths);
+    for path in paths {
         let target = to.join(path.strip_prefix(from).unwrap());
         std::fs::create_dir_all(target.parent().unwrap()).unwrap();
         std::fs::copy(&path, target).unwrap();

@@ -1,5 +1,5 @@
-//! A disk that has no room left, and gets some again: a small tmpfs, where the test may mount one.
-//! Where it may not, `src/node/tests/full_disk.rs` has the same on a simulated disk.
+//! Disk exhaustion and recovery on a small tmpfs, which requires permission to mount. The node
+//! crate tests the same on a simulated disk.
 
 use std::path::Path;
 use std::process::Command;
@@ -14,7 +14,7 @@ use crate::raw_client::RawClient;
 
 const MIB: usize = 1 << 20;
 
-/// A value that no compression makes shorter, another one for every key.
+/// Returns an incompressible value that is unique to `key`.
 fn value(key: u32) -> Vec<u8> {
     let mut value = vec![0; 20_000];
     SeededRandom::new(u64::from(key)).fill(&mut value);
@@ -48,9 +48,9 @@ impl Drop for SmallDisk<'_> {
     }
 }
 
-/// Fills the disk to its last block, and again with what a compaction that fails gives back. What
-/// the file has already, it keeps.
-pub(crate) fn take_what_is_left(path: &Path) {
+/// Appends to `path` until the disk is full, repeatedly, to also consume space freed by failed
+/// compactions.
+pub(crate) fn fill_disk(path: &Path) {
     use std::io::Write;
     let mut file = std::fs::OpenOptions::new().create(true).append(true).open(path).unwrap();
     for _ in 0..10 {
@@ -61,7 +61,7 @@ pub(crate) fn take_what_is_left(path: &Path) {
 
 #[test]
 #[ignore = "requires permission to mount file systems"]
-fn a_full_disk_refuses_writes_serves_reads_and_forgets_nothing() {
+fn full_disk_rejects_writes_serves_reads_and_loses_nothing() {
     let dir = TempDir::new();
     let disk = SmallDisk::mount(&dir, 32);
     let ballast = disk.path().join("ballast");
@@ -81,19 +81,22 @@ fn a_full_disk_refuses_writes_serves_reads_and_forgets_nothing() {
         let values = [BoundValue::Bytes(&key.to_be_bytes()), BoundValue::Bytes(&value)];
         client.execute(&insert, &values)
     };
-    let refusal = loop {
+    let rejection = loop {
         match write(&mut client, written) {
             Response::Result(ResultBody::Void) => written += 1,
             Response::Error(error) => break error,
             other => panic!("{other:?}"),
         }
-        assert!(written < 5000, "the disk does not get full");
+        assert!(written < 5000, "the disk did not fill up");
     };
     assert!(written > 100, "{written}");
-    assert_eq!(refusal.kind, ErrorKind::Server, "{refusal:?}");
-    let message = refusal.message.to_lowercase();
-    assert!(message.contains("the disk is full: writes are refused until space"), "{refusal:?}");
-    assert!(message.contains("no space left") || message.contains("no room"), "{refusal:?}");
+    assert_eq!(rejection.kind, ErrorKind::Server, "{rejection:?}");
+    let message = rejection.message.to_lowercase();
+    assert!(message.contains("the disk is full: writes are rejected until space"), "{rejection:?}");
+    assert!(
+        message.contains("no space left") || message.contains("no disk space"),
+        "{rejection:?}"
+    );
     let read = |client: &mut RawClient, key: u32| match client
         .execute(&select, &[BoundValue::Bytes(&key.to_be_bytes())])
     {
@@ -105,9 +108,9 @@ fn a_full_disk_refuses_writes_serves_reads_and_forgets_nothing() {
     for key in 0..written {
         read(&mut client, key);
     }
-    let rest = disk.path().join("rest");
-    take_what_is_left(&rest);
-    // The snapshot that comes before has no room; waiting for it would be waiting for ever.
+    let filler = disk.path().join("rest");
+    fill_disk(&filler);
+    // The automatic snapshot has no space. TRUNCATE must fail rather than wait forever.
     match client.query("TRUNCATE k.t") {
         Response::Error(error) => {
             let message = &error.message;
@@ -117,16 +120,16 @@ fn a_full_disk_refuses_writes_serves_reads_and_forgets_nothing() {
         }
         other => panic!("{other:?}"),
     }
-    // With room again, the same node goes on, after flushes that had failed are tried again.
-    std::fs::remove_file(&rest).unwrap();
+    // Once space is freed, the node retries the failed flushes and resumes without a restart.
+    std::fs::remove_file(&filler).unwrap();
     std::fs::remove_file(&ballast).unwrap();
     let deadline = Instant::now() + Duration::from_secs(60);
-    let first_after = written;
-    while written < first_after + 50 {
+    let resumed_at = written;
+    while written < resumed_at + 50 {
         match write(&mut client, written) {
             Response::Result(ResultBody::Void) => written += 1,
             Response::Error(error) => {
-                assert!(Instant::now() < deadline, "still refused: {error:?}");
+                assert!(Instant::now() < deadline, "still rejected: {error:?}");
                 std::thread::sleep(Duration::from_millis(20));
             }
             other => panic!("{other:?}"),
@@ -139,7 +142,7 @@ fn a_full_disk_refuses_writes_serves_reads_and_forgets_nothing() {
     let mut keys: Vec<u32> =
         keys.iter().map(|row| u32::from_be_bytes(row[0].unwrap().try_into().unwrap())).collect();
     keys.sort_unstable();
-    // A write that was refused may be there: nobody was promised that it would not.
+    // A rejected write may still have been applied.
     keys.retain(|key| *key < written);
     assert_eq!(keys, (0..written).collect::<Vec<_>>());
     assert_eq!(node.stop().code(), Some(0));

@@ -1,5 +1,4 @@
-//! Guardrails as a client meets them: warnings in answers, errors with the body that drivers act
-//! on, and others who notice nothing.
+//! Guardrails as seen by clients: warnings, structured errors and isolation from other clients.
 
 use cql_lite::wire::{
     Batch, BatchBuilder, BatchKind, BatchStatement, BoundValue, Consistency, ErrorKind,
@@ -8,7 +7,7 @@ use cql_lite::wire::{
 };
 
 use crate::process::{Node, TempDir};
-use crate::raw_client::{Neighbour, RawClient};
+use crate::raw_client::{Bystander, RawClient};
 
 const KEYSPACE: &str = "CREATE KEYSPACE k WITH replication = {'class': 'SimpleStrategy', \
                         'replication_factor': 1}";
@@ -23,7 +22,7 @@ fn start(dir: &TempDir, settings: &[&str]) -> (Node, RawClient) {
 }
 
 #[test]
-fn a_read_past_the_tombstones_it_may_see_fails_as_drivers_expect() {
+fn tombstone_limit_fails_with_read_failure() {
     let dir = TempDir::new();
     let settings =
         ["guardrails.tombstone_warn_threshold=50", "guardrails.tombstone_failure_threshold=100"];
@@ -32,25 +31,26 @@ fn a_read_past_the_tombstones_it_may_see_fails_as_drivers_expect() {
     for c in 0..101_i32 {
         client.execute(&delete, &[BoundValue::Bytes(&c.to_be_bytes())]);
     }
-    let (answer, warnings) = client.query_warned("SELECT * FROM k.t WHERE k = 1 AND c < 51");
-    assert!(matches!(answer, Response::Result(ResultBody::Rows(_))), "{answer:?}");
+    let (response, warnings) =
+        client.query_with_warnings("SELECT * FROM k.t WHERE k = 1 AND c < 51");
+    assert!(matches!(response, Response::Result(ResultBody::Rows(_))), "{response:?}");
     assert_eq!(
         warnings,
         ["Read 0 live rows and 51 tombstone cells for query SELECT * FROM k.t WHERE k = 1 AND \
           c < 51; token -4069959284402364209 (see tombstone_warn_threshold)"]
     );
-    let neighbour = Neighbour::start(&node);
+    let bystander = Bystander::start(&node);
     for version in [ProtocolVersion::V4, ProtocolVersion::V5] {
         let mut client = RawClient::open(&node, version, false);
         let Response::Error(error) = client.query("SELECT * FROM k.t WHERE k = 1") else {
-            panic!("101 tombstones of 100")
+            panic!("101 tombstones should exceed the threshold of 100")
         };
         assert_eq!(
             error.message,
             "Operation failed - received 0 responses and 1 failures: READ_TOO_MANY_TOMBSTONES \
              from /127.0.0.1:7000"
         );
-        let ErrorKind::ReadFailure { progress, failures, data_present } = error.kind else {
+        let ErrorKind::ReadFailure { counts: progress, failures, data_present } = error.kind else {
             panic!("{:?}", error.kind)
         };
         assert_eq!((progress.consistency, progress.received), (Consistency::One, 0));
@@ -61,14 +61,14 @@ fn a_read_past_the_tombstones_it_may_see_fails_as_drivers_expect() {
         }
         client.assert_alive();
     }
-    neighbour.finish();
+    bystander.finish();
     assert_eq!(node.stop().code(), Some(0));
 }
 
 #[test]
-fn an_answer_without_pages_has_a_largest_size() {
+fn unpaged_result_size_is_limited() {
     let dir = TempDir::new();
-    // Four rows, half of the threshold, are to fit into one page.
+    // A page must fit four rows, which is half the threshold.
     let settings =
         ["guardrails.coordinator_read_size_fail_threshold=4MiB", "limits.page_bytes=4MiB"];
     let (node, mut client) = start(&dir, &settings);
@@ -78,29 +78,30 @@ fn an_answer_without_pages_has_a_largest_size() {
         let values = [BoundValue::Bytes(&c.to_be_bytes()), BoundValue::Bytes(&value)];
         assert_eq!(client.execute(&insert, &values), Response::Result(ResultBody::Void));
     }
-    let neighbour = Neighbour::start(&node);
+    let bystander = Bystander::start(&node);
     let before = node.peak_memory();
     for _ in 0..20 {
         let Response::Error(error) = client.query("SELECT v FROM k.t") else {
-            panic!("32 MiB of 4 MiB")
+            panic!("32 MiB should exceed the threshold of 4 MiB")
         };
-        let wanted = "Read on table k.t has exceeded the size failure threshold of 4,194,304 bytes";
-        assert!(error.message.starts_with(wanted), "{}", error.message);
+        let expected =
+            "Read on table k.t has exceeded the size failure threshold of 4,194,304 bytes";
+        assert!(error.message.starts_with(expected), "{}", error.message);
         assert!(matches!(error.kind, ErrorKind::ReadFailure { .. }), "{:?}", error.kind);
     }
     if let (Some(before), Some(after)) = (before, node.peak_memory()) {
         assert!(after < before + (24 << 20), "{} MiB more", (after - before) >> 20);
     }
     let options = QueryOptions { page_size: Some(4), ..QueryOptions::default() };
-    let page = client.ask(&Request::Query(Query { text: "SELECT v FROM k.t", options }));
+    let page = client.request(&Request::Query(Query { text: "SELECT v FROM k.t", options }));
     assert!(matches!(page, Response::Result(ResultBody::Rows(rows)) if rows.iter().count() == 4));
-    neighbour.finish();
+    bystander.finish();
     client.assert_alive();
     assert_eq!(node.stop().code(), Some(0));
 }
 
 #[test]
-fn batches_and_definitions_are_warned_of_and_refused() {
+fn batch_and_schema_guardrails_warn_and_fail() {
     let dir = TempDir::new();
     let settings = [
         "guardrails.batch_size_warn_threshold=1KiB",
@@ -121,24 +122,30 @@ fn batches_and_definitions_are_warned_of_and_refused() {
         }
         let options = QueryOptions::default();
         let statements = statements.statements(ProtocolVersion::V5);
-        client.ask_warned(&Request::Batch(Batch { kind: BatchKind::Unlogged, statements, options }))
+        client.request_with_warnings(&Request::Batch(Batch {
+            kind: BatchKind::Unlogged,
+            statements,
+            options,
+        }))
     };
-    let (answer, warnings) = batch(10);
-    assert_eq!((answer, warnings), (Response::Result(ResultBody::Void), Vec::new()));
-    let (answer, warnings) = batch(1024);
-    assert_eq!(answer, Response::Result(ResultBody::Void));
+    let (response, warnings) = batch(10);
+    assert_eq!((response, warnings), (Response::Result(ResultBody::Void), Vec::new()));
+    let (response, warnings) = batch(1024);
+    assert_eq!(response, Response::Result(ResultBody::Void));
     assert!(warnings[0].starts_with("Batch for [k.t] is of size 2"), "{warnings:?}");
-    let (Response::Error(error), _) = batch(8192) else { panic!("16 KiB of 8 KiB") };
+    let (Response::Error(error), _) = batch(8192) else {
+        panic!("16 KiB should exceed the threshold of 8 KiB")
+    };
     assert_eq!((error.kind, error.message.as_str()), (ErrorKind::Invalid, "Batch too large"));
 
-    let (_, warnings) = client.query_warned("CREATE TABLE k.u (k int PRIMARY KEY)");
+    let (_, warnings) = client.query_with_warnings("CREATE TABLE k.u (k int PRIMARY KEY)");
     assert_eq!(
         warnings,
         ["Guardrail tables violated: Creating table u, current number of tables 2 exceeds \
           warning threshold of 1."]
     );
     let Response::Error(error) = client.query("CREATE TABLE k.v (k int PRIMARY KEY)") else {
-        panic!("three tables of two")
+        panic!("a third table should exceed the threshold of 2")
     };
     assert_eq!(error.kind, ErrorKind::Invalid);
     assert_eq!(
@@ -148,7 +155,7 @@ fn batches_and_definitions_are_warned_of_and_refused() {
     );
     let insert = client.prepare("INSERT INTO k.t (k, c, v) VALUES (1, 1, ?)");
     let Response::Error(error) = client.execute(&insert, &[BoundValue::Bytes(&[0; 16_385])]) else {
-        panic!("a byte more than 16 KiB")
+        panic!("the value should exceed the threshold of 16 KiB")
     };
     assert_eq!(
         error.message,
@@ -170,19 +177,19 @@ fn batches_and_definitions_are_warned_of_and_refused() {
 }
 
 #[test]
-fn impossible_thresholds_are_refused_at_the_start() {
+fn invalid_thresholds_fail_startup() {
     let dir = TempDir::new();
     let cases = [
+        ("guardrails.tables_warn_threshold=0", "'0' is not an integer from 1 to 2147483647, or -1"),
         (
-            "guardrails.tables_warn_threshold=0",
-            "'0' is not a whole number from 1 to 2147483647, or -1",
+            "guardrails.table_warn_threshold=5",
+            "the closest match is 'guardrails.tables_warn_threshold'",
         ),
-        ("guardrails.table_warn_threshold=5", "the nearest is 'guardrails.tables_warn_threshold'"),
         ("guardrails.batch_size_warn_threshold=60KiB", "should be lower than the fail threshold"),
     ];
-    for (setting, wanted) in cases {
-        let (code, said) = Node::refused(dir.path(), &[setting]);
+    for (setting, expected) in cases {
+        let (code, stderr) = Node::start_failing(dir.path(), &[setting]);
         assert_eq!(code, 2, "{setting}");
-        assert!(said.contains(wanted), "{setting}: {said}");
+        assert!(stderr.contains(expected), "{setting}: {stderr}");
     }
 }

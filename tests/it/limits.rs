@@ -1,34 +1,34 @@
-//! Limits from outside: who is let in, who has to wait, and what a client can see of them.
+//! Resource limits as seen by clients: admission, backpressure and reported settings.
 
 use cql_lite::wire::{BoundValue, ProtocolVersion, Response};
 
 use crate::process::{Node, TempDir};
-use crate::raw_client::{Heard, RawClient};
+use crate::raw_client::{RawClient, Received};
 
 const V4: ProtocolVersion = ProtocolVersion::V4;
 
 #[test]
-fn an_address_has_so_many_connections_and_the_next_is_closed() {
+fn connections_beyond_per_address_limit_are_closed() {
     let dir = TempDir::new();
     let node = Node::start(dir.path(), &["limits.connections_per_address=3"]);
     let mut clients: Vec<_> = (0..3).map(|_| RawClient::open(&node, V4, false)).collect();
     let mut fourth = RawClient::connect(&node, V4, false);
-    assert_eq!(fourth.hear(), Heard::Closed);
+    assert_eq!(fourth.receive(), Received::Closed);
     clients.iter_mut().for_each(RawClient::assert_alive);
     drop(clients.pop());
-    // The node learns a moment later that one has left.
-    let let_in = (0..1000).any(|_| {
+    // The node notices the disconnect asynchronously.
+    let is_admitted = (0..1000).any(|_| {
         std::thread::sleep(std::time::Duration::from_millis(5));
         let mut next = RawClient::connect(&node, V4, false);
         next.send(0, &cql_lite::wire::Request::Options);
-        matches!(next.hear(), Heard::Answer(0, Response::Supported(_)))
+        matches!(next.receive(), Received::Response(0, Response::Supported(_)))
     });
-    assert!(let_in);
+    assert!(is_admitted);
     assert_eq!(node.stop().code(), Some(0));
 }
 
 #[test]
-fn limits_are_shown_as_they_are_set() {
+fn configured_limits_are_reported() {
     let dir = TempDir::new();
     let settings = ["limits.bytes_in_flight=300MiB", "limits.page_bytes=64KiB"];
     let node = Node::start(dir.path(), &settings);
@@ -40,15 +40,15 @@ fn limits_are_shown_as_they_are_set() {
         let rows = client.rows(&text);
         assert_eq!(rows.iter().next().unwrap()[0], Some(value.as_bytes()), "{name}");
     }
-    let (code, message) = Node::refused(dir.path(), &["limits.bytes_in_flight=100MiB"]);
+    let (code, message) = Node::start_failing(dir.path(), &["limits.bytes_in_flight=100MiB"]);
     assert_eq!(code, 2);
-    assert!(message.contains("limits.bytes_in_flight (100MiB) is less than"), "{message}");
+    assert!(message.contains("limits.bytes_in_flight (100MiB) must be at least"), "{message}");
 }
 
-/// Each write fills a fifth of the memory for all. Nothing is counted twice, and nothing lost, by those
-/// that wait while they hold the lock of what they have read.
+/// Each write fills a fifth of the memtable space. Conditional and counter writes, which wait while
+/// holding their partition lock, must be neither lost nor applied twice.
 #[test]
-fn writes_wait_for_a_flush_when_memory_is_full() {
+fn writes_wait_for_flush_when_memtables_are_full() {
     const WRITERS: i32 = 4;
     const ROUNDS: i32 = 40;
     let dir = TempDir::new();
@@ -72,8 +72,8 @@ fn writes_wait_for_a_flush_when_memory_is_full() {
                     let key = (writer * ROUNDS + round).to_be_bytes();
                     let bound = [BoundValue::Bytes(&key), BoundValue::Bytes(&value)];
                     let statement = if round % 2 == 0 { &insert } else { &insert_new };
-                    let answer = client.execute(statement, &bound);
-                    assert!(matches!(answer, Response::Result(_)), "{answer:?}");
+                    let response = client.execute(statement, &bound);
+                    assert!(matches!(response, Response::Result(_)), "{response:?}");
                     client.run("UPDATE k.c SET n = n + 1 WHERE k = 0");
                 }
             });

@@ -1,7 +1,7 @@
-//! The `helenus` binary from outside: as a process, and through a real driver.
+//! Black-box tests of the `helenus` binary, as a process and through real drivers.
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
-#![expect(clippy::print_stderr, reason = "what a node logs belongs to the test that it fails")]
-#![expect(clippy::disallowed_methods, reason = "tests look at the node from outside its seams")]
+#![expect(clippy::print_stderr, reason = "node logs are printed with the failing test")]
+#![expect(clippy::disallowed_methods, reason = "black-box tests bypass the platform traits")]
 
 mod admin;
 mod altered_columns;

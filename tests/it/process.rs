@@ -1,4 +1,4 @@
-//! A node in a process of its own.
+//! Runs a node as a child process.
 
 use std::io::{BufRead, BufReader};
 use std::net::{SocketAddr, TcpListener};
@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// A directory that is removed at the end of the test.
+/// A temporary directory, removed on drop.
 pub(crate) struct TempDir(PathBuf);
 
 impl TempDir {
@@ -37,10 +37,9 @@ impl Drop for TempDir {
 pub(crate) struct Node {
     child: Child,
     pub(crate) address: SocketAddr,
-    /// It has logged a panic, of whatever task or request.
+    /// Whether the node has logged a panic.
     panicked: Arc<AtomicBool>,
-    /// What it has logged so far.
-    said: Arc<Mutex<String>>,
+    log_output: Arc<Mutex<String>>,
 }
 
 fn command(dir: &Path, address: SocketAddr, settings: &[&str]) -> Command {
@@ -60,20 +59,21 @@ fn free_address() -> SocketAddr {
 }
 
 impl Node {
-    /// Starts a node on `dir` and waits until it says that it serves.
+    /// Starts a node in `dir` and waits until it is ready.
     pub(crate) fn start(dir: &Path, settings: &[&str]) -> Self {
-        let mut node = Self::begin(dir, free_address(), settings);
-        node.wait_until_it_serves();
+        let mut node = Self::spawn(dir, free_address(), settings);
+        node.wait_until_ready();
         node
     }
 
-    /// Starts a node that listens for clients there, without waiting for it.
-    pub(crate) fn begin(dir: &Path, address: SocketAddr, settings: &[&str]) -> Self {
+    /// Starts a node with client address `address`, without waiting.
+    pub(crate) fn spawn(dir: &Path, address: SocketAddr, settings: &[&str]) -> Self {
         let child = command(dir, address, settings).spawn().unwrap();
         let panicked = Arc::new(AtomicBool::new(false));
-        let said: Arc<Mutex<String>> = Arc::default();
-        let mut node = Self { child, address, panicked: panicked.clone(), said: said.clone() };
-        // Somebody has to read what the node logs, or it would wait for room one day.
+        let log_output: Arc<Mutex<String>> = Arc::default();
+        let mut node =
+            Self { child, address, panicked: panicked.clone(), log_output: log_output.clone() };
+        // Drain stderr so that the node never blocks on a full pipe.
         let stderr = node.child.stderr.take().unwrap();
         std::thread::spawn(move || {
             let port = address.to_string();
@@ -83,7 +83,7 @@ impl Node {
                     panicked.store(true, Ordering::SeqCst);
                 }
                 eprintln!("{port} {line}");
-                said.lock().unwrap().push_str(&line);
+                log_output.lock().unwrap().push_str(&line);
             }
         });
         node
@@ -91,38 +91,38 @@ impl Node {
 
     /// Returns the log output so far.
     pub(crate) fn log(&self) -> String {
-        self.said.lock().unwrap().clone()
+        self.log_output.lock().unwrap().clone()
     }
 
-    /// Waits until it has logged that.
-    pub(crate) fn wait_until_it_says(&self, what: &str) {
+    /// Waits until the log contains `text`.
+    pub(crate) fn wait_for_log(&self, text: &str) {
         let deadline = Instant::now() + Duration::from_secs(30);
-        while !self.said.lock().unwrap().contains(what) {
-            assert!(Instant::now() < deadline, "it does not say '{what}'");
+        while !self.log_output.lock().unwrap().contains(text) {
+            assert!(Instant::now() < deadline, "timed out waiting for log message '{text}'");
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 
-    pub(crate) fn wait_until_it_serves(&mut self) {
+    pub(crate) fn wait_until_ready(&mut self) {
         let mut line = String::new();
         BufReader::new(self.child.stdout.take().unwrap()).read_line(&mut line).unwrap();
         if !line.contains(&self.address.to_string()) {
             self.child.wait().unwrap();
-            // Its last words are on their way.
+            // Let the reader thread collect the remaining output.
             std::thread::sleep(Duration::from_millis(100));
-            panic!("the node does not serve: {line}{}", self.said.lock().unwrap());
+            panic!("the node failed to start: {line}{}", self.log_output.lock().unwrap());
         }
     }
 
-    /// Starts a node that must refuse, and returns its exit code and what it says.
-    pub(crate) fn refused(dir: &Path, settings: &[&str]) -> (i32, String) {
+    /// Starts a node that is expected to fail, and returns its exit code and stderr.
+    pub(crate) fn start_failing(dir: &Path, settings: &[&str]) -> (i32, String) {
         let output = command(dir, free_address(), settings).output().unwrap();
         (output.status.code().unwrap(), String::from_utf8(output.stderr).unwrap())
     }
 
-    /// As [`Node::refused`], of a process that another user runs: `uid`. Only root can do that.
-    pub(crate) fn refused_as(dir: &Path, uid: u32) -> (i32, String) {
-        // The test's own build directory may be closed to others.
+    /// Like [`Node::start_failing`], but runs as `uid`. Requires root.
+    pub(crate) fn start_failing_as(dir: &Path, uid: u32) -> (i32, String) {
+        // The build directory may be inaccessible to other users.
         let program = dir.join("helenus");
         let original = env!("CARGO_BIN_EXE_helenus");
         if std::fs::hard_link(original, &program).is_err() {
@@ -134,12 +134,12 @@ impl Node {
         (output.status.code().unwrap(), String::from_utf8(output.stderr).unwrap())
     }
 
-    /// The process's id.
+    /// Returns the process id.
     pub(crate) fn id(&self) -> u32 {
         self.child.id()
     }
 
-    /// The most memory that the node has held at a time, in bytes; of Linux alone.
+    /// Returns the peak resident memory in bytes (Linux only).
     pub(crate) fn peak_memory(&self) -> Option<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).ok()?;
         let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
@@ -147,7 +147,7 @@ impl Node {
         Some(kibibytes << 10)
     }
 
-    /// As `kill -9`.
+    /// Kills the node with SIGKILL.
     pub(crate) fn kill(mut self) {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
@@ -158,17 +158,17 @@ impl Node {
         assert!(Command::new("kill").args([signal, &id]).status().unwrap().success());
     }
 
-    /// From now on it does nothing at all, and its connections stay open.
+    /// Suspends the node with SIGSTOP. Its connections stay open.
     pub(crate) fn pause(&self) {
         self.signal("-STOP");
     }
 
-    /// It goes on where it was.
+    /// Resumes the node with SIGCONT.
     pub(crate) fn resume(&self) {
         self.signal("-CONT");
     }
 
-    /// As an operator stops it. It must not have panicked before.
+    /// Asserts that the node has not panicked, then stops it with SIGTERM.
     pub(crate) fn stop(mut self) -> ExitStatus {
         assert!(!self.panicked.load(Ordering::SeqCst), "the node has panicked");
         self.signal("-TERM");
@@ -177,7 +177,7 @@ impl Node {
             if let Some(status) = self.child.try_wait().unwrap() {
                 return status;
             }
-            assert!(Instant::now() < deadline, "the node does not stop");
+            assert!(Instant::now() < deadline, "the node did not stop");
             std::thread::sleep(Duration::from_millis(5));
         }
     }
@@ -191,13 +191,13 @@ impl Drop for Node {
 }
 
 #[test]
-fn a_node_starts_in_an_empty_directory_at_once_and_stops_when_asked() {
+fn node_starts_promptly_and_stops_on_sigterm() {
     let dir = TempDir::new();
-    let began = Instant::now();
+    let start = Instant::now();
     let node = Node::start(dir.path(), &[]);
-    // The budget is 100 ms for the release build on an idle machine; this only guards against
-    // something that waits.
-    assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
+    // The target is 100 ms for a release build on an idle machine; this only catches startup
+    // stalls.
+    assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
     assert_eq!(node.stop().code(), Some(0));
     let node = Node::start(dir.path(), &[]);
     node.kill();
@@ -206,12 +206,12 @@ fn a_node_starts_in_an_empty_directory_at_once_and_stops_when_asked() {
 }
 
 #[test]
-fn wrong_settings_are_refused_with_what_would_be_right() {
+fn invalid_settings_are_rejected_with_suggestions() {
     let dir = TempDir::new();
-    let (code, message) = Node::refused(dir.path(), &["commit_log.mod=group"]);
+    let (code, message) = Node::start_failing(dir.path(), &["commit_log.mod=group"]);
     assert_eq!(code, 2);
-    assert!(message.contains("the nearest is 'commit_log.mode'"), "{message}");
-    let (code, message) = Node::refused(dir.path(), &["commit_log.mode=sometimes"]);
+    assert!(message.contains("the closest match is 'commit_log.mode'"), "{message}");
+    let (code, message) = Node::start_failing(dir.path(), &["commit_log.mode=sometimes"]);
     assert_eq!(code, 2);
     assert!(message.contains("group, periodic, batch"), "{message}");
 }

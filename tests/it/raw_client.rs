@@ -1,4 +1,4 @@
-//! A client of the native protocol on a plain socket, which can also say what no driver would.
+//! A blocking native protocol client that can also send malformed input.
 
 use std::io::{ErrorKind as IoErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -16,28 +16,27 @@ use helenus_platform::checksum::{Crc32, crc24};
 
 use crate::process::Node;
 
-/// An answer that has not come by then never will.
-const PATIENCE: Duration = Duration::from_secs(60);
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// One connection.
+/// A single client connection.
 pub(crate) struct RawClient {
     stream: TcpStream,
     codec: ClientCodec,
     lz4: bool,
-    /// Those of the last answer.
+    /// Warnings of the last response.
     warnings: Vec<String>,
 }
 
-/// A statement that the node has prepared.
+/// The ids of a prepared statement.
 pub(crate) struct PreparedId {
     id: Vec<u8>,
     metadata_id: Vec<u8>,
 }
 
-/// What came of a request.
+/// The result of reading from the connection.
 #[derive(Debug, PartialEq)]
-pub(crate) enum Heard {
-    Answer(i16, Response),
+pub(crate) enum Received {
+    Response(i16, Response),
     /// The node has closed the connection.
     Closed,
 }
@@ -53,19 +52,19 @@ impl PreparedId {
 }
 
 impl RawClient {
-    /// A connection on which nothing has been said.
+    /// Connects without sending STARTUP.
     pub(crate) fn connect(node: &Node, version: ProtocolVersion, lz4: bool) -> Self {
         let stream = TcpStream::connect(node.address).unwrap();
         stream.set_nodelay(true).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(READ_TIMEOUT)).unwrap();
         RawClient { stream, codec: ClientCodec::new(version, lz4), lz4, warnings: Vec::new() }
     }
 
-    /// A connection that is set up.
+    /// Connects and completes STARTUP.
     pub(crate) fn open(node: &Node, version: ProtocolVersion, lz4: bool) -> Self {
         let mut client = Self::connect(node, version, lz4);
         client.send(0, &Request::Startup(client.codec.startup_options()));
-        assert_eq!(client.hear(), Heard::Answer(0, Response::Ready));
+        assert_eq!(client.receive(), Received::Response(0, Response::Ready));
         client
     }
 
@@ -74,7 +73,7 @@ impl RawClient {
         let mut client = Self::connect(node, ProtocolVersion::V4, false);
         let mut options = client.codec.startup_options();
         options.extend(driver.map(|name| ("DRIVER_NAME", name)));
-        assert_eq!(client.ask(&Request::Startup(options)), Response::Ready);
+        assert_eq!(client.request(&Request::Startup(options)), Response::Ready);
         client
     }
 
@@ -82,13 +81,13 @@ impl RawClient {
         self.codec.version()
     }
 
-    /// How segments are packed, once the connection is set up.
+    /// Returns the segment mode used after STARTUP, if any.
     pub(crate) fn segments(&self) -> Option<SegmentMode> {
         let mode = if self.lz4 { SegmentMode::Lz4 } else { SegmentMode::Plain };
         self.version().has_segments().then_some(mode)
     }
 
-    /// Whether bodies of frames may be compressed.
+    /// Returns whether frame bodies may be compressed.
     pub(crate) fn compresses_bodies(&self) -> bool {
         self.lz4 && self.segments().is_none()
     }
@@ -99,7 +98,7 @@ impl RawClient {
         self.send_raw(&bytes);
     }
 
-    /// Sends bytes as they are. The node may have closed the connection before all were sent.
+    /// Sends raw bytes, ignoring errors caused by the node closing the connection.
     pub(crate) fn send_raw(&mut self, bytes: &[u8]) {
         match self.stream.write_all(bytes) {
             Err(error)
@@ -114,73 +113,85 @@ impl RawClient {
         }
     }
 
-    /// Sends a bare frame, in good segments where there are some.
+    /// Sends a frame, wrapped in valid segments if the version uses them.
     pub(crate) fn send_frame(&mut self, frame: &[u8]) {
-        let packed = match self.segments() {
+        let encoded = match self.segments() {
             Some(mode) => segments(frame, mode),
             None => frame.to_vec(),
         };
-        self.send_raw(&packed);
+        self.send_raw(&encoded);
     }
 
-    /// Says that nothing more will be sent.
-    pub(crate) fn end(&mut self) {
-        // Fails if the node was faster.
+    /// Closes the write half of the connection.
+    pub(crate) fn shutdown_write(&mut self) {
+        // Fails if the node has already closed the connection.
         drop(self.stream.shutdown(Shutdown::Write));
     }
 
-    /// The next answer.
-    pub(crate) fn hear(&mut self) -> Heard {
+    /// Reads the next response.
+    pub(crate) fn receive(&mut self) -> Received {
         let mut buffer = vec![0; 64 << 10];
         loop {
             if let Some((stream, body)) = self.codec.decode().unwrap() {
                 self.warnings = body.warnings;
-                return Heard::Answer(stream, body.response);
+                return Received::Response(stream, body.response);
             }
             match self.stream.read(&mut buffer) {
                 Ok(0) => {
-                    // Versions 1 and 2 are refused in frames of their own, which nobody reads here.
+                    // Versions 1 and 2 are rejected in their own frame format, which is not parsed
+                    // here.
                     let rest = self.codec.input();
-                    let is_old = matches!(rest.first(), Some(0x81 | 0x82));
-                    assert!(rest.is_empty() || is_old, "the connection ends inside an answer");
-                    return Heard::Closed;
+                    let is_legacy_frame = matches!(rest.first(), Some(0x81 | 0x82));
+                    assert!(
+                        rest.is_empty() || is_legacy_frame,
+                        "connection closed in the middle of a response"
+                    );
+                    return Received::Closed;
                 }
                 Ok(read) => self.codec.input().extend_from_slice(&buffer[..read]),
-                Err(error) if error.kind() == IoErrorKind::ConnectionReset => return Heard::Closed,
-                Err(error) => panic!("no answer: {error}"),
+                Err(error) if error.kind() == IoErrorKind::ConnectionReset => {
+                    return Received::Closed;
+                }
+                Err(error) => panic!("no response: {error}"),
             }
         }
     }
 
-    /// The next answer, which must be an error.
-    pub(crate) fn hear_error(&mut self) -> ErrorBody {
-        match self.hear() {
-            Heard::Answer(_, Response::Error(error)) => error,
-            other => panic!("no error: {other:?}"),
+    /// Reads the next response, which must be an error.
+    pub(crate) fn receive_error(&mut self) -> ErrorBody {
+        match self.receive() {
+            Received::Response(_, Response::Error(error)) => error,
+            other => panic!("expected an error, got {other:?}"),
         }
     }
 
-    pub(crate) fn ask(&mut self, request: &Request<'_>) -> Response {
+    pub(crate) fn request(&mut self, request: &Request<'_>) -> Response {
         self.send(7, request);
-        match self.hear() {
-            Heard::Answer(7, response) => response,
+        match self.receive() {
+            Received::Response(7, response) => response,
             other => panic!("{other:?}"),
         }
     }
 
-    /// An answer with its warnings.
-    pub(crate) fn ask_warned(&mut self, request: &Request<'_>) -> (Response, Vec<String>) {
-        let response = self.ask(request);
+    /// Sends a request and returns the response and its warnings.
+    pub(crate) fn request_with_warnings(
+        &mut self,
+        request: &Request<'_>,
+    ) -> (Response, Vec<String>) {
+        let response = self.request(request);
         (response, std::mem::take(&mut self.warnings))
     }
 
-    /// A statement's answer with its warnings.
-    pub(crate) fn query_warned(&mut self, text: &str) -> (Response, Vec<String>) {
-        self.ask_warned(&Request::Query(Query { text, options: QueryOptions::default() }))
+    /// Runs a query and returns the response and its warnings.
+    pub(crate) fn query_with_warnings(&mut self, text: &str) -> (Response, Vec<String>) {
+        self.request_with_warnings(&Request::Query(Query {
+            text,
+            options: QueryOptions::default(),
+        }))
     }
 
     pub(crate) fn query(&mut self, text: &str) -> Response {
-        self.ask(&Request::Query(Query { text, options: QueryOptions::default() }))
+        self.request(&Request::Query(Query { text, options: QueryOptions::default() }))
     }
 
     /// Runs a statement that must succeed.
@@ -198,7 +209,7 @@ impl RawClient {
     }
 
     pub(crate) fn prepare(&mut self, text: &str) -> PreparedId {
-        match self.ask(&Request::Prepare(Prepare { text, keyspace: None })) {
+        match self.request(&Request::Prepare(Prepare { text, keyspace: None })) {
             Response::Result(ResultBody::Prepared(prepared)) => {
                 PreparedId { id: prepared.id, metadata_id: prepared.result_metadata_id }
             }
@@ -218,23 +229,23 @@ impl RawClient {
         let options = QueryOptions { values: builder.values(), ..QueryOptions::default() };
         let id = &statement.id;
         let result_metadata_id = Some(&statement.metadata_id[..]);
-        self.ask(&Request::Execute(Execute { id, result_metadata_id, options }))
+        self.request(&Request::Execute(Execute { id, result_metadata_id, options }))
     }
 
-    /// Asserts that the connection still gets right answers.
+    /// Asserts that the connection still serves queries correctly.
     pub(crate) fn assert_alive(&mut self) {
         let rows = self.rows("SELECT key FROM system.local");
         assert_eq!(rows.iter().next().unwrap()[0], Some(&b"local"[..]));
     }
 }
 
-/// A frame with any header and body.
+/// Builds a frame with an arbitrary header and body.
 pub(crate) fn frame(version: u8, flags: u8, stream: i16, opcode: u8, body: &[u8]) -> Vec<u8> {
-    frame_claiming(version, flags, stream, opcode, body.len() as u32, body)
+    frame_with_length(version, flags, stream, opcode, body.len() as u32, body)
 }
 
-/// A frame whose header lies about the length of its body.
-pub(crate) fn frame_claiming(
+/// Builds a frame whose declared body length may be wrong.
+pub(crate) fn frame_with_length(
     version: u8,
     flags: u8,
     stream: i16,
@@ -250,29 +261,29 @@ pub(crate) fn frame_claiming(
     frame
 }
 
-/// Payload bytes that one segment holds.
+/// Maximum payload of one segment.
 const SEGMENT_BYTES_MAX: usize = (1 << 17) - 1;
 
-/// Wraps bytes in segments, stored as they are, without looking at what they are.
+/// Wraps arbitrary bytes in uncompressed segments.
 pub(crate) fn segments(bytes: &[u8], mode: SegmentMode) -> Vec<u8> {
     let self_contained = bytes.len() <= SEGMENT_BYTES_MAX;
     let parts = bytes.chunks(SEGMENT_BYTES_MAX);
     parts.flat_map(|part| segment(part, part.len(), 0, self_contained, mode)).collect()
 }
 
-/// One segment with right checksums, whatever its header claims. `claimed` is the uncompressed
-/// length, which only the compressed mode has; zero there says "not compressed".
+/// Builds a segment with valid checksums and arbitrary header fields. `uncompressed_len` applies
+/// only to the compressed mode, where zero means "not compressed".
 pub(crate) fn segment(
     stored: &[u8],
     length: usize,
-    claimed: usize,
+    uncompressed_len: usize,
     self_contained: bool,
     mode: SegmentMode,
 ) -> Vec<u8> {
     let contained = u64::from(self_contained);
     let (bits, header_bytes) = match mode {
         SegmentMode::Plain => (length as u64 | contained << 17, 3),
-        SegmentMode::Lz4 => (length as u64 | (claimed as u64) << 17 | contained << 34, 5),
+        SegmentMode::Lz4 => (length as u64 | (uncompressed_len as u64) << 17 | contained << 34, 5),
     };
     let mut out = bits.to_le_bytes()[..header_bytes].to_vec();
     let check = crc24(&out);
@@ -284,13 +295,13 @@ pub(crate) fn segment(
     out
 }
 
-/// Somebody else on the same node who behaves, and checks every answer, until told to stop.
-pub(crate) struct Neighbour {
+/// A well-behaved concurrent client that verifies every response until stopped.
+pub(crate) struct Bystander {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<u32>>,
 }
 
-impl Neighbour {
+impl Bystander {
     pub(crate) fn start(node: &Node) -> Self {
         let mut client = RawClient::open(node, ProtocolVersion::V5, true);
         client.run(
@@ -303,34 +314,34 @@ impl Neighbour {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = stop.clone();
         let thread = std::thread::spawn(move || {
-            let mut done = 0u32;
-            while !stopped.load(Ordering::SeqCst) || done < 10 {
-                let (key, value) = ((done % 100).to_be_bytes(), done.to_be_bytes());
+            let mut rounds = 0u32;
+            while !stopped.load(Ordering::SeqCst) || rounds < 10 {
+                let (key, value) = ((rounds % 100).to_be_bytes(), rounds.to_be_bytes());
                 let values = [BoundValue::Bytes(&key), BoundValue::Bytes(&value)];
                 let written = client.execute(&insert, &values);
                 assert_eq!(written, Response::Result(ResultBody::Void));
                 match client.execute(&select, &values[..1]) {
                     Response::Result(ResultBody::Rows(rows)) => {
-                        let found: Vec<_> = rows.iter().collect();
-                        assert_eq!(found, [[Some(&value[..])]]);
+                        let actual: Vec<_> = rows.iter().collect();
+                        assert_eq!(actual, [[Some(&value[..])]]);
                     }
                     other => panic!("{other:?}"),
                 }
-                done += 1;
+                rounds += 1;
             }
-            done
+            rounds
         });
-        Neighbour { stop, thread: Some(thread) }
+        Bystander { stop, thread: Some(thread) }
     }
 
-    /// Stops; says how many rounds of writing and reading went well.
+    /// Stops the client and returns the number of successful write and read rounds.
     pub(crate) fn finish(mut self) -> u32 {
         self.stop.store(true, Ordering::SeqCst);
         self.thread.take().unwrap().join().unwrap()
     }
 }
 
-impl Drop for Neighbour {
+impl Drop for Bystander {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::SeqCst);
     }

@@ -1,4 +1,4 @@
-//! What an application does with the `scylla` crate, which speaks protocol v4.
+//! Application-level tests with the `scylla` driver, which uses protocol v4.
 
 use std::collections::HashMap;
 
@@ -8,7 +8,7 @@ use scylla::statement::batch::{Batch, BatchType};
 
 use crate::process::{Node, TempDir};
 
-/// A driver that has heard of that node only.
+/// Returns a session with `node` as its only contact point.
 pub(crate) async fn session(node: &Node) -> Session {
     SessionBuilder::new().known_node_addr(node.address).build().await.unwrap()
 }
@@ -82,7 +82,7 @@ async fn schema_prepared_statements_batches_and_paging() {
 }
 
 #[tokio::test]
-async fn what_was_acknowledged_is_there_after_kill() {
+async fn acknowledged_writes_survive_kill() {
     let dir = TempDir::new();
     let settings = ["memtable.flush_bytes=65536"];
     let mut written = 0i32;

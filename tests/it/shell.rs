@@ -1,5 +1,5 @@
-//! `helenus shell` from outside: statements from the command line, files and pipes, against a node
-//! and against a data directory; what it prints, and how it ends.
+//! Black-box tests of `helenus shell`: input from arguments, files and pipes, against a node or a
+//! data directory; output and exit codes.
 
 use std::io::Write;
 use std::path::Path;
@@ -22,8 +22,8 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8(bytes.to_vec()).unwrap()
 }
 
-/// What it prints, when it must end well.
-fn fine(output: &Output) -> String {
+/// Asserts a zero exit code and returns stdout.
+fn expect_success(output: &Output) -> String {
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
     text(&output.stdout)
 }
@@ -46,7 +46,7 @@ const TABLE: &str = "
 (3 rows)
 ";
 
-/// The rows of a table in the order of their first column.
+/// Sorts the rows of a printed table by their first column.
 fn sorted(printed: &str) -> String {
     let mut lines: Vec<&str> = printed.lines().collect();
     let rows = lines.iter().position(|line| line.contains("-+-")).unwrap() + 1;
@@ -56,84 +56,89 @@ fn sorted(printed: &str) -> String {
 }
 
 #[test]
-fn statements_come_from_pipes_files_and_the_command_line() {
+fn reads_statements_from_pipes_files_and_arguments() {
     let dir = TempDir::new();
     let node = Node::start(dir.path(), &[]);
     let address = node.address.to_string();
-    assert_eq!(fine(&shell(&[&address], Some(SCHEMA))), "");
+    assert_eq!(expect_success(&shell(&[&address], Some(SCHEMA))), "");
     let select = "SELECT * FROM app.users";
-    assert_eq!(sorted(&fine(&shell(&[&address, "-e", select], None))), TABLE);
+    assert_eq!(sorted(&expect_success(&shell(&[&address, "-e", select], None))), TABLE);
 
     let file = dir.path().join("script.cql");
     std::fs::write(&file, format!("{select};\nEXPAND ON\n{select} WHERE id = 1;")).unwrap();
-    let printed = fine(&shell(&[&address, "-f", file.to_str().unwrap()], None));
+    let printed = expect_success(&shell(&[&address, "-f", file.to_str().unwrap()], None));
     assert!(printed.contains(" name | Ann\n"), "{printed}");
     assert!(printed.contains("@ Row 1\n"), "{printed}");
 
-    let printed = fine(&shell(
+    let printed = expect_success(&shell(
         &[&address, "-k", "app", "--output", "json", "-e", "SELECT * FROM users WHERE id = 1"],
         None,
     ));
     assert_eq!(printed, "{\"id\": 1, \"name\": \"Ann\", \"tags\": [\"a\", \"b\"]}\n");
-    let printed = fine(&shell(
+    let printed = expect_success(&shell(
         &[&address, "-k", "app", "--output", "csv", "-e", "SELECT * FROM users WHERE id = 1"],
         None,
     ));
     assert_eq!(printed, "id,name,tags\n1,Ann,\"{'a', 'b'}\"\n");
 
-    let printed = fine(&shell(&[&address, "-e", "DESCRIBE TABLE app.users"], None));
+    let printed = expect_success(&shell(&[&address, "-e", "DESCRIBE TABLE app.users"], None));
     assert!(printed.contains("CREATE TABLE app.users ("), "{printed}");
-    let printed = fine(&shell(&[&address, "-k", "app", "-e", "DESCRIBE CLUSTER"], None));
-    let ends = printed.lines().filter_map(|line| line.strip_suffix("  [127.0.0.1]"));
-    let ends: Vec<i64> = ends.map(|token| token.trim().parse().unwrap()).collect();
-    assert!(ends.len() == 16 && ends.is_sorted(), "{printed}");
-    let printed = fine(&shell(&[&address, "--protocol-version", "4", "-e", "SHOW VERSION"], None));
+    let printed = expect_success(&shell(&[&address, "-k", "app", "-e", "DESCRIBE CLUSTER"], None));
+    let range_ends = printed.lines().filter_map(|line| line.strip_suffix("  [127.0.0.1]"));
+    let range_ends: Vec<i64> = range_ends.map(|token| token.trim().parse().unwrap()).collect();
+    assert!(range_ends.len() == 16 && range_ends.is_sorted(), "{printed}");
+    let printed =
+        expect_success(&shell(&[&address, "--protocol-version", "4", "-e", "SHOW VERSION"], None));
     assert!(printed.contains("Native protocol v4 with LZ4]"), "{printed}");
 }
 
 #[test]
-fn wrong_statements_are_pointed_at_and_failures_have_codes() {
+fn errors_show_position_and_set_exit_code() {
     let dir = TempDir::new();
     let node = Node::start(dir.path(), &[]);
     let address = node.address.to_string();
-    fine(&shell(&[&address], Some(SCHEMA)));
+    expect_success(&shell(&[&address], Some(SCHEMA)));
 
-    let wrong = shell(
+    let failed = shell(
         &[&address, "-k", "app", "-e", "SELECT nmae FROM users; SELECT id FROM users WHERE id = 2"],
         None,
     );
-    assert_eq!(wrong.status.code(), Some(2));
-    let complaint = text(&wrong.stderr);
-    assert!(complaint.contains("Undefined column name nmae"), "{complaint}");
-    assert!(complaint.contains("       ^^^^ did you mean name?\n"), "{complaint}");
-    // The statements behind it are executed all the same, as cqlsh does.
-    assert!(text(&wrong.stdout).contains("(1 rows)"));
+    assert_eq!(failed.status.code(), Some(2));
+    let stderr = text(&failed.stderr);
+    assert!(stderr.contains("Undefined column name nmae"), "{stderr}");
+    assert!(stderr.contains("       ^^^^ did you mean name?\n"), "{stderr}");
+    // Later statements still run, as in cqlsh.
+    assert!(text(&failed.stdout).contains("(1 rows)"));
 
-    let wrong = shell(&[&address], Some("SELECT 1;\nSELECT *\nFORM app.users;"));
-    let complaint = text(&wrong.stderr);
-    assert!(complaint.contains("<stdin>:2:SyntaxException: line 2:0"), "{complaint}");
-    assert!(complaint.contains("  FORM app.users\n  ^^^^ did you mean FROM?\n"), "{complaint}");
+    let failed = shell(&[&address], Some("SELECT 1;\nSELECT *\nFORM app.users;"));
+    let stderr = text(&failed.stderr);
+    assert!(stderr.contains("<stdin>:2:SyntaxException: line 2:0"), "{stderr}");
+    assert!(stderr.contains("  FORM app.users\n  ^^^^ did you mean FROM?\n"), "{stderr}");
 
-    let cut = shell(&[&address], Some("DELETE FROM app.users WHERE id = 1"));
-    assert_eq!(cut.status.code(), Some(2));
-    assert!(text(&cut.stderr).contains("Incomplete statement at end of file"));
-    let printed = fine(&shell(&[&address, "-e", "SELECT count(*) FROM app.users"], None));
+    let truncated = shell(&[&address], Some("DELETE FROM app.users WHERE id = 1"));
+    assert_eq!(truncated.status.code(), Some(2));
+    assert!(text(&truncated.stderr).contains("Incomplete statement at end of file"));
+    let printed = expect_success(&shell(&[&address, "-e", "SELECT count(*) FROM app.users"], None));
     assert!(printed.contains("     3\n"), "{printed}");
 
     assert_eq!(shell(&[&address, "--no-such-option"], None).status.code(), Some(2));
     assert_eq!(shell(&[&address, "-f", "/no/such/file"], None).status.code(), Some(1));
     drop(node);
-    let lost = shell(&[&address, "-e", "SELECT 1"], None);
-    assert_eq!(lost.status.code(), Some(1));
-    assert!(text(&lost.stderr).contains("cannot connect to"), "{}", text(&lost.stderr));
+    let unreachable = shell(&[&address, "-e", "SELECT 1"], None);
+    assert_eq!(unreachable.status.code(), Some(1));
+    assert!(
+        text(&unreachable.stderr).contains("cannot connect to"),
+        "{}",
+        text(&unreachable.stderr)
+    );
 }
 
 #[test]
-fn commands_change_what_comes_after_them() {
+fn shell_commands_affect_later_statements() {
     let dir = TempDir::new();
     let node = Node::start(dir.path(), &[]);
     let address = node.address.to_string();
-    fine(&shell(&[&address], Some(SCHEMA)));
+    expect_success(&shell(&[&address], Some(SCHEMA)));
     let captured = dir.path().join("captured.txt");
     let source = dir.path().join("source.cql");
     std::fs::write(&source, "SELECT name FROM app.users WHERE id = 1;\n").unwrap();
@@ -144,7 +149,7 @@ fn commands_change_what_comes_after_them() {
         source.display(),
         source.display()
     );
-    let printed = fine(&shell(&[&address], Some(&script)));
+    let printed = expect_success(&shell(&[&address], Some(&script)));
     for expected in [
         "Consistency level set to QUORUM.\n",
         "Serial consistency level set to LOCAL_SERIAL.\n",
@@ -160,83 +165,87 @@ fn commands_change_what_comes_after_them() {
 }
 
 #[test]
-fn a_data_directory_needs_no_server() {
+fn embedded_mode_needs_no_server() {
     let dir = TempDir::new();
     let data = dir.path().join("data");
     let data = data.to_str().unwrap();
-    assert_eq!(fine(&shell(&["--embedded", data], Some(SCHEMA))), "");
+    assert_eq!(expect_success(&shell(&["--embedded", data], Some(SCHEMA))), "");
     let select = "SELECT * FROM app.users";
-    assert_eq!(sorted(&fine(&shell(&["--embedded", data, "-e", select], None))), TABLE);
-    // What the shell wrote, a server serves; and while it does, the shell keeps out.
+    assert_eq!(sorted(&expect_success(&shell(&["--embedded", data, "-e", select], None))), TABLE);
+    // A server can serve the shell's data, and locks the shell out while it runs.
     let node = Node::start(Path::new(dir.path()), &[]);
     let address = node.address.to_string();
-    assert_eq!(sorted(&fine(&shell(&[&address, "-e", select], None))), TABLE);
-    let refused = shell(&["--embedded", data, "-e", select], None);
-    assert_eq!(refused.status.code(), Some(1), "{}", text(&refused.stderr));
+    assert_eq!(sorted(&expect_success(&shell(&[&address, "-e", select], None))), TABLE);
+    let locked_out = shell(&["--embedded", data, "-e", select], None);
+    assert_eq!(locked_out.status.code(), Some(1), "{}", text(&locked_out.stderr));
 }
 
 #[test]
-fn rows_go_to_a_file_and_back_and_what_fails_can_be_copied_again() {
+fn copy_round_trips_and_error_file_can_be_retried() {
     let dir = TempDir::new();
     let node = Node::start(dir.path(), &[]);
     let address = node.address.to_string();
-    fine(&shell(&[&address], Some(SCHEMA)));
-    let place = |name: &str| dir.path().join(name).display().to_string();
+    expect_success(&shell(&[&address], Some(SCHEMA)));
+    let path_to = |name: &str| dir.path().join(name).display().to_string();
     let run = |statement: &str| shell(&[&address, "-k", "app", "-e", statement], None);
     let many: String = (100..20_100).map(|id| format!("{id},\"name, {id}\",\n")).collect();
-    std::fs::write(place("many.csv"), many).unwrap();
-    let copied = fine(&run(&format!("COPY users (id, name, tags) FROM '{}'", place("many.csv"))));
+    std::fs::write(path_to("many.csv"), many).unwrap();
+    let copied = expect_success(&run(&format!(
+        "COPY users (id, name, tags) FROM '{}'",
+        path_to("many.csv")
+    )));
     assert!(copied.starts_with("20000 rows imported"), "{copied}");
 
     let select = "SELECT count(*) FROM users";
     for (file, options) in
         [("out.csv", "WITH HEADER = true AND DELIMITER = '|'"), ("out.jsonl", "")]
     {
-        let file = place(file);
-        let copied = fine(&run(&format!("COPY users TO '{file}' {options}")));
+        let file = path_to(file);
+        let copied = expect_success(&run(&format!("COPY users TO '{file}' {options}")));
         assert!(copied.starts_with("20003 rows exported"), "{copied}");
-        fine(&run("TRUNCATE users"));
-        let copied = fine(&run(&format!("COPY users FROM '{file}' {options}")));
+        expect_success(&run("TRUNCATE users"));
+        let copied = expect_success(&run(&format!("COPY users FROM '{file}' {options}")));
         assert!(copied.starts_with("20003 rows imported"), "{copied}");
-        assert!(fine(&run(select)).contains(" 20003\n"));
+        assert!(expect_success(&run(select)).contains(" 20003\n"));
         let select = "SELECT * FROM users WHERE id IN (1, 2, 30)";
-        assert_eq!(sorted(&fine(&run(select))), TABLE);
+        assert_eq!(sorted(&expect_success(&run(select))), TABLE);
     }
 
-    let error_file = place("failed.err");
-    std::fs::write(place("bad.csv"), "1,Bob,{'x'}\nzwei,Zwei,\n3,Drei,{broken\n4,Vier\n").unwrap();
-    let copy = format!("COPY users FROM '{}' WITH ERRFILE = '{error_file}'", place("bad.csv"));
+    let error_file = path_to("failed.err");
+    std::fs::write(path_to("bad.csv"), "1,Bob,{'x'}\nzwei,Zwei,\n3,Drei,{broken\n4,Vier\n")
+        .unwrap();
+    let copy = format!("COPY users FROM '{}' WITH ERRFILE = '{error_file}'", path_to("bad.csv"));
     let output = run(&copy);
     assert_eq!(output.status.code(), Some(1));
     assert!(text(&output.stdout).starts_with("1 rows imported"), "{}", text(&output.stdout));
     assert!(text(&output.stderr).contains("id: Unable to make int from 'zwei'"));
     let failed = std::fs::read_to_string(&error_file).unwrap();
     assert_eq!(failed, "zwei,Zwei,\n3,Drei,{broken\n4,Vier\n");
-    // Copied as it is, it fails again, into a new file of the same name.
+    // Retrying the unmodified error file fails again and rotates the old file.
     let output = run(&format!("COPY users FROM '{error_file}' WITH ERRFILE = '{error_file}'"));
     assert!(text(&output.stdout).starts_with("0 rows imported"), "{}", text(&output.stdout));
-    assert!(text(&output.stderr).contains("failed.err.1 now\n"), "{}", text(&output.stderr));
-    for file in [place("failed.err"), place("failed.err.1")] {
+    assert!(text(&output.stderr).contains("failed.err.1\n"), "{}", text(&output.stderr));
+    for file in [path_to("failed.err"), path_to("failed.err.1")] {
         assert_eq!(std::fs::read_to_string(file).unwrap(), failed);
     }
-    let mended = failed.replace("zwei", "2").replace("{broken", "").replace("Vier", "Vier,");
-    std::fs::write(place("mended.csv"), mended).unwrap();
-    let copied = fine(&run(&format!("COPY users FROM '{}'", place("mended.csv"))));
+    let fixed = failed.replace("zwei", "2").replace("{broken", "").replace("Vier", "Vier,");
+    std::fs::write(path_to("fixed.csv"), fixed).unwrap();
+    let copied = expect_success(&run(&format!("COPY users FROM '{}'", path_to("fixed.csv"))));
     assert!(copied.starts_with("3 rows imported"), "{copied}");
 }
 
 #[test]
-fn one_row_that_is_refused_takes_none_of_its_batch_with_it() {
+fn rejected_row_does_not_fail_its_batch() {
     let dir = TempDir::new();
     let node = Node::start(dir.path(), &["guardrails.column_value_size_fail_threshold=1KiB"]);
     let address = node.address.to_string();
-    fine(&shell(&[&address], Some(SCHEMA)));
-    let place = |name: &str| dir.path().join(name).display().to_string();
+    expect_success(&shell(&[&address], Some(SCHEMA)));
+    let path_to = |name: &str| dir.path().join(name).display().to_string();
     let long = "x".repeat(2000);
     let name = |id| if id == 105 { long.as_str() } else { "short" };
     let rows: String = (100..120).map(|id| format!("{id},{},\n", name(id))).collect();
-    std::fs::write(place("rows.csv"), rows).unwrap();
-    let (file, errors) = (place("rows.csv"), place("rows.err"));
+    std::fs::write(path_to("rows.csv"), rows).unwrap();
+    let (file, errors) = (path_to("rows.csv"), path_to("rows.err"));
     let copy = format!("COPY app.users (id, name, tags) FROM '{file}' WITH ERRFILE = '{errors}'");
     let output = shell(&[&address, "-e", &copy], None);
     assert_eq!(output.status.code(), Some(1));
@@ -245,24 +254,24 @@ fn one_row_that_is_refused_takes_none_of_its_batch_with_it() {
 }
 
 #[test]
-fn rows_come_from_the_script_itself_and_from_several_files() {
+fn copy_reads_stdin_and_multiple_files() {
     let dir = TempDir::new();
     let node = Node::start(dir.path(), &[]);
     let address = node.address.to_string();
-    fine(&shell(&[&address], Some(SCHEMA)));
+    expect_success(&shell(&[&address], Some(SCHEMA)));
     let script = "TRUNCATE app.users;\nCOPY app.users (id, name) FROM STDIN;\n7,x\n8,y\n";
-    let copied = fine(&shell(&[&address], Some(script)));
+    let copied = expect_success(&shell(&[&address], Some(script)));
     assert!(copied.starts_with("2 rows imported"), "{copied}");
 
-    let place = |name: &str| dir.path().join(name).display().to_string();
-    let names = ["a.csv", "b.csv", "c.csv"].map(place);
+    let path_to = |name: &str| dir.path().join(name).display().to_string();
+    let names = ["a.csv", "b.csv", "c.csv"].map(path_to);
     for (name, rows) in names.iter().zip(["1,one", "", "2,two\n3,three\n"]) {
         std::fs::write(name, format!("id,name\n{rows}")).unwrap();
     }
     let copy = format!("COPY app.users FROM '{}' WITH HEADER = true", names.join(","));
-    let copied = fine(&shell(&[&address, "-e", &copy], None));
+    let copied = expect_success(&shell(&[&address, "-e", &copy], None));
     assert!(copied.starts_with("3 rows imported"), "{copied}");
-    let printed = fine(&shell(&[&address, "-e", "SELECT id, name FROM app.users"], None));
+    let printed = expect_success(&shell(&[&address, "-e", "SELECT id, name FROM app.users"], None));
     let expected = "
  id | name
 ----+-------
@@ -278,12 +287,12 @@ fn rows_come_from_the_script_itself_and_from_several_files() {
 }
 
 #[test]
-fn every_value_comes_back_from_a_copy() {
+fn copy_round_trips_special_values() {
     let dir = TempDir::new();
     let node = Node::start(dir.path(), &[]);
     let address = node.address.to_string();
-    fine(&shell(&[&address], Some(SCHEMA)));
-    let run = |text: &str| fine(&shell(&[&address, "-k", "app"], Some(text)));
+    expect_success(&shell(&[&address], Some(SCHEMA)));
+    let run = |text: &str| expect_success(&shell(&[&address, "-k", "app"], Some(text)));
     run("CREATE TYPE place (street text, tags frozen<list<text>>);
          CREATE TABLE odd (id int PRIMARY KEY, number double, home place, word text);
          INSERT INTO odd (id, number, word) VALUES (1, NaN, '\\N');
@@ -308,10 +317,10 @@ fn null_elements_print_in_every_output_format() {
     let dir = TempDir::new();
     let node = Node::start(dir.path(), &[]);
     let address = node.address.to_string();
-    fine(&shell(&[&address], Some(SCHEMA)));
+    expect_success(&shell(&[&address], Some(SCHEMA)));
     for format in ["table", "json", "csv"] {
         let select = "SELECT ttl(tags) FROM app.users WHERE id = 1";
-        let printed = fine(&shell(&[&address, "--output", format, "-e", select], None));
+        let printed = expect_success(&shell(&[&address, "--output", format, "-e", select], None));
         assert!(printed.contains("[null, null]"), "{format}: {printed}");
     }
 }

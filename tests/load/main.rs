@@ -1,4 +1,4 @@
-//! Load on one node: many connections, clients that misbehave, more than it can do.
+//! Single-node load tests: many connections, misbehaving clients and overload.
 //!
 //! ```text
 //! cargo test --test load                                       small, on the debug build
@@ -8,16 +8,16 @@
 //! ```
 //!
 //! Scenarios are `idle`, `active`, `unread`, `storm`, `overload`, `scan` and `crowded`. Each prints
-//! its figures and PASS or FAIL; the small size judges only what does not depend on the machine's speed.
-//! The node is a process of its own. Generator and node share the machine, so times are for
-//! comparing within a run.
+//! its stats and PASS or FAIL. The small size checks only properties that are independent of
+//! machine speed. The node runs as a separate process on the same machine as the generator, so
+//! timings are comparable only within a run.
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
-#![expect(clippy::print_stdout, reason = "it prints its figures")]
-#![expect(clippy::disallowed_methods, reason = "the load comes from outside the node's seams")]
+#![expect(clippy::print_stdout, reason = "the harness prints its results")]
+#![expect(clippy::disallowed_methods, reason = "the load generator bypasses the platform traits")]
 
 mod client;
+mod generator;
 mod node;
-mod press;
 
 use std::io::Write;
 use std::net::TcpStream;
@@ -27,21 +27,21 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use client::{Client, Probe, STARTUP, STARTUP_THROWS, execute, paging_state, query, startup};
+use generator::{LoadStats, Workload, generate_load};
 use node::Node;
-use press::{Tally, Work, press};
 
 const MIB: f64 = 1024.0 * 1024.0;
 const INSERT: &str = "INSERT INTO load.t (k, v) VALUES (?, ?)";
 const SELECT: &str = "SELECT v FROM load.t WHERE k = ?";
 const VALUE_BYTES: usize = 200;
-/// `limits.bytes_in_flight`, unless it is set.
+/// The default of `limits.bytes_in_flight`.
 const IN_FLIGHT_MIB: f64 = 512.0;
-/// Caches that a scan fills, and what memory for writes has left behind.
+/// Allowance for caches filled by a scan and for residual memtable memory.
 const SCAN_MIB: f64 = 288.0;
-/// What a node may take beside `limits.bytes_in_flight`.
-const SPARE_MIB: f64 = 64.0;
-/// How often the probe asks on each of its connections.
-const PROBE_EVERY: Duration = Duration::from_millis(2);
+/// Allowance for memory use beyond `limits.bytes_in_flight`.
+const OVERHEAD_MIB: f64 = 64.0;
+/// Interval between probe requests on each connection.
+const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 
 struct Settings {
     full: bool,
@@ -55,26 +55,31 @@ impl Settings {
     }
 }
 
-/// Prints a scenario's line and keeps what failed.
+/// Prints scenario results and collects failures.
 struct Report {
     settings: Settings,
     failed: Vec<String>,
 }
 
 impl Report {
-    /// `judged`: what must hold, with its name.
-    fn line(&mut self, name: &str, figures: &str, judged: &[(&str, bool)]) {
-        let wrong: Vec<&str> = judged.iter().filter(|(_, holds)| !holds).map(|(n, _)| *n).collect();
-        let verdict =
-            if wrong.is_empty() { "PASS".into() } else { format!("FAIL ({})", wrong.join(", ")) };
-        println!("{name:<9} {verdict}: {figures}");
-        if !wrong.is_empty() {
+    /// Prints one scenario's result. `checks` are named conditions that must hold.
+    fn record(&mut self, name: &str, summary: &str, checks: &[(&str, bool)]) {
+        let failures: Vec<&str> =
+            checks.iter().filter(|(_, passed)| !passed).map(|(n, _)| *n).collect();
+        let verdict = if failures.is_empty() {
+            "PASS".into()
+        } else {
+            format!("FAIL ({})", failures.join(", "))
+        };
+        println!("{name:<9} {verdict}: {summary}");
+        if !failures.is_empty() {
             self.failed.push(name.to_owned());
         }
     }
 
-    /// Whether times are judged: only a release build on a machine that is not busy with others.
-    fn judges_times(&self) -> bool {
+    /// Returns whether latency is checked, which requires a release build on an otherwise idle
+    /// machine.
+    fn checks_latency(&self) -> bool {
         self.settings.full
     }
 }
@@ -84,7 +89,7 @@ fn load_average() -> String {
     text.split_whitespace().next().unwrap_or("?").to_owned()
 }
 
-/// A node with a table of so many rows.
+/// Starts a node with a table of `rows` rows.
 fn node_with_rows(settings: &Settings, rows: u64) -> Node {
     let node = Node::start(&settings.binary, &["commit_log.mode=periodic"]);
     let mut client = Client::open(node.address);
@@ -100,35 +105,40 @@ fn node_with_rows(settings: &Settings, rows: u64) -> Node {
         let bytes: Vec<u8> =
             keys.clone().flat_map(|key| execute(&id, 1, &[&key.to_be_bytes(), &value])).collect();
         client.stream.write_all(&bytes).unwrap();
-        keys.for_each(|_| drop(client.ask(&[]).unwrap()));
+        keys.for_each(|_| drop(client.request(&[]).unwrap()));
     }
     node
 }
 
-fn work(node: &Node, keys: u64, slots: usize, seconds: f64) -> Work {
+fn read_workload(node: &Node, keys: u64, slots: usize, seconds: f64) -> Workload {
     let id = Arc::new(Client::open(node.address).prepare(SELECT));
     let duration = Duration::from_secs_f64(seconds);
-    Work { startup: STARTUP, id, keys, slots, rate: None, duration }
+    Workload { startup: STARTUP, id, keys, slots, rate: None, duration }
 }
 
 fn probe(node: &Node, keys: u64, seconds: f64) -> Probe {
-    Probe::run(node.address, SELECT, keys, PROBE_EVERY, seconds)
+    Probe::run(node.address, SELECT, keys, PROBE_INTERVAL, seconds)
 }
 
-/// Probes while something else goes on, and lets that end.
-fn probe_beside(node: &Node, keys: u64, seconds: f64, other: impl Fn(&AtomicBool) + Sync) -> Probe {
-    let ended = AtomicBool::new(false);
+/// Probes while `background` runs, then signals it to stop.
+fn probe_during(
+    node: &Node,
+    keys: u64,
+    seconds: f64,
+    background: impl Fn(&AtomicBool) + Sync,
+) -> Probe {
+    let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        scope.spawn(|| other(&ended));
-        // Whatever it is needs a moment to begin.
+        scope.spawn(|| background(&stop));
+        // Let the background load ramp up.
         std::thread::sleep(Duration::from_millis(300));
         let probe = probe(node, keys, seconds);
-        ended.store(true, Ordering::SeqCst);
+        stop.store(true, Ordering::SeqCst);
         probe
     })
 }
 
-/// Connections that say nothing cost little, and a client beside them is served as ever.
+/// Idle connections use little memory and do not slow down an active client.
 fn idle(report: &mut Report, runtime: &tokio::runtime::Runtime) {
     let count = report.settings.size(10_000, 300);
     let seconds = report.settings.size(5, 1) as f64;
@@ -140,61 +150,66 @@ fn idle(report: &mut Report, runtime: &tokio::runtime::Runtime) {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
         let mut streams = Vec::new();
         for _ in 0..count {
-            let mut stream = press::open(node.address, STARTUP).await.unwrap();
+            let mut stream = generator::open(node.address, STARTUP).await.unwrap();
             stream.write_all(&select).await.unwrap();
             assert_ne!(stream.read(&mut [0; 4096]).await.unwrap(), 0);
             streams.push(stream);
         }
         streams
     });
-    let (fresh, _) = node.memory();
+    let (active_memory, _) = node.memory();
     std::thread::sleep(Duration::from_secs(3));
-    let (rested, _) = node.memory();
-    let beside = probe(&node, 1_000, seconds);
-    let each = |now: u64| now.saturating_sub(memory) / count;
-    let figures = format!(
-        "{count} connections; {} bytes each after one query, {} at rest; point reads p99 {:.2} ms \
-         before, {:.2} ms beside them",
-        each(fresh),
-        each(rested),
-        before.at(0.99),
-        beside.at(0.99),
+    let (idle_memory, _) = node.memory();
+    let concurrent = probe(&node, 1_000, seconds);
+    let per_connection = |now: u64| now.saturating_sub(memory) / count;
+    let summary = format!(
+        "{count} connections; {} bytes each after one query, {} when idle; point reads \
+         p99 {:.2} ms before, {:.2} ms with the connections open",
+        per_connection(active_memory),
+        per_connection(idle_memory),
+        before.quantile_ms(0.99),
+        concurrent.quantile_ms(0.99),
     );
-    let holds = [
-        ("all are served", before.errors + beside.errors == 0),
-        ("at most 16 KiB each", each(rested) <= 16 << 10),
-        ("p99 at most doubled", !report.judges_times() || beside.at(0.99) <= 2.0 * before.at(0.99)),
+    let checks = [
+        ("no errors", before.errors + concurrent.errors == 0),
+        ("at most 16 KiB each", per_connection(idle_memory) <= 16 << 10),
+        (
+            "p99 at most doubled",
+            !report.checks_latency()
+                || concurrent.quantile_ms(0.99) <= 2.0 * before.quantile_ms(0.99),
+        ),
     ];
-    report.line("idle", &figures, &holds);
+    report.record("idle", &summary, &checks);
     drop(streams);
 }
 
-/// Many connections with one request in flight each get about the same.
+/// Many connections with one request in flight each get similar throughput.
 fn active(report: &mut Report, runtime: &tokio::runtime::Runtime) {
     let count = report.settings.size(1_000, 100);
     let seconds = report.settings.size(10, 2) as f64;
     let node = node_with_rows(&report.settings, 1_000);
     let (memory, _) = node.memory();
-    let (goods, tally) = press(runtime, node.address, count, &work(&node, 1_000, 1, seconds));
+    let (successes, tally) =
+        generate_load(runtime, node.address, count, &read_workload(&node, 1_000, 1, seconds));
     let (_, peak) = node.memory();
-    let all = tally.good.load(Ordering::Relaxed);
-    let mean = all as f64 / count as f64;
-    let least = goods.iter().min().copied().unwrap_or(0) as f64;
-    let wrong = tally.errors.load(Ordering::Relaxed) + tally.late.load(Ordering::Relaxed);
-    let figures = format!(
-        "{count} connections, one request in flight each: {:.0} /s, mean {:.2} ms; the least of a \
-         connection is {:.0} % of the mean; {:.1} MiB more at the peak",
-        all as f64 / seconds,
-        tally.nanos.load(Ordering::Relaxed) as f64 / all.max(1) as f64 / 1e6,
-        least / mean * 100.0,
+    let total = tally.succeeded.load(Ordering::Relaxed);
+    let mean = total as f64 / count as f64;
+    let minimum = successes.iter().min().copied().unwrap_or(0) as f64;
+    let failures = tally.errors.load(Ordering::Relaxed) + tally.late.load(Ordering::Relaxed);
+    let summary = format!(
+        "{count} connections, one request in flight each: {:.0} /s, mean {:.2} ms; \
+         slowest connection at {:.0} % of the mean; peak memory +{:.1} MiB",
+        total as f64 / seconds,
+        tally.nanos.load(Ordering::Relaxed) as f64 / total.max(1) as f64 / 1e6,
+        minimum / mean * 100.0,
         (peak.saturating_sub(memory)) as f64 / MIB,
     );
-    let holds = [
-        ("no errors", wrong == 0),
-        ("nobody starves", least >= mean / 4.0),
-        ("memory is bounded", peak.saturating_sub(memory) as f64 / MIB <= SPARE_MIB),
+    let checks = [
+        ("no errors", failures == 0),
+        ("no connection starves", minimum >= mean / 4.0),
+        ("memory is bounded", peak.saturating_sub(memory) as f64 / MIB <= OVERHEAD_MIB),
     ];
-    report.line("active", &figures, &holds);
+    report.record("active", &summary, &checks);
 }
 
 /// Probes two nodes concurrently, so that other load on the machine affects both alike.
@@ -225,9 +240,9 @@ fn unread(report: &mut Report, _: &tokio::runtime::Runtime) {
     let scan = query("SELECT * FROM load.t", 1, 1_000_000, None).repeat(100);
     let streams: Vec<_> = (0..count).map(|_| Client::open(node.address).stream).collect();
     streams.iter().for_each(|stream| stream.set_nonblocking(true).unwrap());
-    let onset = probe_beside(&node, rows, seconds, |ended| {
+    let onset = probe_during(&node, rows, seconds, |stop| {
         let mut offsets = vec![0; streams.len()];
-        while !ended.load(Ordering::SeqCst) {
+        while !stop.load(Ordering::SeqCst) {
             for (mut stream, offset) in streams.iter().zip(&mut offsets) {
                 *offset = (*offset + stream.write(&scan[*offset..]).unwrap_or(0)) % scan.len();
             }
@@ -235,33 +250,33 @@ fn unread(report: &mut Report, _: &tokio::runtime::Runtime) {
         }
     });
     // Tail latency on a shared CI machine measures its scheduler.
-    let quantile = if report.judges_times() { 0.99 } else { 0.5 };
+    let quantile = if report.checks_latency() { 0.99 } else { 0.5 };
     let (mut errors, mut slowdowns) = (before.errors + onset.errors, Vec::new());
     let recovered = (0..ROUNDS_MAX).any(|_| {
         let (loaded, baseline) = probe_with_control(&node, &control, rows, 1.0);
-        let slowdown = loaded.at(quantile) / baseline.at(quantile);
+        let slowdown = loaded.quantile_ms(quantile) / baseline.quantile_ms(quantile);
         errors += loaded.errors + baseline.errors;
         slowdowns.push(slowdown);
         slowdown <= SLOWDOWN_MAX
     });
     let connected = connection_count(&node) - 1;
-    let more = node.memory().1.saturating_sub(memory) as f64 / MIB;
+    let growth_mib = node.memory().1.saturating_sub(memory) as f64 / MIB;
     let summary = format!(
-        "{count} clients that never read, {connected} still connected; {more:.0} MiB more at the \
+        "{count} clients that never read, {connected} still connected; {growth_mib:.0} MiB more at the \
          peak; point reads p99 {:.2} ms before, {:.2} ms at the onset; then p{:.0} relative to \
          the control node, by round: {slowdowns:.1?}",
-        before.at(0.99),
-        onset.at(0.99),
+        before.quantile_ms(0.99),
+        onset.quantile_ms(0.99),
         quantile * 100.0,
     );
-    let onset_is_bounded = onset.at(0.99) <= ONSET_SLOWDOWN_MAX * before.at(0.99);
-    let holds = [
+    let onset_is_bounded = onset.quantile_ms(0.99) <= ONSET_SLOWDOWN_MAX * before.quantile_ms(0.99);
+    let checks = [
         ("no errors", errors == 0),
-        ("memory is bounded", more <= IN_FLIGHT_MIB + SPARE_MIB),
-        ("onset latency is bounded", !report.judges_times() || onset_is_bounded),
+        ("memory is bounded", growth_mib <= IN_FLIGHT_MIB + OVERHEAD_MIB),
+        ("onset latency is bounded", !report.checks_latency() || onset_is_bounded),
         ("latency recovers while the clients are connected", recovered && connected > count / 2),
     ];
-    report.line("unread", &summary, &holds);
+    report.record("unread", &summary, &checks);
 }
 
 /// Returns the number of client connections, including the one used for this query.
@@ -270,190 +285,204 @@ fn connection_count(node: &Node) -> u64 {
     u64::from_be_bytes(*body.last_chunk().unwrap())
 }
 
-/// Connections that come and go as fast as they can: others are served, new ones get in.
+/// Rapid connection churn: existing clients are served and new ones are admitted.
 fn storm(report: &mut Report, _: &tokio::runtime::Runtime) {
     let seconds = report.settings.size(10, 2) as f64;
     let node = node_with_rows(&report.settings, 1_000);
     let before = probe(&node, 1_000, seconds);
     let (memory, _) = node.memory();
     let (opened, slowest) = (AtomicU64::new(0), AtomicU64::new(0));
-    let beside = probe_beside(&node, 1_000, seconds, |ended| {
-        while !ended.load(Ordering::SeqCst) {
+    let concurrent = probe_during(&node, 1_000, seconds, |stop| {
+        while !stop.load(Ordering::SeqCst) {
             let round = opened.fetch_add(1, Ordering::Relaxed);
             let Ok(mut stream) = TcpStream::connect(node.address) else { continue };
-            // Some leave at once, some in the middle of a word, some after it. All by a reset,
-            // so that ports do not run out.
+            // Disconnect before, during or after STARTUP. Always reset, so that ports are not
+            // exhausted.
             rustix::net::sockopt::set_socket_linger(&stream, Some(Duration::ZERO)).unwrap();
-            let words = startup(STARTUP);
-            drop(stream.write(&words[..round as usize % (words.len() + 1)]));
+            let startup_frame = startup(STARTUP);
+            drop(stream.write(&startup_frame[..round as usize % (startup_frame.len() + 1)]));
             if round % 1_000 == 0 {
-                let began = Instant::now();
+                let start = Instant::now();
                 drop(Client::open(node.address));
-                slowest.fetch_max(began.elapsed().as_micros() as u64, Ordering::Relaxed);
+                slowest.fetch_max(start.elapsed().as_micros() as u64, Ordering::Relaxed);
             }
         }
     });
     std::thread::sleep(Duration::from_secs(1));
-    let left = connection_count(&node);
+    let remaining = connection_count(&node);
     let (_, peak) = node.memory();
     let slowest = slowest.load(Ordering::Relaxed) as f64 / 1e3;
-    let figures = format!(
-        "{:.0} connections/s opened and dropped; point reads p99 {:.2} ms before, {:.2} ms beside \
-         it; a new client is served after {slowest:.1} ms at most; {:.1} MiB more at the peak; \
-         {left} connections left",
+    let summary = format!(
+        "{:.0} connections/s opened and dropped; point reads p99 {:.2} ms before, {:.2} \
+         ms during the storm; slowest new connection {slowest:.1} ms; peak memory +{:.1} \
+         MiB; {remaining} connections remaining",
         opened.load(Ordering::Relaxed) as f64 / seconds,
-        before.at(0.99),
-        beside.at(0.99),
+        before.quantile_ms(0.99),
+        concurrent.quantile_ms(0.99),
         peak.saturating_sub(memory) as f64 / MIB,
     );
-    let holds = [
-        ("others are served", before.errors + beside.errors == 0),
-        ("p99 at most 50 ms", !report.judges_times() || beside.at(0.99) <= 50.0),
-        ("new clients get in", slowest < 1_000.0),
-        ("nothing is left behind", left == 1),
-        ("memory is bounded", peak.saturating_sub(memory) as f64 / MIB <= SPARE_MIB),
+    let checks = [
+        ("no errors", before.errors + concurrent.errors == 0),
+        ("p99 at most 50 ms", !report.checks_latency() || concurrent.quantile_ms(0.99) <= 50.0),
+        ("new clients are admitted", slowest < 1_000.0),
+        ("no connections leak", remaining == 1),
+        ("memory is bounded", peak.saturating_sub(memory) as f64 / MIB <= OVERHEAD_MIB),
     ];
-    report.line("storm", &figures, &holds);
+    report.record("storm", &summary, &checks);
 }
 
-/// Ten times as many requests as the node can answer: it goes on answering about as many.
+/// Goodput stays near its maximum when the offered load is ten times the node's capacity.
 fn overload(report: &mut Report, runtime: &tokio::runtime::Runtime) {
     let seconds = report.settings.size(10, 2) as f64;
     let connections = report.settings.size(64, 8);
     let node = node_with_rows(&report.settings, 1_000);
-    let work = work(&node, 1_000, 16, seconds);
-    let good = |tally: &Tally| tally.good.load(Ordering::Relaxed) as f64 / seconds;
-    let (_, tally) = press(runtime, node.address, connections, &work);
-    let most = good(&tally);
+    let read_workload = read_workload(&node, 1_000, 16, seconds);
+    let goodput = |tally: &LoadStats| tally.succeeded.load(Ordering::Relaxed) as f64 / seconds;
+    let (_, tally) = generate_load(runtime, node.address, connections, &read_workload);
+    let max_throughput = goodput(&tally);
     let (memory, _) = node.memory();
     for (name, startup) in [("waiting", STARTUP), ("throwing", STARTUP_THROWS)] {
-        let rate = Some(10.0 * most / connections as f64);
-        let over = Work { startup, slots: 1024, rate, ..work.clone() };
-        let (_, tally) = press(runtime, node.address, connections, &over);
-        let share = good(&tally) / most * 100.0;
+        let rate = Some(10.0 * max_throughput / connections as f64);
+        let overloaded = Workload { startup, slots: 1024, rate, ..read_workload.clone() };
+        let (_, tally) = generate_load(runtime, node.address, connections, &overloaded);
+        let percent = goodput(&tally) / max_throughput * 100.0;
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed) as f64 / seconds;
-        let more = node.memory().1.saturating_sub(memory) as f64 / MIB;
-        let figures = format!(
-            "{name} clients: {most:.0} /s at most; offered ten times that, up to 1024 in flight \
-             on each of {connections} connections, {:.0} /s good within 2 s ({share:.0} %), mean \
-             {:.0} ms; {:.0} /s late, {:.0} /s errors, {:.0} /s turned away by the clients; {:.0} \
-             MiB more at the peak",
-            good(&tally),
+        let growth_mib = node.memory().1.saturating_sub(memory) as f64 / MIB;
+        let summary = format!(
+            "{name} clients: capacity {max_throughput:.0} /s; at 10x load with up to 1024 in flight \
+             on each of {connections} connections, goodput {:.0} /s within 2 s \
+             ({percent:.0} %), mean {:.0} ms; {:.0} /s late, {:.0} /s errors, {:.0} /s shed \
+             by the clients; peak memory +{:.0} MiB",
+            goodput(&tally),
             tally.nanos.load(Ordering::Relaxed) as f64
-                / tally.good.load(Ordering::Relaxed).max(1) as f64
+                / tally.succeeded.load(Ordering::Relaxed).max(1) as f64
                 / 1e6,
             count(&tally.late),
             count(&tally.errors),
-            count(&tally.turned_away),
-            more,
+            count(&tally.shed),
+            growth_mib,
         );
-        let enough = share >= 80.0 || (!report.judges_times() && share >= 30.0);
-        let bounded = ("memory is bounded", more <= IN_FLIGHT_MIB + SPARE_MIB);
-        report.line("overload", &figures, &[("goodput at least 80 %", enough), bounded]);
+        let has_enough_goodput = percent >= 80.0 || (!report.checks_latency() && percent >= 30.0);
+        let bounded = ("memory is bounded", growth_mib <= IN_FLIGHT_MIB + OVERHEAD_MIB);
+        report.record(
+            "overload",
+            &summary,
+            &[("goodput at least 80 %", has_enough_goodput), bounded],
+        );
     }
 }
 
-/// Reads the whole table page by page, again and again, and counts its bytes.
-fn scan_until(node: &Node, ended: &AtomicBool, scanned: &AtomicU64) {
+/// Scans the table page by page in a loop, counting the bytes read.
+fn scan_until(node: &Node, stop: &AtomicBool, scanned: &AtomicU64) {
     let mut client = Client::open(node.address);
     let mut state: Option<Vec<u8>> = None;
-    while !ended.load(Ordering::SeqCst) {
-        let page = client.ask(&query("SELECT * FROM load.t", 1, 5000, state.as_deref())).unwrap();
+    while !stop.load(Ordering::SeqCst) {
+        let page =
+            client.request(&query("SELECT * FROM load.t", 1, 5000, state.as_deref())).unwrap();
         scanned.fetch_add(page.len() as u64, Ordering::Relaxed);
         state = paging_state(&page);
     }
 }
 
-/// A scan makes way for point reads, but goes on when these would take all that the node has.
+/// A scan yields to point reads, but still makes progress when they saturate the node.
 fn crowded(report: &mut Report, runtime: &tokio::runtime::Runtime) {
     let rows = report.settings.size(200_000, 5_000);
     let seconds = report.settings.size(5, 1) as f64;
     let node = node_with_rows(&report.settings, rows);
-    let rate_while = |meanwhile: &mut dyn FnMut()| {
-        let (ended, scanned, began) = (AtomicBool::new(false), AtomicU64::new(0), Instant::now());
+    let rate_while = |foreground: &mut dyn FnMut()| {
+        let (stop, scanned, start) = (AtomicBool::new(false), AtomicU64::new(0), Instant::now());
         std::thread::scope(|scope| {
-            scope.spawn(|| scan_until(&node, &ended, &scanned));
-            meanwhile();
-            ended.store(true, Ordering::SeqCst);
+            scope.spawn(|| scan_until(&node, &stop, &scanned));
+            foreground();
+            stop.store(true, Ordering::SeqCst);
         });
-        scanned.into_inner() as f64 / 1e6 / began.elapsed().as_secs_f64()
+        scanned.into_inner() as f64 / 1e6 / start.elapsed().as_secs_f64()
     };
-    let alone = rate_while(&mut || std::thread::sleep(Duration::from_secs_f64(seconds)));
+    let baseline = rate_while(&mut || std::thread::sleep(Duration::from_secs_f64(seconds)));
     let mut reads = 0;
-    let beside = rate_while(&mut || {
-        let (_, tally) = press(runtime, node.address, 64, &work(&node, rows, 16, seconds));
-        reads = tally.good.load(Ordering::Relaxed);
+    let concurrent = rate_while(&mut || {
+        let (_, tally) =
+            generate_load(runtime, node.address, 64, &read_workload(&node, rows, 16, seconds));
+        reads = tally.succeeded.load(Ordering::Relaxed);
     });
-    let figures = format!(
-        "a scan reads {alone:.0} MB/s alone, {beside:.1} MB/s beside {:.0} point reads a second",
+    let summary = format!(
+        "scan throughput {baseline:.0} MB/s alone, {concurrent:.1} MB/s with {:.0} point reads/s",
         reads as f64 / seconds,
     );
-    let goes_on = !report.judges_times() || beside >= alone / 25.0;
-    report.line("crowded", &figures, &[("others are served", reads > 0), ("it goes on", goes_on)]);
+    let makes_progress = !report.checks_latency() || concurrent >= baseline / 25.0;
+    report.record(
+        "crowded",
+        &summary,
+        &[("point reads succeed", reads > 0), ("scan makes progress", makes_progress)],
+    );
 }
 
-/// One client scans beside point reads.
+/// One client scans while others perform point reads.
 fn scan(report: &mut Report, _: &tokio::runtime::Runtime) {
     let rows = report.settings.size(1_000_000, 5_000);
     let seconds = report.settings.size(5, 1) as f64;
     let rounds = report.settings.size(4, 1);
     let node = node_with_rows(&report.settings, rows);
-    // Writing all the rows has taken more.
-    node.forget_peak();
+    // Exclude the peak caused by loading the rows.
+    node.reset_peak();
     let (memory, _) = node.memory();
     let scanned = AtomicU64::new(0);
-    let (mut alone, mut beside) = (Vec::new(), Vec::new());
-    let (mut errors, mut filled) = (0, None);
+    let (mut baseline, mut concurrent) = (Vec::new(), Vec::new());
+    let (mut errors, mut warm_peak) = (0, None);
     for _ in 0..rounds {
-        let one = probe(&node, rows, seconds);
-        alone.extend(one.times);
-        let other = probe_beside(&node, rows, seconds, |ended| scan_until(&node, ended, &scanned));
-        beside.extend(other.times);
-        errors += one.errors + other.errors;
+        let quiet = probe(&node, rows, seconds);
+        baseline.extend(quiet.latencies);
+        let loaded = probe_during(&node, rows, seconds, |stop| scan_until(&node, stop, &scanned));
+        concurrent.extend(loaded.latencies);
+        errors += quiet.errors + loaded.errors;
         // After the first round all caches are full.
-        filled.get_or_insert_with(|| node.memory().1);
+        warm_peak.get_or_insert_with(|| node.memory().1);
     }
     let sorted = |mut times: Vec<Duration>| {
         times.sort_unstable();
-        Probe { times, errors: 0 }
+        Probe { latencies: times, errors: 0 }
     };
-    let (alone, beside) = (sorted(alone), sorted(beside));
+    let (baseline, concurrent) = (sorted(baseline), sorted(concurrent));
     let peak = node.memory().1;
-    let more = peak.saturating_sub(memory) as f64 / MIB;
-    let later = peak.saturating_sub(filled.unwrap_or(peak)) as f64 / MIB;
-    let figures = format!(
-        "point reads p50 {:.2} p99 {:.2} ms alone, p50 {:.2} p99 {:.2} ms beside a scan of {rows} \
-         rows at {:.0} MB/s; {more:.0} MiB more at the peak, \
-         {later:.0} of them after the first round",
-        alone.at(0.5),
-        alone.at(0.99),
-        beside.at(0.5),
-        beside.at(0.99),
+    let growth_mib = peak.saturating_sub(memory) as f64 / MIB;
+    let late_growth_mib = peak.saturating_sub(warm_peak.unwrap_or(peak)) as f64 / MIB;
+    let summary = format!(
+        "point reads p50 {:.2} p99 {:.2} ms alone, p50 {:.2} p99 {:.2} ms during a scan \
+         of {rows} rows at {:.0} MB/s; peak memory +{growth_mib:.0} MiB, {late_growth_mib:.0} MiB of it \
+         after the first round",
+        baseline.quantile_ms(0.5),
+        baseline.quantile_ms(0.99),
+        concurrent.quantile_ms(0.5),
+        concurrent.quantile_ms(0.99),
         scanned.load(Ordering::Relaxed) as f64 / 1e6 / (seconds * rounds as f64),
     );
-    let holds = [
-        ("all are served", errors == 0),
-        ("p99 at most doubled", !report.judges_times() || beside.at(0.99) <= 2.0 * alone.at(0.99)),
-        ("memory is bounded", more <= SCAN_MIB && later <= SPARE_MIB / 2.0),
+    let checks = [
+        ("no errors", errors == 0),
+        (
+            "p99 at most doubled",
+            !report.checks_latency()
+                || concurrent.quantile_ms(0.99) <= 2.0 * baseline.quantile_ms(0.99),
+        ),
+        ("memory is bounded", growth_mib <= SCAN_MIB && late_growth_mib <= OVERHEAD_MIB / 2.0),
     ];
-    report.line("scan", &figures, &holds);
+    report.record("scan", &summary, &checks);
 }
 
 type Scenario = fn(&mut Report, &tokio::runtime::Runtime);
 
 fn main() {
     let arguments: Vec<String> = std::env::args().collect();
-    let after = |name: &str| {
-        let at = arguments.iter().position(|argument| argument == name)?;
-        arguments.get(at + 1).cloned()
+    let flag_value = |name: &str| {
+        let index = arguments.iter().position(|argument| argument == name)?;
+        arguments.get(index + 1).cloned()
     };
     let settings = Settings {
         full: arguments.iter().any(|argument| argument == "--full"),
-        only: after("--only"),
-        binary: after("--binary").map_or(env!("CARGO_BIN_EXE_helenus").into(), PathBuf::from),
+        only: flag_value("--only"),
+        binary: flag_value("--binary").map_or(env!("CARGO_BIN_EXE_helenus").into(), PathBuf::from),
     };
-    // Each connection is a file of this process, too.
-    helenus_platform::open_files::raise_open_files_max();
+    // Each connection also uses a file descriptor in this process.
+    helenus_platform::open_files::raise_open_file_limit();
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let scenarios: [(&str, Scenario); 7] = [

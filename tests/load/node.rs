@@ -1,4 +1,4 @@
-//! The node as a process of its own, and what the system says of it.
+//! The node under test as a child process, and its memory usage.
 
 use std::io::{BufRead, BufReader};
 use std::net::{SocketAddr, TcpListener};
@@ -13,7 +13,7 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Starts a node on an empty directory and waits until it serves.
+    /// Starts a node in an empty directory and waits until it is ready.
     pub(crate) fn start(binary: &Path, settings: &[&str]) -> Self {
         let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let name = format!("helenus-load-{}-{}", std::process::id(), address.port());
@@ -28,23 +28,23 @@ impl Node {
         let mut child = command.spawn().unwrap();
         let mut line = String::new();
         BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
-        assert!(line.contains(&address.to_string()), "the node does not serve: {line}");
+        assert!(line.contains(&address.to_string()), "the node failed to start: {line}");
         Self { child, dir, address }
     }
 
-    /// Has the most of [`Self::memory`] begin anew.
-    pub(crate) fn forget_peak(&self) {
+    /// Resets the peak reported by [`Self::memory`].
+    pub(crate) fn reset_peak(&self) {
         std::fs::write(format!("/proc/{}/clear_refs", self.child.id()), "5").unwrap();
     }
 
-    /// Resident memory in bytes: now, and the most so far.
+    /// Returns the current and peak resident memory in bytes.
     pub(crate) fn memory(&self) -> (u64, u64) {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap();
-        let of = |name: &str| {
+        let field = |name: &str| {
             let line = status.lines().find(|line| line.starts_with(name)).unwrap();
             line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() << 10
         };
-        (of("VmRSS:"), of("VmHWM:"))
+        (field("VmRSS:"), field("VmHWM:"))
     }
 }
 

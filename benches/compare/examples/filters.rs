@@ -1,15 +1,15 @@
-//! Which bloom filter: how many bits a key needs for one false positive in a hundred, and what a
-//! lookup costs, with the bits of a key anywhere, in one cache line, and in a block of 32 bytes
-//! with one bit in each word of it. `cargo run --release --example filters`; docs/decisions/0007
-//! has the figures.
-#![expect(clippy::disallowed_methods, reason = "measures from outside")]
+//! Compares bloom filter layouts: bits per key for a 1% false-positive rate, and lookup cost, for
+//! the standard, cache-line blocked and split-block layouts.
+//!
+//! Run with `cargo run --release --example filters`. The results are in docs/decisions/0007.
+#![expect(clippy::disallowed_methods, reason = "the benchmark measures real time")]
 
 use std::hint::black_box;
 use std::time::Instant;
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// The finalizer of MurmurHash3: numbers in a row become hashes.
+/// The MurmurHash3 finalizer; turns sequential numbers into hashes.
 fn mix(number: u64) -> u64 {
     let mut hash = number ^ number >> 33;
     hash = hash.wrapping_mul(0xff51_afd7_ed55_8ccd);
@@ -20,11 +20,11 @@ fn mix(number: u64) -> u64 {
 
 #[derive(Clone, Copy, Debug)]
 enum Layout {
-    /// Anywhere: the filter of the textbooks.
-    Anywhere,
-    /// In one line of 64 bytes: what SSTables have.
-    OneLine,
-    /// One in each of eight words of 4 bytes: Impala's and Parquet's.
+    /// Bits anywhere in the filter.
+    Standard,
+    /// All bits in one 64-byte cache line, as in SSTables.
+    CacheLine,
+    /// One bit in each of eight 4-byte words, as in Impala and Parquet.
     SplitBlock,
 }
 
@@ -35,27 +35,27 @@ struct Filter {
 }
 
 impl Filter {
-    /// The places of the bits of a hash: word and bit.
+    /// Calls `visit` with the word and mask of each probe, until it returns `false`.
     #[inline(always)]
-    fn each(&self, hash: u64, mut what: impl FnMut(usize, u32) -> bool) -> bool {
+    fn probe(&self, hash: u64, mut visit: impl FnMut(usize, u32) -> bool) -> bool {
         let scaled = |count: usize| (((hash >> 32) * count as u64) >> 32) as usize;
         match self.layout {
-            Layout::Anywhere => {
+            Layout::Standard => {
                 let bits = self.words.len() as u64 * 32;
                 let (mut at, step) = (hash, hash.rotate_left(32) | 1);
                 (0..self.probes).all(|_| {
                     let bit = (u128::from(at) * u128::from(bits) >> 64) as u64;
                     at = at.wrapping_add(step);
-                    what((bit / 32) as usize, 1 << (bit % 32))
+                    visit((bit / 32) as usize, 1 << (bit % 32))
                 })
             }
-            Layout::OneLine => {
+            Layout::CacheLine => {
                 let line = scaled(self.words.len() / 16) * 16;
                 let mut state = hash as u32;
                 (0..self.probes).all(|_| {
                     let bit = state >> 23;
                     state = state.wrapping_mul(0x9e37_79b9);
-                    what(line + (bit / 32) as usize, 1 << (bit % 32))
+                    visit(line + (bit / 32) as usize, 1 << (bit % 32))
                 })
             }
             Layout::SplitBlock => {
@@ -70,7 +70,7 @@ impl Filter {
                     0x5c6b_fb31,
                 ];
                 let block = scaled(self.words.len() / 8) * 8;
-                (0..8).all(|n| what(block + n, 1 << ((hash as u32).wrapping_mul(SALTS[n]) >> 27)))
+                (0..8).all(|n| visit(block + n, 1 << ((hash as u32).wrapping_mul(SALTS[n]) >> 27)))
             }
         }
     }
@@ -81,7 +81,7 @@ impl Filter {
         let mut filled = vec![0; words];
         filter.words.resize(words, 0);
         for key in 0..keys {
-            filter.each(mix(key), |word, bit| {
+            filter.probe(mix(key), |word, bit| {
                 filled[word] |= bit;
                 true
             });
@@ -92,59 +92,59 @@ impl Filter {
 
     #[inline(always)]
     fn may_contain(&self, key: u64) -> bool {
-        self.each(mix(key), |word, bit| self.words[word] & bit != 0)
+        self.probe(mix(key), |word, bit| self.words[word] & bit != 0)
     }
 
     fn false_positives(&self, keys: u64) -> f64 {
-        let found = (keys..2 * keys).filter(|key| self.may_contain(*key)).count();
-        found as f64 / keys as f64
+        let positives = (keys..2 * keys).filter(|key| self.may_contain(*key)).count();
+        positives as f64 / keys as f64
     }
 }
 
-/// Nanoseconds of CPU of a lookup among these keys.
+/// Returns the mean CPU time per lookup, in nanoseconds.
 fn lookup(filter: &Filter, keys: impl Iterator<Item = u64>) -> f64 {
     let cpu = || clock_gettime(ClockId::ThreadCPUTime);
-    let (begun, mut count) = (cpu(), 0);
+    let (start, mut count) = (cpu(), 0);
     for key in keys {
         black_box(filter.may_contain(key));
         count += 1;
     }
-    let ended = cpu();
-    let nanos = (ended.tv_sec - begun.tv_sec) * 1_000_000_000 + ended.tv_nsec - begun.tv_nsec;
+    let end = cpu();
+    let nanos = (end.tv_sec - start.tv_sec) * 1_000_000_000 + end.tv_nsec - start.tv_nsec;
     nanos as f64 / f64::from(count)
 }
 
 fn main() {
-    let begun = Instant::now();
+    let start = Instant::now();
     for keys in [100_000, 20_000_000] {
-        for layout in [Layout::Anywhere, Layout::OneLine, Layout::SplitBlock] {
-            // The fewest bits, by quarters, with the best number of probes.
-            let small = keys.min(400_000);
-            let tried = (32..80).flat_map(|quarters| {
+        for layout in [Layout::Standard, Layout::CacheLine, Layout::SplitBlock] {
+            // Find the fewest bits per key, in steps of 0.25, over all probe counts.
+            let sample_keys = keys.min(400_000);
+            let candidates = (32..80).flat_map(|quarters| {
                 let probes = if matches!(layout, Layout::SplitBlock) { 8..=8 } else { 4..=8 };
                 probes.map(move |probes| (f64::from(quarters) / 4.0, probes))
             });
-            let found = tried.into_iter().find(|&(bits, probes)| {
-                Filter::new(layout, small, bits, probes).false_positives(small) <= 0.01
+            let smallest = candidates.into_iter().find(|&(bits, probes)| {
+                Filter::new(layout, sample_keys, bits, probes).false_positives(sample_keys) <= 0.01
             });
-            let Some((bits, probes)) = found else { continue };
+            let Some((bits, probes)) = smallest else { continue };
             let filter = Filter::new(layout, keys, bits, probes);
-            let mut figures = [const { Vec::new() }; 2];
+            let mut samples = [const { Vec::new() }; 2];
             for _ in 0..5 {
-                let any = |from: u64| (0..2_000_000).map(move |n| from + mix(n) % keys);
-                figures[0].push(lookup(&filter, any(0)));
-                figures[1].push(lookup(&filter, any(keys)));
+                let random_keys = |from: u64| (0..2_000_000).map(move |n| from + mix(n) % keys);
+                samples[0].push(lookup(&filter, random_keys(0)));
+                samples[1].push(lookup(&filter, random_keys(keys)));
             }
-            let [there, absent] = figures.map(|mut all| {
+            let [present, absent] = samples.map(|mut all| {
                 all.sort_by(f64::total_cmp);
                 all[2]
             });
             println!(
-                "{keys:>8} keys, {layout:?}: {bits} bits a key, {probes} probes; {:.2} % false; \
-                 {there:.1} ns if it is there, {absent:.1} ns if not",
+                "{keys:>8} keys, {layout:?}: {bits} bits per key, {probes} probes; {:.2} \
+                 % false positives; {present:.1} ns per hit, {absent:.1} ns per miss",
                 100.0 * filter.false_positives(keys)
             );
         }
     }
-    println!("{:.0} s", begun.elapsed().as_secs_f64());
+    println!("{:.0} s", start.elapsed().as_secs_f64());
 }

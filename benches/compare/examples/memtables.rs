@@ -1,13 +1,13 @@
-//! Structures for a memtable's map of partitions: the standard library's B-tree in shards, each
-//! under a lock, and a skip list without locks, as RocksDB and Fjall have.
+//! Compares data structures for the memtable's partition map: a sharded, locked `BTreeMap`, and a
+//! lock-free skip list like those of RocksDB and Fjall.
 //!
 //! ```text
-//! cargo run --release --example memtables           130,000 partitions, as 32 MiB have
+//! cargo run --release --example memtables           130,000 partitions, about 32 MiB
 //! cargo run --release --example memtables -- 300000
 //! ```
 //!
-//! Prints nanoseconds of CPU for each partition: put in random order, got in random order, walked
-//! in order as a flush does. One thread; three rounds, in turns.
+//! Prints CPU nanoseconds per partition for random inserts, random lookups and an ordered scan, as
+//! in a flush. Runs three interleaved rounds on one thread.
 
 use std::collections::BTreeMap;
 use std::hint::black_box;
@@ -17,7 +17,7 @@ use crossbeam_skiplist::SkipMap;
 use rustix::time::{ClockId, clock_gettime};
 
 #[path = "../src/rows.rs"]
-#[expect(dead_code, reason = "only its numbers are used here")]
+#[expect(dead_code, reason = "only `mix` is used here")]
 mod rows;
 
 use rows::mix;
@@ -25,7 +25,7 @@ use rows::mix;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Bytes of a packed partition: key, position, row.
+/// Size of a packed partition: key, position and row.
 const PARTITION_BYTES: usize = 250;
 
 type Partition = Arc<[u8]>;
@@ -33,11 +33,11 @@ type Partition = Arc<[u8]>;
 trait Map {
     fn put(&self, token: u64, partition: Partition);
     fn get(&self, token: u64) -> Option<Partition>;
-    /// Calls back for each partition in order.
-    fn walk(&self, each: &mut dyn FnMut(u64, &Partition));
+    /// Visits every partition in token order.
+    fn walk(&self, visit: &mut dyn FnMut(u64, &Partition));
 }
 
-/// Shards by the topmost bits of the token.
+/// A map sharded by the top bits of the token.
 struct Shards {
     bits: u32,
     shards: Vec<Mutex<BTreeMap<u64, Partition>>>,
@@ -64,10 +64,10 @@ impl Map for Shards {
         shard.get(&token).cloned()
     }
 
-    fn walk(&self, each: &mut dyn FnMut(u64, &Partition)) {
+    fn walk(&self, visit: &mut dyn FnMut(u64, &Partition)) {
         for shard in &self.shards {
             let shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
-            shard.iter().for_each(|(token, partition)| each(*token, partition));
+            shard.iter().for_each(|(token, partition)| visit(*token, partition));
         }
     }
 }
@@ -81,12 +81,12 @@ impl Map for SkipMap<u64, Partition> {
         SkipMap::get(self, &token).map(|entry| entry.value().clone())
     }
 
-    fn walk(&self, each: &mut dyn FnMut(u64, &Partition)) {
-        self.iter().for_each(|entry| each(*entry.key(), entry.value()));
+    fn walk(&self, visit: &mut dyn FnMut(u64, &Partition)) {
+        self.iter().for_each(|entry| visit(*entry.key(), entry.value()));
     }
 }
 
-/// CPU of this thread, in nanoseconds.
+/// Returns this thread's CPU time in nanoseconds.
 fn cpu() -> f64 {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     time.tv_sec as f64 * 1e9 + time.tv_nsec as f64
@@ -96,18 +96,19 @@ fn measure(name: &str, partitions: u64, map: &dyn Map) {
     let bytes = [7; PARTITION_BYTES];
     let start = cpu();
     (0..partitions).for_each(|number| map.put(mix(number), Arc::from(&bytes[..])));
-    let put = cpu();
+    let put_nanos = cpu();
     for number in 0..partitions {
         black_box(map.get(mix(number * 7919 % partitions)));
     }
-    let got = cpu();
+    let get_nanos = cpu();
     let mut sum = 0;
     map.walk(&mut |token, partition| sum ^= token ^ u64::from(partition[0]));
     black_box(sum);
-    let walked = cpu();
-    let [put, got, walked] =
-        [put - start, got - put, walked - got].map(|nanos| nanos / partitions as f64);
-    println!("{name:<24} put {put:5.0}   get {got:5.0}   walk {walked:5.0}");
+    let scan_nanos = cpu();
+    let [put_nanos, get_nanos, scan_nanos] =
+        [put_nanos - start, get_nanos - put_nanos, scan_nanos - get_nanos]
+            .map(|nanos| nanos / partitions as f64);
+    println!("{name:<24} put {put_nanos:5.0}   get {get_nanos:5.0}   walk {scan_nanos:5.0}");
 }
 
 fn main() {

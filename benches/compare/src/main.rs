@@ -1,39 +1,43 @@
-//! Our storage engine, RocksDB and Fjall at the same work, in turns, in one run.
+//! Runs identical workloads against the Helenus storage engine, RocksDB and Fjall.
 //!
 //! ```text
-//! cargo run --release                                   a smoke size: does everything run?
-//! cargo run --release -- --rows 1000000 --rounds 3      figures worth writing down
+//! cargo run --release                                   smoke test
+//! cargo run --release -- --rows 1000000 --rounds 3      full benchmark
 //! cargo run --release -- --only wide --engines helenus  one group of workloads, one engine
 //! ```
 //!
-//! To build it, run these in `benches/compare/`. RocksDB is C++: with nothing else set its source is
-//! built, which needs clang and takes a quarter of an hour of CPU. Debian 12 has a library that
-//! fits the binding:
+//! Build from `benches/compare/`. By default RocksDB is compiled from source, which needs clang and
+//! about 15 minutes of CPU time. Debian 12 ships a library compatible with the bindings:
 //!
 //! ```text
 //! apt-get install librocksdb-dev libclang-dev clang
 //! export ROCKSDB_LIB_DIR=/usr/lib/x86_64-linux-gnu ROCKSDB_INCLUDE_DIR=/usr/include
-//! export ROCKSDB_STATIC=1  # else a tenth of its CPU goes into finding thread-local variables
+//! export ROCKSDB_STATIC=1  # dynamic linking spends 10% of CPU on thread-local lookups
 //! cargo rustc --release -- -C link-arg=/usr/lib/x86_64-linux-gnu/libzstd.so.1
 //! ```
 //!
-//! The last of them builds it: the static library wants more of Zstandard than the binding brings.
+//! The extra link argument supplies Zstandard symbols that the static library needs and the
+//! bindings lack.
 //!
-//! # What is equal
+//! # Common settings
 //!
-//! Keys of 16 bytes, values of 200 of which half can be compressed; LZ4; bytes of block cache and
-//! of memtable; bloom filters of one false positive in a hundred; two threads in the background,
-//! one that flushes and one that compacts; the allocator. Without sync, a write has returned when
-//! `kill -9` can no longer take it back; with sync, when a power cut cannot. All else is each
-//! engine's default.
+//! All engines use 16-byte keys, 200-byte values that are 50% compressible, LZ4, the same block
+//! cache and memtable sizes, bloom filters with a 1% false-positive rate, two background threads
+//! (flush and compaction) and the same allocator. An unsynced write returns once it survives `kill
+//! -9`; a synced write, once it survives a power loss. Everything else is left at each engine's
+//! default.
 //!
-//! A row of five columns is five cells to us. To the others it is five pairs, whose keys end in
-//! the column's number, written in one batch: what it takes for a column to be written alone.
+//! Helenus stores a five-column row as five cells. The other engines store five key-value pairs,
+//! suffixed with the column number and written in one batch, so that columns can be updated
+//! independently.
 //!
-//! Each engine runs each group of workloads in a process of its own, in turns. Times and CPU are
-//! medians over the rounds. CPU is that of the whole process, with flush and compaction up to the
-//! moment when nothing is left to do.
-#![expect(clippy::disallowed_methods, reason = "measures from outside the seams of the engine")]
+//! Each engine runs each workload group in a separate process, and the engines alternate. Results
+//! are medians over all rounds. CPU time covers the whole process, including flushes and
+//! compactions until the engine is idle.
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the benchmark measures real time, outside the platform traits"
+)]
 
 mod engines;
 mod measure;
@@ -45,16 +49,16 @@ use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 
 use engines::EngineKind;
-use measure::Measured;
+use measure::Measurement;
 use workloads::Group;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Any failure ends the run: there is nothing to save.
+/// Every error aborts the run.
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-/// How large everything is.
+/// Command-line settings.
 #[derive(Clone, Debug)]
 struct Settings {
     rows: u64,
@@ -64,7 +68,7 @@ struct Settings {
     dir: PathBuf,
     engines: Vec<EngineKind>,
     groups: Vec<Group>,
-    /// Runs one group for one engine and prints its figures, for the process that started it.
+    /// Run one group on one engine and print the results for the parent process.
     is_child: bool,
 }
 
@@ -89,7 +93,8 @@ impl Settings {
                 settings.is_child = true;
                 continue;
             }
-            let value = arguments.next().ok_or_else(|| format!("{name}: no value\n{USAGE}"))?;
+            let value =
+                arguments.next().ok_or_else(|| format!("{name}: missing value\n{USAGE}"))?;
             let number =
                 || value.parse::<u64>().map_err(|error| format!("{name} {value}: {error}"));
             match name.as_str() {
@@ -98,16 +103,18 @@ impl Settings {
                 "--cache-mb" => settings.cache_bytes = (number()? << 20) as usize,
                 "--memtable-mb" => settings.memtable_bytes = (number()? << 20) as usize,
                 "--dir" => settings.dir = PathBuf::from(value),
-                "--engines" => settings.engines = list(&value, &EngineKind::ALL, |e| e.name())?,
-                "--only" => settings.groups = list(&value, &Group::ALL, |g| g.name())?,
-                _ => return Err(format!("{name}: no such option\n{USAGE}").into()),
+                "--engines" => {
+                    settings.engines = parse_list(&value, &EngineKind::ALL, |e| e.name())?
+                }
+                "--only" => settings.groups = parse_list(&value, &Group::ALL, |g| g.name())?,
+                _ => return Err(format!("{name}: unknown option\n{USAGE}").into()),
             }
         }
         Ok(settings)
     }
 
-    /// Runs one group for one engine in a process of its own.
-    fn run_apart(&self, engine: EngineKind, group: Group) -> Result<Vec<Measured>> {
+    /// Runs one group on one engine in a child process.
+    fn run_in_child(&self, engine: EngineKind, group: Group) -> Result<Vec<Measurement>> {
         let dir = self.dir.join(engine.name());
         let output = Command::new(std::env::current_exe()?)
             .args(["--child", "--engines", engine.name(), "--only", group.name()])
@@ -120,19 +127,23 @@ impl Settings {
             .output()?;
         std::fs::remove_dir_all(&dir)?;
         if !output.status.success() {
-            let what = format!("{} failed at {}", engine.name(), group.name());
-            return Err(what.into());
+            let message = format!("{} failed in workload group {}", engine.name(), group.name());
+            return Err(message.into());
         }
-        String::from_utf8(output.stdout)?.lines().map(Measured::parse).collect()
+        String::from_utf8(output.stdout)?.lines().map(Measurement::parse).collect()
     }
 }
 
-/// Names separated by commas.
-fn list<T: Copy>(names: &str, all: &[T], name_of: impl Fn(&T) -> &'static str) -> Result<Vec<T>> {
+/// Parses a comma-separated list of names.
+fn parse_list<T: Copy>(
+    names: &str,
+    all: &[T],
+    name_of: impl Fn(&T) -> &'static str,
+) -> Result<Vec<T>> {
     let find = |name| {
-        let found = all.iter().find(|one| name_of(one) == name);
+        let matched = all.iter().find(|item| name_of(item) == name);
         let known = || all.iter().map(&name_of).collect::<Vec<_>>().join(", ");
-        found.copied().ok_or_else(|| format!("{name}: not one of {}", known()).into())
+        matched.copied().ok_or_else(|| format!("{name}: not one of {}", known()).into())
     };
     names.split(',').map(find).collect()
 }
@@ -142,18 +153,19 @@ fn run(settings: &Settings) -> Result<()> {
         let (engine, group) = (settings.engines[0], settings.groups[0]);
         std::fs::create_dir_all(&settings.dir)?;
         for measured in workloads::run(settings, engine, group)? {
-            println!("{}", measured.line());
+            println!("{}", measured.to_line());
         }
         return Ok(());
     }
     for &group in &settings.groups {
-        let mut found = vec![Vec::new(); settings.engines.len()];
+        let mut engine_results = vec![Vec::new(); settings.engines.len()];
         for _ in 0..settings.rounds {
-            for (engine, found) in settings.engines.iter().zip(&mut found) {
-                found.push(settings.run_apart(*engine, group)?);
+            for (engine, engine_results) in settings.engines.iter().zip(&mut engine_results) {
+                engine_results.push(settings.run_in_child(*engine, group)?);
             }
         }
-        let medians: Vec<_> = found.iter().map(|rounds| measure::medians(rounds)).collect();
+        let medians: Vec<_> =
+            engine_results.iter().map(|rounds| measure::medians(rounds)).collect();
         report::print(group, &settings.engines, &medians);
     }
     std::fs::remove_dir_all(&settings.dir)?;

@@ -1,4 +1,4 @@
-//! What one workload cost: time, CPU, latency, bytes written, bytes on disk, memory.
+//! Workload measurements: throughput, CPU time, latency, bytes written, disk usage and memory.
 
 use std::fs;
 use std::path::Path;
@@ -8,61 +8,62 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::Result;
 
-/// Figures in the order in which they are printed.
-pub const FIGURES: [&str; 8] =
+/// Metric names, in output order.
+pub const METRIC_NAMES: [&str; 8] =
     ["ops/s", "µs CPU/op", "p50 µs", "p99 µs", "p99.9 µs", "MB written", "MB on disk", "MB peak"];
 
-/// The figures of one workload; 0 is one that was not taken.
+/// Results of one workload. A value of 0 means not measured.
 #[derive(Clone, Debug)]
-pub struct Measured {
+pub struct Measurement {
     pub workload: String,
-    pub figures: [f64; FIGURES.len()],
+    pub values: [f64; METRIC_NAMES.len()],
 }
 
-impl Measured {
-    /// For the process that started this one.
-    pub fn line(&self) -> String {
-        let figures = self.figures.map(|figure| figure.to_string());
-        format!("{}\t{}", self.workload, figures.join("\t"))
+impl Measurement {
+    /// Serializes the measurement for the parent process.
+    pub fn to_line(&self) -> String {
+        let values = self.values.map(|value| value.to_string());
+        format!("{}\t{}", self.workload, values.join("\t"))
     }
 
-    pub fn parse(line: &str) -> Result<Measured> {
+    pub fn parse(line: &str) -> Result<Measurement> {
         let mut parts = line.split('\t');
         let workload = parts.next().unwrap_or_default().to_owned();
-        let figures: Vec<f64> = parts.map(str::parse).collect::<std::result::Result<_, _>>()?;
-        let figures = figures.try_into().map_err(|_| format!("not figures: {line}"))?;
-        Ok(Measured { workload, figures })
+        let values: Vec<f64> = parts.map(str::parse).collect::<std::result::Result<_, _>>()?;
+        let values = values.try_into().map_err(|_| format!("malformed measurement: {line}"))?;
+        Ok(Measurement { workload, values })
     }
 }
 
-/// The median of each figure over several rounds.
-pub fn medians(rounds: &[Vec<Measured>]) -> Vec<Measured> {
-    let of_workload = |(index, first): (usize, &Measured)| {
-        let median = |figure: usize| {
-            let mut all: Vec<f64> = rounds.iter().map(|all| all[index].figures[figure]).collect();
+/// Returns the median of each metric over all rounds.
+pub fn medians(rounds: &[Vec<Measurement>]) -> Vec<Measurement> {
+    let workload_medians = |(index, first): (usize, &Measurement)| {
+        let median = |metric: usize| {
+            let mut all: Vec<f64> = rounds.iter().map(|all| all[index].values[metric]).collect();
             all.sort_by(f64::total_cmp);
             all[all.len() / 2]
         };
-        Measured { workload: first.workload.clone(), figures: std::array::from_fn(median) }
+        Measurement { workload: first.workload.clone(), values: std::array::from_fn(median) }
     };
-    rounds[0].iter().enumerate().map(of_workload).collect()
+    rounds[0].iter().enumerate().map(workload_medians).collect()
 }
 
-/// CPU that this process has used, all threads together.
+/// Returns the CPU time used by all threads of this process.
 fn cpu() -> Duration {
     let time = clock_gettime(ClockId::ProcessCPUTime);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
-/// A number that the system tells of this process.
-fn own_number(file: &str, name: &str) -> Result<f64> {
+/// Reads a numeric field from a file under `/proc/self`.
+fn read_proc_value(file: &str, name: &str) -> Result<f64> {
     let text = fs::read_to_string(format!("/proc/self/{file}"))?;
     let line = text.lines().find_map(|line| line.strip_prefix(name));
     let number = line.and_then(|rest| rest.split_whitespace().next());
     Ok(number.ok_or_else(|| format!("no {name} in /proc/self/{file}"))?.parse()?)
 }
 
-/// MB of an engine's files, its log aside: how much of that is kept ready is another matter.
+/// Returns the size of an engine's files in MB, excluding logs, whose preallocation varies by
+/// engine.
 pub fn disk_mb(dir: &Path) -> Result<f64> {
     let mut bytes = 0.0;
     for entry in fs::read_dir(dir)? {
@@ -78,7 +79,7 @@ pub fn disk_mb(dir: &Path) -> Result<f64> {
     Ok(bytes)
 }
 
-/// Takes the figures of one workload.
+/// Measures one workload.
 pub struct Meter {
     wall: Instant,
     cpu: Duration,
@@ -87,19 +88,20 @@ pub struct Meter {
 
 impl Meter {
     pub fn start() -> Result<Meter> {
-        // Lets the peak begin anew.
+        // Reset the peak resident set size.
         fs::write("/proc/self/clear_refs", "5")?;
-        let written = own_number("io", "wchar:")?;
+        let written = read_proc_value("io", "wchar:")?;
         Ok(Meter { wall: Instant::now(), cpu: cpu(), written })
     }
 
-    /// Runs `work` for every number below `ops` on so many threads, and times each call.
+    /// Calls `work` for each number in `0..ops` across `threads` threads. Returns the elapsed time
+    /// and the sorted latencies in nanoseconds.
     pub fn run(
         threads: u64,
         ops: u64,
         work: impl Fn(u64) -> Result<()> + Sync,
     ) -> Result<(Duration, Vec<u32>)> {
-        let begun = Instant::now();
+        let start_time = Instant::now();
         let on_thread = |thread: u64| -> Result<Vec<u32>> {
             let mut nanos = Vec::with_capacity((ops / threads) as usize + 1);
             let mut last = Instant::now();
@@ -120,35 +122,35 @@ impl Meter {
             }
             Ok::<_, Box<dyn std::error::Error + Send + Sync>>(all)
         })?;
-        let took = begun.elapsed();
+        let elapsed = start_time.elapsed();
         nanos.sort_unstable();
-        Ok((took, nanos))
+        Ok((elapsed, nanos))
     }
 
-    /// The figures of `ops` operations since the start, of which the foreground took `took`.
+    /// Finishes measuring `ops` operations whose foreground work took `elapsed`.
     pub fn stop(
         self,
         workload: &str,
         ops: u64,
-        (took, nanos): (Duration, Vec<u32>),
+        (elapsed, nanos): (Duration, Vec<u32>),
         dir: &Path,
-    ) -> Result<Measured> {
+    ) -> Result<Measurement> {
         let cpu = (cpu() - self.cpu).as_secs_f64() * 1e6 / ops as f64;
-        let quantile = |of_thousand: usize| {
-            let at = nanos.len() * of_thousand / 1000;
+        let quantile = |per_mille: usize| {
+            let at = nanos.len() * per_mille / 1000;
             nanos.get(at).map_or(0.0, |nanos| f64::from(*nanos) / 1e3)
         };
-        let figures = [
-            ops as f64 / took.as_secs_f64(),
+        let values = [
+            ops as f64 / elapsed.as_secs_f64(),
             cpu,
             quantile(500),
             quantile(990),
             quantile(999),
-            (own_number("io", "wchar:")? - self.written) / 1e6,
+            (read_proc_value("io", "wchar:")? - self.written) / 1e6,
             disk_mb(dir)?,
-            own_number("status", "VmHWM:")? / 1e3,
+            read_proc_value("status", "VmHWM:")? / 1e3,
         ];
-        eprintln!("  {workload}: {:.0} /s in {:.1?}", figures[0], self.wall.elapsed());
-        Ok(Measured { workload: workload.to_owned(), figures })
+        eprintln!("  {workload}: {:.0} /s in {:.1?}", values[0], self.wall.elapsed());
+        Ok(Measurement { workload: workload.to_owned(), values })
     }
 }

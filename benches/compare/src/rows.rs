@@ -1,24 +1,24 @@
-//! The rows: every engine gets the same.
+//! Deterministic test rows shared by all engines.
 
-/// Bytes of a value, all columns together.
+/// Total value size of a row, across all columns.
 pub const VALUE_BYTES: usize = 200;
-/// Columns of a row that has several, of equal size.
+/// Number of equally sized columns in a multi-column row.
 pub const COLUMNS: usize = 5;
-/// Partitions that have many rows.
+/// Number of wide partitions.
 pub const WIDE_PARTITIONS: u64 = 100;
 
-/// What a row looks like.
+/// Data layout of a workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shape {
-    /// A partition each, one value.
+    /// One row per partition, one column.
     Single,
-    /// A partition each, [`COLUMNS`] columns.
+    /// One row per partition, [`COLUMNS`] columns.
     Columns,
-    /// Many in each partition, one value.
+    /// Many rows per partition, one column.
     Wide,
 }
 
-/// A row's key, 16 bytes: all of it the partition's, or half of it the row's place in it.
+/// A 16-byte row key: a partition key, or an 8-byte partition key followed by a clustering key.
 #[derive(Clone, Copy, Debug)]
 pub struct Key {
     pub bytes: [u8; 16],
@@ -26,7 +26,7 @@ pub struct Key {
 }
 
 impl Key {
-    /// A partition of its own; keys come in no order.
+    /// Returns the key of a single-row partition. Consecutive numbers give keys in random order.
     pub fn single(number: u64) -> Key {
         let mut bytes = [0; 16];
         bytes[..8].copy_from_slice(&mix(number).to_be_bytes());
@@ -34,7 +34,7 @@ impl Key {
         Key { bytes, partition_bytes: 16 }
     }
 
-    /// Row `row` of one of the wide partitions.
+    /// Returns the key of row `row` in a wide partition.
     pub fn wide(partition: u64, row: u64) -> Key {
         let mut bytes = [0; 16];
         bytes[..8].copy_from_slice(&mix(partition).to_be_bytes());
@@ -42,19 +42,19 @@ impl Key {
         Key { bytes, partition_bytes: 8 }
     }
 
-    /// A key of which there is no row, beside this one in order.
+    /// Returns a nearby key that has no row.
     pub fn absent(mut self) -> Key {
         self.bytes[8] = 1;
         self
     }
 
-    /// The partition key, and the row's place in the partition.
+    /// Splits the key into its partition key and clustering key.
     pub fn parts(&self) -> (&[u8], &[u8]) {
         self.bytes.split_at(self.partition_bytes)
     }
 }
 
-/// Spreads numbers; no two give the same.
+/// Bijective 64-bit hash (SplitMix64).
 pub fn mix(number: u64) -> u64 {
     let mut mixed = number.wrapping_add(0x9E37_79B9_7F4A_7C15);
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -62,12 +62,12 @@ pub fn mix(number: u64) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-/// Numbers in no order, the same in every run.
-pub struct Numbers(u64);
+/// Deterministic pseudorandom number generator.
+pub struct Rng(u64);
 
-impl Numbers {
-    pub fn new(seed: u64) -> Numbers {
-        Numbers(mix(seed) << 20)
+impl Rng {
+    pub fn new(seed: u64) -> Rng {
+        Rng(mix(seed) << 20)
     }
 
     pub fn below(&mut self, bound: u64) -> u64 {
@@ -76,7 +76,8 @@ impl Numbers {
     }
 }
 
-/// Half random, half constant in each column: it compresses about as rows of text do.
+/// Generates a value whose columns are half random and half constant, so that it compresses like
+/// text.
 pub fn value(number: u64) -> [u8; VALUE_BYTES] {
     let mut value = [b'x'; VALUE_BYTES];
     for (column, bytes) in value.chunks_mut(VALUE_BYTES / COLUMNS).enumerate() {

@@ -1,26 +1,26 @@
-//! What the engines are asked to do.
+//! Benchmark workloads.
 
 use std::path::Path;
 
 use crate::engines::{Durability, Engine, EngineKind};
-use crate::measure::{Measured, Meter};
-use crate::rows::{Key, Numbers, Shape, WIDE_PARTITIONS, value};
+use crate::measure::{Measurement, Meter};
+use crate::rows::{Key, Rng, Shape, WIDE_PARTITIONS, value};
 use crate::{Result, Settings};
 
-/// Workloads that follow one another on the same data.
+/// A sequence of workloads that run on the same data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Group {
-    /// Partitions of one row, one value.
+    /// Single-row partitions with one column.
     Single,
-    /// Partitions of one row, five columns.
+    /// Single-row partitions with five columns.
     Columns,
-    /// Partitions of many rows.
+    /// Wide partitions.
     Wide,
-    /// Writes that are synced.
+    /// Synced writes.
     Durable,
 }
 
-/// Rows of a short scan.
+/// Rows per slice read.
 const SLICE_ROWS: u64 = 100;
 
 impl Group {
@@ -36,8 +36,8 @@ impl Group {
     }
 }
 
-/// Runs a group's workloads in the directory of the settings.
-pub fn run(settings: &Settings, engine: EngineKind, group: Group) -> Result<Vec<Measured>> {
+/// Runs a group's workloads in the configured directory.
+pub fn run(settings: &Settings, engine: EngineKind, group: Group) -> Result<Vec<Measurement>> {
     eprintln!("{} {}", engine.name(), group.name());
     match group {
         Group::Single => single(settings, engine),
@@ -47,11 +47,11 @@ pub fn run(settings: &Settings, engine: EngineKind, group: Group) -> Result<Vec<
     }
 }
 
-/// An engine at work, and what was measured of it.
+/// An open engine and its measurements.
 struct Bench<'a> {
     engine: Box<dyn Engine>,
     dir: &'a Path,
-    measured: Vec<Measured>,
+    measurements: Vec<Measurement>,
 }
 
 impl<'a> Bench<'a> {
@@ -62,10 +62,10 @@ impl<'a> Bench<'a> {
         durability: Durability,
     ) -> Result<Bench<'a>> {
         let engine = engine.open(settings, shape, durability)?;
-        Ok(Bench { engine, dir: &settings.dir, measured: Vec::new() })
+        Ok(Bench { engine, dir: &settings.dir, measurements: Vec::new() })
     }
 
-    /// Measures writes, with all the work in the background that they cause.
+    /// Measures writes, including the background work they cause.
     fn write(
         &mut self,
         workload: &str,
@@ -76,11 +76,11 @@ impl<'a> Bench<'a> {
         let meter = Meter::start()?;
         let times = Meter::run(threads, ops, |number| work(&*self.engine, number))?;
         self.engine.settle()?;
-        self.measured.push(meter.stop(workload, ops, times, self.dir)?);
+        self.measurements.push(meter.stop(workload, ops, times, self.dir)?);
         Ok(())
     }
 
-    /// Measures reads on one thread; `work` answers how much it found, which must be `expected`.
+    /// Measures single-threaded reads. `work` returns the result size, which must equal `expected`.
     fn read(
         &mut self,
         workload: &str,
@@ -90,72 +90,72 @@ impl<'a> Bench<'a> {
     ) -> Result<()> {
         let meter = Meter::start()?;
         let times = Meter::run(1, ops, |number| match work(&*self.engine, number)? {
-            found if found == expected => Ok(()),
-            found => Err(format!("{workload}: found {found} instead of {expected}").into()),
+            actual if actual == expected => Ok(()),
+            actual => Err(format!("{workload}: found {actual} instead of {expected}").into()),
         })?;
-        self.measured.push(meter.stop(workload, ops, times, self.dir)?);
+        self.measurements.push(meter.stop(workload, ops, times, self.dir)?);
         Ok(())
     }
 
-    /// Measures the reading of all rows.
+    /// Measures a full scan.
     fn scan(&mut self, workload: &str, rows: u64) -> Result<()> {
         let meter = Meter::start()?;
-        let (took, _) = Meter::run(1, 1, |_| match self.engine.scan()? {
-            found if found == rows => Ok(()),
-            found => Err(format!("{workload}: found {found} rows instead of {rows}").into()),
+        let (elapsed, _) = Meter::run(1, 1, |_| match self.engine.scan()? {
+            actual if actual == rows => Ok(()),
+            actual => Err(format!("{workload}: found {actual} rows instead of {rows}").into()),
         })?;
-        self.measured.push(meter.stop(workload, rows, (took, Vec::new()), self.dir)?);
+        self.measurements.push(meter.stop(workload, rows, (elapsed, Vec::new()), self.dir)?);
         Ok(())
     }
 }
 
-/// The `number`th key of an order that is none, among `rows`.
-fn any(seed: u64, number: u64, rows: u64) -> Key {
-    Key::single(Numbers::new(seed + number).below(rows))
+/// Returns the `number`th key of a pseudorandom sequence over `rows` keys.
+fn random_key(seed: u64, number: u64, rows: u64) -> Key {
+    Key::single(Rng::new(seed + number).below(rows))
 }
 
-fn single(settings: &Settings, engine: EngineKind) -> Result<Vec<Measured>> {
+fn single(settings: &Settings, engine: EngineKind) -> Result<Vec<Measurement>> {
     let rows = settings.rows;
     let mut bench = Bench::open(settings, engine, Shape::Single, Durability::Written)?;
     bench.write("random partition writes", 1, rows, |engine, number| {
         engine.put(&Key::single(number), &value(number))
     })?;
     bench.write("overwrites", 1, rows, |engine, number| {
-        engine.put(&any(1, number, rows), &value(number))
+        engine.put(&random_key(1, number, rows), &value(number))
     })?;
     bench.engine.compact()?;
-    // So that everything is in the cache.
+    // Warm the block cache.
     bench.engine.scan()?;
-    let get = |seed| move |engine: &dyn Engine, number| engine.get(&any(seed, number, rows));
+    let get = |seed| move |engine: &dyn Engine, number| engine.get(&random_key(seed, number, rows));
     bench.read("gets, cached", rows, 200, get(2 << 40))?;
     bench.read("gets of absent keys", rows, 0, |engine, number| {
-        engine.get(&any(3 << 40, number, rows).absent())
+        engine.get(&random_key(3 << 40, number, rows).absent())
     })?;
-    bench.scan("scan of all, cached", rows)?;
-    let measured = std::mem::take(&mut bench.measured);
+    bench.scan("full scan, cached", rows)?;
+    let measurements = std::mem::take(&mut bench.measurements);
     drop(bench);
     evict(&settings.dir)?;
     let mut bench = Bench::open(settings, engine, Shape::Single, Durability::Written)?;
-    bench.measured = measured;
+    bench.measurements = measurements;
     bench.read("gets, cold", rows / 50, 200, get(4 << 40))?;
     let meter = Meter::start()?;
     let times = std::thread::scope(|scope| {
         let engine = &bench.engine;
         let compaction = scope.spawn(|| engine.compact());
         let times = Meter::run(1, rows / 2, |number| match number % 2 {
-            0 => engine.put(&any(5 << 40, number, rows), &value(number)),
-            _ => engine.get(&any(6 << 40, number, rows)).map(drop),
+            0 => engine.put(&random_key(5 << 40, number, rows), &value(number)),
+            _ => engine.get(&random_key(6 << 40, number, rows)).map(drop),
         });
         compaction.join().map_err(|_| "a compaction panicked")??;
         times
     })?;
-    let what = "half writes, half gets, compacting";
-    bench.measured.push(meter.stop(what, rows / 2, times, bench.dir)?);
+    let workload = "half writes, half gets, compacting";
+    bench.measurements.push(meter.stop(workload, rows / 2, times, bench.dir)?);
     bench.write("deletes", 1, rows / 2, |engine, number| engine.delete(&Key::single(number)))?;
-    Ok(bench.measured)
+    Ok(bench.measurements)
 }
 
-fn columns(settings: &Settings, engine: EngineKind) -> Result<Vec<Measured>> {
+fn columns(settings: &Settings, engine: EngineKind) -> Result<Vec<Measurement>> {
     let rows = settings.rows;
     let mut bench = Bench::open(settings, engine, Shape::Columns, Durability::Written)?;
     bench.write("random partition writes", 1, rows, |engine, number| {
@@ -164,14 +164,14 @@ fn columns(settings: &Settings, engine: EngineKind) -> Result<Vec<Measured>> {
     bench.engine.compact()?;
     bench.engine.scan()?;
     bench.read("gets, cached", rows, 200, |engine, number| {
-        engine.get(&any(2 << 40, number, rows))
+        engine.get(&random_key(2 << 40, number, rows))
     })?;
-    Ok(bench.measured)
+    Ok(bench.measurements)
 }
 
-fn wide(settings: &Settings, engine: EngineKind) -> Result<Vec<Measured>> {
-    let each = settings.rows / WIDE_PARTITIONS;
-    let rows = each * WIDE_PARTITIONS;
+fn wide(settings: &Settings, engine: EngineKind) -> Result<Vec<Measurement>> {
+    let rows_per_partition = settings.rows / WIDE_PARTITIONS;
+    let rows = rows_per_partition * WIDE_PARTITIONS;
     let mut bench = Bench::open(settings, engine, Shape::Wide, Durability::Written)?;
     bench.write("writes in clustering order", 1, rows, |engine, number| {
         let key = Key::wide(number % WIDE_PARTITIONS, number / WIDE_PARTITIONS);
@@ -179,17 +179,17 @@ fn wide(settings: &Settings, engine: EngineKind) -> Result<Vec<Measured>> {
     })?;
     bench.engine.compact()?;
     bench.engine.scan()?;
-    let length = SLICE_ROWS.min(each);
+    let length = SLICE_ROWS.min(rows_per_partition);
     bench.read("slices of 100 rows, cached", rows / 20, length as usize, |engine, number| {
-        let mut numbers = Numbers::new(number);
-        let first = numbers.below(each - length + 1);
-        engine.slice(&Key::wide(numbers.below(WIDE_PARTITIONS), first), length as usize)
+        let mut rng = Rng::new(number);
+        let first = rng.below(rows_per_partition - length + 1);
+        engine.slice(&Key::wide(rng.below(WIDE_PARTITIONS), first), length as usize)
     })?;
-    bench.scan("scan of all, cached", rows)?;
-    Ok(bench.measured)
+    bench.scan("full scan, cached", rows)?;
+    Ok(bench.measurements)
 }
 
-fn durable(settings: &Settings, engine: EngineKind) -> Result<Vec<Measured>> {
+fn durable(settings: &Settings, engine: EngineKind) -> Result<Vec<Measurement>> {
     let mut bench = Bench::open(settings, engine, Shape::Single, Durability::Synced)?;
     for threads in [1, 2, 16] {
         let ops = threads * (settings.rows / 200).min(3_000);
@@ -200,10 +200,10 @@ fn durable(settings: &Settings, engine: EngineKind) -> Result<Vec<Measured>> {
             |engine, number| engine.put(&Key::single(number), &value(number)),
         )?;
     }
-    Ok(bench.measured)
+    Ok(bench.measurements)
 }
 
-/// Makes the system forget what it has read of the files in `dir`.
+/// Evicts the files in `dir` from the page cache.
 fn evict(dir: &Path) -> Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();

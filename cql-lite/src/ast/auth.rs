@@ -9,7 +9,7 @@ pub struct CreateRole {
     pub if_not_exists: bool,
     /// The role.
     pub name: RoleName,
-    /// Its options.
+    /// The role options.
     pub options: Vec<RoleOption>,
 }
 
@@ -33,12 +33,12 @@ pub struct DropRole {
     pub name: RoleName,
 }
 
-/// An option of a role; each at most once.
+/// A role option. Each may appear at most once, except the `ACCESS` options.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RoleOption {
     /// `PASSWORD = '…'`
     Password(String),
-    /// `HASHED PASSWORD = '…'`; never beside a password.
+    /// `HASHED PASSWORD = '…'`; mutually exclusive with `PASSWORD`.
     HashedPassword(String),
     /// `OPTIONS = {…}`
     Options(PropertyMap),
@@ -56,7 +56,7 @@ pub enum RoleOption {
     AccessFromCidrs(Vec<String>),
 }
 
-/// `CREATE USER …`; a role that may log in.
+/// `CREATE USER …`, which creates a role that can log in.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CreateUser {
     /// `IF NOT EXISTS`
@@ -65,7 +65,7 @@ pub struct CreateUser {
     pub name: RoleName,
     /// `WITH [HASHED] PASSWORD '…'`
     pub password: Option<UserPassword>,
-    /// `SUPERUSER` or `NOSUPERUSER`, if written.
+    /// `SUPERUSER` or `NOSUPERUSER`, if specified.
     pub superuser: Option<bool>,
 }
 
@@ -78,7 +78,7 @@ pub struct AlterUser {
     pub name: RoleName,
     /// `WITH [HASHED] PASSWORD '…'`
     pub password: Option<UserPassword>,
-    /// `SUPERUSER` or `NOSUPERUSER`, if written.
+    /// `SUPERUSER` or `NOSUPERUSER`, if specified.
     pub superuser: Option<bool>,
 }
 
@@ -96,9 +96,9 @@ pub enum UserPassword {
 pub struct AddIdentity {
     /// `IF NOT EXISTS`
     pub if_not_exists: bool,
-    /// The identity; its case is kept even where it was not quoted.
+    /// The identity. Case is preserved even if it is unquoted.
     pub identity: RoleName,
-    /// The role; its case is kept even where it was not quoted.
+    /// The role. Case is preserved even if it is unquoted.
     pub role: RoleName,
 }
 
@@ -107,31 +107,31 @@ pub struct AddIdentity {
 pub struct DropIdentity {
     /// `IF EXISTS`
     pub if_exists: bool,
-    /// The identity; its case is kept even where it was not quoted.
+    /// The identity. Case is preserved even if it is unquoted.
     pub identity: RoleName,
 }
 
 /// `GRANT role TO role`, `REVOKE role FROM role`
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RoleGrant {
-    /// The role that is given or taken.
+    /// The role being granted or revoked.
     pub role: RoleName,
-    /// The role that gets or loses it.
+    /// The role that receives or loses it.
     pub grantee: RoleName,
 }
 
 /// `GRANT … ON … TO …`, `REVOKE … ON … FROM …`
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PermissionGrant {
-    /// What is given or taken.
+    /// The permissions being granted or revoked.
     pub permissions: Permissions,
-    /// On what.
+    /// The resource to which they apply.
     pub resource: Resource,
-    /// Whom it concerns.
+    /// The role that receives or loses them.
     pub grantee: RoleName,
 }
 
-/// The permissions that a statement names.
+/// The permissions listed in a statement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Permissions {
     /// `ALL [PERMISSIONS]`
@@ -180,7 +180,7 @@ impl Permission {
         Permission::SelectMasked,
     ];
 
-    /// Its name in CQL and in the permissions table.
+    /// Returns the name used in CQL and in the permissions table.
     pub fn name(self) -> &'static str {
         match self {
             Permission::Create => "CREATE",
@@ -197,7 +197,7 @@ impl Permission {
     }
 }
 
-/// What permissions are on.
+/// A resource to which permissions apply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Resource {
     /// `ALL KEYSPACES`
@@ -220,7 +220,7 @@ pub enum Resource {
     Function {
         /// The function.
         name: QualifiedName,
-        /// The types of its arguments.
+        /// The argument types.
         arguments: Vec<TypeName>,
     },
     /// `ALL MBEANS`
@@ -234,21 +234,21 @@ pub enum Resource {
 /// `LIST permissions [ON resource] [OF role] [NORECURSIVE]`
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListPermissions {
-    /// Which permissions.
+    /// The permissions to list.
     pub permissions: Permissions,
-    /// On what.
+    /// `ON resource`
     pub resource: Option<Resource>,
-    /// Whose.
+    /// `OF role`
     pub grantee: Option<RoleName>,
-    /// `NORECURSIVE`: without those that other roles and resources hand down.
+    /// `NORECURSIVE`: excludes permissions inherited from other roles and parent resources.
     pub no_recursive: bool,
 }
 
 /// `LIST ROLES [OF role] [NORECURSIVE]`
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListRoles {
-    /// Whose roles.
+    /// `OF role`
     pub grantee: Option<RoleName>,
-    /// `NORECURSIVE`: without those that other roles hand down.
+    /// `NORECURSIVE`: excludes inherited roles.
     pub no_recursive: bool,
 }

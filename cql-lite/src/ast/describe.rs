@@ -1,31 +1,31 @@
-//! DESCRIBE, answered by the server.
+//! Server-side DESCRIBE statements.
 
 use super::{Identifier, QualifiedName};
 
 /// `DESCRIBE …`, `DESC …`
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Describe {
-    /// What is described.
+    /// The object to describe.
     pub target: DescribeTarget,
     /// `WITH INTERNALS`
     pub with_internals: bool,
 }
 
-/// What a DESCRIBE is about.
+/// The target of a DESCRIBE statement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DescribeTarget {
     /// `CLUSTER`
     Cluster,
-    /// `SCHEMA`, or `FULL SCHEMA` with the system keyspaces.
+    /// `SCHEMA`, or `FULL SCHEMA` to include system keyspaces.
     Schema {
         /// `FULL`
         full: bool,
     },
     /// `KEYSPACES`
     Keyspaces,
-    /// `[ONLY] KEYSPACE [name]`; without a name, the keyspace in use.
+    /// `[ONLY] KEYSPACE [name]`; defaults to the current keyspace.
     Keyspace {
-        /// `ONLY`: without what is in it.
+        /// `ONLY`: omits the keyspace's contents.
         only: bool,
         /// The keyspace.
         name: Option<Identifier>,
@@ -50,6 +50,6 @@ pub enum DescribeTarget {
     Aggregates,
     /// `AGGREGATE name`: every overload.
     Aggregate(QualifiedName),
-    /// `name`: a keyspace, table, view or index, whichever there is.
+    /// `name`: a keyspace, table, view or index, resolved against the schema.
     Any(QualifiedName),
 }

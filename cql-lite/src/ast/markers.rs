@@ -1,4 +1,4 @@
-//! Which bind markers a statement has, in the order of its text.
+//! Collects a statement's bind markers in source order.
 
 use super::{
     AssignmentOperation, Attribute, Attributes, BindMarker, ColumnDefinition, ColumnMask,
@@ -8,20 +8,20 @@ use super::{
 };
 
 impl Statement {
-    /// The statement's bind markers in the order of its text, which is that of the values that a
-    /// client binds by position. The `index` of each is its place in this list.
+    /// Returns the statement's bind markers in source order, which is the order of positional
+    /// values. Each marker's `index` is its index in the result.
     pub fn bind_markers(&self) -> Vec<&BindMarker> {
-        let mut markers = Markers(Vec::new());
+        let mut markers = MarkerCollector(Vec::new());
         markers.statement(self);
         debug_assert!(markers.0.iter().enumerate().all(|(index, marker)| index == marker.index));
         markers.0
     }
 }
 
-/// The markers found so far.
-struct Markers<'a>(Vec<&'a BindMarker>);
+/// A visitor that accumulates bind markers.
+struct MarkerCollector<'a>(Vec<&'a BindMarker>);
 
-impl<'a> Markers<'a> {
+impl<'a> MarkerCollector<'a> {
     fn statement(&mut self, statement: &'a Statement) {
         match statement {
             Statement::Select(select) => self.select(select),

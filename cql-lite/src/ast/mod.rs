@@ -1,8 +1,8 @@
-//! The syntax tree: one type for every statement of CQL 3.4.7.
+//! The syntax tree for every CQL 3.4.7 statement.
 //!
-//! A tree holds what was written and checks nothing that needs the schema. Nodes that an error
-//! may point to carry a [`Position`]; positions never make two trees unequal. `Display` writes CQL
-//! that parses back to an equal tree.
+//! A tree records the statement as written and performs no checks that need the schema. Nodes that
+//! an error can refer to carry a [`Position`], which is ignored in equality comparisons. `Display`
+//! writes CQL that parses back to an equal tree.
 
 mod auth;
 mod describe;
@@ -30,7 +30,7 @@ pub use table::*;
 pub use term::*;
 pub use type_name::*;
 
-/// One statement.
+/// A CQL statement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Statement {
     /// `SELECT`

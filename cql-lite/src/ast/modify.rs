@@ -5,21 +5,21 @@ use super::{BindMarker, Identifier, IfClause, Literal, QualifiedName, Relation, 
 /// `USING TIMESTAMP … AND TTL …`
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Attributes {
-    /// The attributes in the order written. Written twice, the later one counts.
+    /// The attributes in source order. If one is repeated, the last occurrence wins.
     pub list: Vec<Attribute>,
 }
 
-/// One attribute: an integer literal or a bind marker.
+/// A `USING` attribute. Its value is an integer literal or a bind marker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Attribute {
     /// `TIMESTAMP term`
     Timestamp(Term),
-    /// `TTL term`; never in DELETE.
+    /// `TTL term`; not allowed in DELETE.
     Ttl(Term),
 }
 
 impl Attributes {
-    /// The timestamp that counts.
+    /// Returns the effective `TIMESTAMP`, if any.
     pub fn timestamp(&self) -> Option<&Term> {
         self.list.iter().rev().find_map(|attribute| match attribute {
             Attribute::Timestamp(term) => Some(term),
@@ -27,7 +27,7 @@ impl Attributes {
         })
     }
 
-    /// The time to live that counts.
+    /// Returns the effective `TTL`, if any.
     pub fn ttl(&self) -> Option<&Term> {
         self.list.iter().rev().find_map(|attribute| match attribute {
             Attribute::Ttl(term) => Some(term),
@@ -35,7 +35,7 @@ impl Attributes {
         })
     }
 
-    /// Whether nothing was written.
+    /// Returns `true` if there is no `USING` clause.
     pub fn is_empty(&self) -> bool {
         self.list.is_empty()
     }
@@ -54,10 +54,10 @@ pub struct Insert {
     pub attributes: Attributes,
 }
 
-/// What an INSERT writes.
+/// The data written by an INSERT.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InsertSource {
-    /// `(a, b) VALUES (1, 2)`; that both lists are of one length is not checked here.
+    /// `(a, b) VALUES (1, 2)`. The parser does not check that the lists have equal length.
     Values {
         /// The columns; at least one.
         columns: Vec<Identifier>,
@@ -66,14 +66,14 @@ pub enum InsertSource {
     },
     /// `JSON '{…}'`
     Json {
-        /// The text.
+        /// The JSON document.
         value: JsonValue,
-        /// What happens to columns that the text does not name.
+        /// The treatment of omitted columns.
         default: JsonDefault,
     },
 }
 
-/// What stands after JSON.
+/// The document in `INSERT … JSON`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JsonValue {
     /// A string literal.
@@ -82,13 +82,13 @@ pub enum JsonValue {
     Marker(BindMarker),
 }
 
-/// What happens to columns that the JSON does not name.
+/// The treatment of columns omitted from a JSON document.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum JsonDefault {
-    /// `DEFAULT NULL`, and where nothing is written: they are set to null.
+    /// `DEFAULT NULL`, the default: omitted columns are set to null.
     #[default]
     Null,
-    /// `DEFAULT UNSET`: they stay as they are.
+    /// `DEFAULT UNSET`: omitted columns are left unchanged.
     Unset,
 }
 
@@ -99,8 +99,7 @@ pub struct Update {
     pub table: QualifiedName,
     /// `USING …`
     pub attributes: Attributes,
-    /// The assignments; at least one. The whole value of a column is set at most once, and then
-    /// nothing else is done to it.
+    /// The assignments; at least one. A column that is set as a whole has no other assignment.
     pub assignments: Vec<Assignment>,
     /// The WHERE clause; at least one relation.
     pub relations: Vec<Relation>,
@@ -113,22 +112,22 @@ pub struct Update {
 pub struct Assignment {
     /// The column.
     pub column: Identifier,
-    /// What is done to it.
+    /// The operation applied to the column.
     pub operation: AssignmentOperation,
 }
 
-/// What an assignment does to its column.
+/// The operation of an assignment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AssignmentOperation {
     /// `c = term`
     Set(Term),
-    /// `c = c + term`, `c += term`; and `c = c -3`, whose term is the literal `-3`.
+    /// `c = c + term` or `c += term`. Also `c = c -3`, whose term is the literal `-3`.
     Add(Term),
     /// `c = c - term`, `c -= term`
     Subtract(Term),
     /// `c = term + c`
     Prepend(Term),
-    /// `c[key] = value`: of a map by key, of a list by index.
+    /// `c[key] = value`: sets a map entry by key or a list element by index.
     SetElement {
         /// The key or index.
         key: Term,
@@ -147,7 +146,7 @@ pub enum AssignmentOperation {
 /// `DELETE … FROM …`
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delete {
-    /// What is deleted of each row; empty: the rows.
+    /// The columns or elements to delete; empty to delete whole rows.
     pub targets: Vec<DeleteTarget>,
     /// The table.
     pub table: QualifiedName,
@@ -159,7 +158,7 @@ pub struct Delete {
     pub condition: Option<IfClause>,
 }
 
-/// One thing that a DELETE takes out of a row.
+/// A column, element or field removed by a DELETE.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DeleteTarget {
     /// `column`
@@ -183,7 +182,7 @@ pub enum DeleteTarget {
 /// `BEGIN BATCH … APPLY BATCH`
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Batch {
-    /// Which kind.
+    /// The batch type.
     pub kind: BatchKind,
     /// `USING …`
     pub attributes: Attributes,
@@ -191,7 +190,7 @@ pub struct Batch {
     pub statements: Vec<Modification>,
 }
 
-/// The kinds of batches.
+/// The type of a batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum BatchKind {
     /// `BEGIN BATCH`
@@ -203,7 +202,7 @@ pub enum BatchKind {
     Counter,
 }
 
-/// A statement that a batch can hold.
+/// A statement that is allowed in a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Modification {
     /// INSERT

@@ -2,43 +2,42 @@
 
 use super::Position;
 
-/// An identifier. Unquoted text is folded to lower case when it is read, as in Cassandra.
+/// An identifier. As in Cassandra, unquoted identifiers are folded to lower case.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identifier {
-    /// The name that it stands for: folded if it was not quoted, unescaped if it was.
+    /// The name: case-folded if unquoted, unescaped if quoted.
     pub name: String,
     /// Whether it was written in double quotes.
     pub quoted: bool,
-    /// Where it was written.
+    /// The source position.
     pub position: Position,
 }
 
 impl Identifier {
-    /// An identifier for `name` from nowhere in particular, quoted if it could not be read back
-    /// otherwise.
+    /// Creates an identifier without a source position, quoted if `name` requires it.
     pub fn new(name: impl Into<String>) -> Self {
         let name = name.into();
         let quoted = !crate::lexer::is_plain_identifier(&name);
         Identifier { name, quoted, position: Position::START }
     }
 
-    /// The name.
+    /// Returns the name.
     pub fn as_str(&self) -> &str {
         &self.name
     }
 }
 
-/// A name with an optional keyspace before it: a table, a view, an index, a function, a type.
+/// An optionally keyspace-qualified name of a table, view, index, function or type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QualifiedName {
-    /// The keyspace, if it was written.
+    /// The keyspace, if specified.
     pub keyspace: Option<Identifier>,
-    /// The name itself.
+    /// The unqualified name.
     pub name: Identifier,
 }
 
 impl QualifiedName {
-    /// Where the whole name begins.
+    /// Returns the position of the first component.
     pub fn position(&self) -> Position {
         self.keyspace.as_ref().map_or(self.name.position, |keyspace| keyspace.position)
     }
@@ -49,13 +48,13 @@ impl QualifiedName {
 pub struct RoleName {
     /// The name: folded to lower case if it was a bare identifier.
     pub name: String,
-    /// How it was written.
+    /// The quoting used in the source.
     pub quoting: Quoting,
-    /// Where it was written.
+    /// The source position.
     pub position: Position,
 }
 
-/// How a role's name was written.
+/// The quoting of a role name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Quoting {
     /// `name`

@@ -1,22 +1,22 @@
-//! Where in the statement's text a node stands.
+//! Source positions of syntax tree nodes.
 
 use std::fmt;
 
-/// A place in a statement: line from 1, column from 0, as Cassandra counts them in its messages.
-/// Columns count UTF-16 units, because that is what Cassandra's messages count.
+/// A position in a statement. As in Cassandra's messages, lines are 1-based and columns are 0-based
+/// in UTF-16 code units.
 ///
-/// All positions are equal to one another: two syntax trees are the same when they mean the same,
-/// wherever their text stood, and every node can then derive `PartialEq`.
+/// All positions compare equal, so that nodes can derive `PartialEq` and trees are compared by
+/// structure alone.
 #[derive(Clone, Copy, Debug)]
 pub struct Position {
-    /// The line, from 1.
+    /// The 1-based line.
     pub line: u32,
-    /// The column, from 0.
+    /// The 0-based column.
     pub column: u32,
 }
 
 impl Position {
-    /// The beginning of a text; also what a node made by a program, not by the parser, carries.
+    /// The start of the input. Also used for nodes that are constructed programmatically.
     pub const START: Position = Position { line: 1, column: 0 };
 }
 

@@ -1,30 +1,30 @@
-//! What stands after WHERE and after IF: relations and conditions.
+//! Relations of WHERE clauses and conditions of IF clauses.
 
 use super::{BindMarker, Identifier, Position, QualifiedName, Term};
 
-/// One part of a WHERE clause; the parts are joined by AND.
+/// One conjunct of a WHERE clause.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Relation {
-    /// Something compared with values.
+    /// A predicate on a column, element, tuple or token.
     Predicate {
-        /// What is compared.
+        /// The left-hand side.
         target: RelationTarget,
-        /// How, and with what.
+        /// The operator and right-hand side.
         predicate: Predicate,
     },
-    /// `expr(index, value)`: left to a custom index.
+    /// `expr(index, value)`: an expression evaluated by a custom index.
     CustomIndex {
         /// The index.
         index: QualifiedName,
-        /// What it is asked.
+        /// The expression passed to the index.
         value: Term,
-        /// Where `expr` stands.
+        /// The position of `expr`.
         position: Position,
     },
 }
 
 impl Relation {
-    /// Where the relation begins.
+    /// Returns the start position of the relation.
     pub fn position(&self) -> Position {
         match self {
             Relation::Predicate { target, .. } => target.position(),
@@ -33,7 +33,7 @@ impl Relation {
     }
 }
 
-/// The left side of a relation.
+/// The left-hand side of a relation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RelationTarget {
     /// `column`
@@ -50,20 +50,20 @@ pub enum RelationTarget {
     Tuple {
         /// The columns; at least one.
         columns: Vec<Identifier>,
-        /// Where the opening parenthesis stands.
+        /// The position of the opening parenthesis.
         position: Position,
     },
     /// `token(a, b, …)`: only with [`Predicate::Compare`] and [`Predicate::Between`].
     Token {
         /// The columns; at least one.
         columns: Vec<Identifier>,
-        /// Where `token` stands.
+        /// The position of `token`.
         position: Position,
     },
 }
 
 impl RelationTarget {
-    /// Where it begins.
+    /// Returns the start position of the target.
     pub fn position(&self) -> Position {
         match self {
             RelationTarget::Column(column) | RelationTarget::Element { column, .. } => {
@@ -76,17 +76,17 @@ impl RelationTarget {
     }
 }
 
-/// The operator and the right side of a relation or condition.
+/// The operator and right-hand side of a relation or condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Predicate {
     /// `= term`, `< term`, …
     Compare {
         /// The operator.
         operator: CompareOperator,
-        /// The right side.
+        /// The right-hand side.
         value: Term,
     },
-    /// `BETWEEN low AND high`, both included.
+    /// `BETWEEN low AND high`; both bounds are inclusive.
     Between {
         /// The lower bound.
         low: Term,
@@ -105,7 +105,7 @@ pub enum Predicate {
     IsNotNull,
 }
 
-/// What stands after IN.
+/// The right-hand side of IN.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InValues {
     /// `(a, b, …)`; may be empty.
@@ -114,7 +114,7 @@ pub enum InValues {
     Marker(BindMarker),
 }
 
-/// The comparisons.
+/// A comparison operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum CompareOperator {
     /// `=`
@@ -132,7 +132,7 @@ pub enum CompareOperator {
 }
 
 impl CompareOperator {
-    /// How it is written.
+    /// Returns the operator's CQL symbol.
     pub fn symbol(self) -> &'static str {
         match self {
             CompareOperator::Equal => "=",
@@ -145,21 +145,21 @@ impl CompareOperator {
     }
 }
 
-/// One condition after IF; conditions are joined by AND.
+/// One conjunct of an IF clause.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Condition {
     /// The column.
     pub column: Identifier,
-    /// The part of the column that is meant, if not the whole.
+    /// The part of the column that is tested.
     pub part: ConditionPart,
-    /// Never LIKE, BETWEEN or IS NOT NULL; CONTAINS only with the whole column.
+    /// The test. Never LIKE, BETWEEN or IS NOT NULL; CONTAINS applies only to a whole column.
     pub predicate: Predicate,
 }
 
-/// Which part of a column a condition is on.
+/// The part of a column that a condition tests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ConditionPart {
-    /// The column itself.
+    /// The whole column.
     Whole,
     /// `column[key]`
     Element(Term),
@@ -167,7 +167,7 @@ pub enum ConditionPart {
     Field(Identifier),
 }
 
-/// What stands after IF in an UPDATE or DELETE.
+/// The IF clause of an UPDATE or DELETE.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum IfClause {
     /// `IF EXISTS`

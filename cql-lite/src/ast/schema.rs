@@ -1,5 +1,4 @@
-//! Everything of the schema but tables and views: keyspaces, types, indexes, triggers, functions,
-//! aggregates.
+//! DDL for keyspaces, types, indexes, triggers, functions and aggregates.
 
 use super::{Identifier, Property, QualifiedName, Term, TypeName};
 
@@ -10,7 +9,7 @@ pub struct CreateKeyspace {
     pub if_not_exists: bool,
     /// The keyspace.
     pub keyspace: Identifier,
-    /// Its properties; at least one.
+    /// The properties; at least one.
     pub properties: Vec<Property>,
 }
 
@@ -39,7 +38,7 @@ pub struct DropKeyspace {
 pub struct Drop {
     /// `IF EXISTS`
     pub if_exists: bool,
-    /// What is dropped.
+    /// The object to drop.
     pub name: QualifiedName,
 }
 
@@ -50,7 +49,7 @@ pub struct CreateType {
     pub if_not_exists: bool,
     /// The type.
     pub name: QualifiedName,
-    /// Its fields; at least one.
+    /// The fields; at least one.
     pub fields: Vec<(Identifier, TypeName)>,
 }
 
@@ -61,18 +60,18 @@ pub struct AlterType {
     pub if_exists: bool,
     /// The type.
     pub name: QualifiedName,
-    /// What is altered.
+    /// The change to apply.
     pub alteration: TypeAlteration,
 }
 
-/// What an ALTER TYPE does.
+/// The operation of an ALTER TYPE statement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TypeAlteration {
     /// `ALTER field TYPE type`
     FieldType {
         /// The field.
         field: Identifier,
-        /// Its new type.
+        /// The new type.
         type_name: TypeName,
     },
     /// `ADD [IF NOT EXISTS] field type`
@@ -81,7 +80,7 @@ pub enum TypeAlteration {
         if_not_exists: bool,
         /// The field.
         field: Identifier,
-        /// Its type.
+        /// The field's type.
         type_name: TypeName,
     },
     /// `RENAME [IF EXISTS] a TO b AND …`
@@ -100,22 +99,22 @@ pub struct CreateIndex {
     pub custom: bool,
     /// `IF NOT EXISTS`
     pub if_not_exists: bool,
-    /// The index's name, if written.
+    /// The index name, if specified.
     pub name: Option<Identifier>,
     /// The table.
     pub table: QualifiedName,
-    /// What is indexed; may be empty for a custom index.
+    /// The indexed columns; may be empty for a custom index.
     pub targets: Vec<IndexTarget>,
     /// `USING 'class'`
     pub class: Option<String>,
-    /// What stands after WITH.
+    /// The WITH clause.
     pub properties: Vec<Property>,
 }
 
-/// What an index is on.
+/// A column, or part of one, that an index covers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IndexTarget {
-    /// Which part of the column.
+    /// The indexed part of the column.
     pub kind: IndexTargetKind,
     /// The column.
     pub column: Identifier,
@@ -169,15 +168,15 @@ pub struct CreateFunction {
     pub if_not_exists: bool,
     /// The function.
     pub name: QualifiedName,
-    /// Its arguments.
+    /// The argument names and types.
     pub arguments: Vec<(Identifier, TypeName)>,
     /// `CALLED ON NULL INPUT`; otherwise `RETURNS NULL ON NULL INPUT`.
     pub called_on_null: bool,
-    /// What it returns.
+    /// The return type.
     pub returns: TypeName,
     /// The language, in lower case.
     pub language: Identifier,
-    /// The source.
+    /// The source code.
     pub body: String,
 }
 
@@ -190,7 +189,7 @@ pub struct CreateAggregate {
     pub if_not_exists: bool,
     /// The aggregate.
     pub name: QualifiedName,
-    /// The types of its arguments.
+    /// The argument types.
     pub arguments: Vec<TypeName>,
     /// `SFUNC`
     pub state_function: Identifier,
@@ -209,6 +208,6 @@ pub struct DropFunction {
     pub if_exists: bool,
     /// The function or aggregate.
     pub name: QualifiedName,
-    /// The types of its arguments, if they were written.
+    /// The argument types, if specified.
     pub arguments: Option<Vec<TypeName>>,
 }

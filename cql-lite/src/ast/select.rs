@@ -1,4 +1,4 @@
-//! SELECT and what it selects.
+//! SELECT statements and selectors.
 
 use super::{
     Arithmetic, Identifier, NativeType, Negate, Position, QualifiedName, Relation, Term, TypeName,
@@ -11,7 +11,7 @@ pub struct Select {
     pub json: bool,
     /// `SELECT DISTINCT`
     pub distinct: bool,
-    /// What is selected.
+    /// The selection list.
     pub selection: Selection,
     /// The table or view.
     pub table: QualifiedName,
@@ -29,18 +29,18 @@ pub struct Select {
     pub allow_filtering: bool,
 }
 
-/// What stands between SELECT and FROM.
+/// The selection list of a SELECT.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Selection {
     /// `*`
     All,
-    /// A list; at least one.
-    List(Vec<Selected>),
+    /// One or more selectors.
+    List(Vec<AliasedSelector>),
 }
 
 /// One selected expression with its alias.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Selected {
+pub struct AliasedSelector {
     /// The expression.
     pub selector: Selector,
     /// `AS alias`
@@ -64,15 +64,15 @@ pub enum Selector {
     Function(Box<SelectorCall>),
     /// `(type)x`
     TypeHint(Box<SelectorTypeHint>),
-    /// `(x, …)`: a tuple, or with a single element perhaps only grouping.
+    /// `(x, …)`: a tuple, or possibly just grouping if there is one element.
     Parenthesized(SelectorSequence),
     /// `[x, …]`: a list or a vector.
     List(SelectorSequence),
-    /// `{x, …}`; `{}` too.
+    /// `{x, …}`, including `{}`.
     Set(SelectorSequence),
-    /// `{x: y, …}`: a map, or a user-defined type if all keys are columns' names.
+    /// `{x: y, …}`: a map, or a UDT literal if all keys are identifiers.
     MapOrUdt(SelectorMap),
-    /// `x.field`, `x[key]`, `x[from..to]`, in a row.
+    /// A chain of `x.field`, `x[key]` and `x[from..to]` accesses.
     Path(SelectorPath),
     /// `x + y …` or `x * y …`
     Arithmetic(Arithmetic<Selector>),
@@ -81,7 +81,7 @@ pub enum Selector {
 }
 
 impl Selector {
-    /// Where the expression begins.
+    /// Returns the start position of the expression.
     pub fn position(&self) -> Position {
         match self {
             Selector::Column(column) => column.position,
@@ -102,20 +102,20 @@ impl Selector {
     }
 }
 
-/// `writetime(c)` and its like.
+/// A cell metadata selector such as `writetime(c)`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CellInfo {
-    /// Which of them.
+    /// The metadata to select.
     pub kind: CellInfoKind,
     /// The column.
     pub column: Identifier,
-    /// The part of the column, if not the whole.
+    /// The path to an element or field; empty for the whole column.
     pub path: Vec<PathStep>,
-    /// Where the function's name stands.
+    /// The position of the function name.
     pub position: Position,
 }
 
-/// What a [`CellInfo`] tells of a cell.
+/// The cell metadata that a [`CellInfo`] selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum CellInfoKind {
     /// `writetime`
@@ -127,7 +127,7 @@ pub enum CellInfoKind {
 }
 
 impl CellInfoKind {
-    /// Its name in CQL.
+    /// Returns the CQL function name.
     pub fn name(self) -> &'static str {
         match self {
             CellInfoKind::WriteTime => "writetime",
@@ -140,11 +140,11 @@ impl CellInfoKind {
 /// `CAST(x AS type)`
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SelectorCast {
-    /// What is converted.
+    /// The expression to convert.
     pub selector: Selector,
-    /// Into what.
+    /// The target type.
     pub target: NativeType,
-    /// Where `CAST` stands.
+    /// The position of `CAST`.
     pub position: Position,
 }
 
@@ -153,7 +153,7 @@ pub struct SelectorCast {
 pub struct SelectorCall {
     /// The function.
     pub name: QualifiedName,
-    /// Its arguments.
+    /// The arguments.
     pub arguments: Vec<Selector>,
 }
 
@@ -162,62 +162,62 @@ pub struct SelectorCall {
 pub struct SelectorTypeHint {
     /// The type.
     pub type_name: TypeName,
-    /// What has the type.
+    /// The annotated expression.
     pub selector: Selector,
-    /// Where the opening parenthesis stands.
+    /// The position of the opening parenthesis.
     pub position: Position,
 }
 
 /// Expressions in brackets, braces or parentheses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SelectorSequence {
-    /// The elements in the order written.
+    /// The elements in source order.
     pub elements: Vec<Selector>,
-    /// Where the opening bracket stands.
+    /// The position of the opening bracket.
     pub position: Position,
 }
 
 /// `{x: y, …}`
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SelectorMap {
-    /// The entries in the order written.
+    /// The entries in source order.
     pub entries: Vec<(Selector, Selector)>,
-    /// Where the opening brace stands.
+    /// The position of the opening brace.
     pub position: Position,
 }
 
-/// A part of a value, a part of that part, and so on; flat, however long.
+/// A chain of field, element and slice accesses, stored as a flat list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SelectorPath {
-    /// The whole; never itself a path.
+    /// The value being accessed; never itself a path.
     pub base: Box<Selector>,
-    /// The steps into it, from the left; at least one.
+    /// The accesses from left to right; at least one.
     pub steps: Vec<PathStep>,
 }
 
-/// One step into a value.
+/// One access in a path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PathStep {
     /// `.field`
     Field(Identifier),
     /// `[key]`
     Element(Term),
-    /// `[from..to]`, `[from..]` or `[..to]`; at least one bound is there, both are included.
+    /// `[from..to]`, `[from..]` or `[..to]`. At least one bound is present; bounds are inclusive.
     Slice(Option<Term>, Option<Term>),
 }
 
-/// One part of ORDER BY.
+/// One element of an ORDER BY clause.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ordering {
     /// The column.
     pub column: Identifier,
-    /// `ANN OF term`: by similarity to a vector.
+    /// `ANN OF term`: orders by similarity to a vector.
     pub ann_of: Option<Term>,
     /// The direction.
     pub direction: Direction,
 }
 
-/// A direction of order; ascending where none is written.
+/// A sort direction. The default is ascending.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Direction {
     /// `ASC`

@@ -4,19 +4,19 @@ use super::{
     Direction, Identifier, Literal, Position, QualifiedName, Relation, Selection, Term, TypeName,
 };
 
-/// `name = value` after WITH.
+/// A `name = value` pair in a WITH clause.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Property {
     /// The property's name.
     pub name: Identifier,
-    /// Its value.
+    /// The property's value.
     pub value: PropertyValue,
 }
 
 /// The value of a property.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PropertyValue {
-    /// A constant. Properties are taken by their text: `1` and `'1'` are the same.
+    /// A constant. Only its text is significant: `1` and `'1'` are equivalent.
     Literal(Literal),
     /// A bare unreserved keyword, in lower case.
     Keyword(Identifier),
@@ -24,12 +24,12 @@ pub enum PropertyValue {
     Map(PropertyMap),
 }
 
-/// `{'key': value, …}`: constants only, no key twice.
+/// `{'key': value, …}` with constant values and unique keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PropertyMap {
-    /// The entries in the order written.
+    /// The entries in source order.
     pub entries: Vec<(Literal, Literal)>,
-    /// Where the opening brace stands.
+    /// The position of the opening brace.
     pub position: Position,
 }
 
@@ -40,12 +40,12 @@ pub struct CreateTable {
     pub if_not_exists: bool,
     /// The table.
     pub table: QualifiedName,
-    /// The columns in the order written.
+    /// The columns in source order.
     pub columns: Vec<ColumnDefinition>,
-    /// The separate `PRIMARY KEY (…)`s. That there is exactly one primary key, here or at a
-    /// column, is not checked here.
+    /// The table-level `PRIMARY KEY (…)` clauses. The parser does not check that there is exactly
+    /// one primary key, here or on a column.
     pub primary_keys: Vec<PrimaryKey>,
-    /// What stands after WITH.
+    /// The WITH clause.
     pub options: Vec<TableOption>,
 }
 
@@ -54,24 +54,24 @@ pub struct CreateTable {
 pub struct ColumnDefinition {
     /// The column.
     pub name: Identifier,
-    /// Its type.
+    /// The column's type.
     pub type_name: TypeName,
     /// `STATIC`
     pub is_static: bool,
     /// `MASKED WITH …`
     pub mask: Option<ColumnMask>,
-    /// `PRIMARY KEY`; never in ALTER TABLE.
+    /// `PRIMARY KEY`; not allowed in ALTER TABLE.
     pub primary_key: bool,
 }
 
 /// `MASKED WITH function(…)`
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ColumnMask {
-    /// The function; `None` is `DEFAULT`.
+    /// The masking function, or `None` for `DEFAULT`.
     pub function: Option<QualifiedName>,
-    /// Its arguments after the column's value.
+    /// The arguments that follow the implicit column value.
     pub arguments: Vec<Term>,
-    /// Where `MASKED` stands.
+    /// The position of `MASKED`.
     pub position: Position,
 }
 
@@ -82,22 +82,22 @@ pub struct PrimaryKey {
     pub partition: Vec<Identifier>,
     /// The clustering columns.
     pub clustering: Vec<Identifier>,
-    /// Where `PRIMARY` stands.
+    /// The position of `PRIMARY`.
     pub position: Position,
 }
 
-/// One part of what stands after WITH, for a table or a view.
+/// One option in the WITH clause of a table or view.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TableOption {
     /// `name = value`
     Property(Property),
-    /// `COMPACT STORAGE`; never for a view.
+    /// `COMPACT STORAGE`; not allowed for views.
     CompactStorage(Position),
     /// `CLUSTERING ORDER BY (a ASC, b DESC)`
     ClusteringOrder {
         /// The columns with their directions.
         columns: Vec<(Identifier, Direction)>,
-        /// Where `CLUSTERING` stands.
+        /// The position of `CLUSTERING`.
         position: Position,
     },
 }
@@ -109,11 +109,11 @@ pub struct AlterTable {
     pub if_exists: bool,
     /// The table.
     pub table: QualifiedName,
-    /// What is altered.
+    /// The change to apply.
     pub alteration: TableAlteration,
 }
 
-/// What an ALTER TABLE does.
+/// The operation of an ALTER TABLE statement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TableAlteration {
     /// `ALTER column TYPE type`
@@ -168,15 +168,15 @@ pub struct CreateView {
     pub if_not_exists: bool,
     /// The view.
     pub view: QualifiedName,
-    /// What it selects.
+    /// The selection list.
     pub selection: Selection,
-    /// The table that it is a view of.
+    /// The base table.
     pub base_table: QualifiedName,
     /// The WHERE clause; empty if there is none.
     pub relations: Vec<Relation>,
     /// `PRIMARY KEY (…)`
     pub primary_key: PrimaryKey,
-    /// What stands after WITH.
+    /// The WITH clause.
     pub options: Vec<TableOption>,
 }
 

@@ -1,8 +1,8 @@
-//! Terms: what stands for a value outside of a selection, where no column can be named.
+//! Terms: value expressions that, unlike selectors, cannot refer to columns.
 
 use super::{Identifier, NativeType, Position, QualifiedName, TypeName};
 
-/// Something that stands for a value.
+/// A value expression.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Term {
     /// A constant.
@@ -13,9 +13,9 @@ pub enum Term {
     Marker(BindMarker),
     /// `[a, b, …]`: a list or a vector.
     List(Sequence),
-    /// `{a, b, …}`; `{}` too, which is also the empty map.
+    /// `{a, b, …}`, including `{}`, which is also the empty map.
     Set(Sequence),
-    /// `(a, b, …)`; at least one element. With one element it is a tuple all the same.
+    /// `(a, b, …)`; at least one element. A single element is still a tuple.
     Tuple(Sequence),
     /// `{k: v, …}` with terms as keys; at least one entry.
     Map(MapLiteral),
@@ -34,7 +34,7 @@ pub enum Term {
 }
 
 impl Term {
-    /// Where the term begins.
+    /// Returns the start position of the term.
     pub fn position(&self) -> Position {
         match self {
             Term::Literal(literal) => literal.position,
@@ -52,16 +52,16 @@ impl Term {
     }
 }
 
-/// A constant, as text: what it means depends on the type that is asked for (`'2024-01-01'` is a
-/// text or a date, `1` a tinyint or a varint of any size).
+/// A constant, kept as text because its value depends on the target type: `'2024-01-01'` can be
+/// text or a date, and `1` can be any integer type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Literal {
-    /// What it looks like.
+    /// The lexical kind.
     pub kind: LiteralKind,
-    /// Its text: without quotes and unescaped for a string; otherwise as written, except that
-    /// not-a-number and infinity are always `NaN`, `Infinity` or `-Infinity`.
+    /// The text as written, except that strings are unquoted and unescaped, and non-finite floats
+    /// are normalized to `NaN`, `Infinity` or `-Infinity`.
     pub text: String,
-    /// Where it was written.
+    /// The source position.
     pub position: Position,
 }
 
@@ -85,7 +85,7 @@ pub enum LiteralKind {
 }
 
 impl LiteralKind {
-    /// The kind's name in Cassandra's messages (`Invalid STRING constant (…) for …`).
+    /// Returns the name used in Cassandra's messages (`Invalid STRING constant (…) for …`).
     pub fn name(self) -> &'static str {
         match self {
             LiteralKind::String => "STRING",
@@ -99,78 +99,77 @@ impl LiteralKind {
     }
 }
 
-/// A place for a value that the client sends beside the statement.
+/// A placeholder for a value that the client sends separately.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BindMarker {
-    /// Which of the statement's markers it is, in the order of the text, from 0. A name that
-    /// occurs twice is two markers.
+    /// The 0-based index in source order. Each occurrence of a name is a separate marker.
     pub index: usize,
-    /// Its name, if it was `:name`.
+    /// The name of a `:name` marker.
     pub name: Option<Identifier>,
-    /// Where it was written.
+    /// The source position.
     pub position: Position,
 }
 
 /// Terms in brackets, braces or parentheses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sequence {
-    /// The elements in the order written.
+    /// The elements in source order.
     pub elements: Vec<Term>,
-    /// Where the opening bracket stands.
+    /// The position of the opening bracket.
     pub position: Position,
 }
 
 /// `{k: v, …}` with terms as keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MapLiteral {
-    /// The entries in the order written.
+    /// The entries in source order.
     pub entries: Vec<(Term, Term)>,
-    /// Where the opening brace stands.
+    /// The position of the opening brace.
     pub position: Position,
 }
 
 /// `{field: v, …}`
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UdtLiteral {
-    /// The fields in the order written.
+    /// The fields in source order.
     pub fields: Vec<(Identifier, Term)>,
-    /// Where the opening brace stands.
+    /// The position of the opening brace.
     pub position: Position,
 }
 
-/// A call of a function.
+/// A function call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FunctionCall {
     /// The function.
     pub name: QualifiedName,
-    /// Its arguments.
+    /// The arguments.
     pub arguments: Vec<Term>,
 }
 
-/// `(type)term`: says which type is meant, converts nothing.
+/// `(type)term`: annotates the term's type without converting it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TypeHint {
     /// The type.
     pub type_name: TypeName,
     /// The term.
     pub term: Term,
-    /// Where the opening parenthesis stands.
+    /// The position of the opening parenthesis.
     pub position: Position,
 }
 
 /// `CAST(term AS type)`
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cast {
-    /// What is converted.
+    /// The term to convert.
     pub term: Term,
-    /// Into what.
+    /// The target type.
     pub target: NativeType,
-    /// Where `CAST` stands.
+    /// The position of `CAST`.
     pub position: Position,
 }
 
-/// A chain of operators of one precedence, evaluated from left to right. It is flat; each operator
-/// counts as a level of nesting all the same, since whoever evaluates it makes a tree of it.
+/// A left-associative chain of operators with equal precedence. It is stored flat, but each
+/// operator counts as a nesting level because evaluation builds a tree.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Arithmetic<T> {
     /// The first operand.
@@ -185,9 +184,9 @@ pub struct Arithmetic<T> {
 pub struct ArithmeticStep<T> {
     /// The operator.
     pub operator: ArithmeticOperator,
-    /// The operand to its right.
+    /// The right operand.
     pub operand: T,
-    /// Where the operator stands.
+    /// The position of the operator.
     pub position: Position,
 }
 
@@ -207,7 +206,7 @@ pub enum ArithmeticOperator {
 }
 
 impl ArithmeticOperator {
-    /// How it is written.
+    /// Returns the operator's CQL symbol.
     pub fn symbol(self) -> &'static str {
         match self {
             ArithmeticOperator::Add => "+",
@@ -218,7 +217,7 @@ impl ArithmeticOperator {
         }
     }
 
-    /// Whether it binds as `+` does, more loosely than `*`.
+    /// Returns whether the operator has the precedence of `+`, which is lower than that of `*`.
     pub fn is_additive(self) -> bool {
         matches!(self, ArithmeticOperator::Add | ArithmeticOperator::Subtract)
     }
@@ -227,8 +226,8 @@ impl ArithmeticOperator {
 /// `-operand`
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Negate<T> {
-    /// What is negated.
+    /// The negated operand.
     pub operand: T,
-    /// Where the minus stands.
+    /// The position of the minus sign.
     pub position: Position,
 }

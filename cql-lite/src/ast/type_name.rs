@@ -1,13 +1,13 @@
-//! Types as written; resolving user-defined names needs the schema and happens elsewhere.
+//! Type expressions as written. User-defined type names are resolved later, against the schema.
 
 use super::{Identifier, Position};
 
 /// A type as written in a statement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TypeName {
-    /// What it is.
+    /// The form of the type.
     pub kind: TypeKind,
-    /// Where it begins.
+    /// The source position.
     pub position: Position,
 }
 
@@ -28,14 +28,14 @@ pub enum TypeKind {
     Vector(Box<TypeName>, i32),
     /// `frozen<type>`; never around a native or custom type.
     Frozen(Box<TypeName>),
-    /// A user-defined type, perhaps of a named keyspace.
+    /// A user-defined type, optionally keyspace-qualified.
     User {
-        /// The keyspace, if written.
+        /// The keyspace, if specified.
         keyspace: Option<Identifier>,
         /// The type's name.
         name: Identifier,
     },
-    /// A type by the name of its Java class, in single quotes.
+    /// A custom type, given as a Java class name in single quotes.
     Custom(String),
 }
 
@@ -51,7 +51,7 @@ macro_rules! native_types {
             /// Every native type.
             pub const ALL: &'static [NativeType] = &[$(NativeType::$variant),*];
 
-            /// Its name in CQL.
+            /// Returns the type's CQL name.
             pub fn name(self) -> &'static str {
                 match self { $(NativeType::$variant => $name,)* }
             }

@@ -1,41 +1,41 @@
-//! Keywords: which words they are, and where each may still be a name.
+//! CQL keywords and the contexts in which they can be used as identifiers.
 
 use crate::ast::NativeType;
 
-/// How a keyword may be used as an identifier.
+/// The contexts in which a keyword is allowed as an identifier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeywordClass {
-    /// Never, unless quoted.
+    /// Allowed only when quoted.
     Reserved,
-    /// Wherever a name can stand.
+    /// Allowed as any identifier.
     Unreserved,
-    /// As the name of a column, keyspace or table, but not of a function or type.
+    /// Allowed as a column, keyspace or table name, but not as a function or type name.
     ColumnOnly,
-    /// It names a native type: not the name of a user-defined type, otherwise any name.
+    /// A native type name: allowed as any identifier except a user-defined type name.
     Type(NativeType),
 }
 
 macro_rules! keywords {
     ($($variant:ident $word:literal $token:literal $class:expr;)*) => {
-        /// The words that mean something in the grammar, in any case.
+        /// A CQL keyword. Keywords are case-insensitive.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Keyword { $(#[doc = concat!("`", $word, "`")] $variant,)* }
 
         impl Keyword {
-            /// Every keyword, in the order of their words.
+            /// Every keyword, in alphabetical order.
             pub const ALL: &'static [Keyword] = &[$(Keyword::$variant),*];
 
-            /// The word, in lower case.
+            /// Returns the keyword in lower case.
             pub const fn word(self) -> &'static str {
                 match self { $(Keyword::$variant => $word,)* }
             }
 
-            /// Its name in error messages.
+            /// Returns the token name used in error messages.
             pub fn token_name(self) -> &'static str {
                 match self { $(Keyword::$variant => $token,)* }
             }
 
-            /// Where it may be a name.
+            /// Returns the contexts in which the keyword is allowed as an identifier.
             pub fn class(self) -> KeywordClass {
                 use KeywordClass::{ColumnOnly, Reserved, Type, Unreserved};
                 match self { $(Keyword::$variant => $class,)* }
@@ -44,17 +44,17 @@ macro_rules! keywords {
     };
 }
 
-/// The longest keyword, in bytes.
+/// Length of the longest keyword, in bytes.
 const KEYWORD_LENGTH_MAX: usize = 14;
 
-/// How many places the hash table has; about three times the number of keywords.
+/// Number of hash table slots; about three times the number of keywords.
 const TABLE_SIZE: usize = 512;
 
-/// Keywords by the hash of their words; one whose place is taken is in the next free one.
-static TABLE: [Option<Keyword>; TABLE_SIZE] = table();
+/// An open-addressing hash table of the keywords, with linear probing.
+static TABLE: [Option<Keyword>; TABLE_SIZE] = build_table();
 
-/// The place of a word in the table; its case does not matter.
-const fn place(mut word: &[u8]) -> usize {
+/// Returns the home slot of `word`, ignoring case.
+const fn home_slot(mut word: &[u8]) -> usize {
     let mut hash: u32 = 0x811C_9DC5;
     while let [first, rest @ ..] = word {
         hash = (hash ^ first.to_ascii_lowercase() as u32).wrapping_mul(0x0100_0193);
@@ -63,32 +63,35 @@ const fn place(mut word: &[u8]) -> usize {
     (hash ^ (hash >> 15)) as usize % TABLE_SIZE
 }
 
-#[expect(clippy::indexing_slicing, reason = "it runs in the compiler, and get_mut cannot")]
-const fn table() -> [Option<Keyword>; TABLE_SIZE] {
+#[expect(
+    clippy::indexing_slicing,
+    reason = "evaluated at compile time, where get_mut is unavailable"
+)]
+const fn build_table() -> [Option<Keyword>; TABLE_SIZE] {
     let mut table = [None; TABLE_SIZE];
     let mut index = 0;
     while index < Keyword::ALL.len() {
         let keyword = Keyword::ALL[index];
-        let mut free = place(keyword.word().as_bytes());
-        while table[free].is_some() {
-            free = (free + 1) % TABLE_SIZE;
+        let mut slot = home_slot(keyword.word().as_bytes());
+        while table[slot].is_some() {
+            slot = (slot + 1) % TABLE_SIZE;
         }
-        table[free] = Some(keyword);
+        table[slot] = Some(keyword);
         index += 1;
     }
     table
 }
 
 impl Keyword {
-    /// The keyword that `word` is, in any case.
+    /// Looks up `word` as a keyword, ignoring case.
     pub fn lookup(word: &[u8]) -> Option<Keyword> {
         if word.len() > KEYWORD_LENGTH_MAX {
             return None;
         }
-        let (before, after) = TABLE.split_at_checked(place(word))?;
-        let places = after.iter().chain(before);
-        places
-            .map_while(|place| *place)
+        let (before, after) = TABLE.split_at_checked(home_slot(word))?;
+        let slots = after.iter().chain(before);
+        slots
+            .map_while(|slot| *slot)
             .find(|keyword| keyword.word().as_bytes().eq_ignore_ascii_case(word))
     }
 }
@@ -257,13 +260,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_keyword_is_longer_than_the_longest() {
+    fn length_limit_matches_longest_keyword() {
         let longest = Keyword::ALL.iter().map(|keyword| keyword.word().len()).max();
         assert_eq!(longest, Some(KEYWORD_LENGTH_MAX));
     }
 
     #[test]
-    fn every_keyword_is_found_in_any_case() {
+    fn lookup_is_case_insensitive() {
         for keyword in Keyword::ALL {
             assert_eq!(Keyword::lookup(keyword.word().as_bytes()), Some(*keyword));
             assert_eq!(Keyword::lookup(keyword.word().to_uppercase().as_bytes()), Some(*keyword));

@@ -1,8 +1,8 @@
-//! The lexer: from text to tokens, one at a time, in time linear in the text.
+//! The CQL lexer. It produces tokens on demand and runs in linear time.
 //!
-//! It behaves as Cassandra's does, also where that surprises: `a -1` is a name and the integer
-//! -1; `1d` is a duration; a word of eight hexadecimal digits with a dash after it must be a UUID.
-//! One thing is more lenient: a `--` comment may end with the text, without a new line.
+//! It matches Cassandra's lexer, including its quirks: `a -1` is a name followed by the integer -1,
+//! `1d` is a duration, and eight hexadecimal digits followed by a dash must start a UUID. It is
+//! more lenient in one respect: a `--` comment may end at the end of input without a newline.
 
 #![deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used)]
 
@@ -16,8 +16,9 @@ pub use token::{Symbol, Token, TokenKind};
 use crate::ast::Position;
 use number::UuidMatch;
 
-/// Whether `name` can be written without quotes and means itself: lower-case letters, digits and
-/// underscores, a letter first, and no reserved keyword or boolean.
+/// Returns whether `name` can be written without quotes: it starts with a lower-case letter,
+/// contains only lower-case letters, digits and underscores, and is not a reserved keyword or
+/// boolean.
 pub fn is_plain_identifier(name: &str) -> bool {
     let mut bytes = name.bytes();
     bytes.next().is_some_and(|byte| byte.is_ascii_lowercase())
@@ -27,54 +28,54 @@ pub fn is_plain_identifier(name: &str) -> bool {
             .is_none_or(|keyword| keyword.class() != KeywordClass::Reserved)
 }
 
-/// Why the text stops being tokens.
+/// A lexical error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LexError {
-    /// Where.
+    /// The position of the error.
     pub position: Position,
-    /// The character there; `None` at the end of the text.
+    /// The offending character, or `None` at the end of input.
     pub found: Option<char>,
-    /// What had to stand there, if it was one thing.
+    /// The expected character, if there was only one possibility.
     pub expected: Option<&'static str>,
     /// Cassandra's message, without the position.
     pub message: String,
 }
 
-/// Reads tokens off a text. Copying it marks a place to return to.
+/// A tokenizer over a string. Copy it to save a position for backtracking.
 #[derive(Clone, Copy, Debug)]
 pub struct Lexer<'a> {
     input: &'a str,
     offset: usize,
     line: u32,
     line_start: usize,
-    /// How many more bytes than UTF-16 units lie between the line's start and `offset`. Within a
-    /// character it may be wrong, even negative.
-    wide: isize,
+    /// The number of bytes minus the number of UTF-16 code units between the line start and
+    /// `offset`. In the middle of a character it may be inaccurate, or even negative.
+    utf8_excess: isize,
 }
 
 impl<'a> Lexer<'a> {
-    /// A lexer at the beginning of `input`.
+    /// Creates a lexer at the start of `input`.
     pub fn new(input: &'a str) -> Self {
-        Lexer { input, offset: 0, line: 1, line_start: 0, wide: 0 }
+        Lexer { input, offset: 0, line: 1, line_start: 0, utf8_excess: 0 }
     }
 
-    /// How far it has read, in bytes.
+    /// Returns the current byte offset.
     pub fn offset(&self) -> usize {
         self.offset
     }
 
-    /// The text that it reads.
+    /// Returns the input text.
     pub fn input(&self) -> &'a str {
         self.input
     }
 
-    /// The next token that matters to the grammar.
+    /// Returns the next token, skipping whitespace and comments.
     pub fn next_token(&mut self) -> Result<Token, Box<LexError>> {
         while self.skip_hidden()? {}
-        self.read()
+        self.read_token()
     }
 
-    /// Skips one run of white space or one comment, and says whether there was one.
+    /// Skips one run of whitespace or one comment. Returns whether there was one.
     pub fn skip_hidden(&mut self) -> Result<bool, Box<LexError>> {
         let rest = self.rest();
         let length = match rest {
@@ -102,34 +103,34 @@ impl<'a> Lexer<'a> {
         self.input.as_bytes().get(self.offset..).unwrap_or_default()
     }
 
-    /// Where the next token begins.
+    /// Returns the current position.
     fn position(&self) -> Position {
-        let column = (self.offset - self.line_start).saturating_add_signed(-self.wide);
+        let column = (self.offset - self.line_start).saturating_add_signed(-self.utf8_excess);
         Position { line: self.line, column: u32::try_from(column).unwrap_or(u32::MAX) }
     }
 
-    /// Moves over `length` bytes, keeping count of lines and columns.
+    /// Advances by `length` bytes, tracking the line and column.
     fn advance(&mut self, length: usize) {
         for (index, byte) in self.rest().iter().take(length).enumerate() {
             match byte {
                 b'\n' => {
                     self.line = self.line.saturating_add(1);
                     self.line_start = self.offset + index + 1;
-                    self.wide = 0;
+                    self.utf8_excess = 0;
                 }
-                // Bytes after the first of a character count for nothing, but a character of
-                // four bytes is two UTF-16 units.
-                0x80..=0xBF => self.wide += 1,
-                0xF0.. => self.wide -= 1,
+                // Continuation bytes add no column, but a four-byte character is two UTF-16 code
+                // units.
+                0x80..=0xBF => self.utf8_excess += 1,
+                0xF0.. => self.utf8_excess -= 1,
                 _ => {}
             }
         }
         self.offset = (self.offset + length).min(self.input.len());
     }
 
-    /// The error for a character here that had to be `expected`.
+    /// Builds the error for a character that does not match `expected`.
     fn mismatch(&self, expected: &'static str) -> Box<LexError> {
-        let found = self.found();
+        let found = self.current_char();
         let message = match expected {
             "" => format!("mismatched character {} expecting set null", display(found)),
             _ => format!("mismatched character {} expecting '{expected}'", display(found)),
@@ -138,11 +139,11 @@ impl<'a> Lexer<'a> {
         Box::new(LexError { position: self.position(), found, expected, message })
     }
 
-    fn found(&self) -> Option<char> {
+    fn current_char(&self) -> Option<char> {
         self.input.get(self.offset..).and_then(|rest| rest.chars().next())
     }
 
-    fn read(&mut self) -> Result<Token, Box<LexError>> {
+    fn read_token(&mut self) -> Result<Token, Box<LexError>> {
         let (start, position) = (self.offset, self.position());
         let rest = self.rest();
         let kind = match rest.first() {
@@ -162,7 +163,7 @@ impl<'a> Lexer<'a> {
         Ok(Token { kind, start, end: self.offset, position })
     }
 
-    /// `'text'` or `"name"`, the quote doubled where it belongs to the text.
+    /// Lexes `'text'` or `"name"`, in which a doubled quote is an escaped quote.
     fn quoted_text(
         &mut self,
         quote: u8,
@@ -201,15 +202,15 @@ impl<'a> Lexer<'a> {
         Ok(TokenKind::String)
     }
 
-    /// A UUID, if one begins here.
+    /// Lexes a UUID if one starts here.
     fn uuid(&mut self) -> Result<Option<TokenKind>, Box<LexError>> {
         match number::uuid(self.rest()) {
-            UuidMatch::No => Ok(None),
-            UuidMatch::Yes(length) => {
+            UuidMatch::NoMatch => Ok(None),
+            UuidMatch::Match(length) => {
                 self.offset += length;
                 Ok(Some(TokenKind::Uuid))
             }
-            UuidMatch::Broken(offset, dash) => {
+            UuidMatch::Malformed(offset, dash) => {
                 self.offset += offset;
                 Err(self.mismatch(if dash { "-" } else { "" }))
             }
@@ -227,7 +228,7 @@ impl<'a> Lexer<'a> {
         Ok(self.number())
     }
 
-    /// An integer, float or duration that begins here with a digit.
+    /// Lexes an integer, float or duration that starts with a digit.
     fn number(&mut self) -> TokenKind {
         self.offset += number::digits(self.rest());
         let units = number::duration_units(self.rest());
@@ -264,7 +265,7 @@ impl<'a> Lexer<'a> {
         Ok(Keyword::lookup(word).map_or(TokenKind::Identifier, TokenKind::Keyword))
     }
 
-    /// What begins with a minus: a negative constant or an operator.
+    /// Lexes a token that starts with a minus: a negative constant or an operator.
     fn minus(&mut self) -> TokenKind {
         self.offset += 1;
         let rest = self.rest();
@@ -329,7 +330,7 @@ impl<'a> Lexer<'a> {
             b'/' => Symbol::Slash,
             b'%' => Symbol::Percent,
             _ => {
-                let found = self.found();
+                let found = self.current_char();
                 let message = format!("no viable alternative at character {}", display(found));
                 let position = self.position();
                 return Err(Box::new(LexError { position, found, expected: None, message }));
@@ -338,18 +339,18 @@ impl<'a> Lexer<'a> {
     }
 }
 
-/// The length of the word at the beginning of `bytes`.
+/// Returns the length of the word at the start of `bytes`.
 fn word_length(bytes: &[u8]) -> usize {
     bytes.iter().take_while(|byte| byte.is_ascii_alphanumeric() || **byte == b'_').count()
 }
 
-/// Where `pattern`, two bytes, first occurs in `bytes` from `from` on.
+/// Returns the first offset of `pattern` in `bytes` at or after `from`.
 fn find(bytes: &[u8], from: usize, pattern: &[u8; 2]) -> Option<usize> {
     let tail = bytes.get(from..)?;
     tail.windows(2).position(|window| window == pattern).map(|offset| from + offset)
 }
 
-/// A character as error messages show it.
+/// Formats a character for an error message.
 fn display(character: Option<char>) -> String {
     match character {
         None => "'<EOF>'".to_owned(),

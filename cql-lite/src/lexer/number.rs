@@ -1,47 +1,55 @@
-//! Constants that begin with a digit, a minus or a `P`: how far each reaches.
+//! Scanners for numeric, UUID and duration constants.
 //!
-//! These functions look at bytes and return lengths; nothing here moves the lexer.
+//! These functions return match lengths and do not advance the lexer.
 
-/// The groups of a UUID, in hexadecimal digits.
+/// The number of hexadecimal digits in each group of a UUID.
 const UUID_GROUPS: [usize; 5] = [8, 4, 4, 4, 12];
 
-/// How a text that begins as a UUID goes on.
+/// The result of matching a UUID.
 pub(super) enum UuidMatch {
-    /// It does not begin as one.
-    No,
-    /// It is one.
-    Yes(usize),
-    /// After eight digits and a dash it can be nothing else, yet at this offset it goes wrong;
-    /// whether a dash was expected there, or a digit.
-    Broken(usize, bool),
+    /// The input does not start with a UUID.
+    NoMatch,
+    /// A UUID of this length.
+    Match(usize),
+    /// Eight digits and a dash commit the lexer to a UUID, but it is malformed at this offset. The
+    /// flag is `true` if a dash was expected and `false` for a digit.
+    Malformed(usize, bool),
 }
 
-/// Whether `bytes` begins with a UUID.
+/// Matches a UUID at the start of `bytes`.
 pub(super) fn uuid(bytes: &[u8]) -> UuidMatch {
     let mut offset = 0;
     for (group, digits) in UUID_GROUPS.into_iter().enumerate() {
         if group > 0 {
             if bytes.get(offset) != Some(&b'-') {
-                return if group == 1 { UuidMatch::No } else { UuidMatch::Broken(offset, true) };
+                return if group == 1 {
+                    UuidMatch::NoMatch
+                } else {
+                    UuidMatch::Malformed(offset, true)
+                };
             }
             offset += 1;
         }
         for _ in 0..digits {
             if !bytes.get(offset).is_some_and(u8::is_ascii_hexdigit) {
-                return if group == 0 { UuidMatch::No } else { UuidMatch::Broken(offset, false) };
+                return if group == 0 {
+                    UuidMatch::NoMatch
+                } else {
+                    UuidMatch::Malformed(offset, false)
+                };
             }
             offset += 1;
         }
     }
-    UuidMatch::Yes(offset)
+    UuidMatch::Match(offset)
 }
 
-/// The number of decimal digits at the beginning of `bytes`.
+/// Returns the number of leading decimal digits.
 pub(super) fn digits(bytes: &[u8]) -> usize {
     bytes.iter().take_while(|byte| byte.is_ascii_digit()).count()
 }
 
-/// The length of an exponent (`e10`, `E-3`), 0 if there is none.
+/// Returns the length of an exponent (`e10`, `E-3`), or 0.
 fn exponent(bytes: &[u8]) -> usize {
     if !matches!(bytes.first(), Some(b'e' | b'E')) {
         return 0;
@@ -53,8 +61,8 @@ fn exponent(bytes: &[u8]) -> usize {
     }
 }
 
-/// The length of what follows an integer to make it a float, 0 if nothing does. A slice's `1..2`
-/// is two integers, yet `1...2` is a float before a range.
+/// Returns the length of the fraction and exponent that follow an integer, or 0. The slice `1..2`
+/// is two integers, but `1...2` is a float followed by a range.
 pub(super) fn fraction_and_exponent(bytes: &[u8]) -> usize {
     let fraction = match bytes {
         [b'.', b'.', b'.', ..] => return 1,
@@ -65,7 +73,7 @@ pub(super) fn fraction_and_exponent(bytes: &[u8]) -> usize {
     fraction + exponent(tail(bytes, fraction))
 }
 
-/// The length of a unit of a duration, 0 if there is none.
+/// Returns the length of a duration unit, or 0.
 fn unit(bytes: &[u8]) -> usize {
     let lower = |offset: usize| bytes.get(offset).map(u8::to_ascii_lowercase);
     match (lower(0), lower(1)) {
@@ -77,7 +85,7 @@ fn unit(bytes: &[u8]) -> usize {
     }
 }
 
-/// The length of what follows the first digits of a duration like `1h30m`, 0 if it is none.
+/// Returns the length of the rest of a duration such as `1h30m` after its first digits, or 0.
 pub(super) fn duration_units(bytes: &[u8]) -> usize {
     let mut length = unit(bytes);
     if length == 0 {
@@ -94,8 +102,8 @@ pub(super) fn duration_units(bytes: &[u8]) -> usize {
     }
 }
 
-/// The length of an ISO 8601 duration without its sign, 0 if there is none: `P1Y2M3DT4H5M6S`
-/// with any part left out, `P2W`, or `P0001-02-03T04:05:06`.
+/// Returns the length of an unsigned ISO 8601 duration, or 0. Accepts `P1Y2M3DT4H5M6S` with
+/// optional components, `P2W` and `P0001-02-03T04:05:06`.
 pub(super) fn iso_duration(bytes: &[u8]) -> usize {
     if bytes.first() != Some(&b'P') {
         return 0;
@@ -121,7 +129,7 @@ pub(super) fn iso_duration(bytes: &[u8]) -> usize {
     if period + time == 0 { 0 } else { 1 + period + time }
 }
 
-/// The length of `P0001-02-03T04:05:06`, 0 if it is not there.
+/// Returns the length of a duration in the form `P0001-02-03T04:05:06`, or 0.
 fn iso_alternative(bytes: &[u8]) -> usize {
     const PATTERN: &[u8] = b"Pdddd-dd-ddTdd:dd:dd";
     let matches = bytes.len() >= PATTERN.len()
@@ -132,7 +140,8 @@ fn iso_alternative(bytes: &[u8]) -> usize {
     if matches { PATTERN.len() } else { 0 }
 }
 
-/// The length of numbers with `letters` after them, each letter at most once and in order.
+/// Returns the length of a run of numbers with suffixes from `letters`, each used at most once and
+/// in order.
 fn designators(bytes: &[u8], letters: &[u8]) -> usize {
     let mut length = 0;
     for letter in letters {

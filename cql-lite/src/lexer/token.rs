@@ -3,14 +3,14 @@
 use super::Keyword;
 use crate::ast::Position;
 
-/// What a token is.
+/// The kind of a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TokenKind {
-    /// The end of the text.
+    /// The end of input.
     End,
-    /// Here the text stops being tokens; the lexer has said why.
+    /// A placeholder at the position of a lexical error.
     Invalid,
-    /// A bare word that is no keyword.
+    /// An unquoted word that is not a keyword.
     Identifier,
     /// A keyword.
     Keyword(Keyword),
@@ -49,7 +49,7 @@ impl From<Symbol> for TokenKind {
 }
 
 impl TokenKind {
-    /// Whether it is a constant by its form; NaN and Infinity are keywords.
+    /// Returns whether the token is a constant. `NaN` and `Infinity` are keywords instead.
     pub fn is_constant(self) -> bool {
         matches!(
             self,
@@ -63,7 +63,7 @@ impl TokenKind {
         )
     }
 
-    /// Its name in error messages.
+    /// Returns the token name used in error messages.
     pub fn name(self) -> &'static str {
         match self {
             TokenKind::End => "EOF",
@@ -93,7 +93,7 @@ macro_rules! symbols {
         pub enum Symbol { $(#[doc = concat!("`", $text, "`")] $variant,)* }
 
         impl Symbol {
-            /// The symbol in single quotes.
+            /// Returns the symbol in single quotes.
             fn quoted(self) -> &'static str {
                 match self { $(Symbol::$variant => concat!("'", $text, "'"),)* }
             }
@@ -108,26 +108,26 @@ symbols! {
     Plus "+" PlusEqual "+=" Minus "-" MinusEqual "-=" Star "*" Slash "/" Percent "%"
 }
 
-/// A token and where it stands.
+/// A token and its location in the input.
 #[derive(Clone, Copy, Debug)]
 pub struct Token {
-    /// What it is.
+    /// The kind of token.
     pub kind: TokenKind,
-    /// Where it begins in the text, in bytes.
+    /// The start offset in bytes.
     pub start: usize,
-    /// Where it ends.
+    /// The end offset in bytes (exclusive).
     pub end: usize,
-    /// Where it begins for a reader.
+    /// The line and column of the start.
     pub position: Position,
 }
 
 impl Token {
-    /// Its text as written.
+    /// Returns the token's source text.
     pub fn source<'a>(&self, input: &'a str) -> &'a str {
         input.get(self.start..self.end).unwrap_or_default()
     }
 
-    /// Its text without quotes and with doubled quotes undone.
+    /// Returns the token's text, unquoted and unescaped.
     pub fn text(&self, input: &str) -> String {
         let source = self.source(input);
         match self.kind {
@@ -141,7 +141,7 @@ impl Token {
     }
 }
 
-/// Takes the quotes off both ends and undoes doubled quotes between them.
+/// Strips the enclosing quotes and unescapes doubled quotes.
 fn unquote(source: &str, quote: &str) -> String {
     let inner = source.get(1..source.len().saturating_sub(1)).unwrap_or_default();
     if inner.contains(quote) { inner.replace(&quote.repeat(2), quote) } else { inner.to_owned() }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::cursor::{Parsed, Parser};
+use super::cursor::{ParseResult, Parser};
 use crate::ast::{
     AddIdentity, AlterRole, AlterUser, CreateRole, CreateUser, DropIdentity, DropRole,
     ListPermissions, ListRoles, Permission, PermissionGrant, Permissions, Resource, RoleGrant,
@@ -10,31 +10,31 @@ use crate::ast::{
 };
 use crate::lexer::{Keyword, Symbol, TokenKind};
 
-/// Cassandra's words for a user's name in double quotes.
+/// The subject of Cassandra's error for a double-quoted user name.
 const USER_NAMES: &str = "user names and USER is deprecated, please use ROLE";
 
 impl Parser<'_> {
-    /// What stands after `CREATE ROLE`.
-    pub(super) fn create_role(&mut self) -> Parsed<CreateRole> {
+    /// Parses the rest of `CREATE ROLE`.
+    pub(super) fn create_role(&mut self) -> ParseResult<CreateRole> {
         let if_not_exists = self.if_not_exists()?;
         let name = self.role_name()?;
         Ok(CreateRole { if_not_exists, name, options: self.role_options()? })
     }
 
-    /// What stands after `ALTER ROLE`.
-    pub(super) fn alter_role(&mut self) -> Parsed<AlterRole> {
+    /// Parses the rest of `ALTER ROLE`.
+    pub(super) fn alter_role(&mut self) -> ParseResult<AlterRole> {
         let if_exists = self.if_exists()?;
         let name = self.role_name()?;
         Ok(AlterRole { if_exists, name, options: self.role_options()? })
     }
 
-    /// What stands after `DROP ROLE`.
-    pub(super) fn drop_role(&mut self) -> Parsed<DropRole> {
+    /// Parses the rest of `DROP ROLE`.
+    pub(super) fn drop_role(&mut self) -> ParseResult<DropRole> {
         let if_exists = self.if_exists()?;
         Ok(DropRole { if_exists, name: self.role_name()? })
     }
 
-    fn role_options(&mut self) -> Parsed<Vec<RoleOption>> {
+    fn role_options(&mut self) -> ParseResult<Vec<RoleOption>> {
         if !self.take_if(Keyword::With) {
             return Ok(Vec::new());
         }
@@ -47,7 +47,7 @@ impl Parser<'_> {
                 && !seen.insert(name)
             {
                 let message = format!("Multiple definition for property '{name}'");
-                return parser.rule_broken(position, message);
+                return parser.semantic_error(position, message);
             }
             Ok(option)
         })?;
@@ -56,12 +56,12 @@ impl Parser<'_> {
         if plain && hashed {
             let message =
                 "Options 'password' and 'hashed password' are mutually exclusive".to_owned();
-            return self.rule_broken(position, message);
+            return self.semantic_error(position, message);
         }
         Ok(options)
     }
 
-    fn role_option(&mut self) -> Parsed<RoleOption> {
+    fn role_option(&mut self) -> ParseResult<RoleOption> {
         let next = self.peek();
         let TokenKind::Keyword(keyword) = next.kind else { return self.no_viable() };
         match keyword {
@@ -93,67 +93,67 @@ impl Parser<'_> {
         }
     }
 
-    /// `= true`
-    fn boolean(&mut self) -> Parsed<bool> {
+    /// Parses `= true` or `= false`.
+    fn boolean(&mut self) -> ParseResult<bool> {
         self.expect(Symbol::Equal)?;
         let token = self.expect(TokenKind::Boolean)?;
         Ok(token.source(self.input()).eq_ignore_ascii_case("true"))
     }
 
-    fn role_access(&mut self) -> Parsed<RoleOption> {
+    fn role_access(&mut self) -> ParseResult<RoleOption> {
         self.take();
-        let to = match self.peek().kind {
+        let is_datacenters = match self.peek().kind {
             TokenKind::Keyword(Keyword::To) => true,
             TokenKind::Keyword(Keyword::From) => false,
             _ => return self.no_viable(),
         };
         self.take();
-        let what = if to { Keyword::Datacenters } else { Keyword::Cidrs };
+        let keyword = if is_datacenters { Keyword::Datacenters } else { Keyword::Cidrs };
         if self.take_if(Keyword::All) {
-            self.expect(what)?;
-            let everywhere = if to {
+            self.expect(keyword)?;
+            let unrestricted = if is_datacenters {
                 RoleOption::AccessToAllDatacenters
             } else {
                 RoleOption::AccessFromAllCidrs
             };
-            return Ok(everywhere);
+            return Ok(unrestricted);
         }
-        if !self.take_if(what) {
+        if !self.take_if(keyword) {
             return self.no_viable();
         }
         self.expect(Symbol::OpenBrace)?;
         let names = self.comma_separated(Self::string)?;
         self.expect(Symbol::CloseBrace)?;
-        Ok(if to {
+        Ok(if is_datacenters {
             RoleOption::AccessToDatacenters(names)
         } else {
             RoleOption::AccessFromCidrs(names)
         })
     }
 
-    /// What stands after `CREATE USER`.
-    pub(super) fn create_user(&mut self) -> Parsed<CreateUser> {
+    /// Parses the rest of `CREATE USER`.
+    pub(super) fn create_user(&mut self) -> ParseResult<CreateUser> {
         let if_not_exists = self.if_not_exists()?;
         let name = self.user_name(USER_NAMES)?;
         let password = self.user_password()?;
         Ok(CreateUser { if_not_exists, name, password, superuser: self.superuser() })
     }
 
-    /// What stands after `ALTER USER`.
-    pub(super) fn alter_user(&mut self) -> Parsed<AlterUser> {
+    /// Parses the rest of `ALTER USER`.
+    pub(super) fn alter_user(&mut self) -> ParseResult<AlterUser> {
         let if_exists = self.if_exists()?;
         let name = self.user_name(USER_NAMES)?;
         let password = self.user_password()?;
         Ok(AlterUser { if_exists, name, password, superuser: self.superuser() })
     }
 
-    /// What stands after `DROP USER`.
-    pub(super) fn drop_user(&mut self) -> Parsed<DropRole> {
+    /// Parses the rest of `DROP USER`.
+    pub(super) fn drop_user(&mut self) -> ParseResult<DropRole> {
         let if_exists = self.if_exists()?;
         Ok(DropRole { if_exists, name: self.user_name(USER_NAMES)? })
     }
 
-    fn user_password(&mut self) -> Parsed<Option<UserPassword>> {
+    fn user_password(&mut self) -> ParseResult<Option<UserPassword>> {
         if !self.take_if(Keyword::With) {
             return Ok(None);
         }
@@ -173,51 +173,51 @@ impl Parser<'_> {
         self.take_if(Keyword::NoSuperuser).then_some(false)
     }
 
-    /// What stands after `ADD IDENTITY`.
-    pub(super) fn add_identity(&mut self) -> Parsed<AddIdentity> {
+    /// Parses the rest of `ADD IDENTITY`.
+    pub(super) fn add_identity(&mut self) -> ParseResult<AddIdentity> {
         let if_not_exists = self.if_not_exists()?;
         let identity = self.user_name("identity")?;
         self.expect_all(&[Keyword::To, Keyword::Role])?;
         Ok(AddIdentity { if_not_exists, identity, role: self.user_name("identity")? })
     }
 
-    /// What stands after `DROP IDENTITY`.
-    pub(super) fn drop_identity(&mut self) -> Parsed<DropIdentity> {
+    /// Parses the rest of `DROP IDENTITY`.
+    pub(super) fn drop_identity(&mut self) -> ParseResult<DropIdentity> {
         let if_exists = self.if_exists()?;
         Ok(DropIdentity { if_exists, identity: self.user_name("identity")? })
     }
 
-    /// `GRANT …` or `REVOKE …`; the keyword is next.
-    pub(super) fn grant_or_revoke(&mut self) -> Parsed<Statement> {
+    /// Parses `GRANT …` or `REVOKE …`, starting at the keyword.
+    pub(super) fn grant_or_revoke(&mut self) -> ParseResult<Statement> {
         let grant = self.take().kind == Keyword::Grant.into();
-        let toward = if grant { Keyword::To } else { Keyword::From };
-        if self.at_permissions(toward) {
+        let preposition = if grant { Keyword::To } else { Keyword::From };
+        if self.at_permissions(preposition) {
             let permissions = self.permissions()?;
             self.expect(Keyword::On)?;
             let resource = self.resource()?;
-            self.expect(toward)?;
+            self.expect(preposition)?;
             let change =
                 Box::new(PermissionGrant { permissions, resource, grantee: self.role_name()? });
             return Ok(if grant { Statement::Grant(change) } else { Statement::Revoke(change) });
         }
         let role = self.role_name()?;
-        self.expect(toward)?;
+        self.expect(preposition)?;
         let change = RoleGrant { role, grantee: self.role_name()? };
         Ok(if grant { Statement::GrantRole(change) } else { Statement::RevokeRole(change) })
     }
 
-    /// Whether permissions are next; some of their names could also be roles.
-    fn at_permissions(&mut self, toward: Keyword) -> bool {
+    /// Returns whether permissions follow. Some permission names are also valid role names.
+    fn at_permissions(&mut self, preposition: Keyword) -> bool {
         match self.peek().kind {
             TokenKind::Keyword(Keyword::All | Keyword::Unmask | Keyword::SelectMasked) => {
-                !self.at_ahead(1, toward)
+                !self.at_ahead(1, preposition)
             }
             TokenKind::Keyword(keyword) => permission(keyword).is_some(),
             _ => false,
         }
     }
 
-    fn permissions(&mut self) -> Parsed<Permissions> {
+    fn permissions(&mut self) -> ParseResult<Permissions> {
         if self.take_if(Keyword::All) {
             self.take_if(Keyword::Permissions);
             return Ok(Permissions::All);
@@ -235,9 +235,9 @@ impl Parser<'_> {
         .map(Permissions::List)
     }
 
-    fn resource(&mut self) -> Parsed<Resource> {
+    fn resource(&mut self) -> ParseResult<Resource> {
         match self.peek().kind {
-            TokenKind::Keyword(Keyword::All) if self.all_of_something() => self.all_resources(),
+            TokenKind::Keyword(Keyword::All) if self.at_all_resources() => self.all_resources(),
             TokenKind::Keyword(Keyword::Keyspace | Keyword::Schema) => {
                 self.take();
                 self.keyspace_name().map(Resource::Keyspace)
@@ -246,11 +246,11 @@ impl Parser<'_> {
                 self.take();
                 self.table_name().map(Resource::Table)
             }
-            TokenKind::Keyword(Keyword::Role) if self.names_follow() => {
+            TokenKind::Keyword(Keyword::Role) if self.name_follows() => {
                 self.take();
                 self.role_name().map(Resource::Role)
             }
-            TokenKind::Keyword(Keyword::Function) if self.names_follow() => {
+            TokenKind::Keyword(Keyword::Function) if self.name_follows() => {
                 self.take();
                 let name = self.function_name()?;
                 Ok(Resource::Function { name, arguments: self.argument_types()? })
@@ -267,13 +267,13 @@ impl Parser<'_> {
         }
     }
 
-    /// Whether a name stands after the next token, which is then no table's name.
-    fn names_follow(&mut self) -> bool {
+    /// Returns whether a name follows the next token, which is then a keyword and not a table name.
+    fn name_follows(&mut self) -> bool {
         let kind = self.peek_at(1).kind;
         kind == TokenKind::String || Self::is_identifier(kind) || Self::is_function_name(kind)
     }
 
-    fn all_of_something(&mut self) -> bool {
+    fn at_all_resources(&mut self) -> bool {
         matches!(
             self.peek_at(1).kind,
             TokenKind::Keyword(
@@ -287,7 +287,7 @@ impl Parser<'_> {
         )
     }
 
-    fn all_resources(&mut self) -> Parsed<Resource> {
+    fn all_resources(&mut self) -> ParseResult<Resource> {
         self.take();
         match self.take().kind {
             TokenKind::Keyword(Keyword::Keyspaces) => Ok(Resource::AllKeyspaces),
@@ -306,8 +306,8 @@ impl Parser<'_> {
         }
     }
 
-    /// `LIST …`; the keyword is next.
-    pub(super) fn list(&mut self) -> Parsed<Statement> {
+    /// Parses `LIST …`, starting at the keyword.
+    pub(super) fn list(&mut self) -> ParseResult<Statement> {
         match self.peek_at(1).kind {
             TokenKind::Keyword(Keyword::Users) => {
                 self.take();
@@ -322,7 +322,7 @@ impl Parser<'_> {
             TokenKind::Keyword(Keyword::Roles) => {
                 self.take();
                 self.take();
-                let grantee = self.of_role()?;
+                let grantee = self.of_clause()?;
                 let no_recursive = self.take_if(Keyword::NoRecursive);
                 Ok(Statement::ListRoles(ListRoles { grantee, no_recursive }))
             }
@@ -333,7 +333,7 @@ impl Parser<'_> {
                 let permissions = self.permissions()?;
                 let resource =
                     if self.take_if(Keyword::On) { Some(self.resource()?) } else { None };
-                let grantee = self.of_role()?;
+                let grantee = self.of_clause()?;
                 let no_recursive = self.take_if(Keyword::NoRecursive);
                 let list = ListPermissions { permissions, resource, grantee, no_recursive };
                 Ok(Statement::ListPermissions(Box::new(list)))
@@ -342,12 +342,12 @@ impl Parser<'_> {
         }
     }
 
-    fn of_role(&mut self) -> Parsed<Option<RoleName>> {
+    fn of_clause(&mut self) -> ParseResult<Option<RoleName>> {
         if self.take_if(Keyword::Of) { self.role_name().map(Some) } else { Ok(None) }
     }
 }
 
-/// The name under which an option of a role may occur once; access may be told several times.
+/// Returns the name of an option that may occur only once. `ACCESS` options may be repeated.
 fn exclusive_name(option: &RoleOption) -> Option<&'static str> {
     match option {
         RoleOption::Password(_) => Some("PASSWORD"),

@@ -1,46 +1,46 @@
-//! The parser's place in the text, and the small steps that all rules are made of.
+//! The parser's state and the primitives from which grammar rules are built.
 
-use super::failure::Failure;
+use super::failure::ParseFailure;
 use crate::ast::{Identifier, Position};
 use crate::lexer::{Keyword, KeywordClass, LexError, Lexer, Symbol, Token, TokenKind};
 
-/// The result of a rule.
-pub(super) type Parsed<T> = Result<T, Box<Failure>>;
+/// The result of a grammar rule.
+pub(super) type ParseResult<T> = Result<T, Box<ParseFailure>>;
 
-/// How deeply terms, types and relations may be nested. Each level costs stack in the parser and
-/// in whoever walks the tree; a frozen collection ten levels deep is already rare. A chain of
-/// operators or of parts nests as well: in `a + b + c`, `a + b` is inside the second sum.
+/// Maximum nesting depth of terms, types and relations. Each level uses stack space in the parser
+/// and in every tree traversal, and even ten levels of frozen collections are rare. Operator and
+/// access chains also count as nesting: in `a + b + c`, `a + b` is nested in the second sum.
 pub const NESTING_MAX: usize = 128;
 
-/// The most tokens of a statement. Each costs up to a few hundred bytes in the tree, so a text of
-/// the largest frame full of tiny literals would take a gigabyte; bound values cost next to nothing.
+/// Maximum number of tokens in a statement. Each token costs up to a few hundred bytes in the tree,
+/// so a maximum-size frame of tiny literals would take a gigabyte. Bound values are far cheaper.
 pub const TOKENS_MAX: usize = 1 << 19;
 
-/// How far rules look ahead without trying anything.
+/// Maximum lookahead, in tokens.
 const LOOKAHEAD_MAX: usize = 5;
 
-/// Reads tokens with a little lookahead.
+/// A token cursor with bounded lookahead.
 pub(super) struct Parser<'a> {
     lexer: Lexer<'a>,
     ahead: [Token; LOOKAHEAD_MAX],
     ahead_count: usize,
-    /// Where the last token taken ends, in bytes.
+    /// End offset of the last consumed token, in bytes.
     last_end: usize,
-    /// The first place where the text stops being tokens, once it was looked at.
+    /// The first lexical error, once the lookahead has reached it.
     lex_error: Option<Box<LexError>>,
     markers: usize,
-    /// Tokens of this statement that were read; those read again after a [`Checkpoint`] count
-    /// again.
+    /// Tokens lexed for this statement, including those lexed again after restoring a
+    /// [`Checkpoint`].
     tokens: usize,
-    /// The levels around the place where the parser is.
+    /// The number of nesting levels that enclose the current position.
     depth: usize,
-    /// The most levels inside of what was read on this level.
+    /// The maximum nesting height of the input parsed so far at this level.
     height: usize,
-    /// The first place where something was nested too deeply.
+    /// The first position at which the nesting limit was exceeded.
     too_deep: Option<Position>,
 }
 
-/// A place to return to.
+/// Saved parser state for backtracking.
 pub(super) struct Checkpoint<'a> {
     lexer: Lexer<'a>,
     ahead: [Token; LOOKAHEAD_MAX],
@@ -72,12 +72,12 @@ impl<'a> Parser<'a> {
         self.lexer.input()
     }
 
-    /// Where the last token taken ends, in bytes.
+    /// Returns the end offset of the last consumed token, in bytes.
     pub(super) fn last_end(&self) -> usize {
         self.last_end
     }
 
-    /// Begins the next statement of a script: bind markers and tokens count from 0 again.
+    /// Resets the bind marker and token counts for the next statement of a script.
     pub(super) fn restart_counts(&mut self) {
         self.markers = 0;
         self.tokens = 0;
@@ -108,10 +108,11 @@ impl<'a> Parser<'a> {
         self.height = checkpoint.height;
     }
 
-    /// The token `distance` after the next; after the end, the end again.
+    /// Returns the token `distance` positions after the next one. Past the end of input, the end
+    /// token repeats.
     #[inline]
     pub(super) fn peek_at(&mut self, distance: usize) -> Token {
-        debug_assert!(distance < LOOKAHEAD_MAX, "no rule looks further");
+        debug_assert!(distance < LOOKAHEAD_MAX, "lookahead exceeds LOOKAHEAD_MAX");
         if self.ahead_count <= distance {
             self.look_ahead(distance);
         }
@@ -139,8 +140,8 @@ impl<'a> Parser<'a> {
             Ok(token) if self.tokens <= TOKENS_MAX => return token,
             Ok(token) => {
                 let message = format!(
-                    "the statement has more than {TOKENS_MAX} tokens: send its values as bound \
-                     values, or in several statements"
+                    "the statement has more than {TOKENS_MAX} tokens; use bound values or \
+                     split it into several statements"
                 );
                 let position = token.position;
                 Box::new(LexError { position, found: None, expected: None, message })
@@ -162,11 +163,11 @@ impl<'a> Parser<'a> {
         self.peek().position
     }
 
-    /// Takes the next token.
+    /// Consumes and returns the next token.
     pub(super) fn take(&mut self) -> Token {
         let token = self.peek();
         if !matches!(token.kind, TokenKind::End | TokenKind::Invalid) {
-            // Mostly there is no more than this one.
+            // Usually only this token is buffered, so nothing is copied.
             self.ahead.copy_within(1..self.ahead_count, 0);
             self.ahead_count -= 1;
             self.last_end = token.end;
@@ -183,53 +184,53 @@ impl<'a> Parser<'a> {
         self.peek_at(distance).kind == kind.into()
     }
 
-    /// Takes the next token if it is of `kind`.
+    /// Consumes the next token if it is of `kind`.
     pub(super) fn take_if(&mut self, kind: impl Into<TokenKind>) -> bool {
-        let takes = self.at(kind);
-        if takes {
+        let matched = self.at(kind);
+        if matched {
             self.take();
         }
-        takes
+        matched
     }
 
-    /// Takes a token that has to be there.
-    pub(super) fn expect(&mut self, kind: impl Into<TokenKind>) -> Parsed<Token> {
+    /// Consumes a token of `kind`, or fails.
+    pub(super) fn expect(&mut self, kind: impl Into<TokenKind>) -> ParseResult<Token> {
         let kind = kind.into();
         if self.at(kind) { Ok(self.take()) } else { self.mismatch(kind.name()) }
     }
 
-    /// Takes keywords that have to be there.
-    pub(super) fn expect_all(&mut self, keywords: &[Keyword]) -> Parsed<()> {
+    /// Consumes the sequence `keywords`, or fails.
+    pub(super) fn expect_all(&mut self, keywords: &[Keyword]) -> ParseResult<()> {
         for keyword in keywords {
             self.expect(*keyword)?;
         }
         Ok(())
     }
 
-    /// Takes the keywords if the first of them is next; then the others have to follow.
-    pub(super) fn take_phrase(&mut self, keywords: &[Keyword]) -> Parsed<bool> {
-        let begins = keywords.first().is_some_and(|first| self.at(*first));
-        if begins {
+    /// Consumes the sequence `keywords` if its first keyword is next; the rest are then required.
+    pub(super) fn take_phrase(&mut self, keywords: &[Keyword]) -> ParseResult<bool> {
+        let matched = keywords.first().is_some_and(|first| self.at(*first));
+        if matched {
             self.expect_all(keywords)?;
         }
-        Ok(begins)
+        Ok(matched)
     }
 
     /// `IF NOT EXISTS`
-    pub(super) fn if_not_exists(&mut self) -> Parsed<bool> {
+    pub(super) fn if_not_exists(&mut self) -> ParseResult<bool> {
         self.take_phrase(&[Keyword::If, Keyword::Not, Keyword::Exists])
     }
 
     /// `IF EXISTS`
-    pub(super) fn if_exists(&mut self) -> Parsed<bool> {
+    pub(super) fn if_exists(&mut self) -> ParseResult<bool> {
         self.take_phrase(&[Keyword::If, Keyword::Exists])
     }
 
     /// `rule, rule, …`
     pub(super) fn comma_separated<T>(
         &mut self,
-        mut rule: impl FnMut(&mut Self) -> Parsed<T>,
-    ) -> Parsed<Vec<T>> {
+        mut rule: impl FnMut(&mut Self) -> ParseResult<T>,
+    ) -> ParseResult<Vec<T>> {
         let mut list = vec![rule(self)?];
         while self.take_if(Symbol::Comma) {
             list.push(rule(self)?);
@@ -240,8 +241,8 @@ impl<'a> Parser<'a> {
     /// `rule AND rule AND …`
     pub(super) fn and_separated<T>(
         &mut self,
-        mut rule: impl FnMut(&mut Self) -> Parsed<T>,
-    ) -> Parsed<Vec<T>> {
+        mut rule: impl FnMut(&mut Self) -> ParseResult<T>,
+    ) -> ParseResult<Vec<T>> {
         let mut list = vec![rule(self)?];
         while self.take_if(Keyword::And) {
             list.push(rule(self)?);
@@ -249,42 +250,45 @@ impl<'a> Parser<'a> {
         Ok(list)
     }
 
-    /// Runs a rule one level deeper.
-    pub(super) fn nested<T>(&mut self, rule: impl FnOnce(&mut Self) -> Parsed<T>) -> Parsed<T> {
+    /// Runs `rule` one nesting level deeper.
+    pub(super) fn nested<T>(
+        &mut self,
+        rule: impl FnOnce(&mut Self) -> ParseResult<T>,
+    ) -> ParseResult<T> {
         if self.depth == NESTING_MAX {
             let position = self.position();
             return self.nested_too_deeply(position);
         }
         self.depth += 1;
-        let beside = std::mem::take(&mut self.height);
+        let sibling_height = std::mem::take(&mut self.height);
         let result = rule(self);
         self.depth -= 1;
-        self.height = beside.max(self.height + 1);
+        self.height = sibling_height.max(self.height + 1);
         result
     }
 
-    /// `first link link …`, as long as there are links; each has all before it inside of it.
+    /// Parses `first link link …`. Each link counts as nesting everything before it.
     pub(super) fn chained<T, L>(
         &mut self,
-        first: impl FnOnce(&mut Self) -> Parsed<T>,
-        mut link: impl FnMut(&mut Self) -> Parsed<Option<L>>,
-    ) -> Parsed<(T, Vec<L>)> {
-        let beside = std::mem::take(&mut self.height);
+        first: impl FnOnce(&mut Self) -> ParseResult<T>,
+        mut link: impl FnMut(&mut Self) -> ParseResult<Option<L>>,
+    ) -> ParseResult<(T, Vec<L>)> {
+        let sibling_height = std::mem::take(&mut self.height);
         let first = first(self)?;
         let mut links = Vec::new();
         let mut too_long = None;
         loop {
             let position = self.position();
-            let inside = std::mem::take(&mut self.height);
+            let prefix_height = std::mem::take(&mut self.height);
             let Some(link) = link(self)? else {
-                self.height = beside.max(inside);
+                self.height = sibling_height.max(prefix_height);
                 break;
             };
-            self.height = inside.max(self.height) + 1;
+            self.height = prefix_height.max(self.height) + 1;
             if self.depth + self.height > NESTING_MAX {
                 too_long.get_or_insert(position);
             }
-            // The rest is still read: a statement that is too long as a whole is told that.
+            // Keep parsing, so that exceeding the token limit is still reported as such.
             if too_long.is_none() {
                 links.push(link);
             }
@@ -295,47 +299,51 @@ impl<'a> Parser<'a> {
         }
     }
 
-    fn nested_too_deeply<T>(&mut self, position: Position) -> Parsed<T> {
+    fn nested_too_deeply<T>(&mut self, position: Position) -> ParseResult<T> {
         self.too_deep.get_or_insert(position);
         self.mismatch("less nesting")
     }
 
-    /// Fails at the next token, which no rule begins with.
-    pub(super) fn no_viable<T>(&mut self) -> Parsed<T> {
+    /// Fails with "no viable alternative" at the next token.
+    pub(super) fn no_viable<T>(&mut self) -> ParseResult<T> {
         self.no_viable_at(0)
     }
 
-    /// Fails because of the token `distance` after the next.
-    pub(super) fn no_viable_at<T>(&mut self, distance: usize) -> Parsed<T> {
+    /// Fails with "no viable alternative" at the token `distance` positions after the next one.
+    pub(super) fn no_viable_at<T>(&mut self, distance: usize) -> ParseResult<T> {
         let near = self.peek_at(distance);
         let decision = self.peek();
-        self.fail(Failure::NoViable { decision, near })
+        self.fail(ParseFailure::NoViable { decision, near })
     }
 
     /// Fails because the next token is not `expected`.
-    pub(super) fn mismatch<T>(&mut self, expected: &'static str) -> Parsed<T> {
+    pub(super) fn mismatch<T>(&mut self, expected: &'static str) -> ParseResult<T> {
         let near = self.peek();
-        self.fail(Failure::Mismatch { near, expected })
+        self.fail(ParseFailure::Mismatch { near, expected })
     }
 
-    /// Fails because of a rule beyond the grammar.
-    pub(super) fn rule_broken<T>(&mut self, position: Position, message: String) -> Parsed<T> {
-        self.fail(Failure::Rule { message, position })
+    /// Fails because the statement violates a rule that the grammar does not express.
+    pub(super) fn semantic_error<T>(
+        &mut self,
+        position: Position,
+        message: String,
+    ) -> ParseResult<T> {
+        self.fail(ParseFailure::Semantic { message, position })
     }
 
-    /// Fails; yet if the text had already stopped being tokens, or something is nested too deeply
-    /// (which nothing that is tried instead can mend), that is told.
-    fn fail<T>(&mut self, failure: Failure) -> Parsed<T> {
+    /// Fails with `failure`, unless the nesting limit was exceeded or a lexical error occurred.
+    /// Those take precedence, because no alternative parse can recover from them.
+    fn fail<T>(&mut self, failure: ParseFailure) -> ParseResult<T> {
         if let Some(position) = self.too_deep {
             let message = format!("{position} nested too deeply (more than {NESTING_MAX} levels)");
-            return Err(Box::new(Failure::Rule { message, position }));
+            return Err(Box::new(ParseFailure::Semantic { message, position }));
         }
-        let failure = self.lex_error.as_deref().cloned().map_or(failure, Failure::Lex);
+        let failure = self.lex_error.as_deref().cloned().map_or(failure, ParseFailure::Lex);
         Err(Box::new(failure))
     }
 
-    /// Whether `kind` can be a name, and if it is a keyword, of a class that `allows`.
-    fn names(kind: TokenKind, allows: impl Fn(KeywordClass) -> bool) -> bool {
+    /// Returns whether `kind` is an identifier, or a keyword whose class `allows` accepts.
+    fn is_name_token(kind: TokenKind, allows: impl Fn(KeywordClass) -> bool) -> bool {
         match kind {
             TokenKind::Identifier | TokenKind::QuotedName => true,
             TokenKind::Keyword(keyword) => allows(keyword.class()),
@@ -343,36 +351,36 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Whether the token can name a column, keyspace, table or index.
+    /// Returns whether the token can name a column, keyspace, table or index.
     pub(super) fn is_identifier(kind: TokenKind) -> bool {
-        Self::names(kind, |class| class != KeywordClass::Reserved)
+        Self::is_name_token(kind, |class| class != KeywordClass::Reserved)
     }
 
-    /// Whether the token is a constant.
+    /// Returns whether the token is a constant, including `NaN` and `Infinity`.
     pub(super) fn begins_literal(kind: TokenKind) -> bool {
         kind.is_constant() || matches!(kind, TokenKind::Keyword(Keyword::Nan | Keyword::Infinity))
     }
 
-    /// Whether the token is a keyword that may be a name.
+    /// Returns whether the token is a keyword that can be used as an identifier.
     pub(super) fn is_keyword_name(kind: TokenKind) -> bool {
         matches!(kind, TokenKind::Keyword(_)) && Self::is_identifier(kind)
     }
 
-    /// Whether the token can name a function.
+    /// Returns whether the token can name a function.
     pub(super) fn is_function_name(kind: TokenKind) -> bool {
         matches!(kind, TokenKind::Keyword(Keyword::Token | Keyword::Count))
-            || Self::names(kind, |class| {
+            || Self::is_name_token(kind, |class| {
                 !matches!(class, KeywordClass::Reserved | KeywordClass::ColumnOnly)
             })
     }
 
-    /// Whether the token can name a user-defined type.
+    /// Returns whether the token can name a user-defined type.
     pub(super) fn is_type_name(kind: TokenKind) -> bool {
         kind == TokenKind::Keyword(Keyword::Key)
-            || Self::names(kind, |class| class == KeywordClass::Unreserved)
+            || Self::is_name_token(kind, |class| class == KeywordClass::Unreserved)
     }
 
-    /// Takes the next token as a name, whatever it is.
+    /// Consumes the next token as a name without checking its kind.
     pub(super) fn take_name(&mut self) -> Identifier {
         let token = self.take();
         let quoted = matches!(token.kind, TokenKind::QuotedName | TokenKind::EmptyQuotedName);
@@ -384,23 +392,24 @@ impl<'a> Parser<'a> {
         Identifier { name, quoted, position: token.position }
     }
 
-    /// A name that has to be there: of a column where the schema changes, of a field, an alias.
-    pub(super) fn identifier(&mut self) -> Parsed<Identifier> {
+    /// Parses an identifier, such as a column in DDL, a field or an alias.
+    pub(super) fn identifier(&mut self) -> ParseResult<Identifier> {
         if Self::is_identifier(self.peek().kind) { Ok(self.take_name()) } else { self.no_viable() }
     }
 
-    /// Whether the token can name a column in a query, where an old table's column may be `""`.
+    /// Returns whether the token can name a column in a query. Legacy tables may have a column
+    /// named `""`.
     pub(super) fn is_column(kind: TokenKind) -> bool {
         kind == TokenKind::EmptyQuotedName || Self::is_identifier(kind)
     }
 
-    /// The name of a column in a query.
-    pub(super) fn column(&mut self) -> Parsed<Identifier> {
+    /// Parses a column name in a query.
+    pub(super) fn column(&mut self) -> ParseResult<Identifier> {
         if Self::is_column(self.peek().kind) { Ok(self.take_name()) } else { self.no_viable() }
     }
 
-    /// A string literal that has to be there.
-    pub(super) fn string(&mut self) -> Parsed<String> {
+    /// Parses a string literal.
+    pub(super) fn string(&mut self) -> ParseResult<String> {
         let token = self.expect(TokenKind::String)?;
         Ok(token.text(self.input()))
     }

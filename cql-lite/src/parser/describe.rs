@@ -1,19 +1,19 @@
 //! DESCRIBE.
 
-use super::cursor::{Parsed, Parser};
+use super::cursor::{ParseResult, Parser};
 use crate::ast::{Describe, DescribeTarget};
 use crate::lexer::{Keyword, Symbol, TokenKind};
 
 impl Parser<'_> {
-    /// `DESCRIBE …` or `DESC …`; the keyword is next.
-    pub(super) fn describe(&mut self) -> Parsed<Describe> {
+    /// Parses `DESCRIBE …` or `DESC …`, starting at the keyword.
+    pub(super) fn describe(&mut self) -> ParseResult<Describe> {
         self.take();
         let target = self.describe_target()?;
         let with_internals = self.take_phrase(&[Keyword::With, Keyword::Internals])?;
         Ok(Describe { target, with_internals })
     }
 
-    fn describe_target(&mut self) -> Parsed<DescribeTarget> {
+    fn describe_target(&mut self) -> ParseResult<DescribeTarget> {
         let TokenKind::Keyword(keyword) = self.peek().kind else { return self.describe_any() };
         // `cluster.t` is a table in the keyspace `cluster`.
         if self.at_ahead(1, Symbol::Dot) {
@@ -33,8 +33,8 @@ impl Parser<'_> {
         Ok(simple)
     }
 
-    fn describe_named(&mut self, keyword: Keyword) -> Parsed<DescribeTarget> {
-        let names_follow = Self::is_function_name(self.peek_at(1).kind)
+    fn describe_named(&mut self, keyword: Keyword) -> ParseResult<DescribeTarget> {
+        let name_follows = Self::is_function_name(self.peek_at(1).kind)
             || Self::is_identifier(self.peek_at(1).kind);
         match keyword {
             Keyword::Full => {
@@ -58,15 +58,15 @@ impl Parser<'_> {
                 self.expect_all(&[Keyword::Materialized, Keyword::View])?;
                 self.table_name().map(DescribeTarget::View)
             }
-            Keyword::Type if names_follow => {
+            Keyword::Type if name_follows => {
                 self.take();
-                self.type_name_of_user().map(DescribeTarget::Type)
+                self.user_type_name().map(DescribeTarget::Type)
             }
-            Keyword::Function if names_follow => {
+            Keyword::Function if name_follows => {
                 self.take();
                 self.function_name().map(DescribeTarget::Function)
             }
-            Keyword::Aggregate if names_follow => {
+            Keyword::Aggregate if name_follows => {
                 self.take();
                 self.function_name().map(DescribeTarget::Aggregate)
             }
@@ -74,14 +74,14 @@ impl Parser<'_> {
         }
     }
 
-    fn describe_keyspace(&mut self, only: bool) -> Parsed<DescribeTarget> {
+    fn describe_keyspace(&mut self, only: bool) -> ParseResult<DescribeTarget> {
         self.take();
         let named = Self::is_identifier(self.peek().kind) || self.at(Symbol::Question);
         let name = if named { Some(self.keyspace_name()?) } else { None };
         Ok(DescribeTarget::Keyspace { only, name })
     }
 
-    fn describe_any(&mut self) -> Parsed<DescribeTarget> {
+    fn describe_any(&mut self) -> ParseResult<DescribeTarget> {
         self.table_name().map(DescribeTarget::Any)
     }
 }

@@ -1,17 +1,17 @@
-//! What is wrong with a text that is not CQL.
+//! The parser's public error type.
 
 use std::fmt;
 
-/// A syntax error, worded as Cassandra's.
+/// A syntax error with Cassandra's wording.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SyntaxError {
-    /// The line where reading stopped, from 1.
+    /// The 1-based line of the error.
     pub line: u32,
-    /// The column, from 0, in UTF-16 units.
+    /// The 0-based column, in UTF-16 code units.
     pub column: u32,
-    /// The text that was not expected there; `None` at the end of the statement.
+    /// The unexpected text, or `None` at the end of the statement.
     pub near: Option<String>,
-    /// What was expected, in the grammar's words (`K_FROM`, `')'`), where it was one thing.
+    /// The expected token's grammar name (`K_FROM`, `')'`), if there was only one possibility.
     pub expected: Option<String>,
     /// Cassandra's message.
     pub message: String,

@@ -1,10 +1,10 @@
-//! The parser: from text to a [`Statement`], by recursive descent.
+//! A recursive descent parser that produces a [`Statement`].
 //!
-//! One rule of the grammar is one method. Rules look a few tokens ahead and then go one way; only
-//! `(` before what may be a type is tried out, so that the time is linear in the text. Recursion
-//! happens only in nested terms, types and relations, and stops at [`NESTING_MAX`].
+//! Each grammar rule is one method. Rules decide with a few tokens of lookahead; the only
+//! backtracking is at a `(` that may start a type hint, so parsing takes linear time. Only nested
+//! terms, types and relations recurse, up to [`NESTING_MAX`] levels.
 //!
-//! Errors are worded as Cassandra's, including at which token they point.
+//! Error messages and the tokens that they point to match Cassandra's.
 
 #![deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used)]
 
@@ -27,13 +27,13 @@ mod type_name;
 
 pub use cursor::{NESTING_MAX, TOKENS_MAX};
 pub use error::SyntaxError;
-pub use script::{ScriptStatement, Split, parse_statements, split_statements};
+pub use script::{ScriptStatement, SplitScript, parse_statements, split_statements};
 
 use crate::ast::Statement;
 use crate::lexer::{Symbol, TokenKind};
 use cursor::Parser;
 
-/// Reads one statement, perhaps with semicolons after it.
+/// Parses one statement, optionally followed by semicolons.
 pub fn parse(input: &str) -> Result<Statement, SyntaxError> {
     let mut parser = Parser::new(input);
     let parsed = parser.statement().and_then(|statement| {

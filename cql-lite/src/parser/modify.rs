@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::cursor::{Parsed, Parser};
+use super::cursor::{ParseResult, Parser};
 use crate::ast::{
     Assignment, AssignmentOperation, Attribute, Attributes, Batch, BatchKind, Delete, DeleteTarget,
     Identifier, Insert, InsertSource, JsonDefault, JsonValue, Literal, LiteralKind, Modification,
@@ -11,8 +11,8 @@ use crate::ast::{
 use crate::lexer::{Keyword, Symbol, TokenKind};
 
 impl Parser<'_> {
-    /// `INSERT INTO …`; the keyword is next.
-    pub(super) fn insert(&mut self) -> Parsed<Insert> {
+    /// Parses `INSERT INTO …`, starting at the keyword.
+    pub(super) fn insert(&mut self) -> ParseResult<Insert> {
         self.take();
         self.expect(Keyword::Into)?;
         let table = self.table_name()?;
@@ -28,7 +28,7 @@ impl Parser<'_> {
         Ok(Insert { table, source, if_not_exists, attributes })
     }
 
-    fn insert_values(&mut self) -> Parsed<InsertSource> {
+    fn insert_values(&mut self) -> ParseResult<InsertSource> {
         self.take();
         let columns = self.comma_separated(Self::column)?;
         self.expect(Symbol::CloseParen)?;
@@ -39,7 +39,7 @@ impl Parser<'_> {
         Ok(InsertSource::Values { columns, values })
     }
 
-    fn insert_json(&mut self) -> Parsed<InsertSource> {
+    fn insert_json(&mut self) -> ParseResult<InsertSource> {
         let next = self.peek();
         let value = if let Some(marker) = self.marker()? {
             JsonValue::Marker(marker)
@@ -64,8 +64,8 @@ impl Parser<'_> {
         Ok(InsertSource::Json { value, default })
     }
 
-    /// `USING TIMESTAMP … AND TTL …`, if it is next.
-    fn attributes(&mut self) -> Parsed<Attributes> {
+    /// Parses an optional `USING TIMESTAMP … AND TTL …`.
+    fn attributes(&mut self) -> ParseResult<Attributes> {
         if !self.take_if(Keyword::Using) {
             return Ok(Attributes::default());
         }
@@ -81,8 +81,8 @@ impl Parser<'_> {
         Ok(Attributes { list })
     }
 
-    /// `UPDATE …`; the keyword is next.
-    pub(super) fn update(&mut self) -> Parsed<Update> {
+    /// Parses `UPDATE …`, starting at the keyword.
+    pub(super) fn update(&mut self) -> ParseResult<Update> {
         self.take();
         let table = self.table_name()?;
         let attributes = self.attributes()?;
@@ -94,30 +94,30 @@ impl Parser<'_> {
         Ok(Update { table, attributes, assignments, relations, condition })
     }
 
-    /// The assignments after SET. A column that is set as a whole has no other operation, and a
-    /// field is set at most once.
-    fn assignments(&mut self) -> Parsed<Vec<Assignment>> {
-        let (mut whole, mut fields) = (BTreeMap::new(), BTreeSet::new());
+    /// Parses the assignments after SET. A column that is set as a whole may have no other
+    /// operation, and a field may be set only once.
+    fn assignments(&mut self) -> ParseResult<Vec<Assignment>> {
+        let (mut assigned_columns, mut fields) = (BTreeMap::new(), BTreeSet::new());
         self.comma_separated(|parser| {
             let assignment = parser.assignment()?;
             let sets_whole = matches!(assignment.operation, AssignmentOperation::Set(_));
             let column = &assignment.column;
-            let before = whole.insert(column.name.clone(), sets_whole);
+            let previous = assigned_columns.insert(column.name.clone(), sets_whole);
             let repeats_field = match &assignment.operation {
                 AssignmentOperation::SetField { field, .. } => {
                     !fields.insert((column.name.clone(), field.name.clone()))
                 }
                 _ => false,
             };
-            if repeats_field || before.is_some_and(|before| before || sets_whole) {
+            if repeats_field || previous.is_some_and(|previous| previous || sets_whole) {
                 let message = format!("Multiple incompatible setting of column {}", column.name);
-                return parser.rule_broken(column.position, message);
+                return parser.semantic_error(column.position, message);
             }
             Ok(assignment)
         })
     }
 
-    fn assignment(&mut self) -> Parsed<Assignment> {
+    fn assignment(&mut self) -> ParseResult<Assignment> {
         let column = self.column()?;
         let operation = match self.peek().kind {
             TokenKind::Symbol(Symbol::Equal) => {
@@ -150,12 +150,12 @@ impl Parser<'_> {
         Ok(Assignment { column, operation })
     }
 
-    /// What stands after `column =`.
-    fn whole_assignment(&mut self, column: &Identifier) -> Parsed<AssignmentOperation> {
+    /// Parses the right-hand side of `column =`.
+    fn whole_assignment(&mut self, column: &Identifier) -> ParseResult<AssignmentOperation> {
         if Self::is_column(self.peek().kind) {
             match self.peek_at(1).kind {
-                TokenKind::Symbol(Symbol::Plus) => return self.assign_to_itself(column, true),
-                TokenKind::Symbol(Symbol::Minus) => return self.assign_to_itself(column, false),
+                TokenKind::Symbol(Symbol::Plus) => return self.self_assignment(column, true),
+                TokenKind::Symbol(Symbol::Minus) => return self.self_assignment(column, false),
                 TokenKind::Integer => return self.add_integer(column),
                 _ => {}
             }
@@ -165,43 +165,52 @@ impl Parser<'_> {
             return Ok(AssignmentOperation::Set(term));
         }
         let second = self.column()?;
-        self.same_column(column, &second, "X = <value> + X")?;
+        self.check_same_column(column, &second, "X = <value> + X")?;
         Ok(AssignmentOperation::Prepend(term))
     }
 
     /// `column + term` or `column - term`
-    fn assign_to_itself(&mut self, column: &Identifier, add: bool) -> Parsed<AssignmentOperation> {
+    fn self_assignment(
+        &mut self,
+        column: &Identifier,
+        add: bool,
+    ) -> ParseResult<AssignmentOperation> {
         let second = self.column()?;
         self.take();
         let term = self.term()?;
         if add {
-            self.same_column(column, &second, "X = X +<value>")?;
+            self.check_same_column(column, &second, "X = X +<value>")?;
             return Ok(AssignmentOperation::Add(term));
         }
-        self.same_column(column, &second, "X = X -<value>")?;
+        self.check_same_column(column, &second, "X = X -<value>")?;
         Ok(AssignmentOperation::Subtract(term))
     }
 
-    /// `column -3`: a column and a negative integer.
-    fn add_integer(&mut self, column: &Identifier) -> Parsed<AssignmentOperation> {
+    /// Parses `column -3`, which lexes as a column and a negative integer.
+    fn add_integer(&mut self, column: &Identifier) -> ParseResult<AssignmentOperation> {
         let second = self.column()?;
         let Some(literal) = self.literal() else { return self.no_viable() };
         let negative = literal.text.starts_with('-');
         let form = if negative { "X = X - <value>" } else { "X = X + <value>" };
-        self.same_column(column, &second, form)?;
+        self.check_same_column(column, &second, form)?;
         Ok(AssignmentOperation::Add(Term::Literal(literal)))
     }
 
-    fn same_column(&mut self, column: &Identifier, second: &Identifier, form: &str) -> Parsed<()> {
+    fn check_same_column(
+        &mut self,
+        column: &Identifier,
+        second: &Identifier,
+        form: &str,
+    ) -> ParseResult<()> {
         if column.name == second.name {
             return Ok(());
         }
         let message = format!("Only expressions of the form {form} are supported.");
-        self.rule_broken(second.position, message)
+        self.semantic_error(second.position, message)
     }
 
-    /// `DELETE …`; the keyword is next.
-    pub(super) fn delete(&mut self) -> Parsed<Delete> {
+    /// Parses `DELETE …`, starting at the keyword.
+    pub(super) fn delete(&mut self) -> ParseResult<Delete> {
         self.take();
         let targets = if self.at(Keyword::From) {
             Vec::new()
@@ -220,7 +229,7 @@ impl Parser<'_> {
         Ok(Delete { targets, table, attributes, relations, condition })
     }
 
-    fn delete_target(&mut self) -> Parsed<DeleteTarget> {
+    fn delete_target(&mut self) -> ParseResult<DeleteTarget> {
         let column = self.column()?;
         if self.take_if(Symbol::OpenBracket) {
             let key = self.term()?;
@@ -233,8 +242,8 @@ impl Parser<'_> {
         Ok(DeleteTarget::Column(column))
     }
 
-    /// `BEGIN … APPLY BATCH`; the keyword is next.
-    pub(super) fn batch(&mut self) -> Parsed<Batch> {
+    /// Parses `BEGIN … APPLY BATCH`, starting at the keyword.
+    pub(super) fn batch(&mut self) -> ParseResult<Batch> {
         self.take();
         let kind = if self.take_if(Keyword::Unlogged) {
             BatchKind::Unlogged

@@ -1,52 +1,52 @@
-//! Names made of more than one token.
+//! Names of schema objects, roles and users.
 
-use super::cursor::{Parsed, Parser};
+use super::cursor::{ParseResult, Parser};
 use crate::ast::{Identifier, QualifiedName, Quoting, RoleName};
 use crate::lexer::{Symbol, TokenKind};
 use crate::types::names::RESERVED_TYPE_NAMES;
 
 impl Parser<'_> {
-    /// A name of the schema, where a bind marker gets an error of its own.
-    fn schema_name(&mut self, what: &str) -> Parsed<Identifier> {
+    /// Parses a schema object name, with a dedicated error for a bind marker.
+    fn schema_name(&mut self, object_type: &str) -> ParseResult<Identifier> {
         let next = self.peek();
         if next.kind == Symbol::Question.into() {
-            let message = format!("Bind variables cannot be used for {what} names");
-            return self.rule_broken(next.position, message);
+            let message = format!("Bind variables cannot be used for {object_type} names");
+            return self.semantic_error(next.position, message);
         }
         self.identifier()
     }
 
-    fn qualified(&mut self, what: &str) -> Parsed<QualifiedName> {
+    fn qualified(&mut self, object_type: &str) -> ParseResult<QualifiedName> {
         if !self.at_ahead(1, Symbol::Dot) {
-            return Ok(QualifiedName { keyspace: None, name: self.schema_name(what)? });
+            return Ok(QualifiedName { keyspace: None, name: self.schema_name(object_type)? });
         }
         let keyspace = self.keyspace_name()?;
         self.expect(Symbol::Dot)?;
-        Ok(QualifiedName { keyspace: Some(keyspace), name: self.schema_name(what)? })
+        Ok(QualifiedName { keyspace: Some(keyspace), name: self.schema_name(object_type)? })
     }
 
-    /// The name of a keyspace.
-    pub(super) fn keyspace_name(&mut self) -> Parsed<Identifier> {
+    /// Parses a keyspace name.
+    pub(super) fn keyspace_name(&mut self) -> ParseResult<Identifier> {
         self.schema_name("keyspace")
     }
 
-    /// The name of a table or view.
-    pub(super) fn table_name(&mut self) -> Parsed<QualifiedName> {
+    /// Parses a table or view name.
+    pub(super) fn table_name(&mut self) -> ParseResult<QualifiedName> {
         self.qualified("table")
     }
 
-    /// The name of an index, perhaps with its keyspace.
-    pub(super) fn index_name(&mut self) -> Parsed<QualifiedName> {
+    /// Parses an index name with an optional keyspace.
+    pub(super) fn index_name(&mut self) -> ParseResult<QualifiedName> {
         self.qualified("index")
     }
 
-    /// The name of an index that is being made.
-    pub(super) fn new_index_name(&mut self) -> Parsed<Identifier> {
+    /// Parses the unqualified name in CREATE INDEX.
+    pub(super) fn new_index_name(&mut self) -> ParseResult<Identifier> {
         self.schema_name("index")
     }
 
-    /// The name of a user-defined type.
-    pub(super) fn type_name_of_user(&mut self) -> Parsed<QualifiedName> {
+    /// Parses the name of a user-defined type.
+    pub(super) fn user_type_name(&mut self) -> ParseResult<QualifiedName> {
         let keyspace = if self.at_ahead(1, Symbol::Dot) {
             let keyspace = self.identifier()?;
             self.expect(Symbol::Dot)?;
@@ -62,15 +62,15 @@ impl Parser<'_> {
         let source = next.source(self.input());
         if next.kind == TokenKind::Identifier && RESERVED_TYPE_NAMES.contains(&source) {
             let message = format!("Invalid (reserved) user type name {source}");
-            return self.rule_broken(next.position, message);
+            return self.semantic_error(next.position, message);
         }
-        // In another case it is taken, and means what it means in quotes.
+        // A reserved name in different case is accepted and treated as if it were quoted.
         name.quoted |= RESERVED_TYPE_NAMES.contains(&name.name.as_str());
         Ok(QualifiedName { keyspace, name })
     }
 
-    /// The name of a function where no arguments need to follow.
-    pub(super) fn function_name(&mut self) -> Parsed<QualifiedName> {
+    /// Parses a function name that need not be followed by arguments.
+    pub(super) fn function_name(&mut self) -> ParseResult<QualifiedName> {
         let keyspace = if self.at_ahead(1, Symbol::Dot) {
             let keyspace = self.keyspace_name()?;
             self.expect(Symbol::Dot)?;
@@ -81,21 +81,21 @@ impl Parser<'_> {
         Ok(QualifiedName { keyspace, name: self.function_name_part()? })
     }
 
-    /// The name of a function without a keyspace.
-    pub(super) fn function_name_part(&mut self) -> Parsed<Identifier> {
+    /// Parses an unqualified function name.
+    pub(super) fn function_name_part(&mut self) -> ParseResult<Identifier> {
         let is_name = Self::is_function_name(self.peek().kind);
         if is_name { Ok(self.take_name()) } else { self.no_viable() }
     }
 
-    /// The name of a role.
-    pub(super) fn role_name(&mut self) -> Parsed<RoleName> {
+    /// Parses a role name.
+    pub(super) fn role_name(&mut self) -> ParseResult<RoleName> {
         let next = self.peek();
         let quoting = match next.kind {
             TokenKind::String => Quoting::String,
             TokenKind::QuotedName => Quoting::Identifier,
             kind if kind == Symbol::Question.into() => {
                 let message = "Bind variables cannot be used for role names".to_owned();
-                return self.rule_broken(next.position, message);
+                return self.semantic_error(next.position, message);
             }
             kind if Self::is_identifier(kind) => Quoting::Bare,
             _ => return self.no_viable(),
@@ -108,16 +108,16 @@ impl Parser<'_> {
         Ok(RoleName { name, quoting, position: next.position })
     }
 
-    /// The name of a user or an identity: a word or a string, its case kept. In double quotes it
-    /// is an error, with a sentence of its own for `what`.
-    pub(super) fn user_name(&mut self, what: &str) -> Parsed<RoleName> {
+    /// Parses a user or identity name, preserving its case. A double-quoted name is an error whose
+    /// message mentions `object_type`.
+    pub(super) fn user_name(&mut self, object_type: &str) -> ParseResult<RoleName> {
         let next = self.peek();
         let quoting = match next.kind {
             TokenKind::Identifier => Quoting::Bare,
             TokenKind::String => Quoting::String,
             TokenKind::QuotedName => {
-                let message = format!("Quoted strings are are not supported for {what}");
-                return self.rule_broken(next.position, message);
+                let message = format!("Quoted strings are are not supported for {object_type}");
+                return self.semantic_error(next.position, message);
             }
             _ => return self.no_viable(),
         };

@@ -1,24 +1,24 @@
-//! Properties: what stands after WITH.
+//! Properties in WITH clauses.
 
 use std::collections::BTreeSet;
 
-use super::cursor::{Parsed, Parser};
+use super::cursor::{ParseResult, Parser};
 use crate::ast::{
     Direction, Literal, Position, Property, PropertyMap, PropertyValue, TableOption, Term,
 };
 use crate::lexer::{Keyword, Symbol};
 
 /// The names of the properties seen so far.
-type Seen = BTreeSet<String>;
+type SeenNames = BTreeSet<String>;
 
 impl Parser<'_> {
     /// `name = value AND …`
-    pub(super) fn properties(&mut self) -> Parsed<Vec<Property>> {
-        let mut seen = Seen::new();
+    pub(super) fn properties(&mut self) -> ParseResult<Vec<Property>> {
+        let mut seen = SeenNames::new();
         self.and_separated(|parser| parser.property(&mut seen))
     }
 
-    fn property(&mut self, seen: &mut Seen) -> Parsed<Property> {
+    fn property(&mut self, seen: &mut SeenNames) -> ParseResult<Property> {
         if !Self::is_identifier(self.peek().kind) {
             return self.no_viable();
         }
@@ -36,12 +36,12 @@ impl Parser<'_> {
         self.take();
         if !seen.insert(name.name.clone()) {
             let message = format!("Multiple definition for property '{}'", name.name);
-            return self.rule_broken(name.position, message);
+            return self.semantic_error(name.position, message);
         }
         Ok(Property { value: self.property_value()?, name })
     }
 
-    fn property_value(&mut self) -> Parsed<PropertyValue> {
+    fn property_value(&mut self) -> ParseResult<PropertyValue> {
         if self.at(Symbol::OpenBrace) {
             return self.property_map().map(PropertyValue::Map);
         }
@@ -52,18 +52,18 @@ impl Parser<'_> {
     }
 
     /// `{'key': value, …}`
-    pub(super) fn property_map(&mut self) -> Parsed<PropertyMap> {
+    pub(super) fn property_map(&mut self) -> ParseResult<PropertyMap> {
         let position = self.expect(Symbol::OpenBrace)?.position;
         let mut entries = Vec::new();
         if !self.take_if(Symbol::CloseBrace) {
             let terms = self.comma_separated(Self::map_entry)?;
             self.expect(Symbol::CloseBrace)?;
-            let mut seen = Seen::new();
+            let mut seen = SeenNames::new();
             for (key, value) in terms {
                 let entry = self.property_entry(key, value)?;
                 if !seen.insert(entry.0.text.clone()) {
                     let message = format!("Multiple definition for property {}", entry.0.text);
-                    return self.rule_broken(entry.0.position, message);
+                    return self.semantic_error(entry.0.position, message);
                 }
                 entries.push(entry);
             }
@@ -71,7 +71,7 @@ impl Parser<'_> {
         Ok(PropertyMap { entries, position })
     }
 
-    fn property_entry(&mut self, key: Term, value: Term) -> Parsed<(Literal, Literal)> {
+    fn property_entry(&mut self, key: Term, value: Term) -> ParseResult<(Literal, Literal)> {
         let literals = match (key, value) {
             (Term::Literal(key), Term::Literal(value)) => Ok((key, value)),
             (Term::Literal(key), value) => {
@@ -80,24 +80,24 @@ impl Parser<'_> {
             }
             (key, _) => Err((format!("Invalid property name: {key}"), key)),
         };
-        literals.or_else(|(mut message, culprit)| {
-            if matches!(culprit, Term::Marker(_)) {
+        literals.or_else(|(mut message, invalid_term)| {
+            if matches!(invalid_term, Term::Marker(_)) {
                 message.push_str(" (bind variables are not supported in DDL queries)");
             }
-            self.rule_broken(culprit.position(), message)
+            self.semantic_error(invalid_term.position(), message)
         })
     }
 
-    /// What stands after WITH for a table or a view.
-    pub(super) fn table_options(&mut self, view: bool) -> Parsed<Vec<TableOption>> {
+    /// Parses the optional WITH clause of a table or view.
+    pub(super) fn table_options(&mut self, is_view: bool) -> ParseResult<Vec<TableOption>> {
         if !self.take_if(Keyword::With) {
             return Ok(Vec::new());
         }
-        let mut seen = Seen::new();
+        let mut seen = SeenNames::new();
         self.and_separated(|parser| {
             let position = parser.position();
             if parser.at(Keyword::Compact) && !parser.at_ahead(1, Symbol::Equal) {
-                return parser.compact_storage(view, position);
+                return parser.compact_storage(is_view, position);
             }
             if parser.at(Keyword::Clustering) && !parser.at_ahead(1, Symbol::Equal) {
                 return parser.clustering_order(position);
@@ -106,17 +106,17 @@ impl Parser<'_> {
         })
     }
 
-    fn compact_storage(&mut self, view: bool, position: Position) -> Parsed<TableOption> {
+    fn compact_storage(&mut self, is_view: bool, position: Position) -> ParseResult<TableOption> {
         self.expect_all(&[Keyword::Compact, Keyword::Storage])?;
-        if view {
+        if is_view {
             let message =
                 "COMPACT STORAGE tables are not allowed starting with version 4.0".to_owned();
-            return self.rule_broken(position, message);
+            return self.semantic_error(position, message);
         }
         Ok(TableOption::CompactStorage(position))
     }
 
-    fn clustering_order(&mut self, position: Position) -> Parsed<TableOption> {
+    fn clustering_order(&mut self, position: Position) -> ParseResult<TableOption> {
         self.expect_all(&[Keyword::Clustering, Keyword::Order, Keyword::By])?;
         self.expect(Symbol::OpenParen)?;
         let columns = self.comma_separated(|parser| {

@@ -1,6 +1,6 @@
-//! WHERE and IF.
+//! WHERE and IF clauses.
 
-use super::cursor::{Parsed, Parser};
+use super::cursor::{ParseResult, Parser};
 use crate::ast::{
     CompareOperator, Condition, ConditionPart, Identifier, IfClause, InValues, Predicate, Relation,
     RelationTarget, Term,
@@ -8,13 +8,13 @@ use crate::ast::{
 use crate::lexer::{Keyword, Symbol, TokenKind};
 
 impl Parser<'_> {
-    /// `WHERE …`, if it is next; otherwise no relations.
-    pub(super) fn optional_where(&mut self) -> Parsed<Vec<Relation>> {
+    /// Parses an optional WHERE clause.
+    pub(super) fn optional_where(&mut self) -> ParseResult<Vec<Relation>> {
         if self.take_if(Keyword::Where) { self.relations() } else { Ok(Vec::new()) }
     }
 
-    /// Relations joined by AND.
-    pub(super) fn relations(&mut self) -> Parsed<Vec<Relation>> {
+    /// Parses relations joined by AND.
+    pub(super) fn relations(&mut self) -> ParseResult<Vec<Relation>> {
         self.and_separated(|parser| {
             if parser.at_custom_expression() {
                 return parser.custom_expression();
@@ -23,7 +23,7 @@ impl Parser<'_> {
         })
     }
 
-    /// Whether `expr(`, a single token to Cassandra, is next.
+    /// Returns whether `expr(` is next. Cassandra lexes it as a single token.
     fn at_custom_expression(&mut self) -> bool {
         let (word, paren) = (self.peek(), self.peek_at(1));
         word.kind == TokenKind::Identifier
@@ -32,7 +32,7 @@ impl Parser<'_> {
             && word.source(self.input()) == "expr"
     }
 
-    fn custom_expression(&mut self) -> Parsed<Relation> {
+    fn custom_expression(&mut self) -> ParseResult<Relation> {
         let position = self.take().position;
         self.take();
         let index = self.index_name()?;
@@ -42,7 +42,7 @@ impl Parser<'_> {
         Ok(Relation::CustomIndex { index, value, position })
     }
 
-    fn relation(&mut self) -> Parsed<Relation> {
+    fn relation(&mut self) -> ParseResult<Relation> {
         let next = self.peek();
         match next.kind {
             TokenKind::Keyword(Keyword::Token) => self.token_relation(),
@@ -62,7 +62,7 @@ impl Parser<'_> {
         }
     }
 
-    fn column_relation(&mut self) -> Parsed<Relation> {
+    fn column_relation(&mut self) -> ParseResult<Relation> {
         if self.at_ahead(1, Symbol::OpenBracket) {
             let column = self.column()?;
             self.take();
@@ -88,8 +88,8 @@ impl Parser<'_> {
         Ok(Relation::Predicate { target, predicate: self.column_predicate()? })
     }
 
-    /// What may stand after a column.
-    fn column_predicate(&mut self) -> Parsed<Predicate> {
+    /// Parses the predicate that follows a column.
+    fn column_predicate(&mut self) -> ParseResult<Predicate> {
         if let Some(predicate) = self.condition_predicate()? {
             return Ok(predicate);
         }
@@ -103,8 +103,8 @@ impl Parser<'_> {
         }
     }
 
-    /// A comparison, IN or CONTAINS, if one is next.
-    fn condition_predicate(&mut self) -> Parsed<Option<Predicate>> {
+    /// Parses an optional comparison, IN or CONTAINS predicate.
+    fn condition_predicate(&mut self) -> ParseResult<Option<Predicate>> {
         if let Some(operator) = self.compare_operator() {
             return Ok(Some(Predicate::Compare { operator, value: self.term()? }));
         }
@@ -122,15 +122,15 @@ impl Parser<'_> {
         Ok(None)
     }
 
-    /// What stands after BETWEEN.
-    fn between(&mut self, value: fn(&mut Self) -> Parsed<Term>) -> Parsed<Predicate> {
+    /// Parses the bounds after BETWEEN.
+    fn between(&mut self, value: fn(&mut Self) -> ParseResult<Term>) -> ParseResult<Predicate> {
         let low = value(self)?;
         self.expect(Keyword::And)?;
         Ok(Predicate::Between { low, high: value(self)? })
     }
 
-    /// What stands after IN where single columns are compared.
-    fn in_values(&mut self) -> Parsed<InValues> {
+    /// Parses the values after IN for a single column.
+    fn in_values(&mut self) -> ParseResult<InValues> {
         if let Some(marker) = self.marker()? {
             return Ok(InValues::Marker(marker));
         }
@@ -140,14 +140,14 @@ impl Parser<'_> {
         Ok(InValues::List(self.bracketed(Symbol::CloseParen)?))
     }
 
-    fn column_list(&mut self) -> Parsed<Vec<Identifier>> {
+    fn column_list(&mut self) -> ParseResult<Vec<Identifier>> {
         self.expect(Symbol::OpenParen)?;
         let columns = self.comma_separated(Self::column)?;
         self.expect(Symbol::CloseParen)?;
         Ok(columns)
     }
 
-    fn token_relation(&mut self) -> Parsed<Relation> {
+    fn token_relation(&mut self) -> ParseResult<Relation> {
         let position = self.take().position;
         let columns = self.column_list()?;
         let target = RelationTarget::Token { columns, position };
@@ -160,7 +160,7 @@ impl Parser<'_> {
         Ok(Relation::Predicate { target, predicate })
     }
 
-    fn tuple_relation(&mut self) -> Parsed<Relation> {
+    fn tuple_relation(&mut self) -> ParseResult<Relation> {
         let position = self.position();
         let columns = self.column_list()?;
         let target = RelationTarget::Tuple { columns, position };
@@ -175,7 +175,7 @@ impl Parser<'_> {
         Ok(Relation::Predicate { target, predicate })
     }
 
-    fn tuple_or_marker(&mut self) -> Parsed<Term> {
+    fn tuple_or_marker(&mut self) -> ParseResult<Term> {
         if let Some(marker) = self.marker()? {
             return Ok(Term::Marker(marker));
         }
@@ -185,8 +185,8 @@ impl Parser<'_> {
         Ok(Term::Tuple(self.tuple()?))
     }
 
-    /// What stands after IN where tuples are compared: either all tuples or all markers.
-    fn tuple_in_values(&mut self) -> Parsed<InValues> {
+    /// Parses the values after IN for a tuple of columns: either all tuples or all markers.
+    fn tuple_in_values(&mut self) -> ParseResult<InValues> {
         if let Some(marker) = self.marker()? {
             return Ok(InValues::Marker(marker));
         }
@@ -209,7 +209,7 @@ impl Parser<'_> {
         Ok(InValues::List(values))
     }
 
-    /// A comparison's operator, if one is next.
+    /// Consumes a comparison operator if one is next.
     fn compare_operator(&mut self) -> Option<CompareOperator> {
         let TokenKind::Symbol(symbol) = self.peek().kind else { return None };
         let operator = compare_operator(symbol)?;
@@ -217,8 +217,8 @@ impl Parser<'_> {
         Some(operator)
     }
 
-    /// `IF EXISTS` or `IF condition AND …`, if it is next.
-    pub(super) fn if_clause(&mut self) -> Parsed<Option<IfClause>> {
+    /// Parses an optional `IF EXISTS` or `IF condition AND …`.
+    pub(super) fn if_clause(&mut self) -> ParseResult<Option<IfClause>> {
         if !self.take_if(Keyword::If) {
             return Ok(None);
         }
@@ -239,7 +239,7 @@ impl Parser<'_> {
         }
     }
 
-    fn condition(&mut self) -> Parsed<Condition> {
+    fn condition(&mut self) -> ParseResult<Condition> {
         let column = self.column()?;
         let part = if self.take_if(Symbol::OpenBracket) {
             let key = self.term()?;

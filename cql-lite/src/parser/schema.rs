@@ -1,6 +1,6 @@
-//! Keyspaces, types, indexes, triggers, functions, aggregates, and what is dropped.
+//! Keyspace, type, index, trigger, function, aggregate and DROP statements.
 
-use super::cursor::{Parsed, Parser};
+use super::cursor::{ParseResult, Parser};
 use crate::ast::{
     AlterKeyspace, AlterType, CreateAggregate, CreateFunction, CreateIndex, CreateKeyspace,
     CreateTrigger, CreateType, Drop, DropFunction, DropKeyspace, DropTrigger, Identifier,
@@ -9,38 +9,41 @@ use crate::ast::{
 use crate::lexer::{Keyword, Symbol, TokenKind};
 
 impl Parser<'_> {
-    /// What stands after `CREATE KEYSPACE`.
-    pub(super) fn create_keyspace(&mut self) -> Parsed<CreateKeyspace> {
+    /// Parses the rest of `CREATE KEYSPACE`.
+    pub(super) fn create_keyspace(&mut self) -> ParseResult<CreateKeyspace> {
         let if_not_exists = self.if_not_exists()?;
         let keyspace = self.keyspace_name()?;
         self.expect(Keyword::With)?;
         Ok(CreateKeyspace { if_not_exists, keyspace, properties: self.properties()? })
     }
 
-    /// What stands after `ALTER KEYSPACE`.
-    pub(super) fn alter_keyspace(&mut self) -> Parsed<AlterKeyspace> {
+    /// Parses the rest of `ALTER KEYSPACE`.
+    pub(super) fn alter_keyspace(&mut self) -> ParseResult<AlterKeyspace> {
         let if_exists = self.if_exists()?;
         let keyspace = self.keyspace_name()?;
         self.expect(Keyword::With)?;
         Ok(AlterKeyspace { if_exists, keyspace, properties: self.properties()? })
     }
 
-    /// What stands after `DROP KEYSPACE`.
-    pub(super) fn drop_keyspace(&mut self) -> Parsed<DropKeyspace> {
+    /// Parses the rest of `DROP KEYSPACE`.
+    pub(super) fn drop_keyspace(&mut self) -> ParseResult<DropKeyspace> {
         let if_exists = self.if_exists()?;
         Ok(DropKeyspace { if_exists, keyspace: self.keyspace_name()? })
     }
 
-    /// What stands after the keywords of a DROP.
-    pub(super) fn drop(&mut self, name: fn(&mut Self) -> Parsed<QualifiedName>) -> Parsed<Drop> {
+    /// Parses `[IF EXISTS] name` after the keywords of a DROP statement.
+    pub(super) fn drop(
+        &mut self,
+        name: fn(&mut Self) -> ParseResult<QualifiedName>,
+    ) -> ParseResult<Drop> {
         let if_exists = self.if_exists()?;
         Ok(Drop { if_exists, name: name(self)? })
     }
 
-    /// What stands after `CREATE TYPE`.
-    pub(super) fn create_type(&mut self) -> Parsed<CreateType> {
+    /// Parses the rest of `CREATE TYPE`.
+    pub(super) fn create_type(&mut self) -> ParseResult<CreateType> {
         let if_not_exists = self.if_not_exists()?;
-        let name = self.type_name_of_user()?;
+        let name = self.user_type_name()?;
         self.expect(Symbol::OpenParen)?;
         let mut fields = Vec::new();
         loop {
@@ -57,10 +60,10 @@ impl Parser<'_> {
         Ok(CreateType { if_not_exists, name, fields })
     }
 
-    /// What stands after `ALTER TYPE`.
-    pub(super) fn alter_type(&mut self) -> Parsed<AlterType> {
+    /// Parses the rest of `ALTER TYPE`.
+    pub(super) fn alter_type(&mut self) -> ParseResult<AlterType> {
         let if_exists = self.if_exists()?;
-        let name = self.type_name_of_user()?;
+        let name = self.user_type_name()?;
         let alteration = if self.take_if(Keyword::Alter) {
             let field = self.identifier()?;
             self.expect(Keyword::Type)?;
@@ -79,7 +82,7 @@ impl Parser<'_> {
     }
 
     /// `a TO b AND c TO d`
-    pub(super) fn renames(&mut self) -> Parsed<Vec<(Identifier, Identifier)>> {
+    pub(super) fn renames(&mut self) -> ParseResult<Vec<(Identifier, Identifier)>> {
         self.and_separated(|parser| {
             let from = parser.identifier()?;
             parser.expect(Keyword::To)?;
@@ -87,8 +90,8 @@ impl Parser<'_> {
         })
     }
 
-    /// What stands after `CREATE [CUSTOM] INDEX`.
-    pub(super) fn create_index(&mut self, custom: bool) -> Parsed<CreateIndex> {
+    /// Parses the rest of `CREATE [CUSTOM] INDEX`.
+    pub(super) fn create_index(&mut self, custom: bool) -> ParseResult<CreateIndex> {
         let if_not_exists = self.if_not_exists()?;
         let name = if self.at(Keyword::On) { None } else { Some(self.new_index_name()?) };
         self.expect(Keyword::On)?;
@@ -105,7 +108,7 @@ impl Parser<'_> {
         Ok(CreateIndex { custom, if_not_exists, name, table, targets, class, properties })
     }
 
-    fn index_target(&mut self) -> Parsed<IndexTarget> {
+    fn index_target(&mut self) -> ParseResult<IndexTarget> {
         let kind = match self.peek().kind {
             TokenKind::Keyword(Keyword::Values) => IndexTargetKind::Values,
             TokenKind::Keyword(Keyword::Keys) => IndexTargetKind::Keys,
@@ -123,8 +126,8 @@ impl Parser<'_> {
         Ok(IndexTarget { kind, column })
     }
 
-    /// What stands after `CREATE TRIGGER`.
-    pub(super) fn create_trigger(&mut self) -> Parsed<CreateTrigger> {
+    /// Parses the rest of `CREATE TRIGGER`.
+    pub(super) fn create_trigger(&mut self) -> ParseResult<CreateTrigger> {
         let if_not_exists = self.if_not_exists()?;
         let name = self.identifier()?;
         self.expect(Keyword::On)?;
@@ -133,16 +136,16 @@ impl Parser<'_> {
         Ok(CreateTrigger { if_not_exists, name, table, class: self.string()? })
     }
 
-    /// What stands after `DROP TRIGGER`.
-    pub(super) fn drop_trigger(&mut self) -> Parsed<DropTrigger> {
+    /// Parses the rest of `DROP TRIGGER`.
+    pub(super) fn drop_trigger(&mut self) -> ParseResult<DropTrigger> {
         let if_exists = self.if_exists()?;
         let name = self.identifier()?;
         self.expect(Keyword::On)?;
         Ok(DropTrigger { if_exists, name, table: self.table_name()? })
     }
 
-    /// What stands after `CREATE [OR REPLACE] FUNCTION`.
-    pub(super) fn create_function(&mut self, or_replace: bool) -> Parsed<CreateFunction> {
+    /// Parses the rest of `CREATE [OR REPLACE] FUNCTION`.
+    pub(super) fn create_function(&mut self, or_replace: bool) -> ParseResult<CreateFunction> {
         let if_not_exists = self.if_not_exists()?;
         let name = self.function_name()?;
         self.expect(Symbol::OpenParen)?;
@@ -180,8 +183,8 @@ impl Parser<'_> {
         })
     }
 
-    /// What stands after `CREATE [OR REPLACE] AGGREGATE`.
-    pub(super) fn create_aggregate(&mut self, or_replace: bool) -> Parsed<CreateAggregate> {
+    /// Parses the rest of `CREATE [OR REPLACE] AGGREGATE`.
+    pub(super) fn create_aggregate(&mut self, or_replace: bool) -> ParseResult<CreateAggregate> {
         let if_not_exists = self.if_not_exists()?;
         let name = self.function_name()?;
         let arguments = self.argument_types()?;
@@ -205,7 +208,7 @@ impl Parser<'_> {
     }
 
     /// `(type, …)`
-    pub(super) fn argument_types(&mut self) -> Parsed<Vec<TypeName>> {
+    pub(super) fn argument_types(&mut self) -> ParseResult<Vec<TypeName>> {
         self.expect(Symbol::OpenParen)?;
         if self.take_if(Symbol::CloseParen) {
             return Ok(Vec::new());
@@ -215,8 +218,8 @@ impl Parser<'_> {
         Ok(types)
     }
 
-    /// What stands after `DROP FUNCTION` and `DROP AGGREGATE`.
-    pub(super) fn drop_function(&mut self) -> Parsed<DropFunction> {
+    /// Parses the rest of `DROP FUNCTION` or `DROP AGGREGATE`.
+    pub(super) fn drop_function(&mut self) -> ParseResult<DropFunction> {
         let if_exists = self.if_exists()?;
         let name = self.function_name()?;
         let arguments =

@@ -1,4 +1,4 @@
-//! Many statements in one text, as a shell reads them.
+//! Parsing and splitting of scripts that contain several statements.
 
 use super::SyntaxError;
 use super::cursor::Parser;
@@ -10,14 +10,14 @@ use crate::lexer::{Keyword, Lexer, Symbol, TokenKind};
 pub struct ScriptStatement<'a> {
     /// The statement.
     pub statement: Statement,
-    /// Its text, without the semicolon.
+    /// The source text, without the semicolon.
     pub text: &'a str,
-    /// Where it begins in the script.
+    /// The start position in the script.
     pub position: Position,
 }
 
-/// Reads statements with semicolons between them; positions, also that of an error, are those in
-/// the whole text. Semicolons inside of BEGIN … APPLY BATCH do not end the batch.
+/// Parses semicolon-separated statements. All positions, including those of errors, are relative to
+/// the whole input. Semicolons inside BEGIN … APPLY BATCH do not end the batch.
 pub fn parse_statements(input: &str) -> Result<Vec<ScriptStatement<'_>>, SyntaxError> {
     let mut parser = Parser::new(input);
     let mut statements = Vec::new();
@@ -41,34 +41,37 @@ pub fn parse_statements(input: &str) -> Result<Vec<ScriptStatement<'_>>, SyntaxE
     }
 }
 
-/// A text cut into statements by its semicolons, without parsing them.
+/// A script split at semicolons, without parsing.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Split<'a> {
-    /// The statements that end with a semicolon, without it; empty ones are left out.
+pub struct SplitScript<'a> {
+    /// The terminated, non-empty statements, without their semicolons.
     pub complete: Vec<&'a str>,
-    /// What stands after the last of these semicolons, without white space and comments around
-    /// it: a statement that goes on, or nothing.
+    /// The text after the last terminator, without surrounding whitespace and comments. It is an
+    /// incomplete statement or empty.
     pub rest: &'a str,
 }
 
-/// Cuts a text into statements, so that a shell can send each as it was typed, and knows whether
-/// to ask for more. Semicolons in strings and comments and inside of a batch do not count. A text
-/// that stops being tokens (a quote that is not closed) belongs to the rest.
-pub fn split_statements(input: &str) -> Split<'_> {
+/// Splits `input` into statements, so that a shell can send each verbatim and detect incomplete
+/// input. Semicolons in strings, comments and batches are ignored. After a lexical error, such as
+/// an unclosed quote, the remaining text becomes `rest`.
+pub fn split_statements(input: &str) -> SplitScript<'_> {
     let mut lexer = Lexer::new(input);
     let mut complete = Vec::new();
-    // The beginning and end of the statement so far.
+    // The byte range of the current statement.
     let mut span: Option<(usize, usize)> = None;
     let mut in_batch = false;
     let mut previous = TokenKind::End;
     loop {
         let Ok(token) = lexer.next_token() else {
             let start = span.map_or(lexer.offset(), |(start, _)| start);
-            return Split { complete, rest: input.get(start..).unwrap_or_default().trim_end() };
+            return SplitScript {
+                complete,
+                rest: input.get(start..).unwrap_or_default().trim_end(),
+            };
         };
         if token.kind == TokenKind::End {
             let rest = span.and_then(|(start, end)| input.get(start..end)).unwrap_or_default();
-            return Split { complete, rest };
+            return SplitScript { complete, rest };
         }
         if token.kind == Symbol::Semicolon.into() && !in_batch {
             complete.extend(span.take().and_then(|(start, end)| input.get(start..end)));

@@ -1,17 +1,17 @@
 //! SELECT.
 
-use super::cursor::{Parsed, Parser};
+use super::cursor::{ParseResult, Parser};
 use super::term::chain;
 use crate::ast::{
-    ArithmeticOperator, CellInfo, CellInfoKind, Direction, Negate, Ordering, PathStep, Select,
-    Selected, Selection, Selector, SelectorCall, SelectorCast, SelectorMap, SelectorPath,
+    AliasedSelector, ArithmeticOperator, CellInfo, CellInfoKind, Direction, Negate, Ordering,
+    PathStep, Select, Selection, Selector, SelectorCall, SelectorCast, SelectorMap, SelectorPath,
     SelectorSequence, SelectorTypeHint, Term,
 };
 use crate::lexer::{Keyword, Symbol, TokenKind};
 
 impl Parser<'_> {
-    /// `SELECT …`; the keyword is next.
-    pub(super) fn select(&mut self) -> Parsed<Select> {
+    /// Parses `SELECT …`, starting at the keyword.
+    pub(super) fn select(&mut self) -> ParseResult<Select> {
         self.take();
         let json = self.take_modifier(Keyword::Json);
         let distinct = self.take_modifier(Keyword::Distinct);
@@ -50,7 +50,7 @@ impl Parser<'_> {
         })
     }
 
-    /// Takes `JSON` or `DISTINCT`, unless what follows shows that it is a column of that name.
+    /// Consumes `JSON` or `DISTINCT`, unless the following token shows that it is a column name.
     fn take_modifier(&mut self, keyword: Keyword) -> bool {
         if !self.at(keyword) {
             return false;
@@ -70,8 +70,8 @@ impl Parser<'_> {
         !is_column
     }
 
-    /// Whether `AS`, at `distance`, is followed by an alias or by the type of a CAST, so that it
-    /// is not itself a column.
+    /// Returns whether the `AS` at `distance` introduces an alias or a CAST type, rather than being
+    /// a column name.
     fn alias_follows(&mut self, distance: usize) -> bool {
         Self::is_identifier(self.peek_at(distance + 1).kind)
             && (self.at_ahead(distance + 2, Keyword::From)
@@ -79,20 +79,20 @@ impl Parser<'_> {
                 || self.at_ahead(distance + 2, Symbol::CloseParen))
     }
 
-    /// `*` or a list.
-    pub(super) fn selection(&mut self) -> Parsed<Selection> {
+    /// Parses `*` or a list of selectors.
+    pub(super) fn selection(&mut self) -> ParseResult<Selection> {
         if self.take_if(Symbol::Star) {
             return Ok(Selection::All);
         }
         self.comma_separated(|parser| {
             let selector = parser.selector()?;
             let alias = if parser.take_if(Keyword::As) { Some(parser.identifier()?) } else { None };
-            Ok(Selected { selector, alias })
+            Ok(AliasedSelector { selector, alias })
         })
         .map(Selection::List)
     }
 
-    fn ordering(&mut self) -> Parsed<Ordering> {
+    fn ordering(&mut self) -> ParseResult<Ordering> {
         let column = self.column()?;
         let ann_of =
             if self.take_phrase(&[Keyword::Ann, Keyword::Of])? { Some(self.term()?) } else { None };
@@ -105,8 +105,8 @@ impl Parser<'_> {
         Ok(Ordering { column, ann_of, direction })
     }
 
-    /// An expression over columns.
-    pub(super) fn selector(&mut self) -> Parsed<Selector> {
+    /// Parses a selector expression.
+    pub(super) fn selector(&mut self) -> ParseResult<Selector> {
         self.nested(|parser| {
             let (first, rest) = parser.chained(Self::selector_product, |parser| {
                 let operator = match parser.peek().kind {
@@ -120,11 +120,11 @@ impl Parser<'_> {
         })
     }
 
-    fn selector_product(&mut self) -> Parsed<Selector> {
+    fn selector_product(&mut self) -> ParseResult<Selector> {
         self.product_of(Self::signed_selector, Selector::Arithmetic)
     }
 
-    fn signed_selector(&mut self) -> Parsed<Selector> {
+    fn signed_selector(&mut self) -> ParseResult<Selector> {
         if self.at(Symbol::Minus) {
             let position = self.take().position;
             let operand = self.nested(Self::signed_selector)?;
@@ -137,8 +137,8 @@ impl Parser<'_> {
         Ok(Selector::Path(SelectorPath { base: Box::new(base), steps }))
     }
 
-    /// `.field` or `[key]`, if it is next.
-    fn path_step(&mut self) -> Parsed<Option<PathStep>> {
+    /// Parses an optional `.field` or `[key]`.
+    fn path_step(&mut self) -> ParseResult<Option<PathStep>> {
         if self.take_if(Symbol::Dot) {
             return Ok(Some(PathStep::Field(self.identifier()?)));
         }
@@ -150,7 +150,7 @@ impl Parser<'_> {
         Ok(Some(step))
     }
 
-    fn sub_selection(&mut self) -> Parsed<PathStep> {
+    fn sub_selection(&mut self) -> ParseResult<PathStep> {
         if self.take_if(Symbol::Range) {
             return Ok(PathStep::Slice(None, Some(self.term()?)));
         }
@@ -162,7 +162,7 @@ impl Parser<'_> {
         Ok(PathStep::Slice(Some(first), last))
     }
 
-    fn simple_selector(&mut self) -> Parsed<Selector> {
+    fn simple_selector(&mut self) -> ParseResult<Selector> {
         let next = self.peek();
         if let Some(literal) = self.literal() {
             return Ok(Selector::Term(Term::Literal(literal)));
@@ -191,7 +191,7 @@ impl Parser<'_> {
         }
     }
 
-    fn column_or_function(&mut self) -> Parsed<Selector> {
+    fn column_or_function(&mut self) -> ParseResult<Selector> {
         if let Ok(length) = self.function_name_length() {
             let name = self.take_function_name(length);
             let arguments = self.bracketed_selectors(Symbol::CloseParen)?;
@@ -200,8 +200,8 @@ impl Parser<'_> {
         self.identifier().map(Selector::Column)
     }
 
-    /// Expressions between brackets, perhaps none; the opening bracket is next.
-    fn bracketed_selectors(&mut self, close: Symbol) -> Parsed<Vec<Selector>> {
+    /// Parses a possibly empty list of selectors, starting at the opening bracket.
+    fn bracketed_selectors(&mut self, close: Symbol) -> ParseResult<Vec<Selector>> {
         self.take();
         if self.take_if(close) {
             return Ok(Vec::new());
@@ -211,8 +211,8 @@ impl Parser<'_> {
         Ok(elements)
     }
 
-    /// A function with a syntax of its own, if `keyword`, which is next, names one.
-    fn special_function(&mut self, keyword: Keyword) -> Parsed<Option<Selector>> {
+    /// Parses a function with special syntax if `keyword`, the next token, names one.
+    fn special_function(&mut self, keyword: Keyword) -> ParseResult<Option<Selector>> {
         let kind = match keyword {
             Keyword::Count if self.at_ahead(2, Symbol::Star) => {
                 let position = self.take().position;
@@ -234,7 +234,7 @@ impl Parser<'_> {
         Ok(Some(Selector::CellInfo(Box::new(CellInfo { kind, column, path, position }))))
     }
 
-    fn selector_cast(&mut self) -> Parsed<Selector> {
+    fn selector_cast(&mut self) -> ParseResult<Selector> {
         let position = self.take().position;
         self.take();
         let selector = self.selector()?;
@@ -244,8 +244,8 @@ impl Parser<'_> {
         Ok(Selector::Cast(Box::new(SelectorCast { selector, target, position })))
     }
 
-    /// A type hint, a tuple, or an expression in parentheses.
-    fn parenthesized_selector(&mut self) -> Parsed<Selector> {
+    /// Parses a type hint, a tuple or a parenthesized expression.
+    fn parenthesized_selector(&mut self) -> ParseResult<Selector> {
         let position = self.position();
         let checkpoint = self.checkpoint();
         if let Some(type_name) = self.parenthesized_type() {
@@ -262,7 +262,7 @@ impl Parser<'_> {
         Ok(Selector::Parenthesized(SelectorSequence { elements, position }))
     }
 
-    /// Whether the next token begins what a type hint can stand before.
+    /// Returns whether the next token can start the operand of a type hint.
     fn begins_simple_selector(&mut self) -> bool {
         match self.peek().kind {
             TokenKind::Keyword(Keyword::As) => !self.alias_follows(0),
@@ -277,8 +277,8 @@ impl Parser<'_> {
         }
     }
 
-    /// A set, a map or a user-defined type.
-    fn braced_selector(&mut self) -> Parsed<Selector> {
+    /// Parses a set, map or UDT selector.
+    fn braced_selector(&mut self) -> ParseResult<Selector> {
         let position = self.take().position;
         if self.take_if(Symbol::CloseBrace) {
             return Ok(Selector::Set(SelectorSequence { elements: Vec::new(), position }));

@@ -1,12 +1,12 @@
-//! Which statement it is.
+//! Dispatch on a statement's leading keywords.
 
-use super::cursor::{Parsed, Parser};
+use super::cursor::{ParseResult, Parser};
 use crate::ast::Statement;
 use crate::lexer::{Keyword, TokenKind};
 
 impl Parser<'_> {
-    /// A statement.
-    pub(super) fn statement(&mut self) -> Parsed<Statement> {
+    /// Parses one statement.
+    pub(super) fn statement(&mut self) -> ParseResult<Statement> {
         let TokenKind::Keyword(keyword) = self.peek().kind else { return self.no_viable() };
         match keyword {
             Keyword::Select => self.select().map(Box::new).map(Statement::Select),
@@ -39,13 +39,13 @@ impl Parser<'_> {
         }
     }
 
-    /// Takes the keyword that began the statement and `others` after it.
-    fn take_words(&mut self, others: &[Keyword]) -> Parsed<()> {
+    /// Consumes the statement's first keyword and then expects `keywords`.
+    fn take_words(&mut self, keywords: &[Keyword]) -> ParseResult<()> {
         self.take();
-        self.expect_all(others)
+        self.expect_all(keywords)
     }
 
-    /// The keyword after the next token, if it is one.
+    /// Returns the token after the next one if it is a keyword.
     fn second_keyword(&mut self) -> Option<Keyword> {
         match self.peek_at(1).kind {
             TokenKind::Keyword(keyword) => Some(keyword),
@@ -53,7 +53,7 @@ impl Parser<'_> {
         }
     }
 
-    fn create(&mut self) -> Parsed<Statement> {
+    fn create(&mut self) -> ParseResult<Statement> {
         let Some(keyword) = self.second_keyword() else { return self.no_viable_at(1) };
         match keyword {
             Keyword::Keyspace | Keyword::Schema => {
@@ -96,7 +96,7 @@ impl Parser<'_> {
     }
 
     /// `CREATE [OR REPLACE] FUNCTION` or `AGGREGATE`
-    fn create_routine(&mut self, second: Keyword) -> Parsed<Statement> {
+    fn create_routine(&mut self, second: Keyword) -> ParseResult<Statement> {
         let or_replace = second == Keyword::Or;
         let distance = if or_replace { 3 } else { 1 };
         if or_replace && !self.at_ahead(2, Keyword::Replace) {
@@ -116,7 +116,7 @@ impl Parser<'_> {
         self.create_function(or_replace).map(Box::new).map(Statement::CreateFunction)
     }
 
-    fn alter(&mut self) -> Parsed<Statement> {
+    fn alter(&mut self) -> ParseResult<Statement> {
         let Some(keyword) = self.second_keyword() else { return self.no_viable_at(1) };
         match keyword {
             Keyword::Keyspace | Keyword::Schema => {
@@ -147,7 +147,7 @@ impl Parser<'_> {
         }
     }
 
-    fn drop_statement(&mut self) -> Parsed<Statement> {
+    fn drop_statement(&mut self) -> ParseResult<Statement> {
         let Some(keyword) = self.second_keyword() else { return self.no_viable_at(1) };
         if !DROPPABLE.contains(&keyword) {
             return self.no_viable_at(1);
@@ -160,7 +160,7 @@ impl Parser<'_> {
             Keyword::Keyspace | Keyword::Schema => {
                 self.drop_keyspace().map(Statement::DropKeyspace)
             }
-            Keyword::Type => self.drop(Self::type_name_of_user).map(Statement::DropType),
+            Keyword::Type => self.drop(Self::user_type_name).map(Statement::DropType),
             Keyword::Index => self.drop(Self::index_name).map(Statement::DropIndex),
             Keyword::Materialized => self.drop(Self::table_name).map(Statement::DropView),
             Keyword::Trigger => self.drop_trigger().map(Statement::DropTrigger),
@@ -174,7 +174,7 @@ impl Parser<'_> {
     }
 }
 
-/// What can stand after DROP.
+/// The keywords that can follow DROP.
 const DROPPABLE: [Keyword; 13] = [
     Keyword::Keyspace,
     Keyword::Schema,

@@ -1,6 +1,6 @@
 //! Tables and materialized views.
 
-use super::cursor::{Parsed, Parser};
+use super::cursor::{ParseResult, Parser};
 use crate::ast::{
     AlterTable, AlterView, ColumnDefinition, ColumnMask, CreateTable, CreateView, PrimaryKey,
     TableAlteration,
@@ -8,8 +8,8 @@ use crate::ast::{
 use crate::lexer::{Keyword, Symbol, TokenKind};
 
 impl Parser<'_> {
-    /// What stands after `CREATE TABLE`.
-    pub(super) fn create_table(&mut self) -> Parsed<CreateTable> {
+    /// Parses the rest of `CREATE TABLE`.
+    pub(super) fn create_table(&mut self) -> ParseResult<CreateTable> {
         let if_not_exists = self.if_not_exists()?;
         let table = self.table_name()?;
         let (mut columns, mut primary_keys) = (Vec::new(), Vec::new());
@@ -22,7 +22,7 @@ impl Parser<'_> {
                 column.primary_key = self.take_phrase(&[Keyword::Primary, Keyword::Key])?;
                 columns.push(column);
             }
-            // A comma may also stand after the last one, or twice.
+            // Trailing and repeated commas are allowed.
             let mut comma = false;
             while self.take_if(Symbol::Comma) {
                 comma = true;
@@ -37,7 +37,7 @@ impl Parser<'_> {
     }
 
     /// `name type [STATIC] [MASKED WITH …]`
-    fn column_definition(&mut self) -> Parsed<ColumnDefinition> {
+    fn column_definition(&mut self) -> ParseResult<ColumnDefinition> {
         let name = self.identifier()?;
         let type_name = self.type_name()?;
         let is_static = self.take_if(Keyword::Static);
@@ -45,7 +45,7 @@ impl Parser<'_> {
         Ok(ColumnDefinition { name, type_name, is_static, mask, primary_key: false })
     }
 
-    fn column_mask(&mut self) -> Parsed<ColumnMask> {
+    fn column_mask(&mut self) -> ParseResult<ColumnMask> {
         let position = self.expect(Keyword::Masked)?.position;
         self.expect(Keyword::With)?;
         if self.at(Keyword::Default) && !self.at_ahead(1, Symbol::OpenParen) {
@@ -61,7 +61,7 @@ impl Parser<'_> {
     }
 
     /// `PRIMARY KEY ((a, b), c)`
-    fn primary_key(&mut self) -> Parsed<PrimaryKey> {
+    fn primary_key(&mut self) -> ParseResult<PrimaryKey> {
         let position = self.position();
         self.expect_all(&[Keyword::Primary, Keyword::Key])?;
         self.expect(Symbol::OpenParen)?;
@@ -80,8 +80,8 @@ impl Parser<'_> {
         Ok(PrimaryKey { partition, clustering, position })
     }
 
-    /// What stands after `ALTER TABLE`.
-    pub(super) fn alter_table(&mut self) -> Parsed<AlterTable> {
+    /// Parses the rest of `ALTER TABLE`.
+    pub(super) fn alter_table(&mut self) -> ParseResult<AlterTable> {
         let if_exists = self.if_exists()?;
         let table = self.table_name()?;
         let alteration = match self.peek().kind {
@@ -102,7 +102,7 @@ impl Parser<'_> {
         Ok(AlterTable { if_exists, table, alteration })
     }
 
-    fn alter_column(&mut self) -> Parsed<TableAlteration> {
+    fn alter_column(&mut self) -> ParseResult<TableAlteration> {
         self.take();
         let if_exists = self.if_exists()?;
         let column = self.column()?;
@@ -120,7 +120,7 @@ impl Parser<'_> {
         Ok(TableAlteration::Mask { if_exists, column, mask })
     }
 
-    fn add_columns(&mut self) -> Parsed<TableAlteration> {
+    fn add_columns(&mut self) -> ParseResult<TableAlteration> {
         self.take();
         let if_not_exists = self.if_not_exists()?;
         let columns = if self.take_if(Symbol::OpenParen) {
@@ -133,7 +133,7 @@ impl Parser<'_> {
         Ok(TableAlteration::Add { if_not_exists, columns })
     }
 
-    fn drop_columns(&mut self) -> Parsed<TableAlteration> {
+    fn drop_columns(&mut self) -> ParseResult<TableAlteration> {
         self.take();
         if self.at(Keyword::Compact) && self.at_ahead(1, Keyword::Storage) {
             self.expect_all(&[Keyword::Compact, Keyword::Storage])?;
@@ -155,20 +155,21 @@ impl Parser<'_> {
         Ok(TableAlteration::Drop { if_exists, columns, timestamp })
     }
 
-    fn long(&mut self) -> Parsed<i64> {
+    fn long(&mut self) -> ParseResult<i64> {
         let token = self.expect(TokenKind::Integer)?;
         let source = token.source(self.input());
         match source.parse() {
             Ok(long) => Ok(long),
             Err(_) => {
-                let message = format!("{} {source} is not a possible timestamp", token.position);
-                self.rule_broken(token.position, message)
+                let message =
+                    format!("{} {source} is out of range for a timestamp", token.position);
+                self.semantic_error(token.position, message)
             }
         }
     }
 
-    /// What stands after `CREATE MATERIALIZED VIEW`.
-    pub(super) fn create_view(&mut self) -> Parsed<CreateView> {
+    /// Parses the rest of `CREATE MATERIALIZED VIEW`.
+    pub(super) fn create_view(&mut self) -> ParseResult<CreateView> {
         let if_not_exists = self.if_not_exists()?;
         let view = self.table_name()?;
         self.expect_all(&[Keyword::As, Keyword::Select])?;
@@ -192,8 +193,8 @@ impl Parser<'_> {
         })
     }
 
-    /// What stands after `ALTER MATERIALIZED VIEW`.
-    pub(super) fn alter_view(&mut self) -> Parsed<AlterView> {
+    /// Parses the rest of `ALTER MATERIALIZED VIEW`.
+    pub(super) fn alter_view(&mut self) -> ParseResult<AlterView> {
         let if_exists = self.if_exists()?;
         let view = self.table_name()?;
         self.expect(Keyword::With)?;

@@ -1,6 +1,6 @@
 //! Terms.
 
-use super::cursor::{Parsed, Parser};
+use super::cursor::{ParseResult, Parser};
 use crate::ast::{
     Arithmetic, ArithmeticOperator, ArithmeticStep, BindMarker, Cast, FunctionCall, Literal,
     LiteralKind, MapLiteral, Negate, QualifiedName, Sequence, Term, TypeHint, TypeKind, UdtLiteral,
@@ -8,17 +8,17 @@ use crate::ast::{
 use crate::lexer::{Keyword, Symbol, Token, TokenKind};
 
 impl Parser<'_> {
-    /// A term.
-    pub(super) fn term(&mut self) -> Parsed<Term> {
+    /// Parses a term.
+    pub(super) fn term(&mut self) -> ParseResult<Term> {
         self.nested(|parser| parser.sum(false))
     }
 
-    /// The term of an assignment: `… + column` ends it before the plus.
-    pub(super) fn assigned_term(&mut self) -> Parsed<Term> {
+    /// Parses the term of an assignment, stopping before a trailing `+ column`.
+    pub(super) fn assigned_term(&mut self) -> ParseResult<Term> {
         self.nested(|parser| parser.sum(true))
     }
 
-    fn sum(&mut self, column_may_end: bool) -> Parsed<Term> {
+    fn sum(&mut self, stop_before_column: bool) -> ParseResult<Term> {
         let (first, rest) = self.chained(Self::product, |parser| {
             let operator = match parser.peek().kind {
                 TokenKind::Symbol(Symbol::Plus) => ArithmeticOperator::Add,
@@ -26,7 +26,8 @@ impl Parser<'_> {
                 kind if may_follow_term(kind) => return Ok(None),
                 _ => return parser.no_viable(),
             };
-            if column_may_end && operator == ArithmeticOperator::Add && parser.column_follows() {
+            if stop_before_column && operator == ArithmeticOperator::Add && parser.column_follows()
+            {
                 return Ok(None);
             }
             parser.arithmetic_step(operator, Self::product).map(Some)
@@ -34,12 +35,12 @@ impl Parser<'_> {
         Ok(chain(first, rest, Term::Arithmetic))
     }
 
-    /// An operator, which is next, with what stands to its right.
+    /// Consumes the next token as `operator` and parses its right operand.
     pub(super) fn arithmetic_step<T>(
         &mut self,
         operator: ArithmeticOperator,
-        operand: fn(&mut Self) -> Parsed<T>,
-    ) -> Parsed<ArithmeticStep<T>> {
+        operand: fn(&mut Self) -> ParseResult<T>,
+    ) -> ParseResult<ArithmeticStep<T>> {
         let position = self.take().position;
         Ok(ArithmeticStep { operator, operand: operand(self)?, position })
     }
@@ -47,9 +48,9 @@ impl Parser<'_> {
     /// `operand * operand …`
     pub(super) fn product_of<T>(
         &mut self,
-        operand: fn(&mut Self) -> Parsed<T>,
+        operand: fn(&mut Self) -> ParseResult<T>,
         wrap: fn(Arithmetic<T>) -> T,
-    ) -> Parsed<T> {
+    ) -> ParseResult<T> {
         let (first, rest) =
             self.chained(operand, |parser| match multiplicative(parser.peek().kind) {
                 Some(operator) => parser.arithmetic_step(operator, operand).map(Some),
@@ -58,18 +59,18 @@ impl Parser<'_> {
         Ok(chain(first, rest, wrap))
     }
 
-    /// Whether after the operator that is next stands a column rather than a function.
+    /// Returns whether the next operator is followed by a column rather than a function call.
     fn column_follows(&mut self) -> bool {
         Self::is_column(self.peek_at(1).kind)
             && !self.at_ahead(2, Symbol::OpenParen)
             && !self.at_ahead(2, Symbol::Dot)
     }
 
-    fn product(&mut self) -> Parsed<Term> {
+    fn product(&mut self) -> ParseResult<Term> {
         self.product_of(Self::signed_term, Term::Arithmetic)
     }
 
-    fn signed_term(&mut self) -> Parsed<Term> {
+    fn signed_term(&mut self) -> ParseResult<Term> {
         if !self.at(Symbol::Minus) {
             return self.simple_term();
         }
@@ -77,7 +78,7 @@ impl Parser<'_> {
         Ok(Term::Negate(Box::new(Negate { operand: self.simple_term()?, position })))
     }
 
-    fn simple_term(&mut self) -> Parsed<Term> {
+    fn simple_term(&mut self) -> ParseResult<Term> {
         let next = self.peek();
         if let Some(literal) = self.literal() {
             return Ok(Term::Literal(literal));
@@ -101,7 +102,7 @@ impl Parser<'_> {
         }
     }
 
-    /// A constant, if one is next.
+    /// Consumes a constant if one is next.
     pub(super) fn literal(&mut self) -> Option<Literal> {
         let token = self.peek();
         let kind = match token.kind {
@@ -126,7 +127,7 @@ impl Parser<'_> {
         if kind != LiteralKind::Float || source.bytes().any(|byte| byte.is_ascii_digit()) {
             return token.text(self.input());
         }
-        // Only the words are left. Not-a-number has no sign.
+        // Only NaN and Infinity remain. NaN has no sign.
         let word = source.trim_start_matches('-');
         let name = match (word.eq_ignore_ascii_case("nan"), word.len() < source.len()) {
             (true, _) => "NaN",
@@ -136,8 +137,8 @@ impl Parser<'_> {
         name.to_owned()
     }
 
-    /// `?` or `:name`, if one is next.
-    pub(super) fn marker(&mut self) -> Parsed<Option<BindMarker>> {
+    /// Parses an optional `?` or `:name`.
+    pub(super) fn marker(&mut self) -> ParseResult<Option<BindMarker>> {
         let position = self.position();
         if self.take_if(Symbol::Question) {
             return Ok(Some(BindMarker { index: self.next_marker(), name: None, position }));
@@ -149,8 +150,8 @@ impl Parser<'_> {
         Ok(None)
     }
 
-    /// An integer or a bind marker: a limit, a timestamp, a time to live.
-    pub(super) fn integer_or_marker(&mut self) -> Parsed<Term> {
+    /// Parses an integer or a bind marker, as used for limits, timestamps and TTLs.
+    pub(super) fn integer_or_marker(&mut self) -> ParseResult<Term> {
         if let Some(marker) = self.marker()? {
             return Ok(Term::Marker(marker));
         }
@@ -162,8 +163,8 @@ impl Parser<'_> {
         self.no_viable()
     }
 
-    /// Terms between brackets, perhaps none; the opening bracket is next.
-    pub(super) fn bracketed(&mut self, close: Symbol) -> Parsed<Vec<Term>> {
+    /// Parses a possibly empty list of terms, starting at the opening bracket.
+    pub(super) fn bracketed(&mut self, close: Symbol) -> ParseResult<Vec<Term>> {
         self.take();
         if self.take_if(close) {
             return Ok(Vec::new());
@@ -173,8 +174,8 @@ impl Parser<'_> {
         Ok(elements)
     }
 
-    /// A set, a map or a user-defined type's literal.
-    fn braced(&mut self) -> Parsed<Term> {
+    /// Parses a set, map or UDT literal.
+    fn braced(&mut self) -> ParseResult<Term> {
         if Self::is_identifier(self.peek_at(1).kind) {
             match self.peek_at(2).kind {
                 TokenKind::Symbol(Symbol::Colon) => return self.udt_literal(),
@@ -204,13 +205,13 @@ impl Parser<'_> {
     }
 
     /// `key: value`
-    pub(super) fn map_entry(&mut self) -> Parsed<(Term, Term)> {
+    pub(super) fn map_entry(&mut self) -> ParseResult<(Term, Term)> {
         let key = self.term()?;
         self.expect(Symbol::Colon)?;
         Ok((key, self.term()?))
     }
 
-    fn udt_literal(&mut self) -> Parsed<Term> {
+    fn udt_literal(&mut self) -> ParseResult<Term> {
         let position = self.take().position;
         let fields = self.comma_separated(|parser| {
             let field = parser.identifier()?;
@@ -221,12 +222,13 @@ impl Parser<'_> {
         Ok(Term::Udt(UdtLiteral { fields, position }))
     }
 
-    /// A tuple or a type hint.
-    fn parenthesized(&mut self) -> Parsed<Term> {
+    /// Parses a tuple or a type hint.
+    fn parenthesized(&mut self) -> ParseResult<Term> {
         let position = self.position();
         let checkpoint = self.checkpoint();
         if let Some(type_name) = self.parenthesized_type() {
-            // A string in parentheses is a tuple, unless it can only be the name of a class.
+            // A parenthesized string is a tuple, unless a term follows and makes it a custom type
+            // hint.
             let is_tuple =
                 matches!(type_name.kind, TypeKind::Custom(_)) && !self.begins_simple_term();
             if !is_tuple {
@@ -244,12 +246,12 @@ impl Parser<'_> {
         Ok(Term::Tuple(self.tuple()?))
     }
 
-    /// Whether the next token begins what a type hint can stand before.
+    /// Returns whether the next token can start the operand of a type hint.
     fn begins_simple_term(&mut self) -> bool {
         match self.peek().kind {
             TokenKind::Keyword(Keyword::Null) => true,
             TokenKind::Keyword(Keyword::Cast) => self.at_ahead(1, Symbol::OpenParen),
-            // A named marker, unless the colon is a map's and a function comes after it.
+            // A named marker, unless the colon separates a map key from a function call.
             TokenKind::Symbol(Symbol::Colon) => {
                 Self::is_identifier(self.peek_at(1).kind)
                     && !self.at_ahead(2, Symbol::OpenParen)
@@ -264,14 +266,14 @@ impl Parser<'_> {
     }
 
     /// `(a, b, …)`
-    pub(super) fn tuple(&mut self) -> Parsed<Sequence> {
+    pub(super) fn tuple(&mut self) -> ParseResult<Sequence> {
         let position = self.expect(Symbol::OpenParen)?.position;
         let elements = self.comma_separated(Self::term)?;
         self.expect(Symbol::CloseParen)?;
         Ok(Sequence { elements, position })
     }
 
-    fn cast(&mut self) -> Parsed<Term> {
+    fn cast(&mut self) -> ParseResult<Term> {
         let position = self.take().position;
         self.expect(Symbol::OpenParen)?;
         let term = self.nested(Self::simple_term)?;
@@ -281,8 +283,8 @@ impl Parser<'_> {
         Ok(Term::Cast(Box::new(Cast { term, target, position })))
     }
 
-    /// How many tokens before its arguments' parenthesis the name of the function that is next
-    /// has; how many tokens to go until it turns out that there is no function.
+    /// Looks ahead for a function call. Returns `Ok` with the number of tokens in its name, or
+    /// `Err` with the distance of the token that rules out a call.
     pub(super) fn function_name_length(&mut self) -> Result<usize, usize> {
         let next = self.peek().kind;
         if self.at_ahead(1, Symbol::OpenParen) && Self::is_function_name(next) {
@@ -300,7 +302,7 @@ impl Parser<'_> {
         if self.at_ahead(3, Symbol::OpenParen) { Ok(3) } else { Err(3) }
     }
 
-    /// The name of a function, of as many tokens as [`Self::function_name_length`] said.
+    /// Consumes a function name of `length` tokens, as returned by [`Self::function_name_length`].
     pub(super) fn take_function_name(&mut self, length: usize) -> QualifiedName {
         if length == 1 {
             return QualifiedName { keyspace: None, name: self.take_name() };
@@ -310,7 +312,7 @@ impl Parser<'_> {
         QualifiedName { keyspace, name: self.take_name() }
     }
 
-    fn function_call(&mut self) -> Parsed<FunctionCall> {
+    fn function_call(&mut self) -> ParseResult<FunctionCall> {
         let length = match self.function_name_length() {
             Ok(length) => length,
             Err(distance) => return self.no_viable_at(distance),
@@ -321,7 +323,7 @@ impl Parser<'_> {
     }
 }
 
-/// The operator, if it binds as `*` does.
+/// Returns the operator for `kind` if it is multiplicative.
 fn multiplicative(kind: TokenKind) -> Option<ArithmeticOperator> {
     match kind {
         TokenKind::Symbol(Symbol::Star) => Some(ArithmeticOperator::Multiply),
@@ -331,13 +333,13 @@ fn multiplicative(kind: TokenKind) -> Option<ArithmeticOperator> {
     }
 }
 
-/// A chain of operators, or its only operand.
+/// Builds an operator chain, or returns `first` if there are no operators.
 pub(super) fn chain<T>(first: T, rest: Vec<ArithmeticStep<T>>, wrap: fn(Arithmetic<T>) -> T) -> T {
     if rest.is_empty() { first } else { wrap(Arithmetic { first: Box::new(first), rest }) }
 }
 
-/// Whether a token can stand after a term anywhere in the grammar. Cassandra's parser objects to
-/// any other right there, before the rule around the term has its say.
+/// Returns whether a token is in the grammar's follow set for terms. Cassandra's parser rejects any
+/// other token immediately, before returning to the enclosing rule.
 fn may_follow_term(kind: TokenKind) -> bool {
     match kind {
         TokenKind::End => true,

@@ -1,16 +1,16 @@
 //! Types.
 
-use super::cursor::{Parsed, Parser};
+use super::cursor::{ParseResult, Parser};
 use crate::ast::{NativeType, TypeKind, TypeName};
 use crate::lexer::{Keyword, KeywordClass, Symbol, TokenKind};
 
 impl Parser<'_> {
-    /// A type.
-    pub(super) fn type_name(&mut self) -> Parsed<TypeName> {
-        self.nested(Self::type_name_here)
+    /// Parses a type.
+    pub(super) fn type_name(&mut self) -> ParseResult<TypeName> {
+        self.nested(Self::type_name_inner)
     }
 
-    fn type_name_here(&mut self) -> Parsed<TypeName> {
+    fn type_name_inner(&mut self) -> ParseResult<TypeName> {
         let next = self.peek();
         let position = next.position;
         let angle = self.at_ahead(1, Symbol::Less);
@@ -38,13 +38,13 @@ impl Parser<'_> {
         Ok(TypeName { kind, position })
     }
 
-    fn user_type(&mut self) -> Parsed<TypeKind> {
-        let name = self.type_name_of_user()?;
+    fn user_type(&mut self) -> ParseResult<TypeKind> {
+        let name = self.user_type_name()?;
         Ok(TypeKind::User { keyspace: name.keyspace, name: name.name })
     }
 
-    /// Whether the token after the next can stand after a type anywhere in the grammar. Cassandra
-    /// looks this far only to tell a native type from a keyspace of that name.
+    /// Returns whether the token after the next is in the grammar's follow set for types. Cassandra
+    /// uses this lookahead to distinguish a native type from a keyspace of the same name.
     fn may_follow_type(&mut self) -> bool {
         match self.peek_at(1).kind {
             TokenKind::End => true,
@@ -65,9 +65,9 @@ impl Parser<'_> {
         }
     }
 
-    /// A type with parameters, if `keyword`, which is next, names one.
-    fn parameterized(&mut self, keyword: Keyword) -> Parsed<Option<TypeKind>> {
-        let known = matches!(
+    /// Parses a parameterized type if `keyword`, the next token, names one.
+    fn parameterized(&mut self, keyword: Keyword) -> ParseResult<Option<TypeKind>> {
+        let is_parameterized = matches!(
             keyword,
             Keyword::List
                 | Keyword::Set
@@ -76,7 +76,7 @@ impl Parser<'_> {
                 | Keyword::Vector
                 | Keyword::Frozen
         );
-        if !known {
+        if !is_parameterized {
             return Ok(None);
         }
         self.take();
@@ -107,31 +107,32 @@ impl Parser<'_> {
         Ok(Some(kind))
     }
 
-    fn frozen(&mut self, inner: Box<TypeName>) -> Parsed<TypeKind> {
+    fn frozen(&mut self, inner: Box<TypeName>) -> ParseResult<TypeKind> {
         if matches!(inner.kind, TypeKind::Native(_) | TypeKind::Custom(_)) {
             let message = format!(
                 "frozen<> is only allowed on collections, tuples, and user-defined types \
                  (got {inner})"
             );
-            return self.rule_broken(inner.position, message);
+            return self.semantic_error(inner.position, message);
         }
         Ok(TypeKind::Frozen(inner))
     }
 
-    fn dimension(&mut self) -> Parsed<i32> {
+    fn dimension(&mut self) -> ParseResult<i32> {
         let token = self.expect(TokenKind::Integer)?;
         let source = token.source(self.input());
         match source.parse() {
             Ok(dimension) => Ok(dimension),
             Err(_) => {
-                let message = format!("{} {source} is not a possible dimension", token.position);
-                self.rule_broken(token.position, message)
+                let message =
+                    format!("{} {source} is out of range for a vector dimension", token.position);
+                self.semantic_error(token.position, message)
             }
         }
     }
 
-    /// A native type, as CAST wants it.
-    pub(super) fn native_type(&mut self) -> Parsed<NativeType> {
+    /// Parses a native type, as required by CAST.
+    pub(super) fn native_type(&mut self) -> ParseResult<NativeType> {
         if let TokenKind::Keyword(keyword) = self.peek().kind
             && let KeywordClass::Type(native) = keyword.class()
         {
@@ -141,16 +142,16 @@ impl Parser<'_> {
         self.no_viable()
     }
 
-    /// `(type)`, if that is what comes next; otherwise nothing is taken.
+    /// Parses `(type)` if it is next, and otherwise consumes nothing.
     ///
-    /// A type holds no parenthesis, so that however many parentheses are nested, no token is
-    /// looked at by more than one attempt.
+    /// Types contain no parentheses, so no token is examined by more than one attempt, however
+    /// deeply parentheses are nested.
     pub(super) fn parenthesized_type(&mut self) -> Option<TypeName> {
         let inside = self.peek_at(1).kind;
-        let begins = inside == TokenKind::String
+        let may_be_type = inside == TokenKind::String
             || Self::is_identifier(inside)
             || inside == TokenKind::Keyword(Keyword::Set);
-        if !begins {
+        if !may_be_type {
             return None;
         }
         let checkpoint = self.checkpoint();

@@ -1,11 +1,12 @@
-//! Decimal numbers: an integer of any size and a scale, as Java's `BigDecimal` has them, because
-//! that is what Cassandra's `decimal` is.
+//! Arbitrary-precision decimals with the semantics of Java's `BigDecimal`, which backs Cassandra's
+//! `decimal`.
 //!
-//! Serialized: i32 big-endian scale | the unscaled integer, two's complement, big-endian.
+//! Serialized form: a big-endian i32 scale, then the unscaled integer in big-endian two's
+//! complement.
 //!
-//! A few bytes can name a number of two billion digits (`1E+2147483647`), and the cost of writing
-//! digits out, and of division, grows with the square of their number. So numbers have a longest
-//! form, [`NUMBER_BYTES_MAX`], and whatever would make a longer one is refused.
+//! A few bytes can denote a number with two billion digits (`1E+2147483647`), and formatting and
+//! division are quadratic in the number of digits. Values are therefore limited to
+//! [`NUMBER_BYTES_MAX`], and operations that would exceed the limit are rejected.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -13,13 +14,12 @@ use std::fmt;
 use helenus_platform::codec::{Put, Reader};
 use num_bigint::{BigInt, Sign};
 
-/// The longest serialized `decimal` or `varint`, in bytes. Cassandra has no such bound; a number
-/// of this length takes a few milliseconds to print, one of ten times the length a hundred times
-/// as long.
+/// Maximum serialized size of a `decimal` or `varint`, in bytes. Cassandra has no such limit.
+/// Formatting a number of this size takes a few milliseconds, and the cost is quadratic.
 pub const NUMBER_BYTES_MAX: usize = 8_192;
 
-/// The most digits that a number is read from, written out with, or computed to: a few more than
-/// the longest serialized number has.
+/// Maximum number of digits in parsed, formatted or computed numbers. Slightly more than the
+/// largest serialized number has.
 pub const NUMBER_DIGITS_MAX: usize = 20_000;
 
 /// `unscaled × 10^-scale`.
@@ -27,26 +27,26 @@ pub const NUMBER_DIGITS_MAX: usize = 20_000;
 /// `==` is Java's `equals`: 1.0 and 1.00 differ. [`Decimal::compare`] is by value.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Decimal {
-    /// The digits, as an integer.
+    /// The unscaled value.
     pub unscaled: BigInt,
-    /// How many of the digits stand behind the point; negative for zeros before it.
+    /// The number of fractional digits. A negative scale appends zeros before the point.
     pub scale: i32,
 }
 
 impl Decimal {
-    /// Zero, with scale 0.
+    /// Returns zero with scale 0.
     pub fn zero() -> Decimal {
         Decimal::from(BigInt::ZERO)
     }
 
-    /// Reads the serialized form. No digits at all are zero, as Java has it.
+    /// Deserializes a decimal. An empty unscaled value is zero.
     pub fn from_bytes(bytes: &[u8]) -> Option<Decimal> {
         let mut reader = Reader::new(bytes);
         let scale = reader.i32_be().ok()?;
         Some(Decimal { unscaled: BigInt::from_signed_bytes_be(reader.rest()), scale })
     }
 
-    /// The serialized form.
+    /// Serializes the decimal.
     pub fn to_bytes(&self) -> Vec<u8> {
         let digits = self.unscaled.to_signed_bytes_be();
         let mut out = Vec::with_capacity(4 + digits.len());
@@ -55,15 +55,16 @@ impl Decimal {
         out
     }
 
-    /// Reads `[+-]digits[.digits][e[+-]digits]`, where one side of the point may be missing.
+    /// Parses `[+-]digits[.digits][e[+-]digits]`. The digits on one side of the point may be
+    /// omitted.
     pub fn parse(text: &str) -> Option<Decimal> {
         let (mantissa, exponent) = match text.find(['e', 'E']) {
-            Some(at) => (text.get(..at)?, parse_exponent(text.get(at + 1..)?)?),
+            Some(index) => (text.get(..index)?, parse_exponent(text.get(index + 1..)?)?),
             None => (text, 0),
         };
         let unsigned = mantissa.strip_prefix(['+', '-']).unwrap_or(mantissa);
-        let (whole, fraction) = unsigned.split_once('.').unwrap_or((unsigned, ""));
-        let digits = format!("{whole}{fraction}");
+        let (integer_part, fraction) = unsigned.split_once('.').unwrap_or((unsigned, ""));
+        let digits = format!("{integer_part}{fraction}");
         if digits.is_empty() || digits.len() > NUMBER_DIGITS_MAX {
             return None;
         }
@@ -73,19 +74,19 @@ impl Decimal {
         Some(Decimal { unscaled, scale })
     }
 
-    /// The shortest decimal that reads back as `value`; `None` for NaN and infinities.
+    /// Returns the shortest decimal that round-trips to `value`, or `None` for NaN and infinities.
     pub fn from_f64(value: f64) -> Option<Decimal> {
         Decimal::parse(&super::text::java_double(value))
     }
 
-    /// The nearest double.
+    /// Returns the nearest `f64`.
     pub fn to_f64(&self) -> f64 {
-        // More digits than a double can tell apart only cost time.
+        // Drop digits that are too insignificant to affect the result but slow to format.
         let shortened = self.rounded(1_000);
         shortened.to_string().parse().unwrap_or(f64::NAN)
     }
 
-    /// The integer part, or `None` if it has too many digits.
+    /// Returns the integer part, or `None` if it has too many digits.
     pub fn to_integer(&self) -> Option<BigInt> {
         if self.scale <= 0 {
             let zeros = self.scale.unsigned_abs() as usize;
@@ -101,30 +102,30 @@ impl Decimal {
         Some(&self.unscaled / power_of_ten(places))
     }
 
-    /// The number is zero, whatever its scale.
+    /// Returns whether the value is zero, at any scale.
     pub fn is_zero(&self) -> bool {
         self.unscaled.sign() == Sign::NoSign
     }
 
-    /// The number of digits of the unscaled integer; 1 for zero.
+    /// Returns the number of digits in the unscaled value; 1 for zero.
     pub fn precision(&self) -> usize {
         let bits = self.unscaled.bits();
         if bits == 0 {
             return 1;
         }
-        let fewest = digits_at_least(bits);
-        let more = self.unscaled.magnitude() >= power_of_ten(fewest).magnitude();
-        if more { fewest + 1 } else { fewest }
+        let min_digits = digits_at_least(bits);
+        let has_extra_digit = self.unscaled.magnitude() >= power_of_ten(min_digits).magnitude();
+        if has_extra_digit { min_digits + 1 } else { min_digits }
     }
 
-    /// The same number without zeros at the end of its digits; zero gets scale 0.
+    /// Returns the value without trailing zeros. Zero gets scale 0.
     pub fn stripped(&self) -> Decimal {
         if self.is_zero() {
             return Decimal::zero();
         }
         let mut unscaled = self.unscaled.clone();
         let mut scale = self.scale;
-        // Halving steps, so that many zeros do not cost as many divisions.
+        // Halve the step, so that many zeros take only a few divisions.
         let mut step = 1usize << 14;
         while step > 0 {
             let divisor_fits = digits_at_least(unscaled.bits()) >= step;
@@ -142,35 +143,35 @@ impl Decimal {
         Decimal { unscaled, scale }
     }
 
-    /// Rounded, half away from zero, to at most `precision` digits.
+    /// Rounds half away from zero to at most `precision` digits.
     pub fn rounded(&self, precision: usize) -> Decimal {
         let digits = self.precision();
         if digits <= precision {
             return self.clone();
         }
-        let drop = digits - precision;
-        let unscaled = divide_half_up(&self.unscaled, &power_of_ten(drop));
-        match self.scale.checked_sub(drop as i32) {
-            // A carry adds a digit: 999 becomes 100 tens.
+        let excess_digits = digits - precision;
+        let unscaled = divide_half_up(&self.unscaled, &power_of_ten(excess_digits));
+        match self.scale.checked_sub(excess_digits as i32) {
+            // A carry can add a digit (999 rounds to 100 tens), so round again.
             Some(scale) => Decimal { unscaled, scale }.rounded(precision.max(1)),
             None => self.clone(),
         }
     }
 
-    /// Rounded, half away from zero, to `scale` digits behind the point. `None` if that would
-    /// take too many digits.
+    /// Rounds half away from zero to `scale` fractional digits. Returns `None` if the result would
+    /// have too many digits.
     pub fn with_scale(&self, scale: i32) -> Option<Decimal> {
-        let more = i64::from(scale) - i64::from(self.scale);
-        let by = usize::try_from(more.unsigned_abs()).ok()?;
-        let unscaled = if more >= 0 {
-            if by + self.precision() > NUMBER_DIGITS_MAX && !self.is_zero() {
+        let scale_diff = i64::from(scale) - i64::from(self.scale);
+        let shift = usize::try_from(scale_diff.unsigned_abs()).ok()?;
+        let unscaled = if scale_diff >= 0 {
+            if shift + self.precision() > NUMBER_DIGITS_MAX && !self.is_zero() {
                 return None;
             }
-            &self.unscaled * power_of_ten(if self.is_zero() { 0 } else { by })
-        } else if by > self.precision() {
+            &self.unscaled * power_of_ten(if self.is_zero() { 0 } else { shift })
+        } else if shift > self.precision() {
             BigInt::ZERO
         } else {
-            divide_half_up(&self.unscaled, &power_of_ten(by))
+            divide_half_up(&self.unscaled, &power_of_ten(shift))
         };
         Some(Decimal { unscaled, scale })
     }
@@ -189,22 +190,22 @@ impl Decimal {
         if self.scale == other.scale {
             return self.unscaled.magnitude().cmp(other.unscaled.magnitude());
         }
-        // Within one digit the exponents are known without a division.
-        let rough = |number: &Decimal| {
+        // The bit length gives each exponent to within one digit, without a division.
+        let approx_exponent = |number: &Decimal| {
             digits_at_least(number.unscaled.bits()) as i64 - i64::from(number.scale)
         };
-        if rough(self).abs_diff(rough(other)) > 1 {
-            return rough(self).cmp(&rough(other));
+        if approx_exponent(self).abs_diff(approx_exponent(other)) > 1 {
+            return approx_exponent(self).cmp(&approx_exponent(other));
         }
         let exponent = |number: &Decimal| number.precision() as i64 - i64::from(number.scale);
         let exponents = exponent(self).cmp(&exponent(other));
         if exponents != Ordering::Equal {
             return exponents;
         }
-        // With equal exponents the scales differ by as much as the digits that are there.
-        let behind = i64::from(self.scale) - i64::from(other.scale);
-        let factor = power_of_ten(behind.unsigned_abs() as usize);
-        if behind > 0 {
+        // With equal exponents, the scale difference is bounded by the number of digits.
+        let scale_diff = i64::from(self.scale) - i64::from(other.scale);
+        let factor = power_of_ten(scale_diff.unsigned_abs() as usize);
+        if scale_diff > 0 {
             let aligned = other.unscaled.magnitude() * factor.magnitude();
             self.unscaled.magnitude().cmp(&aligned)
         } else {
@@ -213,7 +214,8 @@ impl Decimal {
         }
     }
 
-    /// Java's `toPlainString`: never an exponent. Numbers of too many digits print with one.
+    /// Formats the value like Java's `toPlainString`. Falls back to an exponent only if there would
+    /// be too many digits.
     pub fn to_plain_string(&self) -> String {
         let digits = self.unscaled.magnitude().to_string();
         let sign = if self.unscaled.sign() == Sign::Minus { "-" } else { "" };
@@ -236,7 +238,8 @@ impl From<BigInt> for Decimal {
 }
 
 impl fmt::Display for Decimal {
-    /// Java's `toString`: an exponent if the scale is negative or the number below 10^-6.
+    /// Like Java's `toString`: uses an exponent if the scale is negative or the value is below
+    /// 10^-6.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.unscaled.sign() == Sign::Minus {
             f.write_str("-")?;
@@ -256,11 +259,12 @@ impl fmt::Display for Decimal {
     }
 }
 
-/// `digits` with a point before the last `places` of them, zeros put in front where needed.
+/// Inserts a decimal point before the last `places` digits, padding with leading zeros if
+/// necessary.
 fn with_point(digits: &str, places: usize) -> String {
     if digits.len() > places {
-        let (whole, fraction) = digits.split_at(digits.len() - places);
-        format!("{whole}.{fraction}")
+        let (integer_part, fraction) = digits.split_at(digits.len() - places);
+        format!("{integer_part}.{fraction}")
     } else {
         format!("0.{}{digits}", "0".repeat(places - digits.len()))
     }
@@ -275,7 +279,7 @@ fn parse_exponent(text: &str) -> Option<i64> {
     Some(if text.starts_with('-') { -exponent } else { exponent })
 }
 
-/// Reads an unsigned run of digits; nothing else, and not too many.
+/// Parses an unsigned integer of at most [`NUMBER_DIGITS_MAX`] digits.
 pub(super) fn parse_digits(digits: &str) -> Option<BigInt> {
     let plain = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
     if !plain || digits.len() > NUMBER_DIGITS_MAX {
@@ -284,19 +288,20 @@ pub(super) fn parse_digits(digits: &str) -> Option<BigInt> {
     digits.parse().ok()
 }
 
-/// 10 to the power of `exponent`.
+/// Returns 10 to the power of `exponent`.
 pub(super) fn power_of_ten(exponent: usize) -> BigInt {
     BigInt::from(10).pow(exponent.min(u32::MAX as usize) as u32)
 }
 
-/// The fewest digits that a number of `bits` bits can have; it has these or one more.
+/// Returns a lower bound on the decimal digits of a `bits`-bit number. The exact count is this or
+/// one more.
 pub(super) fn digits_at_least(bits: u64) -> usize {
     // log10(2) as a fraction of 2^30, rounded down.
     const LOG10_2: u128 = 0x1344_1350;
     1 + ((u128::from(bits.saturating_sub(1)) * LOG10_2) >> 30) as usize
 }
 
-/// Division rounded half away from zero.
+/// Divides, rounding half away from zero.
 fn divide_half_up(dividend: &BigInt, divisor: &BigInt) -> BigInt {
     let quotient = dividend / divisor;
     let twice: BigInt = (dividend - &quotient * divisor) * 2;
@@ -319,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn text_is_read_and_printed_as_java_does() {
+    fn parsing_and_formatting_match_java() {
         let cases = [
             ("0", "0"),
             ("1.0", "1.0"),
@@ -347,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn values_compare_whatever_their_scale() {
+    fn comparison_ignores_scale() {
         let ascending = [
             "-1e2000000000",
             "-10",
@@ -374,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn digits_are_counted_and_stripped() {
+    fn counts_digits_and_strips_trailing_zeros() {
         for digits in 1..80 {
             let nines = decimal(&"9".repeat(digits));
             assert_eq!(nines.precision(), digits);
@@ -400,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_strings_have_no_exponent_unless_they_would_be_huge() {
+    fn plain_string_uses_exponent_only_for_huge_values() {
         assert_eq!(decimal("1e3").to_plain_string(), "1000");
         assert_eq!(decimal("-1e-8").to_plain_string(), "-0.00000001");
         assert_eq!(decimal("0e7").to_plain_string(), "0");
@@ -408,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_come_back_and_short_ones_are_refused() {
+    fn bytes_round_trip_and_short_input_is_rejected() {
         for text in ["0", "-1.5", "12345678901234567890.123", "1e-30"] {
             assert_eq!(Decimal::from_bytes(&decimal(text).to_bytes()), Some(decimal(text)));
         }

@@ -1,4 +1,4 @@
-//! How types print: Cassandra's spelling in `system_schema` and in error messages.
+//! Formats types as Cassandra does in `system_schema` and error messages.
 
 use super::CqlType;
 use super::names::maybe_quote_type;
@@ -14,7 +14,7 @@ impl fmt::Display for CqlType {
     }
 }
 
-/// A type in a place that freezes it.
+/// Formats a type in a position where it is implicitly frozen.
 fn nested(ty: &CqlType, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     match ty {
         CqlType::Frozen(inner) => nested(inner, f),
@@ -88,7 +88,7 @@ fn plain_name(ty: &CqlType) -> &'static str {
     }
 }
 
-/// The plain type called `name` (any case; `varchar` is `text`), or `None` for others.
+/// Looks up a native type by case-insensitive name. `varchar` maps to `text`.
 pub(super) fn plain_type(name: &str) -> Option<CqlType> {
     Some(match name.to_ascii_lowercase().as_str() {
         "ascii" => CqlType::Ascii,
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn udts_print_by_name_quoted_where_needed() {
+    fn udt_names_are_quoted_when_necessary() {
         let udt = |name: &str| {
             let fields = vec![("a".to_owned(), CqlType::Int)];
             let (keyspace, name) = ("ks".to_owned(), name.to_owned());
@@ -155,9 +155,9 @@ mod tests {
     }
 
     #[test]
-    fn canonical_drops_wrappers_that_the_place_implies() {
-        let spelled = list(CqlType::Frozen(Box::new(list(CqlType::Int))));
-        assert_eq!(spelled.canonical(), list(list(CqlType::Int)));
+    fn canonical_removes_implied_frozen_wrappers() {
+        let explicit = list(CqlType::Frozen(Box::new(list(CqlType::Int))));
+        assert_eq!(explicit.canonical(), list(list(CqlType::Int)));
         let frozen_int = CqlType::Frozen(Box::new(CqlType::Int));
         assert_eq!(frozen_int.canonical(), CqlType::Int);
         let twice = CqlType::Frozen(Box::new(list(CqlType::Int).frozen()));

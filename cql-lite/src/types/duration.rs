@@ -1,7 +1,8 @@
-//! Durations: months, days and nanoseconds, kept apart because months and days vary in length.
+//! The `duration` type. Months, days and nanoseconds are stored separately because months and days
+//! vary in length.
 //!
-//! Serialized: three signed [vints](super::frames), months | days | nanoseconds, which must not
-//! have different signs.
+//! Serialized form: three signed [vints](super::frames) for months, days and nanoseconds, which
+//! must not have different signs.
 
 use std::fmt;
 
@@ -17,19 +18,19 @@ const SECOND: i64 = 1_000 * MILLI;
 const MINUTE: i64 = 60 * SECOND;
 const HOUR: i64 = 60 * MINUTE;
 
-/// A duration; no two of its parts have different signs.
+/// A duration. Its components never have different signs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Duration {
-    /// Months, with years as twelve of them.
+    /// Months; a year is 12 months.
     pub months: i32,
-    /// Days, with weeks as seven of them.
+    /// Days; a week is 7 days.
     pub days: i32,
-    /// Nanoseconds, with everything from hours down.
+    /// Nanoseconds, including hours and all smaller units.
     pub nanoseconds: i64,
 }
 
 impl Duration {
-    /// Reads the serialized form, checked as Cassandra checks it.
+    /// Deserializes a duration with the same validation as Cassandra.
     pub fn from_bytes(bytes: &[u8]) -> Result<Duration> {
         if bytes.len() < 3 {
             let length = bytes.len();
@@ -56,7 +57,7 @@ impl Duration {
         Duration::new(months, days, nanoseconds)
     }
 
-    /// A duration, if the signs agree.
+    /// Creates a duration. Fails if the components have different signs.
     pub fn new(months: i32, days: i32, nanoseconds: i64) -> Result<Duration> {
         let positive = months >= 0 && days >= 0 && nanoseconds >= 0;
         let negative = months <= 0 && days <= 0 && nanoseconds <= 0;
@@ -69,7 +70,7 @@ impl Duration {
         )))
     }
 
-    /// The serialized form.
+    /// Serializes the duration.
     pub fn to_bytes(self) -> Vec<u8> {
         let mut out = Vec::with_capacity(3);
         vint::write_signed(&mut out, i64::from(self.months));
@@ -78,110 +79,110 @@ impl Duration {
         out
     }
 
-    /// The time `millis` (since the epoch) plus this duration, or minus it. Parts of a
-    /// millisecond are dropped. `None` if the result is out of range.
+    /// Adds this duration to the timestamp `millis`, or subtracts it if `backwards`. Fractions of a
+    /// millisecond are truncated. Returns `None` on overflow.
     pub fn shift(self, millis: i64, backwards: bool) -> Option<i64> {
         let sign = if backwards { -1 } else { 1 };
         let mut shifted = millis;
         if self.months != 0 {
             let (day, time) = (millis.div_euclid(DAY_MILLIS), millis.rem_euclid(DAY_MILLIS));
-            let moved = CivilDate::from_days(day).add_months(i64::from(self.months) * sign);
-            shifted = moved.to_days().checked_mul(DAY_MILLIS)?.checked_add(time)?;
+            let date = CivilDate::from_days(day).add_months(i64::from(self.months) * sign);
+            shifted = date.to_days().checked_mul(DAY_MILLIS)?.checked_add(time)?;
         }
         shifted = shifted.checked_add(i64::from(self.days) * DAY_MILLIS * sign)?;
         shifted.checked_add(self.nanoseconds / MILLI * sign)
     }
 
-    /// Nothing below a day.
+    /// Returns whether the duration has no component smaller than a day.
     pub fn has_day_precision(self) -> bool {
         self.nanoseconds == 0
     }
 
-    /// Nothing below a millisecond.
+    /// Returns whether the duration has no component smaller than a millisecond.
     pub fn has_millisecond_precision(self) -> bool {
         self.nanoseconds % MILLI == 0
     }
 
-    /// Reads `1y2mo3w4d5h6m7s8ms9us10ns`, `P1Y2M3DT4H5M6S`, `P7W` or `P0001-02-03T04:05:06`, each
-    /// with or without a minus before it.
+    /// Parses `1y2mo3w4d5h6m7s8ms9us10ns`, `P1Y2M3DT4H5M6S`, `P7W` or `P0001-02-03T04:05:06`, with
+    /// an optional leading minus.
     pub fn parse(text: &str) -> Result<Duration> {
         let (negative, source) = match text.strip_prefix('-') {
             Some(source) => (true, source),
             None => (false, text),
         };
-        let mut parts = Parts::default();
-        let read = match source.strip_prefix('P') {
-            None => parts.standard(source)?,
-            Some(iso) if iso.ends_with('W') => parts.weeks(iso)?,
-            Some(iso) if iso.contains('-') => parts.alternative(iso)?,
-            Some(iso) => parts.designators(iso)?,
+        let mut builder = DurationBuilder::default();
+        let parsed = match source.strip_prefix('P') {
+            None => builder.standard(source)?,
+            Some(iso) if iso.ends_with('W') => builder.weeks(iso)?,
+            Some(iso) if iso.contains('-') => builder.alternative(iso)?,
+            Some(iso) => builder.designators(iso)?,
         };
-        if read.is_none() {
+        if parsed.is_none() {
             let message = format!("Unable to convert '{source}' to a duration");
             return Err(ValueError::invalid(message));
         }
         let sign = if negative { -1 } else { 1 };
         Ok(Duration {
-            months: parts.months as i32 * sign,
-            days: parts.days as i32 * sign,
-            nanoseconds: parts.nanoseconds * i64::from(sign),
+            months: builder.months as i32 * sign,
+            days: builder.days as i32 * sign,
+            nanoseconds: builder.nanoseconds * i64::from(sign),
         })
     }
 }
 
-/// Where a unit counts: which part of a duration, and how many of the part it is.
+/// The duration component that a unit contributes to, with the unit's multiplier.
 #[derive(Clone, Copy, PartialEq)]
-enum Part {
+enum Component {
     Months(i64),
     Days(i64),
     Nanoseconds(i64),
 }
 
-/// The units in the order in which they must be given: symbol, name, value.
-const UNITS: [(&str, &str, Part); 10] = [
-    ("y", "years", Part::Months(12)),
-    ("mo", "months", Part::Months(1)),
-    ("w", "weeks", Part::Days(7)),
-    ("d", "days", Part::Days(1)),
-    ("h", "hours", Part::Nanoseconds(HOUR)),
-    ("m", "minutes", Part::Nanoseconds(MINUTE)),
-    ("s", "seconds", Part::Nanoseconds(SECOND)),
-    ("ms", "milliseconds", Part::Nanoseconds(MILLI)),
-    ("us", "microseconds", Part::Nanoseconds(MICRO)),
-    ("ns", "nanoseconds", Part::Nanoseconds(1)),
+/// The units in their required order: symbol, name and value.
+const UNITS: [(&str, &str, Component); 10] = [
+    ("y", "years", Component::Months(12)),
+    ("mo", "months", Component::Months(1)),
+    ("w", "weeks", Component::Days(7)),
+    ("d", "days", Component::Days(1)),
+    ("h", "hours", Component::Nanoseconds(HOUR)),
+    ("m", "minutes", Component::Nanoseconds(MINUTE)),
+    ("s", "seconds", Component::Nanoseconds(SECOND)),
+    ("ms", "milliseconds", Component::Nanoseconds(MILLI)),
+    ("us", "microseconds", Component::Nanoseconds(MICRO)),
+    ("ns", "nanoseconds", Component::Nanoseconds(1)),
 ];
 
-/// What has been read of a duration so far; all of it positive.
+/// Accumulates the non-negative components of a duration during parsing.
 #[derive(Default)]
-struct Parts {
+struct DurationBuilder {
     months: i64,
     days: i64,
     nanoseconds: i64,
-    /// 1 + the index in [`UNITS`] of the last unit read.
-    units_passed: usize,
+    /// One past the index in [`UNITS`] of the last unit parsed.
+    next_unit: usize,
 }
 
-impl Parts {
+impl DurationBuilder {
     fn add(&mut self, number: i64, unit: usize) -> Result<()> {
-        let Some(&(_, name, part)) = UNITS.get(unit) else { return Ok(()) };
-        if unit + 1 == self.units_passed {
+        let Some(&(_, name, component)) = UNITS.get(unit) else { return Ok(()) };
+        if unit + 1 == self.next_unit {
             let message = format!("Invalid duration. The {name} are specified multiple times");
             return Err(ValueError::invalid(message));
         }
-        if unit < self.units_passed {
-            let passed = UNITS.get(self.units_passed - 1).map_or("", |unit| unit.1);
-            let message = format!("Invalid duration. The {passed} should be after {name}");
+        if unit < self.next_unit {
+            let previous = UNITS.get(self.next_unit - 1).map_or("", |unit| unit.1);
+            let message = format!("Invalid duration. The {previous} should be after {name}");
             return Err(ValueError::invalid(message));
         }
-        self.units_passed = unit + 1;
-        let (total, size, max, of) = match part {
-            Part::Months(size) => (&mut self.months, size, i64::from(i32::MAX), "months"),
-            Part::Days(size) => (&mut self.days, size, i64::from(i32::MAX), "days"),
-            Part::Nanoseconds(size) => (&mut self.nanoseconds, size, i64::MAX, "nanoseconds"),
+        self.next_unit = unit + 1;
+        let (total, size, max, component_name) = match component {
+            Component::Months(size) => (&mut self.months, size, i64::from(i32::MAX), "months"),
+            Component::Days(size) => (&mut self.days, size, i64::from(i32::MAX), "days"),
+            Component::Nanoseconds(size) => (&mut self.nanoseconds, size, i64::MAX, "nanoseconds"),
         };
         if number > (max - *total) / size {
             return Err(ValueError::invalid(format!(
-                "Invalid duration. The total number of {of} must be less or equal to {}",
+                "Invalid duration. The total number of {component_name} must be less or equal to {}",
                 i32::MAX
             )));
         }
@@ -189,7 +190,7 @@ impl Parts {
         Ok(())
     }
 
-    /// Numbers each followed by a unit.
+    /// Parses a sequence of numbers with unit suffixes.
     fn standard(&mut self, source: &str) -> Result<Option<()>> {
         let mut rest = source;
         while !rest.is_empty() {
@@ -206,7 +207,7 @@ impl Parts {
         Ok((!source.is_empty()).then_some(()))
     }
 
-    /// `7W`, without the P.
+    /// Parses `7W`, after the `P`.
     fn weeks(&mut self, iso: &str) -> Result<Option<()>> {
         match number(iso) {
             Some((weeks, "W")) => self.add(weeks, 2).map(Some),
@@ -214,7 +215,7 @@ impl Parts {
         }
     }
 
-    /// `1Y2M3DT4H5M6S`, without the P; every part may be missing.
+    /// Parses `1Y2M3DT4H5M6S`, after the `P`. Every component is optional.
     fn designators(&mut self, iso: &str) -> Result<Option<()>> {
         let (date, time) = iso.split_once('T').unwrap_or((iso, ""));
         let date_units = [('Y', 0), ('M', 1), ('D', 3)];
@@ -235,7 +236,7 @@ impl Parts {
         Ok(Some(()))
     }
 
-    /// `0001-02-03T04:05:06`, without the P.
+    /// Parses `0001-02-03T04:05:06`, after the `P`.
     fn alternative(&mut self, iso: &str) -> Result<Option<()>> {
         const FIELDS: [(usize, Option<char>, usize); 6] = [
             (4, Some('-'), 0),
@@ -261,7 +262,7 @@ impl Parts {
     }
 }
 
-/// The number that `text` begins with, and what follows.
+/// Splits `text` into its leading number and the rest.
 fn number(text: &str) -> Option<(i64, &str)> {
     let length = text.bytes().take_while(u8::is_ascii_digit).count();
     let (digits, after) = text.split_at_checked(length)?;
@@ -276,17 +277,17 @@ impl fmt::Display for Duration {
         let mut months = u64::from(self.months.unsigned_abs());
         let mut days = u64::from(self.days.unsigned_abs());
         let mut nanoseconds = self.nanoseconds.unsigned_abs();
-        for (symbol, _, part) in UNITS {
-            let (left, size) = match part {
-                // Weeks are read but never printed.
-                Part::Days(7) => continue,
-                Part::Months(size) => (&mut months, size as u64),
-                Part::Days(size) => (&mut days, size as u64),
-                Part::Nanoseconds(size) => (&mut nanoseconds, size as u64),
+        for (symbol, _, component) in UNITS {
+            let (remaining, size) = match component {
+                // Weeks are parsed but never printed.
+                Component::Days(7) => continue,
+                Component::Months(size) => (&mut months, size as u64),
+                Component::Days(size) => (&mut days, size as u64),
+                Component::Nanoseconds(size) => (&mut nanoseconds, size as u64),
             };
-            if *left >= size {
-                write!(f, "{}{symbol}", *left / size)?;
-                *left %= size;
+            if *remaining >= size {
+                write!(f, "{}{symbol}", *remaining / size)?;
+                *remaining %= size;
             }
         }
         Ok(())
@@ -298,7 +299,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_form_is_read() {
+    fn parses_all_formats() {
         let cases = [
             ("1y2mo", "1y2mo"),
             ("-1y2mo", "-1y2mo"),
@@ -321,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_duration_says_so() {
+    fn invalid_durations_are_rejected() {
         for text in ["", "-", "1", "y", "1x", "1y1", "P1X", "P1-2-3", "T1H", "1yy"] {
             let source = text.strip_prefix('-').unwrap_or(text);
             let expected = format!("Unable to convert '{source}' to a duration");
@@ -336,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_come_back_and_mixed_signs_are_refused() {
+    fn bytes_round_trip_and_mixed_signs_are_rejected() {
         let duration = Duration::parse("-1y3d4ns").unwrap();
         assert_eq!(Duration::from_bytes(&duration.to_bytes()), Ok(duration));
         let mixed = Duration { months: 1, days: -1, nanoseconds: 0 }.to_bytes();
@@ -347,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn shifting_keeps_to_the_calendar() {
+    fn shift_follows_the_calendar() {
         let end_of_january = CivilDate { year: 2024, month: 1, day: 31 }.to_days() * DAY_MILLIS + 5;
         let month = Duration::parse("1mo1ms").unwrap();
         let february = CivilDate { year: 2024, month: 2, day: 29 }.to_days() * DAY_MILLIS + 6;

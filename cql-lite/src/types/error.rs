@@ -1,42 +1,42 @@
-//! What can be wrong with a value.
+//! Errors from validating, converting and computing values.
 
 use std::fmt;
 
-/// What an error about a value means to whoever gets it.
+/// The category of a [`ValueError`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ValueErrorKind {
-    /// The bytes or the text are no value of the type: an invalid request, worded as Cassandra
-    /// words it.
+    /// The bytes or text are not a valid value of the type. Reported as an invalid request, with
+    /// Cassandra's wording.
     Invalid,
-    /// A function or an operation failed on values that are valid in themselves.
+    /// A function or operator failed on valid inputs.
     Execution,
-    /// Bytes that we wrote ourselves do not decode.
-    Damaged,
+    /// Stored bytes cannot be decoded.
+    Corrupt,
 }
 
-/// An error about a value, with the wording a client gets to see.
+/// A value error with a client-facing message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ValueError {
-    /// What the error means.
+    /// The error category.
     pub kind: ValueErrorKind,
-    /// The sentence.
+    /// The error message.
     pub message: String,
 }
 
 impl ValueError {
-    /// The request is invalid.
+    /// Creates an [`Invalid`](ValueErrorKind::Invalid) error.
     pub fn invalid(message: impl Into<String>) -> ValueError {
         ValueError { kind: ValueErrorKind::Invalid, message: message.into() }
     }
 
-    /// The values are valid, the computation is not possible.
+    /// Creates an [`Execution`](ValueErrorKind::Execution) error.
     pub fn execution(message: impl Into<String>) -> ValueError {
         ValueError { kind: ValueErrorKind::Execution, message: message.into() }
     }
 
-    /// Stored bytes are not what we write.
-    pub fn damaged(message: impl Into<String>) -> ValueError {
-        ValueError { kind: ValueErrorKind::Damaged, message: message.into() }
+    /// Creates a [`Corrupt`](ValueErrorKind::Corrupt) error.
+    pub fn corrupt(message: impl Into<String>) -> ValueError {
+        ValueError { kind: ValueErrorKind::Corrupt, message: message.into() }
     }
 }
 
@@ -48,5 +48,5 @@ impl fmt::Display for ValueError {
 
 impl std::error::Error for ValueError {}
 
-/// The result of everything that handles values.
+/// A `Result` whose error type is [`ValueError`].
 pub type Result<T> = std::result::Result<T, ValueError>;

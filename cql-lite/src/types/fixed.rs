@@ -1,10 +1,10 @@
-//! Values of fixed width: read only if there are exactly as many bytes as the type has, written
-//! big-endian as the native protocol has them.
+//! Fixed-width values in the native protocol's big-endian encoding. Decoding requires the exact
+//! length.
 
 use helenus_platform::codec::{CodecError, Put, Reader};
 
-/// Reads the whole of `bytes`, or nothing.
-fn whole<'a, T>(
+/// Decodes `bytes` with `read`. Returns `None` unless all bytes are consumed.
+fn read_exact<'a, T>(
     bytes: &'a [u8],
     read: impl FnOnce(&mut Reader<'a>) -> Result<T, CodecError>,
 ) -> Option<T> {
@@ -17,7 +17,7 @@ macro_rules! fixed {
     ($($read:ident, $write:ident: $ty:ty = $get:ident, $put:ident;)*) => {
         $(
             pub(super) fn $read(bytes: &[u8]) -> Option<$ty> {
-                whole(bytes, |reader| reader.$get())
+                read_exact(bytes, |reader| reader.$get())
             }
 
             pub(super) fn $write(value: $ty) -> Vec<u8> {
@@ -38,7 +38,7 @@ fixed! {
     to_f64, from_f64: f64 = f64_be, put_f64_be;
 }
 
-/// A single byte.
+/// Decodes a single byte.
 pub(super) fn to_u8(bytes: &[u8]) -> Option<u8> {
     match bytes {
         [byte] => Some(*byte),
@@ -46,7 +46,7 @@ pub(super) fn to_u8(bytes: &[u8]) -> Option<u8> {
     }
 }
 
-/// A UUID's bytes.
+/// Decodes the 16 bytes of a UUID.
 pub(super) fn to_uuid(bytes: &[u8]) -> Option<[u8; 16]> {
     bytes.try_into().ok()
 }

@@ -1,14 +1,14 @@
-//! How values lie inside other values on the wire.
+//! The wire format of collections, tuples, UDTs and vectors.
 //!
 //! - list, set: i32 count, then per element i32 length and the bytes.
 //! - map: i32 count of entries, then per entry key and value, each i32 length and the bytes.
-//! - tuple, UDT: per component i32 length (negative: null) and the bytes; components missing at
-//!   the end are null.
-//! - vector: elements of fixed length one after the other; others each after their length as an
-//!   unsigned vint: the number of leading one bits of the first byte is the number of
-//!   bytes that follow.
+//! - tuple, UDT: per component an i32 length (negative for null) and the bytes. Missing trailing
+//!   components are null.
+//! - vector: fixed-length elements are concatenated. Other elements are each prefixed with their
+//!   length as an unsigned vint, in which the first byte's leading one bits count the bytes that
+//!   follow.
 //!
-//! Nothing here allocates more than a small multiple of the bytes that are really there.
+//! Allocations are bounded by a small multiple of the input size.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 pub(super) mod vint;
@@ -18,52 +18,52 @@ use helenus_platform::codec::{Put, Reader};
 use super::error::{Result, ValueError};
 use super::{CqlType, UdtType};
 
-/// Elements of a list or a set, or keys and values of a map by turns.
+/// An iterator over the elements of a list or set, or the alternating keys and values of a map.
 #[derive(Clone, Debug)]
 pub struct Elements<'a> {
     reader: Reader<'a>,
-    left: usize,
-    what: &'static str,
+    remaining: usize,
+    type_name: &'static str,
 }
 
 impl<'a> Elements<'a> {
-    fn new(bytes: &'a [u8], what: &'static str, per_entry: usize) -> Result<Elements<'a>> {
+    fn new(bytes: &'a [u8], type_name: &'static str, per_entry: usize) -> Result<Elements<'a>> {
         let mut reader = Reader::new(bytes);
-        let count = reader.i32_be().map_err(|_| too_short(what))?;
+        let count = reader.i32_be().map_err(|_| too_short(type_name))?;
         let Ok(entries) = usize::try_from(count) else {
             return Err(ValueError::invalid(format!(
-                "The data cannot be deserialized as a {what}"
+                "The data cannot be deserialized as a {type_name}"
             )));
         };
-        let left = entries.saturating_mul(per_entry);
-        // Each element needs its length at least, so a count beyond that is refused at once.
-        if left > reader.remaining() / 4 {
-            let mut probe = Elements { reader, left, what };
-            return Err(probe.find_map(|element| element.err()).unwrap_or(too_short(what)));
+        let remaining = entries.saturating_mul(per_entry);
+        // Each element needs at least a 4-byte length, so a larger count is rejected up front.
+        if remaining > reader.remaining() / 4 {
+            let mut probe = Elements { reader, remaining, type_name };
+            return Err(probe.find_map(|element| element.err()).unwrap_or(too_short(type_name)));
         }
-        Ok(Elements { reader, left, what })
+        Ok(Elements { reader, remaining, type_name })
     }
 
-    /// How many elements are still to come (of a map, keys and values together).
-    pub fn left(&self) -> usize {
-        self.left
+    /// Returns the number of remaining elements. For a map, keys and values both count.
+    pub fn remaining(&self) -> usize {
+        self.remaining
     }
 
     /// Collects the remaining elements, allowing nulls, which occur in results such as `ttl(map)`.
     pub fn nullable(mut self) -> Result<Vec<Option<&'a [u8]>>> {
-        let mut out = Vec::with_capacity(self.left);
-        while self.left > 0 {
-            self.left -= 1;
+        let mut out = Vec::with_capacity(self.remaining);
+        while self.remaining > 0 {
+            self.remaining -= 1;
             out.push(self.read()?);
         }
         self.next().transpose().map(|_| out)
     }
 
     fn read(&mut self) -> Result<Option<&'a [u8]>> {
-        let length = self.reader.i32_be().map_err(|_| too_short(self.what))?;
+        let length = self.reader.i32_be().map_err(|_| too_short(self.type_name))?;
         match usize::try_from(length) {
             Ok(length) => {
-                let bytes = self.reader.bytes(length).map_err(|_| too_short(self.what))?;
+                let bytes = self.reader.bytes(length).map_err(|_| too_short(self.type_name))?;
                 Ok(Some(bytes))
             }
             Err(_) => Ok(None),
@@ -75,49 +75,49 @@ impl<'a> Iterator for Elements<'a> {
     type Item = Result<&'a [u8]>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.left == 0 {
+        if self.remaining == 0 {
             if self.reader.is_empty() {
                 return None;
             }
             self.reader = Reader::new(&[]);
-            let message = format!("Unexpected extraneous bytes after {} value", self.what);
+            let message = format!("Unexpected extraneous bytes after {} value", self.type_name);
             return Some(Err(ValueError::invalid(message)));
         }
-        self.left -= 1;
+        self.remaining -= 1;
         let element = self.read().and_then(|element| {
             element.ok_or_else(|| ValueError::invalid("Null value read when not allowed"))
         });
         if element.is_err() {
-            self.left = 0;
+            self.remaining = 0;
             self.reader = Reader::new(&[]);
         }
         Some(element)
     }
 }
 
-fn too_short(what: &str) -> ValueError {
-    ValueError::invalid(format!("Not enough bytes to read a {what}"))
+fn too_short(type_name: &str) -> ValueError {
+    ValueError::invalid(format!("Not enough bytes to read a {type_name}"))
 }
 
-/// The elements of a serialized list.
+/// Returns the elements of a serialized list.
 pub fn list_elements(bytes: &[u8]) -> Result<Elements<'_>> {
     Elements::new(bytes, "list", 1)
 }
 
-/// The elements of a serialized set.
+/// Returns the elements of a serialized set.
 pub fn set_elements(bytes: &[u8]) -> Result<Elements<'_>> {
     Elements::new(bytes, "set", 1)
 }
 
-/// The keys and values, by turns, of a serialized map.
+/// Returns the alternating keys and values of a serialized map.
 pub fn map_elements(bytes: &[u8]) -> Result<Elements<'_>> {
     Elements::new(bytes, "map", 2)
 }
 
-/// The entries of a serialized map.
+/// Returns the entries of a serialized map.
 pub fn map_entries(bytes: &[u8]) -> Result<Vec<(&[u8], &[u8])>> {
     let mut elements = map_elements(bytes)?;
-    let mut entries = Vec::with_capacity(elements.left() / 2);
+    let mut entries = Vec::with_capacity(elements.remaining() / 2);
     while let Some(key) = elements.next() {
         let key = key?;
         let value = elements.next().unwrap_or_else(|| Err(too_short("map")))?;
@@ -126,17 +126,17 @@ pub fn map_entries(bytes: &[u8]) -> Result<Vec<(&[u8], &[u8])>> {
     Ok(entries)
 }
 
-/// The elements of a serialized list in which nulls are allowed, as the list bound to `IN ?`.
+/// Returns the elements of a serialized list that may contain nulls, such as one bound to `IN ?`.
 pub fn nullable_list_elements(bytes: &[u8]) -> Result<Vec<Option<&[u8]>>> {
     list_elements(bytes)?.nullable()
 }
 
-/// The components of a serialized tuple of `count` components, missing ones as null.
+/// Returns the `count` components of a serialized tuple. Missing components are null.
 pub fn tuple_components(bytes: &[u8], count: usize) -> Result<Vec<Option<&[u8]>>> {
     components(bytes, count, &|index| format!("{index}th component"), "tuple")
 }
 
-/// The fields of a serialized UDT, missing ones as null.
+/// Returns the fields of a serialized UDT. Missing fields are null.
 pub fn udt_fields<'a>(bytes: &'a [u8], udt: &UdtType) -> Result<Vec<Option<&'a [u8]>>> {
     let name = |index: usize| match udt.fields.get(index) {
         Some((name, _)) => format!("{index}th field {name}"),
@@ -149,31 +149,31 @@ fn components<'a>(
     bytes: &'a [u8],
     count: usize,
     name: &dyn Fn(usize) -> String,
-    what: &str,
+    type_name: &str,
 ) -> Result<Vec<Option<&'a [u8]>>> {
     let mut reader = Reader::new(bytes);
     let mut out = Vec::with_capacity(count);
     while out.len() < count && !reader.is_empty() {
-        let at = out.len();
+        let index = out.len();
         let length = reader.i32_be().map_err(|_| {
-            ValueError::invalid(format!("Not enough bytes to read size of {}", name(at)))
+            ValueError::invalid(format!("Not enough bytes to read size of {}", name(index)))
         })?;
         out.push(match usize::try_from(length) {
             Ok(length) => Some(reader.bytes(length).map_err(|_| {
-                ValueError::invalid(format!("Not enough bytes to read {}", name(at)))
+                ValueError::invalid(format!("Not enough bytes to read {}", name(index)))
             })?),
             Err(_) => None,
         });
     }
     if !reader.is_empty() {
-        let message = format!("Invalid remaining data after end of {what} value");
+        let message = format!("Invalid remaining data after end of {type_name} value");
         return Err(ValueError::invalid(message));
     }
     out.resize(count, None);
     Ok(out)
 }
 
-/// The elements of a serialized `vector<element, dimension>`.
+/// Returns the elements of a serialized `vector<element, dimension>`.
 pub fn vector_elements<'a>(
     bytes: &'a [u8],
     element: &CqlType,
@@ -186,7 +186,7 @@ pub fn vector_elements<'a>(
     let short = || ValueError::invalid(format!("Not enough bytes to read a {}", ty()));
     let mut reader = Reader::new(bytes);
     let fixed = element.fixed_length();
-    // An element takes one byte at least.
+    // Each element takes at least one byte.
     if dimension > bytes.len() {
         return Err(short());
     }
@@ -203,8 +203,8 @@ pub fn vector_elements<'a>(
     }
     match reader.remaining() {
         0 => Ok(out),
-        more => {
-            let message = format!("Unexpected {more} extraneous bytes after {} value", ty());
+        extra => {
+            let message = format!("Unexpected {extra} extraneous bytes after {} value", ty());
             Err(ValueError::invalid(message))
         }
     }
@@ -224,24 +224,24 @@ impl Default for CollectionBuilder {
 }
 
 impl CollectionBuilder {
-    /// An empty collection.
+    /// Creates a builder for an empty collection.
     pub fn new() -> CollectionBuilder {
         CollectionBuilder { bytes: vec![0; 4], entries: 0 }
     }
 
-    /// Adds an element of a list or a set.
+    /// Appends a list or set element.
     pub fn element(&mut self, bytes: &[u8]) {
         put_framed(&mut self.bytes, Some(bytes));
         self.entries = self.entries.saturating_add(1);
     }
 
-    /// Adds an entry of a map.
+    /// Appends a map entry.
     pub fn entry(&mut self, key: &[u8], value: &[u8]) {
         put_framed(&mut self.bytes, Some(key));
         self.element(value);
     }
 
-    /// The serialized collection.
+    /// Returns the serialized collection.
     pub fn finish(self) -> Vec<u8> {
         let CollectionBuilder { mut bytes, entries } = self;
         let mut count = Vec::with_capacity(4);
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_count_of_billions_is_refused_before_anything_is_reserved() {
+    fn huge_count_is_rejected_before_allocating() {
         let bytes = [0x7f, 0xff, 0xff, 0xff, 0, 0, 0, 1, b'a'];
         assert_eq!(message(list_elements(&bytes)), "Not enough bytes to read a list");
         assert_eq!(message(map_entries(&bytes)), "Not enough bytes to read a map");
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn nulls_and_trailing_bytes_are_named() {
+    fn null_elements_and_trailing_bytes_are_rejected() {
         let null = [0, 0, 0, 1, 0xff, 0xff, 0xff, 0xff];
         let read = |bytes| list_elements(bytes).and_then(Iterator::collect::<Result<Vec<_>>>);
         assert_eq!(message(read(&null)), "Null value read when not allowed");
@@ -302,19 +302,19 @@ mod tests {
     }
 
     #[test]
-    fn missing_components_are_null_and_too_many_are_an_error() {
+    fn missing_components_are_null_and_extra_ones_are_rejected() {
         let mut bytes = Vec::new();
         put_framed(&mut bytes, Some(b"x"));
         put_framed(&mut bytes, None);
         assert_eq!(tuple_components(&bytes, 3), Ok(vec![Some(&b"x"[..]), None, None]));
-        let more = message(tuple_components(&bytes, 1));
-        assert_eq!(more, "Invalid remaining data after end of tuple value");
-        let cut = message(tuple_components(&bytes[..4], 1));
-        assert_eq!(cut, "Not enough bytes to read 0th component");
+        let extra = message(tuple_components(&bytes, 1));
+        assert_eq!(extra, "Invalid remaining data after end of tuple value");
+        let truncated = message(tuple_components(&bytes[..4], 1));
+        assert_eq!(truncated, "Not enough bytes to read 0th component");
     }
 
     #[test]
-    fn vectors_of_fixed_elements_have_no_lengths() {
+    fn fixed_length_vector_elements_have_no_prefix() {
         let float = CqlType::Float;
         assert_eq!(vector_elements(&[0; 8], &float, 2), Ok(vec![&[0u8; 4][..], &[0; 4][..]]));
         let short = message(vector_elements(&[0; 4], &float, 2));

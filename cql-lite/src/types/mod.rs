@@ -1,18 +1,17 @@
-//! The types of CQL, and everything that depends on a type alone: the serialized form of values,
-//! their order, their text, and the pure functions over them.
+//! CQL types and the operations that depend only on a type: serialization, ordering, text
+//! conversion and pure functions.
 //!
-//! # How frozen types are written down
+//! # Representation of frozen types
 //!
-//! A [`CqlType`] has one canonical shape, so that `==` means "the same type":
+//! A [`CqlType`] has one canonical form, so that `==` is type equality:
 //!
-//! - [`CqlType::Frozen`] stands only at the top of a column's type or at the top of the type of a
-//!   field of a UDT, and only around a collection or a UDT. Tuples and vectors are always frozen
-//!   and carry no wrapper.
-//! - Whatever lies inside another type (elements, keys, values, tuple components) is frozen by
-//!   its place, so it carries no wrapper; [`Display`](std::fmt::Display) prints it with
-//!   `frozen<…>`, as `system_schema` does: `List(Map(Text, Int))` prints `list<frozen<map<text, int>>>`.
+//! - [`CqlType::Frozen`] appears only at the top level of a column's or UDT field's type, and
+//!   only around a collection or UDT. Tuples and vectors are always frozen and have no wrapper.
+//! - Nested types (elements, keys, values, tuple components) are implicitly frozen and have no
+//!   wrapper. [`Display`](std::fmt::Display) prints them with `frozen<…>`, as `system_schema`
+//!   does: `List(Map(Text, Int))` prints `list<frozen<map<text, int>>>`.
 //!
-//! [`CqlType::canonical`] brings any tree into this shape.
+//! [`CqlType::canonical`] converts any type to this form.
 
 pub mod calendar;
 pub mod decimal;
@@ -39,10 +38,10 @@ pub use value::{Value, decode, encode};
 
 use std::sync::Arc;
 
-/// A type nests at most this deep; deeper ones are refused before anything recurses over them.
+/// Maximum nesting depth of a type. Deeper types are rejected before any recursive traversal.
 pub const NESTING_DEPTH_MAX: usize = 64;
 
-/// A CQL type. See the module's head for the canonical shape.
+/// A CQL type. See the module documentation for the canonical form.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum CqlType {
     /// US-ASCII text.
@@ -53,11 +52,11 @@ pub enum CqlType {
     Blob,
     /// True or false.
     Boolean,
-    /// A distributed counter; only as the type of a whole column.
+    /// A distributed counter; valid only as a top-level column type.
     Counter,
     /// A day, as a u32 with 1970-01-01 at 2^31.
     Date,
-    /// A decimal number of any precision.
+    /// An arbitrary-precision decimal.
     Decimal,
     /// An IEEE 754 double.
     Double,
@@ -71,7 +70,7 @@ pub enum CqlType {
     Int,
     /// A signed 16-bit integer.
     Smallint,
-    /// UTF-8 text; `varchar` is another name of it.
+    /// UTF-8 text. `varchar` is an alias.
     Text,
     /// Nanoseconds since midnight.
     Time,
@@ -83,7 +82,7 @@ pub enum CqlType {
     Tinyint,
     /// Any UUID.
     Uuid,
-    /// An integer of any size.
+    /// An arbitrary-precision integer.
     Varint,
     /// A list.
     List(Box<CqlType>),
@@ -95,37 +94,37 @@ pub enum CqlType {
     Tuple(Vec<CqlType>),
     /// A user-defined type.
     Udt(Arc<UdtType>),
-    /// A vector of a fixed number of elements, none of them null.
+    /// A fixed-length vector of non-null elements.
     Vector(Box<CqlType>, usize),
     /// A collection or a UDT that is stored as one value.
     Frozen(Box<CqlType>),
-    /// The type of columns that hold nothing, as in compact tables.
+    /// The type of columns that have no value, as in compact tables.
     Empty,
-    /// A type that only its Java class name describes.
+    /// A custom type, identified by its Java class name.
     Custom(String),
 }
 
 /// A user-defined type with the definitions of its fields.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct UdtType {
-    /// The keyspace it belongs to.
+    /// The keyspace that defines the type.
     pub keyspace: String,
-    /// Its name, as stored: without quotes, in the case it has.
+    /// The unquoted, case-sensitive name.
     pub name: String,
-    /// Names and types of the fields, in the order of definition.
+    /// The field names and types, in definition order.
     pub fields: Vec<(String, CqlType)>,
 }
 
 impl UdtType {
-    /// The position and type of the field called `name`.
+    /// Returns the index and type of the field called `name`.
     pub fn field(&self, name: &str) -> Option<(usize, &CqlType)> {
-        let found = self.fields.iter().enumerate().find(|(_, (field, _))| field == name);
-        found.map(|(index, (_, ty))| (index, ty))
+        let entry = self.fields.iter().enumerate().find(|(_, (field, _))| field == name);
+        entry.map(|(index, (_, ty))| (index, ty))
     }
 }
 
 impl CqlType {
-    /// Brings a tree with `Frozen` at any place into the canonical shape.
+    /// Converts a type with `Frozen` at any level to the canonical form.
     pub fn canonical(self) -> CqlType {
         match self {
             CqlType::Frozen(inner) => inner.frozen(),
@@ -133,7 +132,7 @@ impl CqlType {
         }
     }
 
-    /// The frozen form of this type: collections and UDTs are wrapped, others stay as they are.
+    /// Returns the frozen form of this type. Only collections and UDTs are wrapped.
     pub fn frozen(self) -> CqlType {
         let bare = self.into_unfrozen().map_nested();
         match bare {
@@ -144,7 +143,7 @@ impl CqlType {
         }
     }
 
-    /// This type without its outermost `frozen<…>`.
+    /// Returns this type without its outermost `frozen<…>`.
     pub fn unfrozen(&self) -> &CqlType {
         let mut ty = self;
         while let CqlType::Frozen(inner) = ty {
@@ -161,7 +160,7 @@ impl CqlType {
         ty
     }
 
-    /// Canonical children: inside another type nothing carries the wrapper.
+    /// Canonicalizes the children, which never have a `Frozen` wrapper.
     fn map_nested(self) -> CqlType {
         let bare = |ty: CqlType| ty.into_unfrozen().map_nested();
         match self {
@@ -178,47 +177,47 @@ impl CqlType {
         }
     }
 
-    /// A column of this type is stored as one cell per element or field.
+    /// Returns whether a column of this type is stored as one cell per element or field.
     pub fn is_multi_cell(&self) -> bool {
         matches!(self, CqlType::List(_) | CqlType::Set(_) | CqlType::Map(..) | CqlType::Udt(_))
     }
 
-    /// A list, set or map, frozen or not.
+    /// Returns whether this is a list, set or map, frozen or not.
     pub fn is_collection(&self) -> bool {
         matches!(self.unfrozen(), CqlType::List(_) | CqlType::Set(_) | CqlType::Map(..))
     }
 
-    /// A user-defined type, frozen or not.
+    /// Returns whether this is a user-defined type, frozen or not.
     pub fn is_udt(&self) -> bool {
         matches!(self.unfrozen(), CqlType::Udt(_))
     }
 
-    /// A tuple (a UDT is not one here, though Cassandra's code treats it as such).
+    /// Returns whether this is a tuple. Unlike in Cassandra, a UDT is not a tuple.
     pub fn is_tuple(&self) -> bool {
         matches!(self.unfrozen(), CqlType::Tuple(_))
     }
 
-    /// A vector.
+    /// Returns whether this is a vector.
     pub fn is_vector(&self) -> bool {
         matches!(self.unfrozen(), CqlType::Vector(..))
     }
 
-    /// The `counter` type.
+    /// Returns whether this is `counter`.
     pub fn is_counter(&self) -> bool {
         matches!(self, CqlType::Counter)
     }
 
-    /// Written as a frozen value: an explicit wrapper, a tuple or a vector.
+    /// Returns whether this type is explicitly frozen, a tuple or a vector.
     pub fn is_frozen(&self) -> bool {
         matches!(self, CqlType::Frozen(_) | CqlType::Tuple(_) | CqlType::Vector(..))
     }
 
-    /// A number that arithmetic works on.
+    /// Returns whether this is a numeric type.
     pub fn is_numeric(&self) -> bool {
         self.is_integer() || matches!(self, CqlType::Float | CqlType::Double | CqlType::Decimal)
     }
 
-    /// A whole number.
+    /// Returns whether this is an integer type, including `counter`.
     pub fn is_integer(&self) -> bool {
         matches!(
             self,
@@ -231,17 +230,17 @@ impl CqlType {
         )
     }
 
-    /// A `duration` stands here or anywhere inside; such a type has no order.
+    /// Returns whether this type is or contains `duration`. Such types are not orderable.
     pub fn contains_duration(&self) -> bool {
         self.any(&|ty| matches!(ty, CqlType::Duration))
     }
 
-    /// A `counter` stands here or anywhere inside.
+    /// Returns whether this type is or contains `counter`.
     pub fn contains_counter(&self) -> bool {
         self.any(&|ty| matches!(ty, CqlType::Counter))
     }
 
-    /// The UDT called `keyspace.name` stands here or anywhere inside.
+    /// Returns whether this type is or contains the UDT `keyspace.name`.
     pub fn references_udt(&self, keyspace: &str, name: &str) -> bool {
         self.any(&|ty| match ty {
             CqlType::Udt(udt) => udt.keyspace == keyspace && udt.name == name,
@@ -249,12 +248,12 @@ impl CqlType {
         })
     }
 
-    /// `test` holds for this type or for one inside it, fields of UDTs included.
+    /// Returns whether `test` holds for this type or any nested type, including UDT fields.
     pub fn any(&self, test: &dyn Fn(&CqlType) -> bool) -> bool {
         test(self) || self.children().iter().any(|child| child.any(test))
     }
 
-    /// The types directly inside this one, in order.
+    /// Returns the directly nested types, in order.
     pub fn children(&self) -> Vec<&CqlType> {
         match self {
             CqlType::List(element) | CqlType::Set(element) | CqlType::Vector(element, _) => {
@@ -268,13 +267,13 @@ impl CqlType {
         }
     }
 
-    /// How deep this type nests; a plain type has depth 1.
+    /// Returns the nesting depth, which is 1 for a native type.
     pub fn depth(&self) -> usize {
         1 + self.children().into_iter().map(CqlType::depth).max().unwrap_or(0)
     }
 
-    /// The number of bytes every non-empty value has, where that is fixed. Decides the layout of
-    /// vectors: elements of fixed length are written without a length.
+    /// Returns the size of every non-empty value, if it is fixed. Vectors store fixed-length
+    /// elements without a length prefix.
     pub fn fixed_length(&self) -> Option<usize> {
         match self {
             CqlType::Boolean => Some(1),
@@ -289,8 +288,8 @@ impl CqlType {
         }
     }
 
-    /// A zero-length value is allowed and is not null: text and blobs, where it is an ordinary
-    /// value, and most others, where it is what Cassandra calls an empty value.
+    /// Returns whether a zero-length value is valid and distinct from null. For text and blobs it
+    /// is an ordinary value; for most other types it is Cassandra's "empty" value.
     pub fn allows_empty(&self) -> bool {
         match self {
             CqlType::Tinyint
@@ -308,7 +307,7 @@ impl CqlType {
         }
     }
 
-    /// Zero bytes are an ordinary value of this type, not the "empty" one.
+    /// Returns whether a zero-length value is an ordinary value of this type rather than "empty".
     pub fn is_empty_meaningful(&self) -> bool {
         matches!(
             self,
@@ -322,17 +321,20 @@ impl CqlType {
         match (self, other) {
             (Blob, Ascii | Text) | (Text, Ascii) => true,
             (List(_) | Set(_) | Map(..) | Tuple(_), _) => {
-                let (own, others) = (self.children(), other.children());
+                let (children, other_children) = (self.children(), other.children());
                 std::mem::discriminant(self) == std::mem::discriminant(other)
-                    && own.len() >= others.len()
-                    && own.iter().zip(others).all(|(a, b)| a.is_order_compatible_with(b))
+                    && children.len() >= other_children.len()
+                    && children
+                        .iter()
+                        .zip(other_children)
+                        .all(|(a, b)| a.is_order_compatible_with(b))
             }
             _ => self == other,
         }
     }
 
-    /// Bytes of `other` are valid values of this type and mean the same: Cassandra's
-    /// `isValueCompatibleWith`.
+    /// Returns whether serialized values of `other` are valid for this type and have the same
+    /// meaning, like Cassandra's `isValueCompatibleWith`.
     pub fn is_value_compatible_with(&self, other: &CqlType) -> bool {
         use CqlType::*;
         let (this, other) = (self.unfrozen(), other.unfrozen());

@@ -1,9 +1,9 @@
-//! Names of things in CQL text: which need quotes, and the names of plain types.
+//! CQL identifiers: quoting rules and the names of native types.
 
 use super::CqlType;
 use super::display::plain_type;
 
-/// Words that cannot stand as a name without quotes, sorted.
+/// Keywords that must be quoted when used as identifiers. Sorted.
 pub const RESERVED_WORDS: &[&str] = &[
     "add",
     "allow",
@@ -69,7 +69,7 @@ pub const RESERVED_WORDS: &[&str] = &[
     "with",
 ];
 
-/// `name` has to be quoted to be read back as itself.
+/// Returns whether `name` must be quoted to parse back as itself.
 pub fn needs_quotes(name: &str) -> bool {
     let mut bytes = name.bytes();
     let plain = bytes.next().is_some_and(|first| first.is_ascii_lowercase())
@@ -77,25 +77,25 @@ pub fn needs_quotes(name: &str) -> bool {
     !plain || RESERVED_WORDS.binary_search(&name).is_ok()
 }
 
-/// `name` as CQL text, quoted only where it must be.
+/// Formats `name` as a CQL identifier, quoting it only if necessary.
 pub fn maybe_quote(name: &str) -> String {
     if needs_quotes(name) { format!("\"{}\"", name.replace('"', "\"\"")) } else { name.to_owned() }
 }
 
-/// Names that Cassandra keeps for types to come: in lower case a user-defined type has them only in
-/// quotes.
+/// Names that Cassandra reserves for future types. A UDT can use one in lower case only if it is
+/// quoted.
 pub const RESERVED_TYPE_NAMES: &[&str] =
     &["byte", "complex", "enum", "date", "interval", "macaddr", "bitstring"];
 
-/// The same for the name of a user-defined type, which must not be read as that of another type.
+/// Formats a UDT name, also quoting it if it would parse as another type.
 pub fn maybe_quote_type(name: &str) -> String {
-    let is_taken = RESERVED_TYPE_NAMES.contains(&name) || plain_type(name).is_some();
-    if is_taken { format!("\"{name}\"") } else { maybe_quote(name) }
+    let is_reserved = RESERVED_TYPE_NAMES.contains(&name) || plain_type(name).is_some();
+    if is_reserved { format!("\"{name}\"") } else { maybe_quote(name) }
 }
 
 impl CqlType {
-    /// The plain type called `name` (any case; `varchar` is `text`). Collections, tuples and
-    /// user-defined types are not found by name alone.
+    /// Looks up a native type by case-insensitive name. `varchar` is an alias of `text`.
+    /// Collections, tuples and UDTs cannot be looked up by name alone.
     pub fn plain(name: &str) -> Option<CqlType> {
         plain_type(name)
     }
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn types_are_quoted_where_their_name_means_another_one() {
+    fn udt_names_that_shadow_types_are_quoted() {
         let quoted = ["address", "enum", "int", "Enum", "to"].map(maybe_quote_type);
         assert_eq!(quoted, ["address", "\"enum\"", "\"int\"", "\"Enum\"", "\"to\""]);
         for name in ["eNum", "\"enum\"", "\"int\""] {
@@ -116,12 +116,12 @@ mod tests {
     }
 
     #[test]
-    fn reserved_words_are_sorted_for_the_search() {
+    fn reserved_words_are_sorted() {
         assert!(RESERVED_WORDS.is_sorted());
     }
 
     #[test]
-    fn only_plain_lowercase_names_go_without_quotes() {
+    fn only_lowercase_identifiers_are_unquoted() {
         assert_eq!(maybe_quote("users"), "users");
         assert_eq!(maybe_quote("Users"), "\"Users\"");
         assert_eq!(maybe_quote("a\"b"), "\"a\"\"b\"");

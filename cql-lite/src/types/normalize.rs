@@ -1,8 +1,8 @@
-//! Bound values as Cassandra stores them: sets sorted and without duplicates, maps sorted by key.
+//! Normalizes bound values to Cassandra's stored form: sets sorted and deduplicated, and maps
+//! sorted by key.
 //!
-//! A client may send the elements of a set in any order; the column holds them in the order of
-//! their type. Of equal elements the first is kept; of equal keys the first key and the last
-//! value, as a sorted Java map does it.
+//! Clients may send elements in any order. Among equal set elements, the first is retained. Among
+//! equal map keys, the first key and the last value are retained, as in a sorted Java map.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -11,10 +11,10 @@ use super::error::Result;
 use super::order::compare;
 use super::{CqlType, frames};
 
-/// The serialized `bytes` of a valid value of type `ty`, with every set and map in it in order.
-/// Borrows where nothing has to change.
+/// Sorts every set and map within a valid serialized value of type `ty`. Borrows the input if it is
+/// already normalized.
 pub fn normalize<'a>(ty: &CqlType, bytes: &'a [u8]) -> Result<Cow<'a, [u8]>> {
-    if !has_order_inside(ty) {
+    if !contains_set_or_map(ty) {
         return Ok(Cow::Borrowed(bytes));
     }
     match ty {
@@ -47,8 +47,7 @@ pub fn normalize<'a>(ty: &CqlType, bytes: &'a [u8]) -> Result<Cow<'a, [u8]>> {
     }
 }
 
-/// A set or a map stands here or inside.
-fn has_order_inside(ty: &CqlType) -> bool {
+fn contains_set_or_map(ty: &CqlType) -> bool {
     ty.any(&|ty| matches!(ty, CqlType::Set(_) | CqlType::Map(..)))
 }
 
@@ -58,7 +57,7 @@ fn unchanged_or_new(old: &[u8], new: Vec<u8>) -> Cow<'_, [u8]> {
 
 fn normalize_set<'a>(element: &CqlType, bytes: &'a [u8]) -> Result<Cow<'a, [u8]>> {
     let read = frames::set_elements(bytes)?;
-    let mut elements = Vec::with_capacity(read.left());
+    let mut elements = Vec::with_capacity(read.remaining());
     for bytes in read {
         elements.push(normalize(element, bytes?)?);
     }
@@ -104,7 +103,7 @@ fn normalize_components<'a, 't>(
 ) -> Result<Cow<'a, [u8]>> {
     let mut out = Vec::with_capacity(bytes.len());
     for (ty, component) in types.zip(components) {
-        // Components that the client left out at the end stay left out.
+        // Trailing components that the client omitted remain omitted.
         if component.is_none() && out.len() >= bytes.len() {
             break;
         }

@@ -1,8 +1,8 @@
-//! The order of serialized values: what `ORDER BY`, `<`, `min` and sorted collections mean by it.
+//! Comparison of serialized values, as used by `ORDER BY`, `<`, `min` and sorted collections.
 //!
-//! This is the reading of Cassandra's comparators that the [key encoding](super::key) is tested
-//! against. Empty values (zero bytes) stand before all others, nulls before those. Bytes that are
-//! no value of the type compare as plain bytes; nothing fails.
+//! This reimplements Cassandra's comparators, and the [key encoding](super::key) is tested against
+//! it. Nulls sort first, then empty (zero-byte) values. Comparison never fails: invalid values
+//! compare as raw bytes.
 
 use std::cmp::Ordering;
 
@@ -17,10 +17,10 @@ pub fn compare(ty: &CqlType, a: &[u8], b: &[u8]) -> Ordering {
     if a.is_empty() || b.is_empty() {
         return a.len().cmp(&b.len());
     }
-    compare_filled(ty, a, b).unwrap_or_else(|| a.cmp(b))
+    compare_non_empty(ty, a, b).unwrap_or_else(|| a.cmp(b))
 }
 
-/// Compares values that may be null; null stands before everything.
+/// Compares nullable values. Null sorts first.
 pub fn compare_nullable(ty: &CqlType, a: Option<&[u8]>, b: Option<&[u8]>) -> Ordering {
     match (a, b) {
         (Some(a), Some(b)) => compare(ty, a, b),
@@ -33,7 +33,7 @@ pub fn equal(ty: &CqlType, a: &[u8], b: &[u8]) -> bool {
     a == b || compare(ty, a, b) == Ordering::Equal
 }
 
-fn compare_filled(ty: &CqlType, a: &[u8], b: &[u8]) -> Option<Ordering> {
+fn compare_non_empty(ty: &CqlType, a: &[u8], b: &[u8]) -> Option<Ordering> {
     Some(match ty {
         CqlType::Boolean => (*a.first()? != 0).cmp(&(*b.first()? != 0)),
         CqlType::Tinyint => (fixed::to_u8(a)? as i8).cmp(&(fixed::to_u8(b)? as i8)),
@@ -79,13 +79,13 @@ fn compare_filled(ty: &CqlType, a: &[u8], b: &[u8]) -> Option<Ordering> {
                 .find(|o| o.is_ne())
                 .unwrap_or(Ordering::Equal)
         }
-        // ascii, text, blob, inet, date and time compare as bytes in Cassandra too. Durations
-        // have no order; bytes at least tell equal from different.
+        // Cassandra also compares ascii, text, blob, inet, date and time as bytes. Durations have
+        // no order, but their bytes still determine equality.
         _ => a.cmp(b),
     })
 }
 
-/// `Double.compareTo`: -0.0 stands before 0.0, NaN after everything and equal to itself.
+/// Java's `Double.compareTo`: -0.0 sorts before 0.0, and NaN sorts last and equals itself.
 fn java_order(a: f64, b: f64) -> Ordering {
     match (a.is_nan(), b.is_nan()) {
         (false, false) => a.total_cmp(&b),
@@ -93,13 +93,13 @@ fn java_order(a: f64, b: f64) -> Ordering {
     }
 }
 
-/// Elements in turn; then the shorter collection stands first.
+/// Compares element by element. On a tie, the shorter collection sorts first.
 fn compare_elements(
     types: &[&CqlType],
     a: frames::Elements<'_>,
     b: frames::Elements<'_>,
 ) -> Ordering {
-    let lengths = a.left().cmp(&b.left());
+    let lengths = a.remaining().cmp(&b.remaining());
     let pairs = a.map_while(Result::ok).zip(b.map_while(Result::ok));
     let mut ordered = types.iter().cycle().zip(pairs).map(|(ty, (a, b))| compare(ty, a, b));
     ordered.find(|order| order.is_ne()).unwrap_or(lengths)
@@ -115,7 +115,8 @@ fn compare_components<'a>(
     ordered.find(|order| order.is_ne()).unwrap_or(Ordering::Equal)
 }
 
-/// By version; then version 1 by time, others by the first half; then by the second half.
+/// Compares by version, then by time (version 1) or the first half (other versions), then by the
+/// second half.
 fn compare_uuid(a: &[u8; 16], b: &[u8; 16]) -> Ordering {
     let version = |uuid: &[u8; 16]| uuid[6] >> 4;
     let versions = version(a).cmp(&version(b));
@@ -125,14 +126,14 @@ fn compare_uuid(a: &[u8; 16], b: &[u8; 16]) -> Ordering {
     uuid_time(a).cmp(&uuid_time(b)).then_with(|| a[8..].cmp(&b[8..]))
 }
 
-/// By time; then by the second half as signed bytes, as old versions of Cassandra had it.
+/// Compares by time, then by the second half as signed bytes, as legacy Cassandra versions did.
 fn compare_timeuuid(a: &[u8; 16], b: &[u8; 16]) -> Ordering {
     let signed = |uuid: &[u8; 16]| uuid.map(|byte| byte as i8);
     uuid_time(a).cmp(&uuid_time(b)).then_with(|| signed(a)[8..].cmp(&signed(b)[8..]))
 }
 
-/// The 60 bits of a version 1 UUID's time, in units of 100 ns since 1582-10-15, most significant
-/// first: bytes 6 and 7 without the version, 4 and 5, 0 to 3.
+/// Returns the 60-bit time of a version 1 UUID, in 100 ns units since 1582-10-15. From most to
+/// least significant, it consists of bytes 6–7 without the version, 4–5 and 0–3.
 pub(super) fn uuid_time(uuid: &[u8; 16]) -> u64 {
     let order = [6usize, 7, 4, 5, 0, 1, 2, 3];
     let bits = order.iter().fold(0u64, |bits, at| bits << 8 | u64::from(uuid[*at]));

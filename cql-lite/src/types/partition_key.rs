@@ -1,23 +1,23 @@
-//! The bytes of a partition key.
+//! Partition key serialization.
 //!
-//! A key of one column is that column's serialized value. A key of several columns is, for each
-//! column: u16 big-endian length | value | 0x00.
+//! A single-column key is the column's serialized value. A composite key is, for each column: u16
+//! big-endian length | value | 0x00.
 
-/// The longest partition key, in bytes, whole; also the longest component.
+/// Maximum size of a partition key, and therefore of each component.
 pub const PARTITION_KEY_BYTES_MAX: usize = 65_535;
 
-/// A partition key that cannot be built or taken apart.
+/// An error from composing or splitting a partition key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PartitionKeyError {
     /// The key would be longer than [`PARTITION_KEY_BYTES_MAX`].
     #[error("Key length of {0} is longer than maximum of {PARTITION_KEY_BYTES_MAX}")]
     TooLong(usize),
-    /// The bytes are not a key of that many columns.
-    #[error("a partition key of {columns} columns cannot end or go on at byte {offset}")]
+    /// The bytes are not a valid key with the expected number of columns.
+    #[error("malformed partition key of {columns} columns at byte {offset}")]
     Malformed {
-        /// The number of columns that were expected.
+        /// The expected number of columns.
         columns: usize,
-        /// The place in the key.
+        /// The byte offset of the error.
         offset: usize,
     },
 }
@@ -44,7 +44,7 @@ pub fn compose(components: &[&[u8]]) -> Result<Vec<u8>, PartitionKeyError> {
     Ok(key)
 }
 
-/// Takes a key of `columns` columns apart, in order.
+/// Splits a key into its `columns` components, in order.
 pub fn split(key: &[u8], columns: usize) -> Result<Vec<&[u8]>, PartitionKeyError> {
     if columns == 1 {
         return Ok(vec![key]);
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_column_is_taken_as_it_is_and_several_are_framed() {
+    fn only_composite_keys_are_framed() {
         assert_eq!(compose(&[b"abc"]), Ok(b"abc".to_vec()));
         assert_eq!(compose(&[b"ab", b""]), Ok(b"\x00\x02ab\x00\x00\x00\x00".to_vec()));
         assert_eq!(split(b"\x00\x02ab\x00\x00\x00\x00", 2), Ok(vec![&b"ab"[..], &b""[..]]));
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_over_64_kib_is_refused_before_it_is_built() {
+    fn oversized_key_is_rejected() {
         let long = vec![0u8; 65_536];
         assert_eq!(compose(&[&long]), Err(PartitionKeyError::TooLong(65_536)));
         let message = PartitionKeyError::TooLong(65_536).to_string();
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_composites_are_errors() {
+    fn malformed_composite_keys_are_rejected() {
         let cases: [&[u8]; 5] =
             [b"", b"\x00", b"\x00\x05ab\x00", b"\x00\x01a\x01\x00\x00\x00", b"\x00\x00\x00"];
         for key in cases {

@@ -1,4 +1,4 @@
-//! Whether bytes are a value of a type, with Cassandra's wording where they are not.
+//! Validates serialized values, with Cassandra's error messages.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use super::CqlType;
@@ -7,8 +7,10 @@ use super::duration::Duration;
 use super::error::{Result, ValueError};
 use super::frames;
 
-/// Checks that `bytes` are a value of type `ty`. Zero bytes are Cassandra's "empty" value, which
-/// most types have; null is not bytes and is not seen here.
+/// Checks that `bytes` is a valid value of type `ty`.
+///
+/// Zero bytes are Cassandra's "empty" value, which most types allow. Nulls are not passed to this
+/// function.
 pub fn validate(ty: &CqlType, bytes: &[u8]) -> Result<()> {
     match ty {
         CqlType::List(element) => each(frames::list_elements(bytes)?, element),

@@ -12,7 +12,7 @@ use super::{CqlType, fixed, frames, normalize, validate};
 /// A decoded value. Null columns, tuple components and UDT fields are represented by `Option`.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value {
-    /// Zero bytes of a type for which that is not an ordinary value.
+    /// A zero-length value of a type for which that is not an ordinary value.
     Empty,
     /// A null collection element. Query results can contain one; [`decode`] rejects it.
     Null,
@@ -20,7 +20,7 @@ pub enum Value {
     Ascii(String),
     /// `text`.
     Text(String),
-    /// `blob`, and types of which only the class name is known.
+    /// `blob`, or a custom type known only by its class name.
     Blob(Vec<u8>),
     /// `boolean`.
     Boolean(bool),
@@ -58,19 +58,19 @@ pub enum Value {
     Duration(Duration),
     /// `list`.
     List(Vec<Value>),
-    /// `set`, in the order of its elements.
+    /// `set`, sorted by element.
     Set(Vec<Value>),
-    /// `map`, in the order of its keys.
+    /// `map`, sorted by key.
     Map(Vec<(Value, Value)>),
-    /// `tuple`, as many components as the type has.
+    /// `tuple`, with one entry per component of the type.
     Tuple(Vec<Option<Value>>),
-    /// A user-defined type, as many fields as the type has.
+    /// A user-defined type, with one entry per field of the type.
     Udt(Vec<Option<Value>>),
     /// `vector`.
     Vector(Vec<Value>),
 }
 
-/// Decodes the serialized form of a value of type `ty`, checking it first.
+/// Validates and decodes a serialized value of type `ty`.
 pub fn decode(ty: &CqlType, bytes: &[u8]) -> Result<Value> {
     validate::validate(ty, bytes)?;
     decode_result(ty, bytes)
@@ -114,7 +114,7 @@ pub(super) fn decode_result(ty: &CqlType, bytes: &[u8]) -> Result<Value> {
         scalar => {
             validate::validate(scalar, bytes)?;
             decode_scalar(scalar, bytes)
-                .ok_or_else(|| ValueError::invalid(format!("the bytes are no value of {scalar}")))?
+                .ok_or_else(|| ValueError::invalid(format!("invalid value for type {scalar}")))?
         }
     })
 }
@@ -156,7 +156,7 @@ fn decode_scalar(ty: &CqlType, bytes: &[u8]) -> Option<Value> {
     })
 }
 
-/// The address in 4 or 16 bytes. An IPv4 address in 16 bytes stays what it is.
+/// Decodes a 4- or 16-byte address. An IPv4-mapped address remains IPv6.
 pub(super) fn to_inet(bytes: &[u8]) -> Option<IpAddr> {
     if let Ok(v4) = <[u8; 4]>::try_from(bytes) {
         return Some(IpAddr::from(v4));
@@ -164,7 +164,7 @@ pub(super) fn to_inet(bytes: &[u8]) -> Option<IpAddr> {
     <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from)
 }
 
-/// Encodes `value` as a value of type `ty`. Sets and maps come out sorted and without duplicates.
+/// Serializes `value` as type `ty`. Sets and maps are sorted and deduplicated.
 pub fn encode(value: &Value, ty: &CqlType) -> Result<Vec<u8>> {
     let ty = ty.unfrozen();
     match (value, ty) {
@@ -197,9 +197,8 @@ pub fn encode(value: &Value, ty: &CqlType) -> Result<Vec<u8>> {
         }
         (Value::Empty, _) if ty.allows_empty() => Ok(Vec::new()),
         _ => {
-            let bytes = encode_scalar(value, ty).ok_or_else(|| {
-                ValueError::invalid(format!("a value of another type was given for {ty}"))
-            })?;
+            let bytes = encode_scalar(value, ty)
+                .ok_or_else(|| ValueError::invalid(format!("value does not match type {ty}")))?;
             validate::validate(ty, &bytes)?;
             Ok(bytes)
         }
@@ -253,7 +252,7 @@ fn encode_scalar(value: &Value, ty: &CqlType) -> Option<Vec<u8>> {
     })
 }
 
-/// The 4 or 16 bytes of an address.
+/// Encodes an address as 4 or 16 bytes.
 pub(super) fn from_inet(address: IpAddr) -> Vec<u8> {
     match address {
         IpAddr::V4(v4) => v4.octets().to_vec(),

@@ -1,5 +1,6 @@
-//! Names of Cassandra's Java classes of types, as `org.apache.cassandra.db.marshal.ListType(…)`:
-//! what a custom \[option\] carries, and what tables made for Java tools store.
+//! Java class names of Cassandra types, such as `org.apache.cassandra.db.marshal.ListType(…)`.
+//!
+//! They appear in custom \[option\] values and in tables intended for Java tools.
 
 use std::sync::Arc;
 
@@ -7,7 +8,7 @@ use crate::types::{CqlType, NESTING_DEPTH_MAX, UdtType};
 
 const PACKAGE: &str = "org.apache.cassandra.db.marshal.";
 
-/// Class names of plain types, without the package.
+/// Class names of native types, without the package.
 const PLAIN: &[(&str, CqlType)] = &[
     ("AsciiType", CqlType::Ascii),
     ("LongType", CqlType::Bigint),
@@ -32,7 +33,7 @@ const PLAIN: &[(&str, CqlType)] = &[
     ("EmptyType", CqlType::Empty),
 ];
 
-/// The class name of a type.
+/// Returns the class name of a type.
 pub fn print(ty: &CqlType) -> String {
     let mut out = String::new();
     print_into(ty, &mut out);
@@ -65,7 +66,7 @@ fn print_into(ty: &CqlType, out: &mut String) {
         CqlType::Vector(element, dimension) => {
             out.push_str("VectorType(");
             print_into(element, out);
-            // The blanks are Cassandra's.
+            // The spaces match Cassandra's output.
             out.push_str(&format!(" , {dimension})"));
         }
         CqlType::Udt(udt) => {
@@ -94,8 +95,8 @@ fn push_hex(name: &str, out: &mut String) {
     }
 }
 
-/// The type that a class name stands for; none if the name is not one of Cassandra's own types.
-/// `ReversedType` is read as what it wraps.
+/// Parses a class name. Returns `None` if it is not a built-in Cassandra type. `ReversedType`
+/// parses as the type that it wraps.
 pub fn parse(name: &str) -> Option<CqlType> {
     let mut parser = Parser { rest: name };
     let ty = parser.ty(NESTING_DEPTH_MAX)?;
@@ -189,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_come_back() {
+    fn class_names_round_trip() {
         let udt = UdtType {
             keyspace: "ks".to_owned(),
             name: "adresse".to_owned(),
@@ -206,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn spelling_is_cassandras() {
+    fn format_matches_cassandra() {
         let vector = CqlType::Vector(Box::new(CqlType::Float), 3);
         assert_eq!(
             print(&vector),

@@ -1,5 +1,5 @@
-//! The client's end of a connection without I/O: requests to bytes, bytes to responses, with the
-//! packing that the version and STARTUP settle.
+//! An I/O-free client codec: encodes requests and decodes responses, using the framing and
+//! compression negotiated by STARTUP.
 
 use bytes::{Buf, BytesMut};
 
@@ -13,45 +13,45 @@ use super::response::{Response, ResponseBody, decode_response};
 use super::segment::{Segment, SegmentMode, wrap_envelopes};
 use super::version::ProtocolVersion;
 
-/// Longest body of a response that a client takes.
+/// Maximum response body size that a client accepts.
 pub const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
-/// The client's end of one connection.
+/// The client-side codec of one connection.
 #[derive(Debug)]
 pub struct ClientCodec {
     version: ProtocolVersion,
     compression: Option<Compression>,
-    /// READY or AUTHENTICATE has come: what STARTUP settled is in force.
-    set_up: bool,
+    /// Whether READY or AUTHENTICATE has arrived, which activates the STARTUP options.
+    negotiated: bool,
     raw: BytesMut,
     envelopes: BytesMut,
     scratch: Vec<u8>,
 }
 
 impl ClientCodec {
-    /// A connection that will speak `version`, and ask for LZ4 if `lz4`.
+    /// Creates a codec for `version` that requests LZ4 compression if `lz4` is set.
     pub fn new(version: ProtocolVersion, lz4: bool) -> Self {
         ClientCodec::with_compression(version, lz4.then_some(Compression::Lz4))
     }
 
-    /// A connection that will speak `version`, and ask for that compression.
+    /// Creates a codec for `version` that requests `compression`.
     pub fn with_compression(version: ProtocolVersion, compression: Option<Compression>) -> Self {
         ClientCodec {
             version,
             compression,
-            set_up: false,
+            negotiated: false,
             raw: BytesMut::new(),
             envelopes: BytesMut::new(),
             scratch: Vec::new(),
         }
     }
 
-    /// The version that is spoken.
+    /// Returns the protocol version.
     pub fn version(&self) -> ProtocolVersion {
         self.version
     }
 
-    /// The options that STARTUP must carry.
+    /// Returns the options to send in STARTUP.
     pub fn startup_options(&self) -> Vec<(&'static str, &'static str)> {
         let mut options = vec![("CQL_VERSION", "3.0.0")];
         if let Some(compression) = self.compression {
@@ -65,7 +65,7 @@ impl ClientCodec {
             Some(Compression::Lz4) => SegmentMode::Lz4,
             Some(Compression::Snappy) | None => SegmentMode::Plain,
         };
-        (self.set_up && self.version.has_segments()).then_some(mode)
+        (self.negotiated && self.version.has_segments()).then_some(mode)
     }
 
     /// Appends a request to `out`.
@@ -82,26 +82,29 @@ impl ClientCodec {
             wrap_envelopes(&frame, mode, out);
             return;
         }
-        if let Some(compression) = self.compression.filter(|_| self.set_up) {
+        if let Some(compression) = self.compression.filter(|_| self.negotiated) {
             compress_frame(compression, &mut frame, start);
         }
         out.extend_from_slice(&frame);
     }
 
-    /// Where bytes from the server are appended.
+    /// Returns the buffer to which received bytes must be appended.
     pub fn input(&mut self) -> &mut BytesMut {
         &mut self.raw
     }
 
-    /// The next response and its stream, if it is there whole. After an error the connection must
-    /// be closed.
+    /// Decodes the next response and its stream id, or returns `None` if it is incomplete. The
+    /// connection must be closed after an error.
     pub fn decode(&mut self) -> Result<Option<(i16, ResponseBody)>> {
         let Some(header) = self.next_header()? else { return Ok(None) };
         let frames = if self.segments().is_some() { &mut self.envelopes } else { &mut self.raw };
         let frame = frames.split_to(header.frame_bytes());
         let body = frame.get(HEADER_BYTES..).unwrap_or_default();
         let version = ProtocolVersion::from_number(header.version).ok_or_else(|| {
-            WireError::corrupt(format!("a response of protocol version {}", header.version))
+            WireError::corrupt(format!(
+                "response has unsupported protocol version {}",
+                header.version
+            ))
         })?;
         let opcode = Opcode::from_byte(header.opcode).ok_or_else(|| {
             WireError::malformed(format!("unknown opcode {:#04x}", header.opcode))
@@ -109,7 +112,9 @@ impl ClientCodec {
         let compressed = header.flags & flags::COMPRESSED != 0 && !version.has_segments();
         let body = if compressed {
             let compression = self.compression.ok_or_else(|| {
-                WireError::corrupt("a compressed response on a connection without compression")
+                WireError::corrupt(
+                    "received a compressed response on a connection without compression",
+                )
             })?;
             decompress_body(compression, body, RESPONSE_BYTES_MAX, &mut self.scratch)?;
             &self.scratch
@@ -118,19 +123,21 @@ impl ClientCodec {
         };
         let response = decode_response(version, header.flags, opcode, body)?;
         if matches!(response.response, Response::Ready | Response::Authenticate(_)) {
-            self.set_up = true;
+            self.negotiated = true;
         }
         Ok(Some((header.stream, response)))
     }
 
-    /// The header of the next frame, once the frame is there whole.
+    /// Returns the header of the next frame once the whole frame has been received.
     fn next_header(&mut self) -> Result<Option<FrameHeader>> {
         loop {
             let frames = if self.segments().is_some() { &self.envelopes } else { &self.raw };
             if let Some(header) = FrameHeader::parse(frames) {
                 if header.body_bytes as usize > RESPONSE_BYTES_MAX {
                     let length = header.body_bytes;
-                    return Err(WireError::corrupt(format!("a response of {length} bytes")));
+                    return Err(WireError::corrupt(format!(
+                        "response of {length} bytes exceeds the size limit"
+                    )));
                 }
                 if header.frame_bytes() <= frames.len() {
                     return Ok(Some(header));

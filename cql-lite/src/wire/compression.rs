@@ -1,6 +1,8 @@
-//! Compressed bodies of v3 and v4 (§5), each by itself. LZ4: a big-endian u32 with the length of
-//! the body, then an LZ4 block. Snappy: a raw Snappy block, which begins with that length as a
-//! varint. v5 compresses segments instead, and knows LZ4 alone.
+//! Per-frame body compression in v3 and v4 (§5).
+//!
+//! An LZ4 body is the uncompressed length as a big-endian u32, followed by an LZ4 block. A Snappy
+//! body is a raw Snappy block, which starts with that length as a varint. v5 compresses segments
+//! instead, and supports only LZ4.
 
 use bytes::BytesMut;
 use helenus_platform::codec::{Put, Reader};
@@ -8,24 +10,24 @@ use helenus_platform::codec::{Put, Reader};
 use super::error::{Result, WireError};
 use super::frame::{HEADER_BYTES, end_frame, flags, set_frame_flags};
 
-/// Bodies shorter than this are sent as they are.
+/// Bodies shorter than this are sent uncompressed.
 pub const COMPRESS_BYTES_MIN: usize = 512;
-/// An LZ4 block says at most 255 bytes of output with one byte of input.
+/// One byte of LZ4 input expands to at most 255 bytes.
 const LZ4_RATIO_MAX: usize = 255;
-/// A Snappy block says at most 64 bytes of output with three bytes of input.
+/// Three bytes of Snappy input expand to at most 64 bytes.
 const SNAPPY_RATIO_MAX: usize = 22;
 
-/// How bodies are compressed.
+/// A compression algorithm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Compression {
-    /// LZ4, which every version knows.
+    /// LZ4, supported by every version.
     Lz4,
     /// Snappy, up to v4.
     Snappy,
 }
 
 impl Compression {
-    /// What STARTUP calls it.
+    /// Returns the name used in STARTUP.
     pub fn name(self) -> &'static str {
         match self {
             Compression::Lz4 => "lz4",
@@ -34,9 +36,10 @@ impl Compression {
     }
 }
 
-/// Decompresses a body into `out`, which is cleared first. The claimed length is distrusted: it
-/// may be neither over `max` nor more than the algorithm could get out of the block, before
-/// anything is allocated.
+/// Decompresses a body into `out`, which is cleared first.
+///
+/// The declared length is untrusted. Before any allocation, it is checked against `max` and against
+/// the algorithm's maximum expansion ratio.
 pub fn decompress_body(
     compression: Compression,
     body: &[u8],
@@ -44,18 +47,19 @@ pub fn decompress_body(
     out: &mut Vec<u8>,
 ) -> Result<()> {
     out.clear();
-    let damaged = || WireError::malformed("a compressed body cannot be decompressed");
+    let malformed = || WireError::malformed("failed to decompress frame body");
     let mut reader = Reader::new(body);
     let (length, ratio_max) = match compression {
         Compression::Lz4 => (reader.u32_be()? as usize, LZ4_RATIO_MAX),
         Compression::Snappy => {
-            (snap::raw::decompress_len(body).map_err(|_| damaged())?, SNAPPY_RATIO_MAX)
+            (snap::raw::decompress_len(body).map_err(|_| malformed())?, SNAPPY_RATIO_MAX)
         }
     };
     let block = reader.rest();
     if length > max || length > block.len().saturating_mul(ratio_max) {
         return Err(WireError::malformed(format!(
-            "a compressed body of {} bytes claims to hold {length} bytes",
+            "compressed body of {} bytes declares an invalid uncompressed length of \
+             {length} bytes",
             body.len()
         )));
     }
@@ -71,11 +75,10 @@ pub fn decompress_body(
         return Ok(());
     }
     out.clear();
-    Err(damaged())
+    Err(malformed())
 }
 
-/// Compresses the body of the finished frame that begins at `start` and ends at the end of `out`,
-/// if that makes it shorter.
+/// Compresses the body of the finished frame at `out[start..]`, if that makes it shorter.
 pub fn compress_frame(compression: Compression, out: &mut BytesMut, start: usize) {
     let body_start = start + HEADER_BYTES;
     let Some(body) = out.get(body_start..).filter(|body| body.len() >= COMPRESS_BYTES_MIN) else {
@@ -86,7 +89,7 @@ pub fn compress_frame(compression: Compression, out: &mut BytesMut, start: usize
         Compression::Lz4 => (4, lz4_flex::block::compress(body)),
         Compression::Snappy => match snap::raw::Encoder::new().compress_vec(body) {
             Ok(block) => (0, block),
-            // Fails for what is longer than a Snappy block can be: sent as it is.
+            // The body exceeds Snappy's maximum block size. Send it uncompressed.
             Err(_) => return,
         },
     };
@@ -121,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn long_bodies_come_back() {
+    fn long_bodies_round_trip() {
         let body = b"all work and no play ".repeat(100);
         for compression in BOTH {
             let wire = frame(compression, &body);
@@ -133,14 +136,14 @@ mod tests {
             decompress_body(compression, block, body.len(), &mut out).unwrap();
             assert_eq!(out, body);
             assert!(decompress_body(compression, block, body.len() - 1, &mut out).is_err());
-            for cut in 1..block.len() {
-                assert!(decompress_body(compression, &block[..cut], 1 << 20, &mut out).is_err());
+            for length in 1..block.len() {
+                assert!(decompress_body(compression, &block[..length], 1 << 20, &mut out).is_err());
             }
         }
     }
 
     #[test]
-    fn the_most_that_a_block_can_say_is_taken() {
+    fn maximum_compression_ratio_is_accepted() {
         for compression in BOTH {
             let body = vec![7; 1 << 20];
             let wire = frame(compression, &body);
@@ -151,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn short_bodies_stay_as_they_are() {
+    fn short_bodies_are_not_compressed() {
         for compression in BOTH {
             let wire = frame(compression, &[0; 100]);
             assert_eq!(FrameHeader::parse(&wire).unwrap().flags, 0);
@@ -159,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn bombs_and_lies_are_refused() {
+    fn invalid_declared_lengths_are_rejected() {
         let mut out = Vec::new();
         let max = 256 << 20;
         let mut lz4 = |body: &[u8]| decompress_body(Compression::Lz4, body, max, &mut out);

@@ -16,10 +16,10 @@ macro_rules! coded {
         }
 
         impl $name {
-            /// All of them, by code.
+            /// All variants, in order of their codes.
             pub const ALL: &'static [$name] = &[$($name::$variant),*];
 
-            /// The one with this code.
+            /// Returns the variant with this code.
             pub fn from_code(code: $repr) -> Option<Self> {
                 match code {
                     $($code => Some($name::$variant),)*
@@ -27,19 +27,19 @@ macro_rules! coded {
                 }
             }
 
-            /// Its code on the wire.
+            /// Returns the numeric code.
             pub fn code(self) -> $repr {
                 self as $repr
             }
 
-            /// Its name, as Cassandra spells it.
+            /// Returns Cassandra's name for the variant.
             pub fn name(self) -> &'static str {
                 match self {
                     $($name::$variant => $text,)*
                 }
             }
 
-            /// The one with this name, in this spelling.
+            /// Returns the variant with this case-sensitive name.
             pub fn from_name(name: &str) -> Option<Self> {
                 match name {
                     $($text => Some($name::$variant),)*
@@ -57,9 +57,9 @@ macro_rules! coded {
 }
 
 coded! {
-    /// How many replicas must answer.
+    /// The number of replicas that must respond to a request.
     Consistency: u16 {
-        /// Any node, a hint counts; writes only.
+        /// Any node; a stored hint suffices. Writes only.
         Any = 0x0000, "ANY";
         /// One replica.
         One = 0x0001, "ONE";
@@ -67,57 +67,57 @@ coded! {
         Two = 0x0002, "TWO";
         /// Three replicas.
         Three = 0x0003, "THREE";
-        /// More than half of all replicas.
+        /// A majority of all replicas.
         Quorum = 0x0004, "QUORUM";
         /// All replicas.
         All = 0x0005, "ALL";
-        /// More than half of the replicas of the coordinator's data centre.
+        /// A majority of the replicas in the coordinator's data center.
         LocalQuorum = 0x0006, "LOCAL_QUORUM";
-        /// More than half in every data centre; writes only.
+        /// A majority of the replicas in every data center. Writes only.
         EachQuorum = 0x0007, "EACH_QUORUM";
-        /// Linearizable reads, over all data centres.
+        /// Linearizable across all data centers.
         Serial = 0x0008, "SERIAL";
-        /// Linearizable reads, within the coordinator's data centre.
+        /// Linearizable within the coordinator's data center.
         LocalSerial = 0x0009, "LOCAL_SERIAL";
-        /// One replica of the coordinator's data centre.
+        /// One replica in the coordinator's data center.
         LocalOne = 0x000A, "LOCAL_ONE";
-        /// Whatever the server is configured for; not a choice of clients.
+        /// Internal to the server; not intended for clients.
         NodeLocal = 0x000B, "NODE_LOCAL";
     }
 }
 
 impl Consistency {
-    /// Reads a code, refusing unknown ones as Cassandra does.
+    /// Decodes a consistency level, rejecting unknown codes as Cassandra does.
     pub fn decode(code: u16) -> Result<Self> {
         Consistency::from_code(code).ok_or_else(|| {
             WireError::malformed(format!("Unknown code {code} for a consistency level"))
         })
     }
 
-    /// Whether it is a level of linearizable operations.
+    /// Returns whether this is `SERIAL` or `LOCAL_SERIAL`.
     pub fn is_serial(self) -> bool {
         matches!(self, Consistency::Serial | Consistency::LocalSerial)
     }
 }
 
 coded! {
-    /// What kind of write failed or timed out. On the wire it goes by its name.
+    /// The type of write that failed or timed out. It is encoded by name on the wire.
     WriteType: u8 {
-        /// One partition.
+        /// A single-partition write.
         Simple = 0, "SIMPLE";
-        /// A logged batch, after its log was written.
+        /// A logged batch whose batchlog entry was written.
         Batch = 1, "BATCH";
-        /// A batch without a log.
+        /// An unlogged batch.
         UnloggedBatch = 2, "UNLOGGED_BATCH";
-        /// Counters.
+        /// A counter update.
         Counter = 3, "COUNTER";
-        /// Writing the log of a batch.
+        /// The batchlog write of a logged batch.
         BatchLog = 4, "BATCH_LOG";
         /// A conditional write.
         Cas = 5, "CAS";
-        /// A materialized view.
+        /// A materialized view update.
         View = 6, "VIEW";
-        /// A table with change data capture.
+        /// A write to a table with change data capture.
         Cdc = 7, "CDC";
     }
 }
@@ -125,9 +125,9 @@ coded! {
 coded! {
     /// The kind of a BATCH (§4.1.7).
     BatchKind: u8 {
-        /// All or nothing, by a log.
+        /// Atomic, by way of the batchlog.
         Logged = 0, "LOGGED";
-        /// No such promise.
+        /// Not atomic across partitions.
         Unlogged = 1, "UNLOGGED";
         /// Counter updates only.
         Counter = 2, "COUNTER";

@@ -1,35 +1,35 @@
-//! Why bytes are not a message of the protocol.
+//! Protocol decoding errors.
 
 use std::borrow::Cow;
 use std::fmt;
 
 use helenus_platform::codec::CodecError;
 
-/// What a receiver can still do with the connection.
+/// The severity of a decoding error, which determines whether the connection is still usable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WireErrorKind {
-    /// One message is malformed; where the next one begins is known.
+    /// One message is malformed, but the start of the next is known.
     Malformed,
-    /// The framing is lost (a checksum, a length): nothing behind it can be trusted.
+    /// Framing is lost because of a bad checksum or length. No later bytes can be trusted.
     Corrupt,
 }
 
-/// Bytes that could not be decoded.
+/// An error from decoding protocol bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WireError {
-    /// What is left of the connection.
+    /// Whether the connection is still usable.
     pub kind: WireErrorKind,
-    /// What was wrong and where, for the other side to read.
+    /// A description of the error, suitable for sending to the peer.
     pub message: Cow<'static, str>,
 }
 
 impl WireError {
-    /// One bad message.
+    /// Creates a [`WireErrorKind::Malformed`] error.
     pub fn malformed(message: impl Into<Cow<'static, str>>) -> Self {
         WireError { kind: WireErrorKind::Malformed, message: message.into() }
     }
 
-    /// Lost framing.
+    /// Creates a [`WireErrorKind::Corrupt`] error.
     pub fn corrupt(message: impl Into<Cow<'static, str>>) -> Self {
         WireError { kind: WireErrorKind::Corrupt, message: message.into() }
     }
@@ -45,7 +45,7 @@ impl std::error::Error for WireError {}
 
 impl From<CodecError> for WireError {
     fn from(error: CodecError) -> Self {
-        WireError::malformed(format!("the message ends early: {error}"))
+        WireError::malformed(format!("truncated message: {error}"))
     }
 }
 

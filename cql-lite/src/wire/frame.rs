@@ -1,4 +1,4 @@
-//! The header of a frame (v3 and v4 §2; v5 §2.4.1, where it is called an envelope):
+//! The frame header (v3 and v4 §2; v5 §2.4.1, where a frame is called an envelope):
 //!
 //! ```text
 //! 0         8         16        24        32        40
@@ -9,9 +9,9 @@
 //! +---------+---------+---------+---------+
 //! ```
 //!
-//! The highest bit of `version` is set in responses. `stream` is signed; the server's events use
-//! -1. All integers are big-endian. Versions 1 and 2 have one byte of stream and eight of header;
-//! they are written here only to refuse them.
+//! The high bit of `version` is set in responses. `stream` is signed, and server events use -1. All
+//! integers are big-endian. Versions 1 and 2 have a one-byte stream id and an eight-byte header.
+//! Their frames are written only to reject those versions.
 
 use std::fmt;
 
@@ -21,32 +21,32 @@ use helenus_platform::codec::{Put, Reader};
 use super::notation::patch_u32;
 use super::version::ProtocolVersion;
 
-/// Bytes of a header.
+/// The size of a frame header.
 pub const HEADER_BYTES: usize = 9;
 /// Offset of the body's length in a header.
 const LENGTH_OFFSET: usize = 5;
 /// Set in the version byte of responses.
 const RESPONSE_BIT: u8 = 0x80;
-/// The stream of messages that answer no request.
+/// The stream id of server-initiated events.
 pub const EVENT_STREAM: i16 = -1;
 
 /// Bits of the flags byte (§2.2).
 pub mod flags {
     /// The body is compressed (v3, v4).
     pub const COMPRESSED: u8 = 0x01;
-    /// Request: trace it; response: a trace id leads the body.
+    /// In a request, enables tracing. In a response, the body starts with a tracing id.
     pub const TRACING: u8 = 0x02;
-    /// A bytes map leads the body (v4 on).
+    /// The body starts with a bytes map (v4 and later).
     pub const CUSTOM_PAYLOAD: u8 = 0x04;
-    /// A list of warnings leads the body of a response (v4 on).
+    /// The response body starts with a list of warnings (v4 and later).
     pub const WARNING: u8 = 0x08;
-    /// The client agrees to a beta version.
+    /// The client opts in to a beta protocol version.
     pub const USE_BETA: u8 = 0x10;
 }
 
 macro_rules! opcodes {
     ($($(#[$doc:meta])* $name:ident = $code:literal, $text:literal;)*) => {
-        /// What a message is (§2.4).
+        /// The message type (§2.4).
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         #[repr(u8)]
         pub enum Opcode {
@@ -54,7 +54,7 @@ macro_rules! opcodes {
         }
 
         impl Opcode {
-            /// The message with this code.
+            /// Returns the opcode with this value.
             pub fn from_byte(code: u8) -> Option<Self> {
                 match code {
                     $($code => Some(Opcode::$name),)*
@@ -62,7 +62,7 @@ macro_rules! opcodes {
                 }
             }
 
-            /// Its name, as the specification spells it.
+            /// Returns the name used in the specification.
             pub fn name(self) -> &'static str {
                 match self {
                     $(Opcode::$name => $text,)*
@@ -75,17 +75,17 @@ macro_rules! opcodes {
 opcodes! {
     /// A request failed.
     Error = 0x00, "ERROR";
-    /// Opens a connection.
+    /// Initializes a connection.
     Startup = 0x01, "STARTUP";
-    /// The connection is open.
+    /// The connection is ready for requests.
     Ready = 0x02, "READY";
     /// The client must authenticate.
     Authenticate = 0x03, "AUTHENTICATE";
-    /// Asks what the server supports.
+    /// Requests the supported STARTUP options.
     Options = 0x05, "OPTIONS";
-    /// What the server supports.
+    /// The supported STARTUP options.
     Supported = 0x06, "SUPPORTED";
-    /// A statement as text.
+    /// Executes a CQL statement.
     Query = 0x07, "QUERY";
     /// The result of a request.
     Result = 0x08, "RESULT";
@@ -93,22 +93,22 @@ opcodes! {
     Prepare = 0x09, "PREPARE";
     /// Executes a prepared statement.
     Execute = 0x0A, "EXECUTE";
-    /// Asks for events.
+    /// Subscribes to events.
     Register = 0x0B, "REGISTER";
-    /// An event.
+    /// A server-initiated event.
     Event = 0x0C, "EVENT";
-    /// Several statements as one.
+    /// Executes a batch of statements.
     Batch = 0x0D, "BATCH";
-    /// One more step of authentication.
+    /// A server authentication challenge.
     AuthChallenge = 0x0E, "AUTH_CHALLENGE";
-    /// The client's step of authentication.
+    /// The client's response to an authentication challenge.
     AuthResponse = 0x0F, "AUTH_RESPONSE";
-    /// Authentication is done.
+    /// Authentication succeeded.
     AuthSuccess = 0x10, "AUTH_SUCCESS";
 }
 
 impl Opcode {
-    /// Whether clients send it.
+    /// Returns whether this is a request opcode.
     pub fn is_request(self) -> bool {
         matches!(
             self,
@@ -130,7 +130,7 @@ impl fmt::Display for Opcode {
     }
 }
 
-/// Which way a message goes.
+/// The direction of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Direction {
     /// From client to server.
@@ -139,25 +139,25 @@ pub enum Direction {
     Response,
 }
 
-/// A header as it stands on the wire: nothing in it is checked yet.
+/// A raw, unvalidated frame header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FrameHeader {
-    /// The version's number, without the direction.
+    /// The protocol version, without the direction bit.
     pub version: u8,
-    /// Which way the message goes.
+    /// The direction of the message.
     pub direction: Direction,
     /// Bits of [`flags`].
     pub flags: u8,
-    /// Chosen by the client; the answer carries the same.
+    /// The stream id, chosen by the client and echoed in the response.
     pub stream: i16,
-    /// What the message is; see [`Opcode::from_byte`].
+    /// The message type. See [`Opcode::from_byte`].
     pub opcode: u8,
-    /// Bytes that follow.
+    /// The body length.
     pub body_bytes: u32,
 }
 
 impl FrameHeader {
-    /// Reads the first [`HEADER_BYTES`] of `bytes`, if they are there.
+    /// Parses the first [`HEADER_BYTES`] of `bytes`. Returns `None` if there are too few.
     pub fn parse(bytes: &[u8]) -> Option<FrameHeader> {
         let mut reader = Reader::new(bytes);
         let (version, direction) = split_version(reader.u8().ok()?);
@@ -180,13 +180,13 @@ impl FrameHeader {
         out.put_u32_be(self.body_bytes);
     }
 
-    /// Bytes of the whole frame.
+    /// Returns the frame size, including the header.
     pub fn frame_bytes(&self) -> usize {
         HEADER_BYTES + self.body_bytes as usize
     }
 }
 
-/// Splits a frame's first byte into the version's number and the direction.
+/// Splits a frame's first byte into protocol version and direction.
 pub fn split_version(byte: u8) -> (u8, Direction) {
     let direction = if byte & RESPONSE_BIT == 0 { Direction::Request } else { Direction::Response };
     (byte & !RESPONSE_BIT, direction)
@@ -199,7 +199,7 @@ fn join_version(version: u8, direction: Direction) -> u8 {
     }
 }
 
-/// Appends a header whose length [`end_frame`] fills in; returns where the frame begins.
+/// Appends a header and returns the frame's start offset. [`end_frame`] fills in the length.
 pub fn begin_frame(
     out: &mut BytesMut,
     version: ProtocolVersion,
@@ -214,10 +214,10 @@ pub fn begin_frame(
     start
 }
 
-/// Fills in the length of the frame that begins at `start` and ends at the end of `out`.
+/// Fills in the length of the frame at `out[start..]`.
 pub fn end_frame(out: &mut BytesMut, start: usize) {
     let body_bytes = out.len().saturating_sub(start + HEADER_BYTES);
-    // A body is far below 4 GiB: every writer of large ones has a limit of its own.
+    // Bodies stay far below 4 GiB, because every writer of large bodies enforces a limit.
     debug_assert!(u32::try_from(body_bytes).is_ok());
     patch_u32(out, start + LENGTH_OFFSET, body_bytes as u32);
 }
@@ -236,8 +236,8 @@ pub fn set_frame_opcode(out: &mut BytesMut, start: usize, opcode: Opcode) {
     }
 }
 
-/// Appends a response of version 1 or 2: the short header, then `body`.
-pub fn put_old_frame(out: &mut BytesMut, version: u8, stream: u8, opcode: Opcode, body: &[u8]) {
+/// Appends a v1 or v2 response: the eight-byte header, then `body`.
+pub fn put_legacy_frame(out: &mut BytesMut, version: u8, stream: u8, opcode: Opcode, body: &[u8]) {
     out.put_u8(join_version(version, Direction::Response));
     out.put_u8(0);
     out.put_u8(stream);
@@ -251,7 +251,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_header_comes_back() {
+    fn header_round_trips() {
         let mut out = BytesMut::new();
         let start =
             begin_frame(&mut out, ProtocolVersion::V4, Direction::Response, -1, Opcode::Event);
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn opcodes_are_the_specified_ones() {
+    fn opcodes_match_the_specification() {
         let known: Vec<u8> = (0..=255).filter(|code| Opcode::from_byte(*code).is_some()).collect();
         assert_eq!(known, [0, 1, 2, 3, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16]);
         assert!(Opcode::Batch.is_request() && !Opcode::Supported.is_request());

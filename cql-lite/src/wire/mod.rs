@@ -1,12 +1,11 @@
-//! The native protocol of Cassandra, versions 3 to 5, in both directions: servers decode requests
-//! and encode responses, clients and tests the other way round.
+//! Cassandra's native protocol, versions 3 to 5, for both servers and clients.
 //!
-//! Section numbers in this folder are those of `native_protocol_v5.spec` (and v3, v4, which are
-//! numbered alike from §3 on). A message is one frame (v5: an envelope), see `frame.rs`; from v5
-//! on, frames travel inside checksummed segments, see `segment.rs`.
+//! Section numbers in this module refer to `native_protocol_v5.spec`. The v3 and v4 specifications
+//! use the same numbering from §3 onwards. Each message is one frame, called an envelope in v5 (see
+//! `frame.rs`). From v5, frames are carried in checksummed segments (see `segment.rs`).
 //!
-//! Nothing here trusts its input: every length is checked before it is used, nothing is allocated
-//! on the word of a count, and malformed bytes give a [`WireError`].
+//! All input is untrusted: lengths are checked before use, counts never drive allocation, and
+//! malformed bytes produce a [`WireError`].
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used, clippy::panic)
@@ -40,11 +39,11 @@ pub use request::{
 };
 pub use response::{
     ColumnSpec, EncodedColumns, ErrorBody, ErrorKind, Event, EventKind, Failures, Prepared,
-    Progress, Response, ResponseBody, ResultBody, Rows, RowsEncoder, RowsMetadata, SchemaChange,
-    SchemaChangeKind, SchemaTarget, StatusChangeKind, TopologyChangeKind, decode_response,
-    decode_shared_response, failure_reason, result_kind,
+    Response, ResponseBody, ResponseCounts, ResultBody, Rows, RowsEncoder, RowsMetadata,
+    SchemaChange, SchemaChangeKind, SchemaTarget, StatusChangeKind, TopologyChangeKind,
+    decode_response, decode_shared_response, failure_reason, result_kind,
 };
 pub use type_spec::{put_type, read_type};
 pub use values::{BoundValue, Values, ValuesBuilder, ValuesIter};
 pub use version::{ProtocolVersion, unsupported_version_message};
-pub use writer::{DetachedResponse, Finished, ResponseWriter};
+pub use writer::{DetachedResponse, FinishedResponse, ResponseWriter};

@@ -1,5 +1,5 @@
-//! The notations of the specification (§3): strings, byte strings, lists, maps, addresses, and
-//! consistency levels, on top of the checked codec. Everything is read without a copy.
+//! The specification's notations (§3): strings, byte strings, lists, maps, addresses and
+//! consistency levels. Reads are bounds-checked and zero-copy.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,7 +8,7 @@ use helenus_platform::codec::{Put, Reader};
 
 use super::error::{Result, WireError};
 
-/// Longest \[string\] and most elements of any list or map with a \[short\] count.
+/// Maximum length of a \[string\], and maximum size of a list or map with a \[short\] count.
 pub const SHORT_MAX: usize = u16::MAX as usize;
 
 /// Reads notations.
@@ -23,9 +23,9 @@ pub trait ReadNotation<'a> {
     fn bytes_or_null(&mut self) -> Result<Option<&'a [u8]>>;
     /// \[uuid\].
     fn uuid(&mut self) -> Result<[u8; 16]>;
-    /// \[inetaddr\]: a byte of length and an address.
+    /// \[inetaddr\]: a one-byte length and an address.
     fn inet_address(&mut self) -> Result<IpAddr>;
-    /// \[inet\]: an address and an int of port.
+    /// \[inet\]: an address and an int port.
     fn inet(&mut self) -> Result<SocketAddr>;
     /// \[string list\].
     fn string_list(&mut self) -> Result<Vec<String>>;
@@ -40,7 +40,7 @@ impl<'a> ReadNotation<'a> for Reader<'a> {
     fn long_string(&mut self) -> Result<&'a str> {
         let length = self.i32_be()?;
         let length = usize::try_from(length)
-            .map_err(|_| WireError::malformed(format!("negative length {length} of a string")))?;
+            .map_err(|_| WireError::malformed(format!("negative string length {length}")))?;
         utf8(self.bytes(length)?)
     }
 
@@ -70,7 +70,7 @@ impl<'a> ReadNotation<'a> for Reader<'a> {
         } else if let Ok(octets) = <[u8; 16]>::try_from(bytes) {
             Ok(IpAddr::from(octets))
         } else {
-            Err(WireError::malformed(format!("an address of {length} bytes")))
+            Err(WireError::malformed(format!("invalid IP address length {length}")))
         }
     }
 
@@ -90,15 +90,15 @@ impl<'a> ReadNotation<'a> for Reader<'a> {
 
 fn utf8(bytes: &[u8]) -> Result<&str> {
     std::str::from_utf8(bytes).map_err(|error| {
-        WireError::malformed(format!("a string is not UTF-8 from byte {}", error.valid_up_to()))
+        WireError::malformed(format!("invalid UTF-8 in string at byte {}", error.valid_up_to()))
     })
 }
 
 /// Writes notations.
 pub trait PutNotation: Put {
-    /// \[string\]; longer ones are cut at [`SHORT_MAX`], at a character's border.
+    /// \[string\], truncated to [`SHORT_MAX`] bytes at a character boundary.
     fn put_string(&mut self, text: &str) {
-        let text = cut(text, SHORT_MAX);
+        let text = truncate(text, SHORT_MAX);
         self.put_u16_be(text.len() as u16);
         self.put_bytes(text.as_bytes());
     }
@@ -117,7 +117,7 @@ pub trait PutNotation: Put {
         self.put_bytes(bytes);
     }
 
-    /// \[bytes\], or a null of it.
+    /// \[bytes\], or null.
     #[inline]
     fn put_bytes_or_null(&mut self, bytes: Option<&[u8]>) {
         match bytes {
@@ -162,32 +162,32 @@ pub trait PutNotation: Put {
 impl<P: Put + ?Sized> PutNotation for P {}
 
 /// The longest prefix of `text` that has at most `max` bytes.
-fn cut(text: &str, max: usize) -> &str {
+fn truncate(text: &str, max: usize) -> &str {
     text.get(..text.floor_char_boundary(max)).unwrap_or(text)
 }
 
-/// Overwrites four bytes at `at`, which were written before.
+/// Overwrites the four existing bytes at `at`.
 pub(super) fn patch_u32(out: &mut BytesMut, at: usize, value: u32) {
     debug_assert!(at + 4 <= out.len());
-    if let Some(place) = out.get_mut(at..at + 4) {
-        place.copy_from_slice(&value.to_be_bytes());
+    if let Some(target) = out.get_mut(at..at + 4) {
+        target.copy_from_slice(&value.to_be_bytes());
     }
 }
 
-/// Inserts `bytes` at `at`, moving what stands behind it.
+/// Inserts `bytes` at `at`, shifting the following bytes.
 pub(super) fn insert(out: &mut BytesMut, at: usize, bytes: &[u8]) {
     let end = out.len();
     debug_assert!(at <= end);
     out.put_bytes(bytes);
     if at < end {
         out.copy_within(at..end, at + bytes.len());
-        if let Some(place) = out.get_mut(at..at + bytes.len()) {
-            place.copy_from_slice(bytes);
+        if let Some(target) = out.get_mut(at..at + bytes.len()) {
+            target.copy_from_slice(bytes);
         }
     }
 }
 
-/// A \[bytes map\] that has been checked and is read in place.
+/// A validated \[bytes map\] that borrows from the message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BytesMap<'a> {
     count: u16,
@@ -195,7 +195,7 @@ pub struct BytesMap<'a> {
 }
 
 impl<'a> BytesMap<'a> {
-    /// Checks and takes a map.
+    /// Reads and validates a map.
     pub fn read(reader: &mut Reader<'a>) -> Result<Self> {
         let count = reader.u16_be()?;
         let rest = reader.rest();
@@ -207,7 +207,7 @@ impl<'a> BytesMap<'a> {
         Ok(BytesMap { count, bytes })
     }
 
-    /// The entries, in the order of the wire.
+    /// Returns the entries in wire order.
     pub fn iter(&self) -> impl Iterator<Item = (&'a str, Option<&'a [u8]>)> + use<'a> {
         let mut reader = Reader::new(self.bytes);
         (0..self.count)
@@ -230,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn notations_come_back() {
+    fn notations_round_trip() {
         let mut out = Vec::new();
         out.put_string("föö");
         out.put_long_string("bar");
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_notations_are_refused() {
+    fn malformed_notations_are_rejected() {
         assert!(Reader::new(b"\x00\x02\xff\xff").string().is_err());
         assert!(Reader::new(b"\xff\xff\xff\xffabc").long_string().is_err());
         assert!(Reader::new(b"\x03abc\0\0\0\0").inet().is_err());
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_string_is_cut_between_characters() {
+    fn long_string_is_truncated_at_a_char_boundary() {
         let mut out = Vec::new();
         out.put_string(&"ä".repeat(SHORT_MAX));
         assert_eq!(Reader::new(&out).string().unwrap().len(), SHORT_MAX - 1);

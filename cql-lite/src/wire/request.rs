@@ -1,8 +1,8 @@
-//! What clients send (§4.1), decoded without copying: texts, ids and values are slices of the
-//! network's buffer.
+//! Client requests (§4.1). Decoding is zero-copy: strings, ids and values borrow from the network
+//! buffer.
 //!
-//! Bytes behind the end of a message's body are ignored, as Cassandra does; an unknown flag is
-//! refused, because what follows it could not be understood.
+//! Trailing bytes after a message body are ignored, as in Cassandra. Unknown flags are rejected,
+//! because the fields that follow them cannot be parsed.
 
 use helenus_platform::codec::{Put, Reader};
 
@@ -14,12 +14,12 @@ use super::response::EventKind;
 use super::values::Values;
 use super::version::ProtocolVersion;
 
-/// A decoded body of a request.
+/// A decoded request body.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RequestBody<'a> {
-    /// The client asks for a trace.
+    /// Whether the client requested tracing.
     pub tracing: bool,
-    /// Whatever the client sent along; there is no meaning in it for us.
+    /// The client's custom payload, which the server ignores.
     pub custom_payload: Option<BytesMap<'a>>,
     /// The request itself.
     pub request: Request<'a>,
@@ -28,21 +28,21 @@ pub struct RequestBody<'a> {
 /// A request.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Request<'a> {
-    /// Opens the connection with these options, in the order of the wire.
+    /// Initializes the connection with these options, in wire order.
     Startup(Vec<(&'a str, &'a str)>),
-    /// Asks what the server supports.
+    /// Requests the supported STARTUP options.
     Options,
-    /// A statement as text.
+    /// Executes a CQL statement.
     Query(Query<'a>),
     /// Prepares a statement.
     Prepare(Prepare<'a>),
     /// Executes a prepared statement.
     Execute(Execute<'a>),
-    /// Asks for these events.
+    /// Subscribes to these event types.
     Register(Vec<EventKind>),
-    /// Several statements as one.
+    /// Executes a batch of statements.
     Batch(Batch<'a>),
-    /// A step of authentication.
+    /// The response to an authentication challenge.
     AuthResponse(Option<&'a [u8]>),
 }
 
@@ -51,7 +51,7 @@ pub enum Request<'a> {
 pub struct Query<'a> {
     /// The statement.
     pub text: &'a str,
-    /// How to execute it.
+    /// The execution parameters.
     pub options: QueryOptions<'a>,
 }
 
@@ -67,45 +67,45 @@ pub struct Prepare<'a> {
 /// EXECUTE (§4.1.6).
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Execute<'a> {
-    /// What PREPARE answered.
+    /// The statement id returned by PREPARE.
     pub id: &'a [u8],
-    /// The version of the result's metadata that the client has (v5).
+    /// The client's cached result metadata id (v5).
     pub result_metadata_id: Option<&'a [u8]>,
-    /// How to execute it.
+    /// The execution parameters.
     pub options: QueryOptions<'a>,
 }
 
 /// BATCH (§4.1.7).
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Batch<'a> {
-    /// What is promised about the batch.
+    /// The batch type.
     pub kind: BatchKind,
     /// The statements with their values.
     pub statements: BatchStatements<'a>,
-    /// How to execute it: the parts that concern values, metadata and paging have no meaning.
+    /// The execution parameters. Those for values, metadata and paging do not apply to batches.
     pub options: QueryOptions<'a>,
 }
 
-/// How a statement is executed: the parameters of QUERY, EXECUTE and BATCH.
+/// The execution parameters of QUERY, EXECUTE and BATCH.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct QueryOptions<'a> {
-    /// How many replicas must answer.
+    /// The consistency level.
     pub consistency: Consistency,
     /// The bound values.
     pub values: Values<'a>,
-    /// The client knows the result's metadata.
+    /// Whether to omit the result metadata, which the client has cached.
     pub skip_metadata: bool,
-    /// Most rows in one answer; zero and less mean all.
+    /// Maximum rows per page. Zero or less disables paging.
     pub page_size: Option<i32>,
-    /// Where the last page ended.
+    /// The paging state returned with the previous page.
     pub paging_state: Option<&'a [u8]>,
-    /// The level of the linearizable part.
+    /// The consistency level for the serial phase of conditional updates.
     pub serial_consistency: Option<Consistency>,
     /// The default timestamp of writes, in microseconds.
     pub timestamp: Option<i64>,
     /// The keyspace of unqualified names (v5).
     pub keyspace: Option<&'a str>,
-    /// The time that expiry is judged by, in seconds since the epoch (v5).
+    /// The current time for TTL expiry, in seconds since the Unix epoch (v5).
     pub now_in_seconds: Option<i32>,
 }
 
@@ -125,7 +125,7 @@ impl Default for QueryOptions<'_> {
     }
 }
 
-/// Bits of the parameters' flags: a byte before v5, an int from v5 on.
+/// Query parameter flags. They are a byte before v5 and an int from v5.
 mod option {
     pub(super) const VALUES: u32 = 0x0001;
     pub(super) const SKIP_METADATA: u32 = 0x0002;
@@ -136,16 +136,16 @@ mod option {
     pub(super) const VALUE_NAMES: u32 = 0x0040;
     pub(super) const KEYSPACE: u32 = 0x0080;
     pub(super) const NOW_IN_SECONDS: u32 = 0x0100;
-    /// Everything that has a meaning before v5.
+    /// All flags defined before v5.
     pub(super) const KNOWN_V4: u32 = 0x007F;
-    /// Everything that has a meaning in v5.
+    /// All flags defined in v5.
     pub(super) const KNOWN_V5: u32 = 0x01FF;
 }
 
-/// The flag of PREPARE (v5): a keyspace follows.
+/// The PREPARE flag that indicates that a keyspace follows (v5).
 const PREPARE_KEYSPACE: u32 = 0x01;
 
-/// The statements of a batch, checked and read in place.
+/// The validated statements of a batch, borrowed from the message.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct BatchStatements<'a> {
     count: u16,
@@ -156,16 +156,16 @@ pub struct BatchStatements<'a> {
 /// A statement of a batch.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct BatchStatement<'a> {
-    /// What to execute.
+    /// The statement to execute.
     pub source: StatementSource<'a>,
-    /// Its values, never named.
+    /// The bound values, which are always positional.
     pub values: Values<'a>,
 }
 
-/// A statement by its text or by its id.
+/// A statement, given as text or as a prepared statement id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StatementSource<'a> {
-    /// Text to parse.
+    /// CQL text.
     Text(&'a str),
     /// The id of a prepared statement.
     Prepared(&'a [u8]),
@@ -182,12 +182,12 @@ impl<'a> BatchStatements<'a> {
         Ok(BatchStatements { count, version, bytes })
     }
 
-    /// How many statements there are.
+    /// Returns the number of statements.
     pub fn len(&self) -> usize {
         self.count.into()
     }
 
-    /// Whether there are none.
+    /// Returns whether the batch has no statements.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
@@ -230,7 +230,7 @@ impl<'a> BatchStatement<'a> {
     }
 }
 
-/// Builds the statements of a batch: the client's half.
+/// Builds the statement list of a batch, for clients.
 #[derive(Debug, Clone, Default)]
 pub struct BatchBuilder {
     count: u16,
@@ -238,7 +238,7 @@ pub struct BatchBuilder {
 }
 
 impl BatchBuilder {
-    /// No statements yet.
+    /// Creates an empty builder.
     pub fn new() -> Self {
         BatchBuilder::default()
     }
@@ -253,13 +253,13 @@ impl BatchBuilder {
         Ok(())
     }
 
-    /// The statements, for a connection of this version.
+    /// Returns the statements for a connection that uses `version`.
     pub fn statements(&self, version: ProtocolVersion) -> BatchStatements<'_> {
         BatchStatements { count: self.count, version, bytes: &self.bytes }
     }
 }
 
-/// Decodes a body that is not compressed.
+/// Decodes an uncompressed request body.
 pub fn decode_request(
     version: ProtocolVersion,
     frame_flags: u8,
@@ -449,7 +449,7 @@ impl<'a> QueryOptions<'a> {
 }
 
 impl Request<'_> {
-    /// The opcode of its frame.
+    /// Returns the request's opcode.
     pub fn opcode(&self) -> Opcode {
         match self {
             Request::Startup(_) => Opcode::Startup,
@@ -463,7 +463,7 @@ impl Request<'_> {
         }
     }
 
-    /// Appends the body: the client's half. What `version` cannot say is left out.
+    /// Appends the request body, for clients. Fields that `version` does not support are omitted.
     pub fn encode_body(&self, version: ProtocolVersion, out: &mut impl Put) {
         match self {
             Request::Startup(options) => {

@@ -1,17 +1,17 @@
-//! The segments of v5 (§2, there called frames), around one or more envelopes or a part of a large
-//! one. Unlike the rest of the protocol their integers are little-endian.
+//! Protocol v5 segments (called frames in §2). A segment holds one or more envelopes, or part of a
+//! large one. Unlike the rest of the protocol, its integers are little-endian.
 //!
 //! ```text
 //! uncompressed mode: 3 bytes   payload length : 17 | self-contained : 1 | padding : 6
 //! compressed mode:   5 bytes   compressed length : 17 | payload length : 17
 //!                              | self-contained : 1 | padding : 5
-//! then               3 bytes   CRC-24 of those bytes
+//! then               3 bytes   CRC-24 of the header
 //!                    n bytes   the payload, in compressed mode an LZ4 block
-//!                    4 bytes   CRC-32 of the payload as it is on the wire, seeded
+//!                    4 bytes   CRC-32 of the stored payload, seeded
 //! ```
 //!
-//! In compressed mode a payload length of zero means that the payload is not compressed and has
-//! the "compressed" length. The CRC-32 runs over the bytes FA 2D 55 CA before the payload.
+//! In compressed mode, a payload length of zero means that the payload is stored uncompressed and
+//! has the "compressed" length. The CRC-32 covers the bytes FA 2D 55 CA followed by the payload.
 
 use bytes::BytesMut;
 use helenus_platform::checksum::{Crc32, crc24};
@@ -20,21 +20,21 @@ use helenus_platform::codec::{Put, Reader};
 use super::error::{Result, WireError};
 use super::frame::{FrameHeader, HEADER_BYTES};
 
-/// Most bytes of a payload: 17 bits.
+/// Maximum payload size (17 bits).
 pub const PAYLOAD_BYTES_MAX: usize = (1 << 17) - 1;
-/// Bytes behind the payload.
+/// Size of the payload checksum.
 const TRAILER_BYTES: usize = 4;
 const CRC24_BYTES: usize = 3;
 const CRC32_SEED: u32 = 0xFA2D_55CA;
-/// Payloads shorter than this are stored as they are: LZ4 gains nothing on them.
+/// Shorter payloads are not worth compressing.
 const COMPRESS_BYTES_MIN: usize = 64;
 
-/// Whether payloads may be compressed, as STARTUP settled it.
+/// The segment format negotiated by STARTUP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SegmentMode {
-    /// Three bytes of header, payloads as they are.
+    /// A three-byte header and an uncompressed payload.
     Plain,
-    /// Five bytes of header, payloads in LZ4.
+    /// A five-byte header and an LZ4 payload.
     Lz4,
 }
 
@@ -47,29 +47,30 @@ impl SegmentMode {
     }
 }
 
-/// A segment whose checksums are right.
+/// A segment with verified checksums.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Segment<'a> {
-    /// Holds whole envelopes; otherwise a part of one.
+    /// Whether the segment holds complete envelopes rather than part of one.
     pub self_contained: bool,
-    /// The payload as it is on the wire.
+    /// The payload as stored on the wire.
     stored: &'a [u8],
-    /// The length of a compressed payload; none if it is stored as it is.
+    /// The decompressed length; `None` if the payload is not compressed.
     uncompressed_bytes: Option<usize>,
-    /// Bytes of the whole segment on the wire.
+    /// Total size of the segment on the wire.
     pub wire_bytes: usize,
 }
 
 impl<'a> Segment<'a> {
-    /// Reads the segment that `input` begins with; none if it is not there whole yet. Every error
-    /// is [`WireErrorKind::Corrupt`](super::WireErrorKind::Corrupt): the connection must close.
+    /// Parses the segment at the start of `input`, or returns `None` if it is incomplete. Every
+    /// error is [`WireErrorKind::Corrupt`](super::WireErrorKind::Corrupt) and fatal to the
+    /// connection.
     pub fn parse(input: &'a [u8], mode: SegmentMode) -> Result<Option<Segment<'a>>> {
         let header_bytes = mode.header_bytes();
         let mut reader = Reader::new(input);
         let Ok(header) = reader.bytes(header_bytes) else { return Ok(None) };
-        let Ok(check) = reader.bytes(CRC24_BYTES) else { return Ok(None) };
-        if little_endian(check) != u64::from(crc24(header)) {
-            return Err(WireError::corrupt("the checksum of a segment's header is wrong"));
+        let Ok(checksum) = reader.bytes(CRC24_BYTES) else { return Ok(None) };
+        if little_endian(checksum) != u64::from(crc24(header)) {
+            return Err(WireError::corrupt("segment header checksum mismatch"));
         }
         let bits = little_endian(header);
         let length = |shift: u32| (bits >> shift) as usize & PAYLOAD_BYTES_MAX;
@@ -79,16 +80,15 @@ impl<'a> Segment<'a> {
             SegmentMode::Lz4 => (Some(length(17)).filter(|n| *n > 0), bits >> 34 & 1 == 1),
         };
         let Ok(stored) = reader.bytes(stored_bytes) else { return Ok(None) };
-        let Ok(check) = reader.u32_le() else { return Ok(None) };
-        if check != payload_checksum(stored) {
-            return Err(WireError::corrupt("the checksum of a segment's payload is wrong"));
+        let Ok(checksum) = reader.u32_le() else { return Ok(None) };
+        if checksum != payload_checksum(stored) {
+            return Err(WireError::corrupt("segment payload checksum mismatch"));
         }
         let wire_bytes = reader.position();
         Ok(Some(Segment { self_contained, stored, uncompressed_bytes, wire_bytes }))
     }
 
-    /// Appends the payload, decompressed. It is at most [`PAYLOAD_BYTES_MAX`] bytes, whatever the
-    /// segment says of itself.
+    /// Appends the decompressed payload, which never exceeds [`PAYLOAD_BYTES_MAX`] bytes.
     pub fn append_payload(&self, out: &mut BytesMut) -> Result<()> {
         let Some(length) = self.uncompressed_bytes else {
             out.put_bytes(self.stored);
@@ -97,30 +97,30 @@ impl<'a> Segment<'a> {
         let start = out.len();
         out.resize(start + length, 0);
         let written = match out.get_mut(start..) {
-            Some(place) => lz4_flex::block::decompress_into(self.stored, place).ok(),
+            Some(destination) => lz4_flex::block::decompress_into(self.stored, destination).ok(),
             None => None,
         };
         if written == Some(length) {
             Ok(())
         } else {
             out.truncate(start);
-            Err(WireError::corrupt("a segment's payload cannot be decompressed"))
+            Err(WireError::corrupt("segment payload cannot be decompressed"))
         }
     }
 }
 
-/// At least so many bytes must arrive before [`Segment::parse`] can say more: the rest of the
-/// segment that `input` begins with, as far as its header tells.
+/// Returns the minimum number of additional bytes that [`Segment::parse`] needs to make progress on
+/// `input`.
 pub fn bytes_missing(input: &[u8], mode: SegmentMode) -> usize {
     let header = mode.header_bytes();
-    let whole = match input.get(..header) {
+    let total = match input.get(..header) {
         Some(bytes) => {
             let stored = little_endian(bytes) as usize & PAYLOAD_BYTES_MAX;
             header + CRC24_BYTES + stored + TRAILER_BYTES
         }
         None => header + CRC24_BYTES,
     };
-    whole.saturating_sub(input.len())
+    total.saturating_sub(input.len())
 }
 
 fn payload_checksum(payload: &[u8]) -> u32 {
@@ -129,32 +129,32 @@ fn payload_checksum(payload: &[u8]) -> u32 {
     crc.finish()
 }
 
-/// Up to eight bytes as a number, the first one lowest.
+/// Decodes up to eight little-endian bytes.
 fn little_endian(bytes: &[u8]) -> u64 {
     bytes.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte))
 }
 
-/// Wraps whole envelopes, one behind the other, into as few segments as possible.
+/// Wraps concatenated envelopes into as few segments as possible.
 pub fn wrap_envelopes(envelopes: &[u8], mode: SegmentMode, out: &mut BytesMut) {
     let mut rest = envelopes;
     while !rest.is_empty() {
         let fitting = fitting_bytes(rest);
-        if let Some((group, behind)) = rest.split_at_checked(fitting).filter(|_| fitting > 0) {
+        if let Some((group, tail)) = rest.split_at_checked(fitting).filter(|_| fitting > 0) {
             put_segment(group, true, mode, out);
-            rest = behind;
+            rest = tail;
             continue;
         }
-        let large = first_envelope_bytes(rest);
-        let (envelope, behind) = rest.split_at_checked(large).unwrap_or((rest, &[]));
+        let envelope_bytes = first_envelope_bytes(rest);
+        let (envelope, tail) = rest.split_at_checked(envelope_bytes).unwrap_or((rest, &[]));
         for part in envelope.chunks(PAYLOAD_BYTES_MAX) {
             put_segment(part, false, mode, out);
         }
-        rest = behind;
+        rest = tail;
     }
 }
 
-/// Bytes of the envelopes at the front that fit into one segment together; zero if the first is
-/// too large alone.
+/// Returns the size of the leading envelopes that fit into one segment; zero if the first is too
+/// large.
 fn fitting_bytes(envelopes: &[u8]) -> usize {
     let mut fitting = 0;
     while let Some(rest) = envelopes.get(fitting..).filter(|rest| !rest.is_empty()) {
@@ -200,9 +200,9 @@ fn put_parts(bits: u64, mode: SegmentMode, stored: &[u8], out: &mut BytesMut) {
     for index in 0..mode.header_bytes() {
         out.put_u8((bits >> (8 * index)) as u8);
     }
-    let check = crc24(out.get(start..).unwrap_or_default());
+    let checksum = crc24(out.get(start..).unwrap_or_default());
     for shift in [0, 8, 16] {
-        out.put_u8((check >> shift) as u8);
+        out.put_u8((checksum >> shift) as u8);
     }
     out.put_bytes(stored);
     out.put_u32_le(payload_checksum(stored));
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn envelopes_come_back_in_as_few_segments_as_possible() {
+    fn envelopes_round_trip_in_minimal_segments() {
         let sizes = [0, 10, 131_000, 50, 1000, 400_000, 3];
         let plain = envelopes(&sizes);
         for mode in MODES {
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_of_a_segment_is_not_one() {
+    fn truncated_segment_is_incomplete() {
         let plain = envelopes(&[100]);
         for mode in MODES {
             let mut wire = BytesMut::new();
@@ -268,21 +268,21 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_found() {
+    fn detects_bit_flips() {
         let plain = envelopes(&[100]);
         for mode in MODES {
             let mut wire = BytesMut::new();
             wrap_envelopes(&plain, mode, &mut wire);
             for bit in 0..wire.len() * 8 {
-                let mut damaged = wire.clone();
-                damaged[bit / 8] ^= 1 << (bit % 8);
-                assert!(Segment::parse(&damaged, mode).is_err(), "bit {bit}");
+                let mut corrupted = wire.clone();
+                corrupted[bit / 8] ^= 1 << (bit % 8);
+                assert!(Segment::parse(&corrupted, mode).is_err(), "bit {bit}");
             }
         }
     }
 
     #[test]
-    fn a_payload_that_is_not_what_it_says_is_refused() {
+    fn wrong_uncompressed_length_is_rejected() {
         let block = lz4_flex::block::compress(&[7; 1000]);
         for claimed in [1_u64, 999, 1001, PAYLOAD_BYTES_MAX as u64] {
             let mut wire = BytesMut::new();
@@ -300,9 +300,9 @@ mod tests {
         digits.map(|pair| u8::from_str_radix(pair, 16).unwrap()).collect()
     }
 
-    /// What another implementation (the Python driver 3.30) makes of these envelopes.
+    /// The expected bytes were produced by the Python driver 3.30.
     #[test]
-    fn segments_are_those_of_other_implementations() {
+    fn segments_match_python_driver() {
         let short = from_hex("050000010700000003616263");
         let mut long = from_hex("0500000107000000c8");
         long.extend([b'a'; 200]);
@@ -317,11 +317,11 @@ mod tests {
             let wire = from_hex(wire);
             let (payload, contained) = unwrap_all(&wire, mode);
             assert_eq!((&payload[..], contained), (&envelope[..], vec![true]));
-            let mut own = BytesMut::new();
-            wrap_envelopes(envelope, mode, &mut own);
-            // Compressors may differ; headers and plain payloads may not.
+            let mut encoded = BytesMut::new();
+            wrap_envelopes(envelope, mode, &mut encoded);
+            // Compressor output may differ, but headers and uncompressed payloads must match.
             if mode == SegmentMode::Plain || envelope.len() < COMPRESS_BYTES_MIN {
-                assert_eq!(own, wire);
+                assert_eq!(encoded, wire);
             }
         }
     }

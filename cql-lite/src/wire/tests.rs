@@ -1,4 +1,4 @@
-//! Both halves of the codec against each other, and both against malformed input.
+//! Round-trip and malformed-input tests for the codec.
 
 use bytes::BytesMut;
 use proptest::prelude::*;
@@ -11,8 +11,8 @@ fn version() -> impl Strategy<Value = ProtocolVersion> {
     proptest::sample::select(ProtocolVersion::ALL.to_vec())
 }
 
-/// Encodes, decodes, and decodes every prefix, which must not panic.
-fn request_comes_back(request: &Request<'_>, version: ProtocolVersion) {
+/// Asserts a round trip, and that decoding any prefix does not panic.
+fn assert_request_round_trips(request: &Request<'_>, version: ProtocolVersion) {
     let mut body = Vec::new();
     request.encode_body(version, &mut body);
     let decoded = decode_request(version, flags::TRACING, request.opcode(), &body).unwrap();
@@ -23,7 +23,7 @@ fn request_comes_back(request: &Request<'_>, version: ProtocolVersion) {
     }
 }
 
-fn response_comes_back(response: &Response, version: ProtocolVersion) {
+fn assert_response_round_trips(response: &Response, version: ProtocolVersion) {
     let mut body = BytesMut::new();
     response.encode_body(version, &mut body);
     let decoded = decode_response(version, 0, response.opcode(), &body).unwrap();
@@ -34,7 +34,7 @@ fn response_comes_back(response: &Response, version: ProtocolVersion) {
 }
 
 #[test]
-fn every_request_comes_back() {
+fn requests_round_trip() {
     let mut named = ValuesBuilder::named();
     named.push_named("k", BoundValue::Bytes(b"v")).unwrap();
     named.push_named("n", BoundValue::Null).unwrap();
@@ -84,13 +84,13 @@ fn every_request_comes_back() {
             Request::AuthResponse(None),
         ];
         for request in &requests {
-            request_comes_back(request, version);
+            assert_request_round_trips(request, version);
         }
     }
 }
 
 #[test]
-fn a_batch_is_read_in_place() {
+fn batch_is_decoded_in_place() {
     let mut values = ValuesBuilder::positional();
     values.push(BoundValue::Bytes(b"x")).unwrap();
     let statement =
@@ -105,20 +105,20 @@ fn a_batch_is_read_in_place() {
 }
 
 #[test]
-fn unknown_and_misplaced_flags_are_refused() {
+fn unknown_and_misplaced_flags_are_rejected() {
     let query = |consistency: u16, tail: &[u8]| {
         let mut body = b"\x00\x00\x00\x01Q".to_vec();
         body.extend([(consistency >> 8) as u8, consistency as u8]);
         body.extend(tail);
         body
     };
-    let refused = |version, body: &[u8]| {
+    let decode_error = |version, body: &[u8]| {
         decode_request(version, 0, Opcode::Query, body).unwrap_err().message.into_owned()
     };
-    let message = refused(ProtocolVersion::V4, &query(1, &[0x80]));
+    let message = decode_error(ProtocolVersion::V4, &query(1, &[0x80]));
     assert_eq!(message, "unknown request flags 0x80");
-    refused(ProtocolVersion::V5, &query(1, &[0, 0, 2, 0]));
-    let message = refused(ProtocolVersion::V4, &query(77, &[0]));
+    decode_error(ProtocolVersion::V5, &query(1, &[0, 0, 2, 0]));
+    let message = decode_error(ProtocolVersion::V4, &query(77, &[0]));
     assert_eq!(message, "Unknown code 77 for a consistency level");
     let payload = decode_request(ProtocolVersion::V3, flags::CUSTOM_PAYLOAD, Opcode::Options, b"");
     assert!(payload.is_err());
@@ -149,9 +149,9 @@ fn rows(version: ProtocolVersion, skip: bool, id: Option<&[u8]>, state: Option<&
 }
 
 #[test]
-fn streamed_rows_come_back() {
+fn streamed_rows_round_trip() {
     for version in ProtocolVersion::ALL {
-        for state in [None, Some(&b"where we were"[..])] {
+        for state in [None, Some(&b"paging state"[..])] {
             let full = rows(version, false, None, state);
             assert_eq!(full.metadata.columns.as_ref().unwrap()[1].name, "v");
             let skipped = rows(version, true, None, state);
@@ -163,18 +163,18 @@ fn streamed_rows_come_back() {
                 assert_eq!(rows.metadata.paging_state.as_deref(), state);
                 assert_eq!(rows.len(), 3);
                 assert_eq!(rows.iter().nth(1).unwrap(), [Some(&[0, 0, 0, 1][..]), None]);
-                response_comes_back(&Response::Result(ResultBody::Rows(rows)), version);
+                assert_response_round_trips(&Response::Result(ResultBody::Rows(rows)), version);
             }
         }
     }
 }
 
 #[test]
-fn columns_that_changed_cannot_be_left_out() {
-    // Rows, without metadata but with the id of new metadata, one column, no row.
+fn changed_metadata_cannot_be_skipped() {
+    // A ROWS result with NO_METADATA and METADATA_CHANGED, one column and no rows.
     let rows = |flags| [0, 0, 0, 2, 0, 0, 0, flags, 0, 0, 0, 1, 0, 1, 7, 0, 0, 0, 0];
     let error = decode_response(ProtocolVersion::V5, 0, Opcode::Result, &rows(0x0c)).unwrap_err();
-    assert!(error.to_string().contains("columns changed and are left out"), "{error}");
+    assert!(error.to_string().contains("METADATA_CHANGED and NO_METADATA"), "{error}");
 }
 
 fn responses(version: ProtocolVersion) -> Vec<Response> {
@@ -218,7 +218,7 @@ fn responses(version: ProtocolVersion) -> Vec<Response> {
 }
 
 fn errors(version: ProtocolVersion) -> Vec<ErrorKind> {
-    let progress = Progress { consistency: Consistency::Quorum, received: 1, block_for: 2 };
+    let progress = ResponseCounts { consistency: Consistency::Quorum, received: 1, block_for: 2 };
     let v5 = version == ProtocolVersion::V5;
     let mut kinds = vec![
         ErrorKind::Server,
@@ -228,13 +228,17 @@ fn errors(version: ProtocolVersion) -> Vec<ErrorKind> {
         ErrorKind::Overloaded,
         ErrorKind::Bootstrapping,
         ErrorKind::Truncate,
-        ErrorKind::WriteTimeout { progress, write_type: WriteType::BatchLog, contentions: None },
         ErrorKind::WriteTimeout {
-            progress,
+            counts: progress,
+            write_type: WriteType::BatchLog,
+            contentions: None,
+        },
+        ErrorKind::WriteTimeout {
+            counts: progress,
             write_type: WriteType::Cas,
             contentions: v5.then_some(3),
         },
-        ErrorKind::ReadTimeout { progress, data_present: true },
+        ErrorKind::ReadTimeout { counts: progress, data_present: true },
         ErrorKind::Syntax,
         ErrorKind::Unauthorized,
         ErrorKind::Invalid,
@@ -247,8 +251,12 @@ fn errors(version: ProtocolVersion) -> Vec<ErrorKind> {
         let failures = Failures { count: 1, reasons: if v5 { reasons } else { vec![] } };
         let text = || "x".to_owned();
         kinds.extend([
-            ErrorKind::ReadFailure { progress, failures: failures.clone(), data_present: false },
-            ErrorKind::WriteFailure { progress, failures, write_type: WriteType::Simple },
+            ErrorKind::ReadFailure {
+                counts: progress,
+                failures: failures.clone(),
+                data_present: false,
+            },
+            ErrorKind::WriteFailure { counts: progress, failures, write_type: WriteType::Simple },
             ErrorKind::FunctionFailure {
                 keyspace: text(),
                 function: text(),
@@ -258,27 +266,27 @@ fn errors(version: ProtocolVersion) -> Vec<ErrorKind> {
         ]);
     }
     if v5 {
-        kinds.push(ErrorKind::CasWriteUnknown { progress });
+        kinds.push(ErrorKind::CasWriteUnknown { counts: progress });
     }
     kinds
 }
 
 #[test]
-fn every_response_comes_back() {
+fn responses_round_trip() {
     for version in ProtocolVersion::ALL {
         for response in responses(version) {
-            response_comes_back(&response, version);
+            assert_response_round_trips(&response, version);
         }
         for kind in errors(version) {
-            response_comes_back(&Response::Error(ErrorBody::new(kind, "why")), version);
+            assert_response_round_trips(&Response::Error(ErrorBody::new(kind, "why")), version);
         }
     }
 }
 
 #[test]
-fn errors_that_a_version_does_not_know_become_their_neighbours() {
-    let progress = Progress { consistency: Consistency::One, received: 0, block_for: 1 };
-    let seen = |kind: ErrorKind, version| {
+fn errors_are_downgraded_for_older_versions() {
+    let progress = ResponseCounts { consistency: Consistency::One, received: 0, block_for: 1 };
+    let round_trip = |kind: ErrorKind, version| {
         let mut body = BytesMut::new();
         Response::Error(ErrorBody::new(kind, "why")).encode_body(version, &mut body);
         match decode_response(version, 0, Opcode::Error, &body).unwrap().response {
@@ -286,17 +294,17 @@ fn errors_that_a_version_does_not_know_become_their_neighbours() {
             other => panic!("{other:?}"),
         }
     };
-    let cas = ErrorKind::CasWriteUnknown { progress };
-    assert_eq!(seen(cas, ProtocolVersion::V4), (0x1100, "why".to_owned()));
+    let cas = ErrorKind::CasWriteUnknown { counts: progress };
+    assert_eq!(round_trip(cas, ProtocolVersion::V4), (0x1100, "why".to_owned()));
     let failures = Failures::default();
-    let read = ErrorKind::ReadFailure { progress, failures, data_present: false };
-    assert_eq!(seen(read, ProtocolVersion::V3), (0x1200, "why".to_owned()));
-    assert_eq!(seen(ErrorKind::CdcWriteFailure, ProtocolVersion::V3).0, 0x2200);
+    let read = ErrorKind::ReadFailure { counts: progress, failures, data_present: false };
+    assert_eq!(round_trip(read, ProtocolVersion::V3), (0x1200, "why".to_owned()));
+    assert_eq!(round_trip(ErrorKind::CdcWriteFailure, ProtocolVersion::V3).0, 0x2200);
 }
 
 proptest! {
     #[test]
-    fn random_bodies_are_refused_or_read_but_never_panic(
+    fn random_bodies_do_not_panic(
         version in version(),
         frame_flags in any::<u8>(),
         code in 0_u8..=0x10,
@@ -309,7 +317,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_messages_are_refused_or_read_but_never_panic(
+    fn corrupted_messages_do_not_panic(
         version in version(),
         which in any::<proptest::sample::Index>(),
         at in any::<proptest::sample::Index>(),
@@ -328,7 +336,7 @@ proptest! {
     }
 
     #[test]
-    fn queries_come_back(
+    fn queries_round_trip(
         version in version(),
         text in ".*",
         values in proptest::collection::vec(
@@ -345,6 +353,6 @@ proptest! {
         let options = QueryOptions {
             values: builder.values(), page_size, timestamp, skip_metadata, ..QueryOptions::default()
         };
-        request_comes_back(&Request::Query(Query { text: &text, options }), version);
+        assert_request_round_trips(&Request::Query(Query { text: &text, options }), version);
     }
 }

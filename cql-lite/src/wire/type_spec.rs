@@ -1,9 +1,9 @@
-//! The \[option\] that describes a type in result metadata (§4.2.5.2): a short code, and for some
-//! codes a description.
+//! The \[option\] encoding of a type in result metadata (§4.2.5.2): a short code, followed by
+//! parameters for some codes.
 //!
-//! Types that a version does not know yet go as custom types by the name of their Java class:
-//! `duration` before v5, `date`, `time`, `smallint` and `tinyint` before v4, vectors always.
-//! Frozen and unfrozen types look alike.
+//! Types that a protocol version lacks are sent as custom types with their Java class name:
+//! `duration` before v5; `date`, `time`, `smallint` and `tinyint` before v4; and vectors always.
+//! Frozen and non-frozen types have the same encoding.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use super::notation::{PutNotation, ReadNotation};
 use super::version::ProtocolVersion;
 use crate::types::{CqlType, NESTING_DEPTH_MAX, UdtType};
 
-/// Codes of \[option\].
+/// Type codes of \[option\].
 mod code {
     pub(super) const CUSTOM: u16 = 0x0000;
     pub(super) const LIST: u16 = 0x0020;
@@ -25,8 +25,8 @@ mod code {
     pub(super) const TUPLE: u16 = 0x0031;
 }
 
-/// The plain types: code, the first version that knows it, type.
-const PLAIN: &[(u16, ProtocolVersion, CqlType)] = &[
+/// Native types: the code, the first version that supports it, and the type.
+const NATIVE_TYPES: &[(u16, ProtocolVersion, CqlType)] = &[
     (0x0001, ProtocolVersion::V3, CqlType::Ascii),
     (0x0002, ProtocolVersion::V3, CqlType::Bigint),
     (0x0003, ProtocolVersion::V3, CqlType::Blob),
@@ -49,7 +49,7 @@ const PLAIN: &[(u16, ProtocolVersion, CqlType)] = &[
     (0x0015, ProtocolVersion::V5, CqlType::Duration),
 ];
 
-/// Appends the description of `ty`.
+/// Appends the encoding of `ty`.
 pub fn put_type(ty: &CqlType, version: ProtocolVersion, out: &mut impl Put) {
     match ty {
         CqlType::Frozen(inner) => put_type(inner, version, out),
@@ -83,25 +83,27 @@ pub fn put_type(ty: &CqlType, version: ProtocolVersion, out: &mut impl Put) {
                 put_type(field, version, out);
             }
         }
-        plain => match PLAIN.iter().find(|(_, since, ty)| ty == plain && *since <= version) {
-            Some((code, ..)) => out.put_u16_be(*code),
-            None => {
-                out.put_u16_be(code::CUSTOM);
-                out.put_string(&class_name::print(plain));
+        native => {
+            match NATIVE_TYPES.iter().find(|(_, since, ty)| ty == native && *since <= version) {
+                Some((code, ..)) => out.put_u16_be(*code),
+                None => {
+                    out.put_u16_be(code::CUSTOM);
+                    out.put_string(&class_name::print(native));
+                }
             }
-        },
+        }
     }
 }
 
-/// Reads the description of a type. The names of Cassandra's own classes become the types that
-/// they stand for; other custom types keep their name.
+/// Decodes a type. Cassandra's class names map to their native types; other custom types keep their
+/// name.
 pub fn read_type(reader: &mut Reader<'_>) -> Result<CqlType> {
     read_nested(reader, NESTING_DEPTH_MAX)
 }
 
 fn read_nested(reader: &mut Reader<'_>, depth: usize) -> Result<CqlType> {
     let Some(depth) = depth.checked_sub(1) else {
-        return Err(WireError::malformed("a type is nested too deep"));
+        return Err(WireError::malformed("type is nested too deeply"));
     };
     let boxed = |ty: CqlType| Box::new(ty);
     Ok(match reader.u16_be()? {
@@ -131,7 +133,7 @@ fn read_nested(reader: &mut Reader<'_>, depth: usize) -> Result<CqlType> {
             let fields = fields.collect::<Result<_>>()?;
             CqlType::Udt(Arc::new(UdtType { keyspace, name, fields }))
         }
-        code => match PLAIN.iter().find(|(known, ..)| *known == code) {
+        code => match NATIVE_TYPES.iter().find(|(known, ..)| *known == code) {
             Some((.., ty)) => ty.clone(),
             None => return Err(WireError::malformed(format!("unknown type code {code:#06x}"))),
         },
@@ -164,9 +166,11 @@ mod tests {
     }
 
     #[test]
-    fn types_come_back_in_every_version() {
+    fn types_round_trip_in_every_version() {
         for version in ProtocolVersion::ALL {
-            for ty in PLAIN.iter().map(|(.., ty)| ty.clone()).chain([sample(), CqlType::Empty]) {
+            for ty in
+                NATIVE_TYPES.iter().map(|(.., ty)| ty.clone()).chain([sample(), CqlType::Empty])
+            {
                 let wire = bytes(&ty, version);
                 let mut reader = Reader::new(&wire);
                 assert_eq!(read_type(&mut reader).unwrap(), ty, "{version}");
@@ -179,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn young_types_are_custom_to_old_versions() {
+    fn newer_types_are_custom_in_older_versions() {
         assert_eq!(bytes(&CqlType::Duration, ProtocolVersion::V5), [0, 0x15]);
         let old = bytes(&CqlType::Duration, ProtocolVersion::V4);
         assert_eq!(&old[..4], [0, 0, 0, 44]);
@@ -189,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn deep_nesting_is_refused() {
+    fn deep_nesting_is_rejected() {
         let wire = [0, 0x20].repeat(100_000);
         assert!(read_type(&mut Reader::new(&wire)).is_err());
     }

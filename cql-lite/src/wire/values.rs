@@ -1,6 +1,6 @@
-//! Bound values (§4.1.4): a count, then for each an optional name and a \[value\]. The list is
-//! checked once when it is decoded and then read in place, so a request of a hundred values costs
-//! no allocation.
+//! Bound values (§4.1.4): a count, then an optional name and a \[value\] for each.
+//!
+//! The list is validated once during decoding and then read in place, without allocation.
 
 use helenus_platform::codec::{Put, Reader};
 
@@ -13,14 +13,14 @@ use super::version::ProtocolVersion;
 pub enum BoundValue<'a> {
     /// Null.
     Null,
-    /// Not set: the statement leaves the column as it is (v4 on).
+    /// Unset: the statement leaves the column unchanged (v4 and later).
     Unset,
     /// A serialized value.
     Bytes(&'a [u8]),
 }
 
 impl<'a> BoundValue<'a> {
-    /// The serialized value; neither null nor unset have one.
+    /// Returns the serialized value, or `None` for null and unset.
     pub fn bytes(self) -> Option<&'a [u8]> {
         match self {
             BoundValue::Bytes(bytes) => Some(bytes),
@@ -38,26 +38,26 @@ pub struct Values<'a> {
 }
 
 impl<'a> Values<'a> {
-    /// No values.
+    /// The empty list.
     pub const EMPTY: Values<'static> = Values { count: 0, named: false, bytes: &[] };
 
-    /// A list that a client serialized itself: `count` \[value\]s one after another, without
-    /// names, and nothing behind them.
+    /// Wraps `count` consecutive, unnamed, already serialized \[value\]s.
     ///
     /// # Errors
-    /// If `bytes` is something else.
+    ///
+    /// Fails if `bytes` is malformed or has trailing data.
     pub fn serialized(count: u16, bytes: &'a [u8]) -> Result<Self> {
         let mut reader = Reader::new(bytes);
         for _ in 0..count {
             check_value(&mut reader, ProtocolVersion::V5)?;
         }
         if !reader.is_empty() {
-            return Err(WireError::malformed("there are bytes behind the last value"));
+            return Err(WireError::malformed("trailing bytes after the last value"));
         }
         Ok(Values { count, named: false, bytes })
     }
 
-    /// Checks and takes a list of values.
+    /// Validates and borrows a value list.
     pub(super) fn read(
         reader: &mut Reader<'a>,
         version: ProtocolVersion,
@@ -75,34 +75,35 @@ impl<'a> Values<'a> {
         Ok(Values { count, named, bytes })
     }
 
-    /// Appends the list as it was read or built.
+    /// Appends the encoded list.
     pub(super) fn put(&self, out: &mut impl Put) {
         out.put_u16_be(self.count);
         out.put_bytes(self.bytes);
     }
 
-    /// How many values there are.
+    /// Returns the number of values.
     pub fn len(&self) -> usize {
         self.count.into()
     }
 
-    /// Whether there are none.
+    /// Returns whether there are no values.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// Whether each value carries the name of its marker.
+    /// Returns whether each value carries the name of its marker.
     pub fn is_named(&self) -> bool {
         self.named
     }
 
-    /// The values in the order of the wire.
+    /// Iterates over the values in wire order.
     pub fn iter(&self) -> ValuesIter<'a> {
-        ValuesIter { reader: Reader::new(self.bytes), left: self.count, named: self.named }
+        ValuesIter { reader: Reader::new(self.bytes), remaining: self.count, named: self.named }
     }
 }
 
-/// Reads one \[value\]. Before v4 every negative length is null.
+/// Validates and skips one \[value\]. Before v4, negative lengths mean null, except that unset (-2)
+/// is rejected.
 fn check_value(reader: &mut Reader<'_>, version: ProtocolVersion) -> Result<()> {
     let length = reader.i32_be()?;
     match usize::try_from(length) {
@@ -117,11 +118,11 @@ fn check_value(reader: &mut Reader<'_>, version: ProtocolVersion) -> Result<()> 
     }
 }
 
-/// Iterates over [`Values`]: the name, if values have names, and the value.
+/// An iterator over [`Values`] that yields each optional name and value.
 #[derive(Debug, Clone)]
 pub struct ValuesIter<'a> {
     reader: Reader<'a>,
-    left: u16,
+    remaining: u16,
     named: bool,
 }
 
@@ -129,10 +130,10 @@ impl<'a> Iterator for ValuesIter<'a> {
     type Item = (Option<&'a str>, BoundValue<'a>);
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.left == 0 {
+        if self.remaining == 0 {
             return None;
         }
-        self.left -= 1;
+        self.remaining -= 1;
         let name = if self.named { Some(self.reader.string().ok()?) } else { None };
         let length = self.reader.i32_be().ok()?;
         let value = match usize::try_from(length) {
@@ -144,13 +145,13 @@ impl<'a> Iterator for ValuesIter<'a> {
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        (self.left.into(), Some(self.left.into()))
+        (self.remaining.into(), Some(self.remaining.into()))
     }
 }
 
 impl ExactSizeIterator for ValuesIter<'_> {}
 
-/// Builds a list of values: the client's half.
+/// Builds a value list on the client side.
 #[derive(Debug, Clone, Default)]
 pub struct ValuesBuilder {
     count: u16,
@@ -159,12 +160,12 @@ pub struct ValuesBuilder {
 }
 
 impl ValuesBuilder {
-    /// A list of positional values.
+    /// Creates a builder for positional values.
     pub fn positional() -> Self {
         ValuesBuilder::default()
     }
 
-    /// A list of named values.
+    /// Creates a builder for named values.
     pub fn named() -> Self {
         ValuesBuilder { named: true, ..ValuesBuilder::default() }
     }
@@ -195,7 +196,7 @@ impl ValuesBuilder {
         Ok(())
     }
 
-    /// The list.
+    /// Returns the list built so far.
     pub fn values(&self) -> Values<'_> {
         Values { count: self.count, named: self.named, bytes: &self.bytes }
     }
@@ -206,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_come_back_in_order() {
+    fn values_round_trip_in_order() {
         let mut builder = ValuesBuilder::named();
         builder.push_named("a", BoundValue::Bytes(b"1")).unwrap();
         builder.push_named("b", BoundValue::Null).unwrap();
@@ -224,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_serialized_list_is_taken_if_it_is_whole() {
+    fn serialized_list_must_match_count() {
         let mut builder = ValuesBuilder::positional();
         builder.push(BoundValue::Bytes(b"1")).unwrap();
         builder.push(BoundValue::Unset).unwrap();
@@ -236,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn lengths_below_unset_are_refused() {
+    fn lengths_below_unset_are_rejected() {
         let wire = b"\x00\x01\xff\xff\xff\xfd";
         for version in [ProtocolVersion::V4, ProtocolVersion::V5] {
             assert!(Values::read(&mut Reader::new(wire), version, false).is_err());

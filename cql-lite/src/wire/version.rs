@@ -1,8 +1,8 @@
-//! Versions of the native protocol, and the sentence by which drivers find one that both speak.
+//! Native protocol versions, and the error message that drivers use for version negotiation.
 
 use std::fmt;
 
-/// A version of the native protocol that both halves of this codec speak.
+/// A supported native protocol version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum ProtocolVersion {
@@ -21,7 +21,7 @@ impl ProtocolVersion {
     /// The newest version.
     pub const LATEST: ProtocolVersion = ProtocolVersion::V5;
 
-    /// The version with this number.
+    /// Returns the version with this number, if supported.
     pub fn from_number(number: u8) -> Option<Self> {
         match number {
             3 => Some(ProtocolVersion::V3),
@@ -31,28 +31,30 @@ impl ProtocolVersion {
         }
     }
 
-    /// Its number, as the low seven bits of a frame's first byte.
+    /// Returns the version number: the low seven bits of a frame's first byte.
     pub fn number(self) -> u8 {
         self as u8
     }
 
-    /// Whether frames travel inside checksummed segments once the connection is set up.
+    /// Returns whether frames are wrapped in checksummed segments after STARTUP.
     pub fn has_segments(self) -> bool {
         self >= ProtocolVersion::V5
     }
 }
 
-/// As SUPPORTED lists it: `4/v4`.
+/// Formats the version as listed in SUPPORTED: `4/v4`.
 impl fmt::Display for ProtocolVersion {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{0}/v{0}", self.number())
     }
 }
 
-/// Cassandra's sentence for a version that is not spoken. Drivers search it for its words.
+/// Returns Cassandra's message for an unsupported version. Drivers match on its text.
 pub fn unsupported_version_message(number: u8) -> String {
-    let spoken = ProtocolVersion::ALL.map(|version| version.to_string()).join(", ");
-    format!("Invalid or unsupported protocol version ({number}); supported versions are ({spoken})")
+    let supported = ProtocolVersion::ALL.map(|version| version.to_string()).join(", ");
+    format!(
+        "Invalid or unsupported protocol version ({number}); supported versions are ({supported})"
+    )
 }
 
 #[cfg(test)]
@@ -60,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_sentence_is_the_one_that_drivers_know() {
+    fn unsupported_version_message_matches_cassandra() {
         assert_eq!(
             unsupported_version_message(66),
             "Invalid or unsupported protocol version (66); \

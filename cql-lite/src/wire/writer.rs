@@ -1,10 +1,9 @@
-//! Writes one answer of a server, piece by piece, straight into an output buffer: a frame's
-//! header, then the body, of which rows grow cell by cell. What stands before something that is
-//! known only later (the body's length, the count of rows, warnings) is filled in or inserted at
-//! the end.
+//! Incremental response encoding directly into an output buffer.
 //!
-//! An answer that has to wait half-way is taken out of the buffer by [`ResponseWriter::detach`]
-//! and goes on in a buffer of its own.
+//! The frame header is written first, then the body, with rows appended cell by cell. Fields that
+//! are known only later (body length, row count, warnings) are patched or inserted at the end.
+//!
+//! A response that must wait midway is moved to its own buffer by [`ResponseWriter::detach`].
 
 use bytes::BytesMut;
 use helenus_platform::codec::Put;
@@ -20,15 +19,15 @@ use super::response::{
 };
 use super::version::ProtocolVersion;
 
-/// What is known of an answer beside its bytes. Offsets are relative to `start`.
+/// The state of a partially written response. Offsets are relative to `start`.
 #[derive(Debug)]
 struct State {
     version: ProtocolVersion,
     stream: i16,
-    /// Where the frame begins in the buffer.
+    /// Offset of the frame in the buffer.
     start: usize,
     rows: Option<RowsEncoder>,
-    /// Where the cells of the row that is being written begin.
+    /// Offset of the current row's first cell.
     row_at: usize,
     warnings: Vec<String>,
     tracing_id: Option<[u8; 16]>,
@@ -50,59 +49,59 @@ impl State {
     }
 }
 
-/// Writes one answer into a buffer that may hold others before it. Every answer is a RESULT until
-/// [`ResponseWriter::error`] or [`ResponseWriter::response`] makes it something else.
+/// Appends one response to a buffer. The opcode is RESULT unless [`ResponseWriter::error`] or
+/// [`ResponseWriter::response`] changes it.
 #[derive(Debug)]
 pub struct ResponseWriter<'a> {
     out: &'a mut BytesMut,
     state: State,
 }
 
-/// What a finished answer leaves behind, beside its bytes.
+/// The metadata of a finished response.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Finished {
-    /// The keyspace that the connection has from now on, if the answer says so.
+pub struct FinishedResponse {
+    /// The connection's new keyspace, if the response sets one.
     pub keyspace: Option<String>,
-    /// Where the answer's frame begins in the buffer.
+    /// Offset of the frame in the buffer.
     pub start: usize,
 }
 
 impl<'a> ResponseWriter<'a> {
-    /// Begins an answer at the end of `out`.
+    /// Starts a response at the end of `out`.
     pub fn new(out: &'a mut BytesMut, version: ProtocolVersion, stream: i16) -> Self {
         let start = begin_frame(out, version, Direction::Response, stream, Opcode::Result);
         ResponseWriter { out, state: State::new(version, stream, start) }
     }
 
-    /// The version that the answer is written for.
+    /// Returns the protocol version of the response.
     pub fn version(&self) -> ProtocolVersion {
         self.state.version
     }
 
-    /// Bytes of the body so far.
+    /// Returns the number of body bytes written.
     pub fn body_bytes(&self) -> usize {
         self.out.len() - self.state.start - HEADER_BYTES
     }
 
-    /// Adds a warning (v4 on; older clients cannot be warned).
+    /// Adds a warning. Ignored before v4, which has no warnings.
     pub fn warn(&mut self, warning: impl Into<String>) {
         if self.state.version >= ProtocolVersion::V4 {
             self.state.warnings.push(warning.into());
         }
     }
 
-    /// Names the trace that was recorded.
+    /// Sets the tracing session id.
     pub fn tracing_id(&mut self, id: [u8; 16]) {
         self.state.tracing_id = Some(id);
     }
 
-    /// Answers with a result that says nothing.
+    /// Writes a VOID result.
     pub fn void(&mut self) {
         self.restart(Opcode::Result);
         self.out.put_u32_be(result_kind::VOID);
     }
 
-    /// Answers that the connection has another keyspace now.
+    /// Writes a SET_KEYSPACE result.
     pub fn set_keyspace(&mut self, keyspace: &str) {
         self.restart(Opcode::Result);
         self.out.put_u32_be(result_kind::SET_KEYSPACE);
@@ -110,42 +109,41 @@ impl<'a> ResponseWriter<'a> {
         self.state.keyspace = Some(keyspace.to_owned());
     }
 
-    /// Answers that the schema changed.
+    /// Writes a SCHEMA_CHANGE result.
     pub fn schema_change(&mut self, change: &SchemaChange) {
         self.restart(Opcode::Result);
         self.out.put_u32_be(result_kind::SCHEMA_CHANGE);
         change.put(self.state.version, self.out);
     }
 
-    /// Answers with a prepared statement.
+    /// Writes a PREPARED result.
     pub fn prepared(&mut self, prepared: &Prepared) {
         self.restart(Opcode::Result);
         self.out.put_u32_be(result_kind::PREPARED);
         prepared.put(self.state.version, self.out);
     }
 
-    /// Answers with an error, in place of whatever was written.
+    /// Replaces the body with an error.
     pub fn error(&mut self, error: &ErrorBody) {
         self.restart(Opcode::Error);
         error.put(self.state.version, self.out);
     }
 
-    /// Answers with any response.
+    /// Replaces the body with `response`.
     pub fn response(&mut self, response: &Response) {
         self.restart(response.opcode());
         response.encode_body(self.state.version, self.out);
     }
 
-    /// Answers as another server has answered, with its warnings, in place of whatever was written and
-    /// warned of.
-    pub fn pass_on(&mut self, body: ResponseBody) {
+    /// Replaces the body and warnings with those of another server's response.
+    pub fn forward(&mut self, body: ResponseBody) {
         self.response(&body.response);
         self.state.warnings.clear();
         body.warnings.into_iter().for_each(|warning| self.warn(warning));
     }
 
-    /// Begins rows. `skip_metadata` is the client's wish; `new_metadata_id` is set when the
-    /// client's columns are out of date (v5).
+    /// Starts a ROWS result. `skip_metadata` is the client's flag; `new_metadata_id` is set if the
+    /// client's metadata is stale (v5).
     pub fn begin_rows(
         &mut self,
         columns: &EncodedColumns,
@@ -160,22 +158,22 @@ impl<'a> ResponseWriter<'a> {
         self.state.row_at = self.out.len() - start;
     }
 
-    /// Appends a cell to the row; none is null.
+    /// Appends a cell to the current row; `None` is null.
     #[inline]
     pub fn cell(&mut self, value: Option<&[u8]>) {
         self.out.put_bytes_or_null(value);
     }
 
-    /// Appends a cell that `write` puts together in place.
+    /// Appends a cell that `write` encodes in place.
     pub fn cell_with(&mut self, write: impl FnOnce(&mut BytesMut)) {
-        let at = self.out.len();
+        let offset = self.out.len();
         self.out.put_i32_be(0);
         write(self.out);
-        let length = self.out.len() - at - 4;
-        patch_u32(self.out, at, length as u32);
+        let length = self.out.len() - offset - 4;
+        patch_u32(self.out, offset, length as u32);
     }
 
-    /// The cells since the last row make up a row.
+    /// Completes the current row.
     #[inline]
     pub fn end_row(&mut self) {
         debug_assert!(self.state.rows.is_some());
@@ -185,17 +183,17 @@ impl<'a> ResponseWriter<'a> {
         self.state.row_at = self.out.len() - self.state.start;
     }
 
-    /// Takes back the cells since the last row.
+    /// Discards the cells of the incomplete row.
     pub fn discard_row(&mut self) {
         self.out.truncate(self.state.start + self.state.row_at);
     }
 
-    /// Rows so far.
+    /// Returns the number of completed rows.
     pub fn rows(&self) -> u32 {
         self.state.rows.as_ref().map_or(0, RowsEncoder::rows)
     }
 
-    /// Ends the rows, with the paging state if more pages follow.
+    /// Completes the ROWS result, with a paging state if more pages follow.
     pub fn finish_rows(&mut self, paging_state: Option<&[u8]>) {
         self.discard_row();
         if let Some(rows) = self.state.rows.take() {
@@ -203,35 +201,35 @@ impl<'a> ResponseWriter<'a> {
         }
     }
 
-    /// Takes the answer out of the buffer, as far as it is written, to go on elsewhere. The
-    /// buffer is as it was before this answer, and nothing may be written here any more.
+    /// Moves the partial response to its own buffer and restores the original one. This writer must
+    /// not be written to afterwards.
     pub fn detach(&mut self) -> DetachedResponse {
-        // A copy: a part of the buffer would keep all of it from being freed.
+        // Copy, because a split-off slice would keep the whole buffer alive.
         let written = self.out.get(self.state.start..).unwrap_or_default();
         let out = BytesMut::from(written);
         self.out.truncate(self.state.start);
-        let left = State::new(self.state.version, self.state.stream, self.out.len());
-        let mut state = std::mem::replace(&mut self.state, left);
+        let placeholder = State::new(self.state.version, self.state.stream, self.out.len());
+        let mut state = std::mem::replace(&mut self.state, placeholder);
         state.start = 0;
         DetachedResponse { out, state }
     }
 
-    /// Whether nothing is written yet: no answer at all, or a detached one.
+    /// Returns whether the body is empty or has been detached.
     pub fn is_empty(&self) -> bool {
         self.out.len() <= self.state.start + HEADER_BYTES
     }
 
-    /// Takes the answer back as if it had never begun.
+    /// Removes the response from the buffer.
     pub fn abandon(self) {
         self.out.truncate(self.state.start);
     }
 
-    /// Completes the frame. Without this call the answer is not a message.
-    pub fn finish(self) -> Finished {
+    /// Completes the frame. The output is not a valid message until this is called.
+    pub fn finish(self) -> FinishedResponse {
         finish(self.out, self.state)
     }
 
-    /// Throws away what was written and begins again.
+    /// Discards the body and sets a new opcode.
     fn restart(&mut self, opcode: Opcode) {
         debug_assert!(self.out.len() >= self.state.start + HEADER_BYTES);
         self.out.truncate(self.state.start + HEADER_BYTES);
@@ -241,10 +239,10 @@ impl<'a> ResponseWriter<'a> {
     }
 }
 
-/// Bytes that a detached answer may leave unused of its buffer.
-const SPARE_BYTES_MAX: usize = 4 << 10;
+/// Unused capacity that a detached response may always retain.
+const UNUSED_CAPACITY_MAX: usize = 4 << 10;
 
-/// An answer with a buffer of its own.
+/// A partially written response that owns its buffer.
 #[derive(Debug)]
 pub struct DetachedResponse {
     out: BytesMut,
@@ -252,24 +250,24 @@ pub struct DetachedResponse {
 }
 
 fn shrink(out: &mut BytesMut) {
-    if out.capacity() - out.len() > SPARE_BYTES_MAX.max(out.len() / 8) {
+    if out.capacity() - out.len() > UNUSED_CAPACITY_MAX.max(out.len() / 8) {
         *out = BytesMut::from(&**out);
     }
 }
 
 impl DetachedResponse {
-    /// Begins an answer.
+    /// Starts an empty response.
     pub fn new(version: ProtocolVersion, stream: i16) -> Self {
         let mut out = BytesMut::new();
         ResponseWriter::new(&mut out, version, stream).detach()
     }
 
-    /// The stream that the answer goes to.
+    /// Returns the stream id.
     pub fn stream(&self) -> i16 {
         self.state.stream
     }
 
-    /// Goes on with it.
+    /// Resumes writing the response.
     pub fn with<T>(&mut self, write: impl FnOnce(&mut ResponseWriter<'_>) -> T) -> T {
         let fresh = State::new(self.state.version, self.state.stream, 0);
         let state = std::mem::replace(&mut self.state, fresh);
@@ -279,43 +277,43 @@ impl DetachedResponse {
         result
     }
 
-    /// The memory that it takes, which is more than what is written.
+    /// Returns the buffer's capacity, which may exceed its length.
     pub fn buffer_bytes(&self) -> usize {
         self.out.capacity()
     }
 
-    /// Gives memory back that is not written to, which copies what is. For when all is written.
+    /// Frees excess capacity by copying the contents. Call once writing is complete.
     pub fn shrink(&mut self) {
         shrink(&mut self.out);
     }
 
-    /// Completes the frame; `start` in what is left behind is zero. The frame takes hardly more
-    /// memory than it has bytes: it may be kept for long.
-    pub fn finish(mut self) -> (BytesMut, Finished) {
+    /// Completes the frame, which starts at offset zero. Excess capacity is freed because the frame
+    /// may be retained for a long time.
+    pub fn finish(mut self) -> (BytesMut, FinishedResponse) {
         let finished = finish(&mut self.out, self.state);
         shrink(&mut self.out);
         (self.out, finished)
     }
 }
 
-/// Inserts what leads the body (§2.2: trace id, then warnings) and fills in the length.
-fn finish(out: &mut BytesMut, state: State) -> Finished {
-    let mut lead = Vec::new();
+/// Inserts the body prefix (§2.2: tracing id, then warnings) and fills in the length.
+fn finish(out: &mut BytesMut, state: State) -> FinishedResponse {
+    let mut prefix = Vec::new();
     let mut bits = 0;
     if let Some(id) = state.tracing_id {
-        lead.put_bytes(&id);
+        prefix.put_bytes(&id);
         bits |= flags::TRACING;
     }
     if !state.warnings.is_empty() {
-        lead.put_string_list(&state.warnings);
+        prefix.put_string_list(&state.warnings);
         bits |= flags::WARNING;
     }
     if bits != 0 {
-        insert(out, state.start + HEADER_BYTES, &lead);
+        insert(out, state.start + HEADER_BYTES, &prefix);
         set_frame_flags(out, state.start, bits);
     }
     end_frame(out, state.start);
-    Finished { keyspace: state.keyspace, start: state.start }
+    FinishedResponse { keyspace: state.keyspace, start: state.start }
 }
 
 #[cfg(test)]
@@ -340,16 +338,16 @@ mod tests {
     }
 
     #[test]
-    fn rows_warnings_and_a_paging_state_go_together_in_one_answer() {
+    fn rows_warnings_and_paging_state_survive_detach() {
         for version in ProtocolVersion::ALL {
             let mut out = BytesMut::from(&b"before"[..]);
             let mut writer = ResponseWriter::new(&mut out, version, 9);
             writer.begin_rows(&columns(version), false, None);
             writer.cell(Some(b"one"));
             writer.end_row();
-            writer.cell(Some(b"taken back"));
+            writer.cell(Some(b"discarded"));
             writer.discard_row();
-            // Goes on elsewhere and comes back with more.
+            // Detach the response and continue writing it.
             let mut detached = writer.detach();
             assert!(writer.is_empty());
             detached.with(|writer| {
@@ -361,7 +359,7 @@ mod tests {
                 writer.finish_rows(Some(b"state"));
             });
             let (bytes, finished) = detached.finish();
-            assert_eq!(finished, Finished::default());
+            assert_eq!(finished, FinishedResponse::default());
             assert_eq!(&out[..], b"before");
             let body = decode(&bytes, version);
             assert_eq!(body.tracing_id, Some([7; 16]));
@@ -373,13 +371,13 @@ mod tests {
                     assert_eq!(cells, [b"one", b"two"]);
                     assert_eq!(rows.metadata.paging_state.as_deref(), Some(&b"state"[..]));
                 }
-                other => panic!("{other:?}"),
+                unexpected => panic!("{unexpected:?}"),
             }
         }
     }
 
     #[test]
-    fn an_error_takes_the_place_of_what_was_written() {
+    fn error_replaces_partial_body() {
         let version = ProtocolVersion::V4;
         let mut out = BytesMut::new();
         let mut writer = ResponseWriter::new(&mut out, version, 9);
@@ -391,31 +389,31 @@ mod tests {
     }
 
     #[test]
-    fn what_another_server_answers_is_passed_on_with_its_warnings_alone() {
+    fn forwarded_response_replaces_local_warnings() {
         let version = ProtocolVersion::V5;
-        let mut other = DetachedResponse::new(version, 9);
-        other.with(|writer| {
+        let mut upstream = DetachedResponse::new(version, 9);
+        upstream.with(|writer| {
             writer.warn("theirs");
             writer.begin_rows(&columns(version), false, None);
             writer.cell(Some(b"one"));
             writer.end_row();
             writer.finish_rows(None);
         });
-        let theirs = other.finish().0;
+        let upstream_frame = upstream.finish().0;
         let mut out = BytesMut::new();
         let mut writer = ResponseWriter::new(&mut out, version, 9);
         writer.warn("ours");
-        writer.pass_on(decode(&theirs, version));
+        writer.forward(decode(&upstream_frame, version));
         writer.finish();
-        assert_eq!(out, theirs);
+        assert_eq!(out, upstream_frame);
     }
 
     #[test]
-    fn a_keyspace_is_reported_to_the_connection() {
+    fn finish_reports_new_keyspace() {
         let mut out = BytesMut::from(&b"12345"[..]);
         let mut writer = ResponseWriter::new(&mut out, ProtocolVersion::V5, 9);
         writer.set_keyspace("ks");
         let finished = writer.finish();
-        assert_eq!(finished, Finished { keyspace: Some("ks".to_owned()), start: 5 });
+        assert_eq!(finished, FinishedResponse { keyspace: Some("ks".to_owned()), start: 5 });
     }
 }

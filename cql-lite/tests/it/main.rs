@@ -1,4 +1,4 @@
-//! Tests of the language crate through its public face.
+//! Integration tests of the public `cql-lite` API.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod parser;

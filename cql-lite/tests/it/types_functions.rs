@@ -11,9 +11,9 @@ use cql_lite::types::functions::{
 use cql_lite::types::text::{encode_constant, parse, to_literal};
 use cql_lite::types::{CqlType, Value, compare, encode, validate};
 
-struct World;
+struct FixedEnvironment;
 
-impl Environment for World {
+impl Environment for FixedEnvironment {
     fn now_micros(&self) -> i64 {
         1_700_000_000_123_456
     }
@@ -43,11 +43,11 @@ fn run(function: &ScalarFunction, values: &[&str]) -> Result<String, String> {
         )
         .collect();
     let values: Vec<_> = bytes.iter().map(|bytes| Some(bytes.as_slice())).collect();
-    let result = function.call(&values, &World).map_err(|error| error.message)?;
+    let result = function.call(&values, &FixedEnvironment).map_err(|error| error.message)?;
     Ok(to_literal(&function.returns, result.as_deref()).unwrap())
 }
 
-/// Lists, sets and maps of ints, written as `1,2,3`.
+/// Encodes a list, set or map of ints written as `1,2,3`.
 fn literal(ty: &CqlType, text: &str) -> Vec<u8> {
     let int = |text: &str| Value::Int(text.parse().unwrap());
     let ints: Vec<_> = text.split(',').filter(|text| !text.is_empty()).map(int).collect();
@@ -75,7 +75,7 @@ fn operate(symbol: char, left: (CqlType, &str), right: (CqlType, &str)) -> Resul
 }
 
 #[test]
-fn operators_have_the_types_of_the_manual() {
+fn operator_result_types_match_cassandra_docs() {
     use CqlType::*;
     let result = |left, right| operation(Operator::Add, &left, &right).unwrap().returns;
     assert_eq!(result(Tinyint, Smallint), Smallint);
@@ -91,7 +91,7 @@ fn operators_have_the_types_of_the_manual() {
 }
 
 #[test]
-fn operators_compute_as_java_does() {
+fn operators_match_java_semantics() {
     use CqlType::*;
     let cases = [
         ('+', (Int, "2147483647"), (Int, "1"), "-2147483648"),
@@ -109,15 +109,15 @@ fn operators_compute_as_java_does() {
         ('-', (Date, "2024-03-01"), (Duration, "1d"), "'2024-02-29'"),
     ];
     for (symbol, left, right, expected) in cases {
-        let shown = format!("{left:?} {symbol} {right:?}");
-        assert_eq!(operate(symbol, left, right).as_deref(), Ok(expected), "{shown}");
+        let expression = format!("{left:?} {symbol} {right:?}");
+        assert_eq!(operate(symbol, left, right).as_deref(), Ok(expected), "{expression}");
     }
     let negate = negation(&Int).unwrap();
     assert_eq!(run(&negate, &["-2147483648"]).as_deref(), Ok("-2147483648"));
 }
 
 #[test]
-fn operations_that_fail_say_which() {
+fn operator_errors_name_the_operation() {
     use CqlType::*;
     let zero = operate('/', (Int, "1"), (Bigint, "0")).unwrap_err();
     assert_eq!(zero, "the operation 'int / bigint' failed: / by zero");
@@ -130,7 +130,7 @@ fn operations_that_fail_say_which() {
 }
 
 #[test]
-fn casts_convert_as_java_does() {
+fn casts_match_java_semantics() {
     use CqlType::*;
     let cases = [
         (Int, "300", Tinyint, "44"),
@@ -155,29 +155,29 @@ fn casts_convert_as_java_does() {
 }
 
 #[test]
-fn functions_of_time() {
+fn time_functions() {
     use CqlType::*;
     let noon = "2024-02-29T12:00:00.500Z";
     assert_eq!(call("to_date", &[(Timestamp, noon)]).as_deref(), Ok("'2024-02-29'"));
     assert_eq!(call("tounixtimestamp", &[(Timestamp, noon)]).as_deref(), Ok("1709208000500"));
-    let least = call("mintimeuuid", &[(Timestamp, noon)]).unwrap();
+    let min_uuid = call("mintimeuuid", &[(Timestamp, noon)]).unwrap();
     assert_eq!(
-        least,
-        "9d3d4a20-d6fa-11ee-8080-808080808080".replace("9d3d4a20-d6fa-11ee", &least[..18])
+        min_uuid,
+        "9d3d4a20-d6fa-11ee-8080-808080808080".replace("9d3d4a20-d6fa-11ee", &min_uuid[..18])
     );
-    let back = call("totimestamp", &[(Timeuuid, &least)]);
-    assert_eq!(back.as_deref(), Ok("'2024-02-29T12:00:00.500Z'"));
+    let inverse = call("totimestamp", &[(Timeuuid, &min_uuid)]);
+    assert_eq!(inverse.as_deref(), Ok("'2024-02-29T12:00:00.500Z'"));
     let now = call("current_timestamp", &[]).unwrap();
     assert_eq!(now, "'2023-11-14T22:13:20.123Z'");
     assert_eq!(call("currentdate", &[]).as_deref(), Ok("'2023-11-14'"));
     assert_eq!(call("current_time", &[]).as_deref(), Ok("'22:13:20.123456000'"));
     assert_eq!(call("uuid", &[]).as_deref(), Ok("44444444-4444-4444-4444-444444444444"));
-    assert_eq!(timeuuid_millis(&World.timeuuid()), 1_700_000_000_123);
+    assert_eq!(timeuuid_millis(&FixedEnvironment.timeuuid()), 1_700_000_000_123);
     assert!(!resolve("now", &[], None).unwrap().unwrap().pure);
 }
 
 #[test]
-fn bounds_of_timeuuids_enclose_their_millisecond_in_cassandras_order() {
+fn min_and_max_timeuuid_enclose_their_millisecond() {
     for millis in [-12_219_292_800_000, -1, 0, 1, 1_700_000_000_123] {
         let inside = timeuuid_at(millis * 10_000 + 5_000, [0xff; 8]);
         let order = |a: &[u8; 16], b: &[u8; 16]| compare(&CqlType::Timeuuid, a, b);
@@ -189,7 +189,7 @@ fn bounds_of_timeuuids_enclose_their_millisecond_in_cassandras_order() {
 }
 
 #[test]
-fn floors() {
+fn floor_function() {
     use CqlType::*;
     let floor = |ty: CqlType, value, duration| call("floor", &[(ty, value), (Duration, duration)]);
     let at = "2024-05-17T10:29:31.123Z";
@@ -207,7 +207,7 @@ fn floors() {
 }
 
 #[test]
-fn mathematics() {
+fn math_functions() {
     use CqlType::*;
     assert_eq!(call("abs", &[(Int, "-5")]).as_deref(), Ok("5"));
     assert_eq!(call("abs", &[(Decimal, "-1.50")]).as_deref(), Ok("1.50"));
@@ -234,11 +234,11 @@ fn decimal_functions_handle_extreme_exponents() {
 fn concatenation_is_bounded() {
     let add = operation(Operator::Add, &CqlType::Text, &CqlType::Text).unwrap();
     let half = vec![0; 33 << 20];
-    assert!(add.call(&[Some(&half), Some(&half)], &World).is_err());
+    assert!(add.call(&[Some(&half), Some(&half)], &FixedEnvironment).is_err());
 }
 
 #[test]
-fn blobs_change_only_their_type() {
+fn blob_conversions_preserve_bytes() {
     use CqlType::*;
     assert_eq!(call("int_as_blob", &[(Int, "1")]).as_deref(), Ok("0x00000001"));
     assert_eq!(call("blobasbigint", &[(Blob, "0000000000000001")]).as_deref(), Ok("1"));
@@ -250,7 +250,7 @@ fn blobs_change_only_their_type() {
 }
 
 #[test]
-fn functions_of_collections() {
+fn collection_functions() {
     let ints = |wrap: fn(Box<CqlType>) -> CqlType| wrap(Box::new(CqlType::Int));
     let (list, set) = (ints(CqlType::List), ints(CqlType::Set).frozen());
     let map = CqlType::Map(Box::new(CqlType::Int), Box::new(CqlType::Int));
@@ -260,10 +260,10 @@ fn functions_of_collections() {
     assert_eq!(call("collection_max", &[(set, "3,1,2")]).as_deref(), Ok("3"));
     assert_eq!(call("collection_avg", &[(list.clone(), "1,2")]).as_deref(), Ok("1"));
     assert_eq!(call("collection_sum", &[(list.clone(), "")]).as_deref(), Ok("0"));
-    let wrong = call("map_keys", &[(list, "1")]).unwrap_err();
+    let mismatch = call("map_keys", &[(list, "1")]).unwrap_err();
     let expected = "Function system.map_keys requires a map argument, but found argument c of \
                     type list<int>";
-    assert_eq!(wrong, expected);
+    assert_eq!(mismatch, expected);
 }
 
 #[test]
@@ -271,20 +271,22 @@ fn json_and_similarity() {
     let json = resolve("tojson", &[typed(CqlType::Int)], None).unwrap().unwrap();
     assert_eq!(run(&json, &["5"]).as_deref(), Ok("'5'"));
     let any = Argument { kind: ArgumentKind::Untyped, text: "?".to_owned() };
-    let back = resolve("from_json", &[any], Some(&CqlType::Int)).unwrap().unwrap();
-    assert_eq!(run(&back, &["5"]).as_deref(), Ok("5"));
-    assert!(run(&back, &["[]"]).unwrap_err().starts_with("execution of 'system.from_json[text]'"));
+    let inverse = resolve("from_json", &[any], Some(&CqlType::Int)).unwrap().unwrap();
+    assert_eq!(run(&inverse, &["5"]).as_deref(), Ok("5"));
+    assert!(
+        run(&inverse, &["[]"]).unwrap_err().starts_with("execution of 'system.from_json[text]'")
+    );
     let vector = CqlType::Vector(Box::new(CqlType::Float), 2);
     let function = resolve("similarity_cosine", &[typed(vector.clone()), typed(vector)], None);
     let function = function.unwrap().unwrap();
     let one = [0x3f, 0x80, 0, 0, 0, 0, 0, 0];
-    let same = function.call(&[Some(&one), Some(&one)], &World).unwrap().unwrap();
+    let same = function.call(&[Some(&one), Some(&one)], &FixedEnvironment).unwrap().unwrap();
     assert_eq!(same, [0x3f, 0x80, 0, 0]);
-    assert!(function.call(&[Some(&[0; 8]), Some(&one)], &World).is_err());
+    assert!(function.call(&[Some(&[0; 8]), Some(&one)], &FixedEnvironment).is_err());
 }
 
 #[test]
-fn calls_are_resolved_as_cassandra_does() {
+fn overload_resolution_matches_cassandra() {
     assert!(resolve("nope", &[], None).unwrap().is_none());
     let error = |name, arguments: &[Argument]| resolve(name, arguments, None).unwrap_err().message;
     let none = error("totimestamp", &[typed(CqlType::Text)]);
@@ -314,7 +316,7 @@ fn aggregate(aggregation: Aggregation, ty: &CqlType, values: &[&str]) -> String 
 }
 
 #[test]
-fn aggregates_give_cassandras_types_and_values() {
+fn aggregates_match_cassandra() {
     use Aggregation::*;
     use CqlType::{Bigint, Decimal as DecimalType, Double, Int, Text, Varint};
     assert_eq!(aggregate(Count, &Text, &["a", "b"]), "2");
@@ -337,11 +339,11 @@ fn aggregates_give_cassandras_types_and_values() {
     rows.add(None).unwrap();
     assert_eq!(rows.result().unwrap().unwrap(), [0, 0, 0, 0, 0, 0, 0, 1]);
     assert!(AggregateFunction::new(Sum, Some(&Text)).is_none());
-    assert_eq!(Aggregation::named("avg"), Some(Avg));
+    assert_eq!(Aggregation::from_name("avg"), Some(Avg));
 }
 
 #[test]
-fn constants_of_too_many_digits_are_refused() {
+fn constants_with_too_many_digits_are_rejected() {
     let digits = "9".repeat(200_000);
     assert!(encode_constant(LiteralKind::Integer, &digits, &CqlType::Varint).is_err());
     assert!(Decimal::parse(&digits).is_none());

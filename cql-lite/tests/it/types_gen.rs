@@ -1,5 +1,7 @@
-//! Random types and random values of them, for the property tests: small alphabets, so that equal
-//! and nearly equal values are common, and every odd spelling that a client may send.
+//! Proptest strategies for CQL types and values.
+//!
+//! Small alphabets make equal and nearly equal values common. Non-canonical encodings that clients
+//! may send are included.
 
 use std::sync::Arc;
 
@@ -8,8 +10,8 @@ use cql_lite::types::frames::{CollectionBuilder, put_framed, put_vector_element}
 use cql_lite::types::{CqlType, UdtType, normalize};
 use proptest::prelude::*;
 
-/// Plain types that have an order.
-const PLAIN: [CqlType; 19] = [
+/// Native types that have an ordering.
+const NATIVE: [CqlType; 19] = [
     CqlType::Ascii,
     CqlType::Bigint,
     CqlType::Blob,
@@ -31,10 +33,10 @@ const PLAIN: [CqlType; 19] = [
     CqlType::Empty,
 ];
 
-/// Any type that can stand in a key, nested a few levels deep.
+/// Generates any type that is allowed in a key, nested up to three levels.
 pub(crate) fn key_type() -> impl Strategy<Value = CqlType> {
-    let plain = prop::sample::select(PLAIN.to_vec());
-    let nested = plain.prop_recursive(3, 8, 3, |inner| {
+    let native = prop::sample::select(NATIVE.to_vec());
+    let nested = native.prop_recursive(3, 8, 3, |inner| {
         prop_oneof![
             inner.clone().prop_map(|ty| CqlType::List(Box::new(ty))),
             inner.clone().prop_map(|ty| CqlType::Set(Box::new(ty))),
@@ -54,10 +56,12 @@ fn udt(types: Vec<CqlType>) -> CqlType {
     CqlType::Udt(Arc::new(UdtType { keyspace: "ks".into(), name: "point".into(), fields }))
 }
 
-/// A valid serialized value of `ty`, with sets and maps in order.
+/// Generates a valid serialized value of `ty`, with sets and maps sorted.
 pub(crate) fn value(ty: &CqlType) -> BoxedStrategy<Vec<u8>> {
-    let normal = ty.clone();
-    raw_value(ty).prop_map(move |bytes| normalize(&normal, &bytes).unwrap().into_owned()).boxed()
+    let owned_type = ty.clone();
+    raw_value(ty)
+        .prop_map(move |bytes| normalize(&owned_type, &bytes).unwrap().into_owned())
+        .boxed()
 }
 
 fn raw_value(ty: &CqlType) -> BoxedStrategy<Vec<u8>> {
@@ -82,18 +86,18 @@ fn raw_value(ty: &CqlType) -> BoxedStrategy<Vec<u8>> {
         CqlType::Tuple(types) => components(types.iter()),
         CqlType::Udt(udt) => components(udt.fields.iter().map(|(_, ty)| ty)),
         CqlType::Vector(element, dimension) => vector(element, *dimension),
-        plain => {
-            let filled = plain_value(plain);
-            if plain.allows_empty() {
-                prop_oneof![9 => filled, 1 => Just(Vec::new())].boxed()
+        native => {
+            let non_empty = native_value(native);
+            if native.allows_empty() {
+                prop_oneof![9 => non_empty, 1 => Just(Vec::new())].boxed()
             } else {
-                filled
+                non_empty
             }
         }
     }
 }
 
-/// Components of which some are null and some are missing at the end.
+/// Generates tuple or UDT components, some null and some omitted at the end.
 fn components<'a>(types: impl Iterator<Item = &'a CqlType>) -> BoxedStrategy<Vec<u8>> {
     let each: Vec<_> = types.map(|ty| prop::option::weighted(0.7, raw_value(ty))).collect();
     let count = each.len();
@@ -110,9 +114,9 @@ fn components<'a>(types: impl Iterator<Item = &'a CqlType>) -> BoxedStrategy<Vec
 
 fn vector(element: &CqlType, dimension: usize) -> BoxedStrategy<Vec<u8>> {
     let ty = element.clone();
-    let wanted = element.fixed_length();
+    let fixed_length = element.fixed_length();
     let elements = raw_value(element).prop_filter("elements of fixed length", move |bytes| {
-        wanted.is_none_or(|length| bytes.len() == length)
+        fixed_length.is_none_or(|length| bytes.len() == length)
     });
     prop::collection::vec(elements, dimension)
         .prop_map(move |elements| {
@@ -127,7 +131,7 @@ fn bytes_of(alphabet: &'static [u8], length: std::ops::Range<usize>) -> BoxedStr
     prop::collection::vec(prop::sample::select(alphabet), length).boxed()
 }
 
-fn plain_value(ty: &CqlType) -> BoxedStrategy<Vec<u8>> {
+fn native_value(ty: &CqlType) -> BoxedStrategy<Vec<u8>> {
     const EDGES: &[u8] = &[0x00, 0x01, 0x7f, 0x80, 0xff];
     let edges = |length: usize| bytes_of(EDGES, length..length + 1);
     match ty {
@@ -143,8 +147,8 @@ fn plain_value(ty: &CqlType) -> BoxedStrategy<Vec<u8>> {
         }
         CqlType::Double => {
             let zeros = [0u64, 1 << 63, 0x7ff8 << 48, 0xfff8 << 48 | 7, 0x7ff << 52];
-            let picked = prop::sample::select(zeros.to_vec());
-            prop_oneof![picked.prop_map(|bits| bits.to_be_bytes().to_vec()), edges(8)].boxed()
+            let special_bits = prop::sample::select(zeros.to_vec());
+            prop_oneof![special_bits.prop_map(|bits| bits.to_be_bytes().to_vec()), edges(8)].boxed()
         }
         CqlType::Inet => prop_oneof![edges(4), edges(16)].boxed(),
         CqlType::Varint => {
@@ -158,8 +162,8 @@ fn plain_value(ty: &CqlType) -> BoxedStrategy<Vec<u8>> {
 }
 
 fn floats(special: &[u32], any: BoxedStrategy<Vec<u8>>) -> BoxedStrategy<Vec<u8>> {
-    let picked = prop::sample::select(special.to_vec());
-    prop_oneof![picked.prop_map(|bits| bits.to_be_bytes().to_vec()), any].boxed()
+    let special_bits = prop::sample::select(special.to_vec());
+    prop_oneof![special_bits.prop_map(|bits| bits.to_be_bytes().to_vec()), any].boxed()
 }
 
 fn decimals() -> BoxedStrategy<Vec<u8>> {
@@ -189,17 +193,17 @@ fn uuids(versions: &'static [u8]) -> BoxedStrategy<Vec<u8>> {
         .boxed()
 }
 
-/// Another wire form of the same value: what CQL holds to be equal, spelled differently.
-pub(crate) fn respelled(ty: &CqlType, bytes: &[u8]) -> Vec<u8> {
+/// Returns a different serialization of the same CQL value, if one exists.
+pub(crate) fn alternate_encoding(ty: &CqlType, bytes: &[u8]) -> Vec<u8> {
     if bytes.is_empty() {
         return Vec::new();
     }
     let each = |elements: frames::Elements<'_>, types: &[&CqlType]| {
         let types = types.iter().cycle();
-        types.zip(elements).map(|(ty, e)| respelled(ty, e.unwrap())).collect::<Vec<_>>()
+        types.zip(elements).map(|(ty, e)| alternate_encoding(ty, e.unwrap())).collect::<Vec<_>>()
     };
     match ty {
-        CqlType::Frozen(inner) => respelled(inner, bytes),
+        CqlType::Frozen(inner) => alternate_encoding(inner, bytes),
         CqlType::List(ty) | CqlType::Set(ty) => {
             let mut builder = CollectionBuilder::new();
             let elements = each(frames::list_elements(bytes).unwrap(), &[ty]);
@@ -214,36 +218,36 @@ pub(crate) fn respelled(ty: &CqlType, bytes: &[u8]) -> Vec<u8> {
         }
         CqlType::Tuple(types) => {
             let components = frames::tuple_components(bytes, types.len()).unwrap();
-            respelled_components(types.iter(), components)
+            alternate_components(types.iter(), components)
         }
         CqlType::Udt(udt) => {
             let fields = frames::udt_fields(bytes, udt).unwrap();
-            respelled_components(udt.fields.iter().map(|(_, ty)| ty), fields)
+            alternate_components(udt.fields.iter().map(|(_, ty)| ty), fields)
         }
         CqlType::Vector(ty, dimension) => {
             let mut out = Vec::new();
             for element in frames::vector_elements(bytes, ty, *dimension).unwrap() {
-                put_vector_element(&mut out, ty, &respelled(ty, element));
+                put_vector_element(&mut out, ty, &alternate_encoding(ty, element));
             }
             out
         }
-        plain => respelled_plain(plain, bytes),
+        native => alternate_native(native, bytes),
     }
 }
 
-/// With every null at the end written out.
-fn respelled_components<'a>(
+/// Writes trailing nulls explicitly.
+fn alternate_components<'a>(
     types: impl Iterator<Item = &'a CqlType>,
     components: Vec<Option<&[u8]>>,
 ) -> Vec<u8> {
     let mut out = Vec::new();
     for (ty, component) in types.zip(components) {
-        put_framed(&mut out, component.map(|bytes| respelled(ty, bytes)).as_deref());
+        put_framed(&mut out, component.map(|bytes| alternate_encoding(ty, bytes)).as_deref());
     }
     out
 }
 
-fn respelled_plain(ty: &CqlType, bytes: &[u8]) -> Vec<u8> {
+fn alternate_native(ty: &CqlType, bytes: &[u8]) -> Vec<u8> {
     match ty {
         CqlType::Boolean => vec![u8::from(bytes[0] != 0) * 3],
         CqlType::Varint => {

@@ -1,14 +1,16 @@
-//! The comparable key encoding against the order and equality of CQL.
+//! Checks the byte-comparable key encoding against CQL ordering and equality.
 
 use std::cmp::Ordering;
 
 use cql_lite::types::key::clustering::{self, AFTER, BEFORE, ClusteringReader, KeyColumn, ROW};
-use cql_lite::types::key::{KeySource, decode_component, encode_component, needs_spelling, path};
+use cql_lite::types::key::{
+    KeySource, decode_component, encode_component, needs_original_key, path,
+};
 use cql_lite::types::order::compare_nullable;
 use cql_lite::types::{CqlType, compare, validate};
 use proptest::prelude::*;
 
-use crate::types_gen::{key_type, respelled, value};
+use crate::types_gen::{alternate_encoding, key_type, value};
 
 fn component(ty: &CqlType, value: Option<&[u8]>, descending: bool) -> Vec<u8> {
     let mut out = Vec::new();
@@ -23,11 +25,11 @@ fn decoded(ty: &CqlType, key: &[u8], descending: bool) -> (Option<Vec<u8>>, usiz
     (present.then_some(out), key.len() - source.rest().len())
 }
 
-fn in_order(order: Ordering, descending: bool) -> Ordering {
+fn apply_direction(order: Ordering, descending: bool) -> Ordering {
     if descending { order.reverse() } else { order }
 }
 
-/// A type and two nullable values of it.
+/// Generates a type and two nullable values of it.
 fn pair() -> impl Strategy<Value = (CqlType, Option<Vec<u8>>, Option<Vec<u8>>)> {
     key_type().prop_flat_map(|ty| {
         let one = prop::option::weighted(0.95, value(&ty));
@@ -38,7 +40,7 @@ fn pair() -> impl Strategy<Value = (CqlType, Option<Vec<u8>>, Option<Vec<u8>>)> 
 
 type Key = Vec<Option<Vec<u8>>>;
 
-/// Columns with their order, two keys of them, and a length at which both may be cut.
+/// Generates clustering columns with their sort order, two keys and a prefix length.
 fn keys() -> impl Strategy<Value = (Vec<(CqlType, bool)>, Key, Key, usize)> {
     prop::collection::vec((key_type(), any::<bool>()), 1..4).prop_flat_map(|columns| {
         let key = || -> Vec<_> {
@@ -63,17 +65,17 @@ proptest! {
     #[test]
     fn byte_order_is_cql_order((ty, a, b) in pair(), descending: bool) {
         let (a, b) = (a.as_deref(), b.as_deref());
-        let expected = in_order(compare_nullable(&ty, a, b), descending);
+        let expected = apply_direction(compare_nullable(&ty, a, b), descending);
         let (key_a, key_b) = (component(&ty, a, descending), component(&ty, b, descending));
         prop_assert_eq!(key_a.cmp(&key_b), expected, "{}: {:?} {:?}", ty, key_a, key_b);
-        // No component is the beginning of another, so whatever follows changes nothing.
+        // Components are prefix-free, so later components cannot affect the order.
         prop_assert!(key_a == key_b || !key_a.starts_with(&key_b));
     }
 
     #[test]
     fn equal_values_are_equal_bytes((ty, a, _) in pair(), descending: bool) {
         if let Some(bytes) = a {
-            let other = respelled(&ty, &bytes);
+            let other = alternate_encoding(&ty, &bytes);
             prop_assert!(validate(&ty, &other).is_ok());
             prop_assert!(compare(&ty, &bytes, &other).is_eq(), "{}: {:?} {:?}", ty, bytes, other);
             let key = component(&ty, Some(&bytes), descending);
@@ -82,7 +84,7 @@ proptest! {
     }
 
     #[test]
-    fn values_come_back_in_canonical_form((ty, a, _) in pair(), descending: bool, tail: u8) {
+    fn decoding_yields_canonical_form((ty, a, _) in pair(), descending: bool, tail: u8) {
         let key = component(&ty, a.as_deref(), descending);
         let mut followed = key.clone();
         followed.push(tail);
@@ -92,61 +94,61 @@ proptest! {
         if let (Some(bytes), Some(canonical)) = (a, canonical) {
             prop_assert!(validate(&ty, &canonical).is_ok());
             prop_assert_eq!(component(&ty, Some(&canonical), descending), key);
-            prop_assert_eq!(needs_spelling(&ty, &bytes), canonical != bytes);
+            prop_assert_eq!(needs_original_key(&ty, &bytes), canonical != bytes);
         }
     }
 
     #[test]
-    fn rows_and_prefixes_stand_where_cql_has_them((columns, a, b, cut) in keys()) {
+    fn rows_and_prefixes_sort_in_cql_order((columns, a, b, prefix_len) in keys()) {
         let columns = key_columns(&columns);
         let (a, b) = (slices(&a), slices(&b));
         let compare_first = |count: usize| {
             let pairs = columns.iter().zip(a.iter().zip(&b)).take(count);
             pairs.fold(Ordering::Equal, |order, (c, (a, b))| {
-                order.then_with(|| in_order(compare_nullable(c.ty, *a, *b), c.descending))
+                order.then_with(|| apply_direction(compare_nullable(c.ty, *a, *b), c.descending))
             })
         };
         let row = clustering::row(&columns, &a).unwrap();
         let other = clustering::row(&columns, &b).unwrap();
         prop_assert_eq!(row.cmp(&other), compare_first(columns.len()));
-        let prefix = clustering::prefix(&columns, &b[..cut]).unwrap();
+        let prefix = clustering::prefix(&columns, &b[..prefix_len]).unwrap();
         let before = clustering::before(prefix.clone());
         let after = clustering::after(prefix);
-        let side = compare_first(cut);
+        let side = compare_first(prefix_len);
         prop_assert_eq!(row.cmp(&before), side.then(Ordering::Greater));
         prop_assert_eq!(row.cmp(&after), side.then(Ordering::Less));
     }
 
     #[test]
-    fn rows_come_back_as_the_client_spelled_them((columns, a, _, cut) in keys()) {
+    fn rows_decode_to_original_key((columns, a, _, prefix_len) in keys()) {
         let columns = key_columns(&columns);
         let row = clustering::row(&columns, &slices(&a)).unwrap();
-        let spelling = clustering::spelling(&columns, &slices(&a));
-        let split = clustering::split_row(&columns, &row, spelling.as_deref()).unwrap();
+        let original_key = clustering::original_key(&columns, &slices(&a));
+        let split = clustering::split_row(&columns, &row, original_key.as_deref()).unwrap();
         prop_assert_eq!(&split, &a);
-        let prefix = clustering::before(clustering::prefix(&columns, &slices(&a)[..cut]).unwrap());
+        let prefix = clustering::before(clustering::prefix(&columns, &slices(&a)[..prefix_len]).unwrap());
         let mut reader = ClusteringReader::new(&prefix, None).unwrap();
         let mut read = 0;
         while !reader.at_end() {
             reader.next(columns[read], &mut Vec::new()).unwrap();
             read += 1;
         }
-        prop_assert_eq!(read, cut);
-        prop_assert_eq!(reader.ending().unwrap(), BEFORE);
+        prop_assert_eq!(read, prefix_len);
+        prop_assert_eq!(reader.terminator().unwrap(), BEFORE);
     }
 
     #[test]
-    fn paths_of_elements_come_back((ty, a, _) in pair()) {
+    fn element_paths_round_trip((ty, a, _) in pair()) {
         if let Some(bytes) = a {
             let key = path::element(&ty, &bytes).unwrap();
             let mut out = Vec::new();
-            path::decode_element(&ty, &key, path::spelling(&ty, &bytes), &mut out).unwrap();
+            path::decode_element(&ty, &key, path::original_key(&ty, &bytes), &mut out).unwrap();
             prop_assert_eq!(out, bytes);
         }
     }
 
     #[test]
-    fn damaged_keys_are_errors_and_nothing_worse(
+    fn corrupt_keys_do_not_panic(
         ty in key_type(),
         bytes in prop::collection::vec(any::<u8>(), 0..40),
         marked: bool,
@@ -158,13 +160,13 @@ proptest! {
         let mut out = Vec::new();
         let _ = decode_component(&ty, &mut KeySource::new(&key, false), &mut out);
         let _ = validate(&ty, &key);
-        let mut again = Vec::new();
-        let _ = encode_component(&ty, Some(&key), false, &mut again);
+        let mut encoded = Vec::new();
+        let _ = encode_component(&ty, Some(&key), false, &mut encoded);
     }
 }
 
 #[test]
-fn the_documented_examples_hold() {
+fn documented_examples_match() {
     let descending = KeyColumn { ty: &CqlType::Text, descending: true };
     let columns = [KeyColumn { ty: &CqlType::Int, descending: false }, descending];
     let row = clustering::row(&columns, &[Some(&[0, 0, 0, 1]), Some(b"x")]).unwrap();
@@ -176,17 +178,17 @@ fn the_documented_examples_hold() {
 }
 
 #[test]
-fn what_has_no_order_is_refused() {
+fn unordered_types_are_rejected() {
     let mut out = vec![7];
     let list = CqlType::List(Box::new(CqlType::Duration));
     let bytes = [0, 0, 0, 1, 0, 0, 0, 3, 0, 0, 0];
     assert!(encode_component(&list, Some(&bytes), false, &mut out).is_err());
     assert!(encode_component(&CqlType::Counter, Some(&[0; 8]), false, &mut out).is_err());
-    assert_eq!(out, [7], "a refused component leaves nothing behind");
+    assert_eq!(out, [7], "a rejected component must not modify the output");
 }
 
 #[test]
-fn a_field_added_to_a_type_moves_nothing() {
+fn adding_a_field_preserves_keys() {
     let old = CqlType::Tuple(vec![CqlType::Int]);
     let new = CqlType::Tuple(vec![CqlType::Int, CqlType::Text]);
     let bytes = [0, 0, 0, 4, 0, 0, 0, 5];
@@ -195,29 +197,34 @@ fn a_field_added_to_a_type_moves_nothing() {
     assert_eq!(decoded(&new, &key, false).0.as_deref(), Some(&bytes[..]));
     let padded = [&bytes[..], &[0xff; 4]].concat();
     assert_eq!(component(&new, Some(&padded), false), key);
-    assert!(needs_spelling(&new, &padded) && !needs_spelling(&new, &bytes));
+    assert!(needs_original_key(&new, &padded) && !needs_original_key(&new, &bytes));
 }
 
 #[test]
-fn whole_numbers_and_common_values_need_no_spelling() {
+fn canonical_values_need_no_original_key() {
     let hundred = [0, 0, 0, 0, 100];
-    assert!(!needs_spelling(&CqlType::Decimal, &hundred));
-    assert!(needs_spelling(&CqlType::Decimal, &[0, 0, 0, 1, 100]));
-    assert!(!needs_spelling(&CqlType::Text, b"x"));
-    assert!(!needs_spelling(&CqlType::Boolean, &[1]));
-    assert!(needs_spelling(&CqlType::Boolean, &[2]));
+    assert!(!needs_original_key(&CqlType::Decimal, &hundred));
+    assert!(needs_original_key(&CqlType::Decimal, &[0, 0, 0, 1, 100]));
+    assert!(!needs_original_key(&CqlType::Text, b"x"));
+    assert!(!needs_original_key(&CqlType::Boolean, &[1]));
+    assert!(needs_original_key(&CqlType::Boolean, &[2]));
 }
 
-/// The longest decimals would be too long with their zeros written out.
+/// A maximum-length decimal would exceed the limit if its trailing zeros were expanded.
 #[test]
-fn what_a_key_gives_back_has_a_key() {
+fn decoded_decimals_can_be_reencoded() {
     for scale in [-5_i32, -1, 0, 1, i32::MIN] {
         let mut longest = scale.to_be_bytes().to_vec();
         longest.resize(8_192, 0x7f);
         let key = component(&CqlType::Decimal, Some(&longest), false);
-        let mut back = Vec::new();
-        decode_component(&CqlType::Decimal, &mut KeySource::new(&key, false), &mut back).unwrap();
-        assert!(validate(&CqlType::Decimal, &back).is_ok(), "{} bytes, {scale}", back.len());
-        assert_eq!(component(&CqlType::Decimal, Some(&back), false), key);
+        let mut round_tripped = Vec::new();
+        decode_component(&CqlType::Decimal, &mut KeySource::new(&key, false), &mut round_tripped)
+            .unwrap();
+        assert!(
+            validate(&CqlType::Decimal, &round_tripped).is_ok(),
+            "{} bytes, {scale}",
+            round_tripped.len()
+        );
+        assert_eq!(component(&CqlType::Decimal, Some(&round_tripped), false), key);
     }
 }

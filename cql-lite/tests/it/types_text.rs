@@ -1,9 +1,9 @@
-//! Values as constants, literals and JSON.
+//! Conversion between values and CQL constants, literals and JSON.
 
 use std::sync::Arc;
 
 use cql_lite::ast::LiteralKind;
-use cql_lite::types::text::json::{from_json, name_of_key, parse_json, to_json};
+use cql_lite::types::text::json::{from_json, key_to_identifier, parse_json, to_json};
 use cql_lite::types::text::{accepts_constant, cast_text, encode_constant, exact_type, to_literal};
 use cql_lite::types::{CqlType, UdtType, Value, decode, encode};
 use proptest::prelude::*;
@@ -15,7 +15,7 @@ fn constant(kind: LiteralKind, text: &str, ty: &CqlType) -> Vec<u8> {
     encode_constant(kind, text, ty).unwrap()
 }
 
-fn problem(kind: LiteralKind, text: &str, ty: &CqlType) -> String {
+fn constant_error(kind: LiteralKind, text: &str, ty: &CqlType) -> String {
     encode_constant(kind, text, ty).unwrap_err().message
 }
 
@@ -39,7 +39,7 @@ fn json(ty: &CqlType, text: &str) -> Result<Option<Vec<u8>>, String> {
 }
 
 #[test]
-fn constants_become_values() {
+fn constants_encode_to_values() {
     use LiteralKind::*;
     assert_eq!(constant(Integer, "-1", &CqlType::Int), [0xff; 4]);
     assert_eq!(constant(Integer, "300", &CqlType::Varint), [1, 44]);
@@ -59,7 +59,7 @@ fn constants_become_values() {
 }
 
 #[test]
-fn wrong_constants_are_refused_in_cassandras_words() {
+fn invalid_constants_fail_with_cassandra_messages() {
     use LiteralKind::*;
     let cases = [
         (Integer, "2147483648", CqlType::Int, "Unable to make int from '2147483648'"),
@@ -71,10 +71,10 @@ fn wrong_constants_are_refused_in_cassandras_words() {
         (String, "é", CqlType::Ascii, "Invalid byte for ascii: -61"),
     ];
     for (kind, text, ty, message) in cases {
-        assert_eq!(problem(kind, text, &ty), message);
+        assert_eq!(constant_error(kind, text, &ty), message);
     }
     let uuid = "550e8400-e29b-41d4-a716-446655440000";
-    let version = problem(Uuid, uuid, &CqlType::Timeuuid);
+    let version = constant_error(Uuid, uuid, &CqlType::Timeuuid);
     assert_eq!(version, "TimeUUID supports only version 1 UUIDs");
     assert!(!accepts_constant(String, &CqlType::Int));
     assert!(!accepts_constant(Integer, &CqlType::Text));
@@ -83,7 +83,7 @@ fn wrong_constants_are_refused_in_cassandras_words() {
 }
 
 #[test]
-fn constants_have_the_smallest_type_that_holds_them() {
+fn constants_infer_smallest_type() {
     use LiteralKind::*;
     let cases = [
         (Integer, "2147483647", CqlType::Int),
@@ -141,7 +141,7 @@ fn casts_print_without_quotes() {
 }
 
 #[test]
-fn json_that_does_not_fit_is_refused_in_cassandras_words() {
+fn mismatched_json_fails_with_cassandra_messages() {
     let int_list = list(CqlType::Int);
     let cases = [
         (&CqlType::Int, "true", "Expected an int value, but got a Boolean: true"),
@@ -161,12 +161,12 @@ fn json_that_does_not_fit_is_refused_in_cassandras_words() {
     let blob = json(&CqlType::Blob, "\"12\"").unwrap_err();
     assert!(blob.contains("missing 0x prefix"), "{blob}");
     assert_eq!(json(&CqlType::Int, "null"), Ok(None));
-    assert_eq!(name_of_key("\"Zip\""), "Zip");
-    assert_eq!(name_of_key("ZIP"), "zip");
+    assert_eq!(key_to_identifier("\"Zip\""), "Zip");
+    assert_eq!(key_to_identifier("ZIP"), "zip");
 }
 
 #[test]
-fn broken_json_is_refused_and_deep_json_does_not_overflow() {
+fn malformed_and_deeply_nested_json_is_rejected() {
     let broken = [
         "",
         "{",
@@ -194,25 +194,25 @@ fn broken_json_is_refused_and_deep_json_does_not_overflow() {
 
 proptest! {
     #[test]
-    fn values_come_back_from_json(
+    fn values_round_trip_through_json(
         (ty, bytes) in key_type().prop_flat_map(|ty| (Just(ty.clone()), value(&ty)))
     ) {
         let text = to_json(&ty, Some(&bytes)).unwrap();
         let parsed = parse_json(&text).unwrap();
-        // Empty values, NaN and infinities have no JSON that reads back, and neither have times
-        // of day beyond the day and years before the first, which the wire does not refuse. A
-        // tuple of nothing but nulls reads back as one of another length.
+        // Some values do not round-trip through JSON: empty values, NaN, infinities, and
+        // out-of-range times and years that the wire format accepts. An all-null tuple decodes with
+        // a different length.
         let debug = format!("{:?}", decode(&ty, &bytes).unwrap());
-        let odd = ["Empty", "NaN", "inf", "Time(", "Timestamp(", "([None"];
-        if !odd.iter().any(|word| debug.contains(word)) {
-            let back = from_json(&ty, &parsed).unwrap().unwrap();
-            prop_assert_eq!(to_json(&ty, Some(&back)).unwrap(), text, "{}", ty);
+        let lossy = ["Empty", "NaN", "inf", "Time(", "Timestamp(", "([None"];
+        if !lossy.iter().any(|word| debug.contains(word)) {
+            let round_tripped = from_json(&ty, &parsed).unwrap().unwrap();
+            prop_assert_eq!(to_json(&ty, Some(&round_tripped)).unwrap(), text, "{}", ty);
         }
         to_literal(&ty, Some(&bytes)).unwrap();
     }
 
     #[test]
-    fn any_text_is_read_or_refused(ty in key_type(), text in "\\PC{0,20}") {
+    fn arbitrary_text_does_not_panic(ty in key_type(), text in "\\PC{0,20}") {
         let _ = encode_constant(LiteralKind::String, &text, &ty);
         let _ = parse_json(&text).map(|json| from_json(&ty, &json));
     }

@@ -1,15 +1,15 @@
-//! What an entry of the metadata log says: who proposed it, and which changes it makes.
+//! Payload of a metadata log entry: a proposal id and the changes it makes.
 //!
 //! ```text
-//! payload:  u8 version (2) | 16 bytes id of the proposal | changes
-//! changes:  varint count | that many
+//! payload:  u8 version (2) | 16 bytes proposal id | changes
+//! changes:  varint count | change…
 //! change:   u8 kind | body
-//!   1 schema          a schema change (schema/codec.rs)
-//!   2 member          varint length | a member (cluster/members.rs)
-//!   3 feature level   varint
-//!   4 received        16 bytes host id | u64 LE ring version
-//!   5 settled         u32 LE keyspace id
-//!   6 handed over     u64 LE version since which new owners have their ranges
+//!   1 schema                        a schema change (schema/codec.rs)
+//!   2 member                        varint length | a member (cluster/members.rs)
+//!   3 feature level                 varint
+//!   4 streaming complete            16 bytes host id | u64 LE ring epoch
+//!   5 replication change complete   u32 LE keyspace id
+//!   6 transition complete           u64 LE start epoch of the transition
 //! ```
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
@@ -23,42 +23,42 @@ use helenus_schema::CHANGE_VERSION;
 const PAYLOAD_VERSION: u8 = 2;
 const SCHEMA: u8 = 1;
 const MEMBER: u8 = 2;
-const LEVEL: u8 = 3;
-const RECEIVED: u8 = 4;
-const SETTLED: u8 = 5;
-const HANDED_OVER: u8 = 6;
-/// Longest encoded member, in bytes.
+const FEATURE_LEVEL: u8 = 3;
+const STREAMING_COMPLETE: u8 = 4;
+const REPLICATION_CHANGE_COMPLETE: u8 = 5;
+const TRANSITION_COMPLETE: u8 = 6;
+/// Maximum size of an encoded member, in bytes.
 const MEMBER_BYTES_MAX: usize = 64 << 10;
 
-/// One change of what the cluster agrees on. Results, never requests: whoever applies it arrives
-/// at the same state.
+/// A change to the cluster state. Changes record outcomes rather than requests, so every node that
+/// applies one reaches the same state.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {
-    /// Of the schema, or of a whole table's data.
+    /// A schema change or a table truncation.
     Schema(helenus_schema::Change),
-    /// Makes or replaces a member.
+    /// Adds or replaces a member.
     PutMember(Member),
-    /// Raises the level at which nodes write what others may read.
+    /// Raises the cluster's feature level, which selects the disk and wire formats that nodes
+    /// write.
     FeatureLevel(u32),
-    /// A member has all the data that the ring of this version brings it; if it leaves, others keep
-    /// the logged batches that it has kept.
-    Received {
-        /// Which member.
+    /// A member has streamed all ranges assigned to it at `ring_epoch`. For a leaving member, it
+    /// also means that its batchlog has been transferred to peers.
+    StreamingComplete {
+        /// The member's host id.
         host: [u8; 16],
-        /// The ring's version ([`ClusterState::ring_version`](super::state::ClusterState)).
-        ring_version: u64,
+        /// The ring epoch (see [`ClusterState`](super::state::ClusterState)).
+        ring_epoch: u64,
     },
-    /// All replicas of a keyspace whose replication was changed have its data: from now on it is
-    /// where the new replication says.
-    Settled {
-        /// Which keyspace.
+    /// All new replicas of a keyspace have its data, so its new replication settings take effect.
+    ReplicationChangeComplete {
+        /// The keyspace whose replication was altered.
         keyspace: KeyspaceId,
     },
-    /// So many of those who had ranges before know of their new owners that nobody reads by the ring
-    /// before any more: the [`Handover`](super::handover::Handover) is over.
-    HandedOver {
-        /// The version that it began with.
-        since: u64,
+    /// Ends the [`OwnershipTransition`](super::ownership_transition::OwnershipTransition): enough
+    /// previous replicas know the new ring that no read can succeed against the old one.
+    TransitionComplete {
+        /// The epoch at which the transition began.
+        start_epoch: u64,
     },
 }
 
@@ -68,10 +68,10 @@ impl From<helenus_schema::Change> for Change {
     }
 }
 
-/// What identifies a proposal, so that its proposer knows it again.
+/// Identifies a proposal, so that the proposer can recognize its entry in the log.
 pub type ProposalId = [u8; 16];
 
-/// The payload of an entry.
+/// Encodes the payload of a log entry.
 pub fn encode_payload(id: &ProposalId, changes: &[Change]) -> Vec<u8> {
     let mut bytes = vec![PAYLOAD_VERSION];
     bytes.put_bytes(id);
@@ -79,14 +79,15 @@ pub fn encode_payload(id: &ProposalId, changes: &[Change]) -> Vec<u8> {
     bytes
 }
 
-/// Reads the payload of an entry.
+/// Decodes the payload of a log entry.
 ///
 /// # Errors
-/// It is not one, or of another version.
+///
+/// Fails if the payload is malformed or has an unsupported format version.
 pub fn decode_payload(bytes: &[u8]) -> Result<(ProposalId, Vec<Change>)> {
     let mut reader = Reader::new(bytes);
-    check_version(&mut reader, "an entry", PAYLOAD_VERSION)?;
-    let id = reader.bytes(16).map_err(|error| unreadable(&error))?;
+    check_version(&mut reader, "entry", PAYLOAD_VERSION)?;
+    let id = reader.bytes(16).map_err(|error| decode_error(&error))?;
     let id = id.try_into().unwrap_or_default();
     Ok((id, read_changes(&mut reader)?))
 }
@@ -106,84 +107,88 @@ pub(super) fn put_changes(changes: &[Change], out: &mut Vec<u8>) {
                 out.put_bytes_varint(&body);
             }
             Change::FeatureLevel(level) => {
-                out.put_u8(LEVEL);
+                out.put_u8(FEATURE_LEVEL);
                 out.put_varint(u64::from(*level));
             }
-            Change::Received { host, ring_version } => {
-                out.put_u8(RECEIVED);
+            Change::StreamingComplete { host, ring_epoch } => {
+                out.put_u8(STREAMING_COMPLETE);
                 out.put_bytes(host);
-                out.put_u64_le(*ring_version);
+                out.put_u64_le(*ring_epoch);
             }
-            Change::Settled { keyspace } => {
-                out.put_u8(SETTLED);
+            Change::ReplicationChangeComplete { keyspace } => {
+                out.put_u8(REPLICATION_CHANGE_COMPLETE);
                 out.put_u32_le(keyspace.0);
             }
-            Change::HandedOver { since } => {
-                out.put_u8(HANDED_OVER);
-                out.put_u64_le(*since);
+            Change::TransitionComplete { start_epoch } => {
+                out.put_u8(TRANSITION_COMPLETE);
+                out.put_u64_le(*start_epoch);
             }
         }
     }
 }
 
-/// Reads changes to the end.
+/// Decodes a list of changes, which must extend to the end of `reader`.
 pub(super) fn read_changes(reader: &mut Reader<'_>) -> Result<Vec<Change>> {
-    let count = reader.varint().map_err(|error| unreadable(&error))?;
+    let count = reader.varint().map_err(|error| decode_error(&error))?;
     let mut changes = Vec::new();
     for _ in 0..count {
         changes.push(read_change(reader)?);
     }
     if !reader.is_empty() {
-        return Err(Error::server("metadata log: bytes follow the end of an entry"));
+        return Err(Error::server("metadata log: trailing bytes after entry"));
     }
     Ok(changes)
 }
 
 fn read_change(reader: &mut Reader<'_>) -> Result<Change> {
-    let unknown = reader.error("change of a known kind");
+    let unknown_kind = reader.error("change kind");
     let read = |reader: &mut Reader<'_>| match reader.u8()? {
         SCHEMA => Ok(None),
         MEMBER => {
             let mut body = Reader::new(reader.bytes_varint(MEMBER_BYTES_MAX)?);
             let member = Member::decode(&mut body)?;
             let end = body.is_empty().then_some(Some(Change::PutMember(member)));
-            end.ok_or_else(|| body.error("end of a member"))
+            end.ok_or_else(|| body.error("end of member"))
         }
-        LEVEL => {
+        FEATURE_LEVEL => {
             let error = reader.error("feature level");
             let level = u32::try_from(reader.varint()?).map_err(|_| error)?;
             Ok(Some(Change::FeatureLevel(level)))
         }
-        RECEIVED => {
+        STREAMING_COMPLETE => {
             let host = reader.bytes(16)?.try_into().unwrap_or_default();
-            Ok(Some(Change::Received { host, ring_version: reader.u64_le()? }))
+            Ok(Some(Change::StreamingComplete { host, ring_epoch: reader.u64_le()? }))
         }
-        SETTLED => Ok(Some(Change::Settled { keyspace: KeyspaceId(reader.u32_le()?) })),
-        HANDED_OVER => Ok(Some(Change::HandedOver { since: reader.u64_le()? })),
-        _ => Err(unknown),
+        REPLICATION_CHANGE_COMPLETE => {
+            Ok(Some(Change::ReplicationChangeComplete { keyspace: KeyspaceId(reader.u32_le()?) }))
+        }
+        TRANSITION_COMPLETE => {
+            Ok(Some(Change::TransitionComplete { start_epoch: reader.u64_le()? }))
+        }
+        _ => Err(unknown_kind),
     };
-    match read(reader).map_err(|error| unreadable(&error))? {
+    match read(reader).map_err(|error| decode_error(&error))? {
         Some(change) => Ok(change),
         None => {
-            check_version(&mut reader.clone(), "a change", CHANGE_VERSION)?;
+            check_version(&mut reader.clone(), "schema change", CHANGE_VERSION)?;
             let change =
-                helenus_schema::Change::decode(reader).map_err(|error| unreadable(&error))?;
+                helenus_schema::Change::decode(reader).map_err(|error| decode_error(&error))?;
             Ok(Change::Schema(change))
         }
     }
 }
 
-pub(super) fn unreadable(error: &dyn std::fmt::Display) -> Error {
+pub(super) fn decode_error(error: &dyn std::fmt::Display) -> Error {
     Error::server(format!("metadata log: {error}"))
 }
 
-/// Reads a version and refuses any but the one that is known.
-pub(super) fn check_version(reader: &mut Reader<'_>, whose: &str, known: u8) -> Result<()> {
-    let found = reader.u8().map_err(|error| unreadable(&error))?;
-    if found != known {
+/// Reads a format version and rejects it unless it equals `supported`.
+pub(super) fn check_version(reader: &mut Reader<'_>, subject: &str, supported: u8) -> Result<()> {
+    let version = reader.u8().map_err(|error| decode_error(&error))?;
+    if version != supported {
         return Err(Error::server(format!(
-            "metadata log: {whose} has version {found}, this program reads {known}: use the \
-             program that wrote it"
+            "metadata log: {subject} has format version {version}, but this build supports \
+             {supported}: use the release that wrote it"
         )));
     }
     Ok(())

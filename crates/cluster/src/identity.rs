@@ -1,25 +1,25 @@
-//! Who a data directory belongs to: born once, with everything that has to be the same for ever.
+//! The persistent identity of a data directory: host id, cluster id, tokens and generations.
 //!
 //! # File `IDENTITY`
 //!
-//! Replaced as a whole, by rename after sync. Integers are little endian.
+//! Replaced atomically, by rename after sync. Integers are little endian.
 //!
 //! ```text
 //! "HMID" | u16 format version (4) | u16 flags (1: stopped cleanly) |
 //! 16 bytes cluster id | 16 bytes host id | u32 counter generation |
-//! i64 timestamp ceiling, microseconds | u64 metadata version |
-//! u64 gossip generation | u64 announced generation | u32 number of tokens | that many i64 |
-//! u32 CRC-32 of all before
+//! i64 timestamp ceiling, microseconds | u64 metadata epoch |
+//! u64 gossip generation | u64 announced generation | u32 number of tokens | i64 tokens |
+//! u32 CRC-32 of all preceding bytes
 //! ```
 //!
-//! Version 1 had no metadata version, and version 2 no gossip generation; they are read as 0.
-//! Version 3 had no announced generation; it is read as the gossip generation.
+//! Version 1 lacks the metadata epoch and version 2 the gossip generation; both default to 0.
+//! Version 3 lacks the announced generation, which defaults to the gossip generation.
 //!
-//! # The metadata version
+//! # The metadata epoch
 //!
-//! A change of the schema is committed to the metadata log, then its version is recorded here,
-//! then the engine carries it out. So a metadata log that ends before this version has lost its
-//! end, and is refused; and a table that the engine has and the log does not name was dropped.
+//! A schema change is first committed to the metadata log, then its epoch is recorded here, and
+//! then the engine applies it. A metadata log that ends before this epoch is therefore truncated
+//! and is rejected, and a table that is in the engine but not in the log was dropped.
 #![deny(clippy::indexing_slicing)]
 
 use std::path::{Path, PathBuf};
@@ -33,76 +33,77 @@ use helenus_platform::random::Random;
 const MAGIC: &[u8; 4] = b"HMID";
 const FORMAT_VERSION: u16 = 4;
 const STOPPED_CLEANLY: u16 = 1;
-const NAME: &str = "IDENTITY";
-/// More tokens than any node has ever been given.
+const FILE_NAME: &str = "IDENTITY";
+/// Sanity limit for decoding, far above any real token count.
 const TOKENS_MAX: u32 = 4096;
 const FILE_BYTES_MAX: u64 = 64 << 10;
-/// Virtual nodes of a new node.
+/// Number of tokens (virtual nodes) assigned to a new node.
 pub const TOKENS_DEFAULT: usize = 16;
 
-/// What a data directory is born with.
+/// The persistent identity of a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster that this node founded or joined.
+    /// The cluster that this node initialized or joined.
     pub cluster_id: [u8; 16],
-    /// The node, for ever.
+    /// The node's permanent host id.
     pub host_id: [u8; 16],
-    /// Distinguishes the counter shards of this node before and after an unclean stop, and before and
-    /// after an older copy of its directory was put back.
+    /// Distinguishes this node's counter shards across an unclean shutdown or a restore from an
+    /// older copy of the data directory.
     pub counter_generation: u32,
-    /// No timestamp above this one, in microseconds, has been given out by this node.
+    /// Upper bound on every timestamp that this node has issued, in microseconds.
     pub timestamp_ceiling: i64,
-    /// The engine has carried out no change of the schema later than this one.
-    pub metadata_version: u64,
-    /// The last life of the node among others; the next one has a higher number.
+    /// Upper bound on the epoch of the schema changes that the engine has applied.
+    pub metadata_epoch: u64,
+    /// The node's most recent gossip generation. The next one is higher.
     pub gossip_generation: u64,
-    /// The last life that others may know of. If they know of a later one, this directory is an older
-    /// copy: somebody has lived on in another.
+    /// The latest generation that peers may have observed. If they know a newer one, this directory
+    /// is a stale copy and the node has since run from another.
     pub announced_generation: u64,
-    /// Whether the node was stopped, not killed.
+    /// Whether the last shutdown was clean.
     pub stopped_cleanly: bool,
-    /// The node's places on the ring.
+    /// The node's tokens.
     pub tokens: Vec<i64>,
 }
 
-/// Why a data directory has no usable identity.
+/// An error reading or writing the identity file.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// The disk failed.
-    #[error("identity of the data directory: {what} {path}: {source}")]
+    /// An I/O operation failed.
+    #[error("identity file: {operation} {path}: {source}")]
     Io {
-        /// What was being done.
-        what: &'static str,
-        /// To which file.
+        /// The operation that failed.
+        operation: &'static str,
+        /// The file's path.
         path: PathBuf,
-        /// The system's reason.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// The file is not what was written.
-    #[error("{path} is damaged: {what}")]
+    /// The file is corrupt.
+    #[error("{path} is corrupt: {reason}")]
     Corrupt {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
-        /// What is wrong.
-        what: &'static str,
+        /// Description of the corruption.
+        reason: &'static str,
     },
-    /// The directory was written by a newer version of the program.
+    /// The file was written by a newer release.
     #[error(
-        "{path} has format version {found}, this program reads up to {known}: use the newer one"
+        "{path} has format version {version}, but this build supports up to {supported}: use a \
+         newer release"
     )]
-    Newer {
-        /// Which file.
+    UnsupportedVersion {
+        /// The file's path.
         path: PathBuf,
-        /// Its version.
-        found: u16,
-        /// Ours.
-        known: u16,
+        /// The file's format version.
+        version: u16,
+        /// The newest supported format version.
+        supported: u16,
     },
 }
 
 impl IdentityError {
-    /// Whether the disk had no room. Then the file is as it was before.
-    pub fn is_full(&self) -> bool {
+    /// Returns whether the disk was full, in which case the file is unchanged.
+    pub fn is_disk_full(&self) -> bool {
         use std::io::ErrorKind::{QuotaExceeded, StorageFull};
         let IdentityError::Io { source, .. } = self else { return false };
         matches!(source.kind(), StorageFull | QuotaExceeded)
@@ -110,12 +111,12 @@ impl IdentityError {
 }
 
 impl Identity {
-    /// A new node of a new cluster.
+    /// Generates the identity of the first node of a new cluster.
     #[must_use]
-    pub fn found(random: &dyn Random) -> Self {
+    pub fn generate(random: &dyn Random) -> Self {
         let offset = random.next_u64();
         let step = u64::MAX / TOKENS_DEFAULT as u64;
-        // Evenly spaced from a random start: a ring of one node has nobody to be uneven with.
+        // Evenly spaced from a random offset: there are no other nodes to balance against.
         let mut tokens: Vec<i64> = (0..TOKENS_DEFAULT as u64)
             .map(|i| (offset.wrapping_add(i * step)).cast_signed())
             .map(|token| token.max(i64::MIN + 1))
@@ -127,7 +128,7 @@ impl Identity {
             host_id: random.uuid_v4(),
             counter_generation: 1,
             timestamp_ceiling: 0,
-            metadata_version: 0,
+            metadata_epoch: 0,
             gossip_generation: 0,
             announced_generation: 0,
             stopped_cleanly: true,
@@ -135,63 +136,67 @@ impl Identity {
         }
     }
 
-    /// Begins the next life among others at the wall clock's `micros`: its number.
+    /// Advances the gossip generation, given the wall-clock time in microseconds, and returns it.
     pub fn next_generation(&mut self, micros: i64) -> u64 {
         let seconds = u64::try_from(micros / 1_000_000).unwrap_or(0);
         self.gossip_generation = seconds.max(self.gossip_generation.saturating_add(1));
         self.gossip_generation
     }
 
-    /// Begins new counter shards, under a number that no copy of this directory can have used: one
-    /// comes to the time in seconds only here, and adds one at a time after that.
-    pub fn renew_counters(&mut self, micros: i64) {
+    /// Starts a counter generation that no copy of this directory can have used. Only this method
+    /// advances it to the current time in seconds; otherwise it grows by one.
+    pub fn renew_counter_generation(&mut self, micros: i64) {
         let seconds = u32::try_from(micros / 1_000_000).unwrap_or(0);
         self.counter_generation = seconds.max(self.counter_generation.saturating_add(1));
     }
 
-    /// Reads the identity of the data directory `dir`; `None` if it has none yet.
+    /// Loads the identity of the data directory `dir`, or returns `None` if it has none yet.
     ///
     /// # Errors
-    /// A damaged or newer file is named, never replaced.
+    ///
+    /// Fails on I/O errors and if the file is corrupt or too new. The file is never replaced.
     pub fn load(disk: &dyn Disk, dir: &Path) -> Result<Option<Self>, IdentityError> {
-        let path = dir.join(NAME);
-        let io = |what| {
+        let path = dir.join(FILE_NAME);
+        let io = |reason| {
             let path = path.clone();
-            move |source| IdentityError::Io { what, path, source }
+            move |source| IdentityError::Io { operation: reason, path, source }
         };
-        if !disk.exists(&path).map_err(io("looking for"))? {
+        if !disk.exists(&path).map_err(io("checking for"))? {
             return Ok(None);
         }
         let file = disk.open(&path).map_err(io("opening"))?;
-        let len = file.len().map_err(io("measuring"))?;
-        let corrupt = |what| IdentityError::Corrupt { path: path.clone(), what };
+        let len = file.len().map_err(io("reading the size of"))?;
+        let corrupt = |reason| IdentityError::Corrupt { path: path.clone(), reason };
         if len > FILE_BYTES_MAX {
-            return Err(corrupt("it is far too large"));
+            return Err(corrupt("file too large"));
         }
         let mut bytes = vec![0; usize::try_from(len).unwrap_or(0)];
         file.read_exact_at(0, &mut bytes).map_err(io("reading"))?;
-        let Some((body, sum)) = bytes.split_last_chunk::<4>() else {
-            return Err(corrupt("it is cut short"));
+        let Some((body, checksum)) = bytes.split_last_chunk::<4>() else {
+            return Err(corrupt("file truncated"));
         };
-        if Reader::new(sum).u32_le() != Ok(crc32(body)) {
-            return Err(corrupt("its checksum is wrong"));
+        if Reader::new(checksum).u32_le() != Ok(crc32(body)) {
+            return Err(corrupt("checksum mismatch"));
         }
         match Self::decode(body) {
             Ok(Ok(identity)) => Ok(Some(identity)),
-            Ok(Err(found)) => Err(IdentityError::Newer { path, found, known: FORMAT_VERSION }),
-            Err(error) => Err(corrupt(error.what)),
+            Ok(Err(version)) => {
+                Err(IdentityError::UnsupportedVersion { path, version, supported: FORMAT_VERSION })
+            }
+            Err(error) => Err(corrupt(error.expected)),
         }
     }
 
     fn decode(body: &[u8]) -> Result<Result<Self, u16>, CodecError> {
         let mut reader = Reader::new(body);
-        let error = |reader: &Reader<'_>, what| CodecError { offset: reader.position(), what };
+        let error =
+            |reader: &Reader<'_>, what| CodecError { offset: reader.position(), expected: what };
         if reader.bytes(4)? != MAGIC {
-            return Err(error(&reader, "it does not begin as an identity does"));
+            return Err(error(&reader, "bad magic number"));
         }
-        let found = reader.u16_le()?;
-        if found > FORMAT_VERSION {
-            return Ok(Err(found));
+        let version = reader.u16_le()?;
+        if version > FORMAT_VERSION {
+            return Ok(Err(version));
         }
         let flags = reader.u16_le()?;
         let id = |bytes: &[u8]| bytes.try_into().unwrap_or([0; 16]);
@@ -199,16 +204,16 @@ impl Identity {
         let host_id = id(reader.bytes(16)?);
         let counter_generation = reader.u32_le()?;
         let timestamp_ceiling = reader.i64_le()?;
-        let metadata_version = if found >= 2 { reader.u64_le()? } else { 0 };
-        let gossip_generation = if found >= 3 { reader.u64_le()? } else { 0 };
-        let announced_generation = if found >= 4 { reader.u64_le()? } else { gossip_generation };
+        let metadata_epoch = if version >= 2 { reader.u64_le()? } else { 0 };
+        let gossip_generation = if version >= 3 { reader.u64_le()? } else { 0 };
+        let announced_generation = if version >= 4 { reader.u64_le()? } else { gossip_generation };
         let count = reader.u32_le()?;
         if count > TOKENS_MAX {
-            return Err(error(&reader, "it has too many tokens"));
+            return Err(error(&reader, "too many tokens"));
         }
         let tokens = (0..count).map(|_| reader.i64_le()).collect::<Result<Vec<_>, _>>()?;
         if !reader.is_empty() {
-            return Err(error(&reader, "bytes follow its end"));
+            return Err(error(&reader, "trailing bytes"));
         }
         let stopped_cleanly = flags & STOPPED_CLEANLY != 0;
         Ok(Ok(Self {
@@ -216,7 +221,7 @@ impl Identity {
             host_id,
             counter_generation,
             timestamp_ceiling,
-            metadata_version,
+            metadata_epoch,
             gossip_generation,
             announced_generation,
             stopped_cleanly,
@@ -224,18 +229,19 @@ impl Identity {
         }))
     }
 
-    /// Writes the identity of the data directory `dir`, durably and all at once.
+    /// Atomically and durably writes the identity of the data directory `dir`.
     ///
     /// # Errors
-    /// Those of the disk.
+    ///
+    /// Returns [`IdentityError::Io`] if a disk operation fails.
     pub fn store(&self, disk: &dyn Disk, dir: &Path) -> Result<(), IdentityError> {
-        let path = dir.join(NAME);
-        let temporary = dir.join(format!("{NAME}.tmp"));
-        let io = |what| {
+        let path = dir.join(FILE_NAME);
+        let temporary = dir.join(format!("{FILE_NAME}.tmp"));
+        let io = |operation| {
             let path = path.clone();
-            move |source| IdentityError::Io { what, path, source }
+            move |source| IdentityError::Io { operation, path, source }
         };
-        if disk.exists(&temporary).map_err(io("looking for the temporary file of"))? {
+        if disk.exists(&temporary).map_err(io("checking for the temporary file of"))? {
             disk.remove(&temporary).map_err(io("removing the temporary file of"))?;
         }
         let file = disk.create(&temporary).map_err(io("creating"))?;
@@ -253,20 +259,20 @@ impl Identity {
         bytes.put_bytes(&self.host_id);
         bytes.put_u32_le(self.counter_generation);
         bytes.put_i64_le(self.timestamp_ceiling);
-        bytes.put_u64_le(self.metadata_version);
+        bytes.put_u64_le(self.metadata_epoch);
         bytes.put_u64_le(self.gossip_generation);
         bytes.put_u64_le(self.announced_generation);
         bytes.put_u32_le(u32::try_from(self.tokens.len()).unwrap_or(u32::MAX));
         for token in &self.tokens {
             bytes.put_i64_le(*token);
         }
-        let sum = crc32(&bytes);
-        bytes.put_u32_le(sum);
+        let checksum = crc32(&bytes);
+        bytes.put_u32_le(checksum);
         bytes
     }
 }
 
-/// The identity of an open data directory, in memory as it is on disk.
+/// The identity file of an open data directory, with an in-memory copy of its contents.
 pub struct IdentityFile {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -274,21 +280,22 @@ pub struct IdentityFile {
 }
 
 impl IdentityFile {
-    /// Keeps `identity`, which has been stored in `dir`.
+    /// Wraps `identity`, which must already be stored in `dir`.
     pub fn new(disk: Arc<dyn Disk>, dir: PathBuf, identity: Identity) -> Self {
         Self { disk, dir, identity: Mutex::new(identity) }
     }
 
-    /// What was stored last.
+    /// Returns the most recently stored identity.
     pub fn get(&self) -> Identity {
         self.lock().clone()
     }
 
-    /// Changes the identity and stores it; it is changed only if it could be stored. Waits for
-    /// the disk.
+    /// Applies `change` and stores the result, blocking on disk I/O. The in-memory copy changes
+    /// only on success.
     ///
     /// # Errors
-    /// Those of the disk.
+    ///
+    /// Returns [`IdentityError::Io`] if a disk operation fails.
     pub fn update(&self, change: impl FnOnce(&mut Identity)) -> Result<(), IdentityError> {
         let mut identity = self.lock();
         let mut next = identity.clone();
@@ -310,22 +317,22 @@ mod tests {
     use helenus_platform::random::SeededRandom;
 
     #[test]
-    fn an_identity_comes_back_and_every_flipped_bit_is_noticed() {
+    fn round_trips_and_detects_every_bit_flip() {
         let disk = MemoryDisk::new();
         let dir = Path::new("/data");
         disk.create_dir_all(dir).unwrap();
         assert_eq!(Identity::load(&disk, dir).unwrap(), None);
-        let identity = Identity::found(&SeededRandom::new(7));
+        let identity = Identity::generate(&SeededRandom::new(7));
         assert_eq!(identity.tokens.len(), TOKENS_DEFAULT);
         identity.store(&disk, dir).unwrap();
         identity.store(&disk, dir).unwrap();
         assert_eq!(Identity::load(&disk, dir).unwrap(), Some(identity.clone()));
         let bytes = identity.encode();
-        let file = disk.open_write(&dir.join(NAME)).unwrap();
+        let file = disk.open_write(&dir.join(FILE_NAME)).unwrap();
         for bit in 0..bytes.len() * 8 {
-            let mut damaged = bytes.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            file.write_all_at(0, &damaged).unwrap();
+            let mut corrupted = bytes.clone();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            file.write_all_at(0, &corrupted).unwrap();
             assert!(Identity::load(&disk, dir).is_err(), "bit {bit}");
         }
     }

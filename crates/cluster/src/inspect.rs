@@ -1,4 +1,4 @@
-//! `IDENTITY` and the metadata log's files as text, for `helenus inspect`.
+//! Text dumps of `IDENTITY` and the metadata log files, for `helenus inspect`.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -9,137 +9,139 @@ use super::change::{Change, decode_payload};
 use super::identity::{Identity, IdentityError};
 use super::metadata_log::{self, MetadataLogError};
 use super::raft::{Config, Snapshot};
-use super::state::changes_of_state;
+use super::state::snapshot_changes;
 use helenus_common::error::Error;
 use helenus_schema::Table;
 
-/// Describes the identity in the data directory `dir`.
+/// Describes the identity of the data directory `dir`.
 ///
 /// # Errors
-/// Names the file when it is damaged or newer.
+///
+/// Fails if the file is corrupt or has an unsupported version.
 pub fn identity(
     disk: &dyn Disk,
     dir: &Path,
-    line: &mut dyn FnMut(&str),
+    emit: &mut dyn FnMut(&str),
 ) -> Result<(), IdentityError> {
     let Some(identity) = Identity::load(disk, dir)? else { return Ok(()) };
     let uuid = |id| uuid::Uuid::from_bytes(id);
-    line(&format!("identity of host {}", uuid(identity.host_id)));
-    line(&format!("  cluster            {}", uuid(identity.cluster_id)));
-    line(&format!("  counter generation {}", identity.counter_generation));
-    line(&format!("  timestamp ceiling  {} µs", identity.timestamp_ceiling));
-    line(&format!("  metadata version   {}", identity.metadata_version));
-    line(&format!("  gossip generation  {}", identity.gossip_generation));
-    line(&format!("  announced          {}", identity.announced_generation));
-    line(&format!("  stopped cleanly    {}", identity.stopped_cleanly));
+    emit(&format!("identity of host {}", uuid(identity.host_id)));
+    emit(&format!("  cluster            {}", uuid(identity.cluster_id)));
+    emit(&format!("  counter generation {}", identity.counter_generation));
+    emit(&format!("  timestamp ceiling  {} µs", identity.timestamp_ceiling));
+    emit(&format!("  metadata epoch     {}", identity.metadata_epoch));
+    emit(&format!("  gossip generation  {}", identity.gossip_generation));
+    emit(&format!("  announced          {}", identity.announced_generation));
+    emit(&format!("  stopped cleanly    {}", identity.stopped_cleanly));
     let tokens: Vec<String> = identity.tokens.iter().map(ToString::to_string).collect();
-    line(&format!("  tokens             {}", tokens.join(" ")));
+    emit(&format!("  tokens             {}", tokens.join(" ")));
     Ok(())
 }
 
-/// Describes one log or snapshot of the metadata.
+/// Describes one metadata log or snapshot file.
 ///
 /// # Errors
-/// Names the file when it is damaged or newer, after telling what comes before the damage.
+///
+/// Fails if the file is corrupt or has an unsupported version.
 pub fn metadata(
     disk: &Arc<dyn Disk>,
     path: &Path,
-    line: &mut dyn FnMut(&str),
+    emit: &mut dyn FnMut(&str),
 ) -> Result<(), MetadataLogError> {
     let contents = metadata_log::read(disk.as_ref(), path)?;
     let cluster = uuid::Uuid::from_bytes(contents.cluster_id);
-    line(&format!("metadata of cluster {cluster}, from version {}", contents.base));
+    emit(&format!("metadata of cluster {cluster}, from epoch {}", contents.base));
     if let Some(Snapshot { state, term, config, .. }) = &contents.snapshot {
         let (base, bytes) = (contents.base, state.len());
-        line(&format!("  state at version {base}, term {term}, {bytes} bytes"));
-        describe_config(config, line);
-        describe(changes_of_state(state), line);
+        emit(&format!("  state at epoch {base}, term {term}, {bytes} bytes"));
+        describe_config(config, emit);
+        describe(snapshot_changes(state), emit);
         return Ok(());
     }
     for entry in &contents.entries {
-        let (version, term, bytes) = (entry.index, entry.term, entry.payload.len());
-        line(&format!("  version {version}, term {term}, {bytes} bytes"));
-        entry.config.iter().for_each(|config| describe_config(config, line));
+        let (epoch, term, bytes) = (entry.index, entry.term, entry.payload.len());
+        emit(&format!("  epoch {epoch}, term {term}, {bytes} bytes"));
+        entry.config.iter().for_each(|config| describe_config(config, emit));
         if entry.payload.is_empty() {
-            line("    a leader begins its term");
+            emit("    no-op (start of a leader's term)");
         } else {
-            describe(decode_payload(&entry.payload).map(|(_, changes)| changes), line);
+            describe(decode_payload(&entry.payload).map(|(_, changes)| changes), emit);
         }
     }
-    let voted_for = contents.vote.voted_for.map_or("nobody".to_owned(), print);
-    line(&format!("  voted for {voted_for} in term {}", contents.vote.term));
-    line(&format!("  committed up to version {}", contents.commit));
+    let voted_for = contents.vote.voted_for.map_or("none".to_owned(), format_host_id);
+    emit(&format!("  voted for {voted_for} in term {}", contents.vote.term));
+    emit(&format!("  committed up to epoch {}", contents.commit));
     Ok(())
 }
 
-fn print(host: [u8; 16]) -> String {
+fn format_host_id(host: [u8; 16]) -> String {
     uuid::Uuid::from_bytes(host).to_string()
 }
 
-fn describe_config(config: &Config, line: &mut dyn FnMut(&str)) {
-    for (what, hosts) in [("voters", &config.voters), ("learners", &config.learners)] {
+fn describe_config(config: &Config, emit: &mut dyn FnMut(&str)) {
+    for (role, hosts) in [("voters", &config.voters), ("learners", &config.learners)] {
         if !hosts.is_empty() {
-            let hosts: Vec<String> = hosts.iter().copied().map(print).collect();
-            line(&format!("    {what} {}", hosts.join(" ")));
+            let hosts: Vec<String> = hosts.iter().copied().map(format_host_id).collect();
+            emit(&format!("    {role} {}", hosts.join(" ")));
         }
     }
 }
 
-fn describe(changes: Result<Vec<Change>, Error>, line: &mut dyn FnMut(&str)) {
+fn describe(changes: Result<Vec<Change>, Error>, emit: &mut dyn FnMut(&str)) {
     match changes {
-        Ok(changes) => changes.iter().for_each(|change| describe_change(change, line)),
-        Err(error) => line(&format!("    unreadable: {error}")),
+        Ok(changes) => changes.iter().for_each(|change| describe_change(change, emit)),
+        Err(error) => emit(&format!("    unreadable: {error}")),
     }
 }
 
-fn describe_change(change: &Change, line: &mut dyn FnMut(&str)) {
+fn describe_change(change: &Change, emit: &mut dyn FnMut(&str)) {
     match change {
-        Change::Schema(change) => describe_schema_change(change, line),
-        Change::FeatureLevel(level) => line(&format!("    feature level {level}")),
-        Change::Received { host, ring_version } => {
-            let host = print(*host);
-            line(&format!("    member {host} has the data that ring {ring_version} brings it"));
+        Change::Schema(change) => describe_schema_change(change, emit),
+        Change::FeatureLevel(level) => emit(&format!("    feature level {level}")),
+        Change::StreamingComplete { host, ring_epoch: ring_version } => {
+            let host = format_host_id(*host);
+            emit(&format!("    member {host} finished streaming for ring epoch {ring_version}"));
         }
-        Change::Settled { keyspace } => {
-            line(&format!("    keyspace {keyspace:?} is where its replication says"));
+        Change::ReplicationChangeComplete { keyspace } => {
+            emit(&format!("    keyspace {keyspace:?} completed its replication change"));
         }
-        Change::HandedOver { since } => {
-            line(&format!("    nobody reads by the ring before version {since} any more"));
+        Change::TransitionComplete { start_epoch: since } => {
+            emit(&format!("    ownership transition from epoch {since} complete"));
         }
         Change::PutMember(member) => {
-            let (host, state, voter) = (print(member.host_id), member.state, member.voter);
-            let voter = if voter { ", votes" } else { "" };
+            let (host, state, voter) = (format_host_id(member.host_id), member.state, member.voter);
+            let voter = if voter { ", voter" } else { "" };
             let (dc, rack, tokens) = (&member.data_center, &member.rack, member.tokens.len());
-            line(&format!("    member {host} {state}{voter}, {dc} {rack}, {tokens} tokens"));
+            emit(&format!("    member {host} {state}{voter}, {dc} {rack}, {tokens} tokens"));
             let (node, cql) = (member.internode_address, member.cql_address);
-            line(&format!("      nodes at {node}, clients at {cql}"));
+            emit(&format!("      internode address {node}, CQL address {cql}"));
         }
     }
 }
 
-fn describe_schema_change(change: &helenus_schema::Change, line: &mut dyn FnMut(&str)) {
+fn describe_schema_change(change: &helenus_schema::Change, emit: &mut dyn FnMut(&str)) {
     use helenus_schema::Change;
     match change {
         Change::PutKeyspace(keyspace) => {
             let replication = &keyspace.options.replication;
-            line(&format!("    keyspace {} ({:?}) {replication:?}", keyspace.name, keyspace.id));
+            emit(&format!("    keyspace {} ({:?}) {replication:?}", keyspace.name, keyspace.id));
         }
-        Change::DropKeyspace { name } => line(&format!("    drop keyspace {name}")),
-        Change::PutTable(table) => describe_table(table, line),
+        Change::DropKeyspace { name } => emit(&format!("    drop keyspace {name}")),
+        Change::PutTable(table) => describe_table(table, emit),
         Change::DropTable { keyspace, name, .. } => {
-            line(&format!("    drop table {keyspace}.{name}"));
+            emit(&format!("    drop table {keyspace}.{name}"));
         }
-        Change::PutType(udt) => line(&format!("    type {}.{}", udt.keyspace, udt.name)),
-        Change::DropType { keyspace, name } => line(&format!("    drop type {keyspace}.{name}")),
-        Change::Truncate { table } => line(&format!("    truncate {table:?}")),
+        Change::PutType(udt) => emit(&format!("    type {}.{}", udt.keyspace, udt.name)),
+        Change::DropType { keyspace, name } => emit(&format!("    drop type {keyspace}.{name}")),
+        Change::Truncate { table } => emit(&format!("    truncate {table:?}")),
     }
 }
 
-fn describe_table(table: &Table, line: &mut dyn FnMut(&str)) {
+fn describe_table(table: &Table, emit: &mut dyn FnMut(&str)) {
     let uuid = uuid::Uuid::from_bytes(table.uuid);
-    line(&format!("    table {}.{} ({:?}, {uuid})", table.keyspace, table.name, table.id));
+    emit(&format!("    table {}.{} ({:?}, {uuid})", table.keyspace, table.name, table.id));
     for column in table.columns() {
         let (id, kind) = (column.id.0, column.kind.name());
-        line(&format!("      {id:>4} {} {} {kind}", column.name, column.ty));
+        emit(&format!("      {id:>4} {} {} {kind}", column.name, column.ty));
     }
 }

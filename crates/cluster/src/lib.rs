@@ -1,17 +1,17 @@
-//! What the cluster agrees on, and how: who the node is, the metadata log that a group of members
-//! keeps by Raft, the members and the schema that it leads to, and the ring.
+//! Cluster metadata: node identity, the Raft-replicated metadata log, the membership and schema
+//! derived from it, and the token ring.
 
 pub mod change;
-pub mod founding;
-pub mod gossiping;
-pub mod handover;
+pub mod cluster_init;
+pub mod gossip_service;
 pub mod identity;
 pub mod inspect;
+pub mod internode_transport;
 pub mod members;
 pub mod metadata;
 pub mod metadata_log;
-pub mod newcomer;
-pub mod over_internode;
+pub mod ownership_transition;
+pub mod pending_join;
 pub mod raft;
 pub mod ring;
 pub mod state;

@@ -1,4 +1,4 @@
-//! The members of the cluster, as the metadata log has agreed on them.
+//! Cluster membership, as recorded in the metadata log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -9,37 +9,40 @@ use helenus_platform::codec::{CodecError, Put, Reader};
 use super::raft;
 use super::ring::{self, MEMBERS_MAX, Ring, RingError};
 
-/// What this program can read and write of what nodes share.
+/// The highest feature level (disk and wire formats) that this build supports.
 pub const FEATURE_LEVEL: u32 = 1;
-/// Most members that vote on the metadata; the others only follow.
+/// Maximum number of voters in the metadata Raft group. Other members are learners.
 pub const VOTERS_MAX: usize = 5;
-/// More tokens than any member has.
+/// Sanity limit for decoding, far above any real token count.
 const TOKENS_MAX: u64 = 4096;
-/// Longest name of a data centre or rack, in bytes.
+/// Maximum length of a data center or rack name, in bytes.
 const NAME_BYTES_MAX: usize = 256;
 
-/// Where a member is in its life.
+/// The lifecycle state of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum MemberState {
-    /// Receives the data that its tokens bring, and every write to them; owns nothing yet.
+    /// Bootstrapping: streams its ranges and receives writes as a pending replica, but owns nothing
+    /// yet.
     Joining = 1,
     /// Owns its ranges.
     Normal = 2,
-    /// Owns its ranges, and gives their data away.
+    /// Decommissioning: still owns its ranges while they are streamed to other nodes.
     Leaving = 3,
-    /// Gone for good: this host id does not come back.
+    /// Permanently removed. The host id is never reused.
     Left = 4,
-    /// Owns nothing any more, and leaves when those who had ranges with it know that.
-    Released = 5,
-    /// Has its tokens, but is not there yet: nobody sends it anything or waits for it.
-    Arriving = 6,
+    /// Owns no ranges, and becomes `Left` once the previous replicas of its ranges have observed
+    /// that.
+    LeftRing = 5,
+    /// Has been assigned tokens but has not started joining. It receives no writes, and no request
+    /// waits for it.
+    Registered = 6,
 }
 
 impl MemberState {
-    fn of(byte: u8) -> Option<MemberState> {
+    fn from_byte(byte: u8) -> Option<MemberState> {
         use MemberState as S;
-        let all = [S::Joining, S::Normal, S::Leaving, S::Left, S::Released, S::Arriving];
+        let all = [S::Joining, S::Normal, S::Leaving, S::Left, S::LeftRing, S::Registered];
         all.into_iter().find(|state| *state as u8 == byte)
     }
 }
@@ -51,8 +54,8 @@ impl std::fmt::Display for MemberState {
             MemberState::Normal => "normal",
             MemberState::Leaving => "leaving",
             MemberState::Left => "left",
-            MemberState::Released => "released",
-            MemberState::Arriving => "arriving",
+            MemberState::LeftRing => "left ring",
+            MemberState::Registered => "registered",
         })
     }
 }
@@ -60,29 +63,29 @@ impl std::fmt::Display for MemberState {
 /// A member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// The node, for ever.
+    /// The node's permanent host id.
     pub host_id: [u8; 16],
-    /// Where other nodes reach it.
+    /// The address for internode connections.
     pub internode_address: SocketAddr,
-    /// Where clients reach it.
+    /// The address for client connections.
     pub cql_address: SocketAddr,
-    /// Its data centre.
+    /// The member's data center.
     pub data_center: String,
-    /// Its rack there.
+    /// The member's rack.
     pub rack: String,
-    /// Its places on the ring, ascending; none once it has left.
+    /// The member's tokens in ascending order; empty once it has left.
     pub tokens: Vec<i64>,
-    /// Where it is in its life.
+    /// The member's lifecycle state.
     pub state: MemberState,
-    /// The highest feature level that its program supports.
+    /// The highest feature level that the member's build supports.
     pub feature_level: u32,
-    /// Whether it votes on the metadata.
+    /// Whether the member is a voter in the metadata Raft group.
     pub voter: bool,
 }
 
 impl Member {
-    /// As the ring sees it.
-    pub fn on_ring(&self) -> ring::Member {
+    /// Returns the member's representation in a ring.
+    pub fn to_ring_member(&self) -> ring::Member {
         ring::Member {
             host_id: self.host_id,
             data_center: self.data_center.clone(),
@@ -91,11 +94,11 @@ impl Member {
         }
     }
 
-    /// Appends the member:
+    /// Encodes the member:
     ///
     /// ```text
-    /// 16 bytes host id | u8 state | u8 votes | varint feature level | address | address |
-    /// text data centre | text rack | varint count | that many i64 LE tokens
+    /// 16 bytes host id | u8 state | u8 voter | varint feature level | address | address |
+    /// text data center | text rack | varint count | i64 LE tokens
     /// address:  u8 4 or 6 | 4 or 16 bytes | u16 BE port       text: varint length | UTF-8
     /// ```
     pub fn encode(&self, out: &mut Vec<u8>) {
@@ -111,18 +114,18 @@ impl Member {
         self.tokens.iter().for_each(|token| out.put_i64_le(*token));
     }
 
-    /// Reads what [`Member::encode`] wrote.
+    /// Decodes a member written by [`Member::encode`].
     pub fn decode(reader: &mut Reader<'_>) -> Result<Member, CodecError> {
         let host_id = reader.bytes(16)?.try_into().unwrap_or_default();
-        let error = reader.error("state of a member");
-        let state = MemberState::of(reader.u8()?).ok_or(error)?;
+        let error = reader.error("member state");
+        let state = MemberState::from_byte(reader.u8()?).ok_or(error)?;
         let voter = reader.u8()? != 0;
         let error = reader.error("feature level");
         let feature_level = u32::try_from(reader.varint()?).map_err(|_| error)?;
-        let internode_address = address(reader)?;
-        let cql_address = address(reader)?;
-        let data_center = text(reader)?;
-        let rack = text(reader)?;
+        let internode_address = read_address(reader)?;
+        let cql_address = read_address(reader)?;
+        let data_center = read_name(reader)?;
+        let rack = read_name(reader)?;
         let error = reader.error("number of tokens");
         let count = reader.varint()?;
         if count > TOKENS_MAX {
@@ -157,8 +160,8 @@ pub(super) fn put_address(out: &mut Vec<u8>, address: &SocketAddr) {
     out.put_u16_be(address.port());
 }
 
-pub(super) fn address(reader: &mut Reader<'_>) -> Result<SocketAddr, CodecError> {
-    let error = reader.error("kind of an address");
+pub(super) fn read_address(reader: &mut Reader<'_>) -> Result<SocketAddr, CodecError> {
+    let error = reader.error("address family");
     let ip = match reader.u8()? {
         4 => IpAddr::from(<[u8; 4]>::try_from(reader.bytes(4)?).unwrap_or_default()),
         6 => IpAddr::from(<[u8; 16]>::try_from(reader.bytes(16)?).unwrap_or_default()),
@@ -167,95 +170,99 @@ pub(super) fn address(reader: &mut Reader<'_>) -> Result<SocketAddr, CodecError>
     Ok(SocketAddr::new(ip, reader.u16_be()?))
 }
 
-fn text(reader: &mut Reader<'_>) -> Result<String, CodecError> {
-    let error = reader.error("a name");
+fn read_name(reader: &mut Reader<'_>) -> Result<String, CodecError> {
+    let error = reader.error("data center or rack name");
     let bytes = reader.bytes_varint(NAME_BYTES_MAX)?;
     std::str::from_utf8(bytes).map(str::to_owned).map_err(|_| error)
 }
 
-/// All members, those that have left included.
+/// All members, including those that have left.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
     by_host: BTreeMap<[u8; 16], Arc<Member>>,
 }
 
 impl Members {
-    /// With this member made or replaced.
+    /// Adds or replaces `member`.
     #[must_use]
-    pub fn with(mut self, member: Member) -> Members {
+    pub fn with_member(mut self, member: Member) -> Members {
         self.by_host.insert(member.host_id, Arc::new(member));
         self
     }
 
-    /// A member by its host id.
+    /// Returns the member with the given host id.
     pub fn get(&self, host_id: &[u8; 16]) -> Option<&Arc<Member>> {
         self.by_host.get(host_id)
     }
 
-    /// Whether that host was a member and is none any more.
+    /// Returns whether the host is a former member.
     pub fn has_left(&self, host_id: &[u8; 16]) -> bool {
         self.get(host_id).is_some_and(|member| member.state == MemberState::Left)
     }
 
-    /// Everybody, by host id, those that have left included.
+    /// Iterates over all members in host id order, including those that have left.
     pub fn all(&self) -> impl Iterator<Item = &Arc<Member>> {
         self.by_host.values()
     }
 
-    /// Those that have not left, by host id.
-    pub fn present(&self) -> impl Iterator<Item = &Arc<Member>> {
+    /// Iterates over the members that have not left, in host id order.
+    pub fn active(&self) -> impl Iterator<Item = &Arc<Member>> {
         self.by_host.values().filter(|member| member.state != MemberState::Left)
     }
 
-    /// Who votes on the metadata, and who follows.
-    pub fn config(&self) -> raft::Config {
-        let of = |voter: bool| -> BTreeSet<[u8; 16]> {
-            let such = self.present().filter(|member| member.voter == voter);
-            such.map(|member| member.host_id).collect()
+    /// Returns the Raft configuration: voters and learners.
+    pub fn raft_config(&self) -> raft::Config {
+        let host_ids = |voter: bool| -> BTreeSet<[u8; 16]> {
+            let matching = self.active().filter(|member| member.voter == voter);
+            matching.map(|member| member.host_id).collect()
         };
-        raft::Config { voters: of(true), learners: of(false) }
+        raft::Config { voters: host_ids(true), learners: host_ids(false) }
     }
 
-    /// The ring of those that own ranges now.
+    /// Builds the ring of the members that currently own ranges.
     ///
     /// # Errors
-    /// A token with two owners, or too many members.
+    ///
+    /// Fails if a token has two owners or there are too many members.
     pub fn ring(&self) -> Result<Ring, RingError> {
         use MemberState::{Leaving, Normal};
-        self.ring_of(|state| matches!(state, Normal | Leaving))
+        self.ring_where(|state| matches!(state, Normal | Leaving))
     }
 
-    /// The ring as it will be when everybody who joins has joined, and who leaves has left.
+    /// Builds the ring that results when all bootstraps and decommissions complete.
     ///
     /// # Errors
-    /// As [`Members::ring`].
-    pub fn next_ring(&self) -> Result<Ring, RingError> {
+    ///
+    /// See [`Members::ring`].
+    pub fn pending_ring(&self) -> Result<Ring, RingError> {
         use MemberState::{Joining, Normal};
-        self.ring_of(|state| matches!(state, Normal | Joining))
+        self.ring_where(|state| matches!(state, Normal | Joining))
     }
 
-    /// The ring that these members make, as far as they have not left.
+    /// Builds the ring of `hosts`, omitting those that have left.
     ///
     /// # Errors
-    /// As [`Members::ring`].
-    pub fn ring_of_hosts(&self, hosts: &BTreeSet<[u8; 16]>) -> Result<Ring, RingError> {
-        let members = self.present().filter(|member| hosts.contains(&member.host_id));
-        Ring::new(members.map(|member| member.on_ring()).collect())
+    ///
+    /// See [`Members::ring`].
+    pub fn ring_for_hosts(&self, hosts: &BTreeSet<[u8; 16]>) -> Result<Ring, RingError> {
+        let members = self.active().filter(|member| hosts.contains(&member.host_id));
+        Ring::new(members.map(|member| member.to_ring_member()).collect())
     }
 
-    /// The ring of everybody who has tokens, so that none is given twice.
+    /// Builds the ring of all members that hold tokens, used to keep tokens unique.
     ///
     /// # Errors
-    /// As [`Members::ring`].
+    ///
+    /// See [`Members::ring`].
     pub fn full_ring(&self) -> Result<Ring, RingError> {
         if self.by_host.len() > MEMBERS_MAX {
             return Err(RingError::TooManyMembers(self.by_host.len()));
         }
-        self.ring_of(|state| state != MemberState::Left)
+        self.ring_where(|state| state != MemberState::Left)
     }
 
-    fn ring_of(&self, counts: impl Fn(MemberState) -> bool) -> Result<Ring, RingError> {
-        let members = self.present().filter(|member| counts(member.state));
-        Ring::new(members.map(|member| member.on_ring()).collect())
+    fn ring_where(&self, include: impl Fn(MemberState) -> bool) -> Result<Ring, RingError> {
+        let members = self.active().filter(|member| include(member.state));
+        Ring::new(members.map(|member| member.to_ring_member()).collect())
     }
 }

@@ -1,31 +1,32 @@
-//! The metadata of a node: the state that the cluster agrees on, and how it changes (decision D6).
+//! Cluster metadata on one node: the replicated state and the machinery that changes it (decision
+//! D6).
 //!
-//! What is planned against one state is committed only as the very next entry after it, and then
-//! leads to the next state. A cluster of one commits by syncing its log; with more members the
-//! same log is a Raft group's.
+//! A change planned against a state can be committed only as the entry directly after that state. A
+//! single-node cluster commits by syncing its log; with more members, the same log is replicated by
+//! Raft.
 //!
 //! ```text
-//! change (propose.rs)      plans, asks the leader, waits until it is applied everywhere
+//! change (propose.rs)           plans, proposes to the leader, waits until all have applied it
 //!    | inputs
-//! group (group.rs)         a worker: the Raft state machine, the log on disk, messages
+//! driver (raft_driver.rs)       worker: Raft state machine, on-disk log, messaging
 //!    | committed entries
-//! applier (apply.rs)       a worker: makes entries real in the engine, publishes the new state
-//! upkeep (upkeep.rs)       a task: our own entry, voters, the feature level
+//! applier (apply.rs)            worker: applies entries to the engine, publishes the new state
+//! maintenance (maintenance.rs)  task: local member record, voter set, feature level
 //! ```
 //!
-//! Before [`Metadata::start`] it can only be read.
+//! The metadata is read-only until [`Metadata::start`].
 
-mod answer;
 mod apply;
-mod figures;
-mod group;
+mod handler;
 mod join;
+mod maintenance;
 mod propose;
+mod raft_driver;
 #[cfg(test)]
 mod simulation;
+mod stats;
 #[cfg(test)]
 mod tests;
-mod upkeep;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -43,44 +44,48 @@ use helenus_platform::random::Random;
 use helenus_platform::runtime::{BoxFuture, Runtime};
 use helenus_platform::signal::Signal;
 
-use self::apply::Apply;
-pub use self::figures::MetadataFigures;
-use self::group::{Group, Input};
+use self::apply::ApplyTask;
+use self::raft_driver::{Input, RaftDriver};
+pub use self::stats::MetadataStats;
 use super::change::{Change, encode_payload};
 use super::members::{FEATURE_LEVEL, Member, Members};
 use super::metadata_log::{MetadataLog, MetadataLogError, Recovered};
-use super::raft::{Entry, NodeId, Role, Snapshot, Timing, Vote};
+use super::raft::{Entry, HardState, NodeId, RaftTimeouts, Role, Snapshot};
 use super::state::ClusterState;
-use super::transport::{Liveness, MemberAddress, MetadataTransport, Reply, Request, RequestBody};
-use super::wait::Turnstile;
+use super::transport::{
+    Liveness, MemberAddress, MetadataTransport, Request, RequestBody, Response,
+};
+use super::wait::AsyncLock;
 use helenus_common::error::{Error, Result};
 use helenus_schema::Schema;
 
-pub use self::join::{Joined, join, next_member};
-pub use self::propose::Changed;
+pub use self::join::{JoinResponse, join, transition_member};
+pub use self::maintenance::VOTER_DEMOTION_TIMEOUT;
+pub use self::propose::ChangeOutcome;
 #[cfg(test)]
-pub(crate) use self::simulation::{Plant, planted};
-pub use self::upkeep::VOTER_PATIENCE;
+pub(crate) use self::simulation::{InjectedFault, injected_fault};
 
-/// Inputs that may wait for the group before senders do.
-const INBOX: usize = 1024;
+const INBOX_CAPACITY: usize = 1024;
 
-/// Who makes the effects of a change real, between its commit and its becoming visible.
+/// Applies the side effects of a change after it commits and before it becomes visible.
 pub trait Applier: Send + Sync {
-    /// Called where the changes are proposed, before they are, and elsewhere before they are
-    /// applied; with the state that they were planned against. Blocks on the disk.
+    /// Prepares for `changes`, which were planned against `_before`. Runs before the proposal on
+    /// the proposing node, and before [`Applier::apply`] on the others. Blocks on disk I/O.
     ///
     /// # Errors
-    /// Nothing is proposed; elsewhere they are applied all the same.
+    ///
+    /// An error aborts the proposal on the proposing node. Other nodes apply the changes
+    /// regardless.
     fn prepare(&self, _before: &ClusterState, _changes: &[helenus_schema::Change]) -> Result<()> {
         Ok(())
     }
 
-    /// Called with the states before and after, on a worker. Blocks on the disk.
+    /// Applies the transition from `before` to `after`. Runs on a worker and blocks on disk I/O.
     ///
     /// # Errors
-    /// The change is committed and will be applied at the next start; the node must not go on
-    /// as if it had been.
+    ///
+    /// After an error the change remains committed and is applied at the next start. The node must
+    /// not proceed as if it had been applied.
     fn apply(
         &self,
         before: &ClusterState,
@@ -88,116 +93,116 @@ pub trait Applier: Send + Sync {
         changes: &[helenus_schema::Change],
     ) -> Result<()>;
 
-    /// Whether `apply` has failed for want of room on the disk: then it is called again.
-    fn waits_for_room(&self) -> bool {
+    /// Returns whether `apply` failed because the disk is full, in which case it is retried.
+    fn is_disk_full(&self) -> bool {
         false
     }
 
-    /// Called when the state after is the one that everybody sees, and before whoever waits for
-    /// it is told. Must not block.
-    fn published(&self, _before: &ClusterState, _after: &ClusterState) {}
+    /// Called after the new state is published and before its waiters are woken. Must not block.
+    fn on_published(&self, _before: &ClusterState, _after: &ClusterState) {}
 }
 
-/// What a group of members needs of the node that it runs on.
+/// The node services and settings that [`Metadata`] needs to participate in the Raft group.
 #[derive(Clone)]
-pub struct Running {
-    /// Runs its workers and tasks.
+pub struct MetadataContext {
+    /// Runs the workers and tasks.
     pub runtime: Arc<dyn Runtime>,
-    /// Where chance comes from.
+    /// The source of randomness.
     pub random: Arc<dyn Random>,
-    /// Makes changes real.
+    /// Applies committed changes.
     pub applier: Arc<dyn Applier>,
-    /// Reaches other members.
+    /// Sends requests to other members.
     pub transport: Arc<dyn MetadataTransport>,
-    /// Knows who is up.
+    /// Reports which members are up.
     pub liveness: Arc<dyn Liveness>,
-    /// This node as it wants to be known: addresses, place, feature level. Tokens, state and vote
-    /// are the cluster's to decide and not looked at.
-    pub own: Member,
-    /// How long things take.
-    pub timing: Timing,
-    /// How long a voter may be away before it votes no more, if the others can spare it.
-    pub voter_patience: Duration,
+    /// This node's desired member record: addresses, location and feature level. Tokens, state and
+    /// voter flag are assigned by the cluster and ignored here.
+    pub local_member: Member,
+    /// Raft timeouts.
+    pub timing: RaftTimeouts,
+    /// Downtime after which a voter is demoted, if the group can spare it.
+    pub voter_demotion_timeout: Duration,
 }
 
-/// The metadata of a node; see the module's head.
+/// A node's handle to the cluster metadata; see the module documentation.
 pub struct Metadata {
     inner: Arc<Inner>,
 }
 
-/// What the group, the applier and everybody else share.
+/// State shared by the handle, the Raft driver, the applier and the maintenance task.
 struct Inner {
-    // Fixed after open.
+    // Immutable after open.
     cluster_id: [u8; 16],
     host_id: NodeId,
     clock: Arc<dyn Clock>,
     // Set once.
-    running: OnceLock<(Running, Sender<Input>)>,
-    /// Why changes are refused until the node is restarted.
+    context: OnceLock<(MetadataContext, Sender<Input>)>,
+    /// A fatal error. Once set, changes are rejected until the node restarts.
     failure: OnceLock<Error>,
-    // Synchronised by themselves.
+    // Internally synchronized.
     state: ArcSwap<ClusterState>,
-    /// What this node is to the group: changed by the group.
-    standing: ArcSwap<Standing>,
-    /// Moves when a state was published, the standing has changed, something has failed, or the
-    /// node stops.
-    moved: Signal,
-    /// One change of this node's own at a time: others would only conflict.
-    turnstile: Turnstile,
+    /// Written by the Raft driver.
+    raft_status: ArcSwap<RaftStatus>,
+    /// Notified when a state is published, the Raft status changes, a failure occurs or the node
+    /// stops.
+    changed: Signal,
+    /// Serializes local proposals, which would otherwise conflict with each other.
+    proposal_lock: AsyncLock,
     stopping: AtomicBool,
-    /// Another member says that this node has left: what it can no longer be sent.
-    told_left: AtomicBool,
-    /// What the log is to keep, or a change that is committed, waits for room on the disk.
-    log_awaits_room: AtomicBool,
-    change_awaits_room: AtomicBool,
-    /// Workers and tasks that have not ended yet.
-    alive: AtomicUsize,
-    counts: figures::Counts,
-    // Guarded by themselves.
-    /// Members that say that they are elsewhere than the state says.
-    moved_to: Mutex<BTreeMap<NodeId, SocketAddr>>,
+    /// A peer reported that this node has left. The entry that records it is never replicated to
+    /// this node.
+    removal_reported: AtomicBool,
+    /// Set while a log write or a committed change, respectively, waits for disk space.
+    log_disk_full: AtomicBool,
+    apply_disk_full: AtomicBool,
+    /// Number of workers and tasks still running.
+    live_tasks: AtomicUsize,
+    counters: stats::Counters,
+    // Individually locked.
+    /// Members whose current address differs from the one in the cluster state.
+    address_overrides: Mutex<BTreeMap<NodeId, SocketAddr>>,
     /// Taken by `start`.
     opened: Mutex<Option<(MetadataLog, Recovered)>>,
-    /// What the applier is to do next.
-    to_apply: Mutex<VecDeque<Apply>>,
-    to_apply_filled: Signal,
+    apply_queue: Mutex<VecDeque<ApplyTask>>,
+    apply_signal: Signal,
     /// Held while an entry is applied.
-    applying: Mutex<()>,
+    apply_lock: Mutex<()>,
 }
 
-/// What a node is to its group.
+/// A node's status in the Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Standing {
-    /// Leader, follower, or standing for election.
+pub struct RaftStatus {
+    /// The node's Raft role.
     pub role: Role,
-    /// The term of the group.
+    /// The current term.
     pub term: u64,
-    /// Who leads, as far as is known.
+    /// The current leader, if known.
     pub leader: Option<NodeId>,
 }
 
 impl std::fmt::Debug for Metadata {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("Metadata").field("version", &self.state().version).finish()
+        formatter.debug_struct("Metadata").field("epoch", &self.state().epoch).finish()
     }
 }
 
 impl Metadata {
-    /// Founds a cluster of which `founder` is the only member, in `dir`, which must exist.
+    /// Initializes a cluster whose only member is `initial_member`. `dir` must exist.
     ///
     /// # Errors
-    /// Those of the disk.
+    ///
+    /// Fails on I/O errors.
     pub fn create(
         disk: Arc<dyn Disk>,
         clock: Arc<dyn Clock>,
         dir: &Path,
         cluster_id: [u8; 16],
-        founder: Member,
+        initial_member: Member,
     ) -> Result<Self> {
-        let host_id = founder.host_id;
-        let founder = Member { voter: true, ..founder };
-        let config = Members::default().with(founder.clone()).config();
-        let changes = [Change::PutMember(founder), Change::FeatureLevel(FEATURE_LEVEL)];
+        let host_id = initial_member.host_id;
+        let initial_member = Member { voter: true, ..initial_member };
+        let config = Members::default().with_member(initial_member.clone()).raft_config();
+        let changes = [Change::PutMember(initial_member), Change::FeatureLevel(FEATURE_LEVEL)];
         let entry = Entry {
             index: 1,
             term: 1,
@@ -205,17 +210,18 @@ impl Metadata {
             config: Some(Arc::new(config)),
             payload: encode_payload(&cluster_id, &changes).into(),
         };
-        let vote = Vote { term: 1, voted_for: Some(host_id) };
+        let vote = HardState { term: 1, voted_for: Some(host_id) };
         MetadataLog::create(disk.as_ref(), dir, cluster_id, None, &vote, &[entry])
-            .map_err(|error| refused(&error))?;
+            .map_err(|error| server_error(&error))?;
         Self::open(disk, clock, dir, cluster_id, host_id, 1)
     }
 
-    /// Makes the metadata of a node that has been taken into a cluster: nothing yet, the others
-    /// send it.
+    /// Creates the empty metadata of a node that was just registered with a cluster. The leader
+    /// replicates the log to it.
     ///
     /// # Errors
-    /// Those of the disk.
+    ///
+    /// Fails on I/O errors.
     pub fn create_joining(
         disk: Arc<dyn Disk>,
         clock: Arc<dyn Clock>,
@@ -223,15 +229,16 @@ impl Metadata {
         cluster_id: [u8; 16],
         host_id: NodeId,
     ) -> Result<Self> {
-        MetadataLog::create(disk.as_ref(), dir, cluster_id, None, &Vote::default(), &[])
-            .map_err(|error| refused(&error))?;
+        MetadataLog::create(disk.as_ref(), dir, cluster_id, None, &HardState::default(), &[])
+            .map_err(|error| server_error(&error))?;
         Self::open(disk, clock, dir, cluster_id, host_id, 0)
     }
 
-    /// Reads the metadata in `dir`, in which the change `committed` must be.
+    /// Opens the metadata in `dir`, whose log must extend at least to epoch `committed`.
     ///
     /// # Errors
-    /// Damaged files and those of other versions are named.
+    ///
+    /// Fails, naming the file, if one is corrupt or has an unsupported format version.
     pub fn open(
         disk: Arc<dyn Disk>,
         clock: Arc<dyn Clock>,
@@ -240,58 +247,59 @@ impl Metadata {
         host_id: NodeId,
         committed: u64,
     ) -> Result<Self> {
-        let (log, mut recovered) =
-            MetadataLog::open(disk, dir, cluster_id, committed).map_err(|error| refused(&error))?;
+        let (log, mut recovered) = MetadataLog::open(disk, dir, cluster_id, committed)
+            .map_err(|error| server_error(&error))?;
         let (log_path, snapshot_path) = log.paths();
-        let in_file =
+        let with_path =
             |path: &Path, error: Error| Error::server(format!("{}: {error}", path.display()));
         let mut state = match &recovered.snapshot {
-            Some(found) => ClusterState::decode(&found.state, found.index)
-                .map_err(|error| in_file(&snapshot_path, error))?,
+            Some(snapshot) => ClusterState::decode(&snapshot.state, snapshot.index)
+                .map_err(|error| with_path(&snapshot_path, error))?,
             None => ClusterState::empty()?,
         };
         let voters = &recovered.log.config().voters;
         if voters.len() == 1 && voters.contains(&host_id) {
             recovered.commit = recovered.log.last_index();
         }
-        for entry in recovered.log.from(state.version + 1) {
+        for entry in recovered.log.entries_from(state.epoch + 1) {
             if entry.index > recovered.commit {
                 break;
             }
-            state = state.after(entry).map_err(|error| in_file(&log_path, error))?.0;
+            state = state.apply_entry(entry).map_err(|error| with_path(&log_path, error))?.0;
         }
-        let standing = Standing { role: Role::Follower, term: 0, leader: None };
+        let raft_status = RaftStatus { role: Role::Follower, term: 0, leader: None };
         Ok(Self {
             inner: Arc::new(Inner {
                 cluster_id,
                 host_id,
                 clock,
-                running: OnceLock::new(),
+                context: OnceLock::new(),
                 failure: OnceLock::new(),
                 state: ArcSwap::from_pointee(state),
-                standing: ArcSwap::from_pointee(standing),
-                moved: Signal::new(),
-                turnstile: Turnstile::default(),
+                raft_status: ArcSwap::from_pointee(raft_status),
+                changed: Signal::new(),
+                proposal_lock: AsyncLock::default(),
                 stopping: AtomicBool::new(false),
-                told_left: AtomicBool::new(false),
-                log_awaits_room: AtomicBool::new(false),
-                change_awaits_room: AtomicBool::new(false),
-                alive: AtomicUsize::new(0),
-                counts: figures::Counts::default(),
-                moved_to: Mutex::default(),
+                removal_reported: AtomicBool::new(false),
+                log_disk_full: AtomicBool::new(false),
+                apply_disk_full: AtomicBool::new(false),
+                live_tasks: AtomicUsize::new(0),
+                counters: stats::Counters::default(),
+                address_overrides: Mutex::default(),
                 opened: Mutex::new(Some((log, recovered))),
-                to_apply: Mutex::default(),
-                to_apply_filled: Signal::new(),
-                applying: Mutex::new(()),
+                apply_queue: Mutex::default(),
+                apply_signal: Signal::new(),
+                apply_lock: Mutex::new(()),
             }),
         })
     }
 
-    /// Founds a metadata log in `dir`, which must exist, that begins with `state`, in a cluster of
-    /// which `host_id` is the only member.
+    /// Writes a metadata log that starts at `state`, for a cluster whose only member is `host_id`.
+    /// `dir` must exist.
     ///
     /// # Errors
-    /// Those of the disk.
+    ///
+    /// Fails on I/O errors.
     pub fn export(
         state: &ClusterState,
         disk: &Arc<dyn Disk>,
@@ -299,140 +307,143 @@ impl Metadata {
         cluster_id: [u8; 16],
         host_id: NodeId,
     ) -> Result<()> {
-        let alone = state.members.get(&host_id).map(|member| Member::clone(member));
-        let alone = alone.map(|member| Member { voter: true, ..member });
-        let members = alone.map(|member| Members::default().with(member)).unwrap_or_default();
-        let config = Arc::new(members.config());
+        let local_member = state.members.get(&host_id).map(|member| Member::clone(member));
+        let local_member = local_member.map(|member| Member { voter: true, ..member });
+        let members =
+            local_member.map(|member| Members::default().with_member(member)).unwrap_or_default();
+        let config = Arc::new(members.raft_config());
         let state = state.with_members(members)?;
-        let index = state.version;
+        let index = state.epoch;
         let snapshot = Snapshot { index, term: 1, config, state: state.encode() };
-        let vote = Vote { term: 1, voted_for: Some(host_id) };
+        let vote = HardState { term: 1, voted_for: Some(host_id) };
         MetadataLog::create(disk.as_ref(), dir, cluster_id, Some(&snapshot), &vote, &[])
-            .map_err(|error| refused(&error))
+            .map_err(|error| server_error(&error))
     }
 
-    /// Begins to take part: from now on it can change. To be called once.
-    pub fn start(&self, running: Running) {
+    /// Starts participating in the Raft group, which enables changes. Call at most once.
+    pub fn start(&self, context: MetadataContext) {
         let inner = &self.inner;
         let Some((log, recovered)) = locked(&inner.opened).take() else { return };
-        let (sender, inbox) = channel::bounded(INBOX);
-        if inner.running.set((running.clone(), sender.clone())).is_err() {
+        let (sender, inbox) = channel::bounded(INBOX_CAPACITY);
+        if inner.context.set((context.clone(), sender.clone())).is_err() {
             return;
         }
-        let group = Group::new(inner.clone(), running.clone(), log, recovered, inbox, sender);
-        let runtime = running.runtime.clone();
-        inner.alive.fetch_add(3, Ordering::SeqCst);
-        runtime.spawn_worker("helenus-metadata", ended(inner.clone(), group.run()));
-        let applier = apply::run(inner.clone(), running.applier.clone());
-        runtime.spawn_worker("helenus-applier", ended(inner.clone(), applier));
-        let upkeep = upkeep::run(inner.clone(), running);
-        runtime.spawn("metadata upkeep", ended(inner.clone(), upkeep));
+        let driver = RaftDriver::new(inner.clone(), context.clone(), log, recovered, inbox, sender);
+        let runtime = context.runtime.clone();
+        inner.live_tasks.fetch_add(3, Ordering::SeqCst);
+        runtime.spawn_worker("helenus-metadata", track_task(inner.clone(), driver.run()));
+        let applier = apply::run(inner.clone(), context.applier.clone());
+        runtime.spawn_worker("helenus-applier", track_task(inner.clone(), applier));
+        let maintenance = maintenance::run(inner.clone(), context);
+        runtime.spawn("metadata maintenance", track_task(inner.clone(), maintenance));
     }
 
-    /// Ends taking part, and waits until nothing of it writes any more.
+    /// Stops participating and waits until all workers and tasks have exited.
     pub async fn stop(&self) {
         self.inner.stop();
         loop {
-            let epoch = self.inner.moved.epoch();
-            if self.inner.alive.load(Ordering::SeqCst) == 0 {
+            let seen = self.inner.changed.epoch();
+            if self.inner.live_tasks.load(Ordering::SeqCst) == 0 {
                 return;
             }
-            self.inner.moved.wait_past(epoch).await;
+            self.inner.changed.wait_past(seen).await;
         }
     }
 
-    /// Runs `action` with the newest state while no change can be applied.
-    pub fn held<T>(&self, action: impl FnOnce(&ClusterState) -> T) -> T {
-        let _applying = locked(&self.inner.applying);
+    /// Runs `action` on the latest state while no change can be applied.
+    pub fn with_apply_paused<T>(&self, action: impl FnOnce(&ClusterState) -> T) -> T {
+        let _applying = locked(&self.inner.apply_lock);
         action(&self.state())
     }
 
-    /// The newest state that this node has applied.
+    /// Returns the latest state that this node has applied.
     #[must_use]
     pub fn state(&self) -> Arc<ClusterState> {
         self.inner.state.load_full()
     }
 
-    /// The version that changed last where partitions are: cheaper than the whole state.
+    /// Returns the epoch of the last change to replica placement. Cheaper than loading the whole
+    /// state.
     #[must_use]
-    pub fn ring_version(&self) -> u64 {
-        self.inner.state.load().ring_version
+    pub fn ring_epoch(&self) -> u64 {
+        self.inner.state.load().ring_epoch
     }
 
-    /// Its version.
+    /// Returns the epoch of the latest applied state.
     #[must_use]
-    pub fn version(&self) -> u64 {
-        self.inner.state.load().version
+    pub fn epoch(&self) -> u64 {
+        self.inner.state.load().epoch
     }
 
-    /// Its schema.
+    /// Returns the schema of the latest applied state.
     #[must_use]
     pub fn schema(&self) -> Arc<Schema> {
         self.inner.state.load().schema.clone()
     }
 
-    /// The cluster that it belongs to.
+    /// Returns the cluster id.
     #[must_use]
     pub fn cluster_id(&self) -> [u8; 16] {
         self.inner.cluster_id
     }
 
-    /// This node.
+    /// Returns this node's host id.
     #[must_use]
     pub fn host_id(&self) -> NodeId {
         self.inner.host_id
     }
 
-    /// The other members have let go of this node, which was leaving.
-    pub fn note_left(&self) {
-        self.inner.heed(&Reply::Left);
+    /// Records that peers have removed this node at the end of its decommission.
+    pub fn mark_left(&self) {
+        self.inner.check_for_removal(&Response::Left);
     }
 
-    /// Gossip says that a member that is up is there: until the log says so too, what is said to it about
-    /// metadata goes there. So members that all have new addresses find one another again.
-    pub fn note_address(&self, host: NodeId, address: SocketAddr) {
-        self.inner.note_address(host, address);
+    /// Records a live member's address as learned through gossip. Metadata requests use it until
+    /// the log catches up, so the group recovers even if every address changes at once.
+    pub fn update_address(&self, host: NodeId, address: SocketAddr) {
+        self.inner.update_address(host, address);
     }
 
-    /// Whether this node has left the cluster, as far as it knows.
+    /// Returns whether this node knows that it has left the cluster.
     #[must_use]
     pub fn has_left(&self) -> bool {
         self.inner.has_left()
     }
 
-    /// Whether the disk is so full that this node cannot follow what others agree on.
+    /// Returns whether a full disk prevents this node from following the metadata log.
     #[must_use]
-    pub fn awaits_room(&self) -> bool {
-        self.inner.log_awaits_room.load(Ordering::Relaxed)
-            || self.inner.change_awaits_room.load(Ordering::Relaxed)
+    pub fn is_disk_full(&self) -> bool {
+        self.inner.log_disk_full.load(Ordering::Relaxed)
+            || self.inner.apply_disk_full.load(Ordering::Relaxed)
     }
 
-    /// What this node is to the group.
+    /// Returns this node's status in the Raft group.
     #[must_use]
-    pub fn standing(&self) -> Standing {
-        **self.inner.standing.load()
+    pub fn raft_status(&self) -> RaftStatus {
+        **self.inner.raft_status.load()
     }
 
-    /// Moves whenever a state is published; also at other times.
+    /// Returns a signal that is notified whenever a state is published. Spurious notifications are
+    /// possible.
     #[must_use]
     pub fn signal(&self) -> &Signal {
-        &self.inner.moved
+        &self.inner.changed
     }
 
-    /// Waits until this node has applied `version`; answers what it has when it has, or when
-    /// `timeout` is over. Whoever serves a request that names a version calls this first.
-    pub async fn reached(&self, version: u64, timeout: Duration) -> u64 {
-        self.inner.reached(version, timeout).await
+    /// Waits until this node has applied `epoch` or `timeout` elapses, and returns the applied
+    /// epoch. Handlers call this before serving a request that carries an epoch.
+    pub async fn wait_for_epoch(&self, epoch: u64, timeout: Duration) -> u64 {
+        self.inner.wait_for_epoch(epoch, timeout).await
     }
 
-    /// Answers a request of another member. `peer` is who the transport knows the sender to be, if
-    /// it knows.
+    /// Handles a request from another member. `peer` is the sender's host id as established by the
+    /// transport, if known.
     pub fn handle(&self, peer: Option<NodeId>, request: Bytes) -> BoxFuture<'static, Bytes> {
         let inner = self.inner.clone();
         Box::pin(async move {
             let reply = match Request::decode(&request) {
-                Ok(request) => inner.answer(peer, request).await,
-                Err(error) => Reply::Refused(format!("the request cannot be read: {error}")),
+                Ok(request) => inner.handle_request(peer, request).await,
+                Err(error) => Response::Rejected(format!("malformed metadata request: {error}")),
             };
             reply.encode()
         })
@@ -441,16 +452,16 @@ impl Metadata {
 
 impl Drop for Metadata {
     fn drop(&mut self) {
-        // Whatever else holds the inner part works for whoever holds this one.
+        // All other references to `inner` belong to background tasks of this handle.
         self.inner.stop();
     }
 }
 
 impl Inner {
-    fn running(&self) -> Result<&(Running, Sender<Input>)> {
+    fn context(&self) -> Result<&(MetadataContext, Sender<Input>)> {
         let stopped = self.stopping.load(Ordering::SeqCst);
-        self.running.get().filter(|_| !stopped).ok_or_else(|| {
-            Error::server("the metadata of this node cannot be changed: it is not running")
+        self.context.get().filter(|_| !stopped).ok_or_else(|| {
+            Error::server("cannot change cluster metadata: the metadata service is not running")
         })
     }
 
@@ -459,34 +470,34 @@ impl Inner {
     }
 
     fn fail(&self, error: Error) {
-        tracing::error!(%error, "changes of the schema are refused until the node is restarted");
-        // The first failure says most.
+        tracing::error!(%error, "metadata failure, rejecting schema changes until restart");
+        // Keep the first failure: it is the root cause.
         drop(self.failure.set(error));
-        self.moved.notify_all();
+        self.changed.notify_all();
     }
 
     fn stop(&self) {
         if self.stopping.swap(true, Ordering::SeqCst) {
             return;
         }
-        if let Some((_, inbox)) = self.running.get() {
-            // A full inbox wakes the group as well.
+        if let Some((_, inbox)) = self.context.get() {
+            // If the inbox is full, the driver wakes up anyway.
             drop(inbox.try_send(Input::Stop));
         }
-        self.to_apply_filled.notify_all();
-        self.moved.notify_all();
+        self.apply_signal.notify_all();
+        self.changed.notify_all();
     }
 
     fn has_left(&self) -> bool {
-        let told = self.told_left.load(Ordering::SeqCst);
-        told || self.state.load().members.has_left(&self.host_id)
+        let reported = self.removal_reported.load(Ordering::SeqCst);
+        reported || self.state.load().members.has_left(&self.host_id)
     }
 
-    /// Looks whether a reply says that this node has left: nobody sends it the entry that says so,
-    /// once that is in force.
-    fn heed(&self, reply: &Reply) {
-        if *reply == Reply::Left && !self.told_left.swap(true, Ordering::SeqCst) {
-            self.moved.notify_all();
+    /// Checks whether `reply` reports that this node has left. Once the removal takes effect, the
+    /// leader no longer replicates to this node, so it may never see the entry.
+    fn check_for_removal(&self, reply: &Response) {
+        if *reply == Response::Left && !self.removal_reported.swap(true, Ordering::SeqCst) {
+            self.changed.notify_all();
         }
     }
 
@@ -494,62 +505,60 @@ impl Inner {
         self.stopping.load(Ordering::SeqCst)
     }
 
-    async fn reached(&self, version: u64, timeout: Duration) -> u64 {
-        let until = self.clock.monotonic() + timeout;
+    async fn wait_for_epoch(&self, epoch: u64, timeout: Duration) -> u64 {
+        let deadline = self.clock.monotonic() + timeout;
         loop {
-            let epoch = self.moved.epoch();
+            let seen = self.changed.epoch();
             let now = self.clock.monotonic();
-            let applied = self.state.load().version;
-            let given_up = self.is_stopping() || self.failure.get().is_some() || now >= until;
-            if applied >= version || given_up {
+            let applied = self.state.load().epoch;
+            let should_stop = self.is_stopping() || self.failure.get().is_some() || now >= deadline;
+            if applied >= epoch || should_stop {
                 return applied;
             }
-            let Ok((running, _)) = self.running() else { return applied };
-            let moved = self.moved.wait_past(epoch);
-            super::wait::within(&running.runtime, Some(until - now), moved).await;
+            let Ok((context, _)) = self.context() else { return applied };
+            let changed = self.changed.wait_past(seen);
+            super::wait::with_timeout(&context.runtime, Some(deadline - now), changed).await;
         }
     }
 
-    /// Asks the group, which answers when what it answers is durable.
-    async fn ask<T>(&self, input: impl FnOnce(Sender<T>) -> Input) -> Option<T> {
-        let (_, inbox) = self.running().ok()?;
+    /// Sends an input to the Raft driver, which responds once the result is durable.
+    async fn call_driver<T>(&self, input: impl FnOnce(Sender<T>) -> Input) -> Option<T> {
+        let (_, inbox) = self.context().ok()?;
         let (sender, mut receiver) = channel::bounded(1);
         inbox.send(input(sender)).await.ok()?;
         receiver.recv().await
     }
 
-    fn request(&self, running: &Running, to: NodeId, body: RequestBody) -> Bytes {
+    fn encode_request(&self, context: &MetadataContext, to: NodeId, body: RequestBody) -> Bytes {
         let (cluster_id, from) = (self.cluster_id, self.host_id);
-        let from_address = running.own.internode_address;
+        let from_address = context.local_member.internode_address;
         Request { cluster_id, from, from_address, to, body }.encode()
     }
 
-    /// Remembers where a member is now, until the log says so: without it, who has moved could not
-    /// be reached to agree on where it is.
-    fn note_address(&self, host: NodeId, address: SocketAddr) {
+    /// Remembers a member's current address until the log records it. Otherwise a member that
+    /// changed address could not be reached to commit that change.
+    fn update_address(&self, host: NodeId, address: SocketAddr) {
         let state = self.state.load();
         let Some(member) = state.members.get(&host) else { return };
-        let mut moved_to = locked(&self.moved_to);
+        let mut address_overrides = locked(&self.address_overrides);
         if member.internode_address == address {
-            moved_to.remove(&host);
+            address_overrides.remove(&host);
         } else {
-            moved_to.insert(host, address);
+            address_overrides.insert(host, address);
         }
     }
 
-    /// Where a member is reached.
     fn address_of(&self, host: &NodeId) -> Option<MemberAddress> {
-        let noted = locked(&self.moved_to).get(host).copied();
-        let agreed = || self.state.load().members.get(host).map(|m| m.internode_address);
-        let address = noted.or_else(agreed)?;
+        let overridden = locked(&self.address_overrides).get(host).copied();
+        let committed = || self.state.load().members.get(host).map(|m| m.internode_address);
+        let address = overridden.or_else(committed)?;
         Some(MemberAddress { host_id: Some(*host), address })
     }
 }
 
-/// What is told while the node stops.
-const STOPPED: &str = "the node is stopping";
+const STOPPING_MESSAGE: &str = "the node is stopping";
 
-fn refused(error: &MetadataLogError) -> Error {
+fn server_error(error: &MetadataLogError) -> Error {
     Error::server(error.to_string())
 }
 
@@ -557,23 +566,23 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Says that a part has ended, however it did.
-struct Alive(Arc<Inner>);
+/// Decrements `live_tasks` when a task ends for any reason.
+struct TaskGuard(Arc<Inner>);
 
-impl Drop for Alive {
+impl Drop for TaskGuard {
     fn drop(&mut self) {
-        self.0.alive.fetch_sub(1, Ordering::SeqCst);
-        self.0.moved.notify_all();
+        self.0.live_tasks.fetch_sub(1, Ordering::SeqCst);
+        self.0.changed.notify_all();
     }
 }
 
-fn ended(
+fn track_task(
     inner: Arc<Inner>,
-    part: impl Future<Output = ()> + Send + 'static,
+    task: impl Future<Output = ()> + Send + 'static,
 ) -> BoxFuture<'static, ()> {
-    let alive = Alive(inner);
+    let guard = TaskGuard(inner);
     Box::pin(async move {
-        part.await;
-        drop(alive);
+        task.await;
+        drop(guard);
     })
 }

@@ -1,20 +1,20 @@
-//! The metadata log on disk: one ordered history of every change to the schema and to the members,
-//! with what a member of a group must not forget of its votes.
+//! The on-disk metadata log: the ordered history of schema and membership changes, plus Raft's
+//! persistent term and vote.
 //!
-//! It lives outside the engine, in files of its own, so that a node knows its tables before it
-//! opens them. The bytes are laid out in `metadata_log/format.rs`.
+//! It is stored in separate files outside the storage engine, so that a node knows its tables
+//! before it opens them. `metadata_log/format.rs` defines the layout.
 //!
-//! # Saving
+//! # Durability
 //!
-//! What a member has to save is written in one piece and synced, then a mark is written and synced
-//! behind it, and only then it is acted on and answered. The mark tells a torn record (nobody was
-//! promised it, it is dropped) from a damaged one (refused as corrupt, by file and offset). It
-//! also says how far entries are committed: for the only voter, all of them. Files appear by
-//! rename, whole.
+//! Records are written in one piece and synced, followed by a synced marker. Only then does the
+//! member act on them or respond. The marker distinguishes a torn record, which was never
+//! acknowledged and is dropped, from a corrupt one, which is reported with its file and offset. It
+//! also stores the commit index; a sole voter treats all entries as committed. Files are created
+//! atomically by rename.
 //!
-//! A start shows what it found to others, so it makes that durable first: the last mark and what
-//! stands behind it are written once more. A sync that failed in the life before may have lost
-//! them, while reads still show them and a second sync would succeed.
+//! Recovery exposes what it reads to peers, so it first makes that durable by rewriting the last
+//! marker and everything after it. A failed sync in the previous process may have lost those bytes,
+//! even though reads still return them and a second sync would succeed.
 #![deny(clippy::indexing_slicing)]
 
 mod format;
@@ -27,134 +27,137 @@ use helenus_platform::codec::Reader;
 use helenus_platform::disk::{Disk, File};
 
 use self::format::{
-    Found, LOG_MAGIC, SNAPSHOT_MAGIC, Scan, header, mark, put_entry, put_vote, salt_of,
-    snapshot_file,
+    FileScanner, LOG_MAGIC, SNAPSHOT_MAGIC, ScannedLog, cluster_salt, encode_header, encode_marker,
+    encode_snapshot_file, put_entry, put_vote,
 };
-use super::raft::{Config, Entry, Log, Snapshot, Vote};
+use super::raft::{Config, Entry, HardState, Log, Snapshot};
 
 pub use super::raft::ENTRY_BYTES_MAX;
 
-/// A file larger than this is not read: it is not a metadata log.
+/// Sanity limit: a larger file cannot be a metadata log.
 const FILE_BYTES_MAX: u64 = 1 << 30;
-/// The log is replaced by a snapshot when it has grown past this.
+/// Log size above which the log is compacted into a snapshot.
 const LOG_BYTES_BEFORE_SNAPSHOT: u64 = 1 << 20;
 
-/// Why the metadata log could not do what was asked.
+/// An error from the metadata log.
 #[derive(Debug, thiserror::Error)]
 pub enum MetadataLogError {
-    /// The disk failed.
-    #[error("metadata log: {what} {path}: {source}")]
+    /// An I/O operation failed.
+    #[error("metadata log: {operation} {path}: {source}")]
     Io {
-        /// What was being done.
-        what: &'static str,
-        /// To which file.
+        /// The operation that failed.
+        operation: &'static str,
+        /// The file's path.
         path: PathBuf,
-        /// The system's reason.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// A file is not what was written.
-    #[error("metadata log: {path} is damaged at offset {offset}: {what}")]
+    /// A file is corrupt.
+    #[error("metadata log: {path} is corrupt at offset {offset}: {reason}")]
     Corrupt {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
-        /// Where in it.
+        /// The byte offset of the corruption.
         offset: u64,
-        /// What is wrong there.
-        what: &'static str,
+        /// Description of the corruption.
+        reason: &'static str,
     },
-    /// A file was written by a version of the program that writes another format.
+    /// A file has an unsupported format version.
     #[error(
-        "metadata log: {path} has format version {found}, this program reads {known}: use the \
-         program that wrote it"
+        "metadata log: {path} has format version {version}, but this build supports \
+         {supported}: use the release that wrote it"
     )]
-    Version {
-        /// Which file.
+    UnsupportedVersion {
+        /// The file's path.
         path: PathBuf,
-        /// Its version.
-        found: u16,
-        /// Ours.
-        known: u16,
+        /// The file's format version.
+        version: u16,
+        /// The supported format version.
+        supported: u16,
     },
-    /// The log ends before a change that was committed.
+    /// The log ends before a committed entry.
     #[error(
-        "metadata log: {path} ends with version {found}, but version {committed} was committed: \
-         its end is lost; restore the file from a backup"
+        "metadata log: {path} ends at epoch {last_index}, but epoch {committed} was committed: \
+         the file is truncated; restore it from a backup"
     )]
-    EndLost {
-        /// Which file.
+    Truncated {
+        /// The file's path.
         path: PathBuf,
-        /// Its last version.
-        found: u64,
-        /// The version that must be there.
+        /// The index of the last entry in the file.
+        last_index: u64,
+        /// The index known to be committed.
         committed: u64,
     },
-    /// The disk had no room. Nothing has changed: the same can be tried again.
-    #[error("metadata log: no room on the disk for {path}: {source}")]
-    Full {
-        /// Which file.
+    /// The disk is full. Nothing was changed, so the operation can be retried.
+    #[error("metadata log: no disk space for {path}: {source}")]
+    DiskFull {
+        /// The file's path.
         path: PathBuf,
-        /// The system's reason.
+        /// The underlying error.
         source: std::io::Error,
     },
     /// An entry was larger than [`ENTRY_BYTES_MAX`].
-    #[error("metadata log: a change of {bytes} bytes is larger than the {max} that one may have")]
+    #[error("metadata log: a change of {bytes} bytes exceeds the limit of {max} bytes")]
     TooLarge {
-        /// Its size.
+        /// The entry's size in bytes.
         bytes: usize,
-        /// The bound.
+        /// The limit in bytes.
         max: usize,
     },
-    /// An earlier write or sync failed: what is on disk is no longer known.
-    #[error("metadata log: refuses changes after a failed write; restart the node")]
+    /// An earlier write or sync failed, so the on-disk state is unknown.
+    #[error("metadata log: rejecting changes after a failed write; restart the node")]
     Failed,
 }
 
 type Result<T> = std::result::Result<T, MetadataLogError>;
 
-/// What was on disk when the log was opened.
+/// The state recovered from disk when the log is opened.
 #[derive(Debug)]
 pub struct Recovered {
     /// The newest snapshot, if there is one.
     pub snapshot: Option<Snapshot>,
-    /// The entries since.
+    /// The entries after the snapshot.
     pub log: Log,
-    /// The newest vote.
-    pub vote: Vote,
-    /// How far entries are known to be committed.
+    /// The latest term and vote.
+    pub vote: HardState,
+    /// The highest index known to be committed.
     pub commit: u64,
 }
 
-/// The open log. Saving blocks on the disk: call it from a worker that may.
+/// An open metadata log. Writes block on disk I/O, so call them from a worker.
 pub struct MetadataLog {
-    // Fixed after open.
+    // Immutable after open.
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     cluster_id: [u8; 16],
     salt: u32,
-    // Changed by saving, which takes `&mut self`.
+    // Updated by writes.
     base: u64,
     file: Arc<dyn File>,
     path: PathBuf,
     end: u64,
     failed: bool,
-    /// Lets a test plant the fault of answering before what was promised is durable.
+    /// Fault injection: acknowledges writes before they are durable.
     #[cfg(test)]
-    pub(crate) skips_sync: bool,
+    pub(crate) skip_sync: bool,
 }
 
-fn io(what: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> MetadataLogError {
+fn io(operation: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> MetadataLogError {
     let path = path.to_path_buf();
-    move |source| MetadataLogError::Io { what, path, source }
+    move |source| MetadataLogError::Io { operation, path, source }
 }
 
-/// As [`io`], for what changes nothing if there is no room for it.
-fn room(what: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> MetadataLogError {
+/// Like [`io`], for operations that have no effect if the disk is full.
+fn io_or_disk_full(
+    operation: &'static str,
+    path: &Path,
+) -> impl FnOnce(std::io::Error) -> MetadataLogError {
     let path = path.to_path_buf();
     move |source| match source.kind() {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
-            MetadataLogError::Full { path, source }
+            MetadataLogError::DiskFull { path, source }
         }
-        _ => MetadataLogError::Io { what, path, source },
+        _ => MetadataLogError::Io { operation, path, source },
     }
 }
 
@@ -166,119 +169,125 @@ fn snapshot_name(base: u64) -> String {
     format!("snapshot-{base:016x}")
 }
 
-fn base_of(name: &str, kind: &str) -> Option<u64> {
+fn parse_base(name: &str, kind: &str) -> Option<u64> {
     let digits = name.strip_prefix(kind)?;
     (digits.len() == 16).then(|| u64::from_str_radix(digits, 16).ok())?
 }
 
 impl MetadataLog {
-    /// Makes the log of a directory that has none: after a snapshot, if one is given, with these
-    /// entries, all of them committed.
+    /// Creates a log in a directory that has none, from an optional snapshot and committed
+    /// `entries`.
     ///
     /// # Errors
-    /// Those of the disk.
+    ///
+    /// Fails on I/O errors.
     pub fn create(
         disk: &dyn Disk,
         dir: &Path,
         cluster_id: [u8; 16],
         snapshot: Option<&Snapshot>,
-        vote: &Vote,
+        vote: &HardState,
         entries: &[Entry],
     ) -> Result<()> {
         let base = snapshot.map_or((0, 0), |snapshot| (snapshot.index, snapshot.term));
         let commit = entries.last().map_or(base.0, |entry| entry.index);
-        let bytes = log_file(&cluster_id, base, vote, entries, commit);
-        publish(disk, dir, &log_name(base.0), &bytes)?;
+        let bytes = encode_log_file(&cluster_id, base, vote, entries, commit);
+        write_atomically(disk, dir, &log_name(base.0), &bytes)?;
         match snapshot {
             Some(snapshot) => {
-                let bytes = snapshot_file(snapshot, &cluster_id);
-                publish(disk, dir, &snapshot_name(base.0), &bytes)
+                let bytes = encode_snapshot_file(snapshot, &cluster_id);
+                write_atomically(disk, dir, &snapshot_name(base.0), &bytes)
             }
             None => Ok(()),
         }
     }
 
-    /// Opens the log in `dir`, in which entry `committed` must be.
+    /// Opens the log in `dir`, which must extend at least to index `committed`.
     ///
     /// # Errors
-    /// Damaged files, those of other versions and those of another cluster are named and left as
-    /// they are.
+    ///
+    /// Fails, naming the file and leaving it untouched, if one is corrupt, has an unsupported
+    /// format version or belongs to another cluster.
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
         cluster_id: [u8; 16],
         committed: u64,
     ) -> Result<(Self, Recovered)> {
-        let names = names_in(disk.as_ref(), dir)?;
-        let newest = names.iter().filter_map(|name| base_of(name, "snapshot-")).max();
+        let names = list_file_names(disk.as_ref(), dir)?;
+        let newest = names.iter().filter_map(|name| parse_base(name, "snapshot-")).max();
         let base = newest.unwrap_or(0);
         let path = dir.join(log_name(base));
-        if !disk.exists(&path).map_err(io("looking for", &path))? {
-            let what = "it is missing, and with it the schema";
-            // Beside a log that goes on from a snapshot, it is the snapshot that is missing.
-            let continued = names.iter().filter_map(|name| base_of(name, "log-")).max();
-            let missing = continued.filter(|_| newest.is_none());
+        if !disk.exists(&path).map_err(io("checking for", &path))? {
+            let reason = "the file that holds the schema is missing";
+            // If a log with a nonzero base exists, the missing file is its snapshot.
+            let newest_log = names.iter().filter_map(|name| parse_base(name, "log-")).max();
+            let missing = newest_log.filter(|_| newest.is_none());
             let path = missing.map_or(path, |base| dir.join(snapshot_name(base)));
-            return Err(MetadataLogError::Corrupt { path, offset: 0, what });
+            return Err(MetadataLogError::Corrupt { path, offset: 0, reason });
         }
         let snapshot = match newest {
             Some(_) => Some(read_snapshot(disk.as_ref(), dir, &cluster_id, base)?),
             None => None,
         };
         let bytes = read_file(disk.as_ref(), &path)?;
-        let config = snapshot.as_ref().map_or_else(Arc::default, |found| found.config.clone());
-        let scan = Scan { path: &path, cluster_id: &cluster_id, index: base };
-        let Found { log: entries, vote, commit, end, marked, vouched } =
-            scan.log(&bytes, config)?;
-        let found = entries.last_index();
-        if found < committed {
-            return Err(MetadataLogError::EndLost { path, found, committed });
+        let config =
+            snapshot.as_ref().map_or_else(Arc::default, |last_index| last_index.config.clone());
+        let scan = FileScanner { path: &path, cluster_id: &cluster_id, index: base };
+        let ScannedLog { log: entries, vote, commit, end, is_marked, durable_end } =
+            scan.read_log(&bytes, config)?;
+        let last_index = entries.last_index();
+        if last_index < committed {
+            return Err(MetadataLogError::Truncated { path, last_index, committed });
         }
         let commit = commit.max(committed);
         let file = disk.open_write(&path).map_err(io("opening", &path))?;
-        file.set_len(end).map_err(io("cutting the torn end of", &path))?;
-        // What no mark vouches for, and the last mark, may be in the system's cache only; after a
-        // sync that failed another one would succeed without it.
-        let unvouched = bytes.get(vouched as usize..end as usize).unwrap_or_default();
-        file.write_all_at(vouched, unvouched).map_err(io("rewriting the end of", &path))?;
+        file.set_len(end).map_err(io("truncating the torn tail of", &path))?;
+        // The last marker and everything after it may exist only in the page cache. After a failed
+        // sync, another sync would succeed without writing them.
+        let unsynced_tail = bytes.get(durable_end as usize..end as usize).unwrap_or_default();
+        file.write_all_at(durable_end, unsynced_tail)
+            .map_err(io("rewriting the tail of", &path))?;
         file.sync_data().map_err(io("syncing", &path))?;
         let mut log = Self {
             disk,
             dir: dir.to_path_buf(),
             cluster_id,
-            salt: salt_of(&cluster_id),
+            salt: cluster_salt(&cluster_id),
             base,
             file,
             path,
             end,
             failed: false,
             #[cfg(test)]
-            skips_sync: super::metadata::planted() == super::metadata::Plant::SkipSync,
+            skip_sync: super::metadata::injected_fault()
+                == super::metadata::InjectedFault::SkipSync,
         };
-        if !marked {
-            log.mark(commit)?;
+        if !is_marked {
+            log.write_marker(commit)?;
         }
-        log.remove_others(&names)?;
+        log.remove_obsolete_files(&names)?;
         Ok((log, Recovered { snapshot, log: entries, vote, commit }))
     }
 
-    /// The files of the log: that of the changes since the last snapshot, and that snapshot's.
+    /// Returns the paths of the current log file and of the snapshot that it follows.
     #[must_use]
     pub fn paths(&self) -> (PathBuf, PathBuf) {
         (self.path.clone(), self.dir.join(snapshot_name(self.base)))
     }
 
-    /// Whether the log has grown so much that [`Self::replace`] should be called.
+    /// Returns whether the log is large enough that [`Self::replace`] should be called.
     #[must_use]
-    pub fn wants_snapshot(&self) -> bool {
+    pub fn needs_compaction(&self) -> bool {
         self.end > LOG_BYTES_BEFORE_SNAPSHOT
     }
 
-    /// Writes a vote and entries: when this returns, they are durable. [`Self::mark`] comes next.
+    /// Durably writes a vote and entries. Call [`Self::write_marker`] next.
     ///
     /// # Errors
-    /// After a failed write or sync, every later call is refused, unless the disk was full.
-    pub fn save(&mut self, vote: Option<&Vote>, entries: &[Entry]) -> Result<()> {
+    ///
+    /// After a failed write or sync, every later call fails too, unless the cause was a full disk.
+    pub fn save(&mut self, vote: Option<&HardState>, entries: &[Entry]) -> Result<()> {
         let mut bytes = Vec::new();
         if let Some(vote) = vote {
             put_vote(&mut bytes, vote, self.salt);
@@ -294,22 +303,24 @@ impl MetadataLog {
         if bytes.is_empty() { Ok(()) } else { self.write(&bytes) }
     }
 
-    /// Vouches for everything before, and notes how far it is committed.
+    /// Writes a marker that certifies all preceding records as durable and stores the commit index.
     ///
     /// # Errors
-    /// As [`Self::save`].
-    pub fn mark(&mut self, commit: u64) -> Result<()> {
-        self.write(&mark(commit, self.end, self.salt))
+    ///
+    /// See [`Self::save`].
+    pub fn write_marker(&mut self, commit: u64) -> Result<()> {
+        self.write(&encode_marker(commit, self.end, self.salt))
     }
 
-    /// Replaces everything by a snapshot, with what has been saved that follows it.
+    /// Replaces the log with `snapshot` and the `entries` that follow it.
     ///
     /// # Errors
-    /// As [`Self::save`].
+    ///
+    /// See [`Self::save`].
     pub fn replace(
         &mut self,
         snapshot: &Snapshot,
-        vote: &Vote,
+        vote: &HardState,
         entries: &[Entry],
         commit: u64,
     ) -> Result<()> {
@@ -319,47 +330,48 @@ impl MetadataLog {
         if snapshot.index == self.base {
             return Ok(());
         }
-        let replaced = self.try_replace(snapshot, vote, entries, commit);
-        self.failed |= is_unknown(&replaced);
-        replaced
+        let result = self.try_replace(snapshot, vote, entries, commit);
+        self.failed |= leaves_unknown_state(&result);
+        result
     }
 
     fn try_replace(
         &mut self,
         snapshot: &Snapshot,
-        vote: &Vote,
+        vote: &HardState,
         entries: &[Entry],
         commit: u64,
     ) -> Result<()> {
         let (disk, base) = (self.disk.clone(), snapshot.index);
-        // The log first: an open that finds the snapshot must find what continues it.
-        let bytes = log_file(&self.cluster_id, (base, snapshot.term), vote, entries, commit);
-        publish(disk.as_ref(), &self.dir, &log_name(base), &bytes)?;
-        let state = snapshot_file(snapshot, &self.cluster_id);
-        publish(disk.as_ref(), &self.dir, &snapshot_name(base), &state)?;
+        // Write the log first: if recovery finds the snapshot, it must find the log that follows
+        // it.
+        let bytes = encode_log_file(&self.cluster_id, (base, snapshot.term), vote, entries, commit);
+        write_atomically(disk.as_ref(), &self.dir, &log_name(base), &bytes)?;
+        let state = encode_snapshot_file(snapshot, &self.cluster_id);
+        write_atomically(disk.as_ref(), &self.dir, &snapshot_name(base), &state)?;
         let path = self.dir.join(log_name(base));
         self.file = disk.open_write(&path).map_err(io("opening", &path))?;
         (self.path, self.base, self.end) = (path, base, bytes.len() as u64);
-        self.remove_others(&names_in(disk.as_ref(), &self.dir)?)
+        self.remove_obsolete_files(&list_file_names(disk.as_ref(), &self.dir)?)
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<()> {
         if self.failed {
             return Err(MetadataLogError::Failed);
         }
-        let written = self.try_write(bytes);
-        self.failed |= is_unknown(&written);
-        written
+        let result = self.try_write(bytes);
+        self.failed |= leaves_unknown_state(&result);
+        result
     }
 
     fn try_write(&mut self, bytes: &[u8]) -> Result<()> {
         if let Err(error) = self.file.write_all_at(self.end, bytes) {
-            // Some of it may be there.
-            self.file.set_len(self.end).map_err(io("cutting", &self.path))?;
-            return Err(room("writing", &self.path)(error));
+            // The write may have been partial.
+            self.file.set_len(self.end).map_err(io("truncating", &self.path))?;
+            return Err(io_or_disk_full("writing", &self.path)(error));
         }
         #[cfg(test)]
-        if self.skips_sync {
+        if self.skip_sync {
             self.end += bytes.len() as u64;
             return Ok(());
         }
@@ -368,10 +380,10 @@ impl MetadataLog {
         Ok(())
     }
 
-    /// Removes what a snapshot has replaced, and what an interrupted one left.
-    fn remove_others(&self, names: &[String]) -> Result<()> {
+    /// Removes files superseded by a snapshot or left by an interrupted compaction.
+    fn remove_obsolete_files(&self, names: &[String]) -> Result<()> {
         for name in names {
-            let base = base_of(name, "log-").or_else(|| base_of(name, "snapshot-"));
+            let base = parse_base(name, "log-").or_else(|| parse_base(name, "snapshot-"));
             if name.ends_with(".tmp") || base.is_some_and(|base| base != self.base) {
                 let path = self.dir.join(name);
                 self.disk.remove(&path).map_err(io("removing", &path))?;
@@ -381,48 +393,47 @@ impl MetadataLog {
     }
 }
 
-/// Whether it is not known any more what is on disk.
-fn is_unknown(done: &Result<()>) -> bool {
-    !matches!(done, Ok(()) | Err(MetadataLogError::Full { .. }))
+/// Returns whether `result` leaves the on-disk state unknown.
+fn leaves_unknown_state(result: &Result<()>) -> bool {
+    !matches!(result, Ok(()) | Err(MetadataLogError::DiskFull { .. }))
 }
 
-/// A log's whole file, vouched for by a mark.
-fn log_file(
+/// Encodes a complete log file, ending in a marker.
+fn encode_log_file(
     cluster_id: &[u8; 16],
     base: (u64, u64),
-    vote: &Vote,
+    vote: &HardState,
     entries: &[Entry],
     commit: u64,
 ) -> Vec<u8> {
-    let salt = salt_of(cluster_id);
-    let mut bytes = header(LOG_MAGIC, cluster_id, base.0, base.1);
+    let salt = cluster_salt(cluster_id);
+    let mut bytes = encode_header(LOG_MAGIC, cluster_id, base.0, base.1);
     put_vote(&mut bytes, vote, salt);
     entries.iter().for_each(|entry| put_entry(&mut bytes, entry, salt));
-    let mark = mark(commit, bytes.len() as u64, salt);
-    bytes.extend_from_slice(&mark);
+    let marker = encode_marker(commit, bytes.len() as u64, salt);
+    bytes.extend_from_slice(&marker);
     bytes
 }
 
-fn names_in(disk: &dyn Disk, dir: &Path) -> Result<Vec<String>> {
+fn list_file_names(disk: &dyn Disk, dir: &Path) -> Result<Vec<String>> {
     let entries = disk.list(dir).map_err(io("listing", dir))?;
     Ok(entries.into_iter().map(|entry| entry.name).collect())
 }
 
-/// Makes a whole file appear under its name at once.
-fn publish(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> Result<()> {
+fn write_atomically(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> Result<()> {
     let path = dir.join(name);
     let temporary = dir.join(format!("{name}.tmp"));
     for old in [&temporary, &path] {
-        if disk.exists(old).map_err(io("looking for", old))? {
+        if disk.exists(old).map_err(io("checking for", old))? {
             disk.remove(old).map_err(io("removing", old))?;
         }
     }
-    let file = disk.create(&temporary).map_err(room("creating", &temporary))?;
+    let file = disk.create(&temporary).map_err(io_or_disk_full("creating", &temporary))?;
     if let Err(error) = file.write_all_at(0, bytes) {
-        // On a full disk the part that was written would keep the last room from what matters more. If
-        // it cannot be removed, the next try does.
+        // On a full disk, the partial file would hold space needed for more important writes. If
+        // removal fails, the next attempt removes it.
         drop(disk.remove(&temporary));
-        return Err(room("writing", &temporary)(error));
+        return Err(io_or_disk_full("writing", &temporary)(error));
     }
     file.sync_data().map_err(io("syncing", &temporary))?;
     disk.rename(&temporary, &path).map_err(io("renaming to", &path))?;
@@ -431,10 +442,10 @@ fn publish(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> Result<()> 
 
 fn read_file(disk: &dyn Disk, path: &Path) -> Result<Vec<u8>> {
     let file = disk.open(path).map_err(io("opening", path))?;
-    let len = file.len().map_err(io("measuring", path))?;
+    let len = file.len().map_err(io("reading the size of", path))?;
     if len > FILE_BYTES_MAX {
-        let what = "it is larger than any metadata log";
-        return Err(MetadataLogError::Corrupt { path: path.to_path_buf(), offset: len, what });
+        let reason = "file too large";
+        return Err(MetadataLogError::Corrupt { path: path.to_path_buf(), offset: len, reason });
     }
     let mut bytes = vec![0; usize::try_from(len).unwrap_or(0)];
     file.read_exact_at(0, &mut bytes).map_err(io("reading", path))?;
@@ -448,51 +459,52 @@ fn read_snapshot(
     index: u64,
 ) -> Result<Snapshot> {
     let path = dir.join(snapshot_name(index));
-    Scan { path: &path, cluster_id, index }.snapshot(&read_file(disk, &path)?)
+    FileScanner { path: &path, cluster_id, index }.read_snapshot(&read_file(disk, &path)?)
 }
 
-/// What one file of a metadata log holds.
+/// The contents of one log or snapshot file.
 #[derive(Debug)]
-pub struct Contents {
-    /// The cluster it belongs to.
+pub struct FileContents {
+    /// The cluster that the file belongs to.
     pub cluster_id: [u8; 16],
-    /// The version that it begins with.
+    /// The base index: the snapshot's last entry, or the entry preceding the log.
     pub base: u64,
-    /// The state, if it is a snapshot.
+    /// The snapshot, for a snapshot file.
     pub snapshot: Option<Snapshot>,
-    /// The changes, if it is a log.
+    /// The entries, for a log file.
     pub entries: Vec<Entry>,
-    /// The newest vote, if it is a log.
-    pub vote: Vote,
-    /// How far the changes are known to be committed, if it is a log.
+    /// The latest term and vote, for a log file.
+    pub vote: HardState,
+    /// The highest index known to be committed, for a log file.
     pub commit: u64,
 }
 
-/// Reads one file of a metadata log, whichever it is, without changing it.
+/// Reads a log or snapshot file without modifying it.
 ///
 /// # Errors
-/// As [`MetadataLog::open`].
-pub fn read(disk: &dyn Disk, path: &Path) -> Result<Contents> {
+///
+/// See [`MetadataLog::open`].
+pub fn read(disk: &dyn Disk, path: &Path) -> Result<FileContents> {
     let bytes = read_file(disk, path)?;
-    let cut = |_| {
-        let what = "its header is cut short";
-        MetadataLogError::Corrupt { path: path.to_path_buf(), offset: 0, what }
+    let truncated = |_| {
+        let reason = "truncated header";
+        MetadataLogError::Corrupt { path: path.to_path_buf(), offset: 0, reason }
     };
     let mut reader = Reader::new(&bytes);
-    let is_snapshot = reader.bytes(4).map_err(cut)? == SNAPSHOT_MAGIC;
-    reader.skip(4).map_err(cut)?;
-    let cluster_id: [u8; 16] = reader.bytes(16).map_err(cut)?.try_into().unwrap_or([0; 16]);
-    let base = reader.u64_le().map_err(cut)?;
-    let scan = Scan { path, cluster_id: &cluster_id, index: base };
+    let is_snapshot = reader.bytes(4).map_err(truncated)? == SNAPSHOT_MAGIC;
+    reader.skip(4).map_err(truncated)?;
+    let cluster_id: [u8; 16] = reader.bytes(16).map_err(truncated)?.try_into().unwrap_or([0; 16]);
+    let base = reader.u64_le().map_err(truncated)?;
+    let scan = FileScanner { path, cluster_id: &cluster_id, index: base };
     if is_snapshot {
-        let snapshot = Some(scan.snapshot(&bytes)?);
-        let (entries, vote, commit) = (Vec::new(), Vote::default(), base);
-        return Ok(Contents { cluster_id, base, snapshot, entries, vote, commit });
+        let snapshot = Some(scan.read_snapshot(&bytes)?);
+        let (entries, vote, commit) = (Vec::new(), HardState::default(), base);
+        return Ok(FileContents { cluster_id, base, snapshot, entries, vote, commit });
     }
-    let found = scan.log(&bytes, Arc::new(Config::default()))?;
-    let entries = found.log.from(base + 1).to_vec();
-    let (vote, commit) = (found.vote, found.commit);
-    Ok(Contents { cluster_id, base, snapshot: None, entries, vote, commit })
+    let scanned = scan.read_log(&bytes, Arc::new(Config::default()))?;
+    let entries = scanned.log.entries_from(base + 1).to_vec();
+    let (vote, commit) = (scanned.vote, scanned.commit);
+    Ok(FileContents { cluster_id, base, snapshot: None, entries, vote, commit })
 }
 
 #[cfg(test)]

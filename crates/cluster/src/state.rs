@@ -1,5 +1,4 @@
-//! What the cluster agrees on at one version of the metadata log, as one immutable snapshot:
-//! schema, members, and the ring that they make.
+//! An immutable snapshot of the cluster metadata at one epoch: schema, members and token ring.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -9,311 +8,338 @@ use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_storage::model::{KeyspaceId, TableId};
 
 use super::change::{
-    Change, ProposalId, check_version, decode_payload, put_changes, read_changes, unreadable,
+    Change, ProposalId, check_version, decode_error, decode_payload, put_changes, read_changes,
 };
-use super::handover::{self, Handover, Replication, put_replications, read_replications};
 use super::members::{Member, Members};
+use super::ownership_transition::{
+    self, OwnershipTransition, Replication, put_replications, read_replications,
+};
 use super::raft::Entry;
 use super::ring::Ring;
 use helenus_common::error::{Error, Result};
 use helenus_schema::{Schema, Table, TableSource, system};
 
 const STATE_VERSION: u8 = 4;
-/// Proposals that are remembered, so that their proposers learn what became of them.
-const RECENT_MAX: usize = 256;
-/// No table was truncated more often than there are versions; more tables than this there are not.
+/// Number of recent proposal ids retained, so that proposers can learn their outcome.
+const RECENT_PROPOSALS_MAX: usize = 256;
+/// Sanity limit on the number of truncated tables when decoding.
 const TABLES_MAX: u64 = 1 << 20;
 
-/// See the module's head.
+/// The cluster metadata at one epoch.
 #[derive(Clone, Debug)]
 pub struct ClusterState {
-    /// The index of the last entry that it comes from.
-    pub version: u64,
-    /// Keyspaces, tables, types. Its own version is that of the last entry that changed it.
+    /// The index of the last log entry applied.
+    pub epoch: u64,
+    /// Keyspaces, tables and types. The schema's version is the epoch of its last change.
     pub schema: Arc<Schema>,
-    /// Who belongs to the cluster.
+    /// The cluster's members.
     pub members: Arc<Members>,
-    /// Who owns which tokens now.
+    /// The current token ring.
     pub ring: Arc<Ring>,
-    /// Who will, when everybody who joins or leaves is done.
-    pub next_ring: Arc<Ring>,
-    /// The level at which nodes write what others may read: all members support it.
+    /// The ring after all bootstraps and decommissions complete.
+    pub pending_ring: Arc<Ring>,
+    /// The feature level that nodes write at. Every member supports it.
     pub feature_level: u32,
-    /// The version that changed last where partitions are, or will be.
-    pub ring_version: u64,
-    /// The version that changed last who owns partitions: reads that were placed before are of
-    /// owners who are none any more.
-    pub owners_version: u64,
-    /// Since owners changed last, until enough of those before know.
-    pub handover: Option<Arc<Handover>>,
-    /// Keyspaces whose replication was changed, and what it was: until all replicas have the data,
-    /// partitions are where it said.
-    pub moving: Arc<BTreeMap<KeyspaceId, Replication>>,
-    /// The ring version up to which members have the data that it brings them.
-    pub received: Arc<BTreeMap<[u8; 16], u64>>,
-    /// The version at which a table was truncated last.
+    /// The epoch of the last change to current or pending replica placement.
+    pub ring_epoch: u64,
+    /// The epoch of the last ownership change. Reads placed at an earlier epoch may target former
+    /// replicas.
+    pub ownership_epoch: u64,
+    /// The ownership transition in progress, until enough previous replicas have observed the
+    /// change.
+    pub transition: Option<Arc<OwnershipTransition>>,
+    /// The previous replication options of altered keyspaces. They determine placement until all
+    /// new replicas have the data.
+    pub previous_replication: Arc<BTreeMap<KeyspaceId, Replication>>,
+    /// The ring epoch for which each member has completed streaming.
+    pub streamed_epochs: Arc<BTreeMap<[u8; 16], u64>>,
+    /// The epoch of each table's last truncation.
     truncated: Arc<BTreeMap<TableId, u64>>,
-    /// The newest proposals, oldest first.
-    recent: Arc<VecDeque<(u64, ProposalId)>>,
+    /// Oldest first.
+    recent_proposals: Arc<VecDeque<(u64, ProposalId)>>,
 }
 
 impl ClusterState {
-    /// Before the first entry.
+    /// Returns the state before the first log entry.
     ///
     /// # Errors
-    /// None that can happen: a ring of nobody.
+    ///
+    /// Never fails in practice, since an empty ring is valid.
     pub fn empty() -> Result<ClusterState> {
-        let nobody = Members::default();
-        let ring = Arc::new(nobody.ring().map_err(|error| Error::server(error.to_string()))?);
+        let no_members = Members::default();
+        let ring = Arc::new(no_members.ring().map_err(|error| Error::server(error.to_string()))?);
         Ok(ClusterState {
-            version: 0,
+            epoch: 0,
             schema: Arc::new(Schema::with_system_keyspaces(system::keyspaces())),
-            members: Arc::new(nobody),
-            next_ring: ring.clone(),
+            members: Arc::new(no_members),
+            pending_ring: ring.clone(),
             ring,
             feature_level: 0,
-            ring_version: 0,
-            owners_version: 0,
-            handover: None,
-            moving: Arc::default(),
-            received: Arc::default(),
+            ring_epoch: 0,
+            ownership_epoch: 0,
+            transition: None,
+            previous_replication: Arc::default(),
+            streamed_epochs: Arc::default(),
             truncated: Arc::default(),
-            recent: Arc::default(),
+            recent_proposals: Arc::default(),
         })
     }
 
-    /// The version that another node must have reached to take a request of this state: the last one
-    /// that changed the schema, or where partitions are. Entries behind it may be news to a node for
-    /// as long as there is no leader that tells it of them, and are no reason to make requests wait.
-    pub fn needed_version(&self) -> u64 {
-        self.schema.version.max(self.ring_version).max(self.owners_version)
+    /// Returns the epoch that a peer must reach to serve a request based on this state: that of the
+    /// last schema or placement change. Later entries may not reach a peer while there is no
+    /// leader, and must not delay requests.
+    pub fn required_epoch(&self) -> u64 {
+        self.schema.version.max(self.ring_epoch).max(self.ownership_epoch)
     }
 
-    /// The version at which a table was truncated last; 0 if it never was.
+    /// Returns the epoch of the table's last truncation, or 0 if it was never truncated.
     pub fn truncated_at(&self, table: TableId) -> u64 {
         self.truncated.get(&table).copied().unwrap_or(0)
     }
 
-    /// The tables that were truncated, and at which version last.
+    /// Iterates over the truncated tables and the epoch of each one's last truncation.
     pub fn truncations(&self) -> impl Iterator<Item = (TableId, u64)> + '_ {
-        self.truncated.iter().map(|(table, version)| (*table, *version))
+        self.truncated.iter().map(|(table, epoch)| (*table, *epoch))
     }
 
-    /// The version at which a proposal was committed, if it is one of the newest.
-    pub fn version_of(&self, proposal: &ProposalId) -> Option<u64> {
-        let found = self.recent.iter().rev().find(|(_, id)| id == proposal);
-        found.map(|(version, _)| *version)
+    /// Returns the epoch at which a proposal committed, if it is recent.
+    pub fn commit_epoch_of(&self, proposal: &ProposalId) -> Option<u64> {
+        let entry = self.recent_proposals.iter().rev().find(|(_, id)| id == proposal);
+        entry.map(|(epoch, _)| *epoch)
     }
 
-    /// The state after the next entry.
+    /// Applies the next entry and returns the new state and the entry's changes.
     ///
     /// # Errors
-    /// The entry cannot be read, or does not fit; nothing that was planned against this state is
-    /// of that kind.
-    pub fn after(&self, entry: &Entry) -> Result<(ClusterState, Vec<Change>)> {
-        let version = entry.index;
+    ///
+    /// Fails if the entry is malformed or does not apply, which cannot happen for an entry planned
+    /// against this state.
+    pub fn apply_entry(&self, entry: &Entry) -> Result<(ClusterState, Vec<Change>)> {
+        let epoch = entry.index;
         if entry.payload.is_empty() {
-            return Ok((ClusterState { version, ..self.clone() }, Vec::new()));
+            return Ok((ClusterState { epoch, ..self.clone() }, Vec::new()));
         }
         let (id, changes) = decode_payload(&entry.payload)?;
-        Ok((self.with(version, id, &changes)?, changes))
+        Ok((self.with_changes(epoch, id, &changes)?, changes))
     }
 
-    /// The state with these changes, at that version.
+    /// Returns the state that results from applying `changes` at `epoch`.
     ///
     /// # Errors
-    /// They do not fit: a keyspace that is not there, a token that is taken.
-    pub fn with(&self, version: u64, id: ProposalId, changes: &[Change]) -> Result<ClusterState> {
-        let mut after = self.applied(version, changes)?;
-        let mut recent = VecDeque::clone(&self.recent);
-        recent.push_back((version, id));
-        while recent.len() > RECENT_MAX {
-            recent.pop_front();
+    ///
+    /// Fails if a change does not apply, for example on a missing keyspace or a duplicate token.
+    pub fn with_changes(
+        &self,
+        epoch: u64,
+        id: ProposalId,
+        changes: &[Change],
+    ) -> Result<ClusterState> {
+        let mut after = self.apply_changes(epoch, changes)?;
+        let mut recent_proposals = VecDeque::clone(&self.recent_proposals);
+        recent_proposals.push_back((epoch, id));
+        while recent_proposals.len() > RECENT_PROPOSALS_MAX {
+            recent_proposals.pop_front();
         }
-        after.recent = Arc::new(recent);
+        after.recent_proposals = Arc::new(recent_proposals);
         Ok(after)
     }
 
-    fn applied(&self, version: u64, changes: &[Change]) -> Result<ClusterState> {
-        let mut after = ClusterState { version, ..self.clone() };
+    fn apply_changes(&self, epoch: u64, changes: &[Change]) -> Result<ClusterState> {
+        let mut after = ClusterState { epoch, ..self.clone() };
         let schema = schema_changes(changes);
         if !schema.is_empty() {
-            after.schema = Arc::new(self.schema.apply_all(&schema, version)?);
+            after.schema = Arc::new(self.schema.apply_all(&schema, epoch)?);
         }
         let mut truncated = BTreeMap::clone(&self.truncated);
         for change in &schema {
             if let helenus_schema::Change::Truncate { table } = change {
-                truncated.insert(*table, version);
+                truncated.insert(*table, epoch);
             }
         }
         truncated.retain(|table, _| after.schema.table_by_id(*table).is_some());
         after.truncated = Arc::new(truncated);
-        self.move_keyspaces(&mut after, &schema);
-        let (mut members, mut settled) = (None, BTreeMap::new());
+        self.track_replication_changes(&mut after, &schema);
+        let (mut members, mut completed) = (None, BTreeMap::new());
         for change in changes {
             match change {
-                Change::Received { host, ring_version } => {
-                    let mut received = BTreeMap::clone(&after.received);
-                    received.insert(*host, *ring_version);
-                    after.received = Arc::new(received);
+                Change::StreamingComplete { host, ring_epoch } => {
+                    let mut streamed_epochs = BTreeMap::clone(&after.streamed_epochs);
+                    streamed_epochs.insert(*host, *ring_epoch);
+                    after.streamed_epochs = Arc::new(streamed_epochs);
                 }
-                Change::Settled { keyspace } => {
-                    let mut moving = BTreeMap::clone(&after.moving);
-                    if let Some(before) = moving.remove(keyspace) {
-                        settled.insert(*keyspace, before);
-                        after.ring_version = version;
+                Change::ReplicationChangeComplete { keyspace } => {
+                    let mut previous_replication = BTreeMap::clone(&after.previous_replication);
+                    if let Some(before) = previous_replication.remove(keyspace) {
+                        completed.insert(*keyspace, before);
+                        after.ring_epoch = epoch;
                     }
-                    after.moving = Arc::new(moving);
+                    after.previous_replication = Arc::new(previous_replication);
                 }
                 Change::PutMember(member) => {
-                    let so_far = members.take().unwrap_or_else(|| Members::clone(&self.members));
-                    members = Some(so_far.with(member.clone()));
+                    let current = members.take().unwrap_or_else(|| Members::clone(&self.members));
+                    members = Some(current.with_member(member.clone()));
                 }
                 Change::FeatureLevel(level) => {
                     after.feature_level = after.feature_level.max(*level);
                 }
-                Change::HandedOver { since } => {
-                    after.handover.take_if(|handover| handover.since == *since);
+                Change::TransitionComplete { start_epoch: since } => {
+                    after.transition.take_if(|transition| transition.start_epoch == *since);
                 }
                 Change::Schema(_) => {}
             }
         }
         if let Some(members) = members {
             after.set_members(members)?;
-            if after.ring != self.ring || after.next_ring != self.next_ring {
-                after.ring_version = version;
+            if after.ring != self.ring || after.pending_ring != self.pending_ring {
+                after.ring_epoch = epoch;
             }
-            let mut received = BTreeMap::clone(&after.received);
-            received.retain(|host, _| !after.members.has_left(host));
-            after.received = Arc::new(received);
+            let mut streamed_epochs = BTreeMap::clone(&after.streamed_epochs);
+            streamed_epochs.retain(|host, _| !after.members.has_left(host));
+            after.streamed_epochs = Arc::new(streamed_epochs);
         }
-        self.hand_over_to(&mut after, settled)?;
+        self.update_transition(&mut after, completed)?;
         Ok(after)
     }
 
-    /// Begins a handover if others own partitions now. `settled` are keyspaces that are elsewhere
-    /// now, with the replication that they had.
-    fn hand_over_to(
+    /// Starts or extends an ownership transition if replicas changed. `completed` holds the
+    /// previous options of the keyspaces whose replication change just completed.
+    fn update_transition(
         &self,
         after: &mut ClusterState,
-        settled: BTreeMap<KeyspaceId, Replication>,
+        completed: BTreeMap<KeyspaceId, Replication>,
     ) -> Result<()> {
         let owners = |ring: &Ring| -> BTreeSet<[u8; 16]> {
             ring.members().iter().map(|member| member.host_id).collect()
         };
         let before = owners(&self.ring);
-        let have_changed = !before.is_empty() && before != owners(&after.ring);
-        // What has not been handed over is where it was before the change before.
-        let begun = after.handover.take().map(|begun| Handover::clone(&begun));
-        let mut handover = match begun {
-            Some(begun) => begun,
-            None if !have_changed && settled.is_empty() => return Ok(()),
+        let owners_changed = !before.is_empty() && before != owners(&after.ring);
+        // An unfinished transition keeps its original ring.
+        let ongoing = after.transition.take().map(|ongoing| OwnershipTransition::clone(&ongoing));
+        let mut transition = match ongoing {
+            Some(ongoing) => ongoing,
+            None if !owners_changed && completed.is_empty() => return Ok(()),
             None => {
                 let replications = BTreeMap::new();
-                Handover { since: after.version, ring: self.ring.clone(), replications }
+                OwnershipTransition {
+                    start_epoch: after.epoch,
+                    ring: self.ring.clone(),
+                    replications,
+                }
             }
         };
-        if have_changed || !settled.is_empty() {
-            (after.owners_version, handover.since) = (after.version, after.version);
+        if owners_changed || !completed.is_empty() {
+            (after.ownership_epoch, transition.start_epoch) = (after.epoch, after.epoch);
         }
-        for (keyspace, replication) in settled {
-            handover.replications.entry(keyspace).or_insert(replication);
+        for (keyspace, replication) in completed {
+            transition.replications.entry(keyspace).or_insert(replication);
         }
-        // Without those who have left.
-        let ring = after.members.ring_of_hosts(&handover.owners());
-        handover.ring = Arc::new(ring.map_err(|error| Error::server(error.to_string()))?);
-        after.handover = Some(Arc::new(handover));
+        // Omit members that have left.
+        let ring = after.members.ring_for_hosts(&transition.owners());
+        transition.ring = Arc::new(ring.map_err(|error| Error::server(error.to_string()))?);
+        after.transition = Some(Arc::new(transition));
         Ok(())
     }
 
-    /// Where partitions were before the handover, as a state; none if nothing is handed over.
-    pub fn before_handover(&self) -> Option<ClusterState> {
-        let handover = self.handover.as_ref()?;
-        let mut moving = BTreeMap::clone(&self.moving);
-        moving.extend(handover.replications.clone());
-        let (ring, next_ring) = (handover.ring.clone(), handover.ring.clone());
-        let moving = Arc::new(moving);
-        Some(ClusterState { ring, next_ring, moving, handover: None, ..self.clone() })
+    /// Returns the state with the placement from before the ownership transition, or `None` if
+    /// there is no transition.
+    pub fn before_transition(&self) -> Option<ClusterState> {
+        let transition = self.transition.as_ref()?;
+        let mut previous_replication = BTreeMap::clone(&self.previous_replication);
+        previous_replication.extend(transition.replications.clone());
+        let (ring, pending_ring) = (transition.ring.clone(), transition.ring.clone());
+        let previous_replication = Arc::new(previous_replication);
+        Some(ClusterState {
+            ring,
+            pending_ring,
+            previous_replication,
+            transition: None,
+            ..self.clone()
+        })
     }
 
-    /// Keeps what the replication of keyspaces was, where others than one node have their data.
-    fn move_keyspaces(&self, after: &mut ClusterState, changes: &[helenus_schema::Change]) {
-        let mut moving = BTreeMap::clone(&self.moving);
+    /// Records the previous replication options of altered keyspaces in a multi-node cluster.
+    fn track_replication_changes(
+        &self,
+        after: &mut ClusterState,
+        changes: &[helenus_schema::Change],
+    ) {
+        let mut previous_replication = BTreeMap::clone(&self.previous_replication);
         for change in changes {
             let helenus_schema::Change::PutKeyspace(put) = change else { continue };
             let Some(before) = self.schema.keyspace(&put.name) else { continue };
-            let (was, will) = (&before.options.replication, &put.options.replication);
+            let (old, new) = (&before.options.replication, &put.options.replication);
             // System keyspaces store no data.
             let is_user = before.kind == helenus_schema::KeyspaceKind::User;
-            if is_user && was != will && self.members.present().count() > 1 {
-                // What has not settled is where it was before the change before.
-                moving.entry(before.id).or_insert_with(|| was.clone());
-                after.ring_version = after.version;
+            if is_user && old != new && self.members.active().count() > 1 {
+                // An unfinished replication change keeps its original options.
+                previous_replication.entry(before.id).or_insert_with(|| old.clone());
+                after.ring_epoch = after.epoch;
             }
         }
         let ids = after.schema.keyspaces().values().map(|keyspace| keyspace.id);
         let ids: BTreeSet<KeyspaceId> = ids.collect();
-        moving.retain(|keyspace, _| ids.contains(keyspace));
-        after.moving = Arc::new(moving);
+        previous_replication.retain(|keyspace, _| ids.contains(keyspace));
+        after.previous_replication = Arc::new(previous_replication);
     }
 
     fn set_members(&mut self, members: Members) -> Result<()> {
-        let refused = |error: super::ring::RingError| Error::server(error.to_string());
-        members.full_ring().map_err(refused)?;
-        self.ring = Arc::new(members.ring().map_err(refused)?);
-        self.next_ring = Arc::new(members.next_ring().map_err(refused)?);
+        let server_error = |error: super::ring::RingError| Error::server(error.to_string());
+        members.full_ring().map_err(server_error)?;
+        self.ring = Arc::new(members.ring().map_err(server_error)?);
+        self.pending_ring = Arc::new(members.pending_ring().map_err(server_error)?);
         self.members = Arc::new(members);
         Ok(())
     }
 
-    /// The same with other members: a copy for a cluster of its own.
+    /// Returns a copy with different members, for use as a separate cluster.
     ///
     /// # Errors
-    /// They make no ring.
+    ///
+    /// Fails if the members do not form a valid ring.
     pub fn with_members(&self, members: Members) -> Result<ClusterState> {
         let mut state = self.clone();
         state.set_members(members)?;
-        (state.moving, state.received) = (Arc::default(), Arc::default());
-        state.handover = None;
+        (state.previous_replication, state.streamed_epochs) = (Arc::default(), Arc::default());
+        state.transition = None;
         Ok(state)
     }
 
-    /// Schema changes that lead from the schema of `before` to this one, for whoever missed the
-    /// entries between: what is to be done to the tables, not how it came about.
+    /// Returns the net table changes from `before` to this state, for a node that skipped the
+    /// entries in between.
     pub fn schema_changes_since(&self, before: &ClusterState) -> Vec<helenus_schema::Change> {
-        let stored = |table: &&Arc<Table>| table.source == TableSource::Stored;
-        let gone = before.schema.tables().values().filter(stored);
-        let gone = gone.filter(|table| self.schema.table_by_id(table.id).is_none());
-        let mut changes: Vec<helenus_schema::Change> = gone
+        let is_stored = |table: &&Arc<Table>| table.source == TableSource::Stored;
+        let dropped = before.schema.tables().values().filter(is_stored);
+        let dropped = dropped.filter(|table| self.schema.table_by_id(table.id).is_none());
+        let mut changes: Vec<helenus_schema::Change> = dropped
             .map(|table| helenus_schema::Change::DropTable {
                 keyspace: table.keyspace.clone(),
                 name: table.name.clone(),
                 id: table.id,
             })
             .collect();
-        for table in self.schema.tables().values().filter(stored) {
-            let known = before.schema.table_by_id(table.id);
-            if known.is_none_or(|known| known != table) {
+        for table in self.schema.tables().values().filter(is_stored) {
+            let existing = before.schema.table_by_id(table.id);
+            if existing.is_none_or(|existing| existing != table) {
                 changes.push(helenus_schema::Change::PutTable(table.clone()));
             }
             let truncated = self.truncated_at(table.id);
-            if known.is_some() && truncated > before.version {
+            if existing.is_some() && truncated > before.epoch {
                 changes.push(helenus_schema::Change::Truncate { table: table.id });
             }
         }
         changes
     }
 
-    /// The state as bytes:
+    /// Encodes the state:
     ///
     /// ```text
     /// u8 version (4) | u64 schema version | u32 next keyspace id | u32 next table id |
     /// varint count | (varint table id, u64 truncated at)… |
-    /// varint count | (u64 version, 16 bytes proposal)… | u64 ring version |
-    /// varint count | (u32 keyspace id, replication before)… |
-    /// varint count | (16 bytes host id, u64 ring version received)… |
-    /// u64 owners version | handover (cluster/handover.rs) |
-    /// changes that make it from nothing
+    /// varint count | (u64 epoch, 16 bytes proposal id)… | u64 ring epoch |
+    /// varint count | (u32 keyspace id, previous replication)… |
+    /// varint count | (16 bytes host id, u64 streamed ring epoch)… |
+    /// u64 ownership epoch | transition (ownership_transition.rs) |
+    /// changes that rebuild the state from empty
     /// replication:  varint count | (text, text)…      text:  varint length | UTF-8
     /// ```
     pub fn encode(&self) -> Bytes {
@@ -322,24 +348,24 @@ impl ClusterState {
         bytes.put_u32_le(self.schema.next_keyspace_id().0);
         bytes.put_u32_le(self.schema.next_table_id().0);
         bytes.put_varint(self.truncated.len() as u64);
-        for (table, version) in self.truncated.iter() {
+        for (table, epoch) in self.truncated.iter() {
             bytes.put_varint(u64::from(table.0));
-            bytes.put_u64_le(*version);
+            bytes.put_u64_le(*epoch);
         }
-        bytes.put_varint(self.recent.len() as u64);
-        for (version, id) in self.recent.iter() {
-            bytes.put_u64_le(*version);
+        bytes.put_varint(self.recent_proposals.len() as u64);
+        for (epoch, id) in self.recent_proposals.iter() {
+            bytes.put_u64_le(*epoch);
             bytes.put_bytes(id);
         }
-        bytes.put_u64_le(self.ring_version);
-        put_replications(&self.moving, &mut bytes);
-        bytes.put_varint(self.received.len() as u64);
-        for (host, version) in self.received.iter() {
+        bytes.put_u64_le(self.ring_epoch);
+        put_replications(&self.previous_replication, &mut bytes);
+        bytes.put_varint(self.streamed_epochs.len() as u64);
+        for (host, epoch) in self.streamed_epochs.iter() {
             bytes.put_bytes(host);
-            bytes.put_u64_le(*version);
+            bytes.put_u64_le(*epoch);
         }
-        bytes.put_u64_le(self.owners_version);
-        Handover::encode(self.handover.as_deref(), &mut bytes);
+        bytes.put_u64_le(self.ownership_epoch);
+        OwnershipTransition::encode(self.transition.as_deref(), &mut bytes);
         let mut changes: Vec<Change> =
             self.schema.as_changes().into_iter().map(Change::from).collect();
         changes.extend(self.members.all().map(|member| Change::PutMember(Member::clone(member))));
@@ -348,66 +374,72 @@ impl ClusterState {
         bytes.into()
     }
 
-    /// Reads the state at `version`.
+    /// Decodes the state at `epoch`.
     ///
     /// # Errors
-    /// It is not one, or of another version.
-    pub fn decode(bytes: &[u8], version: u64) -> Result<ClusterState> {
-        let head = Head::read(bytes)?;
-        let mut state = ClusterState::empty()?.applied(head.schema_version, &head.changes)?;
+    ///
+    /// Fails if the bytes are malformed or have an unsupported format version.
+    pub fn decode(bytes: &[u8], epoch: u64) -> Result<ClusterState> {
+        let encoded = EncodedState::read(bytes)?;
+        let mut state =
+            ClusterState::empty()?.apply_changes(encoded.schema_version, &encoded.changes)?;
         let schema = Schema::clone(&state.schema);
-        let mut schema = schema.with_next_ids(head.next_keyspace_id, head.next_table_id);
-        schema.version = head.schema_version;
+        let mut schema = schema.with_next_ids(encoded.next_keyspace_id, encoded.next_table_id);
+        schema.version = encoded.schema_version;
         state.schema = Arc::new(schema);
-        state.version = version;
-        (state.truncated, state.recent) = (Arc::new(head.truncated), Arc::new(head.recent));
-        (state.moving, state.received) = (Arc::new(head.moving), Arc::new(head.received));
-        (state.ring_version, state.owners_version) = (head.ring_version, head.owners_version);
-        let handover = head.handover.map(|written| written.among(&state.members));
-        state.handover = handover.transpose()?;
+        state.epoch = epoch;
+        (state.truncated, state.recent_proposals) =
+            (Arc::new(encoded.truncated), Arc::new(encoded.recent_proposals));
+        (state.previous_replication, state.streamed_epochs) =
+            (Arc::new(encoded.previous_replication), Arc::new(encoded.streamed_epochs));
+        (state.ring_epoch, state.ownership_epoch) = (encoded.ring_epoch, encoded.ownership_epoch);
+        let transition =
+            encoded.transition.map(|stored_transition| stored_transition.resolve(&state.members));
+        state.transition = transition.transpose()?;
         Ok(state)
     }
 }
 
-/// The changes of the schema among others.
+/// Returns the schema changes among `changes`.
 pub fn schema_changes(changes: &[Change]) -> Vec<helenus_schema::Change> {
-    let of_schema = |change: &Change| match change {
+    let as_schema_change = |change: &Change| match change {
         Change::Schema(change) => Some(change.clone()),
         _ => None,
     };
-    changes.iter().filter_map(of_schema).collect()
+    changes.iter().filter_map(as_schema_change).collect()
 }
 
-/// The changes that make a state from nothing.
-pub(super) fn changes_of_state(bytes: &[u8]) -> Result<Vec<Change>> {
-    Head::read(bytes).map(|head| head.changes)
+/// Returns the changes that rebuild an encoded state from empty.
+pub(super) fn snapshot_changes(bytes: &[u8]) -> Result<Vec<Change>> {
+    EncodedState::read(bytes).map(|encoded| encoded.changes)
 }
 
-/// A state as it is written.
-struct Head {
+/// The serialized fields of a [`ClusterState`].
+struct EncodedState {
     schema_version: u64,
     next_keyspace_id: u32,
     next_table_id: u32,
     truncated: BTreeMap<TableId, u64>,
-    recent: VecDeque<(u64, ProposalId)>,
-    ring_version: u64,
-    moving: BTreeMap<KeyspaceId, Replication>,
-    received: BTreeMap<[u8; 16], u64>,
-    owners_version: u64,
-    handover: Option<handover::Written>,
+    recent_proposals: VecDeque<(u64, ProposalId)>,
+    ring_epoch: u64,
+    previous_replication: BTreeMap<KeyspaceId, Replication>,
+    streamed_epochs: BTreeMap<[u8; 16], u64>,
+    ownership_epoch: u64,
+    transition: Option<ownership_transition::EncodedTransition>,
     changes: Vec<Change>,
 }
 
-impl Head {
-    fn read(bytes: &[u8]) -> Result<Head> {
+impl EncodedState {
+    fn read(bytes: &[u8]) -> Result<EncodedState> {
         let mut reader = Reader::new(bytes);
-        check_version(&mut reader, "a snapshot's state", STATE_VERSION)?;
-        let mut head = Head::read_fixed(&mut reader).map_err(|error| unreadable(&error))?;
-        head.changes = read_changes(&mut reader)?;
-        Ok(head)
+        check_version(&mut reader, "snapshot state", STATE_VERSION)?;
+        let mut encoded =
+            EncodedState::read_fixed(&mut reader).map_err(|error| decode_error(&error))?;
+        encoded.changes = read_changes(&mut reader)?;
+        Ok(encoded)
     }
 
-    fn read_fixed(reader: &mut Reader<'_>) -> std::result::Result<Head, CodecError> {
+    fn read_fixed(reader: &mut Reader<'_>) -> std::result::Result<EncodedState, CodecError> {
         let schema_version = reader.u64_le()?;
         let next_keyspace_id = reader.u32_le()?;
         let next_table_id = reader.u32_le()?;
@@ -423,43 +455,43 @@ impl Head {
         }
         let error = reader.error("number of proposals");
         let count = reader.varint()?;
-        if count > RECENT_MAX as u64 {
+        if count > RECENT_PROPOSALS_MAX as u64 {
             return Err(error);
         }
-        let mut recent = VecDeque::new();
+        let mut recent_proposals = VecDeque::new();
         for _ in 0..count {
-            let version = reader.u64_le()?;
-            recent.push_back((version, reader.bytes(16)?.try_into().unwrap_or_default()));
+            let epoch = reader.u64_le()?;
+            recent_proposals.push_back((epoch, reader.bytes(16)?.try_into().unwrap_or_default()));
         }
-        let ring_version = reader.u64_le()?;
-        let moving = read_replications(reader)?;
-        let received = read_received(reader)?;
-        let owners_version = reader.u64_le()?;
-        let handover = handover::Written::read(reader)?;
+        let ring_epoch = reader.u64_le()?;
+        let previous_replication = read_replications(reader)?;
+        let streamed_epochs = read_streamed_epochs(reader)?;
+        let ownership_epoch = reader.u64_le()?;
+        let transition = ownership_transition::EncodedTransition::read(reader)?;
         let changes = Vec::new();
-        Ok(Head {
+        Ok(EncodedState {
             schema_version,
             next_keyspace_id,
             next_table_id,
             truncated,
-            recent,
-            ring_version,
-            moving,
-            received,
-            owners_version,
-            handover,
+            recent_proposals,
+            ring_epoch,
+            previous_replication,
+            streamed_epochs,
+            ownership_epoch,
+            transition,
             changes,
         })
     }
 }
 
-type Read<T> = std::result::Result<T, CodecError>;
+type DecodeResult<T> = std::result::Result<T, CodecError>;
 
-fn read_received(reader: &mut Reader<'_>) -> Read<BTreeMap<[u8; 16], u64>> {
-    let mut received = BTreeMap::new();
+fn read_streamed_epochs(reader: &mut Reader<'_>) -> DecodeResult<BTreeMap<[u8; 16], u64>> {
+    let mut streamed_epochs = BTreeMap::new();
     for _ in 0..reader.varint()? {
         let host = reader.bytes(16)?.try_into().unwrap_or_default();
-        received.insert(host, reader.u64_le()?);
+        streamed_epochs.insert(host, reader.u64_le()?);
     }
-    Ok(received)
+    Ok(streamed_epochs)
 }

@@ -1,4 +1,4 @@
-//! Waiting for several things: one of two, all of many, one's turn.
+//! Async helpers: timeouts, joining futures and mutual exclusion.
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
@@ -10,8 +10,8 @@ use std::time::Duration;
 use helenus_platform::runtime::{BoxFuture, Runtime};
 use helenus_platform::signal::Signal;
 
-/// What `future` gives, unless `timeout` is over before.
-pub async fn within<T>(
+/// Returns the output of `future`, or `None` if `timeout` elapses first.
+pub async fn with_timeout<T>(
     runtime: &Arc<dyn Runtime>,
     timeout: Option<Duration>,
     future: impl Future<Output = T>,
@@ -30,48 +30,48 @@ pub async fn within<T>(
     .await
 }
 
-/// Waits for all of them, which run side by side.
-pub(super) async fn all<T: Unpin>(mut futures: Vec<BoxFuture<'_, T>>) -> Vec<T> {
-    let mut done: Vec<Option<T>> = futures.iter().map(|_| None).collect();
+/// Runs `futures` concurrently and returns their outputs in order.
+pub(super) async fn join_all<T: Unpin>(mut futures: Vec<BoxFuture<'_, T>>) -> Vec<T> {
+    let mut results: Vec<Option<T>> = futures.iter().map(|_| None).collect();
     poll_fn(|context| {
-        for (future, place) in futures.iter_mut().zip(&mut done) {
-            if place.is_none()
+        for (future, slot) in futures.iter_mut().zip(&mut results) {
+            if slot.is_none()
                 && let Poll::Ready(value) = future.as_mut().poll(context)
             {
-                *place = Some(value);
+                *slot = Some(value);
             }
         }
-        if done.iter().all(Option::is_some) { Poll::Ready(()) } else { Poll::Pending }
+        if results.iter().all(Option::is_some) { Poll::Ready(()) } else { Poll::Pending }
     })
     .await;
-    done.into_iter().flatten().collect()
+    results.into_iter().flatten().collect()
 }
 
-/// Lets in one at a time.
+/// An async mutex that guards no data.
 #[derive(Default)]
-pub(super) struct Turnstile {
-    taken: AtomicBool,
-    left: Signal,
+pub(super) struct AsyncLock {
+    locked: AtomicBool,
+    released: Signal,
 }
 
-/// Somebody's turn; dropping it ends it.
-pub(super) struct Turn<'a>(&'a Turnstile);
+/// Releases the lock when dropped.
+pub(super) struct AsyncLockGuard<'a>(&'a AsyncLock);
 
-impl Turnstile {
-    pub(super) async fn enter(&self) -> Turn<'_> {
+impl AsyncLock {
+    pub(super) async fn lock(&self) -> AsyncLockGuard<'_> {
         loop {
-            let epoch = self.left.epoch();
-            if !self.taken.swap(true, Ordering::SeqCst) {
-                return Turn(self);
+            let epoch = self.released.epoch();
+            if !self.locked.swap(true, Ordering::SeqCst) {
+                return AsyncLockGuard(self);
             }
-            self.left.wait_past(epoch).await;
+            self.released.wait_past(epoch).await;
         }
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for AsyncLockGuard<'_> {
     fn drop(&mut self) {
-        self.0.taken.store(false, Ordering::SeqCst);
-        self.0.left.notify_all();
+        self.0.locked.store(false, Ordering::SeqCst);
+        self.0.released.notify_all();
     }
 }

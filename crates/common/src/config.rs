@@ -1,8 +1,8 @@
-//! Configuration: one table of keys that the file, `--set` and the environment all go through.
+//! Node configuration, set from a file, the environment and `--set` through one key table.
 //!
-//! A key is `section.name`. In the file it stands as TOML, on the command line as
-//! `--set section.name=value`, in the environment as `HELENUS_SECTION_NAME`. Later ones win, in
-//! that order: file, environment, command line.
+//! Keys are named `section.name`. They appear as TOML in the file, as `HELENUS_SECTION_NAME` in the
+//! environment and as `--set section.name=value` on the command line. The command line overrides
+//! the environment, which overrides the file.
 
 mod file;
 mod guardrail_key;
@@ -17,41 +17,41 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 pub use guardrails::{Guardrails, Threshold};
-pub use key::{Key, Range, keys};
+pub use key::{Key, ValueRange, keys};
 pub use policies::{CommitFailurePolicy, DiskFailurePolicy};
 pub use seed::Seed;
 pub use units::{parse_duration, parse_size};
 
 use crate::suggest::distance;
 
-/// When an acknowledged write is safe.
+/// Commit log sync mode, which determines when a write is acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DurabilityMode {
-    /// Answer after the sync that covers the write; syncs are shared.
+    /// Acknowledges after the sync that covers the write. Concurrent writes share a sync.
     Group,
-    /// Answer when written to the operating system; sync every `commit_log.sync_period`.
+    /// Acknowledges once written to the operating system, and syncs every `commit_log.sync_period`.
     Periodic,
-    /// Sync for whatever is waiting, at once, and answer after it.
+    /// Starts a sync immediately and acknowledges when it completes.
     Batch,
 }
 
-/// How long clients' requests may take.
+/// Client request timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timeouts {
-    /// A write.
+    /// Timeout for writes.
     pub write: Duration,
-    /// A write of counters.
+    /// Timeout for counter writes.
     pub counter_write: Duration,
-    /// A read of named partitions.
+    /// Timeout for partition reads.
     pub read: Duration,
-    /// A read of a range of partitions.
+    /// Timeout for range reads.
     pub range: Duration,
-    /// TRUNCATE.
+    /// Timeout for `TRUNCATE`.
     pub truncate: Duration,
 }
 
 impl Default for Timeouts {
-    /// Cassandra's.
+    /// Returns Cassandra's defaults.
     fn default() -> Timeouts {
         Timeouts {
             write: Duration::from_secs(2),
@@ -63,15 +63,16 @@ impl Default for Timeouts {
     }
 }
 
-/// What every open connection may hold at any time: `limits.bytes_in_flight` has room for it.
+/// Bytes of `limits.bytes_in_flight` reserved for each connection.
 pub const CONNECTION_BYTES: usize = 16 << 10;
 
-/// What the largest frame needs beside its body: its header, a segment's, and a read's room.
+/// Overhead of the largest frame beyond its body: the frame and segment headers and spare read
+/// buffer capacity.
 const FRAME_MARGIN_BYTES: usize = 1 << 20;
 
-/// Everything that can be configured, with working defaults.
+/// The complete configuration of a node.
 #[derive(Clone, Debug)]
-#[expect(missing_docs, reason = "the table of keys below says what each one means")]
+#[expect(missing_docs, reason = "each field is documented by its entry in the key table")]
 pub struct Config {
     pub cluster_name: String,
     pub data_dir: PathBuf,
@@ -81,7 +82,7 @@ pub struct Config {
     pub internode_port: u16,
     pub seeds: Vec<String>,
     pub advertise_address: Option<String>,
-    pub copy_bytes_per_second: usize,
+    pub stream_throughput: usize,
     pub internode_compression: bool,
     pub send_queue_bytes: usize,
     pub data_center: String,
@@ -96,7 +97,7 @@ pub struct Config {
     pub sync_period: Duration,
     pub segment_bytes: u64,
     pub log_bytes_max: u64,
-    pub skip_damaged_log: bool,
+    pub skip_corrupt_log: bool,
     pub memtable_flush_bytes: usize,
     pub memtable_total_bytes: usize,
     pub compaction_threads: usize,
@@ -132,7 +133,7 @@ impl Default for Config {
             internode_port: 7000,
             seeds: Vec::new(),
             advertise_address: None,
-            copy_bytes_per_second: 64 << 20,
+            stream_throughput: 64 << 20,
             internode_compression: false,
             send_queue_bytes: 256 << 20,
             data_center: "datacenter1".into(),
@@ -147,7 +148,7 @@ impl Default for Config {
             sync_period: Duration::from_secs(1),
             segment_bytes: 32 << 20,
             log_bytes_max: 1 << 30,
-            skip_damaged_log: false,
+            skip_corrupt_log: false,
             memtable_flush_bytes: 64 << 20,
             memtable_total_bytes: 256 << 20,
             compaction_threads: 0,
@@ -173,97 +174,101 @@ impl Default for Config {
     }
 }
 
-/// What is wrong with a configuration, and where.
+/// An invalid setting and its source.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-#[error("{place}: {problem}")]
+#[error("{location}: {message}")]
 pub struct ConfigError {
-    /// The file and line, the option, or the environment variable.
-    pub place: String,
-    /// What is wrong, and what would be right.
-    pub problem: String,
+    /// The file and line, command-line option or environment variable.
+    pub location: String,
+    /// A description of the error and the expected value.
+    pub message: String,
 }
 
 impl Config {
-    /// Sets one key from text.
+    /// Parses `value` and assigns it to `key`.
     ///
     /// # Errors
-    /// An unknown key is refused with the nearest valid name, a bad value with the valid range.
+    ///
+    /// Fails on an unknown key, suggesting the closest name, or an invalid value, stating the valid
+    /// range.
     pub fn set(&mut self, key: &str, value: &str) -> Result<(), String> {
-        Key::named(key)?.set(self, value)
+        Key::by_name(key)?.set(self, value)
     }
 
-    /// Refuses what is possible for each key alone and not together.
+    /// Validates constraints that span several keys.
     ///
     /// # Errors
-    /// Names both keys.
+    ///
+    /// Returns a message that names the conflicting keys.
     pub fn check(&self) -> Result<(), String> {
-        let shown = |name: &str| {
+        let describe = |name: &str| {
             let key = keys().find(|key| key.name == name);
             format!("{name} ({})", key.map(|key| key.show(self)).unwrap_or_default())
         };
         if self.memtable_flush_bytes > self.memtable_total_bytes {
-            let [less, more] = ["memtable.flush_bytes", "memtable.total_bytes"].map(shown);
-            return Err(format!("{less} is more than {more}"));
+            let [flush, total] = ["memtable.flush_bytes", "memtable.total_bytes"].map(describe);
+            return Err(format!("{flush} exceeds {total}"));
         }
-        let own = self.connections_max.saturating_mul(CONNECTION_BYTES);
-        // A frame needs a little more than its body.
+        let reserved = self.connections_max.saturating_mul(CONNECTION_BYTES);
         let frame = self.frame_bytes_max.saturating_add(FRAME_MARGIN_BYTES);
-        let least = own.saturating_add(frame.max(self.connection_bytes_in_flight_max));
-        if self.bytes_in_flight_max < least {
-            let [figure, connections, frame, connection] = [
+        let required = reserved.saturating_add(frame.max(self.connection_bytes_in_flight_max));
+        if self.bytes_in_flight_max < required {
+            let [in_flight, connections, frame, connection] = [
                 "limits.bytes_in_flight",
                 "limits.connections",
                 "limits.frame_bytes",
                 "limits.bytes_in_flight_per_connection",
             ]
-            .map(shown);
-            let least = units::show_size(least as u64);
+            .map(describe);
+            let required = units::format_size(required as u64);
             return Err(format!(
-                "{figure} is less than {least}: 16KiB for each of {connections}, and room for \
-                 {frame} and for {connection}"
+                "{in_flight} must be at least {required}: 16KiB for each of {connections}, plus \
+                 the larger of {frame} and {connection}"
             ));
         }
         seed::check(self)?;
         guardrail_key::check(&self.guardrails)
     }
 
-    /// Sets `key=value`, as `--set` gives it.
+    /// Applies a `--set key=value` option.
     ///
     /// # Errors
-    /// As [`Self::set`].
+    ///
+    /// See [`Self::set`].
     pub fn set_option(&mut self, option: &str) -> Result<(), ConfigError> {
-        let place = "--set".to_string();
+        let location = "--set".to_string();
         let Some((key, value)) = option.split_once('=') else {
-            return Err(ConfigError { place, problem: "it is not of the form key=value".into() });
+            return Err(ConfigError { location, message: "expected key=value".into() });
         };
-        self.set(key.trim(), value.trim()).map_err(|problem| ConfigError { place, problem })
+        self.set(key.trim(), value.trim()).map_err(|message| ConfigError { location, message })
     }
 
-    /// Sets what the environment says: `HELENUS_SECTION_NAME` for `section.name`. Other variables
-    /// that begin with `HELENUS_` are refused, because they are misspelt.
+    /// Applies environment variables: `HELENUS_SECTION_NAME` sets `section.name`.
     ///
     /// # Errors
-    /// As [`Self::set`].
+    ///
+    /// See [`Self::set`]. Any other variable that starts with `HELENUS_` is rejected as a
+    /// misspelling.
     pub fn set_environment(
         &mut self,
         variables: impl Iterator<Item = (String, String)>,
     ) -> Result<(), ConfigError> {
         for (variable, value) in variables {
             let Some(rest) = variable.strip_prefix("HELENUS_") else { continue };
-            let shout = |key: &Key| key.name.replace('.', "_").to_uppercase();
-            let place = format!("environment variable {variable}");
-            let Some(key) = keys().find(|key| shout(key) == rest) else {
-                let nearest = keys().map(shout).min_by_key(|name| distance(name, rest));
+            let variable_suffix = |key: &Key| key.name.replace('.', "_").to_uppercase();
+            let location = format!("environment variable {variable}");
+            let Some(key) = keys().find(|key| variable_suffix(key) == rest) else {
+                let nearest = keys().map(variable_suffix).min_by_key(|name| distance(name, rest));
                 let nearest = nearest.unwrap_or_default();
-                let problem = format!("no key has that name; the nearest is HELENUS_{nearest}");
-                return Err(ConfigError { place, problem });
+                let message = format!("unknown key; the closest match is HELENUS_{nearest}");
+                return Err(ConfigError { location, message });
             };
-            self.set(key.name, &value).map_err(|problem| ConfigError { place, problem })?;
+            self.set(key.name, &value).map_err(|message| ConfigError { location, message })?;
         }
         Ok(())
     }
 
-    /// Every key with its value, as text.
+    /// Returns every key with its formatted value.
     pub fn settings(&self) -> impl Iterator<Item = (&'static str, String)> + '_ {
         keys().map(|key| (key.name, key.show(self)))
     }
@@ -274,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_and_the_environment_reach_the_same_keys() {
+    fn options_and_environment_set_same_keys() {
         let mut config = Config::default();
         config.set_option("memtable.flush_bytes=1_000_000").unwrap();
         assert_eq!(config.memtable_flush_bytes, 1_000_000);
@@ -282,10 +287,10 @@ mod tests {
         assert_eq!(config.memtable_flush_bytes, 32 << 20);
         assert!(config.set_option("memtable.flush_bytes").is_err());
         let error = config.set_option("memtable.flush_byte=1MiB").unwrap_err().to_string();
-        assert!(error.contains("--set: there is no key 'memtable.flush_byte'"), "{error}");
-        assert!(error.ends_with("the nearest is 'memtable.flush_bytes'"), "{error}");
+        assert!(error.contains("--set: unknown key 'memtable.flush_byte'"), "{error}");
+        assert!(error.ends_with("the closest match is 'memtable.flush_bytes'"), "{error}");
         config.set_option("memtable.total_bytes=1MiB").unwrap();
-        assert!(config.check().unwrap_err().contains("(32MiB) is more than"));
+        assert!(config.check().unwrap_err().contains("(32MiB) exceeds"));
         config.set_option("memtable.flush_bytes=1MiB").unwrap();
         config.check().unwrap();
         config.set_option("limits.frame_bytes=200MiB").unwrap();
@@ -293,9 +298,9 @@ mod tests {
         config.set_option("limits.frame_bytes=256MiB").unwrap();
         assert_eq!(
             config.check().unwrap_err(),
-            "limits.bytes_in_flight (512MiB) is less than 513MiB: 16KiB for each of \
-             limits.connections (16384), and room for limits.frame_bytes (256MiB) and for \
-             limits.bytes_in_flight_per_connection (32MiB)"
+            "limits.bytes_in_flight (512MiB) must be at least 513MiB: 16KiB for each of \
+             limits.connections (16384), plus the larger of limits.frame_bytes (256MiB) \
+             and limits.bytes_in_flight_per_connection (32MiB)"
         );
         config.set_option("limits.frame_bytes=16MiB").unwrap();
         config.set_option("limits.connections=100_000").unwrap();
@@ -304,13 +309,13 @@ mod tests {
         let variables = variables.map(|(k, v)| (k.to_string(), v.to_string()));
         config.set_environment(variables.into_iter()).unwrap();
         assert_eq!(config.block_cache_bytes, 77);
-        let wrong = [("HELENUS_CACHE_BLOK_BYTES".to_string(), "77".to_string())];
-        let error = config.set_environment(wrong.into_iter()).unwrap_err();
+        let misspelled = [("HELENUS_CACHE_BLOK_BYTES".to_string(), "77".to_string())];
+        let error = config.set_environment(misspelled.into_iter()).unwrap_err();
         assert!(error.to_string().contains("HELENUS_CACHE_BLOCK_BYTES"), "{error}");
     }
 
     #[test]
-    fn every_default_is_a_valid_value() {
+    fn keys_are_unique_and_documented() {
         let names: std::collections::BTreeSet<_> = keys().map(|key| key.name).collect();
         assert_eq!(names.len(), keys().count());
         assert!(keys().all(|key| !key.help.is_empty()));

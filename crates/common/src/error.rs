@@ -1,8 +1,7 @@
-//! The one error type of the node: what a client is told, and under which protocol code.
+//! The client-visible error type: a native protocol error code and a message.
 //!
-//! A message is worded as Cassandra words it wherever Cassandra knows the situation, because
-//! drivers, tools and people match on those sentences. The kinds are those of the protocol, with
-//! the body that it defines for each.
+//! Messages use Cassandra's wording wherever it has the same error, because drivers and tools match
+//! on them. Each kind carries the body that the protocol defines for it.
 
 use std::fmt;
 
@@ -10,65 +9,66 @@ use cql_lite::types::error::ValueError;
 pub use cql_lite::wire::ErrorKind;
 use cql_lite::wire::{ErrorBody, WireError};
 
-/// An error on its way to a client.
+/// An error returned to a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Error {
-    /// The case.
+    /// The protocol error code and its body.
     pub kind: Box<ErrorKind>,
-    /// The sentence.
+    /// The human-readable message.
     pub message: String,
 }
 
-/// Result of anything in the node that a client may hear about.
+/// A result whose error can be returned to a client.
 pub type Result<T> = std::result::Result<T, Error>;
 
 impl Error {
-    /// An error of any kind.
+    /// Creates an error of the given kind.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Error {
         Error { kind: Box::new(kind), message: message.into() }
     }
 
-    /// InvalidRequest: the statement makes no sense here.
+    /// Creates an InvalidRequest error: the statement is well-formed but invalid.
     pub fn invalid(message: impl Into<String>) -> Error {
         Error::new(ErrorKind::Invalid, message)
     }
 
-    /// InvalidRequest for a Cassandra feature that Helenus lacks; `feature` is a singular noun.
+    /// Creates an InvalidRequest error for an unsupported Cassandra feature. `feature` is a
+    /// singular noun.
     pub fn unsupported(feature: &str) -> Error {
         Error::invalid(format!("{feature} is not supported by Helenus"))
     }
 
-    /// SyntaxError: the text is not CQL, or an option has the wrong shape.
+    /// Creates a SyntaxError: the statement or one of its options is malformed.
     pub fn syntax(message: impl Into<String>) -> Error {
         Error::new(ErrorKind::Syntax, message)
     }
 
-    /// ConfigurationError: an option has an impossible value.
+    /// Creates a ConfigurationError: an option has an invalid value.
     pub fn config(message: impl Into<String>) -> Error {
         Error::new(ErrorKind::Config, message)
     }
 
-    /// Something unexpected inside the node.
+    /// Creates a ServerError for an unexpected internal failure.
     pub fn server(message: impl Into<String>) -> Error {
         Error::new(ErrorKind::Server, message)
     }
 
-    /// The client broke the protocol.
+    /// Creates a ProtocolError: the client violated the native protocol.
     pub fn protocol(message: impl Into<String>) -> Error {
         Error::new(ErrorKind::Protocol, message)
     }
 
-    /// Too much work.
+    /// Creates an Overloaded error.
     pub fn overloaded(message: impl Into<String>) -> Error {
         Error::new(ErrorKind::Overloaded, message)
     }
 
-    /// Whether it may succeed when there is less to do.
+    /// Returns whether this is an Overloaded error, so that a retry may succeed under less load.
     pub fn is_overload(&self) -> bool {
         matches!(*self.kind, ErrorKind::Overloaded)
     }
 
-    /// The user may not do this.
+    /// Creates an Unauthorized error.
     pub fn unauthorized(message: impl Into<String>) -> Error {
         Error::new(ErrorKind::Unauthorized, message)
     }
@@ -82,7 +82,7 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
-/// The most bytes of an error's sentence, which may quote a statement's constants and names.
+/// Messages are truncated to this length, since they may quote literals and names from a statement.
 const MESSAGE_BYTES_MAX: usize = 4096;
 
 impl From<Error> for ErrorBody {
@@ -116,8 +116,8 @@ impl From<helenus_storage::Error> for Error {
             Kind::TooLarge => Error::invalid(message),
             Kind::Full | Kind::Overloaded => Error::overloaded(message),
             Kind::DiskFull => Error::server(format!(
-                "the disk is full: writes are refused until space is freed, reads are served: \
-                 {message}"
+                "the disk is full: writes are rejected until space is freed, reads are \
+                 still served: {message}"
             )),
             _ => Error::server(message),
         }

@@ -6,11 +6,11 @@ pub mod error;
 pub mod fault_injection;
 pub mod suggest;
 
-/// The Cassandra release that clients are told; drivers choose their schema queries by it.
+/// The Cassandra release reported to clients. Drivers use it to select their schema queries.
 pub const RELEASE_VERSION: &str = "5.0.9";
-/// The version of CQL.
+/// The CQL version reported to clients.
 pub const CQL_VERSION: &str = "3.4.7";
-/// The newest native protocol.
+/// The highest supported native protocol version.
 pub const NATIVE_PROTOCOL_VERSION: &str = "5";
-/// The partitioner's name, which some clients compare in full.
+/// The fully qualified partitioner class name, which some clients compare verbatim.
 pub const PARTITIONER: &str = "org.apache.cassandra.dht.Murmur3Partitioner";

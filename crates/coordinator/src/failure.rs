@@ -1,5 +1,6 @@
-//! How a replica says that it could not do what it was asked, as codes of an internode
-//! [`Failure`], whose numbers are for ever; and how clients are told of it.
+//! Replica failure codes and their mapping to client errors.
+//!
+//! The codes are sent in an internode [`Failure`] and must never be renumbered.
 
 use std::net::SocketAddr;
 
@@ -8,32 +9,32 @@ use cql_lite::wire::{Failures, failure_reason};
 use helenus_internode::{Failure, RequestError};
 
 /// The node has not opened its data yet.
-pub const STARTING: u16 = Failure::OWN_CODES;
-/// The request cannot be read.
-pub const MALFORMED: u16 = Failure::OWN_CODES + 1;
-/// The request names a table that there is not, at the metadata version that it names.
-pub const UNKNOWN_TABLE: u16 = Failure::OWN_CODES + 2;
-/// The memory for writes is full, or too much waits for a worker.
-pub const OVERLOADED: u16 = Failure::OWN_CODES + 3;
-/// A read went over more tombstones than it may.
-pub const TOMBSTONES: u16 = Failure::OWN_CODES + 4;
-/// The engine failed: a damaged file, a full disk.
-pub const ENGINE: u16 = Failure::OWN_CODES + 5;
-/// The sender does not know of the newest change of the ring, which this node has applied.
-pub const OLD_RING: u16 = Failure::OWN_CODES + 6;
-/// This node has not reached the metadata version that the request was planned at.
-pub const BEHIND: u16 = Failure::OWN_CODES + 7;
-/// The node stops, or is drained.
-pub const STOPPING: u16 = Failure::OWN_CODES + 8;
+pub const STARTING: u16 = Failure::FIRST_VERB_CODE;
+/// The request cannot be decoded.
+pub const MALFORMED: u16 = Failure::FIRST_VERB_CODE + 1;
+/// The table does not exist at the request's metadata epoch.
+pub const UNKNOWN_TABLE: u16 = Failure::FIRST_VERB_CODE + 2;
+/// The memtables or a worker queue are full.
+pub const OVERLOADED: u16 = Failure::FIRST_VERB_CODE + 3;
+/// A read exceeded the tombstone limit.
+pub const TOMBSTONES: u16 = Failure::FIRST_VERB_CODE + 4;
+/// The storage engine failed, for example on a corrupt file or a full disk.
+pub const ENGINE: u16 = Failure::FIRST_VERB_CODE + 5;
+/// The sender has not seen the latest ring change that this node has applied.
+pub const STALE_RING: u16 = Failure::FIRST_VERB_CODE + 6;
+/// This node has not reached the request's placement epoch.
+pub const EPOCH_BEHIND: u16 = Failure::FIRST_VERB_CODE + 7;
+/// The node is shutting down or drained.
+pub const STOPPING: u16 = Failure::FIRST_VERB_CODE + 8;
 
-/// The request was decided on before a truncation of its table that this node has carried out, and the
-/// sender has not heard of: nothing is left of what it wrote, and of what it would read elsewhere.
-pub const TRUNCATED: u16 = Failure::OWN_CODES + 9;
+/// The request predates a truncation that this node has applied and the sender has not seen. Its
+/// writes are discarded, and data it would read from other replicas is obsolete.
+pub const TRUNCATED: u16 = Failure::FIRST_VERB_CODE + 9;
 
-/// A replica that failed, and the protocol's code of its reason.
-pub type Failed = (SocketAddr, u16);
+/// Address of a failed replica and its native protocol failure reason.
+pub type ReplicaFailure = (SocketAddr, u16);
 
-/// The protocol's code for a replica's failure.
+/// Maps a replica failure to a native protocol failure reason.
 pub(super) fn reason(failure: &Failure) -> u16 {
     match failure.code {
         TOMBSTONES => failure_reason::READ_TOO_MANY_TOMBSTONES,
@@ -42,8 +43,8 @@ pub(super) fn reason(failure: &Failure) -> u16 {
     }
 }
 
-/// What a client is told when replicas have failed: who and why, and Cassandra's sentence about it.
-pub fn told(received: usize, failed: &[Failed]) -> (Failures, String) {
+/// Returns the per-replica failure reasons for the client, and Cassandra's error message.
+pub fn describe_failures(received: usize, failed: &[ReplicaFailure]) -> (Failures, String) {
     let name = |reason: u16| match reason {
         failure_reason::READ_TOO_MANY_TOMBSTONES => "READ_TOO_MANY_TOMBSTONES",
         failure_reason::TIMEOUT => "TIMEOUT",
@@ -51,22 +52,22 @@ pub fn told(received: usize, failed: &[Failed]) -> (Failures, String) {
         failure_reason::READ_SIZE => "READ_SIZE",
         _ => "UNKNOWN",
     };
-    let each = failed.iter().map(|(address, why)| format!("{} from /{address}", name(*why)));
-    let each = each.collect::<Vec<_>>().join(", ");
+    let details = failed.iter().map(|(address, code)| format!("{} from /{address}", name(*code)));
+    let details = details.collect::<Vec<_>>().join(", ");
     let count = failed.len();
-    let sentence =
-        format!("Operation failed - received {received} responses and {count} failures: {each}");
-    let reasons = failed.iter().map(|(address, why)| (address.ip(), *why)).collect();
-    (Failures { count: i32::try_from(count).unwrap_or(i32::MAX), reasons }, sentence)
+    let message =
+        format!("Operation failed - received {received} responses and {count} failures: {details}");
+    let reasons = failed.iter().map(|(address, code)| (address.ip(), *code)).collect();
+    (Failures { count: i32::try_from(count).unwrap_or(i32::MAX), reasons }, message)
 }
 
-/// Whether the sender is to plan the request again once it has heard of what the replica knows.
+/// Returns whether the sender must catch up with the replica's metadata and replan the request.
 pub(super) fn is_outdated(failure: &Failure) -> bool {
-    matches!(failure.code, OLD_RING | TRUNCATED)
+    matches!(failure.code, STALE_RING | TRUNCATED)
 }
 
-/// Whether asking again later would be answered in the same way.
-pub(super) fn is_for_good(error: &RequestError) -> bool {
+/// Returns whether a retry would fail in the same way.
+pub(super) fn is_permanent(error: &RequestError) -> bool {
     match error {
         RequestError::Failed(failure) => {
             matches!(failure.code, UNKNOWN_TABLE | MALFORMED)
@@ -81,15 +82,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_are_told_who_failed_and_why() {
+    fn describes_failed_replicas_and_reasons() {
         let address = |text: &str| text.parse().unwrap();
         let failed = [
             (address("10.0.0.2:7000"), failure_reason::UNKNOWN),
             (address("[fd00::3]:7000"), failure_reason::INCOMPATIBLE_SCHEMA),
         ];
-        let (failures, sentence) = told(1, &failed);
+        let (failures, message) = describe_failures(1, &failed);
         assert_eq!(
-            sentence,
+            message,
             "Operation failed - received 1 responses and 2 failures: UNKNOWN from /10.0.0.2:7000, \
              INCOMPATIBLE_SCHEMA from /[fd00::3]:7000"
         );

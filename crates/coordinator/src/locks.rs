@@ -1,7 +1,8 @@
-//! One at a time: conditional writes, counter updates and writes that read first, by partition.
+//! Partition locks that serialize conditional writes, counter updates and other read-before-write
+//! requests.
 //!
-//! Partitions share a fixed number of stripes, so memory does not grow with them; two partitions
-//! on one stripe wait for each other needlessly, and rarely.
+//! Partitions share a fixed number of stripes, which bounds memory at the cost of rare false
+//! contention.
 
 use std::collections::BTreeSet;
 use std::hash::Hasher;
@@ -15,11 +16,11 @@ const STRIPES: usize = 1024;
 
 #[derive(Default)]
 struct Stripe {
-    held: AtomicBool,
+    is_locked: AtomicBool,
     released: Signal,
 }
 
-/// The stripes of a node.
+/// A node's striped partition locks.
 pub struct PartitionLocks {
     stripes: Arc<Vec<Stripe>>,
 }
@@ -36,86 +37,85 @@ impl Default for PartitionLocks {
     }
 }
 
-/// Holds the stripes of one request; dropping it lets them go.
+/// Holds one request's partition locks and releases them on drop.
 #[must_use]
 pub struct PartitionGuard {
     stripes: Arc<Vec<Stripe>>,
-    held: BTreeSet<usize>,
+    acquired: BTreeSet<usize>,
 }
 
 impl std::fmt::Debug for PartitionGuard {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("PartitionGuard").field("held", &self.held).finish()
+        formatter.debug_struct("PartitionGuard").field("acquired", &self.acquired).finish()
     }
 }
 
 impl PartitionLocks {
-    /// Stripes that nobody holds.
+    /// Creates a set of unlocked stripes.
     pub fn new() -> Self {
         Self { stripes: Arc::new((0..STRIPES).map(|_| Stripe::default()).collect()) }
     }
 
-    /// Takes the locks of these partitions, each a table and a key, if nobody holds one of them.
+    /// Locks the given `(table, key)` partitions, or returns `None` if any is already locked.
     pub fn try_lock<'a>(
         &self,
         partitions: impl IntoIterator<Item = (u32, &'a [u8])>,
     ) -> Option<PartitionGuard> {
         let mut guard = self.guard();
-        let wanted: BTreeSet<usize> = partitions.into_iter().map(stripe_of).collect();
-        for index in wanted {
+        let indexes: BTreeSet<usize> = partitions.into_iter().map(stripe_index).collect();
+        for index in indexes {
             let stripe = self.stripes.get(index)?;
-            if stripe.held.swap(true, Ordering::Acquire) {
-                // What was taken so far is let go with the guard.
+            if stripe.is_locked.swap(true, Ordering::Acquire) {
+                // Dropping the guard releases the stripes acquired so far.
                 return None;
             }
-            guard.held.insert(index);
+            guard.acquired.insert(index);
         }
         Some(guard)
     }
 
-    /// Takes the locks of these partitions, waiting for them in the order of their stripes, so
-    /// that two requests never wait for each other.
+    /// Locks the given partitions, acquiring stripes in order to avoid deadlock.
     pub fn lock<'a>(
         &self,
         partitions: impl IntoIterator<Item = (u32, &'a [u8])>,
     ) -> BoxFuture<'static, PartitionGuard> {
-        let wanted: BTreeSet<usize> = partitions.into_iter().map(stripe_of).collect();
+        let indexes: BTreeSet<usize> = partitions.into_iter().map(stripe_index).collect();
         let mut guard = self.guard();
         Box::pin(async move {
             let stripes = guard.stripes.clone();
-            for index in wanted {
+            for index in indexes {
                 let Some(stripe) = stripes.get(index) else { continue };
                 loop {
                     let epoch = stripe.released.epoch();
-                    if !stripe.held.swap(true, Ordering::Acquire) {
+                    if !stripe.is_locked.swap(true, Ordering::Acquire) {
                         break;
                     }
                     stripe.released.wait_past(epoch).await;
                 }
-                guard.held.insert(index);
+                guard.acquired.insert(index);
             }
             guard
         })
     }
 
     fn guard(&self) -> PartitionGuard {
-        PartitionGuard { stripes: self.stripes.clone(), held: BTreeSet::new() }
+        PartitionGuard { stripes: self.stripes.clone(), acquired: BTreeSet::new() }
     }
 }
 
 impl Drop for PartitionGuard {
     fn drop(&mut self) {
-        for index in &self.held {
+        for index in &self.acquired {
             if let Some(stripe) = self.stripes.get(*index) {
-                stripe.held.store(false, Ordering::Release);
+                stripe.is_locked.store(false, Ordering::Release);
                 stripe.released.notify_all();
             }
         }
     }
 }
 
-/// FNV-1a over the table and the key: the same on every run, so that a simulation repeats.
-fn stripe_of((table, key): (u32, &[u8])) -> usize {
+/// Hashes with FNV-1a, which is stable across runs and keeps simulations deterministic.
+fn stripe_index((table, key): (u32, &[u8])) -> usize {
     struct Fnv(u64);
     impl Hasher for Fnv {
         fn finish(&self) -> u64 {
@@ -144,37 +144,37 @@ mod tests {
     use helenus_platform::runtime::{Runtime, SimRuntime};
 
     #[test]
-    fn a_failed_attempt_holds_nothing() {
+    fn failed_try_lock_releases_all_stripes() {
         let locks = PartitionLocks::new();
-        let held = locks.try_lock([(1, &b"a"[..])]).unwrap();
+        let guard = locks.try_lock([(1, &b"a"[..])]).unwrap();
         assert!(locks.try_lock([(1, &b"b"[..]), (1, &b"a"[..])]).is_none());
         assert!(locks.try_lock([(1, &b"b"[..])]).is_some());
-        drop(held);
+        drop(guard);
         assert!(locks.try_lock([(1, &b"a"[..]), (1, &b"a"[..])]).is_some());
     }
 
     #[test]
-    fn one_at_a_time_and_all_of_them_in_the_end() {
+    fn lock_is_exclusive_and_every_waiter_acquires_it() {
         for seed in 0..20 {
             let runtime = SimRuntime::new(seed, Arc::new(ManualClock::new(0)));
             let locks = Arc::new(PartitionLocks::new());
-            let inside = Arc::new(Mutex::new((0, 0)));
+            let counters = Arc::new(Mutex::new((0, 0)));
             for request in 0..20u8 {
-                let (locks, inside, sleeper) = (locks.clone(), inside.clone(), runtime.clone());
+                let (locks, counters, sleeper) = (locks.clone(), counters.clone(), runtime.clone());
                 let work = async move {
                     let keys = [[0], [request % 3], [2 - request % 3]];
                     let guard = locks.lock(keys.iter().map(|key| (7, &key[..]))).await;
-                    inside.lock().unwrap().0 += 1;
-                    assert_eq!(inside.lock().unwrap().0, 1);
+                    counters.lock().unwrap().0 += 1;
+                    assert_eq!(counters.lock().unwrap().0, 1);
                     sleeper.sleep(Duration::from_millis(1)).await;
-                    inside.lock().unwrap().0 -= 1;
-                    inside.lock().unwrap().1 += 1;
+                    counters.lock().unwrap().0 -= 1;
+                    counters.lock().unwrap().1 += 1;
                     drop(guard);
                 };
                 runtime.spawn("request", Box::pin(work));
             }
             runtime.run_for(Duration::from_secs(1));
-            assert_eq!(*inside.lock().unwrap(), (0, 20));
+            assert_eq!(*counters.lock().unwrap(), (0, 20));
         }
     }
 }

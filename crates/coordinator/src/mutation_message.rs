@@ -1,55 +1,56 @@
-//! A mutation on its way to a replica ([`Verb::Mutation`](helenus_internode::Verb) and
+//! Wire format of a mutation sent to a replica ([`Verb::Mutation`](helenus_internode::Verb) and
 //! `HintedMutation`):
 //!
 //! ```text
-//! u8 version (2) | u64 LE metadata version that it was placed by | u64 LE metadata version that it
-//! was decided on at | mutation (storage)
+//! u8 version (2) | u64 LE placement epoch | u64 LE write epoch
+//! | mutation (storage)
 //! ```
 //!
-//! The answer is empty, and comes when the mutation is as durable as the replica's mode promises.
-//! A mutation may be placed anew, when the ring has changed or after it was a hint; but what it says
-//! of a table that was truncated after it was decided on is passed over for ever.
+//! The response is empty and is sent once the mutation is as durable as the replica's commit log
+//! mode guarantees. The placement epoch is refreshed after a ring change or on hint delivery. The
+//! write epoch never changes, so updates to a table truncated after it are always discarded.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use bytes::{BufMut, Bytes, BytesMut};
 use helenus_platform::codec::{CodecError, Reader};
 
 const VERSION: u8 = 2;
-const HEAD_BYTES: usize = 17;
+const HEADER_LEN: usize = 17;
 
-/// A mutation, which is not looked at, and when it was decided on and placed.
+/// An unparsed mutation with its placement and write epochs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MutationMessage<'a> {
-    /// The metadata version whose ring said who gets it.
-    pub placed_at: u64,
-    /// The metadata version of the moment at which a client's request led to it.
-    pub decided_at: u64,
-    /// Its bytes.
+    /// Metadata epoch whose ring selected the replicas.
+    pub placement_epoch: u64,
+    /// Metadata epoch at which the client request created the mutation.
+    pub write_epoch: u64,
+    /// Serialized mutation.
     pub mutation: &'a [u8],
 }
 
-/// The payload for a message.
+/// Encodes a message payload.
 pub fn encode(message: &MutationMessage<'_>) -> Bytes {
-    let mut payload = BytesMut::with_capacity(HEAD_BYTES + message.mutation.len());
+    let mut payload = BytesMut::with_capacity(HEADER_LEN + message.mutation.len());
     payload.put_u8(VERSION);
-    payload.put_u64_le(message.placed_at);
-    payload.put_u64_le(message.decided_at);
+    payload.put_u64_le(message.placement_epoch);
+    payload.put_u64_le(message.write_epoch);
     payload.put_slice(message.mutation);
     payload.freeze()
 }
 
-/// The message that a payload is.
+/// Decodes a message payload.
 ///
 /// # Errors
-/// Another version, or not enough bytes.
+///
+/// Fails on an unknown version or truncated input.
 pub fn decode(payload: &[u8]) -> Result<MutationMessage<'_>, CodecError> {
     let mut reader = Reader::new(payload);
-    let error = reader.error("mutation message of version 2");
+    let error = reader.error("mutation message version 2");
     if reader.u8()? != VERSION {
         return Err(error);
     }
-    let (placed_at, decided_at) = (reader.u64_le()?, reader.u64_le()?);
-    Ok(MutationMessage { placed_at, decided_at, mutation: reader.rest() })
+    let (placement_epoch, write_epoch) = (reader.u64_le()?, reader.u64_le()?);
+    Ok(MutationMessage { placement_epoch, write_epoch, mutation: reader.rest() })
 }
 
 #[cfg(test)]
@@ -57,8 +58,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_sent_arrives_and_other_versions_are_refused() {
-        let message = MutationMessage { placed_at: 7, decided_at: 5, mutation: b"mutation" };
+    fn round_trips_and_rejects_unknown_version() {
+        let message = MutationMessage { placement_epoch: 7, write_epoch: 5, mutation: b"mutation" };
         let payload = encode(&message);
         assert_eq!(decode(&payload).unwrap(), message);
         assert!(decode(&payload[..16]).is_err());

@@ -1,4 +1,4 @@
-//! Some rows of one partition, as writes that read first want and find them.
+//! Row selection and results for read-before-write on a single partition.
 
 use std::collections::BTreeMap;
 
@@ -10,29 +10,29 @@ use helenus_storage::{Flow, Partitions, ReadCommand, Sink};
 
 use helenus_common::error::Result;
 
-/// What one partition is asked for: its static row, and these.
+/// The rows to read from one partition, in addition to its static row.
 #[derive(Debug, Default)]
-pub struct WantedRows {
-    /// Rows by position.
+pub struct RowSelection {
+    /// Clustering positions.
     rows: Vec<Vec<u8>>,
-    /// Its first row, whichever that is.
+    /// Whether to read the partition's first row.
     first_row: bool,
 }
 
-impl WantedRows {
-    /// Asks for a row.
+impl RowSelection {
+    /// Selects the row at `position`.
     pub fn row(&mut self, position: &[u8]) {
         if !self.rows.iter().any(|other| other == position) {
             self.rows.push(position.to_vec());
         }
     }
 
-    /// Asks for the first row, unless some are named.
+    /// Selects the first row. Ignored if specific rows are selected.
     pub fn first_row(&mut self) {
         self.first_row = true;
     }
 
-    /// The command that reads them, stepping over at most so many tombstones.
+    /// Builds the read command, which scans at most `tombstones_max` tombstones.
     pub fn command(
         mut self,
         table: TableId,
@@ -41,10 +41,10 @@ impl WantedRows {
         tombstones_max: u64,
     ) -> ReadCommand {
         self.rows.sort_unstable();
-        let mut slices: Vec<PositionRange> = self.rows.iter().map(|row| range_of(row)).collect();
+        let mut slices: Vec<PositionRange> = self.rows.iter().map(|row| row_range(row)).collect();
         let mut command = ReadCommand::new(table, Partitions::One(key), now_seconds);
         if slices.is_empty() && self.first_row {
-            slices.push(PositionRange::whole());
+            slices.push(PositionRange::full());
             command.rows_per_partition_max = 1;
         }
         command.slices = slices;
@@ -54,23 +54,23 @@ impl WantedRows {
     }
 }
 
-/// The range that holds just the row at `position`.
-fn range_of(position: &[u8]) -> PositionRange {
+/// Returns the range containing only the row at `position`.
+fn row_range(position: &[u8]) -> PositionRange {
     let components = position.split_last().map_or(&[][..], |(_, components)| components);
-    PositionRange::of_prefix(components)
+    PositionRange::for_prefix(components)
 }
 
-/// The rows found in one partition.
+/// The rows read from one partition.
 #[derive(Debug, Default)]
 pub struct PartitionRows {
     /// The static row.
     pub static_row: Option<Vec<u8>>,
-    /// Rows by position.
+    /// Rows by clustering position.
     pub rows: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
 impl PartitionRows {
-    /// The bytes of the row at `position`, or of the static row without one, if it was found.
+    /// Returns the encoded row at `position`, or the static row for `None`.
     pub fn row(&self, position: Option<&[u8]>) -> Option<&[u8]> {
         match position {
             Some(position) => self.rows.get(position).map(Vec::as_slice),
@@ -78,10 +78,11 @@ impl PartitionRows {
         }
     }
 
-    /// A node's shard of a counter, if it has counted before.
+    /// Returns shard `id` of a counter cell, if it exists.
     ///
     /// # Errors
-    /// The row is damaged.
+    ///
+    /// Fails if the row is corrupt.
     pub fn shard(
         &self,
         position: Option<&[u8]>,

@@ -1,13 +1,13 @@
-//! Where the partitions of a keyspace are in one state of the cluster: who has them, and who is
-//! about to.
+//! Replica placement: the natural and pending replicas of each token range of a keyspace in one
+//! cluster state.
 //!
-//! A node that joins, or that inherits from one that leaves, is *pending* for the ranges that it
-//! will have: it is sent every write, but not asked. Its acknowledgement does not count for a
-//! level; instead the level needs one more for each pending replica, so that a write which was
-//! acknowledged is on enough replicas of the old ring and of the new one.
+//! A node that joins, or takes over from a leaving node, is a *pending* replica of its future
+//! ranges. It receives all writes but serves no reads. Each pending replica raises the number of
+//! responses a write needs by one, so an acknowledged write is on enough replicas of both the old
+//! and the new ring.
 //!
-//! The same holds for a node that had a range until owners changed, as long as somebody may read by
-//! the ring before ([`Handover`](helenus_cluster::handover::Handover)).
+//! A former replica also stays pending while reads may still use the previous ring
+//! ([`OwnershipTransition`](helenus_cluster::transition::OwnershipTransition)).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,270 +15,289 @@ use std::sync::{Arc, Mutex, PoisonError};
 use arc_swap::ArcSwap;
 use helenus_storage::model::{KeyspaceId, PartitionBound, Token};
 
-use super::coverage::lacking;
+use super::coverage::stale_replicas;
 use helenus_cluster::members::Member;
 use helenus_cluster::ring::{MemberIndex, ReplicaMap, Ring, Strategy};
 use helenus_cluster::state::ClusterState;
 use helenus_internode::Target;
 use helenus_schema::{Keyspace, KeyspaceKind};
 
-/// A member as coordinators see it.
+/// A cluster member as seen by the coordinator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaNode {
-    /// Which.
+    /// The member's host id.
     pub host_id: [u8; 16],
-    /// Where its internode is.
+    /// Internode endpoint.
     pub target: Target,
-    /// Its data centre.
+    /// Data center name.
     pub data_center: String,
-    /// Whether it is in this node's data centre.
-    pub is_near: bool,
-    /// Whether it is this node.
+    /// Whether the member is in this node's data center.
+    pub is_local_dc: bool,
+    /// Whether the member is this node.
     pub is_self: bool,
 }
 
-/// A member's number among [`Placement::nodes`].
+/// An index into [`Placement::nodes`].
 pub type NodeNumber = u16;
 
-/// Who has a range.
+/// The replicas of one token range.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Replicas {
-    /// Those that have it, the owner first.
+    /// Current replicas, primary first.
     pub natural: Vec<NodeNumber>,
-    /// Those that are sent writes and not asked: who will have it and has not received all of it,
-    /// and who is in `former`.
+    /// Replicas that receive writes but serve no reads: future replicas that are still streaming,
+    /// and those in `former`.
     pub pending: Vec<NodeNumber>,
-    /// Those of `pending` that had it before the handover, and are not to have it again.
+    /// The subset of `pending` that replicated the range before the ownership transition and will
+    /// not again.
     pub former: Vec<NodeNumber>,
-    /// If the handover is one of another replication: those that are written to, and did not have
-    /// it before.
+    /// During the transition after a replication change: write targets that were not replicas
+    /// before.
     pub added: Vec<NodeNumber>,
-    /// If there are to be fewer replicas, or another replication: those that are written to, and will not
-    /// have it then.
-    pub going: Vec<NodeNumber>,
-    /// Those of `natural` that are to copy it from the others before that: too many of them may have missed
-    /// a write (`coverage.rs`).
-    pub behind: Vec<NodeNumber>,
+    /// While the replica set shrinks or replication changes: write targets that will not be
+    /// replicas afterwards.
+    pub outgoing: Vec<NodeNumber>,
+    /// The subset of `natural` that must first stream from peers, because too many of the remaining
+    /// replicas may have missed a write (`coverage.rs`).
+    pub catching_up: Vec<NodeNumber>,
 }
 
 impl Replicas {
-    /// Those that have it, or some of it, to come.
+    /// Returns the replicas that must stream the range.
     pub fn receiving(&self) -> impl Iterator<Item = NodeNumber> + '_ {
         let pending = self.pending.iter().filter(|number| !self.former.contains(number));
-        pending.chain(&self.behind).copied()
+        pending.chain(&self.catching_up).copied()
     }
 }
 
-/// How many replicas a keyspace is to have.
+/// A keyspace's replication factors.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Factors {
-    /// So many, wherever.
-    Anywhere(usize),
-    /// So many in each data centre.
-    ByDataCenter(BTreeMap<String, usize>),
+pub(super) enum ReplicationFactors {
+    /// One factor that ignores data centers.
+    Global(usize),
+    /// A factor for each data center.
+    PerDataCenter(BTreeMap<String, usize>),
 }
 
-impl Factors {
-    /// All replicas of a partition.
+impl ReplicationFactors {
+    /// Returns the total number of replicas per partition.
     pub(super) fn total(&self) -> usize {
         match self {
-            Factors::Anywhere(factor) => *factor,
-            Factors::ByDataCenter(factors) => factors.values().sum(),
+            ReplicationFactors::Global(factor) => *factor,
+            ReplicationFactors::PerDataCenter(factors) => factors.values().sum(),
         }
     }
 
-    fn of(strategy: &Strategy, ring: &Ring) -> Factors {
+    fn from_strategy(strategy: &Strategy, ring: &Ring) -> ReplicationFactors {
         match strategy {
-            Strategy::Local => Factors::Anywhere(1),
-            Strategy::Everywhere => Factors::Anywhere(ring.members().len()),
-            Strategy::Simple { factor } => Factors::Anywhere(*factor),
-            Strategy::NetworkTopology { factors } => Factors::ByDataCenter(factors.clone()),
+            Strategy::Local => ReplicationFactors::Global(1),
+            Strategy::Everywhere => ReplicationFactors::Global(ring.members().len()),
+            Strategy::Simple { factor } => ReplicationFactors::Global(*factor),
+            Strategy::NetworkTopology { factors } => {
+                ReplicationFactors::PerDataCenter(factors.clone())
+            }
         }
     }
 }
 
-/// One keyspace's replicas.
+/// The replicas of every token range of one keyspace.
 #[derive(Clone, Debug)]
 pub struct Placement {
-    /// The state's version.
-    pub version: u64,
+    /// Epoch of the cluster state that this placement reflects.
+    pub epoch: u64,
     /// All members that have not left.
     pub nodes: Arc<[ReplicaNode]>,
-    pub(super) factors: Factors,
-    /// Before the handover, if they were others.
-    pub(super) factors_before: Option<Factors>,
-    /// When all moves are over, if they will be others.
-    pub(super) factors_next: Option<Factors>,
+    pub(super) factors: ReplicationFactors,
+    /// Factors before the ownership transition, if different.
+    pub(super) previous_factors: Option<ReplicationFactors>,
+    /// Factors after all range movements complete, if different.
+    pub(super) next_factors: Option<ReplicationFactors>,
     pub(super) local_data_center: String,
-    /// The last token of each range, ascending; the first range also holds what is above the last.
+    /// Last token of each range, ascending. The first range also covers tokens above the last
+    /// entry.
     ends: Vec<i64>,
     replicas: Vec<Arc<Replicas>>,
-    /// All ranges are on this node alone.
-    is_alone: bool,
+    /// Whether this node is the only replica of every range.
+    is_local_only: bool,
 }
 
-/// A range of tokens and who has it.
+/// A token range and its replicas.
 #[derive(Clone, Debug)]
 pub struct PlacedRange {
-    /// Not part of it; none for the lowest token of all.
+    /// Exclusive start, or `None` for the start of the ring.
     pub start: Option<i64>,
-    /// Part of it; none for the highest token of all.
+    /// Inclusive end, or `None` for the end of the ring.
     pub end: Option<i64>,
-    /// Who.
+    /// Replicas of the range.
     pub replicas: Arc<Replicas>,
 }
 
 impl Placement {
-    pub(super) fn new(state: &ClusterState, keyspace: &Keyspace, own: &[u8; 16]) -> Placement {
-        let strategy_of = |replication: &BTreeMap<String, String>| match keyspace.kind {
-            // Checked when the keyspace was made; what cannot be read is on nobody.
+    pub(super) fn new(
+        state: &ClusterState,
+        keyspace: &Keyspace,
+        local_number: &[u8; 16],
+    ) -> Placement {
+        let parse_strategy = |replication: &BTreeMap<String, String>| match keyspace.kind {
+            // Validated at creation. An unparsable strategy yields no replicas.
             KeyspaceKind::User => {
                 Strategy::parse(replication).unwrap_or(Strategy::Simple { factor: 0 })
             }
             KeyspaceKind::System | KeyspaceKind::Virtual => Strategy::Local,
         };
-        let next = strategy_of(&keyspace.options.replication);
-        // A change of the replication is one of where partitions will be.
-        let strategy = state.moving.get(&keyspace.id).map_or_else(|| next.clone(), strategy_of);
-        let nodes = nodes(state, own);
-        let local = state.members.get(own);
-        let before = state.handover.as_ref().map(|handover| {
-            let replication = handover.replications.get(&keyspace.id);
-            (handover.ring.clone(), replication.map_or_else(|| strategy.clone(), strategy_of))
+        let next = parse_strategy(&keyspace.options.replication);
+        // While a replication change is pending, the old strategy still determines the natural
+        // replicas.
+        let strategy = state
+            .previous_replication
+            .get(&keyspace.id)
+            .map_or_else(|| next.clone(), parse_strategy);
+        let nodes = nodes(state, local_number);
+        let local = state.members.get(local_number);
+        let before = state.transition.as_ref().map(|transition| {
+            let replication = transition.replications.get(&keyspace.id);
+            (transition.ring.clone(), replication.map_or_else(|| strategy.clone(), parse_strategy))
         });
-        let factors_before = before.as_ref().filter(|(_, before)| *before != strategy);
-        let factors = Factors::of(&strategy, &state.ring);
-        let factors_next = Factors::of(&next, &state.next_ring);
+        let previous_factors = before.as_ref().filter(|(_, before)| *before != strategy);
+        let factors = ReplicationFactors::from_strategy(&strategy, &state.ring);
+        let next_factors = ReplicationFactors::from_strategy(&next, &state.pending_ring);
         let mut placement = Placement {
-            version: state.version,
-            factors_before: factors_before.map(|(ring, before)| Factors::of(before, ring)),
-            factors_next: (factors_next != factors).then_some(factors_next),
+            epoch: state.epoch,
+            previous_factors: previous_factors
+                .map(|(ring, before)| ReplicationFactors::from_strategy(before, ring)),
+            next_factors: (next_factors != factors).then_some(next_factors),
             factors,
             local_data_center: local.map_or_else(String::new, |node| node.data_center.clone()),
             ends: Vec::new(),
             replicas: Vec::new(),
-            is_alone: strategy == Strategy::Local && next == Strategy::Local,
+            is_local_only: strategy == Strategy::Local && next == Strategy::Local,
             nodes,
         };
         if strategy == Strategy::Local && next == Strategy::Local {
-            let own = placement.nodes.iter().position(|node| node.is_self);
-            let natural = own.and_then(|at| u16::try_from(at).ok()).into_iter().collect();
+            let local_number = placement.nodes.iter().position(|node| node.is_self);
+            let natural =
+                local_number.and_then(|index| u16::try_from(index).ok()).into_iter().collect();
             placement.ends.push(i64::MAX);
             placement.replicas.push(Arc::new(Replicas { natural, ..Replicas::default() }));
             return placement;
         }
-        placement.place(state, &strategy, &next, before);
-        let own = placement.own_number();
-        let is_own = |replicas: &Arc<Replicas>| {
-            replicas.pending.is_empty() && replicas.natural.iter().copied().eq(own)
+        placement.compute_ranges(state, &strategy, &next, before);
+        let local_number = placement.local_number();
+        let is_sole_local = |replicas: &Arc<Replicas>| {
+            replicas.pending.is_empty() && replicas.natural.iter().copied().eq(local_number)
         };
-        placement.is_alone = own.is_some() && placement.replicas.iter().all(is_own);
+        placement.is_local_only =
+            local_number.is_some() && placement.replicas.iter().all(is_sole_local);
         placement
     }
 
-    /// Fills in the ranges: those of all rings, cut at every token.
-    fn place(
+    /// Splits the ring at every token of the previous, current and next rings and computes each
+    /// range's replicas.
+    fn compute_ranges(
         &mut self,
         state: &ClusterState,
-        now: &Strategy,
+        current: &Strategy,
         next: &Strategy,
         before: Option<(Arc<Ring>, Strategy)>,
     ) {
         let before = before.map(|(ring, strategy)| ReplicaMap::new(ring, &strategy, None));
-        let now = ReplicaMap::new(state.ring.clone(), now, None);
-        let next = ReplicaMap::new(state.next_ring.clone(), next, None);
+        let current = ReplicaMap::new(state.ring.clone(), current, None);
+        let next = ReplicaMap::new(state.pending_ring.clone(), next, None);
         let numbers = |ring: &Ring, members: &[MemberIndex]| -> Vec<NodeNumber> {
             let number = |index: &MemberIndex| {
                 let host_id = ring.member(*index)?.host_id;
-                let at = self.nodes.binary_search_by_key(&host_id, |node| node.host_id).ok()?;
-                NodeNumber::try_from(at).ok()
+                let index = self.nodes.binary_search_by_key(&host_id, |node| node.host_id).ok()?;
+                NodeNumber::try_from(index).ok()
             };
             members.iter().filter_map(number).collect()
         };
         let mut ends: Vec<i64> = state.ring.ranges().map(|range| range.end).collect();
-        ends.extend(state.next_ring.ranges().map(|range| range.end));
+        ends.extend(state.pending_ring.ranges().map(|range| range.end));
         ends.extend(before.iter().flat_map(|map| map.ring().ranges().map(|range| range.end)));
         ends.sort_unstable();
         ends.dedup();
-        let mut known: BTreeMap<Replicas, Arc<Replicas>> = BTreeMap::new();
+        let mut interned: BTreeMap<Replicas, Arc<Replicas>> = BTreeMap::new();
         let mut replicas = Vec::with_capacity(ends.len());
         for end in &ends {
-            let natural = numbers(&state.ring, now.replicas(*end));
-            let later = numbers(&state.next_ring, next.replicas(*end));
-            let mut pending = later.clone();
+            let natural = numbers(&state.ring, current.replicas(*end));
+            let future = numbers(&state.pending_ring, next.replicas(*end));
+            let mut pending = future.clone();
             pending.retain(|number| !natural.contains(number));
-            let had = before.as_ref().map(|map| numbers(map.ring(), map.replicas(*end)));
-            let had = had.unwrap_or_default();
-            let mut former = had.clone();
+            let previous = before.as_ref().map(|map| numbers(map.ring(), map.replicas(*end)));
+            let previous = previous.unwrap_or_default();
+            let mut former = previous.clone();
             former.retain(|number| !natural.contains(number) && !pending.contains(number));
             pending.extend(&former);
-            let written = || natural.iter().chain(&pending).copied();
-            let (mut added, mut going, mut behind) = (Vec::new(), Vec::new(), Vec::new());
-            if self.factors_before.is_some() {
-                added.extend(written().filter(|number| !had.contains(number)));
+            let write_targets = || natural.iter().chain(&pending).copied();
+            let (mut added, mut outgoing, mut catching_up) = (Vec::new(), Vec::new(), Vec::new());
+            if self.previous_factors.is_some() {
+                added.extend(write_targets().filter(|number| !previous.contains(number)));
             }
-            if self.factors_next.is_some() || later != natural {
-                let next = self.factors_next.as_ref().unwrap_or(&self.factors);
-                let (now, then) = (self.nodes_of(&natural), self.nodes_of(&later));
-                let lacking = lacking((&self.factors, &now), (next, &then));
-                if self.factors_next.is_some() || !lacking.is_empty() {
-                    going.extend(written().filter(|number| !later.contains(number)));
+            if self.next_factors.is_some() || future != natural {
+                let next = self.next_factors.as_ref().unwrap_or(&self.factors);
+                let (current, future_nodes) =
+                    (self.resolve_nodes(&natural), self.resolve_nodes(&future));
+                let stale = stale_replicas((&self.factors, &current), (next, &future_nodes));
+                if self.next_factors.is_some() || !stale.is_empty() {
+                    outgoing.extend(write_targets().filter(|number| !future.contains(number)));
                 }
-                let lacks = |number: &&NodeNumber| {
+                let is_stale = |number: &&NodeNumber| {
                     let node = self.node(**number);
-                    node.is_some_and(|node| lacking.iter().any(|one| one.host_id == node.host_id))
+                    node.is_some_and(|node| stale.iter().any(|other| other.host_id == node.host_id))
                 };
-                behind.extend(natural.iter().filter(lacks));
+                catching_up.extend(natural.iter().filter(is_stale));
             }
-            let found = Replicas { natural, pending, former, added, going, behind };
-            let shared = known.entry(found.clone()).or_insert_with(|| Arc::new(found));
+            let range_replicas =
+                Replicas { natural, pending, former, added, outgoing, catching_up };
+            let shared =
+                interned.entry(range_replicas.clone()).or_insert_with(|| Arc::new(range_replicas));
             replicas.push(shared.clone());
         }
         (self.ends, self.replicas) = (ends, replicas);
     }
 
-    /// Who has the partitions with this token.
+    /// Returns the replicas of `token`.
     pub fn replicas(&self, token: i64) -> &Arc<Replicas> {
-        static NOBODY: std::sync::LazyLock<Arc<Replicas>> = std::sync::LazyLock::new(Arc::default);
-        let at = self.ends.partition_point(|end| *end < token);
-        let at = if at == self.ends.len() { 0 } else { at };
-        self.replicas.get(at).unwrap_or(&NOBODY)
+        static EMPTY: std::sync::LazyLock<Arc<Replicas>> = std::sync::LazyLock::new(Arc::default);
+        let index = self.ends.partition_point(|end| *end < token);
+        let index = if index == self.ends.len() { 0 } else { index };
+        self.replicas.get(index).unwrap_or(&EMPTY)
     }
 
-    /// Whether this node has all partitions and no other node has any.
-    pub fn is_alone(&self) -> bool {
-        self.is_alone
+    /// Returns whether this node is the only replica of every partition.
+    pub fn is_local_only(&self) -> bool {
+        self.is_local_only
     }
 
-    /// Whether the partitions of this token are on this node and on no other one.
-    pub fn is_here(&self, token: Token) -> bool {
+    /// Returns whether this node is the only replica of `token`.
+    pub fn is_sole_replica(&self, token: Token) -> bool {
         let replicas = || self.replicas(token.0);
-        self.is_alone
+        self.is_local_only
             || (replicas().pending.is_empty()
-                && replicas().natural.iter().copied().eq(self.own_number()))
+                && replicas().natural.iter().copied().eq(self.local_number()))
     }
 
-    /// A member.
+    /// Returns the member with the given number.
     pub fn node(&self, number: NodeNumber) -> Option<&ReplicaNode> {
         self.nodes.get(usize::from(number))
     }
 
-    pub(super) fn nodes_of(&self, numbers: &[NodeNumber]) -> Vec<&ReplicaNode> {
+    pub(super) fn resolve_nodes(&self, numbers: &[NodeNumber]) -> Vec<&ReplicaNode> {
         numbers.iter().filter_map(|number| self.node(*number)).collect()
     }
 
-    /// This node's number.
-    pub fn own_number(&self) -> Option<NodeNumber> {
-        self.nodes.iter().position(|node| node.is_self).and_then(|at| u16::try_from(at).ok())
+    /// Returns this node's number, if it is a member.
+    pub fn local_number(&self) -> Option<NodeNumber> {
+        self.nodes.iter().position(|node| node.is_self).and_then(|index| u16::try_from(index).ok())
     }
 
-    /// The last tokens of all ranges: between two of them nothing changes.
+    /// Returns the last token of each range. Replicas are constant between consecutive tokens.
     pub(super) fn ends(&self) -> impl Iterator<Item = i64> + '_ {
         self.ends.iter().copied()
     }
 
-    /// All ranges in the order of tokens, neighbours that are on the same replicas as one. The
-    /// range that goes around the end of the ring comes as its two halves.
+    /// Returns all ranges in token order, merging adjacent ones with the same replicas. The
+    /// wraparound range is split in two.
     pub fn ranges(&self) -> Vec<PlacedRange> {
         let mut ranges: Vec<PlacedRange> = Vec::new();
         let mut start = None;
@@ -296,93 +315,98 @@ impl Placement {
 }
 
 impl PlacedRange {
-    /// The range as a read's bounds.
+    /// Returns the range as partition bounds for a read.
     pub fn bounds(&self) -> (PartitionBound, PartitionBound) {
-        let bound = |token: Option<i64>, otherwise| match token {
+        let bound = |token: Option<i64>, unbounded| match token {
             Some(token) => PartitionBound::After(Token(token)),
-            None => otherwise,
+            None => unbounded,
         };
         (bound(self.start, PartitionBound::Min), bound(self.end, PartitionBound::Max))
     }
 }
 
-/// All members that have not left, as node `own` sees them.
-pub(super) fn nodes(state: &ClusterState, own: &[u8; 16]) -> Arc<[ReplicaNode]> {
-    let here = state.members.get(own).map(|member| member.data_center.clone());
+/// Returns all members that have not left, as seen from `local_host`.
+pub(super) fn nodes(state: &ClusterState, local_host: &[u8; 16]) -> Arc<[ReplicaNode]> {
+    let local_dc = state.members.get(local_host).map(|member| member.data_center.clone());
     let node = |member: &Arc<Member>| ReplicaNode {
         host_id: member.host_id,
         target: Target { address: member.internode_address, host_id: Some(member.host_id) },
         data_center: member.data_center.clone(),
-        is_near: here.as_ref() == Some(&member.data_center),
-        is_self: member.host_id == *own,
+        is_local_dc: local_dc.as_ref() == Some(&member.data_center),
+        is_self: member.host_id == *local_host,
     };
-    state.members.present().map(node).collect()
+    state.members.active().map(node).collect()
 }
 
-/// The placements of all keyspaces, made when they are first asked for.
+/// Lazily computes and caches the placements of all keyspaces.
 #[derive(Debug)]
-pub struct Placements {
-    own: [u8; 16],
-    known: ArcSwap<Known>,
-    /// Held while placements are made.
-    making: Mutex<()>,
+pub struct PlacementProvider {
+    local_host: [u8; 16],
+    cache: ArcSwap<PlacementCache>,
+    rebuild_lock: Mutex<()>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
-    version: u64,
+struct PlacementCache {
+    epoch: u64,
     by_keyspace: BTreeMap<KeyspaceId, Arc<Placement>>,
-    /// What they were made of.
-    made_of: Option<Arc<ClusterState>>,
+    /// The state that the placements were computed from.
+    source_state: Option<Arc<ClusterState>>,
 }
 
-impl Placements {
-    /// None yet, as node `own` sees them.
-    pub fn new(own: [u8; 16]) -> Placements {
-        Placements { own, known: ArcSwap::default(), making: Mutex::new(()) }
+impl PlacementProvider {
+    /// Creates an empty cache for node `local_host`.
+    pub fn new(local_host: [u8; 16]) -> PlacementProvider {
+        PlacementProvider { local_host, cache: ArcSwap::default(), rebuild_lock: Mutex::new(()) }
     }
 
-    /// The placement of a keyspace in this state; none if it has no such keyspace.
-    pub fn of(&self, state: &Arc<ClusterState>, keyspace: KeyspaceId) -> Option<Arc<Placement>> {
-        let known = self.known.load();
-        if known.version == state.version {
-            return known.by_keyspace.get(&keyspace).cloned();
+    /// Returns the keyspace's placement in `state`, or `None` if the keyspace does not exist.
+    pub fn get(&self, state: &Arc<ClusterState>, keyspace: KeyspaceId) -> Option<Arc<Placement>> {
+        let cache = self.cache.load();
+        if cache.epoch == state.epoch {
+            return cache.by_keyspace.get(&keyspace).cloned();
         }
-        drop(known);
-        self.make(state).by_keyspace.get(&keyspace).cloned()
+        drop(cache);
+        self.rebuild(state).by_keyspace.get(&keyspace).cloned()
     }
 
-    fn make(&self, state: &Arc<ClusterState>) -> Arc<Known> {
-        let _making = self.making.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = self.known.load_full();
-        if known.version == state.version {
-            return known;
+    fn rebuild(&self, state: &Arc<ClusterState>) -> Arc<PlacementCache> {
+        let _guard = self.rebuild_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let cache = self.cache.load_full();
+        if cache.epoch == state.epoch {
+            return cache;
         }
-        let same_members = known.made_of.as_ref().is_some_and(|before| {
+        let same_members = cache.source_state.as_ref().is_some_and(|before| {
             Arc::ptr_eq(&before.members, &state.members) || before.members == state.members
         });
         let mut by_keyspace = BTreeMap::new();
         for keyspace in state.schema.keyspaces().values() {
-            let before = known.by_keyspace.get(&keyspace.id).filter(|_| same_members);
-            let was = known.made_of.as_ref().and_then(|was| was.schema.keyspace(&keyspace.name));
-            let is_moving = |state: &ClusterState| state.moving.get(&keyspace.id).cloned();
-            let handover = |state: &ClusterState| state.handover.clone();
-            let same = was.is_some_and(|was| was.options == keyspace.options)
-                && known.made_of.as_deref().and_then(handover) == handover(state)
-                && known.made_of.as_deref().and_then(is_moving) == is_moving(state);
-            let placement = match before.filter(|_| same) {
-                Some(before) => Placement { version: state.version, ..Placement::clone(before) },
-                None => Placement::new(state, keyspace, &self.own),
+            let before = cache.by_keyspace.get(&keyspace.id).filter(|_| same_members);
+            let old_keyspace = cache
+                .source_state
+                .as_ref()
+                .and_then(|old_keyspace| old_keyspace.schema.keyspace(&keyspace.name));
+            let previous_replication =
+                |state: &ClusterState| state.previous_replication.get(&keyspace.id).cloned();
+            let transition = |state: &ClusterState| state.transition.clone();
+            let is_unchanged = old_keyspace
+                .is_some_and(|old_keyspace| old_keyspace.options == keyspace.options)
+                && cache.source_state.as_deref().and_then(transition) == transition(state)
+                && cache.source_state.as_deref().and_then(previous_replication)
+                    == previous_replication(state);
+            let placement = match before.filter(|_| is_unchanged) {
+                Some(before) => Placement { epoch: state.epoch, ..Placement::clone(before) },
+                None => Placement::new(state, keyspace, &self.local_host),
             };
             by_keyspace.insert(keyspace.id, Arc::new(placement));
         }
-        let made_of = Some(state.clone());
-        let made = Arc::new(Known { version: state.version, by_keyspace, made_of });
-        // A request that began with an older state does not take the newer one's away.
-        if state.version >= known.version {
-            self.known.store(made.clone());
+        let source_state = Some(state.clone());
+        let rebuilt = Arc::new(PlacementCache { epoch: state.epoch, by_keyspace, source_state });
+        // A request that uses an older state must not evict the newer placements.
+        if state.epoch >= cache.epoch {
+            self.cache.store(rebuilt.clone());
         }
-        made
+        rebuilt
     }
 }
 
@@ -413,14 +437,14 @@ pub(super) mod tests {
             cql_address: ([10, 0, 0, number], 9042).into(),
             data_center: data_center.to_owned(),
             rack: "rack1".to_owned(),
-            tokens: (0..4).map(|at| i64::from(number) * 1000 + at * (i64::MAX / 5)).collect(),
+            tokens: (0..4).map(|index| i64::from(number) * 1000 + index * (i64::MAX / 5)).collect(),
             state,
             feature_level: 1,
             voter: true,
         }
     }
 
-    /// A state with one keyspace, `ks`, and these members.
+    /// Returns a state with the given members and one keyspace, `ks`.
     pub(crate) fn state(options: &BTreeMap<String, String>, members: Vec<Member>) -> ClusterState {
         let empty = ClusterState::empty().unwrap();
         let definition = KeyspaceDefinition {
@@ -431,36 +455,36 @@ pub(super) mod tests {
         };
         let mut changes = vec![Change::Schema(helenus_schema::Change::PutKeyspace(definition))];
         changes.extend(members.into_iter().map(Change::PutMember));
-        empty.with(1, [1; 16], &changes).unwrap()
+        empty.with_changes(1, [1; 16], &changes).unwrap()
     }
 
-    fn of(state: &ClusterState, own: u8) -> Placement {
-        Placement::new(state, state.schema.keyspace("ks").unwrap(), &[own; 16])
+    fn placement_for(state: &ClusterState, local_host: u8) -> Placement {
+        Placement::new(state, state.schema.keyspace("ks").unwrap(), &[local_host; 16])
     }
 
-    /// The placement of a keyspace on nodes in these data centres, as the first of them sees it.
+    /// Returns the first node's placement, with one node per entry of `data_centers`.
     pub(crate) fn placement(
         options: &BTreeMap<String, String>,
         data_centers: &[&str],
     ) -> Placement {
-        let member = |(at, name): (u8, &&str)| member(at, name, MemberState::Normal);
-        of(&state(options, (1..).zip(data_centers).map(member).collect()), 1)
+        let member = |(index, name): (u8, &&str)| member(index, name, MemberState::Normal);
+        placement_for(&state(options, (1..).zip(data_centers).map(member).collect()), 1)
     }
 
     #[test]
-    fn a_node_alone_has_everything_unless_the_keyspace_is_elsewhere() {
-        assert!(placement(&simple(1), &["a"]).is_alone());
-        assert!(placement(&simple(3), &["a"]).is_alone());
-        assert!(placement(&topology(&[("a", 1)]), &["a"]).is_alone());
-        assert!(!placement(&topology(&[("b", 1)]), &["a"]).is_alone());
-        assert!(!placement(&simple(1), &["a", "a"]).is_alone());
+    fn single_node_is_sole_replica_unless_replicated_elsewhere() {
+        assert!(placement(&simple(1), &["a"]).is_local_only());
+        assert!(placement(&simple(3), &["a"]).is_local_only());
+        assert!(placement(&topology(&[("a", 1)]), &["a"]).is_local_only());
+        assert!(!placement(&topology(&[("b", 1)]), &["a"]).is_local_only());
+        assert!(!placement(&simple(1), &["a", "a"]).is_local_only());
     }
 
     #[test]
-    fn who_joins_is_pending_for_what_it_will_have_and_nothing_else() {
+    fn joining_node_is_pending_only_for_its_future_ranges() {
         let (normal, joining) = (MemberState::Normal, MemberState::Joining);
         let members = vec![member(1, "a", normal), member(2, "a", normal), member(3, "a", joining)];
-        let placement = of(&state(&simple(1), members.clone()), 1);
+        let placement = placement_for(&state(&simple(1), members.clone()), 1);
         let mut seen = 0;
         for range in placement.ranges() {
             assert_eq!(range.replicas.natural.len(), 1);
@@ -468,10 +492,10 @@ pub(super) mod tests {
             seen += range.replicas.pending.len();
             assert!(range.replicas.pending.iter().all(|number| *number == 2));
         }
-        assert_eq!(seen, 4, "the joining node has four ranges to come");
-        // All that a node with these tokens owns in the end was pending.
-        let done = members.into_iter().map(|m| Member { state: normal, ..m }).collect();
-        let after = of(&state(&simple(1), done), 1);
+        assert_eq!(seen, 4, "the joining node has four pending ranges");
+        // Every range that the node ends up owning was pending.
+        let joined = members.into_iter().map(|m| Member { state: normal, ..m }).collect();
+        let after = placement_for(&state(&simple(1), joined), 1);
         for token in [i64::MIN, -5, 3_000, 3_001, 2_500, i64::MAX / 5 + 2_999, i64::MAX] {
             let (before, after) = (placement.replicas(token), after.replicas(token));
             let receiver = before.pending.first().or(before.natural.first());
@@ -497,16 +521,16 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn placements_are_those_of_the_state_that_is_asked_about() {
-        let placements = Placements::new([1; 16]);
+    fn cache_returns_placement_of_requested_state() {
+        let placements = PlacementProvider::new([1; 16]);
         let one = Arc::new(state(&simple(1), vec![member(1, "a", MemberState::Normal)]));
         let ks = one.schema.keyspace("ks").unwrap().id;
-        assert!(placements.of(&one, ks).unwrap().is_alone());
+        assert!(placements.get(&one, ks).unwrap().is_local_only());
         let more = Change::PutMember(member(2, "a", MemberState::Normal));
-        let two = Arc::new(one.with(2, [2; 16], &[more]).unwrap());
-        assert!(!placements.of(&two, ks).unwrap().is_alone());
-        assert!(placements.of(&one, ks).unwrap().is_alone());
-        assert_eq!(placements.of(&two, ks).unwrap().version, 2);
-        assert!(placements.of(&two, KeyspaceId(99)).is_none());
+        let two = Arc::new(one.with_changes(2, [2; 16], &[more]).unwrap());
+        assert!(!placements.get(&two, ks).unwrap().is_local_only());
+        assert!(placements.get(&one, ks).unwrap().is_local_only());
+        assert_eq!(placements.get(&two, ks).unwrap().epoch, 2);
+        assert!(placements.get(&two, KeyspaceId(99)).is_none());
     }
 }

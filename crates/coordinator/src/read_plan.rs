@@ -1,126 +1,130 @@
-//! Which replicas a read asks, part by part.
+//! Read planning: splits a read into parts and selects the replicas for each.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
 use helenus_storage::model::{KeyspaceId, PartitionBound, PartitionKey, Token};
-use helenus_storage::replica::Place;
-use helenus_storage::{Begun, Partitions, ReadCommand};
+use helenus_storage::replica::PagingPosition;
+use helenus_storage::{Partitions, ReadCommand, ReadTracker};
 
-use super::level::Needs;
+use super::consistency_level::BlockFor;
 use super::placement::{NodeNumber, PlacedRange, Placement, ReplicaNode};
-use super::read::{Contact, Contacts, Part, Planner, ReadOptions, ReplicatedRead, Speculation};
+use super::read::{Contact, Contacts, Planner, ReadOptions, ReadPart, ReplicatedRead, Speculation};
 use super::requests::Coordinator;
 use helenus_common::error::{Error, Result};
 #[cfg(feature = "fault-injection")]
 use helenus_common::fault_injection::InjectedFault;
 
-/// Asking another replica costs it and the network something: this node's disk has to be so many times
-/// slower, as powers of two. From 64 ms on, others are asked first.
-const OWN_ADVANTAGE: u32 = 2;
+/// Remote reads cost the peer and the network, so the local replica's latency rank is discounted by
+/// this many powers of two. Peers are preferred from 64 ms.
+const LOCAL_RANK_BONUS: u32 = 2;
 
-/// How a read is asked for.
+/// Parameters of a client read.
 #[derive(Debug, Clone)]
-pub struct ReadRequested<'a> {
+pub struct ReadParams<'a> {
     /// The keyspace of the table.
     pub keyspace: KeyspaceId,
-    /// The level.
+    /// Consistency level.
     pub consistency: Consistency,
     /// The table's `speculative_retry`.
     pub speculative_retry: &'a str,
-    /// Where an earlier page ended.
-    pub from: Option<Place>,
-    /// As [`ReadOptions::by_page`].
+    /// Paging position to resume from.
+    pub from: Option<PagingPosition>,
+    /// See [`ReadOptions::by_page`].
     pub by_page: bool,
-    /// How this node has counted the read, if it has begun it alone.
-    pub begun: Begun,
-    /// Live rows that the client wants.
+    /// Statistics already recorded if the read started as a local one.
+    pub accounting: ReadTracker,
+    /// Live rows requested by the client.
     pub rows: u64,
-    /// Its first step is part of a turn, as [`ReadOptions::deferred`].
+    /// See [`ReadOptions::deferred`].
     pub deferred: bool,
 }
 
-/// Where a read is done.
+/// Source of a read's data.
 #[derive(Debug)]
 enum ReadPlan {
-    /// From this node's own engine.
-    Here,
-    /// From these replicas, one part after the other, by the metadata of this version.
+    /// The local engine.
+    Local,
+    /// Replicas, one part at a time.
     Replicas {
-        /// In the order of the read.
-        parts: Vec<Part>,
-        /// The version.
-        version: u64,
+        /// Parts in read order.
+        parts: Vec<ReadPart>,
+        /// Placement epoch.
+        epoch: u64,
     },
 }
 
-/// Consecutive partitions that the same nodes are asked for.
-struct Asked {
+/// Consecutive partitions that are read from the same nodes.
+struct ReplicaGroup {
     partitions: Partitions,
     nodes: Vec<NodeNumber>,
 }
 
 impl Coordinator {
-    /// Begins a read of several replicas; none if it is one of this node's own engine.
+    /// Starts a replicated read, or returns `None` if the local engine can serve it.
     ///
     /// # Errors
-    /// Too few replicas of some partition are up.
+    ///
+    /// Fails if too few replicas of some partition are up.
     pub fn read(
         self: &Arc<Self>,
         command: &ReadCommand,
-        asked: ReadRequested<'_>,
+        params: ReadParams<'_>,
     ) -> Result<Option<Box<ReplicatedRead>>> {
         #[cfg(feature = "fault-injection")]
         if InjectedFault::RejectReads.is_active() {
             return Err(Error::new(cql_lite::wire::ErrorKind::Bootstrapping, "injected fault"));
         }
-        match self.plan_read(command, &asked)? {
-            ReadPlan::Here => Ok(None),
-            ReadPlan::Replicas { parts, version } => {
-                self.of_replicas(command, asked, parts, version).map(Some)
+        match self.plan_read(command, &params)? {
+            ReadPlan::Local => Ok(None),
+            ReadPlan::Replicas { parts, epoch } => {
+                self.start_replicated_read(command, params, parts, epoch).map(Some)
             }
         }
     }
 
-    /// What [`Coordinator::read`] has left to this node's own engine, and needs the disk: as a read that
-    /// asks another replica if the disk fails or is late, and before it if it has been slow. None if there
-    /// is no other replica, for ranges, which change over from one page to the next, and at NODE_LOCAL.
+    /// Converts a local read that needs disk I/O into a replicated one, so that another replica can
+    /// take over if the disk fails or is slow.
+    ///
+    /// Returns `None` if there is no other replica, at NODE_LOCAL, and for range reads, which
+    /// switch replicas between pages instead.
     ///
     /// # Errors
-    /// The keyspace has gone.
+    ///
+    /// Fails if the keyspace has been dropped.
     pub fn read_from_disk(
         self: &Arc<Self>,
         command: &ReadCommand,
-        asked: ReadRequested<'_>,
+        params: ReadParams<'_>,
     ) -> Result<Option<Box<ReplicatedRead>>> {
         let state = self.metadata.state();
-        let placement = self.placement(&state, asked.keyspace)?;
-        if placement.is_alone()
+        let placement = self.placement(&state, params.keyspace)?;
+        if placement.is_local_only()
             || self.peers().is_none()
             || matches!(command.partitions, Partitions::Range { .. })
-            || asked.consistency == Consistency::NodeLocal
+            || params.consistency == Consistency::NodeLocal
         {
             return Ok(None);
         }
-        let is_faithful = is_never(asked.speculative_retry);
-        let parts = self.parts(&placement, asked.consistency, command, is_faithful)?;
+        let always_local = is_speculation_disabled(params.speculative_retry);
+        let parts = self.plan_parts(&placement, params.consistency, command, always_local)?;
         if !parts.iter().any(|part| part.contacts.replicas.len() > part.contacts.block_for) {
             return Ok(None);
         }
-        self.of_replicas(command, asked, parts, state.needed_version()).map(Some)
+        self.start_replicated_read(command, params, parts, state.required_epoch()).map(Some)
     }
 
-    fn of_replicas(
+    fn start_replicated_read(
         self: &Arc<Self>,
         command: &ReadCommand,
-        asked: ReadRequested<'_>,
-        parts: Vec<Part>,
-        version: u64,
+        params: ReadParams<'_>,
+        parts: Vec<ReadPart>,
+        epoch: u64,
     ) -> Result<Box<ReplicatedRead>> {
         let Some(peers) = self.peers() else {
             return Err(Error::server(
-                "this node was opened without a network, and the data is on other nodes too: \
+                "this read needs other nodes, but the node was opened without a network: \
                  serve its data directory with `helenus serve`",
             ));
         };
@@ -129,112 +133,122 @@ impl Coordinator {
             Partitions::One(_) | Partitions::Many(_) => self.timeouts.read,
         };
         let options = ReadOptions {
-            keyspace: asked.keyspace,
-            from: asked.from,
-            rows_hint: asked.rows,
-            metadata_version: version,
+            keyspace: params.keyspace,
+            from: params.from,
+            rows_hint: params.rows,
+            placement_epoch: epoch,
             deadline: self.clock.monotonic() + timeout,
-            speculation: speculation(asked.speculative_retry),
-            planner: Some((self.clone(), asked.consistency)),
-            by_page: asked.by_page,
-            begun: asked.begun,
-            deferred: asked.deferred,
+            speculation: parse_speculation(params.speculative_retry),
+            planner: Some((self.clone(), params.consistency)),
+            by_page: params.by_page,
+            accounting: params.accounting,
+            deferred: params.deferred,
         };
         Ok(Box::new(ReplicatedRead::new(peers.reads.clone(), parts, options)))
     }
 
-    fn plan_read(&self, command: &ReadCommand, asked: &ReadRequested<'_>) -> Result<ReadPlan> {
+    fn plan_read(&self, command: &ReadCommand, params: &ReadParams<'_>) -> Result<ReadPlan> {
         let state = self.metadata.state();
-        let placement = self.placement(&state, asked.keyspace)?;
-        let level = asked.consistency;
-        let is_faithful = is_never(asked.speculative_retry) || level == Consistency::NodeLocal;
-        let needs = placement.needs(level);
-        let is_here = |key: &PartitionKey| self.is_read_here(&placement, &needs, key);
-        let is_all_here = match &command.partitions {
-            Partitions::One(key) => is_here(key),
-            Partitions::Many(keys) => keys.iter().all(is_here),
+        let placement = self.placement(&state, params.keyspace)?;
+        let consistency = params.consistency;
+        let always_local = is_speculation_disabled(params.speculative_retry)
+            || consistency == Consistency::NodeLocal;
+        let block_for = placement.block_for(consistency);
+        let is_local = |key: &PartitionKey| self.can_read_locally(&placement, &block_for, key);
+        let is_all_local = match &command.partitions {
+            Partitions::One(key) => is_local(key),
+            Partitions::Many(keys) => keys.iter().all(is_local),
             Partitions::Range { .. } => {
-                let is_own = |range| is_own(&placement, &range);
-                needs.total() <= 1
-                    && placement.ranges().into_iter().all(is_own)
-                    && (is_faithful || !self.is_slow_here(&placement))
+                let is_local_range = |range| is_local_range(&placement, &range);
+                block_for.total() <= 1
+                    && placement.ranges().into_iter().all(is_local_range)
+                    && (always_local || !self.is_local_disk_slow(&placement))
             }
         };
-        if is_all_here {
-            return Ok(ReadPlan::Here);
+        if is_all_local {
+            return Ok(ReadPlan::Local);
         }
-        let parts = self.parts(&placement, level, command, is_faithful)?;
-        Ok(ReadPlan::Replicas { parts, version: state.needed_version() })
+        let parts = self.plan_parts(&placement, consistency, command, always_local)?;
+        Ok(ReadPlan::Replicas { parts, epoch: state.required_epoch() })
     }
 
-    /// Who is asked for what a command reads, whether or not this node has all of it. If `is_faithful`,
-    /// this node is asked for what it has, however slow its disk is.
-    fn parts(
+    /// Splits `command` into parts with their replicas, even if all data is local. With
+    /// `always_local`, this node's disk latency does not lower its rank.
+    fn plan_parts(
         &self,
         placement: &Placement,
-        level: Consistency,
+        consistency: Consistency,
         command: &ReadCommand,
-        is_faithful: bool,
-    ) -> Result<Vec<Part>> {
-        let needs = placement.needs(level);
-        let asked = match &command.partitions {
+        always_local: bool,
+    ) -> Result<Vec<ReadPart>> {
+        let block_for = placement.block_for(consistency);
+        let group = match &command.partitions {
             Partitions::One(key) => {
-                self.of_keys(placement, &needs, level, std::slice::from_ref(key))?
+                self.group_keys(placement, &block_for, consistency, std::slice::from_ref(key))?
             }
-            Partitions::Many(keys) => self.of_keys(placement, &needs, level, keys)?,
-            Partitions::Range { start, end } => {
-                self.of_range(placement, &needs, level, placement.ranges(), (start, end))?
-            }
+            Partitions::Many(keys) => self.group_keys(placement, &block_for, consistency, keys)?,
+            Partitions::Range { start, end } => self.group_ranges(
+                placement,
+                &block_for,
+                consistency,
+                placement.ranges(),
+                (start, end),
+            )?,
         };
         let now = self.clock.monotonic();
-        let standing = |node: &ReplicaNode| match self.standing(node, now) {
-            (is_behind, _) if is_faithful && node.is_self => (is_behind, 0),
-            standing => standing,
+        let rank = |node: &ReplicaNode| match self.replica_rank(node, now) {
+            (is_stale, _) if always_local && node.is_self => (is_stale, 0),
+            rank => rank,
         };
-        let part = |asked: Asked| {
-            let turn = turn(&asked.partitions);
-            Part {
-                command: ReadCommand { partitions: asked.partitions, ..command.clone() },
-                contacts: contacts(placement, &needs, asked.nodes, turn, &standing),
+        let part = |group: ReplicaGroup| {
+            let affinity = affinity_key(&group.partitions);
+            ReadPart {
+                command: ReadCommand { partitions: group.partitions, ..command.clone() },
+                contacts: contacts(placement, &block_for, group.nodes, affinity, &rank),
             }
         };
-        Ok(asked.into_iter().map(part).collect())
+        Ok(group.into_iter().map(part).collect())
     }
 
-    fn standing(&self, node: &ReplicaNode, now: Duration) -> Standing {
-        let Some(peers) = self.peers() else { return Standing::default() };
-        let (is_behind, latency) = peers.reads.latencies.standing(&node.host_id, now);
+    fn replica_rank(&self, node: &ReplicaNode, now: Duration) -> ReplicaRank {
+        let Some(peers) = self.peers() else { return ReplicaRank::default() };
+        let (is_stale, latency) = peers.reads.latencies.rank(&node.host_id, now);
         match node.is_self {
-            true => (is_behind, latency.saturating_sub(OWN_ADVANTAGE)),
-            false => (is_behind, latency),
+            true => (is_stale, latency.saturating_sub(LOCAL_RANK_BONUS)),
+            false => (is_stale, latency),
         }
     }
 
-    /// Whether this node's disk has been so slow of late that others are better asked.
-    fn is_slow_here(&self, placement: &Placement) -> bool {
-        let own = placement.own_number().and_then(|own| placement.node(own));
-        !placement.is_alone()
-            && own.is_some_and(|own| self.standing(own, self.clock.monotonic()).1 > 0)
+    /// Returns whether recent local disk latency makes peers preferable.
+    fn is_local_disk_slow(&self, placement: &Placement) -> bool {
+        let local = placement.local_number().and_then(|local| placement.node(local));
+        !placement.is_local_only()
+            && local.is_some_and(|local| self.replica_rank(local, self.clock.monotonic()).1 > 0)
     }
 
-    /// Whether one replica is enough, and this node is one.
-    fn is_read_here(&self, placement: &Placement, needs: &Needs, key: &PartitionKey) -> bool {
-        if needs.total() > 1 {
-            return false;
-        }
-        let own = placement.own_number();
-        let natural = || &placement.replicas(key.token.0).natural;
-        placement.is_alone() || own.is_some_and(|own| natural().contains(&own))
-    }
-
-    fn of_keys(
+    /// Returns whether one response suffices and this node is a replica of `key`.
+    fn can_read_locally(
         &self,
         placement: &Placement,
-        needs: &Needs,
-        level: Consistency,
+        block_for: &BlockFor,
+        key: &PartitionKey,
+    ) -> bool {
+        if block_for.total() > 1 {
+            return false;
+        }
+        let local = placement.local_number();
+        let natural = || &placement.replicas(key.token.0).natural;
+        placement.is_local_only() || local.is_some_and(|local| natural().contains(&local))
+    }
+
+    fn group_keys(
+        &self,
+        placement: &Placement,
+        block_for: &BlockFor,
+        consistency: Consistency,
         keys: &[PartitionKey],
-    ) -> Result<Vec<Asked>> {
-        let mut asked: Vec<Asked> = Vec::new();
+    ) -> Result<Vec<ReplicaGroup>> {
+        let mut groups: Vec<ReplicaGroup> = Vec::new();
         for key in keys {
             let replicas = placement.replicas(key.token.0);
             let mut nodes = self.alive(placement, &replicas.natural);
@@ -242,18 +256,19 @@ impl Coordinator {
             if InjectedFault::PartitionReadFromPendingReplica.is_active() {
                 nodes.extend(self.alive(placement, &replicas.pending));
             }
-            placement.check_alive(level, needs, &nodes)?;
+            placement.ensure_available(consistency, block_for, &nodes)?;
             nodes.sort_unstable();
-            match asked.last_mut() {
-                Some(Asked { partitions: Partitions::Many(keys), nodes: same })
+            match groups.last_mut() {
+                Some(ReplicaGroup { partitions: Partitions::Many(keys), nodes: same })
                     if *same == nodes =>
                 {
                     keys.push(key.clone());
                 }
-                _ => asked.push(Asked { partitions: Partitions::Many(vec![key.clone()]), nodes }),
+                _ => groups
+                    .push(ReplicaGroup { partitions: Partitions::Many(vec![key.clone()]), nodes }),
             }
         }
-        for part in &mut asked {
+        for part in &mut groups {
             if let Partitions::Many(keys) = &mut part.partitions
                 && keys.len() == 1
                 && let Some(only) = keys.pop()
@@ -261,50 +276,55 @@ impl Coordinator {
                 part.partitions = Partitions::One(only);
             }
         }
-        Ok(asked)
+        Ok(groups)
     }
 
-    /// Neighbouring ranges are asked for together as long as enough nodes have all of them.
-    fn of_range(
+    /// Merges adjacent ranges while their common replicas satisfy the consistency level.
+    fn group_ranges(
         &self,
         placement: &Placement,
-        needs: &Needs,
-        level: Consistency,
+        block_for: &BlockFor,
+        consistency: Consistency,
         ranges: Vec<PlacedRange>,
         (start, end): (&PartitionBound, &PartitionBound),
-    ) -> Result<Vec<Asked>> {
-        let mut asked: Vec<Asked> = Vec::new();
+    ) -> Result<Vec<ReplicaGroup>> {
+        let mut groups: Vec<ReplicaGroup> = Vec::new();
         for range in ranges {
-            let Some((start, end)) = within(&range, start, end) else { continue };
+            let Some((start, end)) = intersect(&range, start, end) else { continue };
             let mut nodes = self.alive(placement, &range.replicas.natural);
             #[cfg(feature = "fault-injection")]
             if InjectedFault::RangeReadFromPendingReplica.is_active() {
                 nodes.extend(self.alive(placement, &range.replicas.pending));
             }
-            placement.check_alive(level, needs, &nodes)?;
+            placement.ensure_available(consistency, block_for, &nodes)?;
             nodes.sort_unstable();
-            if let Some(Asked { partitions: Partitions::Range { end: before, .. }, nodes: had }) =
-                asked.last_mut()
+            if let Some(ReplicaGroup {
+                partitions: Partitions::Range { end: before, .. },
+                nodes: previous_nodes,
+            }) = groups.last_mut()
             {
-                let both: Vec<NodeNumber> =
-                    had.iter().copied().filter(|number| nodes.contains(number)).collect();
-                if placement.are_enough(needs, &both) {
-                    (*before, *had) = (end, both);
+                let common: Vec<NodeNumber> = previous_nodes
+                    .iter()
+                    .copied()
+                    .filter(|number| nodes.contains(number))
+                    .collect();
+                if placement.is_satisfied(block_for, &common) {
+                    (*before, *previous_nodes) = (end, common);
                     continue;
                 }
             }
-            asked.push(Asked { partitions: Partitions::Range { start, end }, nodes });
+            groups.push(ReplicaGroup { partitions: Partitions::Range { start, end }, nodes });
         }
-        Ok(asked)
+        Ok(groups)
     }
 }
 
 impl Planner for Coordinator {
-    fn version(&self) -> u64 {
-        self.metadata.state().needed_version()
+    fn epoch(&self) -> u64 {
+        self.metadata.state().required_epoch()
     }
 
-    fn receivers(&self, keyspace: KeyspaceId, token: Token) -> Vec<Contact> {
+    fn pending_replicas(&self, keyspace: KeyspaceId, token: Token) -> Vec<Contact> {
         let Ok(placement) = self.placement(&self.metadata.state(), keyspace) else {
             return Vec::new();
         };
@@ -315,31 +335,31 @@ impl Planner for Coordinator {
             target: node.target,
             is_self: node.is_self,
         };
-        placement.nodes_of(&alive).into_iter().map(contact).collect()
+        placement.resolve_nodes(&alive).into_iter().map(contact).collect()
     }
 
     fn plan(
         &self,
         keyspace: KeyspaceId,
-        level: Consistency,
+        consistency: Consistency,
         commands: Vec<ReadCommand>,
-    ) -> Result<(Vec<Part>, u64)> {
+    ) -> Result<(Vec<ReadPart>, u64)> {
         let state = self.metadata.state();
         let placement = self.placement(&state, keyspace)?;
         let mut parts = Vec::new();
         for command in &commands {
-            parts.extend(self.parts(&placement, level, command, false)?);
+            parts.extend(self.plan_parts(&placement, consistency, command, false)?);
         }
-        Ok((parts, state.needed_version()))
+        Ok((parts, state.required_epoch()))
     }
 }
 
-fn is_own(placement: &Placement, range: &PlacedRange) -> bool {
-    placement.own_number().is_some_and(|own| range.replicas.natural.contains(&own))
+fn is_local_range(placement: &Placement, range: &PlacedRange) -> bool {
+    placement.local_number().is_some_and(|local| range.replicas.natural.contains(&local))
 }
 
-/// The part of a range of tokens that lies between two bounds; none if there is none.
-fn within(
+/// Intersects a token range with the given bounds, or returns `None` if they are disjoint.
+fn intersect(
     range: &PlacedRange,
     start: &PartitionBound,
     end: &PartitionBound,
@@ -349,9 +369,9 @@ fn within(
     (start < end).then_some((start, end))
 }
 
-/// By what replicas take turns that are alike: always the same ones have the same partition in memory,
-/// and over all partitions each is asked as often as the others.
-fn turn(partitions: &Partitions) -> u64 {
+/// Returns the key that breaks ties between equally ranked replicas. A partition always prefers the
+/// same replicas, which keeps it cached, while load spreads evenly across partitions.
+fn affinity_key(partitions: &Partitions) -> u64 {
     let token = match partitions {
         Partitions::One(key) => key.token.0,
         Partitions::Many(keys) => keys.first().map_or(0, |key| key.token.0),
@@ -364,43 +384,42 @@ fn turn(partitions: &Partitions) -> u64 {
     token as u64
 }
 
-/// A number that is as good as random for each turn and node (the finalizer of SplitMix64).
-fn mixed(turn: u64, number: NodeNumber) -> u64 {
-    let mut mixed = turn ^ (u64::from(number) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    mixed ^ (mixed >> 31)
+/// Hashes an affinity key and a node number with the SplitMix64 finalizer.
+fn mix(affinity: u64, number: NodeNumber) -> u64 {
+    let mut hash = affinity ^ (u64::from(number) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    hash ^ (hash >> 31)
 }
 
-/// Whether a node has missed writes, and how slow it is.
-type Standing = (bool, u32);
+/// Whether a node has missed writes, and its latency rank.
+type ReplicaRank = (bool, u32);
 
-/// The nodes in the order in which they are asked: those that the level counts, by data centre; then
-/// who has missed writes last, the faster before the slower, and of those that are alike this node
-/// first, then each in its `turn`.
+/// Orders the replicas that count toward the consistency level: local data center first, then up to
+/// date before stale, fast before slow, this node before peers, and finally by `affinity`.
 fn contacts(
     placement: &Placement,
-    needs: &Needs,
+    block_for: &BlockFor,
     mut nodes: Vec<NodeNumber>,
-    turn: u64,
-    standing: &dyn Fn(&ReplicaNode) -> Standing,
+    affinity: u64,
+    rank: &dyn Fn(&ReplicaNode) -> ReplicaRank,
 ) -> Contacts {
-    if matches!(needs, Needs::Near(_)) {
-        nodes.retain(|number| placement.node(*number).is_some_and(|node| node.is_near));
+    if matches!(block_for, BlockFor::LocalDc(_)) {
+        nodes.retain(|number| placement.node(*number).is_some_and(|node| node.is_local_dc));
     }
-    let rank = |number: &NodeNumber| {
+    let sort_key = |number: &NodeNumber| {
         let node = placement.node(*number)?;
-        let (is_behind, latency) = standing(node);
-        Some((!node.is_near, is_behind, latency, !node.is_self, mixed(turn, *number)))
+        let (is_stale, latency) = rank(node);
+        Some((!node.is_local_dc, is_stale, latency, !node.is_self, mix(affinity, *number)))
     };
-    nodes.sort_by_cached_key(rank);
-    if let Needs::Each(counts) = needs {
-        // As many as each data centre needs. There are no spares: one of another data centre would not
-        // do, and Cassandra does not ask more at this level either.
-        let mut left = counts.clone();
+    nodes.sort_by_cached_key(sort_key);
+    if let BlockFor::EachDc(counts) = block_for {
+        // Keep exactly as many as each data center needs. As in Cassandra there are no spares at
+        // this level, because one from another data center would not count.
+        let mut remaining = counts.clone();
         let mut is_spare = |number: &NodeNumber| {
             let name = placement.node(*number).map(|node| node.data_center.as_str());
-            match name.and_then(|name| left.get_mut(name)) {
+            match name.and_then(|name| remaining.get_mut(name)) {
                 Some(count) if *count > 0 => {
                     *count -= 1;
                     false
@@ -416,41 +435,44 @@ fn contacts(
         Some(Contact { host_id, target, is_self })
     };
     let replicas = nodes.iter().filter_map(contact).collect();
-    Contacts { replicas, block_for: needs.total() }
+    Contacts { replicas, block_for: block_for.total() }
 }
 
-/// Whether a table's option says that nobody is asked because another one is late.
-fn is_never(text: &str) -> bool {
+/// Returns whether a `speculative_retry` value disables speculation.
+fn is_speculation_disabled(text: &str) -> bool {
     text.eq_ignore_ascii_case("never") || text.eq_ignore_ascii_case("none")
 }
 
-/// What a table's option says, in the normal form that it was brought to when the table was made:
-/// `99p`, `50ms`, a word, `MIN(99p,50ms)`, `MAX(50ms,99p)`.
-fn speculation(text: &str) -> Speculation {
+/// Parses a normalized `speculative_retry` value: `99p`, `50ms`, a keyword, `MIN(99p,50ms)` or
+/// `MAX(50ms,99p)`.
+fn parse_speculation(text: &str) -> Speculation {
     let number = |text: &str, suffix| text.strip_suffix(suffix)?.trim().parse::<f64>().ok();
     let lower = text.to_ascii_lowercase();
     let percent = |text: &str| number(text, "percentile").or_else(|| number(text, "p"));
     let delay = |text: &str| Duration::try_from_secs_f64(number(text, "ms")? / 1000.0).ok();
-    let both = |function: &str| {
+    let parse_pair = |function: &str| {
         let inner = lower.strip_prefix(function)?.trim().strip_prefix('(')?.strip_suffix(')')?;
-        let (left, right) = inner.split_once(',')?;
-        let (left, right) = (left.trim(), right.trim());
-        Some((percent(left).or_else(|| percent(right))?, delay(left).or_else(|| delay(right))?))
+        let (remaining, right) = inner.split_once(',')?;
+        let (remaining, right) = (remaining.trim(), right.trim());
+        Some((
+            percent(remaining).or_else(|| percent(right))?,
+            delay(remaining).or_else(|| delay(right))?,
+        ))
     };
     if lower == "always" {
         return Speculation::Always;
     }
-    if is_never(text) {
+    if is_speculation_disabled(text) {
         return Speculation::Never;
     }
-    if let Some((percent, delay)) = both("min") {
-        return Speculation::Earlier(percent, delay);
+    if let Some((percent, delay)) = parse_pair("min") {
+        return Speculation::Min(percent, delay);
     }
-    if let Some((percent, delay)) = both("max") {
-        return Speculation::Later(percent, delay);
+    if let Some((percent, delay)) = parse_pair("max") {
+        return Speculation::Max(percent, delay);
     }
     let simple = percent(&lower).map(Speculation::Percentile);
-    // Nothing else is taken into the schema; should it be there all the same, then the default.
+    // The schema accepts no other forms. Fall back to the default regardless.
     simple.or(delay(&lower).map(Speculation::Fixed)).unwrap_or(Speculation::Percentile(99.0))
 }
 
@@ -461,70 +483,82 @@ mod tests {
     use helenus_storage::model::{Slice, Token};
 
     #[test]
-    fn speculation_is_what_the_option_says() {
-        assert_eq!(speculation("99p"), Speculation::Percentile(99.0));
-        assert_eq!(speculation("99.5PERCENTILE"), Speculation::Percentile(99.5));
-        assert_eq!(speculation("50ms"), Speculation::Fixed(Duration::from_millis(50)));
-        assert_eq!(speculation("ALWAYS"), Speculation::Always);
-        assert_eq!(speculation("NEVER"), Speculation::Never);
+    fn parses_speculative_retry_option() {
+        assert_eq!(parse_speculation("99p"), Speculation::Percentile(99.0));
+        assert_eq!(parse_speculation("99.5PERCENTILE"), Speculation::Percentile(99.5));
+        assert_eq!(parse_speculation("50ms"), Speculation::Fixed(Duration::from_millis(50)));
+        assert_eq!(parse_speculation("ALWAYS"), Speculation::Always);
+        assert_eq!(parse_speculation("NEVER"), Speculation::Never);
         let millis = Duration::from_millis;
-        assert_eq!(speculation("MIN(99p,50ms)"), Speculation::Earlier(99.0, millis(50)));
-        assert_eq!(speculation("MIN(50ms,99p)"), Speculation::Earlier(99.0, millis(50)));
-        assert_eq!(speculation("MAX(99.9p,5ms)"), Speculation::Later(99.9, millis(5)));
+        assert_eq!(parse_speculation("MIN(99p,50ms)"), Speculation::Min(99.0, millis(50)));
+        assert_eq!(parse_speculation("MIN(50ms,99p)"), Speculation::Min(99.0, millis(50)));
+        assert_eq!(parse_speculation("MAX(99.9p,5ms)"), Speculation::Max(99.9, millis(5)));
     }
 
     #[test]
-    fn this_node_is_asked_first_unless_it_is_slow_and_a_level_of_one_data_centre_asks_no_other() {
-        let wide = placement(&topology(&[("a", 3), ("b", 3)]), &["a", "a", "a", "b", "b", "b"]);
+    fn replica_order_prefers_self_and_local_data_center() {
+        let six_nodes =
+            placement(&topology(&[("a", 3), ("b", 3)]), &["a", "a", "a", "b", "b", "b"]);
         let placement = placement(&topology(&[("a", 2), ("b", 2)]), &["a", "a", "b", "b"]);
-        let with = |level, standing: &dyn Fn(u8) -> Standing| -> (Vec<u8>, usize) {
-            let standing = |node: &ReplicaNode| standing(node.host_id[0]);
+        let ordered = |consistency, rank: &dyn Fn(u8) -> ReplicaRank| -> (Vec<u8>, usize) {
+            let rank = |node: &ReplicaNode| rank(node.host_id[0]);
             let contacts =
-                contacts(&placement, &placement.needs(level), vec![2, 3, 1, 0], 0, &standing);
+                contacts(&placement, &placement.block_for(consistency), vec![2, 3, 1, 0], 0, &rank);
             (contacts.replicas.iter().map(|c| c.host_id[0]).collect(), contacts.block_for)
         };
-        // Those near are alike; the last is the faster one of the others.
-        let hosts = |level, behind| with(level, &|host| (host == behind, u32::from(host == 3)));
+        // The local nodes rank equally, and node 4 is the faster remote one.
+        let hosts = |consistency, stale| {
+            ordered(consistency, &|host| (host == stale, u32::from(host == 3)))
+        };
         assert_eq!(hosts(Consistency::LocalQuorum, 0), (vec![1, 2], 2));
         assert_eq!(hosts(Consistency::EachQuorum, 0).1, 4);
-        let each =
-            contacts(&wide, &wide.needs(Consistency::EachQuorum), (0..6).collect(), 0, &|_| {
-                Standing::default()
-            });
-        let near = each.replicas.iter().filter(|contact| contact.host_id[0] <= 3).count();
-        assert_eq!((near, each.replicas.len(), each.block_for), (2, 4, 4), "no spares");
+        let each = contacts(
+            &six_nodes,
+            &six_nodes.block_for(Consistency::EachQuorum),
+            (0..6).collect(),
+            0,
+            &|_| ReplicaRank::default(),
+        );
+        let local = each.replicas.iter().filter(|contact| contact.host_id[0] <= 3).count();
+        assert_eq!((local, each.replicas.len(), each.block_for), (2, 4, 4), "no spares");
         let (all, block_for) = hosts(Consistency::Quorum, 0);
         assert_eq!((all, block_for), (vec![1, 2, 4, 3], 3));
-        // Who has missed writes is asked after the others of its data centre, also this node.
+        // A stale replica, even this node, ranks last within its data center.
         assert_eq!(hosts(Consistency::Quorum, 1).0[..2], [2, 1]);
-        let slow_here = with(Consistency::Quorum, &|host| (false, u32::from(host == 1)));
-        assert_eq!(slow_here.0[..2], [2, 1]);
+        let slow_local = ordered(Consistency::Quorum, &|host| (false, u32::from(host == 1)));
+        assert_eq!(slow_local.0[..2], [2, 1]);
     }
 
     #[test]
-    fn replicas_that_are_alike_are_asked_in_turn() {
+    fn equally_ranked_replicas_share_load() {
         let placement = placement(&simple(4), &["a", "a", "a", "a"]);
-        let needs = placement.needs(Consistency::Quorum);
-        let mut asked = [0; 4];
+        let block_for = placement.block_for(Consistency::Quorum);
+        let mut request_counts = [0; 4];
         for token in 0..1000 {
             let token = Token(token << 50);
             let key = PartitionKey { token, key: Slice::copy(b"") };
-            let turn = turn(&Partitions::One(key));
-            let all =
-                contacts(&placement, &needs, (0..4).collect(), turn, &|_| Standing::default());
-            all.replicas[..2].iter().for_each(|one| asked[usize::from(one.host_id[0]) - 1] += 1);
+            let affinity = affinity_key(&Partitions::One(key));
+            let all = contacts(&placement, &block_for, (0..4).collect(), affinity, &|_| {
+                ReplicaRank::default()
+            });
+            all.replicas[..2]
+                .iter()
+                .for_each(|contact| request_counts[usize::from(contact.host_id[0]) - 1] += 1);
         }
-        assert_eq!(asked[0], 1000, "this node");
-        assert!(asked[1..].iter().all(|count| (280..390).contains(count)), "{asked:?}");
+        assert_eq!(request_counts[0], 1000, "this node");
+        assert!(
+            request_counts[1..].iter().all(|count| (280..390).contains(count)),
+            "{request_counts:?}"
+        );
     }
 
     #[test]
-    fn a_range_is_cut_where_its_bounds_are() {
+    fn range_is_intersected_with_bounds() {
         let placement = placement(&simple(1), &["a", "a"]);
         let range = &placement.ranges()[1];
-        let all = within(range, &PartitionBound::Min, &PartitionBound::Max).unwrap();
+        let all = intersect(range, &PartitionBound::Min, &PartitionBound::Max).unwrap();
         assert_eq!(all, range.bounds());
         let before = PartitionBound::Before(Token(range.start.unwrap()));
-        assert!(within(range, &PartitionBound::Min, &before).is_none());
+        assert!(intersect(range, &PartitionBound::Min, &before).is_none());
     }
 }

@@ -1,69 +1,74 @@
-//! What a node does as a replica for the coordinators of others: takes their mutations.
+//! The replica side of requests: dispatches messages from remote coordinators and applies their
+//! mutations.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_platform::clock::Clock;
 use helenus_storage::model::{LogPosition, MutationRef};
-use helenus_storage::{Engine, ErrorKind, Write};
+use helenus_storage::{Engine, ErrorKind, WriteOutcome};
 
 use super::counters::CounterLeader;
 use super::hints::Hints;
 use super::mutation_message::{self, MutationMessage};
 use super::replica_read::ReplicaReader;
-use super::write::WaitingWrites;
-use super::{batch_log, failure};
+use super::write::WriteWaitQueue;
+use super::{batchlog, failure};
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
 #[cfg(feature = "fault-injection")]
 use helenus_common::fault_injection::InjectedFault;
-use helenus_internode::{Answer, Failure, Incoming, Received, ReplyWriter, Verb};
+use helenus_internode::{Failure, HandlerOutcome, IncomingMessage, Response, ResponseWriter, Verb};
 
-/// A node as a replica: all that other coordinators ask of it.
+/// Handles all requests that remote coordinators send to this replica.
 #[derive(Debug)]
 pub struct Replica {
-    /// Takes mutations.
+    /// Applies mutations.
     pub writes: ReplicaWrites,
-    /// Answers reads.
+    /// Serves reads.
     pub reads: ReplicaReader,
-    /// Leads updates of counters.
+    /// Leads counter updates.
     pub counters: Arc<CounterLeader>,
-    /// Keeps the hints of nodes that leave, and those for nodes whose disk is full.
+    /// Stores hints transferred by decommissioning nodes and by nodes with a full disk.
     pub hints: Arc<Hints>,
 }
 
 impl Replica {
     /// Handles one message, on its connection's task.
-    pub fn receive(&self, message: &Incoming, reply: &mut ReplyWriter<'_>) -> Received {
+    pub fn receive(
+        &self,
+        message: &IncomingMessage,
+        reply: &mut ResponseWriter<'_>,
+    ) -> HandlerOutcome {
         match message.verb {
             Verb::Mutation | Verb::HintedMutation => self.writes.receive(message, reply),
-            Verb::Read | Verb::Copy => self.reads.receive(message, reply),
-            Verb::Count => self.counters.receive(message),
+            Verb::Read | Verb::StreamRange => self.reads.receive(message, reply),
+            Verb::CounterMutation => self.counters.receive(message),
             Verb::BatchStore => self.writes.store_batch(message, reply),
             Verb::BatchRemove => self.writes.remove_batch(message),
             Verb::HintStore => self.hints.receive(&message.payload, reply),
             verb => {
-                let text = format!("this node does not serve {verb:?}");
-                reply.fail(&Failure::new(Failure::UNKNOWN_VERB, text));
-                Received::NOW
+                let reason = format!("this node does not serve {verb:?}");
+                reply.fail(&Failure::new(Failure::UNKNOWN_VERB, reason));
+                HandlerOutcome::RESPONDED
             }
         }
     }
 }
 
-/// Takes mutations for this node.
+/// Applies mutations from remote coordinators.
 pub struct ReplicaWrites {
-    /// Where mutations go.
+    /// Local storage engine.
     pub engine: Engine,
-    /// What they were planned at.
+    /// Cluster metadata, for epoch and ring checks.
     pub metadata: Arc<Metadata>,
-    /// Deadlines are on its monotonic time.
+    /// Clock. Deadlines use its monotonic time.
     pub clock: Arc<dyn Clock>,
-    /// Those that there is no memory for now.
-    pub waiting: Arc<WaitingWrites>,
+    /// Writes waiting for memtable space.
+    pub write_queue: Arc<WriteWaitQueue>,
 }
 
-/// Writes what a message brings.
+/// Applies a message payload to the engine.
 type Apply = fn(&Engine, &Metadata, &[u8]) -> Result<LogPosition, Failure>;
 
 impl std::fmt::Debug for ReplicaWrites {
@@ -73,123 +78,137 @@ impl std::fmt::Debug for ReplicaWrites {
 }
 
 impl ReplicaWrites {
-    /// Takes a mutation, or a hinted one. The answer is empty, and is held until the log has it.
-    pub fn receive(&self, message: &Incoming, reply: &mut ReplyWriter<'_>) -> Received {
+    /// Applies a regular or hinted mutation. The empty response is held until the commit log
+    /// reaches it.
+    pub fn receive(
+        &self,
+        message: &IncomingMessage,
+        reply: &mut ResponseWriter<'_>,
+    ) -> HandlerOutcome {
         let Ok(decoded) = mutation_message::decode(&message.payload) else {
             reply.fail(&malformed());
-            return Received::NOW;
+            return HandlerOutcome::RESPONDED;
         };
-        let version = decoded.placed_at;
-        // A hint may be older than a truncation, and then it is to be passed over.
+        let epoch = decoded.placement_epoch;
+        // A hint that predates a truncation is silently skipped rather than rejected.
         let apply = if message.verb == Verb::Mutation { apply_live } else { apply };
-        if self.metadata.version() < version {
-            return Received::Pending(Box::pin(self.later(message.clone(), version, apply)));
+        if self.metadata.epoch() < epoch {
+            return HandlerOutcome::Pending(Box::pin(self.write_deferred(
+                message.clone(),
+                epoch,
+                apply,
+            )));
         }
-        self.write(message, version, apply, reply)
+        self.write(message, epoch, apply, reply)
     }
 
-    fn store_batch(&self, message: &Incoming, reply: &mut ReplyWriter<'_>) -> Received {
+    fn store_batch(
+        &self,
+        message: &IncomingMessage,
+        reply: &mut ResponseWriter<'_>,
+    ) -> HandlerOutcome {
         self.write(message, 0, store_batch, reply)
     }
 
     fn write(
         &self,
-        message: &Incoming,
-        version: u64,
+        message: &IncomingMessage,
+        epoch: u64,
         apply: Apply,
-        reply: &mut ReplyWriter<'_>,
-    ) -> Received {
+        reply: &mut ResponseWriter<'_>,
+    ) -> HandlerOutcome {
         match apply(&self.engine, &self.metadata, &message.payload) {
             #[cfg(feature = "fault-injection")]
             Ok(position) if InjectedFault::RemoteAckBeforeCommitLog.is_active() => {
-                self.engine.write_out(position);
-                Received::NOW
+                self.engine.submit_deferred_writes(position);
+                HandlerOutcome::RESPONDED
             }
-            Ok(position) => Received::Answered { hold_until: Some(position.0) },
-            Err(failure) if is_full(&failure) => {
-                Received::Pending(Box::pin(self.later(message.clone(), version, apply)))
-            }
+            Ok(position) => HandlerOutcome::Responded { hold_until: Some(position.0) },
+            Err(failure) if is_full(&failure) => HandlerOutcome::Pending(Box::pin(
+                self.write_deferred(message.clone(), epoch, apply),
+            )),
             Err(failure) => {
                 reply.fail(&failure);
-                Received::NOW
+                HandlerOutcome::RESPONDED
             }
         }
     }
 
-    fn remove_batch(&self, message: &Incoming) -> Received {
+    fn remove_batch(&self, message: &IncomingMessage) -> HandlerOutcome {
         let now = self.clock.wall_micros();
-        if let Err(error) = batch_log::remove(&self.engine, &message.payload, now) {
-            tracing::warn!(%error, "a batch that is done stays in the batch log for now");
+        if let Err(error) = batchlog::remove(&self.engine, &message.payload, now) {
+            tracing::warn!(%error, "failed to remove completed batch from batchlog");
         }
-        Received::Nothing
+        HandlerOutcome::NoResponse
     }
 
-    /// A write that there is no memory for until a flush has ended, or that was planned at a version which
-    /// this node has not reached: it may be of a table that is not here yet.
-    fn later(
+    /// Applies a write once there is memtable space and this node has reached its epoch, which may
+    /// create the table.
+    fn write_deferred(
         &self,
-        message: Incoming,
-        version: u64,
+        message: IncomingMessage,
+        epoch: u64,
         apply: Apply,
-    ) -> impl Future<Output = Answer> + Send + 'static {
+    ) -> impl Future<Output = Response> + Send + 'static {
         let (engine, metadata) = (self.engine.clone(), self.metadata.clone());
-        let waiting = self.waiting.clone();
-        let left = message.deadline.saturating_sub(self.clock.monotonic());
+        let write_queue = self.write_queue.clone();
+        let remaining = message.deadline.saturating_sub(self.clock.monotonic());
         async move {
-            let (bytes, until) = (message.payload.len(), message.deadline);
+            let (bytes, deadline) = (message.payload.len(), message.deadline);
             let write = || apply(&engine, &metadata, &message.payload);
-            let done = match catch_up(&metadata, version, left).await {
-                Ok(()) => waiting.retry(bytes, until, is_full, write).await,
+            let result = match catch_up(&metadata, epoch, remaining).await {
+                Ok(()) => write_queue.retry(bytes, deadline, is_full, write).await,
                 Err(failure) => Err(failure),
             };
-            match done {
+            match result {
                 Ok(position) => {
-                    // Nobody writes out for an answer that was written elsewhere.
-                    engine.write_out(position);
-                    Answer { result: Ok(bytes::Bytes::new()), hold_until: Some(position.0) }
+                    // No connection turn flushes the commit log for a deferred response.
+                    engine.submit_deferred_writes(position);
+                    Response { result: Ok(bytes::Bytes::new()), hold_until: Some(position.0) }
                 }
-                Err(failure) => Answer { result: Err(failure), hold_until: None },
+                Err(failure) => Response { result: Err(failure), hold_until: None },
             }
         }
     }
 }
 
-/// Waits until this node has reached a version.
+/// Waits until this node has reached `epoch`.
 pub(super) async fn catch_up(
     metadata: &Metadata,
-    version: u64,
+    epoch: u64,
     timeout: Duration,
 ) -> Result<(), Failure> {
-    let reached = metadata.reached(version, timeout).await;
-    if reached >= version {
+    let reached = metadata.wait_for_epoch(epoch, timeout).await;
+    if reached >= epoch {
         return Ok(());
     }
-    let text = format!(
-        "this node has applied the metadata up to version {reached}, and the request was planned \
-         at {version}"
+    let reason =
+        format!("replica is at metadata epoch {reached}, but the request requires epoch {epoch}");
+    Err(Failure::new(failure::EPOCH_BEHIND, reason))
+}
+
+/// Builds the failure for a request planned on an outdated ring.
+///
+/// Its sender may not know of a pending replica. Rejecting such writes guarantees that a later
+/// stream from this node includes every write sent only to the old replicas.
+pub(super) fn stale_ring(epoch: u64, ring_version: u64) -> Failure {
+    let reason = format!(
+        "request was planned at epoch {epoch}, but the ring changed at epoch {ring_version}"
     );
-    Err(Failure::new(failure::BEHIND, text))
+    Failure::new(failure::STALE_RING, reason)
 }
 
-/// The sender may not know of somebody who is to get the write: once a node has applied a change of
-/// the ring, it takes nothing that was placed by the ring before. So whoever copies a range from
-/// here after that finds all that was ever taken for the old owners alone.
-pub(super) fn old_ring(version: u64, ring_version: u64) -> Failure {
-    let text = format!("placed at version {version}, and the ring has changed at {ring_version}");
-    Failure::new(failure::OLD_RING, text)
-}
-
-/// The sender has not heard of a truncation of the table.
-pub(super) fn truncated(version: u64) -> Failure {
-    let text = format!("a table was truncated after version {version}");
-    Failure::new(failure::TRUNCATED, text)
+/// Builds the failure for a sender that has not seen a truncation.
+pub(super) fn truncated(epoch: u64) -> Failure {
+    let reason = format!("table was truncated after epoch {epoch}");
+    Failure::new(failure::TRUNCATED, reason)
 }
 
 fn malformed() -> Failure {
-    Failure::new(failure::MALFORMED, "a mutation message that cannot be read")
+    Failure::new(failure::MALFORMED, "malformed mutation message")
 }
 
-/// Writes a mutation, unless the ring that it was placed by is an old one.
+/// Applies a mutation unless it was planned on an outdated ring.
 pub(super) fn apply(
     engine: &Engine,
     metadata: &Metadata,
@@ -204,37 +223,41 @@ fn write(
     message: &MutationMessage<'_>,
 ) -> Result<LogPosition, Failure> {
     let check = || {
-        let (placed_at, ring_version) = (message.placed_at, metadata.ring_version());
-        if placed_at < ring_version { Err(old_ring(placed_at, ring_version)) } else { Ok(()) }
+        let (placement_epoch, ring_version) = (message.placement_epoch, metadata.ring_epoch());
+        if placement_epoch < ring_version {
+            Err(stale_ring(placement_epoch, ring_version))
+        } else {
+            Ok(())
+        }
     };
     check()?;
-    let write = |mutation: &[u8]| engine.write_as_of(&[mutation], message.decided_at, true);
+    let write = |mutation: &[u8]| engine.write_as_of(&[mutation], message.write_epoch, true);
     let written = write(message.mutation).or_else(|error| match error.kind() {
-        // A table that was dropped here already must not cost the others their rows.
+        // A table already dropped here must not block updates to the other tables.
         ErrorKind::NotFound => {
-            of_known_tables(engine, message.mutation).map_or(Err(error), |rest| write(&rest))
+            retain_known_tables(engine, message.mutation).map_or(Err(error), |rest| write(&rest))
         }
         _ => Err(error),
     });
     let position = match written {
-        Ok(Write::Done { position }) => position,
-        Ok(Write::Full) => return Err(full()),
-        Err(error) => return Err(of_engine(&error)),
+        Ok(WriteOutcome::Done { position }) => position,
+        Ok(WriteOutcome::Full) => return Err(memtable_full()),
+        Err(error) => return Err(engine_failure(&error)),
     };
-    // The ring may have changed meanwhile, and whoever copies the range may have passed this place
-    // already. The sender writes it again, and to them.
-    check().inspect_err(|_| engine.write_out(position))?;
+    // If the ring changed during the write, a stream may already have passed this token. Reject, so
+    // that the sender retries and includes the pending replica.
+    check().inspect_err(|_| engine.submit_deferred_writes(position))?;
     Ok(position)
 }
 
-/// What a mutation says of tables that the engine has, if it has any of them.
-fn of_known_tables(engine: &Engine, mutation: &[u8]) -> Option<Vec<u8>> {
+/// Returns the mutation restricted to tables that exist locally, or `None` if there are none.
+fn retain_known_tables(engine: &Engine, mutation: &[u8]) -> Option<Vec<u8>> {
     let known = engine.tables();
     MutationRef::parse(mutation).ok()?.without(|table| !known.contains(&table)).ok()?
 }
 
-/// The same for what a client waits for. Whoever writes after a truncation must not be told that it is
-/// written when it was passed over, because the coordinator has not heard of the truncation yet.
+/// Like [`apply`], for a write that a client is waiting for. Fails if the write was discarded by a
+/// truncation that the coordinator has not seen, instead of acknowledging it.
 fn apply_live(
     engine: &Engine,
     metadata: &Metadata,
@@ -242,36 +265,36 @@ fn apply_live(
 ) -> Result<LogPosition, Failure> {
     let message = mutation_message::decode(payload).map_err(|_| malformed())?;
     let position = write(engine, metadata, &message)?;
-    if message.decided_at < metadata.version()
-        && is_truncated(&metadata.state(), message.mutation, message.decided_at)
+    if message.write_epoch < metadata.epoch()
+        && is_truncated(&metadata.state(), message.mutation, message.write_epoch)
     {
-        engine.write_out(position);
-        return Err(truncated(message.decided_at));
+        engine.submit_deferred_writes(position);
+        return Err(truncated(message.write_epoch));
     }
     Ok(position)
 }
 
-/// Whether a table that the mutation is about was truncated after a version.
+/// Returns whether any of the mutation's tables was truncated after epoch `after`.
 fn is_truncated(state: &ClusterState, mutation: &[u8], after: u64) -> bool {
     let Ok(mutation) = MutationRef::parse(mutation) else { return false };
     mutation.tables().flatten().any(|update| state.truncated_at(update.table()) > after)
 }
 
-/// Keeps a batch of another coordinator.
+/// Stores a batch for a remote coordinator.
 fn store_batch(
     engine: &Engine,
     metadata: &Metadata,
     payload: &[u8],
 ) -> Result<LogPosition, Failure> {
-    let stored = batch_log::store(engine, payload);
-    // Asked afterwards, so that whoever hands over what is here finds all that was promised.
-    if batch_log::is_closed(&metadata.state(), &metadata.host_id()) {
-        let text = "this node leaves the cluster and keeps no more batches for others";
-        return Err(Failure::new(failure::STOPPING, text));
+    let stored = batchlog::store(engine, payload);
+    // Check after storing, so that the batchlog transfer sees every acknowledged batch.
+    if batchlog::is_closed(&metadata.state(), &metadata.host_id()) {
+        let reason = "this node is leaving the cluster and no longer accepts batchlog entries";
+        return Err(Failure::new(failure::STOPPING, reason));
     }
     match stored {
-        Ok(Write::Done { position }) => Ok(position),
-        Ok(Write::Full) => Err(full()),
+        Ok(WriteOutcome::Done { position }) => Ok(position),
+        Ok(WriteOutcome::Full) => Err(memtable_full()),
         Err(error) => Err(Failure::new(failure::ENGINE, error.message)),
     }
 }
@@ -280,13 +303,13 @@ fn is_full(failure: &Failure) -> bool {
     failure.code == failure::OVERLOADED
 }
 
-fn full() -> Failure {
-    let text = "memory for writes is exhausted until a flush has ended";
-    Failure::new(failure::OVERLOADED, text)
+fn memtable_full() -> Failure {
+    let reason = "memtable space is exhausted until a flush completes";
+    Failure::new(failure::OVERLOADED, reason)
 }
 
-/// A failure of the engine as a coordinator learns of it.
-pub(super) fn of_engine(error: &helenus_storage::Error) -> Failure {
+/// Maps an engine error to the failure sent to the coordinator.
+pub(super) fn engine_failure(error: &helenus_storage::Error) -> Failure {
     let code = match error.kind() {
         ErrorKind::NotFound => failure::UNKNOWN_TABLE,
         ErrorKind::Full | ErrorKind::Overloaded => failure::OVERLOADED,

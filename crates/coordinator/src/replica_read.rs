@@ -1,8 +1,8 @@
-//! The replica's side of a read: what another node asks for with `Verb::Read`.
+//! The replica side of `Verb::Read`.
 //!
-//! A small read is answered on the connection's own task. One that needs the disk, or more work
-//! than a turn has, goes on in the node's pool; one that was planned against a schema that this
-//! node does not have yet waits for that first.
+//! Small reads are served inline on the connection's task. A read that needs disk I/O or exceeds
+//! the turn's budget continues on a worker pool. A read planned at a newer epoch first waits for
+//! this node to catch up.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,23 +10,23 @@ use std::time::Duration;
 use helenus_platform::clock::Clock;
 use helenus_platform::pool::PoolError;
 use helenus_storage::replica::{ReplicaRead, digest};
-use helenus_storage::{Budget, Engine, Error, ErrorKind, Place, Read};
+use helenus_storage::{Budget, Engine, Error, ErrorKind, ErrorLocation, ReadStatus};
 
 use super::failure;
-use super::read::{Asked, ReadRequest, put_digest, put_page};
-use super::replica::{catch_up, old_ring, truncated};
+use super::read::{ReadKind, ReadRequest, put_digest, put_page};
+use super::replica::{catch_up, stale_ring, truncated};
 use super::workers::Workers;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
-use helenus_internode::{Answer, Failure, Incoming, Received, ReplyWriter};
+use helenus_internode::{Failure, HandlerOutcome, IncomingMessage, Response, ResponseWriter};
 
-/// Work of a read on its connection's task, some ten microseconds.
+/// Work budget for an inline read: tens of microseconds.
 const TURN_UNITS: u64 = 256;
-/// Pieces of work that wait for a worker, from which on a read that needs one is refused: each may
-/// hold a page.
-const BACKLOG: usize = 256;
+/// Pool queue length at which reads that need a worker are rejected. Each queued read may hold a
+/// page.
+const POOL_BACKLOG_MAX: usize = 256;
 
-/// Answers reads of other nodes. Clones are the same.
+/// Serves reads for remote coordinators. Clones share state.
 #[derive(Clone)]
 pub struct ReplicaReader {
     engine: Engine,
@@ -42,7 +42,7 @@ impl std::fmt::Debug for ReplicaReader {
 }
 
 impl ReplicaReader {
-    /// Reads from `engine`; what takes long on `workers`.
+    /// Creates a reader that offloads long reads to `workers`.
     pub fn new(
         engine: Engine,
         metadata: Arc<Metadata>,
@@ -52,154 +52,167 @@ impl ReplicaReader {
         ReplicaReader { engine, metadata, workers, clock }
     }
 
-    /// Handles one message of `Verb::Read`, on its connection's task.
-    pub fn receive(&self, message: &Incoming, reply: &mut ReplyWriter<'_>) -> Received {
+    /// Handles a `Verb::Read` message on its connection's task.
+    pub fn receive(
+        &self,
+        message: &IncomingMessage,
+        reply: &mut ResponseWriter<'_>,
+    ) -> HandlerOutcome {
         let request = match ReadRequest::decode(&message.payload) {
             Ok(request) => request,
             Err(error) => {
-                let what = format!("the read cannot be understood: {error}");
-                reply.fail(&Failure::new(failure::MALFORMED, what));
-                return Received::NOW;
+                let reason = format!("malformed read request: {error}");
+                reply.fail(&Failure::new(failure::MALFORMED, reason));
+                return HandlerOutcome::RESPONDED;
             }
         };
         let deadline = message.deadline;
         let state = self.metadata.state();
-        if request.metadata_version > state.version {
+        if request.placement_epoch > state.epoch {
             let reader = self.clone();
-            return Received::Pending(Box::pin(reader.catch_up_and_read(request, deadline)));
+            return HandlerOutcome::Pending(Box::pin(reader.catch_up_and_read(request, deadline)));
         }
         if let Err(failure) = check_current(&state, &request) {
             reply.fail(&failure);
-            return Received::NOW;
+            return HandlerOutcome::RESPONDED;
         }
-        let ReadRequest { asked, command, .. } = request;
+        let ReadRequest { kind, command, .. } = request;
         let mut read = ReplicaRead::new(command);
         match self.engine.read_replica(&mut read, &mut Budget::new(TURN_UNITS)) {
-            Ok(Read::Done | Read::Stopped) => {
-                put_answer(reply, asked, read.page().unwrap_or_default());
-                Received::Answered { hold_until: Some(read.newest().0) }
+            Ok(ReadStatus::Done | ReadStatus::Stopped) => {
+                put_response(reply, kind, read.page().unwrap_or_default());
+                HandlerOutcome::Responded { hold_until: Some(read.newest_log_position().0) }
             }
-            Ok(Read::TombstoneLimit) => {
-                reply.fail(&tombstones(&read));
-                Received::NOW
+            Ok(ReadStatus::TombstoneLimit) => {
+                reply.fail(&tombstone_failure(&read));
+                HandlerOutcome::RESPONDED
             }
             Ok(next) => {
                 let reader = self.clone();
-                Received::Pending(Box::pin(reader.go_on(asked, read, next, deadline)))
+                HandlerOutcome::Pending(Box::pin(reader.finish_on_pool(kind, read, next, deadline)))
             }
             Err(error) => {
-                reply.fail(&failed(&error));
-                Received::NOW
+                reply.fail(&read_failure(&error));
+                HandlerOutcome::RESPONDED
             }
         }
     }
 
-    async fn catch_up_and_read(self, request: ReadRequest, deadline: Duration) -> Answer {
-        let left = deadline.saturating_sub(self.clock.monotonic());
-        if let Err(failure) = catch_up(&self.metadata, request.metadata_version, left).await {
-            return refused(failure);
+    async fn catch_up_and_read(self, request: ReadRequest, deadline: Duration) -> Response {
+        let remaining = deadline.saturating_sub(self.clock.monotonic());
+        if let Err(failure) = catch_up(&self.metadata, request.placement_epoch, remaining).await {
+            return failure_response(failure);
         }
         if let Err(failure) = check_current(&self.metadata.state(), &request) {
-            return refused(failure);
+            return failure_response(failure);
         }
         let read = ReplicaRead::new(request.command);
-        self.go_on(request.asked, read, Read::Yield, deadline).await
+        self.finish_on_pool(request.kind, read, ReadStatus::Yield, deadline).await
     }
 
-    /// Goes on in the pool, to the page's end.
-    async fn go_on(
+    /// Completes the page on the worker pools.
+    async fn finish_on_pool(
         self,
-        asked: Asked,
+        kind: ReadKind,
         mut read: ReplicaRead,
-        mut next: Read,
+        mut next: ReadStatus,
         deadline: Duration,
-    ) -> Answer {
+    ) -> Response {
         loop {
             let pool = match next {
-                Read::Done | Read::Stopped => {
-                    // Nobody writes out for an answer that was written elsewhere.
-                    self.engine.write_out(read.newest());
-                    let hold_until = Some(read.newest().0);
+                ReadStatus::Done | ReadStatus::Stopped => {
+                    // No connection turn flushes the commit log for a deferred response.
+                    self.engine.submit_deferred_writes(read.newest_log_position());
+                    let hold_until = Some(read.newest_log_position().0);
                     let mut out = Vec::new();
-                    put_answer(&mut out, asked, read.page().unwrap_or_default());
-                    return Answer { result: Ok(out.into()), hold_until };
+                    put_response(&mut out, kind, read.page().unwrap_or_default());
+                    return Response { result: Ok(out.into()), hold_until };
                 }
-                Read::TombstoneLimit => return refused(tombstones(&read)),
-                Read::NeedsBlocks(_) => self.workers.disk(),
-                Read::Yield => self.workers.compute(),
+                ReadStatus::TombstoneLimit => return failure_response(tombstone_failure(&read)),
+                ReadStatus::NeedsBlocks(_) => self.workers.disk(),
+                ReadStatus::Yield => self.workers.compute(),
             };
             if self.clock.monotonic() >= deadline {
-                return refused(Failure::new(failure::ENGINE, "the read took too long"));
+                return failure_response(Failure::new(
+                    failure::ENGINE,
+                    "the read exceeded its deadline",
+                ));
             }
-            if pool.waiting() >= BACKLOG {
-                return refused(Failure::new(failure::OVERLOADED, PoolError::Full.to_string()));
+            if pool.pending() >= POOL_BACKLOG_MAX {
+                return failure_response(Failure::new(
+                    failure::OVERLOADED,
+                    PoolError::Full.to_string(),
+                ));
             }
             let (engine, clock) = (self.engine.clone(), self.clock.clone());
-            let done = pool.run(move || {
-                // Who has asked does not wait any more.
+            let task = pool.run(move || {
+                // Skip the work if the coordinator has already timed out.
                 let is_late = clock.monotonic() >= deadline;
-                let stepped = if is_late { Ok(next) } else { step(&engine, &mut read, next) };
-                (read, stepped)
+                let result = if is_late { Ok(next) } else { step(&engine, &mut read, next) };
+                (read, result)
             });
-            match done.await {
-                Ok((back, Ok(stepped))) => (read, next) = (back, stepped),
-                Ok((_, Err(error))) => return refused(failed(&error)),
-                Err(error) => return refused(failed(&given_up(error))),
+            match task.await {
+                Ok((returned, Ok(result))) => (read, next) = (returned, result),
+                Ok((_, Err(error))) => return failure_response(read_failure(&error)),
+                Err(error) => return failure_response(read_failure(&pool_error(error))),
             }
         }
     }
 }
 
-/// Refuses a read of those who owned the data before others did: what the new owners have been written
-/// since may be missing there. Likewise one that was placed before a truncation of the table: replicas
-/// that have not heard of it either still have the rows.
+/// Rejects a read planned before an ownership change, since the old replicas may lack newer writes,
+/// or before a truncation, since replicas that have not seen it still return the rows.
 fn check_current(state: &ClusterState, request: &ReadRequest) -> Result<(), Failure> {
-    let placed_at = request.metadata_version;
-    if !request.is_new {
+    let placement_epoch = request.placement_epoch;
+    if !request.is_initial {
         return Ok(());
     }
-    if placed_at < state.owners_version {
-        return Err(old_ring(placed_at, state.owners_version));
+    if placement_epoch < state.ownership_epoch {
+        return Err(stale_ring(placement_epoch, state.ownership_epoch));
     }
-    match placed_at < state.truncated_at(request.command.read.table) {
-        true => Err(truncated(placed_at)),
+    match placement_epoch < state.truncated_at(request.command.read.table) {
+        true => Err(truncated(placement_epoch)),
         false => Ok(()),
     }
 }
 
-/// One round on a thread that may wait for the disk.
-pub(super) fn step(engine: &Engine, read: &mut ReplicaRead, after: Read) -> Result<Read, Error> {
-    if let Read::NeedsBlocks(blocks) = after {
+/// Runs one step of a read on a thread that may block on disk I/O.
+pub(super) fn step(
+    engine: &Engine,
+    read: &mut ReplicaRead,
+    previous: ReadStatus,
+) -> Result<ReadStatus, Error> {
+    if let ReadStatus::NeedsBlocks(blocks) = previous {
         engine.fetch_replica(blocks, read)?;
     }
-    let piece = |units| engine.read_replica(read, &mut Budget::new(units));
-    Workers::in_pieces(piece, |read| matches!(read, Ok(Read::Yield)))
+    let run_slice = |units| engine.read_replica(read, &mut Budget::new(units));
+    Workers::run_in_slices(run_slice, |read| matches!(read, Ok(ReadStatus::Yield)))
 }
 
-fn put_answer(out: &mut impl helenus_platform::codec::Put, asked: Asked, page: &[u8]) {
-    match asked {
-        Asked::Page => put_page(out, page),
-        Asked::Digest => put_digest(out, digest(page)),
+fn put_response(out: &mut impl helenus_platform::codec::Put, kind: ReadKind, page: &[u8]) {
+    match kind {
+        ReadKind::Page => put_page(out, page),
+        ReadKind::Digest => put_digest(out, digest(page)),
     }
 }
 
-fn refused(failure: Failure) -> Answer {
-    Answer { result: Err(failure), hold_until: None }
+fn failure_response(failure: Failure) -> Response {
+    Response { result: Err(failure), hold_until: None }
 }
 
-fn tombstones(read: &ReplicaRead) -> Failure {
-    let what = format!(
-        "the read stepped over {} tombstones, {} are allowed",
+fn tombstone_failure(read: &ReplicaRead) -> Failure {
+    let reason = format!(
+        "the read scanned {} tombstones, exceeding the limit of {}",
         read.tombstones(),
         read.command().read.tombstones_max
     );
-    Failure::new(failure::TOMBSTONES, what)
+    Failure::new(failure::TOMBSTONES, reason)
 }
 
-/// What the asking node is told of a failed read.
-pub(super) fn failed(error: &Error) -> Failure {
-    let code = match (error.kind(), error.place()) {
-        (ErrorKind::NotFound, Place::File { .. }) => failure::ENGINE,
+/// Maps a read error to the failure sent to the coordinator.
+pub(super) fn read_failure(error: &Error) -> Failure {
+    let code = match (error.kind(), error.location()) {
+        (ErrorKind::NotFound, ErrorLocation::File { .. }) => failure::ENGINE,
         (ErrorKind::NotFound, _) => failure::UNKNOWN_TABLE,
         (ErrorKind::Overloaded | ErrorKind::Full, _) => failure::OVERLOADED,
         (ErrorKind::Invalid, _) => failure::MALFORMED,
@@ -209,8 +222,8 @@ pub(super) fn failed(error: &Error) -> Failure {
     Failure::new(code, error.to_string())
 }
 
-/// Why the pool has not done its part of a read.
-pub(super) fn given_up(error: PoolError) -> Error {
+/// Maps a worker pool error to a storage error.
+pub(super) fn pool_error(error: PoolError) -> Error {
     let kind = match error {
         PoolError::Full => ErrorKind::Overloaded,
         PoolError::Closed => ErrorKind::Closed,

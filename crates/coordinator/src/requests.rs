@@ -1,5 +1,4 @@
-//! A node as the coordinator of its clients' requests: where partitions are, who is up, and how
-//! others are reached.
+//! The [`Coordinator`]: replica placement, liveness and internode access for client requests.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -13,9 +12,9 @@ use helenus_storage::model::KeyspaceId;
 use super::counters::CounterLeader;
 use super::coverage;
 use super::hints::Hints;
-use super::placement::{NodeNumber, Placement, Placements};
-use super::read::ReadWorld;
-use super::write::{LateForwarders, WaitingWrites};
+use super::placement::{NodeNumber, Placement, PlacementProvider};
+use super::read::ReadServices;
+use super::write::{SlowForwarders, WriteWaitQueue};
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::transport::Liveness;
@@ -23,36 +22,36 @@ use helenus_common::config::Timeouts;
 use helenus_common::error::{Error, Result};
 use helenus_internode::Internode;
 
-/// The other nodes, for a node that is not alone for good.
+/// Services that a node needs to work with peers.
 #[derive(Clone)]
 pub struct Peers {
-    /// Reaches them.
+    /// Internode messaging.
     pub internode: Arc<Internode>,
-    /// Knows who is up.
+    /// Peer liveness.
     pub liveness: Arc<dyn Liveness>,
-    /// What reads need.
-    pub reads: Arc<ReadWorld>,
-    /// Keeps what they miss.
+    /// Services for replicated reads.
+    pub reads: Arc<ReadServices>,
+    /// Hinted handoff.
     pub hints: Arc<Hints>,
-    /// Leads updates of counters of which this node has a replica.
+    /// Leads counter updates for partitions that this node replicates.
     pub counters: Arc<CounterLeader>,
 }
 
-/// See the module's head.
+/// Executes client requests against their replicas.
 pub struct Coordinator {
     pub(super) engine: Engine,
     pub(super) metadata: Arc<Metadata>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) random: Arc<dyn Random>,
     pub(super) timeouts: Timeouts,
-    placements: Placements,
-    pub(super) late_forwarders: Arc<LateForwarders>,
-    pub(super) waiting: WaitingWrites,
-    /// A part of a replicated write is in the log that nobody has been told of.
+    placements: PlacementProvider,
+    pub(super) late_forwarders: Arc<SlowForwarders>,
+    pub(super) write_queue: WriteWaitQueue,
+    /// Whether a replicated write has a local commit log record whose write-out is still deferred.
     pub(super) has_deferred: AtomicBool,
-    /// The node leaves its cluster: who has it write is to ask another one.
+    /// Set when the node is leaving the cluster. Clients must send writes to another node.
     pub(super) is_closed: AtomicBool,
-    /// Set once, when the node has others to talk to or listens for them.
+    /// Set once, when internode messaging starts.
     peers: OnceLock<Peers>,
 }
 
@@ -63,7 +62,7 @@ impl std::fmt::Debug for Coordinator {
 }
 
 impl Coordinator {
-    /// A coordinator without peers.
+    /// Creates a coordinator without peers.
     pub fn new(
         engine: Engine,
         metadata: Arc<Metadata>,
@@ -72,8 +71,8 @@ impl Coordinator {
         runtime: Arc<dyn Runtime>,
         timeouts: Timeouts,
     ) -> Coordinator {
-        let placements = Placements::new(metadata.host_id());
-        let waiting = WaitingWrites::of_clients(engine.clone(), clock.clone(), runtime);
+        let placements = PlacementProvider::new(metadata.host_id());
+        let write_queue = WriteWaitQueue::for_clients(engine.clone(), clock.clone(), runtime);
         Coordinator {
             engine,
             metadata,
@@ -82,68 +81,70 @@ impl Coordinator {
             timeouts,
             placements,
             late_forwarders: Arc::default(),
-            waiting,
+            write_queue,
             has_deferred: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
             peers: OnceLock::new(),
         }
     }
 
-    /// How long clients' requests may take.
+    /// Returns the client request timeouts.
     pub fn timeouts(&self) -> &Timeouts {
         &self.timeouts
     }
 
-    /// From now on there are other nodes. To be called once.
+    /// Attaches the peer services. Call once.
     pub fn set_peers(&self, peers: Peers) {
-        // The first ones stay.
+        // Later calls are ignored.
         drop(self.peers.set(peers));
     }
 
-    /// The other nodes.
+    /// Returns the peer services, if attached.
     pub fn peers(&self) -> Option<&Peers> {
         self.peers.get()
     }
 
-    /// Where the partitions of a keyspace are.
+    /// Returns the replica placement of a keyspace.
     ///
     /// # Errors
-    /// There is no such keyspace any more.
+    ///
+    /// Fails if the keyspace has been dropped.
     pub fn placement(
         &self,
         state: &Arc<ClusterState>,
         keyspace: KeyspaceId,
     ) -> Result<Arc<Placement>> {
-        let gone = || Error::invalid("the keyspace does not exist any more");
-        self.placements.of(state, keyspace).ok_or_else(gone)
+        let dropped = || Error::invalid("the keyspace no longer exists");
+        self.placements.get(state, keyspace).ok_or_else(dropped)
     }
 
-    /// Whether this node has peers and takes that member for up, or is it.
+    /// Returns whether `host` is this node or a peer that is considered up.
     pub fn is_member_up(&self, host: &[u8; 16]) -> bool {
         let known_up = |peers: &Peers| peers.liveness.is_up(host);
         *host == self.metadata.host_id() || self.peers.get().is_some_and(known_up)
     }
 
-    /// Refuses to go on unless of the replicas of each range a majority does what it is asked about: then
-    /// every quorum has one that does.
+    /// Checks that `is_available` holds for a majority of each range's replicas, and thus for at
+    /// least one member of every quorum.
     ///
     /// # Errors
-    /// Unavailable, with how many of a range there are and how many are needed.
+    ///
+    /// Returns Unavailable with the required and available counts of the first range that fails.
     pub fn check_majorities(
         &self,
         state: &Arc<ClusterState>,
         keyspace: KeyspaceId,
-        does: impl Fn(&[u8; 16]) -> bool,
+        is_available: impl Fn(&[u8; 16]) -> bool,
     ) -> Result<()> {
-        coverage::check_majorities(&*self.placement(state, keyspace)?, does)
+        coverage::check_majorities(&*self.placement(state, keyspace)?, is_available)
     }
 
-    /// Whether that member takes requests, as far as this node can tell.
+    /// Returns whether the member is considered up.
     pub(super) fn is_up(&self, placement: &Placement, number: NodeNumber) -> bool {
         placement.node(number).is_some_and(|node| self.is_member_up(&node.host_id))
     }
 
-    /// Those of these members that are up.
+    /// Returns the live subset of `numbers`.
     pub(super) fn alive(&self, placement: &Placement, numbers: &[NodeNumber]) -> Vec<NodeNumber> {
         numbers.iter().copied().filter(|number| self.is_up(placement, *number)).collect()
     }

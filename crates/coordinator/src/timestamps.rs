@@ -1,12 +1,12 @@
-//! The timestamps that this node gives to writes which bring none.
+//! Server-side timestamps for writes that do not supply one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use helenus_platform::clock::Clock;
 
-/// Gives out timestamps: microseconds of the wall clock, each larger than the one before, also
-/// when the clock steps back, and never at or below the floor it was made with.
+/// Generates strictly increasing timestamps from the wall clock, in microseconds, even if the clock
+/// steps back.
 pub struct Timestamps {
     clock: Arc<dyn Clock>,
     last: AtomicI64,
@@ -19,13 +19,13 @@ impl std::fmt::Debug for Timestamps {
 }
 
 impl Timestamps {
-    /// A source whose first timestamp is above `floor`, which is what an earlier run of the node
-    /// may have given out.
+    /// Creates a generator that starts above `floor`, the highest timestamp that a previous run may
+    /// have issued.
     pub fn new(clock: Arc<dyn Clock>, floor: i64) -> Self {
         Self { clock, last: AtomicI64::new(floor) }
     }
 
-    /// The next timestamp.
+    /// Returns the next timestamp.
     pub fn next(&self) -> i64 {
         let now = self.clock.wall_micros();
         let above = |last: i64| now.max(last.saturating_add(1));
@@ -36,7 +36,7 @@ impl Timestamps {
         }
     }
 
-    /// The largest timestamp given out so far, or the floor.
+    /// Returns the highest timestamp issued so far, or the floor.
     pub fn last(&self) -> i64 {
         self.last.load(Ordering::Relaxed)
     }
@@ -48,7 +48,7 @@ mod tests {
     use helenus_platform::clock::ManualClock;
 
     #[test]
-    fn timestamps_rise_whatever_the_clock_does() {
+    fn timestamps_increase_despite_clock_steps() {
         let clock = Arc::new(ManualClock::new(1_000));
         let timestamps = Timestamps::new(clock.clone(), 5_000);
         assert_eq!((timestamps.next(), timestamps.next()), (5_001, 5_002));

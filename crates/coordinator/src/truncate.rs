@@ -1,11 +1,11 @@
-//! TRUNCATE: an entry of the metadata log, after which each replica removes the rows that it has.
+//! TRUNCATE: a metadata log entry that makes each replica discard a table's rows.
 //!
-//! A node that has not heard of it still reads them. So a truncation is done once a majority of the
-//! replicas of every range has carried it out: they refuse reads that were placed before it
-//! (`replica_read.rs`), and no quorum is without one of them.
+//! A node that has not applied it still returns the rows. A truncation is therefore complete once a
+//! majority of every range's replicas has applied it: they reject reads planned earlier
+//! (`replica_read.rs`), and every quorum includes one of them.
 
 use helenus_cluster::change::Change;
-use helenus_cluster::metadata::Changed;
+use helenus_cluster::metadata::ChangeOutcome;
 use helenus_cluster::state::ClusterState;
 use helenus_common::error::{Error, ErrorKind, Result};
 use helenus_schema::Table;
@@ -15,49 +15,50 @@ use super::placement::Placement;
 use super::requests::Coordinator;
 
 impl Coordinator {
-    /// Has the truncation committed that `plan` plans, and carried out by all members that are up.
+    /// Commits the truncation produced by `plan` and waits for all live members to apply it.
     ///
     /// # Errors
-    /// Those of `plan`; unavailable, and nothing is decided, if of the replicas of a range no majority
-    /// is up; a truncate error if it could not be decided in time, or is decided and not confirmed by
-    /// such a majority.
+    ///
+    /// Propagates errors from `plan`. Returns Unavailable, with nothing committed, if some range
+    /// has no live majority. Returns a truncate error if the commit times out or a majority does
+    /// not confirm it.
     pub async fn truncate(
         &self,
         table: &Table,
         plan: impl FnMut(&ClusterState) -> Result<Vec<Change>> + Send,
-    ) -> Result<Changed> {
+    ) -> Result<ChangeOutcome> {
         let before = self.metadata.state();
         if let Some(keyspace) = before.schema.keyspace(&table.keyspace) {
             self.check_majorities(&before, keyspace.id, |host| self.is_member_up(host))?;
         }
-        let changed = self.metadata.change_within(self.timeouts.truncate, plan).await;
-        let changed = changed.map_err(of_truncate)?;
+        let changed = self.metadata.change_with_timeout(self.timeouts.truncate, plan).await;
+        let changed = changed.map_err(to_truncate_error)?;
         let Some(keyspace) = changed.state.schema.keyspace(&table.keyspace) else {
             return Ok(changed);
         };
-        let has_heard =
-            |host: &[u8; 16]| !changed.behind.contains(host) && !changed.away.contains(host);
-        let mut heard = self.check_majorities(&changed.state, keyspace.id, has_heard);
-        if let Some(before) = changed.state.before_handover() {
-            // Who has not heard of new owners either asks those before.
+        let has_applied =
+            |host: &[u8; 16]| !changed.lagging.contains(host) && !changed.down.contains(host);
+        let mut confirmed = self.check_majorities(&changed.state, keyspace.id, has_applied);
+        if let Some(before) = changed.state.before_transition() {
+            // Nodes that have not seen the ownership change still read from the previous replicas.
             let placement = Placement::new(&before, keyspace, &self.metadata.host_id());
-            heard = heard.and(coverage::check_majorities(&placement, has_heard));
+            confirmed = confirmed.and(coverage::check_majorities(&placement, has_applied));
         }
-        if heard.is_err() {
-            let unheard = changed.behind.iter().chain(&changed.away);
-            let unheard = unheard.map(|host| uuid::Uuid::from_bytes(*host).to_string());
-            return Err(of_truncate(Error::server(format!(
-                "it is decided, but too few replicas have confirmed it, and reads can still find rows \
-                 until these hosts hear of it: {}",
-                unheard.collect::<Vec<_>>().join(", ")
+        if confirmed.is_err() {
+            let unconfirmed = changed.lagging.iter().chain(&changed.down);
+            let unconfirmed = unconfirmed.map(|host| uuid::Uuid::from_bytes(*host).to_string());
+            return Err(to_truncate_error(Error::server(format!(
+                "the truncation is committed, but too few replicas have confirmed it; \
+                 reads may return rows until these hosts apply it: {}",
+                unconfirmed.collect::<Vec<_>>().join(", ")
             ))));
         }
         Ok(changed)
     }
 }
 
-/// What the cluster could not do or decide, as drivers know it of TRUNCATE.
-fn of_truncate(error: Error) -> Error {
+/// Converts a server error into the TRUNCATE error that drivers expect.
+fn to_truncate_error(error: Error) -> Error {
     match *error.kind {
         ErrorKind::Server => {
             Error::new(ErrorKind::Truncate, format!("Error during truncate: {}", error.message))

@@ -1,64 +1,71 @@
-//! Threads that requests may keep for longer than a turn.
+//! Worker pools for request work that does not fit in a connection turn.
 
-use helenus_platform::cpu::give_way;
-use helenus_platform::pool::{Pool, PoolFigures};
+use helenus_platform::cpu::yield_cpu;
+use helenus_platform::pool::{BlockingPool, PoolStats};
 use helenus_platform::runtime::Runtime;
 
-/// Work that a request does on a worker before it looks around, and others have their turn.
+/// Work units that a request may run on a worker before it is requeued.
 const ROUND_UNITS: u64 = 100_000;
-/// Work after which it lets those run that wait for its core: a hundred partitions of a scan, 0.1 ms.
-const PIECE_UNITS: u64 = 500;
+/// Work units between CPU yields: about 100 partitions of a scan, or 0.1 ms.
+const SLICE_UNITS: u64 = 500;
 
-/// Two pools: a disk that hangs keeps only those waiting who need it, and not who merges what other
-/// nodes have answered instead.
+/// Separate pools for disk I/O and computation, so that a hung disk does not block work such as
+/// merging remote responses.
 #[derive(Debug)]
 pub struct Workers {
-    disk: Pool,
-    compute: Pool,
+    disk: BlockingPool,
+    compute: BlockingPool,
 }
 
 impl Workers {
-    /// So many threads in each pool, and as many pieces of work that may wait for them.
+    /// Creates both pools, each with `threads` threads and a queue of `waiting_max` tasks.
     pub fn new(runtime: &dyn Runtime, threads: usize, waiting_max: usize) -> Workers {
-        let pool = |name| Pool::new(runtime, name, threads, waiting_max);
+        let pool = |name| BlockingPool::new(runtime, name, threads, waiting_max);
         Workers { disk: pool("helenus-disk"), compute: pool("helenus-compute") }
     }
 
-    /// For what may wait for the disk.
-    pub fn disk(&self) -> &Pool {
+    /// Returns the pool for work that may block on disk I/O.
+    pub fn disk(&self) -> &BlockingPool {
         &self.disk
     }
 
-    /// For what takes long, and begins with what is in memory.
-    pub fn compute(&self) -> &Pool {
+    /// Returns the pool for long-running work that starts from data in memory.
+    pub fn compute(&self) -> &BlockingPool {
         &self.compute
     }
 
-    /// One round of long work on the calling worker: `piece` is given units of work again and again,
-    /// while `goes_on` says so of what it returns. Gives what it has returned last.
-    pub fn in_pieces<T>(mut piece: impl FnMut(u64) -> T, goes_on: impl Fn(&T) -> bool) -> T {
-        for _ in 1..ROUND_UNITS / PIECE_UNITS {
-            let outcome = piece(PIECE_UNITS);
-            if !goes_on(&outcome) {
+    /// Runs one round of work on the calling thread, yielding the CPU between slices.
+    ///
+    /// Calls `slice` with a budget while `should_continue` holds for its result, and returns the
+    /// last result.
+    pub fn run_in_slices<T>(
+        mut slice: impl FnMut(u64) -> T,
+        should_continue: impl Fn(&T) -> bool,
+    ) -> T {
+        for _ in 1..ROUND_UNITS / SLICE_UNITS {
+            let outcome = slice(SLICE_UNITS);
+            if !should_continue(&outcome) {
                 return outcome;
             }
-            give_way();
+            yield_cpu();
         }
-        piece(PIECE_UNITS)
+        slice(SLICE_UNITS)
     }
 
-    /// Whether so many pieces of clients' work wait for one of the pools. For the disk, as much work of
-    /// other nodes may wait besides: it is no reason to keep clients from asking these.
-    pub fn are_backlogged(&self, from: usize) -> bool {
-        self.compute.waiting() >= from || self.disk.waiting() >= 2 * from
+    /// Returns whether either pool has `threshold` client tasks queued.
+    ///
+    /// The disk pool is allowed twice as many, because tasks from peers should not throttle
+    /// clients.
+    pub fn is_backlogged(&self, threshold: usize) -> bool {
+        self.compute.pending() >= threshold || self.disk.pending() >= 2 * threshold
     }
 
-    /// What each pool does now and has done, by its name.
-    pub fn figures(&self) -> [(&'static str, PoolFigures); 2] {
-        [("disk", self.disk.figures()), ("compute", self.compute.figures())]
+    /// Returns each pool's name and statistics.
+    pub fn stats(&self) -> [(&'static str, PoolStats); 2] {
+        [("disk", self.disk.stats()), ("compute", self.compute.stats())]
     }
 
-    /// Takes no more work; what waits is still done.
+    /// Stops accepting tasks. Queued tasks still run.
     pub fn close(&self) {
         self.disk.close();
         self.compute.close();

@@ -1,14 +1,14 @@
-//! A client's write on its replicas.
+//! Coordinator side of writes.
 //!
-//! What is on this node alone goes straight into its engine. Everything else is sent to all
-//! replicas at once, and answered when the level is fulfilled; replicas that are away, or do not
-//! acknowledge in time, get a hint. One [`Operation`] takes all acknowledgements of a request: no
-//! task and no timer is made for it, since internode reports a request that is too late.
+//! A write whose only replica is this node goes straight to the engine. Any other is sent to all
+//! replicas at once and completes when the consistency level is met. Replicas that are down or time
+//! out get a hint. A single [`WriteResponseHandler`] collects all acknowledgements of a request. It
+//! needs no task or timer, because the internode layer reports timeouts.
 
-mod across;
-mod memory;
-mod operation;
-mod place;
+mod backpressure;
+mod cross_dc;
+mod plan;
+mod response_handler;
 
 use std::future::poll_fn;
 use std::sync::atomic::Ordering;
@@ -17,12 +17,12 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cql_lite::wire::{Consistency, ErrorKind, Progress, WriteType};
+use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType};
 use helenus_platform::runtime::BoxFuture;
 use helenus_storage::model::{LogPosition, MutationRef};
-use helenus_storage::{ErrorKind as StorageErrorKind, Write};
+use helenus_storage::{ErrorKind as StorageErrorKind, WriteOutcome};
 
-use super::batch_log;
+use super::batchlog;
 use super::hints::Hints;
 use super::locks::PartitionGuard;
 use super::mutation_message::{self, MutationMessage};
@@ -32,66 +32,69 @@ use helenus_cluster::state::ClusterState;
 use helenus_common::error::{Error, Result};
 #[cfg(feature = "fault-injection")]
 use helenus_common::fault_injection::InjectedFault;
-use helenus_internode::{Request, Responses, Verb};
+use helenus_internode::{Request, ResponseCallback, Verb};
 
-use across::Across;
-pub(super) use across::LateForwarders;
-pub use memory::WaitingWrites;
-use operation::{Operation, Outcome, Part, PartState, Parts, tag};
-use place::Placed;
+pub use backpressure::WriteWaitQueue;
+use cross_dc::CrossDcSender;
+pub(super) use cross_dc::SlowForwarders;
+use plan::WritePlan;
+use response_handler::{
+    HandlerState, MutationState, MutationStatus, ReplicationOutcome, WriteResponseHandler,
+    encode_tag,
+};
 
-/// How long a write waits for this node to learn of a change of the ring.
+/// Maximum wait for this node to observe a ring change.
 pub(super) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often a write is placed anew because the ring has changed.
-pub(super) const TRIES: u32 = 3;
+/// Maximum number of replanning attempts after ring changes.
+pub(super) const REPLAN_ATTEMPTS_MAX: u32 = 3;
 
-/// How a write is asked for.
+/// Options for a coordinated write.
 #[derive(Clone, Copy, Debug)]
 pub struct WriteOptions {
-    /// The level.
+    /// Consistency level.
     pub consistency: Consistency,
-    /// What errors call it.
+    /// Write type reported in errors.
     pub kind: WriteType,
-    /// When it was made, microseconds since the epoch, if that was not now: its hints are as old.
-    pub made_micros: Option<i64>,
-    /// The caller ends a turn with others after this: it writes out the log (`Engine::write_out`), if
-    /// the write is on this node alone, and otherwise calls [`Coordinator::end_turn`]. Only for what
-    /// depends on nothing that was read.
+    /// Creation time in microseconds since the Unix epoch, or `None` for now. Hints inherit it.
+    pub created_micros: Option<i64>,
+    /// Whether the caller batches I/O at the end of its connection turn. It must then call
+    /// `Engine::submit_deferred_writes` for a local write, or [`Coordinator::end_turn`] otherwise. Valid only
+    /// for blind writes.
     pub deferred: bool,
 }
 
-/// How a write begins.
-pub enum Written {
-    /// It is on this node alone; the answer may leave when the log has reached this position.
-    Here(LogPosition),
-    /// Replicas have been asked.
-    Asked(ReplicatedWrite),
+/// State of a write after it has been started.
+pub enum WriteStart {
+    /// Applied on its only replica, this node. The response must wait for this commit log position.
+    Local(LogPosition),
+    /// Waiting for replicas.
+    Pending(ReplicatedWrite),
 }
 
-/// A write that waits for its replicas.
-pub struct ReplicatedWrite(Waits);
+/// A write that is waiting for its replicas.
+pub struct ReplicatedWrite(PendingWrite);
 
-enum Waits {
-    Replicas(Box<Asked>),
-    /// For the batch log first, or for others who do it.
-    Elsewhere(BoxFuture<'static, Result<Option<LogPosition>>>),
+enum PendingWrite {
+    Replicas(Box<InFlightWrite>),
+    /// Driven by a future: a logged batch, a forwarded counter update, or a wait for memtable
+    /// space.
+    Delegated(BoxFuture<'static, Result<Option<LogPosition>>>),
 }
 
-/// Replicas that have been asked.
-struct Asked {
-    operation: Arc<Operation>,
-    /// Of the part that is on this node.
+/// A write that has been sent to its replicas.
+struct InFlightWrite {
+    handler: Arc<WriteResponseHandler>,
+    /// Commit log position of the local mutations.
     position: Option<LogPosition>,
     hints: Arc<Hints>,
     coordinator: Arc<Coordinator>,
     options: WriteOptions,
-    /// What the write was placed by.
-    version: u64,
-    /// When it was decided on, as a metadata version.
-    decided_at: u64,
-    /// How often it may still be placed anew.
-    tries: u32,
-    /// It depends on nothing that was read before.
+    placement_epoch: u64,
+    /// Metadata epoch at which the write was created.
+    write_epoch: u64,
+    /// Remaining replanning attempts.
+    attempts_left: u32,
+    /// Whether the write does not depend on a prior read.
     is_blind: bool,
 }
 
@@ -102,42 +105,48 @@ impl std::fmt::Debug for ReplicatedWrite {
 }
 
 impl ReplicatedWrite {
-    /// One that somebody else does.
-    pub(super) fn elsewhere(
+    /// Wraps a future that performs the write.
+    pub(super) fn from_future(
         write: impl Future<Output = Result<Option<LogPosition>>> + Send + 'static,
     ) -> ReplicatedWrite {
-        ReplicatedWrite(Waits::Elsewhere(Box::pin(write)))
+        ReplicatedWrite(PendingWrite::Delegated(Box::pin(write)))
     }
 
-    /// Waits until the level is fulfilled or cannot be. The answer may leave when the log has
-    /// reached the position, if there is one. Dropping it leaves the write under way.
+    /// Waits until the consistency level is met or becomes unreachable.
+    ///
+    /// Returns the commit log position, if any, that the response must wait for. Dropping the
+    /// future does not cancel the write.
     pub async fn outcome(self) -> Result<Option<LogPosition>> {
         match self.0 {
-            Waits::Replicas(asked) => asked.outcome().await,
-            Waits::Elsewhere(outcome) => outcome.await,
+            PendingWrite::Replicas(in_flight) => in_flight.outcome().await,
+            PendingWrite::Delegated(outcome) => outcome.await,
         }
     }
 }
 
-impl Asked {
+impl InFlightWrite {
     async fn outcome(mut self: Box<Self>) -> Result<Option<LogPosition>> {
         loop {
-            match self.decided().await {
+            match self.wait_for_outcome().await {
                 #[cfg(feature = "fault-injection")]
-                Outcome::Fulfilled if InjectedFault::LocalAckBeforeCommitLog.is_active() => {
+                ReplicationOutcome::Satisfied
+                    if InjectedFault::LocalAckBeforeCommitLog.is_active() =>
+                {
                     return Ok(None);
                 }
-                Outcome::Fulfilled => return Ok(self.position),
-                Outcome::Failed(error) => return Err(error),
-                Outcome::Hinted => {
-                    // The hint is all that there is of it.
-                    self.hints.flushed().await?;
+                ReplicationOutcome::Satisfied => return Ok(self.position),
+                ReplicationOutcome::Failed(error) => return Err(error),
+                ReplicationOutcome::Hinted => {
+                    // The hint is the only copy, so it must be durable.
+                    self.hints.wait_for_flush().await?;
                     return Ok(self.position);
                 }
-                Outcome::Outdated => match self.again().await? {
-                    Written::Here(position) => return Ok(Some(position)),
-                    Written::Asked(ReplicatedWrite(Waits::Replicas(again))) => self = again,
-                    Written::Asked(ReplicatedWrite(Waits::Elsewhere(outcome))) => {
+                ReplicationOutcome::Outdated => match self.replan().await? {
+                    WriteStart::Local(position) => return Ok(Some(position)),
+                    WriteStart::Pending(ReplicatedWrite(PendingWrite::Replicas(retry))) => {
+                        self = retry
+                    }
+                    WriteStart::Pending(ReplicatedWrite(PendingWrite::Delegated(outcome))) => {
                         return outcome.await;
                     }
                 },
@@ -145,10 +154,10 @@ impl Asked {
         }
     }
 
-    fn decided(&self) -> impl Future<Output = Outcome> + '_ {
+    fn wait_for_outcome(&self) -> impl Future<Output = ReplicationOutcome> + '_ {
         poll_fn(|context| {
-            let mut parts = self.operation.parts();
-            match self.operation.outcome(&parts.parts) {
+            let mut parts = self.handler.lock();
+            match self.handler.outcome(&parts.mutations) {
                 Some(outcome) => Poll::Ready(outcome),
                 None => {
                     parts.waker = Some(context.waker().clone());
@@ -158,174 +167,183 @@ impl Asked {
         })
     }
 
-    /// Sends the write once more, by the ring as it is now.
-    async fn again(&self) -> Result<Written> {
+    /// Sends the write again using the current ring.
+    async fn replan(&self) -> Result<WriteStart> {
         let metadata = &self.coordinator.metadata;
-        metadata.reached(self.version + 1, CATCH_UP_TIMEOUT).await;
+        metadata.wait_for_epoch(self.placement_epoch + 1, CATCH_UP_TIMEOUT).await;
         let (payloads, is_truncated, progress) = {
-            let parts = &self.operation.parts().parts;
+            let parts = &self.handler.lock().mutations;
             let payloads: Vec<Bytes> = parts.iter().map(|part| part.payload.clone()).collect();
             let is_truncated = parts.iter().any(|part| part.is_truncated);
-            (payloads, is_truncated, self.operation.progress(parts))
+            (payloads, is_truncated, self.handler.progress(parts))
         };
         let kind = self.options.kind;
-        if self.tries == 0 {
-            let what = "the ring changes faster than the write";
-            return Err(may_have_begun(what, kind, progress));
+        if self.attempts_left == 0 {
+            let reason = "the ring kept changing during the write";
+            return Err(indeterminate_error(reason, kind, progress));
         }
         if is_truncated && !self.is_blind {
-            let what = "a table was truncated while the write was under way";
-            return Err(may_have_begun(what, kind, progress));
+            let reason = "a table was truncated while the write was in flight";
+            return Err(indeterminate_error(reason, kind, progress));
         }
-        // It was under way when the truncation was decided on, or came after it.
-        let decided_at = if is_truncated { metadata.version() } else { self.decided_at };
-        let read = |payload| mutation_message::decode(payload).map(|m| m.mutation);
-        let records: Vec<&[u8]> = payloads.iter().filter_map(|p| read(p).ok()).collect();
-        // Nobody ends a turn after this.
+        // The write is concurrent with or later than the truncation, so it can be ordered after it.
+        let write_epoch = if is_truncated { metadata.epoch() } else { self.write_epoch };
+        let decode = |payload| mutation_message::decode(payload).map(|m| m.mutation);
+        let records: Vec<&[u8]> = payloads.iter().filter_map(|p| decode(p).ok()).collect();
+        // This runs outside a connection turn.
         let options = WriteOptions { deferred: false, ..self.options };
-        let write = || self.coordinator.write_to_replicas(&records, decided_at, options);
-        let written = self.coordinator.when_there_is_memory(&records, kind, write).await;
-        let mut written = written.map_err(|error| uncertain(error, kind, progress))?;
-        if let Written::Asked(ReplicatedWrite(Waits::Replicas(again))) = &mut written {
-            again.tries = self.tries - 1;
-            again.is_blind = self.is_blind;
+        let write = || self.coordinator.write_to_replicas(&records, write_epoch, options);
+        let result = self.coordinator.await_memtable_space(&records, kind, write).await;
+        let mut result = result.map_err(|error| to_indeterminate(error, kind, progress))?;
+        if let WriteStart::Pending(ReplicatedWrite(PendingWrite::Replicas(retry))) = &mut result {
+            retry.attempts_left = self.attempts_left - 1;
+            retry.is_blind = self.is_blind;
         }
-        Ok(written)
+        Ok(result)
     }
 }
 
 impl Coordinator {
-    /// Writes mutations, each of one partition, that were decided on at a version of the metadata: what
-    /// they say of tables that were truncated since is passed over. Whoever reads before it writes
-    /// takes the version before it reads, and holds `locks` until this node's part is written.
+    /// Writes single-partition mutations created at `write_epoch`. Updates to tables truncated
+    /// since then are discarded.
     ///
-    /// If there is no memory for it, it waits for a flush to free some, as long as a write may take: a
-    /// client that writes faster than the disk is slowed down and not refused.
+    /// A read-before-write caller must take the epoch before reading. Its `locks` are held until
+    /// the local mutations are applied.
+    ///
+    /// If the memtables are full, waits up to the write timeout for a flush, so a client that
+    /// outpaces the disk gets backpressure rather than errors.
     ///
     /// # Errors
-    /// Too few replicas are up: nothing was written. And those of the engine.
+    ///
+    /// Returns Unavailable, with nothing written, if too few replicas are up. Also propagates
+    /// engine errors.
     pub fn write(
         self: &Arc<Self>,
         records: &[&[u8]],
-        decided_at: u64,
+        write_epoch: u64,
         options: WriteOptions,
         mut locks: Option<PartitionGuard>,
-    ) -> Result<Written> {
+    ) -> Result<WriteStart> {
         #[cfg(feature = "fault-injection")]
         if InjectedFault::RejectWrites.is_active() {
             return Err(Error::new(ErrorKind::Bootstrapping, "injected fault"));
         }
         self.check_open()?;
-        match self.write_now(records, decided_at, options, &mut locks) {
+        match self.try_write(records, write_epoch, options, &mut locks) {
             Err(error) if error.is_overload() => {
-                Ok(self.write_later(records, decided_at, options, locks))
+                Ok(self.write_with_backpressure(records, write_epoch, options, locks))
             }
-            written => written,
+            result => result,
         }
     }
 
-    /// Writes nothing more for clients; how long what is under way may take, the first time.
+    /// Stops coordinating client writes. The first call returns how long in-flight writes may still
+    /// take.
     pub(super) fn close(&self) -> Option<Duration> {
-        // A logged batch waits for those who keep it, for memory, and for its replicas.
-        let longest =
+        // A logged batch waits for the batchlog, for memtable space, and for its replicas.
+        let drain_time =
             (self.timeouts.write * 3).max(self.timeouts.counter_write + self.timeouts.write);
-        (!self.is_closed.swap(true, Ordering::SeqCst)).then_some(longest)
+        (!self.is_closed.swap(true, Ordering::SeqCst)).then_some(drain_time)
     }
 
-    /// Whether this node writes nothing more for clients.
+    /// Returns whether this node has stopped coordinating client writes.
     pub(super) fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::Relaxed)
     }
 
-    /// Refuses to write once this node is about to leave the cluster.
+    /// Rejects writes once this node is about to leave the cluster.
     pub(super) fn check_open(&self) -> Result<()> {
         match self.is_closed() {
             false => Ok(()),
-            // Drivers ask the next node.
+            // Drivers retry this error on the next node.
             true => Err(Error::new(
                 ErrorKind::Bootstrapping,
-                "this node leaves the cluster, and nothing was written: ask another one",
+                "this node is leaving the cluster and nothing was written: retry on \
+                 another node",
             )),
         }
     }
 
-    /// Writes if there is memory for it; otherwise nothing is written. Takes the locks if this node's part
-    /// is written later.
-    fn write_now(
+    /// Writes if there is memtable space, and otherwise writes nothing. Takes `locks` if the local
+    /// write happens later.
+    fn try_write(
         self: &Arc<Self>,
         records: &[&[u8]],
-        decided_at: u64,
+        write_epoch: u64,
         options: WriteOptions,
         locks: &mut Option<PartitionGuard>,
-    ) -> Result<Written> {
+    ) -> Result<WriteStart> {
         let state = self.metadata.state();
         let is_logged = options.kind == WriteType::Batch && records.len() > 1;
-        if self.are_here(&state, records, options.consistency)? {
-            let write = self.engine.write_as_of(records, decided_at, options.deferred)?;
-            let position = done(write)?;
+        if self.is_local_write(&state, records, options.consistency)? {
+            let write = self.engine.write_as_of(records, write_epoch, options.deferred)?;
+            let position = log_position(write)?;
             if self.is_current(&state) {
-                return Ok(Written::Here(position));
+                return Ok(WriteStart::Local(position));
             }
-            // Somebody may have become a replica without it. From here on no error may say that nothing was
-            // done.
+            // The ring changed, so a new replica may have missed the write. From here on, no error
+            // may claim that nothing was applied.
             let (kind, progress) =
-                (options.kind, self.progress_of_none(records, options.consistency));
+                (options.kind, self.initial_progress(records, options.consistency));
             if kind == WriteType::Cas {
-                let what = "the partition has moved to another node meanwhile";
-                return Err(may_have_begun(what, kind, progress));
+                let reason = "the partition has moved to another node during the write";
+                return Err(indeterminate_error(reason, kind, progress));
             }
             if is_logged {
-                let write = self.write_logged(records, decided_at, options, locks.take());
-                return Ok(Written::Asked(ReplicatedWrite::elsewhere(async move {
-                    write.await.map_err(|error| uncertain(error, kind, progress))
+                let write = self.write_logged(records, write_epoch, options, locks.take());
+                return Ok(WriteStart::Pending(ReplicatedWrite::from_future(async move {
+                    write.await.map_err(|error| to_indeterminate(error, kind, progress))
                 })));
             }
-            let again = self.write_to_replicas(records, decided_at, options);
-            return again.map_err(|error| uncertain(error, kind, progress));
+            let retry = self.write_to_replicas(records, write_epoch, options);
+            return retry.map_err(|error| to_indeterminate(error, kind, progress));
         }
         if options.kind == WriteType::Cas {
             self.check_replicas(&state, records, options.consistency)?;
-            // What it has read is still true only where the partition is.
+            // The condition was evaluated on a node that no longer owns the partition.
             return Err(Error::invalid(
-                "the partition has moved to another node meanwhile, and nothing was written: try again",
+                "the partition has moved to another node and nothing was written: try again",
             ));
         }
         if is_logged {
-            let write = self.write_logged(records, decided_at, options, locks.take());
-            return Ok(Written::Asked(ReplicatedWrite::elsewhere(write)));
+            let write = self.write_logged(records, write_epoch, options, locks.take());
+            return Ok(WriteStart::Pending(ReplicatedWrite::from_future(write)));
         }
-        self.write_to_replicas(records, decided_at, options)
+        self.write_to_replicas(records, write_epoch, options)
     }
 
-    /// Writes a logged batch of several partitions.
+    /// Writes a multi-partition logged batch.
     fn write_logged(
         self: &Arc<Self>,
         records: &[&[u8]],
-        decided_at: u64,
+        write_epoch: u64,
         options: WriteOptions,
         locks: Option<PartitionGuard>,
     ) -> impl Future<Output = Result<Option<LogPosition>>> + Send + 'static {
         let records = records.iter().map(|record| Bytes::copy_from_slice(record)).collect();
-        batch_log::write(self.clone(), records, decided_at, options, locks)
+        batchlog::write(self.clone(), records, write_epoch, options, locks)
     }
 
-    /// Whether what was placed by `state` may stand: nobody has become a replica since, who may
-    /// have looked at this node's data before the write was there.
+    /// Returns whether the ring is unchanged since `state`. Otherwise a new replica may have
+    /// streamed from this node before the write landed.
     fn is_current(&self, state: &ClusterState) -> bool {
-        self.metadata.ring_version() <= state.version
+        self.metadata.ring_epoch() <= state.epoch
     }
 
-    /// Whether all of these are on this node alone, and that is enough for the level.
-    fn are_here(
+    /// Returns whether this node is the only replica of all `records` and satisfies `consistency`
+    /// alone.
+    fn is_local_write(
         &self,
         state: &Arc<ClusterState>,
         records: &[&[u8]],
-        level: Consistency,
+        consistency: Consistency,
     ) -> Result<bool> {
         for record in records {
             let mutation = MutationRef::parse(record)?;
             let placement = self.placement(state, mutation.keyspace())?;
-            if !placement.is_here(mutation.key().token) || placement.needs(level).total() > 1 {
+            if !placement.is_sole_replica(mutation.key().token)
+                || placement.block_for(consistency).total() > 1
+            {
                 return Ok(false);
             }
         }
@@ -335,116 +353,121 @@ impl Coordinator {
     pub(super) fn write_to_replicas(
         self: &Arc<Self>,
         records: &[&[u8]],
-        decided_at: u64,
+        write_epoch: u64,
         options: WriteOptions,
-    ) -> Result<Written> {
+    ) -> Result<WriteStart> {
         let state = self.metadata.state();
-        let level = options.consistency;
+        let consistency = options.consistency;
         let mut parts = Vec::with_capacity(records.len());
-        let mut placed: Vec<Arc<Replicas>> = Vec::with_capacity(records.len());
-        let mut here: Vec<&[u8]> = Vec::new();
+        let mut replica_sets: Vec<Arc<Replicas>> = Vec::with_capacity(records.len());
+        let mut local_records: Vec<&[u8]> = Vec::new();
         for record in records {
-            let placed_now = self.place(&state, record, level)?;
-            placed_now.check_alive(level)?;
-            let Placed { placement, replicas, mut alive, needs } = placed_now;
-            let own = placement.own_number().filter(|own| alive.contains(own));
-            // What this node has counted it must find when it counts on, even if it has lost the
-            // partition since it began.
-            if own.is_some() || options.kind == WriteType::Counter {
-                here.push(record);
+            let plan = self.plan_write(&state, record, consistency)?;
+            plan.ensure_available(consistency)?;
+            let WritePlan { placement, replicas, mut alive, block_for } = plan;
+            let local = placement.local_number().filter(|local| alive.contains(local));
+            // A counter leader must store its shard for later increments, even if it has since lost
+            // the partition.
+            if local.is_some() || options.kind == WriteType::Counter {
+                local_records.push(record);
             }
-            alive.retain(|number| Some(*number) != own);
-            parts.push(Part {
+            alive.retain(|number| Some(*number) != local);
+            parts.push(MutationState {
                 payload: mutation_message::encode(&MutationMessage {
-                    placed_at: state.needed_version(),
-                    decided_at,
+                    placement_epoch: state.required_epoch(),
+                    write_epoch,
                     mutation: record,
                 }),
-                needs,
-                acked: own.into_iter().collect(),
+                block_for,
+                acked: local.into_iter().collect(),
                 waiting: alive,
                 failures: Vec::new(),
                 hinted: false,
                 is_outdated: false,
                 is_truncated: false,
-                state: PartState::Open,
+                state: MutationStatus::Pending,
                 placement,
             });
-            placed.push(replicas);
+            replica_sets.push(replicas);
         }
         let Some(peers) = self.peers() else {
             return Err(Error::server(
-                "this node was opened without a network, and the partition is on other nodes too: \
+                "this write needs other nodes, but the node was opened without a network: \
                  serve its data directory with `helenus serve`",
             ));
         };
-        // First, so that a node without memory refuses before anybody else has the write.
-        let position = match here.as_slice() {
+        // Write locally first, so that full memtables reject the write before any replica has it.
+        let position = match local_records.as_slice() {
             [] => None,
-            here => match self.write_own_part(here, decided_at, options) {
+            local_records => match self.write_locally(local_records, write_epoch, options) {
                 Ok(position) => Some(position),
-                Err(error) if is_for_others(&error, options.kind, &mut parts) => None,
+                Err(error) if try_skip_local_replica(&error, options.kind, &mut parts) => None,
                 Err(error) => return Err(error.into()),
             },
         };
         if !self.is_current(&state) {
-            // What is written is written again, which changes nothing.
-            let again = self.write_to_replicas(records, decided_at, options);
-            return again.map_err(|error| match position {
-                Some(_) => uncertain(error, options.kind, self.progress_of_none(records, level)),
+            // Rewriting the local mutations is idempotent.
+            let retry = self.write_to_replicas(records, write_epoch, options);
+            return retry.map_err(|error| match position {
+                Some(_) => to_indeterminate(
+                    error,
+                    options.kind,
+                    self.initial_progress(records, consistency),
+                ),
                 None => error,
             });
         }
-        let operation = Arc::new(Operation {
-            level,
+        let handler = Arc::new(WriteResponseHandler {
+            consistency,
             kind: options.kind,
-            created_micros: options.made_micros.unwrap_or_else(|| self.clock.wall_micros()),
+            created_micros: options.created_micros.unwrap_or_else(|| self.clock.wall_micros()),
             hints: peers.hints.clone(),
             reads: peers.reads.clone(),
-            progress: Mutex::new(Parts { parts, waker: None }),
+            progress: Mutex::new(HandlerState { mutations: parts, waker: None }),
         });
-        self.leave_hints(&operation, &placed);
-        self.send(peers, &operation, options);
+        self.hint_down_replicas(&handler, &replica_sets);
+        self.send(peers, &handler, options);
         let hints = peers.hints.clone();
-        let asked = Asked {
-            operation,
+        let in_flight = InFlightWrite {
+            handler,
             position,
             hints,
             coordinator: self.clone(),
             options,
-            version: state.version,
-            decided_at,
-            tries: TRIES,
-            // Who reads before it writes has given the turn away.
+            placement_epoch: state.epoch,
+            write_epoch,
+            attempts_left: REPLAN_ATTEMPTS_MAX,
+            // A read-before-write request has already left its turn, so a deferred write is blind.
             is_blind: options.deferred,
         };
-        Ok(Written::Asked(ReplicatedWrite(Waits::Replicas(Box::new(asked)))))
+        Ok(WriteStart::Pending(ReplicatedWrite(PendingWrite::Replicas(Box::new(in_flight)))))
     }
 
-    fn write_own_part(
+    fn write_locally(
         &self,
         records: &[&[u8]],
-        decided_at: u64,
+        write_epoch: u64,
         options: WriteOptions,
     ) -> helenus_storage::Result<LogPosition> {
-        let written = done(self.engine.write_as_of(records, decided_at, options.deferred)?)?;
+        let result =
+            log_position(self.engine.write_as_of(records, write_epoch, options.deferred)?)?;
         if options.deferred {
             self.has_deferred.store(true, Ordering::SeqCst);
         }
-        Ok(written)
+        Ok(result)
     }
 
-    /// Sends what requests with [`WriteOptions::deferred`] have for other nodes and for the log on
-    /// its way: once for all of a turn. Costs next to nothing if there is nothing.
+    /// Flushes the outbound requests and commit log records of [`WriteOptions::deferred`] writes,
+    /// once per turn. Cheap if there are none.
     pub fn end_turn(&self) {
         if let Some(peers) = self.peers() {
-            peers.internode.announce();
+            peers.internode.flush();
         }
         if self.has_deferred.load(Ordering::Relaxed)
             && self.has_deferred.swap(false, Ordering::SeqCst)
         {
-            // Everything that was deferred, this turn's and others'.
-            self.engine.write_out(LogPosition(u64::MAX));
+            // Write out all deferred records, including those of other turns.
+            self.engine.submit_deferred_writes(LogPosition(u64::MAX));
         }
     }
 
@@ -455,110 +478,134 @@ impl Coordinator {
         }
     }
 
-    /// Hints for those replicas that are not even asked.
-    fn leave_hints(&self, operation: &Operation, placed: &[Arc<Replicas>]) {
-        let mut parts = operation.parts();
-        for (part, replicas) in parts.parts.iter_mut().zip(placed) {
+    /// Stores hints for replicas that are not contacted.
+    fn hint_down_replicas(&self, handler: &WriteResponseHandler, replica_sets: &[Arc<Replicas>]) {
+        let mut parts = handler.lock();
+        for (part, replicas) in parts.mutations.iter_mut().zip(replica_sets) {
             for number in replicas.natural.iter().chain(&replicas.pending) {
                 if !part.waiting.contains(number) && !part.acked.contains(number) {
-                    operation.leave_hint(part, *number);
+                    handler.store_hint(part, *number);
                 }
             }
-            part.decide();
+            part.update_status();
         }
     }
 
-    fn send(&self, peers: &Peers, operation: &Arc<Operation>, options: WriteOptions) {
+    fn send(&self, peers: &Peers, handler: &Arc<WriteResponseHandler>, options: WriteOptions) {
         let internode = &peers.internode;
         let deadline = internode.deadline(self.write_timeout(options.kind));
-        // A copy: answers may come before the last request has left.
-        let parts = operation.parts();
-        let wanted: Vec<(usize, Arc<Placement>, Vec<NodeNumber>, Bytes)> = (parts.parts.iter())
-            .enumerate()
-            .map(|(at, p)| (at, p.placement.clone(), p.waiting.clone(), p.payload.clone()))
-            .collect();
+        // Copy and unlock: responses may arrive before the last request is sent.
+        let parts = handler.lock();
+        let requests: Vec<(usize, Arc<Placement>, Vec<NodeNumber>, Bytes)> = (parts
+            .mutations
+            .iter())
+        .enumerate()
+        .map(|(index, p)| (index, p.placement.clone(), p.waiting.clone(), p.payload.clone()))
+        .collect();
         drop(parts);
-        let across = Across {
+        let cross_dc = CrossDcSender {
             internode,
             random: &*self.random,
-            late: &self.late_forwarders,
-            operation,
+            slow: &self.late_forwarders,
+            handler,
             now: self.clock.monotonic(),
             deadline,
         };
-        for (at, placement, mut numbers, payload) in wanted {
+        for (index, placement, mut numbers, payload) in requests {
             let request = Request { verb: Verb::Mutation, payload, deadline, trace: None };
-            for far in across::take_far(&placement, &mut numbers) {
-                if far.len() == 1 || !across.send(at, &placement, &far, &request) {
-                    numbers.extend(far);
+            for remote_group in cross_dc::take_remote_groups(&placement, &mut numbers) {
+                if remote_group.len() == 1
+                    || !cross_dc.send(index, &placement, &remote_group, &request)
+                {
+                    numbers.extend(remote_group);
                 } else if !options.deferred {
-                    internode.announce();
+                    internode.flush();
                 }
             }
             for number in numbers {
                 let Some(node) = placement.node(number) else { continue };
                 let request = request.clone();
-                let Some(tag) = tag(at, number) else { continue };
-                let to: Arc<dyn Responses> = operation.clone();
+                let Some(tag) = encode_tag(index, number) else { continue };
+                let response_handler: Arc<dyn ResponseCallback> = handler.clone();
                 let sent = match options.deferred {
-                    true => internode.request_deferred(&node.target, request, to, tag),
-                    false => internode.request_with(&node.target, request, to, tag),
+                    true => {
+                        internode.request_deferred(&node.target, request, response_handler, tag)
+                    }
+                    false => internode.request_with_callback(
+                        &node.target,
+                        request,
+                        response_handler,
+                        tag,
+                    ),
                 };
                 if let Err(error) = sent {
-                    operation.respond(tag, Err(error));
+                    handler.respond(tag, Err(error));
                 }
             }
         }
     }
 }
 
-/// An error of a write that was tried before, and had come so far: nobody may say any more that nothing was
-/// done.
-fn begun(error: Error, write_type: WriteType, progress: Progress) -> Error {
+/// Converts Unavailable into a write timeout for a write that may be partially applied.
+fn unavailable_to_timeout(error: Error, write_type: WriteType, progress: ResponseCounts) -> Error {
     if !matches!(*error.kind, ErrorKind::Unavailable { .. }) {
         return error;
     }
-    let kind = ErrorKind::WriteTimeout { progress, write_type, contentions: None };
-    let what = "and the write had begun when the ring changed: it may take effect";
-    Error::new(kind, format!("{}, {what}", error.message))
+    let kind = ErrorKind::WriteTimeout { counts: progress, write_type, contentions: None };
+    let reason = "but the write had already started when the ring changed and may take effect";
+    Error::new(kind, format!("{}, {reason}", error.message))
 }
 
-/// As `begun`, also of an overload, which would have the client write once more: what adds to something
-/// would be added twice.
-pub(super) fn uncertain(error: Error, kind: WriteType, progress: Progress) -> Error {
+/// Like `unavailable_to_timeout`, but also converts Overloaded. Clients retry that error, which
+/// would apply a non-idempotent write twice.
+pub(super) fn to_indeterminate(error: Error, kind: WriteType, progress: ResponseCounts) -> Error {
     match error.is_overload() {
-        true => may_have_begun("there is no memory for it until a flush has ended", kind, progress),
-        false => begun(error, kind, progress),
+        true => indeterminate_error(
+            "memtable space is exhausted until a flush completes",
+            kind,
+            progress,
+        ),
+        false => unavailable_to_timeout(error, kind, progress),
     }
 }
 
-/// A write of which some replicas may have a part, and that is not tried again here.
-pub(super) fn may_have_begun(why: &str, write_type: WriteType, progress: Progress) -> Error {
-    let kind = ErrorKind::WriteTimeout { progress, write_type, contentions: None };
-    Error::new(kind, format!("the write had begun, and may take effect: {why}"))
+/// Builds the timeout error for a write that may be partially applied and is not retried.
+pub(super) fn indeterminate_error(
+    reason: &str,
+    write_type: WriteType,
+    progress: ResponseCounts,
+) -> Error {
+    let kind = ErrorKind::WriteTimeout { counts: progress, write_type, contentions: None };
+    Error::new(kind, format!("the write had already started and may take effect: {reason}"))
 }
 
-/// Whether a write goes on without this node's part, which its engine has refused: if the disk is full
-/// and the other replicas are enough, this node is as one of theirs that has failed, and clients need
-/// not look for another coordinator.
-fn is_for_others(error: &helenus_storage::Error, kind: WriteType, parts: &mut [Part]) -> bool {
-    // What this node has counted nobody else has.
-    let may_be = error.kind() == StorageErrorKind::DiskFull && kind != WriteType::Counter;
-    let are_enough = |part: &Part| part.placement.are_enough(&part.needs, &part.waiting);
-    if !may_be || !parts.iter().all(are_enough) {
+/// Returns whether the write can proceed after the local engine rejected it.
+///
+/// If the disk is full and the remote replicas suffice, this node is marked as a failed replica, so
+/// clients need not switch coordinators.
+fn try_skip_local_replica(
+    error: &helenus_storage::Error,
+    kind: WriteType,
+    parts: &mut [MutationState],
+) -> bool {
+    // A counter leader must store its own shard.
+    let is_skippable = error.kind() == StorageErrorKind::DiskFull && kind != WriteType::Counter;
+    let has_enough_replicas =
+        |part: &MutationState| part.placement.is_satisfied(&part.block_for, &part.waiting);
+    if !is_skippable || !parts.iter().all(has_enough_replicas) {
         return false;
     }
-    parts.iter_mut().for_each(Part::without_own);
+    parts.iter_mut().for_each(MutationState::mark_local_failed);
     true
 }
 
-/// The position that an answer is held back for.
-fn done(write: Write) -> helenus_storage::Result<LogPosition> {
+/// Returns the commit log position that the response must wait for.
+fn log_position(write: WriteOutcome) -> helenus_storage::Result<LogPosition> {
     match write {
-        Write::Done { position, .. } => Ok(position),
-        Write::Full => Err(helenus_storage::Error::new(
+        WriteOutcome::Done { position, .. } => Ok(position),
+        WriteOutcome::Full => Err(helenus_storage::Error::new(
             StorageErrorKind::Full,
-            "memory for writes is exhausted until a flush has ended; try again later",
+            "memtable space is exhausted until a flush completes; try again later",
         )),
     }
 }
@@ -568,17 +615,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_is_told_that_a_write_which_had_begun_was_not_done() {
+    fn started_write_is_never_reported_as_unapplied() {
         let consistency = Consistency::Quorum;
-        let progress = Progress { consistency, received: 1, block_for: 3 };
+        let progress = ResponseCounts { consistency, received: 1, block_for: 3 };
         let unavailable = ErrorKind::Unavailable { consistency, required: 2, alive: 1 };
         let kind = WriteType::Counter;
-        let timeout =
-            ErrorKind::WriteTimeout { progress, write_type: WriteType::Counter, contentions: None };
-        assert_eq!(*begun(Error::new(unavailable, "few"), kind, progress).kind, timeout);
-        assert_eq!(*uncertain(Error::overloaded("full"), kind, progress).kind, timeout);
-        // What says something else is passed on.
-        assert_eq!(*begun(Error::overloaded("full"), kind, progress).kind, ErrorKind::Overloaded);
-        assert_eq!(*uncertain(Error::invalid("wrong"), kind, progress).kind, ErrorKind::Invalid);
+        let timeout = ErrorKind::WriteTimeout {
+            counts: progress,
+            write_type: WriteType::Counter,
+            contentions: None,
+        };
+        assert_eq!(
+            *unavailable_to_timeout(Error::new(unavailable, "few"), kind, progress).kind,
+            timeout
+        );
+        assert_eq!(*to_indeterminate(Error::overloaded("full"), kind, progress).kind, timeout);
+        // Other errors pass through.
+        assert_eq!(
+            *unavailable_to_timeout(Error::overloaded("full"), kind, progress).kind,
+            ErrorKind::Overloaded
+        );
+        assert_eq!(
+            *to_indeterminate(Error::invalid("wrong"), kind, progress).kind,
+            ErrorKind::Invalid
+        );
     }
 }

@@ -1,144 +1,149 @@
-//! Why a request has no answer, and why a connection was refused.
+//! Request errors and handshake rejections.
 
 use std::fmt;
 use std::sync::Arc;
 
-/// Why there is no answer to a request.
+/// The reason a request did not succeed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RequestError {
-    /// The deadline passed. The peer may have carried the request out.
+    /// The deadline passed. The peer may have executed the request.
     Timeout,
-    /// There is no connection, or no more.
+    /// The connection failed or could not be opened.
     Unreachable {
-        /// What happened, for the log.
-        why: Arc<str>,
-        /// The request had left: the peer may have carried it out.
+        /// The cause, for logging.
+        reason: Arc<str>,
+        /// Whether the request was sent, in which case the peer may have executed it.
         sent: bool,
     },
-    /// Too much waits for this peer, or for all peers together. Nothing was sent.
+    /// The connection's or the node-wide queue limit was reached. Nothing was sent.
     QueueFull,
-    /// The payload is longer than any message may be. Nothing was sent.
+    /// The payload exceeds the maximum message size. Nothing was sent.
     TooLarge {
-        /// Its length.
+        /// Payload size in bytes.
         bytes: usize,
-        /// The longest that is allowed.
+        /// Maximum size in bytes.
         max: usize,
     },
-    /// The peer answered that it failed.
+    /// The peer responded with a failure.
     Failed(Failure),
-    /// This node is stopping.
+    /// This node is shutting down.
     Stopped,
 }
 
 impl fmt::Display for RequestError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            RequestError::Timeout => f.write_str("no answer came in time"),
-            RequestError::Unreachable { why, .. } => write!(f, "the node cannot be reached: {why}"),
-            RequestError::QueueFull => f.write_str("too many messages wait to be sent"),
+            RequestError::Timeout => f.write_str("request timed out"),
+            RequestError::Unreachable { reason, .. } => write!(f, "peer unreachable: {reason}"),
+            RequestError::QueueFull => f.write_str("outbound queue is full"),
             RequestError::TooLarge { bytes, max } => {
-                write!(f, "a message of {bytes} bytes is longer than the {max} that are allowed")
+                write!(f, "message of {bytes} bytes exceeds the limit of {max} bytes")
             }
-            RequestError::Failed(failure) => write!(f, "the node answered: {}", failure.text),
-            RequestError::Stopped => f.write_str("this node is stopping"),
+            RequestError::Failed(failure) => write!(f, "request failed on peer: {}", failure.text),
+            RequestError::Stopped => f.write_str("this node is shutting down"),
         }
     }
 }
 
 impl std::error::Error for RequestError {}
 
-/// A failure as the answer to a request.
+/// A failure response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
-    /// Below 100: internode's own, see the constants. From 100 on: the verb's owner's.
+    /// Failure code. Codes below 100 are the constants of this type; the rest are verb-specific.
     pub code: u16,
-    /// For people.
+    /// Human-readable description.
     pub text: String,
 }
 
 impl Failure {
-    /// The receiver does not know the verb.
+    /// The receiver does not support the verb.
     pub const UNKNOWN_VERB: u16 = 1;
-    /// One of the two nodes belongs to no cluster yet, and the verb needs both to.
+    /// The verb requires cluster membership, and one of the two nodes has none yet.
     pub const NOT_A_MEMBER: u16 = 2;
-    /// The request's handler panicked.
+    /// The request handler panicked.
     pub const PANICKED: u16 = 3;
-    /// The answer would have been longer than a message may be.
-    pub const ANSWER_TOO_LARGE: u16 = 4;
-    /// The request was to be passed on, and the other node's answer did not come.
-    pub const NOT_PASSED_ON: u16 = 5;
-    /// The first code of verbs' owners.
-    pub const OWN_CODES: u16 = 100;
+    /// The response exceeded the size limit.
+    pub const RESPONSE_TOO_LARGE: u16 = 4;
+    /// The relaying node received no response from the final recipient.
+    pub const RELAY_FAILED: u16 = 5;
+    /// The first verb-specific code.
+    pub const FIRST_VERB_CODE: u16 = 100;
 
-    /// A failure with a text of at most [`Failure::TEXT_BYTES_MAX`]; the rest is cut off.
+    /// Creates a failure, truncating `text` to [`Failure::TEXT_BYTES_MAX`].
     pub fn new(code: u16, text: impl Into<String>) -> Self {
         let mut text = text.into();
         text.truncate(text.floor_char_boundary(Self::TEXT_BYTES_MAX));
         Failure { code, text }
     }
 
-    /// Longest text, in bytes.
+    /// Maximum text length in bytes.
     pub const TEXT_BYTES_MAX: usize = 4096;
 }
 
-/// Why a connection was refused. Numbers are for ever.
+/// The reason a handshake was rejected. The codes are part of the wire format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Reason {
-    /// No layout of messages that both sides know.
-    Version = 1,
+pub enum RejectReason {
+    /// The nodes have no protocol version in common.
+    VersionMismatch = 1,
     /// The nodes belong to different clusters.
-    OtherCluster = 2,
-    /// Another node than this one was meant.
-    NotWhoWasMeant = 3,
-    /// The host id is this node's own.
+    ClusterMismatch = 2,
+    /// The node at this address does not have the expected host id.
+    HostIdMismatch = 3,
+    /// The peer has the same host id as this node.
     ClonedHostId = 4,
-    /// The node has connected to itself.
-    Itself = 5,
+    /// The node connected to itself.
+    SelfConnection = 5,
     /// A live node at another address has the host id.
-    HostIdTaken = 6,
-    /// There are as many connections as there may be.
-    TooMany = 7,
-    /// The node is stopping.
+    HostIdInUse = 6,
+    /// The connection limit was reached.
+    TooManyConnections = 7,
+    /// The node is shutting down.
     Stopping = 8,
-    /// The kind of connection is not known.
+    /// The channel code is unknown.
     UnknownChannel = 9,
 }
 
-impl Reason {
-    const ALL: [Reason; 9] = [
-        Reason::Version,
-        Reason::OtherCluster,
-        Reason::NotWhoWasMeant,
-        Reason::ClonedHostId,
-        Reason::Itself,
-        Reason::HostIdTaken,
-        Reason::TooMany,
-        Reason::Stopping,
-        Reason::UnknownChannel,
+impl RejectReason {
+    const ALL: [RejectReason; 9] = [
+        RejectReason::VersionMismatch,
+        RejectReason::ClusterMismatch,
+        RejectReason::HostIdMismatch,
+        RejectReason::ClonedHostId,
+        RejectReason::SelfConnection,
+        RejectReason::HostIdInUse,
+        RejectReason::TooManyConnections,
+        RejectReason::Stopping,
+        RejectReason::UnknownChannel,
     ];
 
     pub(super) fn from_code(code: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|reason| *reason as u8 == code)
     }
 
-    /// Whether somebody has to do something about it: others pass by themselves.
-    pub(super) fn is_a_mistake(self) -> bool {
-        !matches!(self, Reason::Itself | Reason::TooMany | Reason::Stopping)
+    /// Returns `false` for transient or harmless rejections.
+    pub(super) fn needs_operator_action(self) -> bool {
+        !matches!(
+            self,
+            RejectReason::SelfConnection
+                | RejectReason::TooManyConnections
+                | RejectReason::Stopping
+        )
     }
 }
 
-/// A connection that was refused: why, and a sentence that says what to do.
+/// A rejected handshake, with its reason and remedy.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refusal {
-    /// Why; none if a newer version has a reason that this one does not know.
-    pub reason: Option<Reason>,
-    /// For people.
+pub struct Rejection {
+    /// The reason; `None` if a newer peer sent an unknown code.
+    pub reason: Option<RejectReason>,
+    /// Human-readable description.
     pub text: String,
 }
 
-impl Refusal {
-    pub(super) fn new(reason: Reason, text: impl Into<String>) -> Self {
-        Refusal { reason: Some(reason), text: text.into() }
+impl Rejection {
+    pub(super) fn new(reason: RejectReason, text: impl Into<String>) -> Self {
+        Rejection { reason: Some(reason), text: text.into() }
     }
 }

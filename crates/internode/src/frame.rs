@@ -1,89 +1,91 @@
-//! Frames: what messages travel in, as many in one as were ready together.
+//! Frames: checksummed, optionally compressed batches of messages.
 //!
 //! ```text
-//!  0  u32_be  bytes of the body as it stands here, at least 1
-//!  4  u32_be  bytes of the body before compression; the same if it is not compressed
+//!  0  u32_be  stored body length, at least 1
+//!  4  u32_be  uncompressed body length; equal to the stored length if not compressed
 //!  8  u8      flags: 01 the body is an LZ4 block; others are zero
-//!  9  u32_be  CRC-32 of the body as it stands here
-//! 13  u32_be  CRC-32 of the 13 bytes before
-//! 17  body: messages, one behind the other (`message.rs`)
+//!  9  u32_be  CRC-32 of the stored body
+//! 13  u32_be  CRC-32 of the preceding 13 bytes
+//! 17  body: concatenated messages (`message.rs`)
 //! ```
 //!
-//! A frame is closed once its body has [`FRAME_BYTES_TARGET`], so a body has at most that much and
-//! one message. The header has a checksum of its own because its lengths decide how much is read
-//! and allocated: they are believed only when it fits and they are within bounds.
+//! A frame is closed once its body reaches [`FRAME_BYTES_TARGET`], so a body exceeds that by at
+//! most one message. The header has its own checksum because its lengths drive reads and
+//! allocations: they are used only after the checksum and bounds are verified.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use bytes::{Buf, Bytes, BytesMut};
 use helenus_platform::checksum::crc32;
 use helenus_platform::codec::{CodecError, Put, Reader};
 
-/// A frame is closed once its body has so many bytes.
+/// Body size at which a frame is closed.
 pub const FRAME_BYTES_TARGET: usize = 128 << 10;
-/// Bytes before the body.
+/// Size of the frame header.
 pub const FRAME_HEADER_BYTES: usize = 17;
-/// What a message has besides its payload, at most (`message.rs`).
+/// Upper bound on a message's size excluding its payload (see `message.rs`).
 pub(super) const MESSAGE_OVERHEAD_MAX: usize = 64 + super::relay::RELAYS_BYTES_MAX;
 /// Shorter bodies are not worth compressing.
 const COMPRESS_BYTES_MIN: usize = 512;
-/// The most that LZ4 can make of a byte.
+/// Maximum LZ4 compression ratio.
 const LZ4_RATIO_MAX: usize = 255;
 const FLAG_LZ4: u8 = 1;
-/// A buffer that has held more than this is given back once it is empty.
-const BUFFER_BYTES_KEPT: usize = 256 << 10;
+/// A buffer that grew beyond this size is freed once it is empty.
+const RETAINED_BUFFER_BYTES: usize = 256 << 10;
 
-/// The longest body where payloads have at most `message_bytes_max`.
+/// Returns the maximum body size for payloads of up to `message_bytes_max` bytes.
 pub(super) fn body_bytes_max(message_bytes_max: usize) -> usize {
     FRAME_BYTES_TARGET.saturating_add(message_bytes_max).saturating_add(MESSAGE_OVERHEAD_MAX)
 }
 
-/// Why bytes are not a frame: the connection cannot go on.
+/// A frame decoding error. It is fatal to the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FrameError {
-    /// The header is damaged, or this is no frame at all.
+    /// The header is corrupt, or the input is not a frame.
     Header,
-    /// The body is damaged.
+    /// The body checksum does not match.
     Body,
-    /// A flag, or a combination, that this version does not know.
-    Unknown,
-    /// The body is longer than it may be.
+    /// The frame has unknown flags or an empty body.
+    Unsupported,
+    /// The body exceeds the size limit.
     TooLong {
-        /// How long it says to be.
+        /// Declared size in bytes.
         bytes: usize,
-        /// How long it may be.
+        /// Maximum size in bytes.
         max: usize,
     },
-    /// The body is no LZ4 block of the length that it says to have.
+    /// The body does not decompress to its declared length.
     Compression,
 }
 
 impl std::fmt::Display for FrameError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            FrameError::Header => f.write_str("the header of a frame is damaged"),
-            FrameError::Body => f.write_str("the body of a frame is damaged"),
-            FrameError::Unknown => f.write_str("a frame has flags that are not known"),
+            FrameError::Header => f.write_str("corrupt frame header"),
+            FrameError::Body => f.write_str("corrupt frame body"),
+            FrameError::Unsupported => f.write_str("unsupported frame flags"),
             FrameError::TooLong { bytes, max } => write!(
                 f,
-                "a frame of {bytes} bytes is longer than the {max} that are allowed; all nodes \
-                 must allow messages of the same length"
+                "frame of {bytes} bytes exceeds the limit of {max} bytes; all nodes must \
+                 use the same maximum message size"
             ),
-            FrameError::Compression => f.write_str("the body of a frame cannot be decompressed"),
+            FrameError::Compression => f.write_str("cannot decompress frame body"),
         }
     }
 }
 
 impl std::error::Error for FrameError {}
 
-/// Packs messages into frames. Append a message to [`FrameWriter::begin`]'s buffer, call
-/// [`FrameWriter::end`]; [`FrameWriter::finish`] before looking at the bytes.
+/// Packs messages into frames.
+///
+/// Append each message to the buffer from [`FrameWriter::begin`], then call [`FrameWriter::end`].
+/// Call [`FrameWriter::finish`] before reading the bytes.
 #[derive(Debug, Default)]
 pub(super) struct FrameWriter {
     bytes: BytesMut,
-    /// Where the frame begins that is still open.
-    open: Option<usize>,
+    /// Start offset of the open frame.
+    open_frame: Option<usize>,
     compress: bool,
-    /// Most bytes since the buffer was new.
+    /// Peak length since the buffer was allocated.
     peak: usize,
 }
 
@@ -92,136 +94,138 @@ impl FrameWriter {
         FrameWriter { compress, ..FrameWriter::default() }
     }
 
-    /// Where to append one message.
+    /// Returns the buffer to append one message to.
     pub(super) fn begin(&mut self) -> &mut BytesMut {
-        if self.open.is_none() {
-            self.open = Some(self.bytes.len());
+        if self.open_frame.is_none() {
+            self.open_frame = Some(self.bytes.len());
             self.bytes.put_bytes(&[0; FRAME_HEADER_BYTES]);
         }
         &mut self.bytes
     }
 
-    /// The message is complete.
+    /// Completes the message, closing the frame if it is full.
     pub(super) fn end(&mut self) {
-        let body = self.open.map_or(0, |open| self.bytes.len() - open - FRAME_HEADER_BYTES);
+        let body = self
+            .open_frame
+            .map_or(0, |open_frame| self.bytes.len() - open_frame - FRAME_HEADER_BYTES);
         if body >= FRAME_BYTES_TARGET {
             self.finish();
         }
     }
 
-    /// Closes the frame that is open.
+    /// Closes the open frame.
     pub(super) fn finish(&mut self) {
-        let Some(start) = self.open.take() else { return };
-        let begins = start + FRAME_HEADER_BYTES;
-        let body = self.bytes.get(begins..).unwrap_or_default();
-        let whole = body.len();
-        if whole == 0 {
+        let Some(start) = self.open_frame.take() else { return };
+        let body_start = start + FRAME_HEADER_BYTES;
+        let body = self.bytes.get(body_start..).unwrap_or_default();
+        let uncompressed_len = body.len();
+        if uncompressed_len == 0 {
             return self.bytes.truncate(start);
         }
         let mut flags = 0;
-        if self.compress && whole >= COMPRESS_BYTES_MIN {
-            let packed = lz4_flex::block::compress(body);
-            // An eighth must be saved, or it is not worth the other side's work.
-            if packed.len() < whole - whole / 8 {
-                self.bytes.truncate(begins);
-                self.bytes.put_bytes(&packed);
+        if self.compress && uncompressed_len >= COMPRESS_BYTES_MIN {
+            let compressed = lz4_flex::block::compress(body);
+            // Compression must save an eighth to be worth the decompression cost.
+            if compressed.len() < uncompressed_len - uncompressed_len / 8 {
+                self.bytes.truncate(body_start);
+                self.bytes.put_bytes(&compressed);
                 flags = FLAG_LZ4;
             }
         }
-        let body = self.bytes.get(begins..).unwrap_or_default();
+        let body = self.bytes.get(body_start..).unwrap_or_default();
         let mut header = Vec::with_capacity(FRAME_HEADER_BYTES);
         header.put_u32_be(body.len() as u32);
-        header.put_u32_be(whole as u32);
+        header.put_u32_be(uncompressed_len as u32);
         header.put_u8(flags);
         header.put_u32_be(crc32(body));
         header.put_u32_be(crc32(&header));
-        if let Some(place) = self.bytes.get_mut(start..begins) {
-            place.copy_from_slice(&header);
+        if let Some(header_bytes) = self.bytes.get_mut(start..body_start) {
+            header_bytes.copy_from_slice(&header);
         }
         self.peak = self.peak.max(self.bytes.len());
     }
 
-    /// What is to be written. Only after [`FrameWriter::finish`].
+    /// Returns the bytes to write. Call [`FrameWriter::finish`] first.
     pub(super) fn bytes(&self) -> &[u8] {
-        debug_assert!(self.open.is_none());
+        debug_assert!(self.open_frame.is_none());
         &self.bytes
     }
 
-    /// Bytes in it, those of the open frame included.
+    /// Returns the buffered length, including the open frame.
     pub(super) fn len(&self) -> usize {
         self.bytes.len()
     }
 
-    /// The first `count` bytes were written.
+    /// Discards the first `count` bytes after they have been written.
     pub(super) fn advance(&mut self, count: usize) {
-        debug_assert!(self.open.is_none());
+        debug_assert!(self.open_frame.is_none());
         self.bytes.advance(count.min(self.bytes.len()));
-        if self.bytes.is_empty() && self.peak > BUFFER_BYTES_KEPT {
+        if self.bytes.is_empty() && self.peak > RETAINED_BUFFER_BYTES {
             self.bytes = BytesMut::new();
             self.peak = 0;
         }
     }
 }
 
-/// What stands at the front of the input.
+/// The result of decoding the front of the input.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Next {
-    /// The body of a frame, decompressed.
+pub(super) enum Decoded {
+    /// A decompressed frame body.
     Body(Bytes),
-    /// So many bytes more make a header, or a body of which the header has been checked.
-    Missing {
-        /// Until there is something to look at.
+    /// More input is needed to complete the header, or the body of a verified header.
+    Incomplete {
+        /// Bytes needed before decoding can proceed.
         bytes: usize,
-        /// Memory that the whole frame takes; 0 while that is not known.
+        /// Memory required by the whole frame; 0 until the header is known.
         frame: usize,
     },
 }
 
-/// Takes the next frame off `input`. Bodies longer than `max` are refused.
-pub(super) fn next_frame(input: &mut BytesMut, max: usize) -> Result<Next, FrameError> {
+/// Consumes the next frame from `input`, rejecting bodies longer than `max`.
+pub(super) fn next_frame(input: &mut BytesMut, max: usize) -> Result<Decoded, FrameError> {
     let Some(head) = input.get(..FRAME_HEADER_BYTES) else {
-        return Ok(Next::Missing { bytes: FRAME_HEADER_BYTES - input.len(), frame: 0 });
+        return Ok(Decoded::Incomplete { bytes: FRAME_HEADER_BYTES - input.len(), frame: 0 });
     };
     let header = Header::parse(head).map_err(|_| FrameError::Header)?;
     header.check(max)?;
-    let end = FRAME_HEADER_BYTES + header.stored;
+    let end = FRAME_HEADER_BYTES + header.stored_len;
     let Some(body) = input.get(FRAME_HEADER_BYTES..end) else {
-        let unpacked = if header.is_compressed() { header.whole } else { 0 };
-        return Ok(Next::Missing { bytes: end - input.len(), frame: end + unpacked });
+        let decompressed_len = if header.is_compressed() { header.uncompressed_len } else { 0 };
+        return Ok(Decoded::Incomplete { bytes: end - input.len(), frame: end + decompressed_len });
     };
     if crc32(body) != header.body_crc {
         return Err(FrameError::Body);
     }
     if header.is_compressed() {
-        let mut whole = vec![0; header.whole];
-        let written = lz4_flex::block::decompress_into(body, &mut whole);
-        if written.ok() != Some(header.whole) {
+        let mut decompressed = vec![0; header.uncompressed_len];
+        let written = lz4_flex::block::decompress_into(body, &mut decompressed);
+        if written.ok() != Some(header.uncompressed_len) {
             return Err(FrameError::Compression);
         }
         input.advance(end);
-        return Ok(Next::Body(whole.into()));
+        return Ok(Decoded::Body(decompressed.into()));
     }
     let mut frame = input.split_to(end);
     frame.advance(FRAME_HEADER_BYTES);
-    Ok(Next::Body(frame.freeze()))
+    Ok(Decoded::Body(frame.freeze()))
 }
 
 struct Header {
-    stored: usize,
-    whole: usize,
+    stored_len: usize,
+    uncompressed_len: usize,
     flags: u8,
     body_crc: u32,
-    is_sound: bool,
+    is_checksum_valid: bool,
 }
 
 impl Header {
     fn parse(head: &[u8]) -> Result<Header, CodecError> {
         let mut reader = Reader::new(head);
-        let (stored, whole) = (reader.u32_be()? as usize, reader.u32_be()? as usize);
+        let (stored_len, uncompressed_len) = (reader.u32_be()? as usize, reader.u32_be()? as usize);
         let (flags, body_crc) = (reader.u8()?, reader.u32_be()?);
         let covered = head.get(..reader.position()).unwrap_or_default();
-        let is_sound = reader.u32_be()? == crc32(covered);
-        Ok(Header { stored, whole, flags, body_crc, is_sound })
+        let is_checksum_valid = reader.u32_be()? == crc32(covered);
+        Ok(Header { stored_len, uncompressed_len, flags, body_crc, is_checksum_valid })
     }
 
     fn is_compressed(&self) -> bool {
@@ -229,22 +233,23 @@ impl Header {
     }
 
     fn check(&self, max: usize) -> Result<(), FrameError> {
-        if !self.is_sound {
+        if !self.is_checksum_valid {
             return Err(FrameError::Header);
         }
-        let bytes = self.stored.max(self.whole);
+        let bytes = self.stored_len.max(self.uncompressed_len);
         if bytes > max {
             return Err(FrameError::TooLong { bytes, max });
         }
-        if self.flags & !FLAG_LZ4 != 0 || self.stored == 0 {
-            return Err(FrameError::Unknown);
+        if self.flags & !FLAG_LZ4 != 0 || self.stored_len == 0 {
+            return Err(FrameError::Unsupported);
         }
-        let fits = if self.is_compressed() {
-            self.whole > 0 && self.whole <= self.stored.saturating_mul(LZ4_RATIO_MAX)
+        let is_consistent = if self.is_compressed() {
+            self.uncompressed_len > 0
+                && self.uncompressed_len <= self.stored_len.saturating_mul(LZ4_RATIO_MAX)
         } else {
-            self.whole == self.stored
+            self.uncompressed_len == self.stored_len
         };
-        if fits { Ok(()) } else { Err(FrameError::Compression) }
+        if is_consistent { Ok(()) } else { Err(FrameError::Compression) }
     }
 }
 
@@ -266,7 +271,7 @@ mod tests {
 
     fn body(input: &mut BytesMut) -> Bytes {
         match next_frame(input, MAX) {
-            Ok(Next::Body(body)) => body,
+            Ok(Decoded::Body(body)) => body,
             other => panic!("{other:?}"),
         }
     }
@@ -284,10 +289,10 @@ mod tests {
     }
 
     #[test]
-    fn what_gains_is_compressed_and_nothing_else() {
-        let mut packed = frames(&[&[1; 5000]], true);
-        assert!(packed.len() < 200);
-        assert_eq!(&body(&mut packed)[..], &[1; 5000]);
+    fn compresses_only_when_worthwhile() {
+        let mut compressed = frames(&[&[1; 5000]], true);
+        assert!(compressed.len() < 200);
+        assert_eq!(&body(&mut compressed)[..], &[1; 5000]);
         let noise: Vec<u8> = (0..5000_u32).map(|n| (n.wrapping_mul(n) >> 3) as u8).collect();
         let noise: Vec<u8> = noise.iter().map(|b| b.wrapping_mul(151)).collect();
         let mut plain = frames(&[&noise], true);
@@ -296,28 +301,28 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_noticed() {
+    fn detects_bit_flips_and_truncation() {
         for compress in [false, true] {
-            let sound = frames(&[&[9; 600], b"message"], compress);
-            for bit in 0..sound.len() * 8 {
-                let mut damaged = sound.clone();
-                damaged[bit / 8] ^= 1 << (bit % 8);
-                assert!(next_frame(&mut damaged, MAX).is_err(), "bit {bit}");
+            let valid = frames(&[&[9; 600], b"message"], compress);
+            for bit in 0..valid.len() * 8 {
+                let mut corrupted = valid.clone();
+                corrupted[bit / 8] ^= 1 << (bit % 8);
+                assert!(next_frame(&mut corrupted, MAX).is_err(), "bit {bit}");
             }
-            for cut in 0..sound.len() {
-                let mut short = BytesMut::from(&sound[..cut]);
+            for cut in 0..valid.len() {
+                let mut short = BytesMut::from(&valid[..cut]);
                 let next = next_frame(&mut short, MAX);
-                let Ok(Next::Missing { bytes, .. }) = next else { panic!("{next:?}") };
-                assert!(bytes <= sound.len() - cut && bytes > 0);
+                let Ok(Decoded::Incomplete { bytes, .. }) = next else { panic!("{next:?}") };
+                assert!(bytes <= valid.len() - cut && bytes > 0);
             }
         }
     }
 
-    /// A header with right checksums, whatever it says.
-    fn forged(stored: u32, whole: u32, flags: u8, body: &[u8]) -> BytesMut {
+    /// Builds a frame with valid checksums and arbitrary header fields.
+    fn forged(stored_len: u32, uncompressed_len: u32, flags: u8, body: &[u8]) -> BytesMut {
         let mut frame = BytesMut::new();
-        frame.put_u32_be(stored);
-        frame.put_u32_be(whole);
+        frame.put_u32_be(stored_len);
+        frame.put_u32_be(uncompressed_len);
         frame.put_u8(flags);
         frame.put_u32_be(crc32(body));
         let crc = crc32(&frame);
@@ -327,19 +332,22 @@ mod tests {
     }
 
     #[test]
-    fn bombs_and_nonsense_are_refused_before_anything_is_allocated() {
+    fn rejects_invalid_headers_before_allocating() {
         let body = [0_u8; 100];
-        let refused = |stored, whole, flags| {
-            next_frame(&mut forged(stored, whole, flags, &body), 50_000).unwrap_err()
+        let decode_error = |stored_len, uncompressed_len, flags| {
+            next_frame(&mut forged(stored_len, uncompressed_len, flags, &body), 50_000).unwrap_err()
         };
-        assert_eq!(refused(100, 60_000, 1), FrameError::TooLong { bytes: 60_000, max: 50_000 });
+        assert_eq!(
+            decode_error(100, 60_000, 1),
+            FrameError::TooLong { bytes: 60_000, max: 50_000 }
+        );
         let bytes = u32::MAX as usize;
-        assert_eq!(refused(u32::MAX, 1, 0), FrameError::TooLong { bytes, max: 50_000 });
-        assert_eq!(refused(100, 25_501, 1), FrameError::Compression);
-        assert_eq!(refused(100, 20_000, 1), FrameError::Compression);
-        assert_eq!(refused(100, 0, 1), FrameError::Compression);
-        assert_eq!(refused(100, 99, 0), FrameError::Compression);
-        assert_eq!(refused(100, 100, 2), FrameError::Unknown);
-        assert_eq!(refused(0, 0, 0), FrameError::Unknown);
+        assert_eq!(decode_error(u32::MAX, 1, 0), FrameError::TooLong { bytes, max: 50_000 });
+        assert_eq!(decode_error(100, 25_501, 1), FrameError::Compression);
+        assert_eq!(decode_error(100, 20_000, 1), FrameError::Compression);
+        assert_eq!(decode_error(100, 0, 1), FrameError::Compression);
+        assert_eq!(decode_error(100, 99, 0), FrameError::Compression);
+        assert_eq!(decode_error(100, 100, 2), FrameError::Unsupported);
+        assert_eq!(decode_error(0, 0, 0), FrameError::Unsupported);
     }
 }

@@ -1,10 +1,9 @@
-//! What the node does with messages: the one interface between connections and everything that
-//! lies above them.
+//! The message handler interface between connections and higher layers.
 //!
-//! A handler is called on the connection's own task and must not block. It answers at once into
-//! the connection's output, or hands back a future that answers later; the connection then goes on
-//! with the next message. An answer may name a log position: the connection keeps it back until
-//! the log's watermark has reached that position, without a task or a wake-up per message.
+//! A handler runs on the connection's task and must not block. It either writes its response
+//! directly into the connection's output or returns a future, and the connection continues with the
+//! next message. A response may name a commit log position: the connection holds it until the
+//! watermark reaches that position, with no task or wake-up per message.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -18,153 +17,163 @@ use super::error::Failure;
 use super::message;
 use super::verb::{Channel, Verb};
 
-/// A position of the commit log, as the storage engine counts them.
+/// A commit log position, as defined by the storage engine.
 pub type Position = u64;
 
-/// Handles messages of other nodes.
+/// Handles messages from peers.
 pub trait MessageHandler: Send + Sync {
-    /// Handles one message. For a request, it writes an answer to `reply` and returns
-    /// [`Received::Answered`], or hands back a future; what it wrote then is forgotten. A panic
-    /// inside answers this request with a failure and harms no other.
-    fn receive(&self, from: &Peer, message: Incoming, reply: &mut ReplyWriter<'_>) -> Received;
+    /// Handles one message.
+    ///
+    /// For a request, either writes the response to `reply` and returns
+    /// [`HandlerOutcome::Responded`], or returns a future, which discards anything written. A panic
+    /// fails only this request.
+    fn receive(
+        &self,
+        from: &Peer,
+        message: IncomingMessage,
+        reply: &mut ResponseWriter<'_>,
+    ) -> HandlerOutcome;
 
-    /// How far the log has come: answers held for this position or an earlier one may leave.
+    /// Returns the commit log position up to which held responses may be sent.
     fn watermark(&self) -> Position;
 
-    /// Sends what the answers held for positions up to this one wait for on its way. To be called
-    /// before waiting for the watermark, once for all messages of a turn. Does not wait.
+    /// Starts writing the commit log up to `position`, without waiting.
+    ///
+    /// Called once per turn, before waiting for the watermark.
     fn write_out(&self, position: Position);
 
-    /// Notified whenever [`MessageHandler::watermark`] or [`MessageHandler::failure`] changes.
+    /// Returns the signal that is notified when [`MessageHandler::watermark`] or
+    /// [`MessageHandler::failure`] changes.
     fn watermark_signal(&self) -> &Signal;
 
-    /// Set once the log has failed for good: every answer that is still held becomes this one.
+    /// Returns the commit log's permanent failure, if any. It replaces every response still held.
     fn failure(&self) -> Option<Failure>;
 }
 
-/// Who a message is from. Without TLS, what it says of itself is believed.
+/// The node at the other end of a connection. Without TLS, its identity is not authenticated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
-    /// The node.
+    /// The peer's host id.
     pub host_id: [u8; 16],
-    /// Where it can be reached, as it says.
+    /// The peer's advertised address.
     pub address: SocketAddr,
-    /// Where the connection really comes from, or goes to.
+    /// The remote address of the socket.
     pub remote: SocketAddr,
-    /// Its cluster, if it belongs to one.
+    /// The peer's cluster id, if it has joined a cluster.
     pub cluster_id: Option<[u8; 16]>,
-    /// The newest feature level that it knows: nothing newer may be written to it.
+    /// The highest feature level the peer supports. Newer formats must not be sent to it.
     pub feature_level: u32,
     /// The connection's channel.
     pub channel: Channel,
 }
 
-/// A message of another node.
+/// A message received from a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Incoming {
-    /// What it is about.
+pub struct IncomingMessage {
+    /// The message type.
     pub verb: Verb,
-    /// A slice of the buffer that it was read into, which lives as long as the slice: copy what is
-    /// kept for long.
+    /// The payload. It keeps the whole read buffer alive, so copy it for long-term use.
     pub payload: Bytes,
-    /// By then somebody waits for the answer, and no longer; on this node's monotonic clock.
+    /// The time at which the sender stops waiting, on this node's monotonic clock.
     pub deadline: Duration,
-    /// Steps are to be recorded under this id.
+    /// The tracing session id, if the request is traced.
     pub trace: Option<[u8; 16]>,
-    /// Whether an answer is waited for.
+    /// Whether the sender expects a response.
     pub is_request: bool,
 }
 
-/// What became of a message.
-pub enum Received {
-    /// There is no answer, and none will come: what one-way messages end with.
-    Nothing,
-    /// The answer is written; an empty one if nothing was.
-    Answered {
-        /// It may leave when the watermark has reached this position; at once if none.
+/// The outcome of handling a message.
+pub enum HandlerOutcome {
+    /// No response will be sent. This is the outcome for one-way messages.
+    NoResponse,
+    /// The response has been written; it may be empty.
+    Responded {
+        /// The watermark position required to send the response; `None` sends it immediately.
         hold_until: Option<Position>,
     },
-    /// The answer comes later, and by the deadline: a connection has only so many of these at a
-    /// time. Dropped if the connection is lost.
-    Pending(BoxFuture<'static, Answer>),
+    /// The response is deferred. The future must complete by the deadline, since each connection
+    /// limits its deferred requests. It is dropped if the connection closes.
+    Pending(BoxFuture<'static, Response>),
 }
 
-impl Received {
-    /// The answer is written and may leave at once.
-    pub const NOW: Received = Received::Answered { hold_until: None };
+impl HandlerOutcome {
+    /// The response has been written and can be sent immediately.
+    pub const RESPONDED: HandlerOutcome = HandlerOutcome::Responded { hold_until: None };
 }
 
-impl std::fmt::Debug for Received {
+impl std::fmt::Debug for HandlerOutcome {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Received::Nothing => formatter.write_str("Nothing"),
-            Received::Answered { hold_until } => {
-                formatter.debug_struct("Answered").field("hold_until", hold_until).finish()
+            HandlerOutcome::NoResponse => formatter.write_str("NoResponse"),
+            HandlerOutcome::Responded { hold_until } => {
+                formatter.debug_struct("Responded").field("hold_until", hold_until).finish()
             }
-            Received::Pending(_) => formatter.write_str("Pending"),
+            HandlerOutcome::Pending(_) => formatter.write_str("Pending"),
         }
     }
 }
 
-/// An answer that was written apart from its connection.
+/// The response to a deferred request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
-    /// The payload, or what failed.
+pub struct Response {
+    /// The payload or failure.
     pub result: Result<Bytes, Failure>,
-    /// See [`Received::Answered`].
+    /// See [`HandlerOutcome::Responded`].
     pub hold_until: Option<Position>,
 }
 
-/// Writes the answer to one request straight into the connection's output: append to it with
-/// [`Put`], or say [`ReplyWriter::fail`]. What is written for a one-way message goes nowhere.
-pub struct ReplyWriter<'a> {
-    /// None for one-way messages.
+/// Writes one response directly into the connection's output.
+///
+/// Append the payload with [`Put`], or call [`ResponseWriter::fail`]. Output for a one-way message
+/// is discarded.
+pub struct ResponseWriter<'a> {
+    /// `None` for one-way messages.
     out: Option<&'a mut BytesMut>,
-    /// Of the request.
+    /// The request id.
     id: u64,
-    /// Where the answer begins.
+    /// Start offset of the response in `out`.
     start: usize,
     failed: bool,
 }
 
-impl std::fmt::Debug for ReplyWriter<'_> {
+impl std::fmt::Debug for ResponseWriter<'_> {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let mut fields = formatter.debug_struct("ReplyWriter");
+        let mut fields = formatter.debug_struct("ResponseWriter");
         fields.field("bytes", &self.len()).field("failed", &self.failed).finish_non_exhaustive()
     }
 }
 
-impl<'a> ReplyWriter<'a> {
-    /// A writer of the answer to `id` at the end of `out`; of nothing without an id.
+impl<'a> ResponseWriter<'a> {
+    /// Starts the response to request `id` at the end of `out`. Without an id, discards all output.
     pub(super) fn new(out: &'a mut BytesMut, id: Option<u64>) -> Self {
         let start = out.len();
         match id {
             Some(id) => {
-                message::begin_answer(out, id);
-                ReplyWriter { out: Some(out), id, start, failed: false }
+                message::begin_response(out, id);
+                ResponseWriter { out: Some(out), id, start, failed: false }
             }
-            None => ReplyWriter { out: None, id: 0, start, failed: false },
+            None => ResponseWriter { out: None, id: 0, start, failed: false },
         }
     }
 
-    /// Bytes of the payload so far.
+    /// Returns the number of payload bytes written.
     #[must_use]
     pub fn len(&self) -> usize {
         let written = self.out.as_ref().map_or(0, |out| out.len());
         if self.failed {
             0
         } else {
-            written.saturating_sub(self.start + message::ANSWER_HEAD_BYTES)
+            written.saturating_sub(self.start + message::RESPONSE_HEADER_BYTES)
         }
     }
 
-    /// Whether nothing was written.
+    /// Returns whether the payload is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Forgets what was written and answers with a failure instead; what follows is ignored.
+    /// Replaces the response with `failure`. Later writes are ignored.
     pub fn fail(&mut self, failure: &Failure) {
         let (id, start) = (self.id, self.start);
         if let Some(out) = &mut self.out {
@@ -174,34 +183,31 @@ impl<'a> ReplyWriter<'a> {
         self.failed = true;
     }
 
-    /// Forgets everything.
-    pub(super) fn abandon(self) {
+    pub(super) fn discard(self) {
         if let Some(out) = self.out {
             out.truncate(self.start);
         }
     }
 
-    /// Completes the answer; it begins where this says.
+    /// Completes the response and returns its start offset.
     pub(super) fn finish(mut self, payload_bytes_max: usize) -> usize {
         let bytes = self.len();
         if bytes > payload_bytes_max {
             self.fail(&Failure::new(
-                Failure::ANSWER_TOO_LARGE,
-                format!(
-                    "an answer of {bytes} bytes is longer than the {payload_bytes_max} that it may have"
-                ),
+                Failure::RESPONSE_TOO_LARGE,
+                format!("response of {bytes} bytes exceeds the limit of {payload_bytes_max} bytes"),
             ));
         }
         if let Some(out) = self.out
             && !self.failed
         {
-            message::end_answer(out, self.start);
+            message::end_response(out, self.start);
         }
         self.start
     }
 }
 
-impl Put for ReplyWriter<'_> {
+impl Put for ResponseWriter<'_> {
     fn put_bytes(&mut self, bytes: &[u8]) {
         if let Some(out) = &mut self.out
             && !self.failed

@@ -1,5 +1,6 @@
-//! Answers that wait for the commit log, oldest first. They leave from the front only: one that
-//! could go earlier than those before it waits for them, which is at most one more sync.
+//! Responses held until the commit log reaches their position.
+//!
+//! They are released in FIFO order, which delays a response by at most one extra sync.
 
 use std::collections::VecDeque;
 
@@ -10,14 +11,14 @@ use super::frame::FrameWriter;
 use super::handler::Position;
 use super::message;
 
-/// A buffer that has held more than this is given back once it is empty.
-const BUFFER_BYTES_KEPT: usize = 128 << 10;
+/// A buffer that grew beyond this size is freed once it is empty.
+const RETAINED_BUFFER_BYTES: usize = 128 << 10;
 
 #[derive(Debug, Default)]
-pub(super) struct Held {
+pub(super) struct HeldResponses {
     messages: BytesMut,
     entries: VecDeque<Entry>,
-    newest: Position,
+    max_position: Position,
     peak: usize,
 }
 
@@ -28,16 +29,16 @@ struct Entry {
     bytes: usize,
 }
 
-impl Held {
-    /// Keeps `message`, the answer to request `id`, back until the log has come to `until`.
+impl HeldResponses {
+    /// Holds `message`, the response to request `id`, until the log reaches `until`.
     pub(super) fn push(&mut self, message: &[u8], id: u64, until: Position) {
         self.messages.extend_from_slice(message);
         self.entries.push_back(Entry { until, id, bytes: message.len() });
-        self.newest = self.newest.max(until);
+        self.max_position = self.max_position.max(until);
         self.peak = self.peak.max(self.messages.len());
     }
 
-    /// Lets go what has waited for a position up to `watermark`; says how much that was.
+    /// Releases responses held for positions up to `watermark` and returns their number.
     pub(super) fn release(&mut self, watermark: Position, out: &mut FrameWriter) -> usize {
         let before = self.entries.len();
         while let Some(entry) = self.entries.front().filter(|entry| entry.until <= watermark) {
@@ -47,13 +48,13 @@ impl Held {
             self.messages.advance(entry.bytes.min(self.messages.len()));
             self.entries.pop_front();
         }
-        if self.entries.is_empty() && self.peak > BUFFER_BYTES_KEPT {
-            *self = Held { newest: self.newest, ..Held::default() };
+        if self.entries.is_empty() && self.peak > RETAINED_BUFFER_BYTES {
+            *self = HeldResponses { max_position: self.max_position, ..HeldResponses::default() };
         }
         before - self.entries.len()
     }
 
-    /// Answers everything that still waits with `failure`.
+    /// Replaces every held response with `failure`.
     pub(super) fn fail(&mut self, failure: &Failure, out: &mut FrameWriter) {
         for entry in std::mem::take(self).entries {
             message::put_failure(out.begin(), entry.id, failure);
@@ -65,13 +66,13 @@ impl Held {
         self.entries.is_empty()
     }
 
-    /// Newest position that an answer was held for.
-    pub(super) fn newest(&self) -> Position {
-        self.newest
+    /// Returns the highest position that a response was held for.
+    pub(super) fn max_position(&self) -> Position {
+        self.max_position
     }
 
     pub(super) fn bytes(&self) -> usize {
-        // Small answers cost their entry, too.
+        // Include the per-entry overhead, which dominates for small responses.
         self.messages.len() + self.entries.len() * size_of::<Entry>()
     }
 }

@@ -1,10 +1,9 @@
-//! The task of a connection that another node opened: reads frames, hands their messages to the
-//! node, and writes the answers, all that are ready with one write.
+//! Inbound connection task: reads frames, dispatches messages and writes responses in batches.
 //!
-//! Answers leave as they are ready: at once, when the log's watermark passes their position
-//! (`held.rs`), or when what is executed apart comes back. The connection reads nothing more while
-//! too many answers are held, unread, or being worked on, or while there is no memory for the next
-//! frame: so its memory is bounded whatever the peer does, and the peer's queue is what fills.
+//! A response is sent immediately, when the watermark reaches its position (`held.rs`), or when its
+//! deferred request completes. The connection stops reading while too many responses are held,
+//! unsent or in progress, or while no memory is available for the next frame. Memory is therefore
+//! bounded regardless of the peer's behavior, and backpressure fills the peer's queue.
 
 use std::future::Future;
 use std::io;
@@ -20,128 +19,128 @@ use helenus_platform::channel::{Receiver, Sender, bounded};
 use helenus_platform::codec::Put;
 use helenus_platform::net::Stream;
 use helenus_platform::runtime::BoxFuture;
-use helenus_platform::signal::Slot;
-use helenus_platform::stop::Stop;
+use helenus_platform::signal::WaiterSlot;
+use helenus_platform::stop::StopFlag;
 
-use super::apart::{Apart, panicked};
+use super::deferred::{DeferredRequest, record_panic};
 use super::error::Failure;
-use super::frame::{FrameWriter, Next, body_bytes_max, next_frame};
-use super::handler::{Answer, Incoming, MessageHandler, Received, ReplyWriter};
-use super::held::Held;
-use super::memory::Share;
-use super::message::{ANSWER_HEAD_BYTES, Head, Message, Messages};
-use super::parts;
-use super::registry::{Accepted, Registered};
-use super::relay::pass_on;
+use super::fragment;
+use super::frame::{Decoded, FrameWriter, body_bytes_max, next_frame};
+use super::handler::{HandlerOutcome, IncomingMessage, MessageHandler, Response, ResponseWriter};
+use super::held::HeldResponses;
+use super::memory::Reservation;
+use super::message::{Message, MessageHeader, MessageReader, RESPONSE_HEADER_BYTES};
+use super::registry::{InboundState, Registration};
+use super::relay::forward;
 use super::service::Request;
 use super::shared::Shared;
 use super::verb::Verb;
 use helenus_telemetry::Counter;
 
-/// Rounds of reading and handling in one poll, before others may run.
+/// Read and dispatch rounds per poll before yielding.
 const ROUNDS_MAX: usize = 4;
-/// Bytes asked for at a time.
+/// Size of one socket read.
 const READ_BYTES: usize = 64 << 10;
 
-/// What a turn ended with.
+/// The outcome of a turn.
 enum Turn {
-    /// There is more to do.
+    /// More messages are ready.
     More,
-    /// So many bytes are missing of a frame that takes so much memory.
+    /// `missing` more bytes are needed for a frame that requires `frame` bytes of memory.
     NeedInput { missing: usize, frame: usize },
-    /// Something must leave first.
+    /// A limit was reached; responses must drain first.
     Blocked,
 }
 
-/// Where requests that are executed apart come back.
+/// A completed deferred request.
 struct Completed {
     id: Option<u64>,
     deadline: Duration,
     payload_bytes: usize,
-    answer: Answer,
+    response: Response,
 }
 
-pub(super) struct Inbound {
+pub(super) struct InboundConnection {
     shared: Arc<Shared>,
     handler: Arc<dyn MessageHandler>,
-    registered: Registered,
+    registration: Registration,
     stream: Box<dyn Stream>,
     input: BytesMut,
-    /// The frame that is being worked on, and when it had come.
-    frame: Option<(Messages, Duration)>,
+    /// The frame being processed and its arrival time.
+    frame: Option<(MessageReader, Duration)>,
     out: FrameWriter,
-    held: Held,
-    answers: Receiver<Completed>,
-    /// Cloned for every request that is executed apart.
-    answering: Sender<Completed>,
+    held: HeldResponses,
+    completion_rx: Receiver<Completed>,
+    /// Cloned for each deferred request.
+    completion_tx: Sender<Completed>,
     pending: usize,
     pending_bytes: usize,
-    /// Raised when this connection is gone: cancels what is executed apart.
-    gone: Arc<Stop>,
-    share: Share,
-    /// Runs while the rest of a large frame is awaited.
+    /// Raised on drop to cancel deferred requests.
+    closed: Arc<StopFlag>,
+    reservation: Reservation,
+    /// Set while waiting for the rest of a large frame.
     frame_timer: Option<BoxFuture<'static, ()>>,
-    /// When to look whether the peer is still there.
+    /// Fires at the next idle check.
     idle_timer: BoxFuture<'static, ()>,
-    idle_at: Duration,
-    /// The waker that waits for what seldom happens.
+    idle_deadline: Duration,
+    /// The waker registered with the stop and close signals and the idle timer.
     waker: Option<Waker>,
-    /// There once the node stops: answers may take so long.
+    /// Set at shutdown to bound the wait for outstanding responses.
     drain_timer: Option<BoxFuture<'static, ()>>,
-    watermark_slot: Slot,
-    stop_slot: Slot,
-    close_slot: Slot,
+    watermark_slot: WaiterSlot,
+    stop_slot: WaiterSlot,
+    close_slot: WaiterSlot,
 }
 
-impl Inbound {
+impl InboundConnection {
     pub(super) fn new(
         shared: Arc<Shared>,
         handler: Arc<dyn MessageHandler>,
-        registered: Registered,
+        registration: Registration,
         stream: Box<dyn Stream>,
         input: BytesMut,
         lz4: bool,
     ) -> Self {
-        let (answering, answers) = bounded(shared.limits.pending_max);
-        Inbound {
+        let (completion_tx, completion_rx) = bounded(shared.limits.pending_max);
+        InboundConnection {
             handler,
-            registered,
+            registration,
             stream,
             input,
             frame: None,
             out: FrameWriter::new(lz4),
-            held: Held::default(),
-            answers,
-            answering,
+            held: HeldResponses::default(),
+            completion_rx,
+            completion_tx,
             pending: 0,
             pending_bytes: 0,
-            gone: Arc::default(),
-            share: Share::new(shared.receive.clone()),
+            closed: Arc::default(),
+            reservation: Reservation::new(shared.receive_memory.clone()),
             frame_timer: None,
-            // Before the timer is set: it must not be over sooner.
-            idle_at: shared.now() + idle_max(&shared),
-            idle_timer: shared.runtime.sleep(idle_max(&shared)),
+            // Computed before the timer is created, so the timer cannot fire before it.
+            idle_deadline: shared.now() + max_idle_time(&shared),
+            idle_timer: shared.runtime.sleep(max_idle_time(&shared)),
             waker: None,
             drain_timer: None,
-            watermark_slot: Slot::default(),
-            stop_slot: Slot::default(),
-            close_slot: Slot::default(),
+            watermark_slot: WaiterSlot::default(),
+            stop_slot: WaiterSlot::default(),
+            close_slot: WaiterSlot::default(),
             shared,
         }
     }
 
-    fn accepted(&self) -> &Accepted {
-        &self.registered.accepted
+    fn accepted(&self) -> &InboundState {
+        &self.registration.accepted
     }
 
-    fn count(&self, own: &AtomicU64, all: &[Arc<Counter>; 4], count: u64) {
-        own.fetch_add(count, Ordering::Relaxed);
-        self.count_all(all, count);
+    fn count(&self, counter: &AtomicU64, totals: &[Arc<Counter>; 4], count: u64) {
+        counter.fetch_add(count, Ordering::Relaxed);
+        self.count_total(totals, count);
     }
 
-    fn count_all(&self, all: &[Arc<Counter>; 4], count: u64) {
-        if let Some(counter) = all.get(self.accepted().peer.channel.index()) {
-            counter.add(count);
+    fn count_total(&self, totals: &[Arc<Counter>; 4], count: u64) {
+        if let Some(total) = totals.get(self.accepted().peer.channel.index()) {
+            total.add(count);
         }
     }
 
@@ -149,12 +148,12 @@ impl Inbound {
         let limits = &self.shared.limits;
         self.drain_timer.is_some()
             || self.pending >= limits.pending_max
-            || self.pending_bytes >= limits.answer_bytes
-            || self.held.bytes() >= limits.answer_bytes
-            || self.out.len() >= limits.answer_bytes
+            || self.pending_bytes >= limits.response_buffer_bytes
+            || self.held.bytes() >= limits.response_buffer_bytes
+            || self.out.len() >= limits.response_buffer_bytes
     }
 
-    /// Handles messages, as many as one turn allows.
+    /// Handles up to one turn's worth of messages.
     fn turn(&mut self) -> io::Result<Turn> {
         let max = body_bytes_max(self.shared.limits.message_bytes_max);
         let mut handled = 0;
@@ -163,29 +162,29 @@ impl Inbound {
                 self.count_received(handled);
                 return Ok(Turn::Blocked);
             }
-            let Some((messages, come_at)) = &mut self.frame else {
-                match next_frame(&mut self.input, max).map_err(invalid)? {
-                    Next::Body(body) => {
+            let Some((messages, received_at)) = &mut self.frame else {
+                match next_frame(&mut self.input, max).map_err(invalid_data)? {
+                    Decoded::Body(body) => {
                         self.frame_timer = None;
-                        self.frame = Some((Messages::new(body), self.shared.now()));
+                        self.frame = Some((MessageReader::new(body), self.shared.now()));
                         continue;
                     }
-                    Next::Missing { bytes, frame } => {
+                    Decoded::Incomplete { bytes, frame } => {
                         self.count_received(handled);
                         return Ok(Turn::NeedInput { missing: bytes, frame });
                     }
                 }
             };
-            let come_at = *come_at;
-            let message = messages.next().map_err(invalid)?;
+            let received_at = *received_at;
+            let message = messages.next().map_err(invalid_data)?;
             if messages.is_empty() {
                 self.frame = None;
-                self.share.give_back();
+                self.reservation.release();
             }
             match message {
-                Some(Message::Work(head, payload)) => self.handle(&head, payload, come_at),
-                Some(Message::Answer(..) | Message::Part(..)) => {
-                    return Err(invalid("an answer where requests belong"));
+                Some(Message::Request(head, payload)) => self.handle(&head, payload, received_at),
+                Some(Message::Response(..) | Message::Fragment(..)) => {
+                    return Err(invalid_data("unexpected response on an inbound connection"));
                 }
                 None => continue,
             }
@@ -199,124 +198,128 @@ impl Inbound {
         self.count(&self.accepted().received, &self.shared.metrics.received, messages as u64);
     }
 
-    /// Why the message is not for the node's handler, if it is not.
-    fn refuse(&self, head: &Head) -> Result<Verb, Failure> {
+    /// Returns the message's verb, or the failure to respond with if it cannot be dispatched.
+    fn validate(&self, head: &MessageHeader) -> Result<Verb, Failure> {
         let Some(verb) = Verb::from_code(head.verb) else {
-            return Err(Failure::new(
-                Failure::UNKNOWN_VERB,
-                format!("verb {} is not known to this version", head.verb),
-            ));
+            return Err(Failure::new(Failure::UNKNOWN_VERB, format!("unknown verb {}", head.verb)));
         };
         let are_members = self.shared.is_member() && self.accepted().peer.cluster_id.is_some();
-        if !are_members && !verb.before_membership() {
+        if !are_members && !verb.is_allowed_before_membership() {
             return Err(Failure::new(
                 Failure::NOT_A_MEMBER,
-                format!("{verb:?} needs both nodes to belong to the cluster"),
+                format!("{verb:?} requires both nodes to be cluster members"),
             ));
         }
         Ok(verb)
     }
 
-    fn handle(&mut self, head: &Head, payload: Bytes, come_at: Duration) {
-        let deadline = come_at + head.remaining;
+    fn handle(&mut self, head: &MessageHeader, payload: Bytes, received_at: Duration) {
+        let deadline = received_at + head.remaining;
         if head.remaining.is_zero() || deadline <= self.shared.now() {
             if let Some(verb) = Verb::from_code(head.verb) {
-                self.shared.metrics.drop_one(verb);
+                self.shared.metrics.record_drop(verb);
             }
-            return self.count_all(&self.shared.metrics.expired_before_handling, 1);
+            return self.count_total(&self.shared.metrics.expired_before_handling, 1);
         }
-        let verb = match self.refuse(head) {
+        let verb = match self.validate(head) {
             Ok(Verb::Ping) => {
                 let mut clock = Vec::with_capacity(8);
                 clock.put_i64_be(self.shared.clock.wall_micros());
-                return self.write_answer(head.id, Ok(&clock), None);
+                return self.write_response(head.id, Ok(&clock), None);
             }
             Ok(verb) => verb,
             Err(failure) => {
                 for relay in &head.relays {
-                    self.write_answer(Some(relay.id), Err(&failure), None);
+                    self.write_response(Some(relay.id), Err(&failure), None);
                 }
-                return self.write_answer(head.id, Err(&failure), None);
+                return self.write_response(head.id, Err(&failure), None);
             }
         };
         if !head.relays.is_empty() {
-            self.pass_on(verb, head, &payload, deadline);
+            self.relay_request(verb, head, &payload, deadline);
         }
         let payload_bytes = payload.len();
         let (trace, is_request) = (head.trace, head.id.is_some());
-        let message = Incoming { verb, payload, deadline, trace, is_request };
-        let peer = &self.registered.accepted.peer;
-        let mut reply = ReplyWriter::new(self.out.begin(), head.id);
+        let message = IncomingMessage { verb, payload, deadline, trace, is_request };
+        let peer = &self.registration.accepted.peer;
+        let mut reply = ResponseWriter::new(self.out.begin(), head.id);
         let handler = &*self.handler;
         let received =
             catch_unwind(AssertUnwindSafe(|| handler.receive(peer, message, &mut reply)));
         match received {
-            Ok(Received::Answered { hold_until }) if is_request => {
-                let start = reply.finish(self.shared.limits.answer_parts_bytes);
-                self.answered(head.id, start, hold_until);
+            Ok(HandlerOutcome::Responded { hold_until }) if is_request => {
+                let start = reply.finish(self.shared.limits.reassembly_bytes_max);
+                self.finish_response(head.id, start, hold_until);
             }
-            Ok(Received::Answered { hold_until }) => {
-                reply.abandon();
-                // Nobody waits for it, and it is not to lie in memory until somebody does.
+            Ok(HandlerOutcome::Responded { hold_until }) => {
+                reply.discard();
+                // No response waits for this write, so start it now instead of leaving it buffered.
                 hold_until.into_iter().for_each(|position| handler.write_out(position));
             }
-            Ok(Received::Nothing) => reply.abandon(),
-            Ok(Received::Pending(future)) => {
-                reply.abandon();
-                self.start(head.id, deadline, payload_bytes, future);
+            Ok(HandlerOutcome::NoResponse) => reply.discard(),
+            Ok(HandlerOutcome::Pending(future)) => {
+                reply.discard();
+                self.spawn_deferred(head.id, deadline, payload_bytes, future);
             }
             Err(_) => {
-                reply.fail(&panicked(&self.shared));
-                let start = reply.finish(self.shared.limits.answer_parts_bytes);
-                self.answered(head.id, start, None);
+                reply.fail(&record_panic(&self.shared));
+                let start = reply.finish(self.shared.limits.reassembly_bytes_max);
+                self.finish_response(head.id, start, None);
             }
         }
     }
 
-    /// Sends a request to the others that it is for.
-    fn pass_on(&mut self, verb: Verb, head: &Head, payload: &[u8], deadline: Duration) {
-        // The buffer that it came in would live as long as the slowest of them takes.
+    /// Forwards a request to its additional recipients.
+    fn relay_request(
+        &mut self,
+        verb: Verb,
+        head: &MessageHeader,
+        payload: &[u8],
+        deadline: Duration,
+    ) {
+        // Copy the payload so that the slowest recipient does not pin the read buffer.
         let payload = Bytes::copy_from_slice(payload);
         for relay in &head.relays {
             let request = Request { verb, payload: payload.clone(), deadline, trace: head.trace };
-            let answer = pass_on(&self.shared, relay, request);
-            self.shared.metrics.passed_on.increment();
-            self.start(Some(relay.id), deadline, payload.len(), answer);
+            let response = forward(&self.shared, relay, request);
+            self.shared.metrics.relayed.increment();
+            self.spawn_deferred(Some(relay.id), deadline, payload.len(), response);
         }
     }
 
-    /// Executes a request, or what a one-way message asks for, apart from the connection.
-    fn start(
+    /// Runs a handler future on its own task.
+    fn spawn_deferred(
         &mut self,
         id: Option<u64>,
         deadline: Duration,
         payload_bytes: usize,
-        future: BoxFuture<'static, Answer>,
+        future: BoxFuture<'static, Response>,
     ) {
         self.pending += 1;
         self.pending_bytes += payload_bytes;
         self.accepted().pending.store(self.pending, Ordering::Relaxed);
-        let apart = Apart::new(future, self.gone.clone(), self.shared.clone());
-        let answering = self.answering.clone();
+        let deferred = DeferredRequest::new(future, self.closed.clone(), self.shared.clone());
+        let completion_tx = self.completion_tx.clone();
         let task = async move {
-            if let Some(answer) = apart.await {
-                // Fails if the connection is gone: then nobody wants the answer.
-                let completed = Completed { id, deadline, payload_bytes, answer };
-                let _ = answering.send(completed).await;
+            if let Some(response) = deferred.await {
+                // Sending fails only if the connection has closed, which makes the response moot.
+                let completed = Completed { id, deadline, payload_bytes, response };
+                let _ = completion_tx.send(completed).await;
             }
         };
         self.shared.spawn("internode request", Box::pin(task));
     }
 
-    /// The answer that begins at `start` of the output is complete.
-    fn answered(&mut self, id: Option<u64>, start: usize, hold_until: Option<u64>) {
+    /// Holds, fragments or commits the response that starts at offset `start` of the output.
+    fn finish_response(&mut self, id: Option<u64>, start: usize, hold_until: Option<u64>) {
         self.count(&self.accepted().sent, &self.shared.metrics.sent, 1);
         let (id, out) = (id.unwrap_or_default(), self.out.begin());
         let held_until = hold_until.filter(|until| *until > self.handler.watermark());
-        let is_long = out.len() - start > ANSWER_HEAD_BYTES + self.shared.limits.message_bytes_max;
+        let needs_fragmenting =
+            out.len() - start > RESPONSE_HEADER_BYTES + self.shared.limits.message_bytes_max;
         match held_until {
-            _ if is_long => {
-                for message in parts::cut(out, start, id) {
+            _ if needs_fragmenting => {
+                for message in fragment::split(out, start, id) {
                     match held_until {
                         Some(until) => self.held.push(&message, id, until),
                         None => {
@@ -334,7 +337,7 @@ impl Inbound {
         }
     }
 
-    fn write_answer(
+    fn write_response(
         &mut self,
         id: Option<u64>,
         result: Result<&[u8], &Failure>,
@@ -343,46 +346,46 @@ impl Inbound {
         if id.is_none() {
             return;
         }
-        let mut reply = ReplyWriter::new(self.out.begin(), id);
+        let mut reply = ResponseWriter::new(self.out.begin(), id);
         match result {
             Ok(payload) => reply.put_bytes(payload),
             Err(failure) => reply.fail(failure),
         }
-        let start = reply.finish(self.shared.limits.answer_parts_bytes);
-        self.answered(id, start, hold_until);
+        let start = reply.finish(self.shared.limits.reassembly_bytes_max);
+        self.finish_response(id, start, hold_until);
     }
 
-    /// Takes what comes back of requests that were executed apart, while there is room for their
-    /// answers; says whether some may have been left.
-    fn take_answers(&mut self, context: &mut Context<'_>) -> bool {
+    /// Writes the responses of completed deferred requests while there is capacity. Returns whether
+    /// any may remain.
+    fn poll_completions(&mut self, context: &mut Context<'_>) -> bool {
         while self.pending > 0 {
-            let limit = self.shared.limits.answer_bytes;
+            let limit = self.shared.limits.response_buffer_bytes;
             if self.out.len() >= limit || self.held.bytes() >= limit {
                 return true;
             }
-            let Poll::Ready(Some(completed)) = self.answers.poll_recv(context) else {
+            let Poll::Ready(Some(completed)) = self.completion_rx.poll_recv(context) else {
                 return false;
             };
             self.pending -= 1;
             self.pending_bytes -= completed.payload_bytes.min(self.pending_bytes);
             self.accepted().pending.store(self.pending, Ordering::Relaxed);
             if completed.id.is_some() && completed.deadline <= self.shared.now() {
-                self.count_all(&self.shared.metrics.answered_late, 1);
+                self.count_total(&self.shared.metrics.late_responses, 1);
                 continue;
             }
-            let Answer { result, hold_until } = completed.answer;
-            self.write_answer(completed.id, result.as_deref(), hold_until);
+            let Response { result, hold_until } = completed.response;
+            self.write_response(completed.id, result.as_deref(), hold_until);
         }
         false
     }
 
-    /// Sends the turn's writes on their way, and lets answers go whose position the log has
-    /// reached. If some stay, `waker` is woken when the log has come further.
+    /// Starts the turn's commit log write and releases responses up to the watermark. If any
+    /// remain, `waker` is woken when the watermark advances.
     fn release(&mut self, waker: &Waker) {
         if self.held.is_empty() {
             return;
         }
-        self.handler.write_out(self.held.newest());
+        self.handler.write_out(self.held.max_position());
         self.release_now();
         if !self.held.is_empty() {
             let handler = self.handler.clone();
@@ -392,7 +395,7 @@ impl Inbound {
     }
 
     fn release_now(&mut self) {
-        // The failure is read first: what the log reached before it failed is still good.
+        // Read the failure first: positions reached before the log failed are still valid.
         let failure = self.handler.failure();
         self.held.release(self.handler.watermark(), &mut self.out);
         if let Some(failure) = failure {
@@ -400,7 +403,7 @@ impl Inbound {
         }
     }
 
-    /// Writes what it can; says whether everything is out.
+    /// Writes as much as possible and returns whether the output is empty.
     fn write(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
         self.out.finish();
         while self.out.len() > 0 {
@@ -408,8 +411,8 @@ impl Inbound {
                 Poll::Ready(Ok(0)) => return Err(io::ErrorKind::WriteZero.into()),
                 Poll::Ready(Ok(sent)) => {
                     self.out.advance(sent);
-                    let own = &self.accepted().sent_bytes;
-                    self.count(own, &self.shared.metrics.sent_bytes, sent as u64);
+                    let counter = &self.accepted().sent_bytes;
+                    self.count(counter, &self.shared.metrics.sent_bytes, sent as u64);
                 }
                 Poll::Ready(Err(error)) => return Err(error),
                 Poll::Pending => return Ok(false),
@@ -418,19 +421,19 @@ impl Inbound {
         Ok(true)
     }
 
-    /// Whether the connection is to end now.
-    fn is_over(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
-        // What was asked once, and not since answered, need not be asked again.
-        let is_new = self.waker.as_ref().is_none_or(|known| !known.will_wake(context.waker()));
-        let (close, stop) = (&self.registered.accepted.close, &self.shared.stop);
-        let (is_closed, is_stopped) = if is_new {
+    fn should_close(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
+        // Register with the signals only when the waker has changed.
+        let is_new_waker =
+            self.waker.as_ref().is_none_or(|waker| !waker.will_wake(context.waker()));
+        let (close, stop) = (&self.registration.accepted.close, &self.shared.stop);
+        let (is_closed, is_stopped) = if is_new_waker {
             self.waker = Some(context.waker().clone());
             (
                 close.poll(&mut self.close_slot, context.waker()),
                 stop.poll(&mut self.stop_slot, context.waker()),
             )
         } else {
-            (close.is_raised(), stop.is_raised())
+            (close.is_triggered(), stop.is_triggered())
         };
         if is_closed {
             return Ok(true);
@@ -446,31 +449,32 @@ impl Inbound {
         if let Some(timer) = &mut self.frame_timer
             && timer.as_mut().poll(context).is_ready()
         {
-            let what = "a large frame has begun and its rest did not come";
-            return Err(io::Error::new(io::ErrorKind::TimedOut, what));
+            let message = "timed out waiting for the rest of a large frame";
+            return Err(io::Error::new(io::ErrorKind::TimedOut, message));
         }
-        Ok(self.is_abandoned(is_new, context))
+        Ok(self.is_idle_expired(is_new_waker, context))
     }
 
-    /// Whether the peer has said nothing for very long. The timer is looked at when it is over, and
-    /// by a new waker.
-    fn is_abandoned(&mut self, is_new: bool, context: &mut Context<'_>) -> bool {
+    /// Returns whether the peer has been idle for too long. Polls the timer only when it is due or
+    /// the waker has changed.
+    fn is_idle_expired(&mut self, is_new_waker: bool, context: &mut Context<'_>) -> bool {
         let now = self.shared.now();
-        if !is_new && now < self.idle_at {
+        if !is_new_waker && now < self.idle_deadline {
             return false;
         }
         while self.idle_timer.as_mut().poll(context).is_ready() {
-            let silent = self.registered.accepted.silent(now);
-            let left = idle_max(&self.shared).saturating_sub(silent);
-            if left.is_zero() {
+            let idle_time = self.registration.accepted.idle_time(now);
+            let remaining = max_idle_time(&self.shared).saturating_sub(idle_time);
+            if remaining.is_zero() {
                 return true;
             }
-            (self.idle_timer, self.idle_at) = (self.shared.runtime.sleep(left), now + left);
+            (self.idle_timer, self.idle_deadline) =
+                (self.shared.runtime.sleep(remaining), now + remaining);
         }
         false
     }
 
-    /// Whether everything that was taken has been answered.
+    /// Returns whether shutdown has begun and every accepted request has been responded to.
     fn is_drained(&self) -> bool {
         self.drain_timer.is_some()
             && self.pending == 0
@@ -478,52 +482,52 @@ impl Inbound {
             && self.out.len() == 0
     }
 
-    /// Reads; ready with false at the end of the stream.
+    /// Reads from the socket. Returns `false` at end of stream.
     fn read(
         &mut self,
         context: &mut Context<'_>,
         missing: usize,
         frame: usize,
     ) -> Poll<io::Result<bool>> {
-        if !self.share.cover(frame, context.waker()) {
+        if !self.reservation.poll_reserve(frame, context.waker()) {
             self.accepted().is_paused.store(true, Ordering::Relaxed);
             return Poll::Pending;
         }
         self.accepted().is_paused.store(false, Ordering::Relaxed);
-        if self.share.has_any() && self.frame_timer.is_none() {
+        if self.reservation.is_active() && self.frame_timer.is_none() {
             let mut timer = self.shared.runtime.sleep(self.shared.limits.frame_timeout);
-            // Registers the task; a timer that is over already is seen in the next round.
+            // Register the waker. An already expired timer is handled in the next round.
             if timer.as_mut().poll(context).is_ready() {
                 context.waker().wake_by_ref();
             }
             self.frame_timer = Some(timer);
         }
-        // Never more than what there is memory for.
-        let max = if self.share.has_any() { missing } else { READ_BYTES.max(missing) };
+        // Do not read beyond the reserved memory.
+        let max = if self.reservation.is_active() { missing } else { READ_BYTES.max(missing) };
         let read = ready!(self.stream.poll_read(context, &mut self.input, max))?;
-        self.accepted().hear(self.shared.now());
-        let own = &self.accepted().received_bytes;
-        self.count(own, &self.shared.metrics.received_bytes, read as u64);
+        self.accepted().record_activity(self.shared.now());
+        let counter = &self.accepted().received_bytes;
+        self.count(counter, &self.shared.metrics.received_bytes, read as u64);
         Poll::Ready(Ok(read > 0))
     }
 
     fn poll_io(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         for _ in 0..ROUNDS_MAX {
-            if self.is_over(context)? {
+            if self.should_close(context)? {
                 return self.stream.poll_shutdown(context);
             }
             let turn = self.turn()?;
-            let left_answers = self.take_answers(context);
+            let has_more_completions = self.poll_completions(context);
             self.release(context.waker());
             let is_written = self.write(context)?;
             if self.is_drained() {
                 return self.stream.poll_shutdown(context);
             }
             match turn {
-                _ if left_answers && is_written && !self.is_blocked() => {}
+                _ if has_more_completions && is_written && !self.is_blocked() => {}
                 Turn::More => {}
                 Turn::Blocked if !self.is_blocked() => {}
-                // Woken by the network, the log, an answer, or the end of the drain.
+                // Woken by the socket, the commit log, a completed request or the drain timer.
                 Turn::Blocked => return Poll::Pending,
                 Turn::NeedInput { missing, frame } => {
                     if !ready!(self.read(context, missing, frame))? {
@@ -537,16 +541,16 @@ impl Inbound {
     }
 }
 
-/// How long a peer may say nothing: longer than it keeps a connection that it does not use.
-fn idle_max(shared: &Shared) -> Duration {
+/// Returns the inbound idle limit. It exceeds the peer's idle timeout, so the peer closes first.
+fn max_idle_time(shared: &Shared) -> Duration {
     shared.limits.idle_timeout * 2
 }
 
-fn invalid(error: impl std::fmt::Display) -> io::Error {
+fn invalid_data(error: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error.to_string())
 }
 
-impl Future for Inbound {
+impl Future for InboundConnection {
     type Output = io::Result<()>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -554,10 +558,10 @@ impl Future for Inbound {
     }
 }
 
-impl Drop for Inbound {
+impl Drop for InboundConnection {
     fn drop(&mut self) {
-        self.gone.raise();
-        self.shared.stop.forget(&mut self.stop_slot);
+        self.closed.trigger();
+        self.shared.stop.unregister(&mut self.stop_slot);
         self.handler.watermark_signal().unregister(&mut self.watermark_slot);
     }
 }

@@ -1,61 +1,58 @@
-//! What connections between nodes may take, and how patient they are.
+//! Resource limits and timeouts for internode connections.
 
 use std::time::Duration;
 
-/// Bounds of a node's connections to other nodes. Every one is finite.
+/// Limits for a node's internode connections. All are finite.
 #[derive(Debug, Clone)]
 pub struct Limits {
-    /// Offer LZ4: it is used where both sides do.
+    /// Whether to offer LZ4 compression. It is used if both sides offer it.
     pub compression: bool,
-    /// Longest payload of a message. The same on all nodes: a longer message than the receiver
-    /// takes costs its connection.
+    /// Maximum payload size. Must match on all nodes: a receiver closes the connection on an
+    /// oversized message.
     pub message_bytes_max: usize,
-    /// Bytes of answers of one connection that come in several messages, because they are longer than one.
-    /// A single answer has no more.
-    pub answer_parts_bytes: usize,
-    /// A payload of so many bytes or more takes the large channel.
+    /// Maximum bytes of fragmented responses being reassembled per connection. Also the maximum
+    /// size of a single response.
+    pub reassembly_bytes_max: usize,
+    /// Payload size from which a message uses the large channel.
     pub large_bytes: usize,
-    /// Bytes that may wait to be sent on one connection. A single message may exceed it when
-    /// nothing else waits.
+    /// Maximum queued bytes per connection. A single message may exceed it if the queue is empty.
     pub queue_bytes: usize,
-    /// Bytes that may wait to be sent on all connections together.
+    /// Maximum queued bytes across all connections.
     pub node_queue_bytes: usize,
-    /// Requests on one connection that wait for their answers.
+    /// Maximum in-flight requests per outbound connection.
     pub requests_max: usize,
-    /// Frames that are being received, or worked on, beyond what every connection may hold
-    /// anyway, on all connections together: others are not read meanwhile.
+    /// Node-wide memory for inbound frames that exceed the per-connection allowance. Such frames
+    /// are not read while it is exhausted.
     pub receive_bytes: usize,
-    /// Answers of one connection that may wait for the commit log, or for the peer to read them;
-    /// it reads no further requests meanwhile.
-    pub answer_bytes: usize,
-    /// Requests of one connection that are executed apart from it.
+    /// Bytes of held or unsent responses at which a connection stops reading requests.
+    pub response_buffer_bytes: usize,
+    /// Maximum deferred requests per inbound connection.
     pub pending_max: usize,
-    /// Messages that a connection handles before it lets others run.
+    /// Messages that a connection handles before yielding.
     pub turn_messages_max: usize,
-    /// Connections of other nodes at a time.
+    /// Maximum inbound connections.
     pub connections_max: usize,
-    /// Those of them that have not said who they are.
+    /// Maximum inbound connections that have not completed the handshake.
     pub handshakes_max: usize,
-    /// How long connecting may take, both sides' introductions included.
+    /// Timeout for connecting, including the handshake.
     pub connect_timeout: Duration,
-    /// How long a one-way message may wait to be sent.
+    /// Maximum time a one-way message may stay queued.
     pub one_way_timeout: Duration,
-    /// After the first failure, a peer is left alone for so long, give or take; twice as long
-    /// after each further one.
+    /// Reconnect backoff after the first failure, before jitter. Doubles with each further failure.
     pub backoff_min: Duration,
-    /// The longest that it is left alone.
+    /// Maximum reconnect backoff.
     pub backoff_max: Duration,
-    /// How often deadlines are looked at while there are any.
+    /// Interval between deadline checks while any are outstanding.
     pub sweep_interval: Duration,
-    /// A peer that has said nothing since it was last sent something is asked after so long.
+    /// Time without a response after a send before the peer is pinged.
     pub probe_interval: Duration,
-    /// A connection is given up when its peer, asked or not, has said nothing for so long.
+    /// Time without a response after a send before the connection is closed.
     pub silence_timeout: Duration,
-    /// A frame that has begun must have come by then.
+    /// Timeout for receiving the rest of a large frame.
     pub frame_timeout: Duration,
-    /// A connection that nobody has used for so long is closed.
+    /// Time after which an unused connection is closed.
     pub idle_timeout: Duration,
-    /// How long answers may take that are under way when the node stops.
+    /// Maximum wait for outstanding responses at shutdown.
     pub drain_timeout: Duration,
 }
 
@@ -63,16 +60,16 @@ impl Default for Limits {
     fn default() -> Self {
         Limits {
             compression: false,
-            // A mutation of 16 MiB, and whatever its owner says around it.
+            // A 16 MiB mutation plus its envelope.
             message_bytes_max: (16 << 20) + (64 << 10),
-            // A page with a row of 1 GiB, and one of usual length.
-            answer_parts_bytes: (1 << 30) + (2 << 20),
+            // A page with one 1 GiB row, plus a page of normal size.
+            reassembly_bytes_max: (1 << 30) + (2 << 20),
             large_bytes: 64 << 10,
             queue_bytes: 32 << 20,
             node_queue_bytes: 256 << 20,
             requests_max: 64 << 10,
             receive_bytes: 128 << 20,
-            answer_bytes: 4 << 20,
+            response_buffer_bytes: 4 << 20,
             pending_max: 1024,
             turn_messages_max: 64,
             connections_max: 4096,

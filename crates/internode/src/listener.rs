@@ -1,4 +1,4 @@
-//! Accepts connections of other nodes: hears who they are, and decides whether to talk.
+//! Accepts inbound connections and performs the handshake.
 
 use std::future::poll_fn;
 use std::io;
@@ -9,40 +9,40 @@ use std::task::Poll;
 use bytes::BytesMut;
 use helenus_platform::net::{Listener, Stream, accept_until, write_all};
 
-use super::error::{Reason, Refusal};
+use super::error::{RejectReason, Rejection};
 use super::handler::{MessageHandler, Peer};
-use super::handshake::{Hello, Introduction, Welcome};
-use super::inbound::Inbound;
-use super::own::judge;
-use super::registry::{Registered, Stranger, register};
+use super::handshake::{Handshake, Hello, Welcome};
+use super::identity::validate_hello;
+use super::inbound::InboundConnection;
+use super::registry::{PendingHandshake, Registration, register};
 use super::shared::Shared;
 use super::verb::Channel;
 
-/// Bytes asked for at a time before it is known who is there.
+/// Size of one socket read during the handshake.
 const READ_BYTES: usize = 4 << 10;
 
-/// Accepts until the node stops.
+/// Accepts connections until shutdown.
 pub(super) async fn accept(
     listener: Box<dyn Listener>,
     shared: Arc<Shared>,
     handler: Arc<dyn MessageHandler>,
 ) {
-    let each = |stream, remote| {
-        let Some(stranger) = Stranger::admit(&shared) else {
-            shared.metrics.refused.increment();
-            if let Some(left_out) = shared.admit_line() {
+    let on_accept = |stream, remote| {
+        let Some(permit) = PendingHandshake::admit(&shared) else {
+            shared.metrics.rejected.increment();
+            if let Some(suppressed) = shared.admit_log_message() {
                 tracing::warn!(
-                    %remote, left_out,
-                    "refused a connection to the internode port: too many others have not said \
-                     who they are; make sure that only nodes can reach it"
+                    %remote, suppressed,
+                    "rejected internode connection: too many pending handshakes; restrict \
+                     the internode port to cluster nodes"
                 );
             }
             return;
         };
-        let task = serve(stream, remote, shared.clone(), handler.clone(), stranger);
+        let task = serve(stream, remote, shared.clone(), handler.clone(), permit);
         shared.spawn("internode accepted", Box::pin(task));
     };
-    accept_until(listener, "internode", &shared.stop, &*shared.runtime, each).await;
+    accept_until(listener, "internode", &shared.stop, &*shared.runtime, on_accept).await;
 }
 
 async fn serve(
@@ -50,69 +50,75 @@ async fn serve(
     remote: SocketAddr,
     shared: Arc<Shared>,
     handler: Arc<dyn MessageHandler>,
-    stranger: Stranger,
+    permit: PendingHandshake,
 ) {
     let mut input = BytesMut::new();
-    let heard = hear(&mut *stream, &mut input, &shared).await;
-    let hello = match heard {
+    let result = read_hello(&mut *stream, &mut input, &shared).await;
+    let hello = match result {
         Ok(hello) => hello,
         Err(error) => {
-            shared.metrics.refused.increment();
-            if let Some(left_out) = shared.admit_line() {
+            shared.metrics.rejected.increment();
+            if let Some(suppressed) = shared.admit_log_message() {
                 tracing::warn!(
-                    %remote, left_out, %error,
-                    "refused a connection to the internode port: it does not speak the internode \
-                     protocol; make sure that only nodes can reach it"
+                    %remote, suppressed, %error,
+                    "rejected internode connection: invalid handshake; restrict the \
+                     internode port to cluster nodes"
                 );
             }
             return;
         }
     };
-    let (answer, accepted) = match decide(&shared, remote, &hello) {
-        Ok((welcome, registered)) => {
-            (Introduction::Welcome(welcome), Some((registered, welcome.lz4)))
+    let (response, accepted) = match admit(&shared, remote, &hello) {
+        Ok((welcome, registration)) => {
+            (Handshake::Welcome(welcome), Some((registration, welcome.lz4)))
         }
-        Err(refusal) => {
-            shared.metrics.refused.increment();
-            log_refusal(&shared, remote, &hello, &refusal);
-            (Introduction::Refused(refusal), None)
+        Err(rejection) => {
+            shared.metrics.rejected.increment();
+            log_rejection(&shared, remote, &hello, &rejection);
+            (Handshake::Rejected(rejection), None)
         }
     };
     let mut out = BytesMut::new();
-    answer.encode(&mut out);
-    // The answer is short: it finds room in the network's buffer.
+    response.encode(&mut out);
+    // The response fits into the socket buffer, so this does not block.
     let sent = write_all(&mut *stream, &out).await;
-    drop(stranger);
-    let (Some((registered, lz4)), Ok(())) = (accepted, sent) else {
-        // Its failing would mean that the other side is gone, which is as good.
+    drop(permit);
+    let (Some((registration, lz4)), Ok(())) = (accepted, sent) else {
+        // An error means that the peer has already disconnected.
         let _ = poll_fn(|context| stream.poll_shutdown(context)).await;
         return;
     };
-    let peer = registered.accepted.peer.clone();
-    for lane in shared.all_lanes() {
-        if lane.target.host_id == Some(peer.host_id) || lane.target.address == peer.address {
-            lane.revive();
+    let peer = registration.accepted.peer.clone();
+    for outbound in shared.outbound_connections() {
+        if outbound.target.host_id == Some(peer.host_id) || outbound.target.address == peer.address
+        {
+            outbound.reset_backoff();
         }
     }
-    let connection = Inbound::new(shared.clone(), handler, registered, stream, input, lz4);
+    let connection =
+        InboundConnection::new(shared.clone(), handler, registration, stream, input, lz4);
     if let Err(error) = connection.await {
-        log_end(&shared, &peer, &error);
+        log_disconnect(&shared, &peer, &error);
     }
 }
 
-/// Reads the HELLO, for as long as that may take.
-async fn hear(stream: &mut dyn Stream, input: &mut BytesMut, shared: &Shared) -> io::Result<Hello> {
-    let mut late = shared.runtime.sleep(shared.limits.connect_timeout);
+/// Reads the HELLO within the connect timeout.
+async fn read_hello(
+    stream: &mut dyn Stream,
+    input: &mut BytesMut,
+    shared: &Shared,
+) -> io::Result<Hello> {
+    let mut timeout = shared.runtime.sleep(shared.limits.connect_timeout);
     loop {
-        let taken = Introduction::take(input)
+        let decoded = Handshake::decode(input)
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error.to_string()))?;
-        match taken {
-            Some(Introduction::Hello(hello)) => return Ok(hello),
+        match decoded {
+            Some(Handshake::Hello(hello)) => return Ok(hello),
             Some(_) => return Err(io::ErrorKind::InvalidData.into()),
             None => {}
         }
         let read = poll_fn(|context| {
-            if late.as_mut().poll(context).is_ready() {
+            if timeout.as_mut().poll(context).is_ready() {
                 return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
             }
             stream.poll_read(context, input, READ_BYTES)
@@ -123,50 +129,50 @@ async fn hear(stream: &mut dyn Stream, input: &mut BytesMut, shared: &Shared) ->
     }
 }
 
-fn decide(
+fn admit(
     shared: &Arc<Shared>,
     remote: SocketAddr,
     hello: &Hello,
-) -> Result<(Welcome, Registered), Refusal> {
-    if shared.stop.is_raised() {
-        return Err(Refusal::new(Reason::Stopping, "it is stopping"));
+) -> Result<(Welcome, Registration), Rejection> {
+    if shared.stop.is_triggered() {
+        return Err(Rejection::new(RejectReason::Stopping, "node is shutting down"));
     }
-    let welcome = judge(&shared.own(), shared.instance, shared.limits.compression, hello)?;
-    let channel = Channel::from_code(hello.channel).ok_or_else(|| {
-        Refusal::new(Reason::UnknownChannel, "the kind of connection is not known")
-    })?;
+    let welcome =
+        validate_hello(&shared.identity(), shared.instance, shared.limits.compression, hello)?;
+    let channel = Channel::from_code(hello.channel)
+        .ok_or_else(|| Rejection::new(RejectReason::UnknownChannel, "unknown channel"))?;
     let peer = Peer {
-        host_id: hello.own.host_id,
-        address: hello.own.address,
+        host_id: hello.identity.host_id,
+        address: hello.identity.address,
         remote,
-        cluster_id: hello.own.cluster_id,
-        feature_level: hello.own.feature_level,
+        cluster_id: hello.identity.cluster_id,
+        feature_level: hello.identity.feature_level,
         channel,
     };
     Ok((welcome, register(shared, peer, hello.instance)?))
 }
 
-fn log_refusal(shared: &Shared, remote: SocketAddr, hello: &Hello, refusal: &Refusal) {
-    let node = hello.own.address;
-    if refusal.reason.is_some_and(|reason| !reason.is_a_mistake()) {
-        tracing::debug!(%remote, %node, "refused the connection of a node: {}", refusal.text);
-    } else if let Some(left_out) = shared.admit_line() {
-        tracing::warn!(%remote, %node, left_out, "refused the connection of a node: {}", refusal.text);
+fn log_rejection(shared: &Shared, remote: SocketAddr, hello: &Hello, rejection: &Rejection) {
+    let node = hello.identity.address;
+    if rejection.reason.is_some_and(|reason| !reason.needs_operator_action()) {
+        tracing::debug!(%remote, peer = %node, "rejected inbound connection: {}", rejection.text);
+    } else if let Some(suppressed) = shared.admit_log_message() {
+        tracing::warn!(%remote, peer = %node, suppressed, "rejected inbound connection: {}", rejection.text);
     }
 }
 
-fn log_end(shared: &Shared, peer: &Peer, error: &io::Error) {
+fn log_disconnect(shared: &Shared, peer: &Peer, error: &io::Error) {
     let (node, channel) = (peer.address, peer.channel.name());
     if error.kind() != io::ErrorKind::InvalidData {
-        tracing::debug!(%node, channel, %error, "the connection of a node ended");
+        tracing::debug!(peer = %node, channel, %error, "inbound connection closed");
         return;
     }
-    shared.metrics.damaged.increment();
-    if let Some(left_out) = shared.admit_line() {
+    shared.metrics.corrupted.increment();
+    if let Some(suppressed) = shared.admit_log_message() {
         tracing::warn!(
-            %node, channel, left_out,
-            "closed the connection of a node: {error}; if it happens again, look at the network \
-             between the two and at that node's memory"
+            peer = %node, channel, suppressed,
+            "closed inbound connection: {error}; if this recurs, check the network and \
+             the peer's memory"
         );
     }
 }

@@ -1,87 +1,87 @@
-//! The memory that other nodes can make this one hold: large frames, on all connections together.
+//! Node-wide memory limit for large inbound frames.
 //!
-//! Every connection may hold [`OWN_BYTES`] of input. A frame that takes more takes all of it out
-//! of one shared figure, before it is read, and gives it back once its messages are handled; while
-//! the figure is used up, such frames wait in the network.
+//! Each connection may buffer [`UNRESERVED_BYTES`] of input. A larger frame reserves its full size
+//! from a shared pool before it is read, and releases it once its messages are handled. While the
+//! pool is exhausted, large frames stay in the socket.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Waker;
 
-use helenus_platform::signal::{Signal, Slot};
+use helenus_platform::signal::{Signal, WaiterSlot};
 
-/// What a connection may hold without asking.
-pub(super) const OWN_BYTES: usize = 192 << 10;
+/// Input that a connection may buffer without a reservation.
+pub(super) const UNRESERVED_BYTES: usize = 192 << 10;
 
-/// The shared figure.
+/// The shared pool.
 #[derive(Debug)]
 pub(super) struct ReceiveMemory {
     max: usize,
-    taken: AtomicUsize,
+    reserved: AtomicUsize,
     freed: Signal,
 }
 
 impl ReceiveMemory {
     pub(super) fn new(max: usize) -> Arc<Self> {
-        Arc::new(ReceiveMemory { max, taken: AtomicUsize::new(0), freed: Signal::new() })
+        Arc::new(ReceiveMemory { max, reserved: AtomicUsize::new(0), freed: Signal::new() })
     }
 
-    fn try_take(&self, bytes: usize) -> bool {
-        let fits = |taken: usize| taken.checked_add(bytes).filter(|after| *after <= self.max);
-        self.taken.fetch_update(Ordering::SeqCst, Ordering::SeqCst, fits).is_ok()
+    fn try_reserve(&self, bytes: usize) -> bool {
+        let add_within_limit =
+            |reserved: usize| reserved.checked_add(bytes).filter(|after| *after <= self.max);
+        self.reserved.fetch_update(Ordering::SeqCst, Ordering::SeqCst, add_within_limit).is_ok()
     }
 
-    pub(super) fn taken(&self) -> usize {
-        self.taken.load(Ordering::SeqCst)
+    pub(super) fn reserved(&self) -> usize {
+        self.reserved.load(Ordering::SeqCst)
     }
 }
 
-/// What one connection has taken.
+/// One connection's reservation from the pool.
 #[derive(Debug)]
-pub(super) struct Share {
+pub(super) struct Reservation {
     memory: Arc<ReceiveMemory>,
-    taken: usize,
-    slot: Slot,
+    reserved: usize,
+    slot: WaiterSlot,
 }
 
-impl Share {
+impl Reservation {
     pub(super) fn new(memory: Arc<ReceiveMemory>) -> Self {
-        Share { memory, taken: 0, slot: Slot::default() }
+        Reservation { memory, reserved: 0, slot: WaiterSlot::default() }
     }
 
-    /// Makes sure that a frame of `bytes` may be held; if not, `waker` is woken when it is worth
-    /// asking again.
-    pub(super) fn cover(&mut self, bytes: usize, waker: &Waker) -> bool {
-        if bytes <= OWN_BYTES || bytes <= self.taken {
+    /// Reserves memory for a frame of `bytes`. On failure, `waker` is woken when memory is
+    /// released.
+    pub(super) fn poll_reserve(&mut self, bytes: usize, waker: &Waker) -> bool {
+        if bytes <= UNRESERVED_BYTES || bytes <= self.reserved {
             return true;
         }
-        let more = bytes - self.taken;
-        if !self.memory.try_take(more) {
+        let additional = bytes - self.reserved;
+        if !self.memory.try_reserve(additional) {
             self.memory.freed.register(&mut self.slot, waker);
-            if !self.memory.try_take(more) {
+            if !self.memory.try_reserve(additional) {
                 return false;
             }
         }
-        self.taken = bytes;
+        self.reserved = bytes;
         true
     }
 
-    pub(super) fn has_any(&self) -> bool {
-        self.taken > 0
+    pub(super) fn is_active(&self) -> bool {
+        self.reserved > 0
     }
 
-    /// Nothing large is held any more.
-    pub(super) fn give_back(&mut self) {
-        if self.taken > 0 {
-            self.memory.taken.fetch_sub(std::mem::take(&mut self.taken), Ordering::SeqCst);
+    pub(super) fn release(&mut self) {
+        if self.reserved > 0 {
+            self.memory.reserved.fetch_sub(std::mem::take(&mut self.reserved), Ordering::SeqCst);
             self.memory.freed.notify_all();
         }
     }
 }
 
-impl Drop for Share {
+impl Drop for Reservation {
     fn drop(&mut self) {
-        self.give_back();
+        self.release();
         self.memory.freed.unregister(&mut self.slot);
     }
 }
@@ -91,18 +91,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn large_frames_share_one_figure_and_small_ones_are_free() {
+    fn only_large_frames_reserve_from_pool() {
         let memory = ReceiveMemory::new(1 << 20);
-        let (mut one, mut other) = (Share::new(memory.clone()), Share::new(memory.clone()));
+        let (mut first, mut second) =
+            (Reservation::new(memory.clone()), Reservation::new(memory.clone()));
         let waker = Waker::noop();
-        assert!(one.cover(OWN_BYTES, waker) && !one.has_any());
-        assert!(one.cover(600 << 10, waker) && one.cover(600 << 10, waker));
-        assert_eq!(memory.taken(), 600 << 10);
-        assert!(!other.cover(600 << 10, waker));
-        assert!(other.cover(OWN_BYTES, waker));
-        one.give_back();
-        assert!(other.cover(600 << 10, waker));
-        drop(other);
-        assert_eq!(memory.taken(), 0);
+        assert!(first.poll_reserve(UNRESERVED_BYTES, waker) && !first.is_active());
+        assert!(first.poll_reserve(600 << 10, waker) && first.poll_reserve(600 << 10, waker));
+        assert_eq!(memory.reserved(), 600 << 10);
+        assert!(!second.poll_reserve(600 << 10, waker));
+        assert!(second.poll_reserve(UNRESERVED_BYTES, waker));
+        first.release();
+        assert!(second.poll_reserve(600 << 10, waker));
+        drop(second);
+        assert_eq!(memory.reserved(), 0);
     }
 }

@@ -1,21 +1,21 @@
-//! Messages, as they stand in the body of a frame.
+//! Encoding of messages within a frame body.
 //!
 //! ```text
-//! u32_be  bytes that follow
-//! u8      kind: 1 one-way, 2 request, 3 answer, 4 failure, 5 part of an answer
-//! 1, 2  | u8 verb | u8 flags: 01 a trace id follows, 02 (kind 2 only) other nodes follow that it is
-//!       |   for as well; others are zero
-//!       | u32_be milliseconds until its deadline, when it left
+//! u32_be  length of the rest
+//! u8      kind: 1 one-way, 2 request, 3 response, 4 failure, 5 response fragment
+//! 1, 2  | u8 verb | u8 flags: 01 a trace id follows, 02 (kind 2 only) a relay list follows;
+//!       |   other bits are zero
+//!       | u32_be milliseconds from sending until the deadline
 //!       | u64_be request id (kind 2 only) | 16 bytes trace id (flag 01 only)
-//!       | the other nodes (flag 02 only): `relay.rs`
+//!       | relay list (flag 02 only): `relay.rs`
 //!       | payload: the rest
 //! 3     | u64_be request id | payload: the rest
 //! 4     | u64_be request id | u16_be code | text: the rest, UTF-8, at most 4096 bytes
-//! 5     | u64_be request id | payload: the rest; more of the same answer follows, and at last kind 3
+//! 5     | u64_be request id | payload: the rest; more fragments follow, the last as kind 3
 //! ```
 //!
-//! The deadline is relative, so that no clock is compared with another machine's. An answer
-//! repeats the id of its request, which means nothing to whoever answers.
+//! Deadlines are relative, so clocks are never compared across machines. A response echoes the
+//! request id, which is opaque to the responder.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::time::Duration;
@@ -28,82 +28,82 @@ use super::relay::{Relay, put_relays, read_relays};
 
 const ONE_WAY: u8 = 1;
 const REQUEST: u8 = 2;
-const ANSWER: u8 = 3;
+const RESPONSE: u8 = 3;
 const FAILURE: u8 = 4;
-const PART: u8 = 5;
+const FRAGMENT: u8 = 5;
 const FLAG_TRACE: u8 = 1;
 const FLAG_RELAYS: u8 = 2;
-/// The length before each message.
+/// Size of the length prefix.
 const LENGTH_BYTES: usize = 4;
 
-/// What a request or one-way message says besides its payload.
+/// The header of a request or one-way message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Head {
-    /// Not necessarily a verb that this version knows.
+pub(super) struct MessageHeader {
+    /// The verb code, which may be unknown to this version.
     pub(super) verb: u8,
-    /// Request id; none for one-way messages.
+    /// The request id; `None` for one-way messages.
     pub(super) id: Option<u64>,
-    /// Time until its deadline, in whole milliseconds.
+    /// Time until the deadline, encoded in whole milliseconds.
     pub(super) remaining: Duration,
     pub(super) trace: Option<[u8; 16]>,
-    /// Other nodes that a request is to be passed on to.
+    /// Additional recipients to forward the request to.
     pub(super) relays: Vec<Relay>,
 }
 
-/// One message of a frame.
+/// A decoded message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Message {
-    /// Something to do.
-    Work(Head, Bytes),
-    /// Some of an answer, of which more follows.
-    Part(u64, Bytes),
-    /// What became of a request.
-    Answer(u64, Result<Bytes, Failure>),
+    /// A request or one-way message.
+    Request(MessageHeader, Bytes),
+    /// A non-final fragment of a response.
+    Fragment(u64, Bytes),
+    /// A response, or its final fragment.
+    Response(u64, Result<Bytes, Failure>),
 }
 
 /// Appends a request or a one-way message.
-pub(super) fn put_work(out: &mut BytesMut, head: &Head, payload: &[u8]) {
-    let start = begin(out, if head.id.is_some() { REQUEST } else { ONE_WAY });
-    out.put_u8(head.verb);
-    let has_relays = head.id.is_some() && !head.relays.is_empty();
-    let trace = if head.trace.is_some() { FLAG_TRACE } else { 0 };
+pub(super) fn put_request(out: &mut BytesMut, header: &MessageHeader, payload: &[u8]) {
+    let start = begin(out, if header.id.is_some() { REQUEST } else { ONE_WAY });
+    out.put_u8(header.verb);
+    let has_relays = header.id.is_some() && !header.relays.is_empty();
+    let trace = if header.trace.is_some() { FLAG_TRACE } else { 0 };
     out.put_u8(trace | if has_relays { FLAG_RELAYS } else { 0 });
-    // Less than a millisecond counts as one: what has no time left is not sent.
-    let millis = head.remaining.as_nanos().div_ceil(1_000_000);
+    // Round up: zero would mean that the message has expired.
+    let millis = header.remaining.as_nanos().div_ceil(1_000_000);
     out.put_u32_be(u32::try_from(millis).unwrap_or(u32::MAX));
-    if let Some(id) = head.id {
+    if let Some(id) = header.id {
         out.put_u64_be(id);
     }
-    if let Some(trace) = &head.trace {
+    if let Some(trace) = &header.trace {
         out.put_bytes(trace);
     }
     if has_relays {
-        put_relays(out, &head.relays);
+        put_relays(out, &header.relays);
     }
     out.put_bytes(payload);
     end(out, start);
 }
 
-/// Begins an answer: the payload follows, then [`end_answer`]. Gives where it began.
-pub(super) fn begin_answer(out: &mut BytesMut, id: u64) -> usize {
-    let start = begin(out, ANSWER);
+/// Starts a response and returns its offset. Append the payload, then call [`end_response`].
+pub(super) fn begin_response(out: &mut BytesMut, id: u64) -> usize {
+    let start = begin(out, RESPONSE);
     out.put_u64_be(id);
     start
 }
 
-/// Bytes of an answer before its payload.
-pub(super) const ANSWER_HEAD_BYTES: usize = LENGTH_BYTES + 1 + 8;
+/// Size of a response excluding its payload.
+pub(super) const RESPONSE_HEADER_BYTES: usize = LENGTH_BYTES + 1 + 8;
 
-/// The answer that began at `start` is complete.
-pub(super) fn end_answer(out: &mut BytesMut, start: usize) {
+/// Completes the response that begins at `start`.
+pub(super) fn end_response(out: &mut BytesMut, start: usize) {
     end(out, start);
 }
 
-/// Appends a part of an answer that is too long for one message.
-pub(super) fn put_answer_part(out: &mut BytesMut, id: u64, part: &[u8], is_last: bool) {
-    let start = begin(out, if is_last { ANSWER } else { PART });
+/// Appends one fragment of an oversized response.
+pub(super) fn put_response_fragment(out: &mut BytesMut, id: u64, fragment: &[u8], is_last: bool) {
+    let start = begin(out, if is_last { RESPONSE } else { FRAGMENT });
     out.put_u64_be(id);
-    out.put_bytes(part);
+    out.put_bytes(fragment);
     end(out, start);
 }
 
@@ -129,27 +129,27 @@ fn end(out: &mut BytesMut, start: usize) {
     let length = out.len().saturating_sub(start + LENGTH_BYTES);
     let mut bytes = Vec::with_capacity(LENGTH_BYTES);
     bytes.put_u32_be(u32::try_from(length).unwrap_or(u32::MAX));
-    if let Some(place) = out.get_mut(start..start + LENGTH_BYTES) {
-        place.copy_from_slice(&bytes);
+    if let Some(prefix) = out.get_mut(start..start + LENGTH_BYTES) {
+        prefix.copy_from_slice(&bytes);
     }
 }
 
-/// Takes the messages of a frame's body one by one.
+/// Decodes the messages of a frame body in order.
 #[derive(Debug)]
-pub(super) struct Messages {
+pub(super) struct MessageReader {
     body: Bytes,
 }
 
-impl Messages {
+impl MessageReader {
     pub(super) fn new(body: Bytes) -> Self {
-        Messages { body }
+        MessageReader { body }
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.body.is_empty()
     }
 
-    /// The next one. After an error the rest means nothing.
+    /// Returns the next message. The reader must not be used after an error.
     pub(super) fn next(&mut self) -> Result<Option<Message>, CodecError> {
         if self.body.is_empty() {
             return Ok(None);
@@ -159,9 +159,9 @@ impl Messages {
         if length > reader.remaining() {
             return Err(reader.error("a message"));
         }
-        let mut whole = self.body.split_to(LENGTH_BYTES + length);
-        let _length = whole.split_to(LENGTH_BYTES);
-        parse(whole).map(Some)
+        let mut encoded = self.body.split_to(LENGTH_BYTES + length);
+        let _length = encoded.split_to(LENGTH_BYTES);
+        parse(encoded).map(Some)
     }
 }
 
@@ -171,9 +171,9 @@ fn parse(message: Bytes) -> Result<Message, CodecError> {
     match kind {
         ONE_WAY | REQUEST => {
             let (verb, flags) = (reader.u8()?, reader.u8()?);
-            let known = if kind == REQUEST { FLAG_TRACE | FLAG_RELAYS } else { FLAG_TRACE };
-            if flags & !known != 0 {
-                return Err(reader.error("the flags of a message"));
+            let allowed_flags = if kind == REQUEST { FLAG_TRACE | FLAG_RELAYS } else { FLAG_TRACE };
+            if flags & !allowed_flags != 0 {
+                return Err(reader.error("known message flags"));
             }
             let remaining = Duration::from_millis(u64::from(reader.u32_be()?));
             let id = if kind == REQUEST { Some(reader.u64_be()?) } else { None };
@@ -187,27 +187,30 @@ fn parse(message: Bytes) -> Result<Message, CodecError> {
                 0 => Vec::new(),
                 _ => read_relays(&mut reader)?,
             };
-            let at = reader.position();
-            Ok(Message::Work(Head { verb, id, remaining, trace, relays }, message.slice(at..)))
+            let offset = reader.position();
+            Ok(Message::Request(
+                MessageHeader { verb, id, remaining, trace, relays },
+                message.slice(offset..),
+            ))
         }
-        ANSWER | PART => {
+        RESPONSE | FRAGMENT => {
             let id = reader.u64_be()?;
             let payload = message.slice(reader.position()..);
             Ok(match kind {
-                PART => Message::Part(id, payload),
-                _ => Message::Answer(id, Ok(payload)),
+                FRAGMENT => Message::Fragment(id, payload),
+                _ => Message::Response(id, Ok(payload)),
             })
         }
         FAILURE => {
             let (id, code) = (reader.u64_be()?, reader.u16_be()?);
             let text = reader.rest();
             if text.len() > Failure::TEXT_BYTES_MAX {
-                return Err(reader.error("the text of a failure"));
+                return Err(reader.error("a valid failure message"));
             }
             let text = std::str::from_utf8(text).map_err(|_| reader.error("UTF-8"))?;
-            Ok(Message::Answer(id, Err(Failure { code, text: text.to_owned() })))
+            Ok(Message::Response(id, Err(Failure { code, text: text.to_owned() })))
         }
-        _ => Err(reader.error("the kind of a message")),
+        _ => Err(reader.error("a known message kind")),
     }
 }
 
@@ -215,80 +218,83 @@ fn parse(message: Bytes) -> Result<Message, CodecError> {
 mod tests {
     use super::*;
 
-    fn work(id: Option<u64>, trace: Option<[u8; 16]>, micros: u64) -> Message {
+    fn request(id: Option<u64>, trace: Option<[u8; 16]>, micros: u64) -> Message {
         let remaining = Duration::from_micros(micros);
-        let head = Head { verb: 200, id, remaining, trace, relays: Vec::new() };
-        Message::Work(head, Bytes::from_static(b"payload"))
+        let header = MessageHeader { verb: 200, id, remaining, trace, relays: Vec::new() };
+        Message::Request(header, Bytes::from_static(b"payload"))
     }
 
-    fn passed_on(count: u64) -> Message {
-        let Message::Work(head, payload) = work(Some(5), Some([3; 16]), 1000) else {
-            unreachable!("that is what it is")
+    fn relayed_request(count: u64) -> Message {
+        let Message::Request(header, payload) = request(Some(5), Some([3; 16]), 1000) else {
+            unreachable!("the helper always builds a request")
         };
         let address = |id: u64| match id % 2 {
             0 => "10.0.0.1:7000".parse().unwrap(),
             _ => "[fd00::1]:7001".parse().unwrap(),
         };
         let relay = |id| Relay { id, host_id: [id as u8; 16], address: address(id) };
-        Message::Work(Head { relays: (1..=count).map(relay).collect(), ..head }, payload)
+        Message::Request(
+            MessageHeader { relays: (1..=count).map(relay).collect(), ..header },
+            payload,
+        )
     }
 
     fn put(out: &mut BytesMut, message: &Message) {
         let start = out.len();
         match message {
-            Message::Work(head, payload) => {
-                put_work(out, head, payload);
+            Message::Request(header, payload) => {
+                put_request(out, header, payload);
                 assert!(
                     out.len() - start - payload.len() <= super::super::frame::MESSAGE_OVERHEAD_MAX
                 );
             }
-            Message::Answer(id, Ok(payload)) => {
-                let start = begin_answer(out, *id);
-                assert_eq!(out.len() - start, ANSWER_HEAD_BYTES);
+            Message::Response(id, Ok(payload)) => {
+                let start = begin_response(out, *id);
+                assert_eq!(out.len() - start, RESPONSE_HEADER_BYTES);
                 out.put_bytes(payload);
-                end_answer(out, start);
+                end_response(out, start);
             }
-            Message::Answer(id, Err(failure)) => put_failure(out, *id, failure),
-            Message::Part(id, payload) => put_answer_part(out, *id, payload, false),
+            Message::Response(id, Err(failure)) => put_failure(out, *id, failure),
+            Message::Fragment(id, payload) => put_response_fragment(out, *id, payload, false),
         }
     }
 
     #[test]
-    fn messages_come_back() {
+    fn messages_round_trip() {
         let failure = Failure::new(7, "é".repeat(5000));
         assert_eq!(failure.text.len(), 4096);
         let messages = [
-            work(None, None, 5000),
-            work(Some(u64::MAX), Some([3; 16]), 1000),
-            passed_on(2),
-            passed_on(16),
-            Message::Answer(9, Ok(Bytes::new())),
-            Message::Part(9, Bytes::from_static(b"some of")),
-            Message::Answer(10, Ok(Bytes::from_static(b"rows"))),
-            Message::Answer(11, Err(failure)),
+            request(None, None, 5000),
+            request(Some(u64::MAX), Some([3; 16]), 1000),
+            relayed_request(2),
+            relayed_request(16),
+            Message::Response(9, Ok(Bytes::new())),
+            Message::Fragment(9, Bytes::from_static(b"partial")),
+            Message::Response(10, Ok(Bytes::from_static(b"rows"))),
+            Message::Response(11, Err(failure)),
         ];
         let mut body = BytesMut::new();
         messages.iter().for_each(|message| put(&mut body, message));
-        let whole = body.freeze();
-        let mut reader = Messages::new(whole.clone());
+        let encoded = body.freeze();
+        let mut reader = MessageReader::new(encoded.clone());
         for message in &messages {
             assert_eq!(reader.next().as_ref(), Ok(&Some(message.clone())));
         }
         assert_eq!(reader.next(), Ok(None));
-        for cut in 1..whole.len() {
-            let mut reader = Messages::new(whole.slice(..cut));
-            let ended = loop {
+        for cut in 1..encoded.len() {
+            let mut reader = MessageReader::new(encoded.slice(..cut));
+            let last = loop {
                 match reader.next() {
                     Ok(Some(_)) => {}
                     other => break other,
                 }
             };
-            let at_an_end = ended == Ok(None);
-            assert_eq!(at_an_end, cut_is_between(&messages, cut), "cut at {cut}");
+            let is_clean_end = last == Ok(None);
+            assert_eq!(is_clean_end, is_message_boundary(&messages, cut), "cut at {cut}");
         }
     }
 
-    fn cut_is_between(messages: &[Message], cut: usize) -> bool {
+    fn is_message_boundary(messages: &[Message], cut: usize) -> bool {
         let mut body = BytesMut::new();
         messages.iter().any(|message| {
             put(&mut body, message);
@@ -297,31 +303,32 @@ mod tests {
     }
 
     #[test]
-    fn a_deadline_is_never_rounded_away() {
+    fn deadline_rounds_up_to_milliseconds() {
         for (micros, millis) in [(1, 1), (1000, 1), (1001, 2)] {
             let mut out = BytesMut::new();
-            put(&mut out, &work(None, None, micros));
-            let Ok(Some(Message::Work(head, _))) = Messages::new(out.freeze()).next() else {
+            put(&mut out, &request(None, None, micros));
+            let Ok(Some(Message::Request(header, _))) = MessageReader::new(out.freeze()).next()
+            else {
                 panic!("no message")
             };
-            assert_eq!(head.remaining, Duration::from_millis(millis));
+            assert_eq!(header.remaining, Duration::from_millis(millis));
         }
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn rejects_malformed_messages() {
         for bytes in [
             &[0, 0, 0, 0][..],
             &[0, 0, 0, 1, 9],
             &[0, 0, 0, 3, 1, 2, 0],
             &[0, 0, 0, 7, 1, 2, 8, 0, 0, 0, 1],
-            // Passed on to nobody, and a one-way message that is to be passed on.
+            // An empty relay list, and a one-way message with a relay list.
             &[0, 0, 0, 16, 2, 2, 2, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 1, 0],
             &[0, 0, 0, 8, 1, 2, 2, 0, 0, 0, 1, 1],
             &[0, 0, 0, 7, 1, 2, 1, 0, 0, 0, 1],
             &[0, 0, 0, 12, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff],
         ] {
-            assert!(Messages::new(Bytes::from_static(bytes)).next().is_err(), "{bytes:?}");
+            assert!(MessageReader::new(Bytes::from_static(bytes)).next().is_err(), "{bytes:?}");
         }
     }
 }

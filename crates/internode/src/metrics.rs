@@ -1,68 +1,64 @@
-//! What connections between nodes count.
+//! Internode messaging metrics.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::verb::{Channel, Verb};
-use helenus_telemetry::{Counter, Histogram, Registry, Snapshot, Unit};
+use helenus_telemetry::{Counter, Histogram, HistogramSnapshot, Registry, Unit};
 
 /// One counter for each channel.
 type PerChannel = [Arc<Counter>; 4];
 
-/// The metrics of all connections together, by channel.
+/// Node-wide internode metrics, mostly per channel.
 #[derive(Debug)]
 pub struct InternodeMetrics {
-    /// Messages written, answers included.
+    /// Messages written, including responses.
     pub(super) sent: PerChannel,
-    /// Messages read, answers included.
+    /// Messages read, including responses.
     pub(super) received: PerChannel,
     pub(super) sent_bytes: PerChannel,
     pub(super) received_bytes: PerChannel,
-    /// Their deadlines passed before they could be sent.
     pub(super) expired_before_sending: PerChannel,
-    /// Their deadlines passed before they could be handled.
     pub(super) expired_before_handling: PerChannel,
-    /// Answers that were ready only after the deadline of their request.
-    pub(super) answered_late: PerChannel,
-    /// Refused because too much waited.
+    /// Responses that completed after their request's deadline.
+    pub(super) late_responses: PerChannel,
+    /// Messages rejected by a queue limit.
     pub(super) queue_full: PerChannel,
-    /// One-way messages that were not sent because there was no connection.
+    /// One-way messages dropped because the connection failed.
     pub(super) lost: PerChannel,
-    /// Requests without an answer by their deadline.
     pub(super) timeouts: PerChannel,
-    /// Connections that this node opened.
+    /// Outbound connections opened.
     pub(super) opened: PerChannel,
-    /// Of those: how many were lost, or could not be opened.
+    /// Outbound connections that were lost or could not be opened.
     pub(super) failed: PerChannel,
-    /// Requests of other data centres that this node has sent to others in its own.
-    pub(super) passed_on: Arc<Counter>,
-    /// Connections of other nodes, or strangers, that were not accepted.
-    pub(super) refused: Arc<Counter>,
-    /// Connections that were closed because what came made no sense.
-    pub(super) damaged: Arc<Counter>,
-    /// Handlers of messages or answers that panicked.
+    /// Requests from other data centers that this node forwarded within its own.
+    pub(super) relayed: Arc<Counter>,
+    /// Inbound connections rejected.
+    pub(super) rejected: Arc<Counter>,
+    /// Connections closed because of corrupt or malformed input.
+    pub(super) corrupted: Arc<Counter>,
+    /// Panics in message handlers and response callbacks.
     pub(super) panics: Arc<Counter>,
-    /// What was given up, for whichever reason, in the order of [`Verb::ALL`].
+    /// Messages dropped for any reason, in the order of [`Verb::ALL`].
     dropped_verbs: [Arc<Counter>; Verb::ALL.len()],
-    /// How long messages were in the queues of their lanes, in the same order.
-    waited: [Arc<Histogram>; Verb::ALL.len()],
+    /// Time spent in outbound queues, in the same order.
+    queue_time: [Arc<Histogram>; Verb::ALL.len()],
 }
 
-/// What became of the messages of a verb since the start.
+/// Statistics for one verb since startup.
 #[derive(Debug, Clone)]
-pub struct VerbFigures {
-    /// What they are about.
+pub struct VerbStats {
+    /// The message type.
     pub verb: Verb,
-    /// Those that were given up.
+    /// Number of dropped messages.
     pub dropped: u64,
-    /// How long the others waited before they were sent: for their connection, and for those before
-    /// them.
-    pub waited: Snapshot,
+    /// Time that sent messages spent in the outbound queue, including connection setup.
+    pub queue_time: HistogramSnapshot,
 }
 
-/// What is refused or given up, and why.
+/// Dropped messages, labeled by channel and reason.
 const DROPPED: &str = "helenus_internode_dropped_total";
-const DROPPED_HELP: &str = "Messages between nodes that were given up.";
+const DROPPED_HELP: &str = "Internode messages dropped.";
 
 impl InternodeMetrics {
     /// Registers the metrics.
@@ -79,62 +75,59 @@ impl InternodeMetrics {
                 registry.counter(DROPPED, DROPPED_HELP, labels)
             })
         };
-        let plain = |name, help| registry.counter(name, help, Vec::new());
+        let unlabeled = |name, help| registry.counter(name, help, Vec::new());
         Arc::new(InternodeMetrics {
-            sent: counter("helenus_internode_sent_total", "Messages written to other nodes."),
-            received: counter("helenus_internode_received_total", "Messages of other nodes."),
-            sent_bytes: counter(
-                "helenus_internode_sent_bytes_total",
-                "Bytes written to other nodes, as they were on the wire.",
-            ),
+            sent: counter("helenus_internode_sent_total", "Internode messages sent."),
+            received: counter("helenus_internode_received_total", "Internode messages received."),
+            sent_bytes: counter("helenus_internode_sent_bytes_total", "Wire bytes sent to peers."),
             received_bytes: counter(
                 "helenus_internode_received_bytes_total",
-                "Bytes read from other nodes, as they were on the wire.",
+                "Wire bytes received from peers.",
             ),
             expired_before_sending: dropped("expired_before_sending"),
             expired_before_handling: dropped("expired_before_handling"),
-            answered_late: dropped("answered_late"),
+            late_responses: dropped("late_response"),
             queue_full: dropped("queue_full"),
             lost: dropped("no_connection"),
             timeouts: counter(
                 "helenus_internode_timeouts_total",
-                "Requests to other nodes without an answer by their deadline.",
+                "Internode requests that timed out.",
             ),
             opened: counter(
                 "helenus_internode_connections_opened_total",
-                "Connections opened to other nodes.",
+                "Outbound internode connections opened.",
             ),
             failed: counter(
                 "helenus_internode_connections_failed_total",
-                "Connections to other nodes that were lost, or could not be opened.",
+                "Outbound internode connections that were lost or could not be opened.",
             ),
-            passed_on: plain(
-                "helenus_internode_passed_on_total",
-                "Requests that another node sent once for several, passed on by this one.",
+            relayed: unlabeled(
+                "helenus_internode_relayed_total",
+                "Requests forwarded to other nodes on behalf of a peer.",
             ),
-            refused: plain(
-                "helenus_internode_refused_total",
-                "Connections to the internode port that were not accepted.",
+            rejected: unlabeled(
+                "helenus_internode_rejected_total",
+                "Inbound internode connections rejected.",
             ),
-            damaged: plain(
-                "helenus_internode_damaged_total",
-                "Connections between nodes closed because what came made no sense.",
+            corrupted: unlabeled(
+                "helenus_internode_corrupted_total",
+                "Internode connections closed because of corrupt or malformed input.",
             ),
-            panics: plain(
+            panics: unlabeled(
                 "helenus_internode_panics_total",
-                "Messages of other nodes whose handling panicked.",
+                "Panics while handling internode messages.",
             ),
             dropped_verbs: Verb::ALL.map(|verb| {
                 registry.counter(
                     "helenus_internode_dropped_by_verb_total",
-                    "Messages between nodes that were given up, by what they are about.",
+                    "Internode messages dropped, by verb.",
                     vec![("verb", verb.name().to_owned())],
                 )
             }),
-            waited: Verb::ALL.map(|verb| {
+            queue_time: Verb::ALL.map(|verb| {
                 registry.histogram(
-                    "helenus_internode_waited_seconds",
-                    "How long messages to other nodes waited before they were sent.",
+                    "helenus_internode_queue_time_seconds",
+                    "Time that internode messages spent in the outbound queue.",
                     Unit::Seconds,
                     vec![("verb", verb.name().to_owned())],
                 )
@@ -142,28 +135,27 @@ impl InternodeMetrics {
         })
     }
 
-    /// A message leaves the queue.
-    pub(super) fn wait_over(&self, verb: Verb, waited: Duration) {
-        let at = Verb::ALL.iter().position(|known| *known == verb);
-        if let Some(histogram) = at.and_then(|at| self.waited.get(at)) {
-            histogram.record_duration(waited);
+    pub(super) fn record_queue_time(&self, verb: Verb, queue_time: Duration) {
+        let index = Verb::ALL.iter().position(|candidate| *candidate == verb);
+        if let Some(histogram) = index.and_then(|index| self.queue_time.get(index)) {
+            histogram.record_duration(queue_time);
         }
     }
 
-    /// A message was given up; to be counted by channel and reason too.
-    pub(super) fn drop_one(&self, verb: Verb) {
-        let at = Verb::ALL.iter().position(|known| *known == verb);
-        if let Some(counter) = at.and_then(|at| self.dropped_verbs.get(at)) {
+    /// Counts a dropped message by verb. The caller also counts it by channel and reason.
+    pub(super) fn record_drop(&self, verb: Verb) {
+        let index = Verb::ALL.iter().position(|candidate| *candidate == verb);
+        if let Some(counter) = index.and_then(|index| self.dropped_verbs.get(index)) {
             counter.increment();
         }
     }
 
-    /// What became of messages since the start, by what they are about.
-    pub fn by_verb(&self) -> Vec<VerbFigures> {
-        let all = Verb::ALL.into_iter().zip(&self.dropped_verbs).zip(&self.waited);
-        let figures = |((verb, dropped), waited): ((Verb, &Arc<Counter>), &Arc<Histogram>)| {
-            VerbFigures { verb, dropped: dropped.get(), waited: waited.snapshot() }
+    /// Returns per-verb statistics since startup.
+    pub fn by_verb(&self) -> Vec<VerbStats> {
+        let all = Verb::ALL.into_iter().zip(&self.dropped_verbs).zip(&self.queue_time);
+        let to_stats = |((verb, dropped), queue_time): ((Verb, &Arc<Counter>), &Arc<Histogram>)| {
+            VerbStats { verb, dropped: dropped.get(), queue_time: queue_time.snapshot() }
         };
-        all.map(figures).collect()
+        all.map(to_stats).collect()
     }
 }

@@ -1,5 +1,5 @@
-//! The task of a connection that this node opened: connects, introduces itself, writes what the
-//! lane has as many messages at a time as there are, and reads the answers.
+//! Outbound connection task: connects, performs the handshake, writes queued messages in batches
+//! and reads responses.
 
 use std::future::{Future, poll_fn};
 use std::io;
@@ -11,336 +11,376 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use helenus_platform::net::{Stream, write_all};
 use helenus_platform::runtime::BoxFuture;
-use helenus_platform::signal::Slot;
+use helenus_platform::signal::WaiterSlot;
 
-use super::error::{Failure, Refusal, RequestError};
-use super::frame::{FrameWriter, Next, body_bytes_max, next_frame};
+use super::error::{Failure, Rejection, RequestError};
+use super::fragment::Reassembler;
+use super::frame::{Decoded, FrameWriter, body_bytes_max, next_frame};
 use super::handler::Peer;
-use super::handshake::Introduction;
-use super::lane::{Lane, Outgoing, Work};
-use super::message::{self, Head, Message, Messages};
-use super::own::confirm;
-use super::parts::Parts;
-use super::pending::Waiting;
+use super::handshake::Handshake;
+use super::identity::validate_welcome;
+use super::message::{self, Message, MessageHeader, MessageReader};
+use super::outbound_connection::{NextAction, OutboundConnection, OutgoingMessage};
+use super::pending::PendingRequest;
 use super::shared::Shared;
 
-/// Rounds of writing and reading in one poll, before others may run.
+/// Write and read rounds per poll before yielding.
 const ROUNDS_MAX: usize = 4;
-/// Bytes asked for at a time.
+/// Size of one socket read.
 const READ_BYTES: usize = 64 << 10;
 
-/// Why a connection ended.
+/// The reason a connection closed.
 #[derive(Debug)]
-pub(super) enum End {
-    /// Nobody had used it for long.
-    Rested,
-    /// It broke, or could not be opened.
+pub(super) enum CloseReason {
+    /// The idle timeout expired.
+    Idle,
+    /// The connection broke or could not be opened.
     Failed(Arc<str>),
-    /// The nodes do not want to talk.
-    Refused(Refusal),
-    /// What came made no sense.
-    Damaged(Arc<str>),
-    /// This node is stopping.
+    /// Either side rejected the handshake.
+    Rejected(Rejection),
+    /// The peer sent corrupt or malformed data.
+    Corrupt(Arc<str>),
+    /// This node is shutting down.
     Stopped,
 }
 
-impl End {
-    pub(super) fn why(&self) -> Arc<str> {
+impl CloseReason {
+    pub(super) fn message(&self) -> Arc<str> {
         match self {
-            End::Rested => Arc::from("nobody had used the connection for long"),
-            End::Failed(why) | End::Damaged(why) => why.clone(),
-            End::Refused(refusal) => Arc::from(refusal.text.as_str()),
-            End::Stopped => Arc::from("this node is stopping"),
+            CloseReason::Idle => Arc::from("connection idle"),
+            CloseReason::Failed(message) | CloseReason::Corrupt(message) => message.clone(),
+            CloseReason::Rejected(rejection) => Arc::from(rejection.text.as_str()),
+            CloseReason::Stopped => Arc::from("this node is shutting down"),
         }
     }
 
-    fn io(what: &str, error: &io::Error) -> End {
-        End::Failed(Arc::from(format!("{what}: {error}")))
+    fn io(context: &str, error: &io::Error) -> CloseReason {
+        CloseReason::Failed(Arc::from(format!("{context}: {error}")))
     }
 }
 
-/// Opens the lane's connection and serves it until it ends.
-pub(super) async fn run(lane: Arc<Lane>) {
-    let connected = within(&lane.shared, lane.shared.limits.connect_timeout, connect(&lane)).await;
-    let end = match connected {
+/// Connects and drives the socket until it closes.
+pub(super) async fn run(connection: Arc<OutboundConnection>) {
+    let connected = with_timeout(
+        &connection.shared,
+        connection.shared.limits.connect_timeout,
+        connect(&connection),
+    )
+    .await;
+    let close_reason = match connected {
         Ok(Ok((stream, input, peer, lz4))) => {
-            lane.up(peer.clone());
-            tracing::debug!(peer = %peer.remote, channel = lane.channel.name(), "connected");
-            Connection::new(lane.clone(), stream, input, lz4).await
+            connection.on_connected(peer.clone());
+            tracing::debug!(peer = %peer.remote, channel = connection.channel.name(), "connected");
+            SocketTask::new(connection.clone(), stream, input, lz4).await
         }
-        Ok(Err(end)) | Err(end) => end,
+        Ok(Err(close_reason)) | Err(close_reason) => close_reason,
     };
-    if !matches!(end, End::Rested) {
-        report(&lane, &end);
-        lane.down(&end);
+    if !matches!(close_reason, CloseReason::Idle) {
+        log_close(&connection, &close_reason);
+        connection.on_disconnected(&close_reason);
     }
 }
 
-fn report(lane: &Lane, end: &End) {
-    let (peer, channel) = (lane.target.address, lane.channel.name());
-    match end {
-        End::Rested | End::Stopped => {}
-        End::Failed(why) if lane.failures() == 0 => {
-            tracing::info!(%peer, channel, "no connection to a node: {why}; it is tried again when needed");
+fn log_close(connection: &OutboundConnection, close_reason: &CloseReason) {
+    let (peer, channel) = (connection.target.address, connection.channel.name());
+    match close_reason {
+        CloseReason::Idle | CloseReason::Stopped => {}
+        CloseReason::Failed(message) if connection.failures() == 0 => {
+            tracing::info!(%peer, channel, "outbound connection failed, will reconnect on demand: {message}");
         }
-        End::Failed(why) => tracing::debug!(%peer, channel, "no connection to a node: {why}"),
-        End::Refused(Refusal { reason, text }) => {
-            if reason.is_some_and(|reason| !reason.is_a_mistake()) {
-                tracing::debug!(%peer, channel, "no connection to a node: {text}");
-            } else if let Some(left_out) = lane.shared.admit_line() {
-                tracing::warn!(%peer, channel, left_out, "refused to talk with a node, or it did: {text}");
+        CloseReason::Failed(message) => {
+            tracing::debug!(%peer, channel, "outbound connection failed: {message}")
+        }
+        CloseReason::Rejected(Rejection { reason, text }) => {
+            if reason.is_some_and(|reason| !reason.needs_operator_action()) {
+                tracing::debug!(%peer, channel, "handshake rejected: {text}");
+            } else if let Some(suppressed) = connection.shared.admit_log_message() {
+                tracing::warn!(%peer, channel, suppressed, "handshake rejected: {text}");
             }
         }
-        End::Damaged(why) => {
-            lane.shared.metrics.damaged.increment();
-            if let Some(left_out) = lane.shared.admit_line() {
+        CloseReason::Corrupt(message) => {
+            connection.shared.metrics.corrupted.increment();
+            if let Some(suppressed) = connection.shared.admit_log_message() {
                 tracing::warn!(
-                    %peer, channel, left_out,
-                    "closed the connection to a node: {why}; if it happens again, look at the \
-                     network between the two and at the other node's memory"
+                    %peer, channel, suppressed,
+                    "closed outbound connection: {message}; if this recurs, check the network \
+                     and the peer's memory"
                 );
             }
         }
     }
 }
 
-/// `future`, unless it takes too long or the node stops.
-async fn within<T>(
+/// Runs `future` until it completes, `limit` elapses or the node shuts down.
+async fn with_timeout<T>(
     shared: &Shared,
     limit: Duration,
     future: impl Future<Output = T>,
-) -> Result<T, End> {
+) -> Result<T, CloseReason> {
     let mut future = std::pin::pin!(future);
-    let mut late = shared.runtime.sleep(limit);
-    let mut slot = Slot::default();
-    let done = poll_fn(|context| {
+    let mut timeout = shared.runtime.sleep(limit);
+    let mut slot = WaiterSlot::default();
+    let result = poll_fn(|context| {
         if shared.stop.poll(&mut slot, context.waker()) {
-            return Poll::Ready(Err(End::Stopped));
+            return Poll::Ready(Err(CloseReason::Stopped));
         }
-        if let Poll::Ready(done) = future.as_mut().poll(context) {
-            return Poll::Ready(Ok(done));
+        if let Poll::Ready(result) = future.as_mut().poll(context) {
+            return Poll::Ready(Ok(result));
         }
-        late.as_mut()
-            .poll(context)
-            .map(|()| Err(End::Failed(Arc::from(format!("it did not answer within {limit:?}")))))
+        timeout.as_mut().poll(context).map(|()| {
+            Err(CloseReason::Failed(Arc::from(format!("no handshake response within {limit:?}"))))
+        })
     })
     .await;
-    shared.stop.forget(&mut slot);
-    done
+    shared.stop.unregister(&mut slot);
+    result
 }
 
 type Connected = (Box<dyn Stream>, BytesMut, Peer, bool);
 
-async fn connect(lane: &Lane) -> Result<Connected, End> {
-    let shared = &lane.shared;
-    let address = lane.target.address;
+async fn connect(connection: &OutboundConnection) -> Result<Connected, CloseReason> {
+    let shared = &connection.shared;
+    let address = connection.target.address;
     let mut stream = match shared.network.connect(address).await {
         Ok(stream) => stream,
-        Err(error) => return Err(End::io("cannot connect", &error)),
+        Err(error) => return Err(CloseReason::io("cannot connect", &error)),
     };
-    let hello = shared.hello(lane.target.host_id, lane.channel);
+    let hello = shared.hello(connection.target.host_id, connection.channel);
     let mut out = BytesMut::new();
-    Introduction::Hello(hello).encode(&mut out);
-    write_all(&mut *stream, &out).await.map_err(|e| End::io("cannot introduce oneself", &e))?;
+    Handshake::Hello(hello).encode(&mut out);
+    write_all(&mut *stream, &out)
+        .await
+        .map_err(|e| CloseReason::io("cannot send handshake", &e))?;
     let mut input = BytesMut::new();
-    let answer = loop {
-        let taken = Introduction::take(&mut input).map_err(|error| {
-            let what = "it does not speak the internode protocol: look at its address and port";
-            End::Damaged(Arc::from(format!("{what} ({error})")))
+    let response = loop {
+        let decoded = Handshake::decode(&mut input).map_err(|error| {
+            let context = "invalid handshake response; check the peer's address and port";
+            CloseReason::Corrupt(Arc::from(format!("{context} ({error})")))
         })?;
-        if let Some(answer) = taken {
-            break answer;
+        if let Some(response) = decoded {
+            break response;
         }
         let read = poll_fn(|context| stream.poll_read(context, &mut input, READ_BYTES)).await;
         match read {
-            Ok(0) => return Err(End::Failed(Arc::from("it closed the connection at once"))),
+            Ok(0) => {
+                return Err(CloseReason::Failed(Arc::from(
+                    "peer closed the connection during the handshake",
+                )));
+            }
             Ok(_) => {}
-            Err(error) => return Err(End::io("it closed the connection at once", &error)),
+            Err(error) => {
+                return Err(CloseReason::io(
+                    "peer closed the connection during the handshake",
+                    &error,
+                ));
+            }
         }
     };
-    let welcome = match answer {
-        Introduction::Welcome(welcome) => welcome,
-        Introduction::Refused(refusal) => return Err(End::Refused(refusal)),
-        Introduction::Hello(_) => {
-            return Err(End::Damaged(Arc::from("it introduced itself instead of answering")));
+    let welcome = match response {
+        Handshake::Welcome(welcome) => welcome,
+        Handshake::Rejected(rejection) => return Err(CloseReason::Rejected(rejection)),
+        Handshake::Hello(_) => {
+            return Err(CloseReason::Corrupt(Arc::from(
+                "unexpected HELLO in response to the handshake",
+            )));
         }
     };
-    confirm(&hello, &welcome).map_err(End::Refused)?;
+    validate_welcome(&hello, &welcome).map_err(CloseReason::Rejected)?;
     let peer = Peer {
-        host_id: welcome.own.host_id,
-        address: welcome.own.address,
+        host_id: welcome.identity.host_id,
+        address: welcome.identity.address,
         remote: address,
-        cluster_id: welcome.own.cluster_id,
-        feature_level: welcome.own.feature_level,
-        channel: lane.channel,
+        cluster_id: welcome.identity.cluster_id,
+        feature_level: welcome.identity.feature_level,
+        channel: connection.channel,
     };
     Ok((stream, input, peer, welcome.lz4))
 }
 
-/// An open connection.
-struct Connection {
-    lane: Arc<Lane>,
+/// Drives the socket of an established connection.
+struct SocketTask {
+    connection: Arc<OutboundConnection>,
     stream: Box<dyn Stream>,
     input: BytesMut,
     writer: FrameWriter,
-    batch: Vec<Outgoing>,
-    /// Ids and results of one frame's answers, and who waits for them.
-    answers: Vec<u64>,
+    batch: Vec<OutgoingMessage>,
+    /// Scratch buffers: the ids, results and matching requests of received responses.
+    response_ids: Vec<u64>,
     results: Vec<Result<Bytes, Failure>>,
-    found: Vec<Option<Waiting>>,
-    parts: Parts,
-    stop_slot: Slot,
-    /// When to look whether anybody still uses it.
-    rest: BoxFuture<'static, ()>,
-    rest_at: Duration,
-    /// The waker that waits for what seldom happens.
+    requests: Vec<Option<PendingRequest>>,
+    reassembler: Reassembler,
+    stop_slot: WaiterSlot,
+    /// Fires at the next idle check.
+    idle_timer: BoxFuture<'static, ()>,
+    idle_deadline: Duration,
+    /// The waker registered with the stop signal and the idle timer.
     waker: Option<Waker>,
 }
 
-impl Connection {
-    fn new(lane: Arc<Lane>, stream: Box<dyn Stream>, input: BytesMut, lz4: bool) -> Self {
-        let idle_timeout = lane.shared.limits.idle_timeout;
-        // Before the timer is set: it must not be over sooner.
-        let rest_at = lane.shared.now() + idle_timeout;
-        let rest = lane.shared.runtime.sleep(idle_timeout);
-        Connection {
-            lane,
+impl SocketTask {
+    fn new(
+        connection: Arc<OutboundConnection>,
+        stream: Box<dyn Stream>,
+        input: BytesMut,
+        lz4: bool,
+    ) -> Self {
+        let idle_timeout = connection.shared.limits.idle_timeout;
+        // Computed before the timer is created, so the timer cannot fire before it.
+        let idle_deadline = connection.shared.now() + idle_timeout;
+        let idle_timer = connection.shared.runtime.sleep(idle_timeout);
+        SocketTask {
+            connection,
             stream,
             input,
             writer: FrameWriter::new(lz4),
             batch: Vec::new(),
-            answers: Vec::new(),
+            response_ids: Vec::new(),
             results: Vec::new(),
-            found: Vec::new(),
-            parts: Parts::default(),
-            stop_slot: Slot::default(),
-            rest,
-            rest_at,
+            requests: Vec::new(),
+            reassembler: Reassembler::default(),
+            stop_slot: WaiterSlot::default(),
+            idle_timer,
+            idle_deadline,
             waker: None,
         }
     }
 
-    /// Packs what the lane has; says whether that was anything.
-    fn pack(&mut self, context: &mut Context<'_>) -> Result<bool, End> {
+    /// Encodes the next batch of queued messages and returns whether there were any.
+    fn encode_batch(&mut self, context: &mut Context<'_>) -> Result<bool, CloseReason> {
         let is_written = self.writer.len() == 0;
-        if let Work::GiveUp(why) =
-            self.lane.next_batch(&mut self.batch, is_written, context.waker())
+        if let NextAction::Abort(message) =
+            self.connection.next_batch(&mut self.batch, is_written, context.waker())
         {
-            return Err(End::Failed(why));
+            return Err(CloseReason::Failed(message));
         }
         if self.batch.is_empty() {
             return Ok(false);
         }
-        let now = self.lane.shared.now();
+        let now = self.connection.shared.now();
         let count = self.batch.len() as u64;
         for message in self.batch.drain(..) {
-            let head = Head {
+            let header = MessageHeader {
                 verb: message.verb as u8,
                 id: message.id,
                 remaining: message.deadline.saturating_sub(now),
                 trace: message.trace,
                 relays: message.relays,
             };
-            message::put_work(self.writer.begin(), &head, &message.payload);
+            message::put_request(self.writer.begin(), &header, &message.payload);
             self.writer.end();
         }
         self.writer.finish();
-        self.lane.count(&self.lane.counts.sent, &self.lane.shared.metrics.sent, count);
+        self.connection.count(
+            &self.connection.counters.sent,
+            &self.connection.shared.metrics.sent,
+            count,
+        );
         Ok(true)
     }
 
-    /// Writes what it can; says whether everything is out.
-    fn write(&mut self, context: &mut Context<'_>) -> Result<bool, End> {
+    /// Writes as much as possible and returns whether the output is empty.
+    fn write(&mut self, context: &mut Context<'_>) -> Result<bool, CloseReason> {
         while self.writer.len() > 0 {
             match self.stream.poll_write(context, self.writer.bytes()) {
                 Poll::Ready(Ok(0)) => {
-                    return Err(End::io("cannot write", &io::ErrorKind::WriteZero.into()));
+                    return Err(CloseReason::io("cannot write", &io::ErrorKind::WriteZero.into()));
                 }
                 Poll::Ready(Ok(sent)) => {
-                    let (lane, metrics) = (&self.lane, &self.lane.shared.metrics);
-                    lane.count(&lane.counts.sent_bytes, &metrics.sent_bytes, sent as u64);
+                    let (connection, metrics) = (&self.connection, &self.connection.shared.metrics);
+                    connection.count(
+                        &connection.counters.sent_bytes,
+                        &metrics.sent_bytes,
+                        sent as u64,
+                    );
                     self.writer.advance(sent);
                 }
-                Poll::Ready(Err(error)) => return Err(End::io("cannot write", &error)),
+                Poll::Ready(Err(error)) => return Err(CloseReason::io("cannot write", &error)),
                 Poll::Pending => return Ok(false),
             }
         }
         Ok(true)
     }
 
-    /// Hands out the answers of every whole frame.
-    fn take_answers(&mut self) -> Result<(), End> {
-        let max = body_bytes_max(self.lane.shared.limits.message_bytes_max);
+    /// Dispatches the responses in every complete frame.
+    fn dispatch_responses(&mut self) -> Result<(), CloseReason> {
+        let max = body_bytes_max(self.connection.shared.limits.message_bytes_max);
         loop {
             let body = match next_frame(&mut self.input, max) {
-                Ok(Next::Body(body)) => body,
-                Ok(Next::Missing { .. }) => break,
-                Err(error) => return Err(damaged(&error)),
+                Ok(Decoded::Body(body)) => body,
+                Ok(Decoded::Incomplete { .. }) => break,
+                Err(error) => return Err(corrupt(&error)),
             };
-            let mut messages = Messages::new(body);
-            while let Some(message) = messages.next().map_err(|error| damaged(&error))? {
+            let mut messages = MessageReader::new(body);
+            while let Some(message) = messages.next().map_err(|error| corrupt(&error))? {
                 match message {
-                    Message::Answer(id, result) => {
-                        self.answers.push(id);
-                        self.results.push(self.parts.end(id, result));
+                    Message::Response(id, result) => {
+                        self.response_ids.push(id);
+                        self.results.push(self.reassembler.finish(id, result));
                     }
-                    Message::Part(id, part) => {
-                        let max = self.lane.shared.limits.answer_parts_bytes;
-                        if let Some(failure) = self.parts.add(id, &part, max) {
-                            self.answers.push(id);
+                    Message::Fragment(id, fragment) => {
+                        let max = self.connection.shared.limits.reassembly_bytes_max;
+                        if let Some(failure) = self.reassembler.add(id, &fragment, max) {
+                            self.response_ids.push(id);
                             self.results.push(Err(failure));
                         }
                     }
-                    Message::Work(..) => return Err(damaged(&"a request where answers belong")),
+                    Message::Request(..) => {
+                        return Err(corrupt(&"unexpected request on an outbound connection"));
+                    }
                 }
             }
         }
-        self.lane.heard(&self.answers, &mut self.found);
-        let metrics = &self.lane.shared.metrics;
-        let count = self.answers.len() as u64;
-        self.lane.count(&self.lane.counts.received, &metrics.received, count);
-        self.answers.clear();
-        for (waiting, result) in self.found.drain(..).zip(self.results.drain(..)) {
-            if let Some(waiting) = waiting {
-                self.lane.shared.respond(waiting, result.map_err(RequestError::Failed));
+        self.connection.on_responses(&self.response_ids, &mut self.requests);
+        let metrics = &self.connection.shared.metrics;
+        let count = self.response_ids.len() as u64;
+        self.connection.count(&self.connection.counters.received, &metrics.received, count);
+        self.response_ids.clear();
+        for (request, result) in self.requests.drain(..).zip(self.results.drain(..)) {
+            if let Some(request) = request {
+                self.connection.shared.respond(request, result.map_err(RequestError::Failed));
             }
         }
         Ok(())
     }
 
-    fn poll_end(&mut self, context: &mut Context<'_>) -> Result<Poll<End>, End> {
-        let lane = self.lane.clone();
-        // What was asked once, and not since answered, need not be asked again.
-        let is_new = self.waker.as_ref().is_none_or(|known| !known.will_wake(context.waker()));
-        let is_stopped = if is_new {
+    fn poll_io(&mut self, context: &mut Context<'_>) -> Result<Poll<CloseReason>, CloseReason> {
+        let connection = self.connection.clone();
+        // Register with the stop signal only when the waker has changed.
+        let is_new_waker =
+            self.waker.as_ref().is_none_or(|waker| !waker.will_wake(context.waker()));
+        let is_stopped = if is_new_waker {
             self.waker = Some(context.waker().clone());
-            lane.shared.stop.poll(&mut self.stop_slot, context.waker())
+            connection.shared.stop.poll(&mut self.stop_slot, context.waker())
         } else {
-            lane.shared.stop.is_raised()
+            connection.shared.stop.is_triggered()
         };
         if is_stopped {
-            return Ok(Poll::Ready(End::Stopped));
+            return Ok(Poll::Ready(CloseReason::Stopped));
         }
         for _ in 0..ROUNDS_MAX {
-            // While the network was full, nothing was taken from the lane.
+            // Nothing is dequeued while the socket is full.
             let was_full = self.writer.len() > 0;
-            let packed = self.pack(context)?;
+            let has_batch = self.encode_batch(context)?;
             let is_written = self.write(context)?;
             match self.stream.poll_read(context, &mut self.input, READ_BYTES) {
                 Poll::Ready(Ok(0)) => {
-                    return Err(End::Failed(Arc::from("it closed the connection")));
+                    return Err(CloseReason::Failed(Arc::from("peer closed the connection")));
                 }
                 Poll::Ready(Ok(read)) => {
-                    let metrics = &lane.shared.metrics;
-                    lane.count(&lane.counts.received_bytes, &metrics.received_bytes, read as u64);
-                    self.take_answers()?;
+                    let metrics = &connection.shared.metrics;
+                    connection.count(
+                        &connection.counters.received_bytes,
+                        &metrics.received_bytes,
+                        read as u64,
+                    );
+                    self.dispatch_responses()?;
                 }
-                Poll::Ready(Err(error)) => return Err(End::io("cannot read", &error)),
-                // There may be more; if there is none, the lane has to know that one waits.
-                Poll::Pending if (packed || was_full) && is_written => {}
+                Poll::Ready(Err(error)) => return Err(CloseReason::io("cannot read", &error)),
+                // Poll the queue again, to fetch more messages or to register as idle.
+                Poll::Pending if (has_batch || was_full) && is_written => {}
                 Poll::Pending => {
-                    return Ok(if self.rests(is_new, context) {
-                        Poll::Ready(End::Rested)
+                    return Ok(if self.poll_idle(is_new_waker, context) {
+                        Poll::Ready(CloseReason::Idle)
                     } else {
                         Poll::Pending
                     });
@@ -351,41 +391,42 @@ impl Connection {
         Ok(Poll::Pending)
     }
 
-    /// Whether nobody has used it for so long that it was closed. The timer is looked at when it
-    /// is over, and by a new waker.
-    fn rests(&mut self, is_new: bool, context: &mut Context<'_>) -> bool {
-        let shared = &self.lane.shared;
+    /// Returns whether the connection was closed as idle. Polls the timer only when it is due or
+    /// the waker has changed.
+    fn poll_idle(&mut self, is_new_waker: bool, context: &mut Context<'_>) -> bool {
+        let shared = &self.connection.shared;
         let now = shared.now();
-        if !is_new && now < self.rest_at {
+        if !is_new_waker && now < self.idle_deadline {
             return false;
         }
-        while self.rest.as_mut().poll(context).is_ready() {
-            let idle = now.saturating_sub(self.lane.used_at());
-            let left = shared.limits.idle_timeout.saturating_sub(idle);
-            if left.is_zero() && self.lane.rest() {
+        while self.idle_timer.as_mut().poll(context).is_ready() {
+            let idle = now.saturating_sub(self.connection.last_used_at());
+            let remaining = shared.limits.idle_timeout.saturating_sub(idle);
+            if remaining.is_zero() && self.connection.try_close_idle() {
                 return true;
             }
-            let left = left.max(Duration::from_secs(1));
-            (self.rest, self.rest_at) = (shared.runtime.sleep(left), now + left);
+            let remaining = remaining.max(Duration::from_secs(1));
+            (self.idle_timer, self.idle_deadline) =
+                (shared.runtime.sleep(remaining), now + remaining);
         }
         false
     }
 }
 
-fn damaged(error: &dyn std::fmt::Display) -> End {
-    End::Damaged(Arc::from(error.to_string()))
+fn corrupt(error: &dyn std::fmt::Display) -> CloseReason {
+    CloseReason::Corrupt(Arc::from(error.to_string()))
 }
 
-impl Future for Connection {
-    type Output = End;
+impl Future for SocketTask {
+    type Output = CloseReason;
 
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<End> {
-        self.poll_end(context).unwrap_or_else(Poll::Ready)
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<CloseReason> {
+        self.poll_io(context).unwrap_or_else(Poll::Ready)
     }
 }
 
-impl Drop for Connection {
+impl Drop for SocketTask {
     fn drop(&mut self) {
-        self.lane.shared.stop.forget(&mut self.stop_slot);
+        self.connection.shared.stop.unregister(&mut self.stop_slot);
     }
 }

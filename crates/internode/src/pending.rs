@@ -1,8 +1,8 @@
-//! Requests that wait for their answers, by id and by deadline.
+//! In-flight requests, indexed by id and by deadline.
 //!
-//! An id is a place in a table and how often that place was used, so an answer finds its request
-//! without hashing, and a late one finds nobody. Deadlines are kept in ticks; what was answered is
-//! left there until its tick comes, or until there is more of that than of what waits.
+//! An id combines a slot index with the slot's generation, so lookups need no hashing and late
+//! responses match nothing. Deadlines are bucketed into ticks. Entries of completed requests are
+//! removed lazily: when their tick expires, or when they outnumber the live ones.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,144 +12,143 @@ use bytes::Bytes;
 
 use super::error::RequestError;
 
-/// Takes the answers of requests: one value for all requests of a coordinator's operation, which
-/// tells them apart by their tags, so that a request allocates nothing.
-pub trait Responses: Send + Sync {
-    /// Called exactly once for each request that was accepted, on whichever task finds out. It
-    /// must not block. `tag` is what the request was sent with.
+/// Receives the responses to requests.
+///
+/// One callback serves all requests of a coordinator operation and distinguishes them by tag, so a
+/// request needs no allocation.
+pub trait ResponseCallback: Send + Sync {
+    /// Called exactly once per accepted request, with the request's `tag`. May run on any task and
+    /// must not block.
     fn respond(&self, tag: u32, response: Result<Bytes, RequestError>);
 }
 
-/// Who waits for an answer.
-pub(super) struct Waiting {
-    /// None: internode itself, which only wants to know that the peer is there.
-    pub(super) to: Option<Arc<dyn Responses>>,
+/// A request awaiting its response.
+pub(super) struct PendingRequest {
+    /// `None` for liveness probes.
+    pub(super) callback: Option<Arc<dyn ResponseCallback>>,
     pub(super) tag: u32,
-    /// It has left.
+    /// Whether the request has left the queue.
     pub(super) sent: bool,
     deadline: Duration,
 }
 
 #[derive(Default)]
-struct Place {
-    used: u32,
-    waiting: Option<Waiting>,
+struct Slot {
+    generation: u32,
+    request: Option<PendingRequest>,
 }
 
-/// How long a tick of the table of deadlines is.
+/// Granularity of the deadline index.
 const TICK: Duration = Duration::from_millis(16);
-/// Answered requests that may stay in the table of deadlines whatever waits.
+/// Stale deadline entries tolerated regardless of the number of in-flight requests.
 const STALE_MAX: usize = 1024;
 
 #[derive(Default)]
-pub(super) struct Pending {
-    places: Vec<Place>,
+pub(super) struct PendingRequests {
+    slots: Vec<Slot>,
     free: Vec<u32>,
     count: usize,
     deadlines: BTreeMap<u64, Vec<u64>>,
-    /// Entries in `deadlines`.
-    noted: usize,
+    /// Number of ids in `deadlines`.
+    deadline_entries: usize,
 }
 
-fn tick_of(deadline: Duration) -> u64 {
+fn to_tick(deadline: Duration) -> u64 {
     u64::try_from(deadline.as_nanos() / TICK.as_nanos()).unwrap_or(u64::MAX)
 }
 
-impl Pending {
+impl PendingRequests {
     pub(super) fn len(&self) -> usize {
         self.count
     }
 
-    /// Adds a request, and gives its id.
+    /// Adds a request and returns its id.
     pub(super) fn add(
         &mut self,
-        to: Option<Arc<dyn Responses>>,
+        callback: Option<Arc<dyn ResponseCallback>>,
         tag: u32,
         deadline: Duration,
     ) -> u64 {
         let index = self.free.pop().unwrap_or_else(|| {
-            self.places.push(Place::default());
-            u32::try_from(self.places.len() - 1).unwrap_or(u32::MAX)
+            self.slots.push(Slot::default());
+            u32::try_from(self.slots.len() - 1).unwrap_or(u32::MAX)
         });
         let mut id = u64::from(index);
-        if let Some(place) = self.places.get_mut(index as usize) {
-            id |= u64::from(place.used) << 32;
-            place.waiting = Some(Waiting { to, tag, sent: false, deadline });
+        if let Some(slot) = self.slots.get_mut(index as usize) {
+            id |= u64::from(slot.generation) << 32;
+            slot.request = Some(PendingRequest { callback, tag, sent: false, deadline });
         }
         self.count += 1;
-        if self.noted > STALE_MAX + 2 * self.count {
-            self.forget_answered();
+        if self.deadline_entries > STALE_MAX + 2 * self.count {
+            self.prune_completed();
         }
-        self.deadlines.entry(tick_of(deadline)).or_default().push(id);
-        self.noted += 1;
+        self.deadlines.entry(to_tick(deadline)).or_default().push(id);
+        self.deadline_entries += 1;
         id
     }
 
-    fn get(&mut self, id: u64) -> Option<&mut Waiting> {
-        let place = self.places.get_mut(id as u32 as usize)?;
-        if place.used == (id >> 32) as u32 { place.waiting.as_mut() } else { None }
+    fn get(&mut self, id: u64) -> Option<&mut PendingRequest> {
+        let slot = self.slots.get_mut(id as u32 as usize)?;
+        if slot.generation == (id >> 32) as u32 { slot.request.as_mut() } else { None }
     }
 
-    /// The request has left.
     pub(super) fn mark_sent(&mut self, id: u64) {
-        if let Some(waiting) = self.get(id) {
-            waiting.sent = true;
+        if let Some(request) = self.get(id) {
+            request.sent = true;
         }
     }
 
-    /// Takes the request with this id out, if it still waits.
-    pub(super) fn take(&mut self, id: u64) -> Option<Waiting> {
+    /// Removes and returns the request with this id, if it is still in flight.
+    pub(super) fn take(&mut self, id: u64) -> Option<PendingRequest> {
         self.get(id)?;
         let index = id as u32;
-        let place = self.places.get_mut(index as usize)?;
-        // After four thousand million uses of one place, an answer as late as that could be taken
-        // for another's.
-        place.used = place.used.wrapping_add(1);
+        let slot = self.slots.get_mut(index as usize)?;
+        // The generation wraps after 2^32 uses of a slot; a response that late could be mismatched.
+        slot.generation = slot.generation.wrapping_add(1);
         self.count -= 1;
         self.free.push(index);
-        place.waiting.take()
+        slot.request.take()
     }
 
-    /// Takes those out whose deadline has passed by `now`, in order of their ticks.
-    pub(super) fn take_expired(&mut self, now: Duration, out: &mut Vec<Waiting>) {
+    /// Moves requests that have expired by `now` into `out`, in tick order.
+    pub(super) fn take_expired(&mut self, now: Duration, out: &mut Vec<PendingRequest>) {
         while let Some(entry) = self.deadlines.first_entry() {
-            if *entry.key() > tick_of(now) {
+            if *entry.key() > to_tick(now) {
                 return;
             }
-            let is_now = *entry.key() == tick_of(now);
+            let is_current_tick = *entry.key() == to_tick(now);
             let ids = entry.remove();
-            self.noted -= ids.len();
-            let mut left = Vec::new();
+            self.deadline_entries -= ids.len();
+            let mut unexpired = Vec::new();
             for id in ids {
-                match self.get(id).map(|waiting| waiting.deadline) {
+                match self.get(id).map(|request| request.deadline) {
                     Some(deadline) if deadline <= now => out.extend(self.take(id)),
-                    Some(_) => left.push(id),
+                    Some(_) => unexpired.push(id),
                     None => {}
                 }
             }
-            self.noted += left.len();
-            if !left.is_empty() {
-                self.deadlines.insert(tick_of(now), left);
+            self.deadline_entries += unexpired.len();
+            if !unexpired.is_empty() {
+                self.deadlines.insert(to_tick(now), unexpired);
             }
-            if is_now {
+            if is_current_tick {
                 return;
             }
         }
     }
 
-    /// Takes all of them out.
-    pub(super) fn take_all(&mut self) -> Vec<Waiting> {
+    pub(super) fn take_all(&mut self) -> Vec<PendingRequest> {
         let all = std::mem::take(self);
-        all.places.into_iter().filter_map(|place| place.waiting).collect()
+        all.slots.into_iter().filter_map(|slot| slot.request).collect()
     }
 
-    fn forget_answered(&mut self) {
+    fn prune_completed(&mut self) {
         let mut deadlines = std::mem::take(&mut self.deadlines);
         for ids in deadlines.values_mut() {
             ids.retain(|id| self.get(*id).is_some());
         }
         deadlines.retain(|_, ids| !ids.is_empty());
-        self.noted = deadlines.values().map(Vec::len).sum();
+        self.deadline_entries = deadlines.values().map(Vec::len).sum();
         self.deadlines = deadlines;
     }
 }
@@ -163,15 +162,15 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_finds_its_request_once() {
-        let mut pending = Pending::default();
+    fn response_matches_its_request_once() {
+        let mut pending = PendingRequests::default();
         let first = pending.add(None, 1, millis(100));
         let second = pending.add(None, 2, millis(100));
         assert_eq!(pending.take(first).map(|w| w.tag), Some(1));
         assert!(pending.take(first).is_none());
         let third = pending.add(None, 3, millis(100));
         assert_ne!(first, third);
-        assert!(pending.take(first).is_none(), "its place belongs to another");
+        assert!(pending.take(first).is_none(), "the slot was reused");
         assert_eq!(pending.take(third).map(|w| w.tag), Some(3));
         pending.mark_sent(second);
         assert!(pending.take(second).unwrap().sent);
@@ -180,38 +179,38 @@ mod tests {
     }
 
     #[test]
-    fn deadlines_pass_when_they_do_and_not_before() {
-        let mut pending = Pending::default();
+    fn requests_expire_exactly_at_deadline() {
+        let mut pending = PendingRequests::default();
         for (tag, deadline) in [(1, 50), (2, 10), (3, 60), (4, 51), (5, 1000)] {
             pending.add(None, tag, millis(deadline));
         }
-        let mut at = |now| {
+        let mut expire_at = |now| {
             let mut out = Vec::new();
             pending.take_expired(millis(now), &mut out);
-            out.iter().map(|waiting| waiting.tag).collect::<Vec<u32>>()
+            out.iter().map(|request| request.tag).collect::<Vec<u32>>()
         };
-        assert!(at(9).is_empty());
-        assert_eq!(at(50), [2, 1]);
-        assert!(at(50).is_empty());
-        assert_eq!(at(59), [4]);
-        assert_eq!(at(500), [3]);
-        assert!(at(999).is_empty());
-        assert_eq!(at(5000), [5]);
-        assert_eq!(pending.noted, 0);
+        assert!(expire_at(9).is_empty());
+        assert_eq!(expire_at(50), [2, 1]);
+        assert!(expire_at(50).is_empty());
+        assert_eq!(expire_at(59), [4]);
+        assert_eq!(expire_at(500), [3]);
+        assert!(expire_at(999).is_empty());
+        assert_eq!(expire_at(5000), [5]);
+        assert_eq!(pending.deadline_entries, 0);
     }
 
     #[test]
-    fn what_was_answered_does_not_pile_up() {
-        let mut pending = Pending::default();
+    fn completed_requests_are_pruned() {
+        let mut pending = PendingRequests::default();
         for n in 0..1_000_000_u64 {
             let id = pending.add(None, 0, millis(10_000 + n / 100));
             if n % 100_000 != 0 {
                 pending.take(id);
             }
-            assert!(pending.noted <= STALE_MAX + 2 * (pending.count + 1) + 1);
+            assert!(pending.deadline_entries <= STALE_MAX + 2 * (pending.count + 1) + 1);
         }
         assert_eq!(pending.len(), 10);
-        assert!(pending.places.len() < 20);
+        assert!(pending.slots.len() < 20);
         let mut out = Vec::new();
         pending.take_expired(millis(100_000), &mut out);
         assert_eq!(out.len(), 10);

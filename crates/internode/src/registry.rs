@@ -1,26 +1,26 @@
-//! The connections of other nodes to this one: how many there may be, who is behind them, and a
-//! way to tell them to end.
+//! Registry of inbound connections: enforces limits, detects host id conflicts and closes
+//! connections on demand.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use helenus_platform::stop::Stop;
+use helenus_platform::stop::StopFlag;
 
-use super::error::{Reason, Refusal};
+use super::error::{RejectReason, Rejection};
 use super::handler::Peer;
+use super::identity::display_id;
 use super::limits::Limits;
-use super::own::host_name;
 
-/// One accepted connection, as others see it.
-pub(super) struct Accepted {
+/// The shared state of an inbound connection.
+pub(super) struct InboundState {
     pub(super) peer: Peer,
     instance: u64,
-    /// When it was last heard of, in milliseconds of monotonic time.
-    heard: AtomicU64,
-    /// The connection is to end.
-    pub(super) close: Stop,
+    /// Monotonic time of the last read.
+    last_received_ms: AtomicU64,
+    /// Raised to close the connection.
+    pub(super) close: StopFlag,
     pub(super) received: AtomicU64,
     pub(super) received_bytes: AtomicU64,
     pub(super) sent: AtomicU64,
@@ -33,108 +33,110 @@ fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-impl Accepted {
-    pub(super) fn hear(&self, now: Duration) {
-        self.heard.store(millis(now), Ordering::Relaxed);
+impl InboundState {
+    pub(super) fn record_activity(&self, now: Duration) {
+        self.last_received_ms.store(millis(now), Ordering::Relaxed);
     }
 
-    pub(super) fn silent(&self, now: Duration) -> Duration {
-        Duration::from_millis(millis(now).saturating_sub(self.heard.load(Ordering::Relaxed)))
+    pub(super) fn idle_time(&self, now: Duration) -> Duration {
+        Duration::from_millis(
+            millis(now).saturating_sub(self.last_received_ms.load(Ordering::Relaxed)),
+        )
     }
 }
 
 #[derive(Default)]
 pub(super) struct Registry {
-    connections: Mutex<BTreeMap<u64, Arc<Accepted>>>,
+    connections: Mutex<BTreeMap<u64, Arc<InboundState>>>,
     last_id: AtomicU64,
-    /// Connections of which it is not known yet whose they are.
-    strangers: AtomicUsize,
+    pending_handshakes: AtomicUsize,
 }
 
-/// A connection's place among those that have not said who they are.
-pub(super) struct Stranger(Arc<super::shared::Shared>);
+/// A permit for one inbound connection that has not completed its handshake.
+pub(super) struct PendingHandshake(Arc<super::shared::Shared>);
 
-impl Stranger {
-    /// None if there are too many.
+impl PendingHandshake {
+    /// Returns `None` if the handshake limit is reached.
     pub(super) fn admit(shared: &Arc<super::shared::Shared>) -> Option<Self> {
-        let strangers = &shared.registry.strangers;
-        let admitted = strangers.fetch_add(1, Ordering::SeqCst) < shared.limits.handshakes_max;
-        let stranger = Stranger(shared.clone());
-        admitted.then_some(stranger)
+        let pending_handshakes = &shared.registry.pending_handshakes;
+        let admitted =
+            pending_handshakes.fetch_add(1, Ordering::SeqCst) < shared.limits.handshakes_max;
+        let permit = PendingHandshake(shared.clone());
+        admitted.then_some(permit)
     }
 }
 
-impl Drop for Stranger {
+impl Drop for PendingHandshake {
     fn drop(&mut self) {
-        self.0.registry.strangers.fetch_sub(1, Ordering::SeqCst);
+        self.0.registry.pending_handshakes.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
-/// A connection's place in the registry.
-pub(super) struct Registered {
+/// Removes a connection from the registry on drop.
+pub(super) struct Registration {
     shared: Arc<super::shared::Shared>,
     id: u64,
-    pub(super) accepted: Arc<Accepted>,
+    pub(super) accepted: Arc<InboundState>,
 }
 
-impl Drop for Registered {
+impl Drop for Registration {
     fn drop(&mut self) {
         self.shared.registry.lock().remove(&self.id);
     }
 }
 
 impl Registry {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<Accepted>>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<InboundState>>> {
         self.connections.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn all(&self) -> Vec<Arc<Accepted>> {
+    pub(super) fn all(&self) -> Vec<Arc<InboundState>> {
         self.lock().values().cloned().collect()
     }
 
-    /// Makes every connection end for which `which` says so.
-    pub(super) fn close(&self, which: impl Fn(&Accepted) -> bool) {
-        for accepted in self.all().iter().filter(|accepted| which(accepted)) {
-            accepted.close.raise();
+    /// Closes every connection that matches `predicate`.
+    pub(super) fn close(&self, predicate: impl Fn(&InboundState) -> bool) {
+        for accepted in self.all().iter().filter(|accepted| predicate(accepted)) {
+            accepted.close.trigger();
         }
     }
 }
 
-/// Registers a connection whose other side says to be `peer`. Connections of an earlier life of
-/// that node are closed; if it seems to live twice, the one that was first is believed.
+/// Registers a connection from `peer` and closes those of the node's previous instances. If another
+/// instance is still live at a different address, that one wins.
 pub(super) fn register(
     shared: &Arc<super::shared::Shared>,
     peer: Peer,
     instance: u64,
-) -> Result<Registered, Refusal> {
+) -> Result<Registration, Rejection> {
     let now = shared.now();
     let limits = &shared.limits;
     let mut connections = shared.registry.lock();
     let is_full = connections.len() >= limits.connections_max;
-    let same_host = |accepted: &&Arc<Accepted>| accepted.peer.host_id == peer.host_id;
-    let others: Vec<Arc<Accepted>> = connections
+    let same_host = |accepted: &&Arc<InboundState>| accepted.peer.host_id == peer.host_id;
+    let other_instances: Vec<Arc<InboundState>> = connections
         .values()
         .filter(same_host)
         .filter(|accepted| accepted.instance != instance)
         .cloned()
         .collect();
-    let twin = others.iter().find(|accepted| {
+    let conflict = other_instances.iter().find(|accepted| {
         let moved =
             accepted.peer.address != peer.address || accepted.peer.remote.ip() != peer.remote.ip();
-        moved && !accepted.close.is_raised() && accepted.silent(now) < limits.silence_timeout
+        moved && !accepted.close.is_triggered() && accepted.idle_time(now) < limits.silence_timeout
     });
-    if let Some(twin) = twin {
-        return Err(host_id_taken(&peer, twin));
+    if let Some(conflict) = conflict {
+        return Err(host_id_in_use(&peer, conflict));
     }
     if is_full {
-        return Err(too_many(limits));
+        return Err(too_many_connections(limits));
     }
     let id = shared.registry.last_id.fetch_add(1, Ordering::SeqCst);
-    let accepted = Arc::new(Accepted {
+    let accepted = Arc::new(InboundState {
         peer,
         instance,
-        heard: AtomicU64::new(millis(now)),
-        close: Stop::default(),
+        last_received_ms: AtomicU64::new(millis(now)),
+        close: StopFlag::default(),
         received: AtomicU64::new(0),
         received_bytes: AtomicU64::new(0),
         sent: AtomicU64::new(0),
@@ -144,27 +146,28 @@ pub(super) fn register(
     });
     connections.insert(id, accepted.clone());
     drop(connections);
-    others.iter().for_each(|accepted| accepted.close.raise());
-    Ok(Registered { shared: shared.clone(), id, accepted })
+    other_instances.iter().for_each(|accepted| accepted.close.trigger());
+    Ok(Registration { shared: shared.clone(), id, accepted })
 }
 
-fn host_id_taken(peer: &Peer, twin: &Accepted) -> Refusal {
-    Refusal::new(
-        Reason::HostIdTaken,
+fn host_id_in_use(peer: &Peer, conflict: &InboundState) -> Rejection {
+    Rejection::new(
+        RejectReason::HostIdInUse,
         format!(
-            "the host id {} belongs to a live node at {} (connected from {}) already: a data \
-             directory was copied; stop one of the two and start it with an empty directory (a \
-             node that has moved is let in once its old connections are silent)",
-            host_name(peer.host_id),
-            twin.peer.address,
-            twin.peer.remote.ip()
+            "host id {} already belongs to a live node at {} (connected from {}): a data \
+             directory was copied; stop one of the nodes and restart it with an empty \
+             directory (a node that changed address is accepted once its old connections \
+             are idle)",
+            display_id(peer.host_id),
+            conflict.peer.address,
+            conflict.peer.remote.ip()
         ),
     )
 }
 
-fn too_many(limits: &Limits) -> Refusal {
-    Refusal::new(
-        Reason::TooMany,
-        format!("there are {} connections of other nodes already", limits.connections_max),
+fn too_many_connections(limits: &Limits) -> Rejection {
+    Rejection::new(
+        RejectReason::TooManyConnections,
+        format!("limit of {} inbound internode connections reached", limits.connections_max),
     )
 }

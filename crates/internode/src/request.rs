@@ -1,4 +1,4 @@
-//! A request as a future, for those who wait for one answer.
+//! A future for the response to a single request.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Waker};
 use bytes::Bytes;
 
 use super::error::RequestError;
-use super::pending::Responses;
+use super::pending::ResponseCallback;
 
 #[derive(Default)]
 struct Slot {
@@ -16,11 +16,11 @@ struct Slot {
     waker: Option<Waker>,
 }
 
-/// Where the answer arrives.
+/// Receives a single response.
 #[derive(Default)]
-pub(super) struct OneAnswer(Mutex<Slot>);
+pub(super) struct ResponseSlot(Mutex<Slot>);
 
-impl Responses for OneAnswer {
+impl ResponseCallback for ResponseSlot {
     fn respond(&self, _tag: u32, response: Result<Bytes, RequestError>) {
         let waker = {
             let mut slot = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -33,25 +33,26 @@ impl Responses for OneAnswer {
     }
 }
 
-/// The answer to a request, by its deadline. Dropping it does not take the request back.
-#[must_use = "the request is sent, but its answer is lost"]
-pub struct Response(pub(super) Result<Arc<OneAnswer>, Option<RequestError>>);
+/// Resolves to a request's response or error by its deadline. Dropping it does not cancel the
+/// request.
+#[must_use = "the request is sent, but its response is lost unless awaited"]
+pub struct ResponseFuture(pub(super) Result<Arc<ResponseSlot>, Option<RequestError>>);
 
-impl std::fmt::Debug for Response {
+impl std::fmt::Debug for ResponseFuture {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("Response").field("was_sent", &self.0.is_ok()).finish()
+        formatter.debug_struct("ResponseFuture").field("was_sent", &self.0.is_ok()).finish()
     }
 }
 
-impl Future for Response {
+impl Future for ResponseFuture {
     type Output = Result<Bytes, RequestError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         match &mut self.0 {
-            // Only polling again after the end finds nothing.
+            // The error is missing only when polled after completion.
             Err(error) => Poll::Ready(Err(error.take().unwrap_or(RequestError::Stopped))),
-            Ok(answer) => {
-                let mut slot = answer.0.lock().unwrap_or_else(PoisonError::into_inner);
+            Ok(shared) => {
+                let mut slot = shared.0.lock().unwrap_or_else(PoisonError::into_inner);
                 if let Some(response) = slot.response.take() {
                     return Poll::Ready(response);
                 }

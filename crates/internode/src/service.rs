@@ -1,4 +1,4 @@
-//! The node's end of all connections: sending, listening, looking, closing.
+//! The messaging service: sending, listening, introspection and shutdown.
 
 use std::future::poll_fn;
 use std::io;
@@ -9,59 +9,66 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use helenus_platform::signal::Slot;
+use helenus_platform::signal::WaiterSlot;
 
 use super::error::RequestError;
 use super::handler::{MessageHandler, Peer};
-use super::lane::ReplyTo;
+use super::identity::NodeIdentity;
 use super::limits::Limits;
 use super::listener;
-use super::metrics::{InternodeMetrics, VerbFigures};
-use super::own::Own;
-use super::pending::Responses;
-use super::relay::{RELAYS_MAX, Relayed};
-use super::request::{OneAnswer, Response};
+use super::metrics::{InternodeMetrics, VerbStats};
+use super::outbound_connection::ReplyTo;
+use super::pending::ResponseCallback;
+use super::relay::{RELAYS_MAX, RelayTargets};
+use super::request::{ResponseFuture, ResponseSlot};
 use super::shared::Shared;
+use super::status::{self, ConnectionInfo};
 use super::verb::Verb;
-use super::view::{self, ConnectionView};
-use super::{Target, World};
+use super::{Platform, Target};
 
-/// A request to another node.
+/// A request to a peer.
 #[derive(Debug, Clone)]
 pub struct Request {
-    /// What it is about.
+    /// The message type.
     pub verb: Verb,
-    /// What it says, in the layout of the verb's owner. Cloning is cheap, so one payload can go to
-    /// many nodes.
+    /// The verb-specific payload. Cheap to clone, so it can be shared among recipients.
     pub payload: Bytes,
-    /// By then the answer must be here; on the monotonic time of the node's clock.
+    /// The response deadline, on this node's monotonic clock.
     pub deadline: Duration,
-    /// The receiver is to record its steps under this id.
+    /// The tracing session id, if the request is traced.
     pub trace: Option<[u8; 16]>,
 }
 
-/// The node's connections to other nodes. Dropping it closes them, without waiting.
+/// The internode messaging service. Dropping it closes all connections without waiting.
 pub struct Internode {
     shared: Arc<Shared>,
 }
 
 impl std::fmt::Debug for Internode {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("Internode").field("own", &self.own()).finish_non_exhaustive()
+        formatter
+            .debug_struct("Internode")
+            .field("identity", &self.identity())
+            .finish_non_exhaustive()
     }
 }
 
 impl Internode {
-    /// No connections yet.
-    pub fn new(world: World, own: Own, limits: Limits, metrics: Arc<InternodeMetrics>) -> Self {
-        let shared = Arc::new(Shared::new(world, own, limits, metrics));
+    /// Creates the service and starts its deadline sweep task.
+    pub fn new(
+        platform: Platform,
+        identity: NodeIdentity,
+        limits: Limits,
+        metrics: Arc<InternodeMetrics>,
+    ) -> Self {
+        let shared = Arc::new(Shared::new(platform, identity, limits, metrics));
         let sweeper = shared.clone();
         shared.spawn("internode sweep", Box::pin(async move { sweep(&sweeper).await }));
         Internode { shared }
     }
 
-    /// Accepts connections of other nodes on `address`, and hands their messages to `handler`.
-    /// Gives the address with the real port.
+    /// Accepts connections on `address` and dispatches their messages to `handler`. Returns the
+    /// bound address.
     pub async fn listen(
         &self,
         address: SocketAddr,
@@ -74,180 +81,194 @@ impl Internode {
         Ok(address)
     }
 
-    /// Sends a message to which there is no answer. It is lost without a word if the connection
-    /// breaks, or if it could not be sent within [`Limits::one_way_timeout`]. Messages of one
-    /// channel to one target arrive in order.
+    /// Sends a one-way message.
+    ///
+    /// The message is silently dropped if the connection breaks or it is not sent within
+    /// [`Limits::one_way_timeout`]. Messages to one target on one channel arrive in order.
     ///
     /// # Errors
-    /// If it cannot even be queued.
+    ///
+    /// Fails if the message cannot be queued.
     pub fn send(&self, target: &Target, verb: Verb, payload: Bytes) -> Result<(), RequestError> {
         let deadline = self.shared.now() + self.shared.limits.one_way_timeout;
         let request = Request { verb, payload, deadline, trace: None };
         self.shared.enqueue(target, request, None, false)
     }
 
-    /// Sends a request, of which the answer goes to `to`, with `tag`: one value of `to` can serve
-    /// any number of requests, and nothing is allocated and no task started for this one.
+    /// Sends a request and passes its response to `callback` with `tag`, exactly once.
+    ///
+    /// One callback can serve many requests. No allocation or task is needed per request.
     ///
     /// # Errors
-    /// If it cannot be queued; then `to` hears nothing. Otherwise it hears exactly once.
-    pub fn request_with(
+    ///
+    /// Fails if the request cannot be queued, in which case `callback` is not called.
+    pub fn request_with_callback(
         &self,
         target: &Target,
         request: Request,
-        to: Arc<dyn Responses>,
+        callback: Arc<dyn ResponseCallback>,
         tag: u32,
     ) -> Result<(), RequestError> {
-        let reply_to = ReplyTo { to: Some(to), tag, relayed: None };
+        let reply_to = ReplyTo { callback: Some(callback), tag, relayed: None };
         self.shared.enqueue(target, request, Some(reply_to), false)
     }
 
-    /// As [`Internode::request_with`], but it may stay here until [`Internode::announce`], which
-    /// must be called afterwards: once for as many requests as the caller likes, so that they leave
-    /// with one write.
+    /// Like [`Internode::request_with_callback`], but the request may stay queued until
+    /// [`Internode::flush`].
+    ///
+    /// The caller must flush afterwards. Requests flushed together share one write.
     ///
     /// # Errors
-    /// As there.
+    ///
+    /// Fails if the request cannot be queued.
     pub fn request_deferred(
         &self,
         target: &Target,
         request: Request,
-        to: Arc<dyn Responses>,
+        callback: Arc<dyn ResponseCallback>,
         tag: u32,
     ) -> Result<(), RequestError> {
-        let reply_to = ReplyTo { to: Some(to), tag, relayed: None };
+        let reply_to = ReplyTo { callback: Some(callback), tag, relayed: None };
         self.shared.enqueue(target, request, Some(reply_to), true)
     }
 
-    /// As [`Internode::request_deferred`], for other nodes as well, at most [`RELAYS_MAX`]: the
-    /// request travels once, and `target` passes it on to them.
+    /// Like [`Internode::request_deferred`], but `target` also forwards the request to up to
+    /// [`RELAYS_MAX`] other nodes.
+    ///
+    /// A response with code [`Failure::RELAY_FAILED`](super::Failure) means only that `target`
+    /// could not reach that node.
     ///
     /// # Errors
-    /// As there; then nobody hears anything. An answer of the others that is a failure with the code
-    /// [`Failure::NOT_PASSED_ON`](super::Failure) says only that `target` could not reach them.
+    ///
+    /// Fails if the request cannot be queued, in which case no callback is called.
     pub fn request_relayed(
         &self,
         target: &Target,
         request: Request,
-        to: Arc<dyn Responses>,
+        callback: Arc<dyn ResponseCallback>,
         tag: u32,
-        relayed: Relayed,
+        relayed: RelayTargets,
     ) -> Result<(), RequestError> {
         debug_assert!((1..=RELAYS_MAX).contains(&relayed.nodes.len()), "{relayed:?}");
-        let reply_to = ReplyTo { to: Some(to), tag, relayed: Some(relayed) };
+        let reply_to = ReplyTo { callback: Some(callback), tag, relayed: Some(relayed) };
         self.shared.enqueue(target, request, Some(reply_to), true)
     }
 
-    /// Sends what was deferred on its way. Costs next to nothing if there is nothing.
-    pub fn announce(&self) {
-        if self.shared.unannounced.load(Ordering::Relaxed)
-            && self.shared.unannounced.swap(false, Ordering::SeqCst)
+    /// Starts sending deferred requests. Very cheap if there are none.
+    pub fn flush(&self) {
+        if self.shared.needs_flush.load(Ordering::Relaxed)
+            && self.shared.needs_flush.swap(false, Ordering::SeqCst)
         {
-            let lanes = self.shared.lanes.read().unwrap_or_else(PoisonError::into_inner);
-            lanes.values().for_each(|lane| lane.announce());
+            let connections =
+                self.shared.connections.read().unwrap_or_else(PoisonError::into_inner);
+            connections.values().for_each(|connection| connection.flush());
         }
     }
 
-    /// Sends a request and waits for the answer, at most until its deadline. It is sent by this
-    /// call, not by the first poll.
-    pub fn request(&self, target: &Target, request: Request) -> Response {
-        let answer = Arc::new(OneAnswer::default());
-        match self.request_with(target, request, answer.clone(), 0) {
-            Ok(()) => Response(Ok(answer)),
-            Err(error) => Response(Err(Some(error))),
+    /// Sends a request and returns a future for its response. The request is queued immediately,
+    /// not on the first poll.
+    pub fn request(&self, target: &Target, request: Request) -> ResponseFuture {
+        let slot = Arc::new(ResponseSlot::default());
+        match self.request_with_callback(target, request, slot.clone(), 0) {
+            Ok(()) => ResponseFuture(Ok(slot)),
+            Err(error) => ResponseFuture(Err(Some(error))),
         }
     }
 
-    /// A deadline so far from now.
+    /// Returns the deadline `timeout` from now.
     pub fn deadline(&self, timeout: Duration) -> Duration {
         self.shared.now() + timeout
     }
 
-    /// What the node says of itself.
-    pub fn own(&self) -> Own {
-        self.shared.own()
+    /// Returns this node's identity.
+    pub fn identity(&self) -> NodeIdentity {
+        self.shared.identity()
     }
 
-    /// The node has founded or joined this cluster. Connections that were opened before end, since
-    /// their other side takes this node for one without a cluster.
+    /// Sets the cluster id after the node has initialized or joined a cluster.
+    ///
+    /// Closes existing connections, whose peers still regard this node as a non-member.
     pub fn set_cluster(&self, cluster_id: [u8; 16]) {
         if self.shared.set_cluster(cluster_id) {
-            for lane in self.shared.all_lanes() {
-                lane.give_up("this node has become a member of a cluster");
+            for connection in self.shared.outbound_connections() {
+                connection.abort("this node joined a cluster");
             }
             self.shared.registry.close(|_| true);
         }
     }
 
-    /// Closes all connections to and from a node, which has left the cluster. The next message for
-    /// it would open one again.
-    pub fn forget(&self, host_id: [u8; 16]) {
-        for lane in self.shared.all_lanes() {
-            let peer = lane.view().peer.map(|peer| peer.host_id);
-            if lane.target.host_id == Some(host_id) || peer == Some(host_id) {
-                lane.give_up("the node has left the cluster");
+    /// Closes all connections to and from a node that has left the cluster. A later message to it
+    /// reconnects.
+    pub fn disconnect(&self, host_id: [u8; 16]) {
+        for connection in self.shared.outbound_connections() {
+            let peer = connection.snapshot().peer.map(|peer| peer.host_id);
+            if connection.target.host_id == Some(host_id) || peer == Some(host_id) {
+                connection.abort("peer left the cluster");
             }
         }
         self.shared.registry.close(|accepted| accepted.peer.host_id == host_id);
     }
 
-    /// What is known of a node from a connection to it that is open now; the feature level above
-    /// all.
+    /// Returns the peer's details, such as its feature level, if an outbound connection to `target`
+    /// is open.
     pub fn peer(&self, target: &Target) -> Option<Peer> {
-        let lanes = self.shared.all_lanes();
-        lanes.iter().filter(|lane| lane.target == *target).find_map(|lane| lane.view().peer)
+        let connections = self.shared.outbound_connections();
+        connections
+            .iter()
+            .filter(|connection| connection.target == *target)
+            .find_map(|connection| connection.snapshot().peer)
     }
 
-    /// Every connection, those that this node opened first.
-    pub fn connections(&self) -> Vec<ConnectionView> {
-        let lanes = self.shared.all_lanes();
-        let out = lanes.iter().map(|lane| view::of_lane(lane));
+    /// Returns the status of every connection, outbound first.
+    pub fn connections(&self) -> Vec<ConnectionInfo> {
+        let connections = self.shared.outbound_connections();
+        let outbound = connections.iter().map(|connection| status::outbound_info(connection));
         let accepted = self.shared.registry.all();
-        out.chain(accepted.iter().map(|accepted| view::of_accepted(accepted))).collect()
+        outbound.chain(accepted.iter().map(|accepted| status::inbound_info(accepted))).collect()
     }
 
-    /// What became of messages since the start, by what they are about.
-    pub fn by_verb(&self) -> Vec<VerbFigures> {
+    /// Returns per-verb statistics since startup.
+    pub fn by_verb(&self) -> Vec<VerbStats> {
         self.shared.metrics.by_verb()
     }
 
-    /// Bytes that wait to be sent, on all connections.
+    /// Returns the bytes queued on all outbound connections.
     pub fn queued_bytes(&self) -> usize {
         self.shared.queued_bytes.load(Ordering::Relaxed)
     }
 
-    /// What its connections may take.
+    /// Returns the configured limits.
     pub fn limits(&self) -> &Limits {
         &self.shared.limits
     }
 
-    /// Memory that large frames of other nodes take now.
+    /// Returns the memory reserved for large inbound frames.
     pub fn receiving_bytes(&self) -> usize {
-        self.shared.receive.taken()
+        self.shared.receive_memory.reserved()
     }
 
-    /// Takes no more messages, fails what waits for answers, answers what other nodes have asked
-    /// already, and waits for that, but not longer than [`Limits::drain_timeout`].
+    /// Shuts down: rejects new messages, fails in-flight requests and waits up to
+    /// [`Limits::drain_timeout`] for accepted inbound requests to finish.
     pub async fn close(&self) {
         self.stop();
         let shared = &self.shared;
-        // The connections' own patience ends first.
-        let mut late =
+        // Allow the connections' own drain timers to fire first.
+        let mut timeout =
             shared.runtime.sleep(shared.limits.drain_timeout + shared.limits.drain_timeout / 4);
-        let mut slot = Slot::default();
+        let mut slot = WaiterSlot::default();
         poll_fn(|context| {
-            shared.ended.register(&mut slot, context.waker());
+            shared.tasks_done.register(&mut slot, context.waker());
             if shared.tasks() == 0 {
                 return Poll::Ready(());
             }
-            late.as_mut().poll(context)
+            timeout.as_mut().poll(context)
         })
         .await;
-        shared.ended.unregister(&mut slot);
+        shared.tasks_done.unregister(&mut slot);
     }
 
     fn stop(&self) {
-        self.shared.stop.raise();
+        self.shared.stop.trigger();
         self.shared.work.notify_all();
     }
 }
@@ -255,29 +276,29 @@ impl Internode {
 impl Drop for Internode {
     fn drop(&mut self) {
         self.stop();
-        // Lanes hold what holds them.
-        let lanes = &self.shared.lanes;
-        std::mem::take(&mut *lanes.write().unwrap_or_else(PoisonError::into_inner));
+        // Break the reference cycle between the connections and the shared state.
+        let connections = &self.shared.connections;
+        std::mem::take(&mut *connections.write().unwrap_or_else(PoisonError::into_inner));
     }
 }
 
-/// Looks at all deadlines every [`Limits::sweep_interval`] while there are any.
+/// Checks deadlines every [`Limits::sweep_interval`] while any are outstanding.
 async fn sweep(shared: &Arc<Shared>) {
     let interval = shared.limits.sweep_interval;
     let mut expired = Vec::new();
     let mut swept_at = shared.now();
-    while !shared.stop.is_raised() {
+    while !shared.stop.is_triggered() {
         let epoch = shared.work.epoch();
         let now = shared.now();
-        let is_late = now.saturating_sub(swept_at) > shared.limits.probe_interval;
+        let was_paused = now.saturating_sub(swept_at) > shared.limits.probe_interval;
         swept_at = now;
         let mut has_work = false;
-        for lane in shared.all_lanes() {
-            // Whoever deferred it may have died since.
-            lane.announce();
-            has_work |= lane.sweep(now, is_late, &mut expired);
-            for waiting in expired.drain(..) {
-                shared.respond(waiting, Err(RequestError::Timeout));
+        for connection in shared.outbound_connections() {
+            // The task that deferred a message may have died before flushing.
+            connection.flush();
+            has_work |= connection.sweep(now, was_paused, &mut expired);
+            for request in expired.drain(..) {
+                shared.respond(request, Err(RequestError::Timeout));
             }
         }
         if has_work {

@@ -1,4 +1,4 @@
-//! What all connections of a node share.
+//! State shared by all internode connections of a node.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -13,63 +13,63 @@ use helenus_platform::net::Network;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::{BoxFuture, Runtime};
 use helenus_platform::signal::Signal;
-use helenus_platform::stop::Stop;
+use helenus_platform::stop::StopFlag;
 
 use super::error::RequestError;
 use super::handshake::Hello;
-use super::lane::{Lane, NotTaken, Outgoing, ReplyTo};
+use super::identity::{NodeIdentity, SUPPORTED_VERSIONS};
 use super::limits::Limits;
 use super::memory::ReceiveMemory;
 use super::metrics::InternodeMetrics;
-use super::own::{Own, VERSIONS};
-use super::pending::Waiting;
+use super::outbound_connection::{EnqueueError, OutboundConnection, OutgoingMessage, ReplyTo};
+use super::pending::PendingRequest;
 use super::registry::Registry;
 use super::service::Request;
 use super::verb::{Channel, Verb};
-use super::{Target, World};
-use helenus_telemetry::LineLimiter;
+use super::{Platform, Target};
+use helenus_telemetry::LogRateLimiter;
 
-/// Lanes that there may be before unused ones are looked for.
-const LANES_KEPT: usize = 64;
+/// Size of the connection table at which unused entries are evicted.
+const EVICTION_THRESHOLD: usize = 64;
 
 pub(super) struct Shared {
     pub(super) network: Arc<dyn Network>,
     pub(super) runtime: Arc<dyn Runtime>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) random: Arc<dyn Random>,
-    own: Mutex<Own>,
-    /// It has a cluster: asked for every message.
+    identity: Mutex<NodeIdentity>,
+    /// Caches whether `identity` has a cluster id; checked for every message.
     is_member: AtomicBool,
-    /// Tells this node from a copy of it.
+    /// Random id that distinguishes this process from a clone of the node.
     pub(super) instance: u64,
     pub(super) limits: Limits,
     pub(super) metrics: Arc<InternodeMetrics>,
-    pub(super) lanes: RwLock<BTreeMap<(Target, Channel), Arc<Lane>>>,
+    pub(super) connections: RwLock<BTreeMap<(Target, Channel), Arc<OutboundConnection>>>,
     /// Bytes in all queues.
     pub(super) queued_bytes: AtomicUsize,
-    /// Some lane has something that its connection's task has not been told of.
-    pub(super) unannounced: AtomicBool,
-    /// Notified when a lane has something with a deadline again.
+    /// Some connection has queued messages without waking its task.
+    pub(super) needs_flush: AtomicBool,
+    /// Notified when a connection acquires a deadline to sweep.
     pub(super) work: Signal,
-    /// Connections of other nodes.
+    /// Inbound connections.
     pub(super) registry: Registry,
-    pub(super) receive: Arc<ReceiveMemory>,
-    pub(super) stop: Stop,
+    pub(super) receive_memory: Arc<ReceiveMemory>,
+    pub(super) stop: StopFlag,
     tasks: AtomicUsize,
     /// Notified when the last task has ended.
-    pub(super) ended: Signal,
-    lines: LineLimiter,
+    pub(super) tasks_done: Signal,
+    log_limiter: LogRateLimiter,
 }
 
 impl Shared {
     pub(super) fn new(
-        world: World,
-        own: Own,
+        platform: Platform,
+        identity: NodeIdentity,
         limits: Limits,
         metrics: Arc<InternodeMetrics>,
     ) -> Self {
-        let World { network, runtime, clock, random } = world;
-        // Any one frame must fit, or it would wait for ever.
+        let Platform { network, runtime, clock, random } = platform;
+        // The pool must fit the largest frame, which would otherwise wait forever.
         let frame_max = 2 * super::frame::body_bytes_max(limits.message_bytes_max) + 64;
         Shared {
             instance: random.next_u64(),
@@ -77,20 +77,20 @@ impl Shared {
             runtime,
             clock,
             random,
-            is_member: AtomicBool::new(own.cluster_id.is_some()),
-            own: Mutex::new(own),
-            receive: ReceiveMemory::new(limits.receive_bytes.max(frame_max)),
+            is_member: AtomicBool::new(identity.cluster_id.is_some()),
+            identity: Mutex::new(identity),
+            receive_memory: ReceiveMemory::new(limits.receive_bytes.max(frame_max)),
             limits,
             metrics,
-            lanes: RwLock::default(),
+            connections: RwLock::default(),
             queued_bytes: AtomicUsize::new(0),
-            unannounced: AtomicBool::new(false),
+            needs_flush: AtomicBool::new(false),
             work: Signal::new(),
             registry: Registry::default(),
-            stop: Stop::default(),
+            stop: StopFlag::default(),
             tasks: AtomicUsize::new(0),
-            ended: Signal::new(),
-            lines: LineLimiter::default(),
+            tasks_done: Signal::new(),
+            log_limiter: LogRateLimiter::default(),
         }
     }
 
@@ -98,13 +98,13 @@ impl Shared {
         self.clock.monotonic()
     }
 
-    pub(super) fn own(&self) -> Own {
-        *self.lock_own()
+    pub(super) fn identity(&self) -> NodeIdentity {
+        *self.lock_identity()
     }
 
-    /// The node belongs to this cluster now; says whether that is news.
+    /// Sets the cluster id and returns whether it changed.
     pub(super) fn set_cluster(&self, cluster_id: [u8; 16]) -> bool {
-        let before = self.lock_own().cluster_id.replace(cluster_id);
+        let before = self.lock_identity().cluster_id.replace(cluster_id);
         self.is_member.store(true, Ordering::SeqCst);
         before != Some(cluster_id)
     }
@@ -113,14 +113,14 @@ impl Shared {
         self.is_member.load(Ordering::Relaxed)
     }
 
-    pub(super) fn lock_own(&self) -> MutexGuard<'_, Own> {
-        self.own.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn lock_identity(&self) -> MutexGuard<'_, NodeIdentity> {
+        self.identity.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn hello(&self, expected: Option<[u8; 16]>, channel: Channel) -> Hello {
         Hello {
-            versions: VERSIONS,
-            own: self.own(),
+            versions: SUPPORTED_VERSIONS,
+            identity: self.identity(),
             instance: self.instance,
             expected,
             channel: channel as u8,
@@ -128,7 +128,7 @@ impl Shared {
         }
     }
 
-    /// Puts a message into its lane. With `deferred` somebody else announces it.
+    /// Enqueues a message on its connection. With `deferred`, the caller must flush.
     pub(super) fn enqueue(
         self: &Arc<Self>,
         target: &Target,
@@ -136,7 +136,7 @@ impl Shared {
         mut reply_to: Option<ReplyTo>,
         deferred: bool,
     ) -> Result<(), RequestError> {
-        if self.stop.is_raised() {
+        if self.stop.is_triggered() {
             return Err(RequestError::Stopped);
         }
         let Request { verb, payload, deadline, trace } = request;
@@ -144,19 +144,19 @@ impl Shared {
         if payload.len() > max {
             return Err(RequestError::TooLarge { bytes: payload.len(), max });
         }
-        let channel = self.channel_of(verb, payload.len());
+        let channel = self.channel_for(verb, payload.len());
         let (id, relays, queued_at) = (None, Vec::new(), Duration::ZERO);
-        let mut message = Outgoing { verb, payload, deadline, trace, id, relays, queued_at };
+        let mut message = OutgoingMessage { verb, payload, deadline, trace, id, relays, queued_at };
         loop {
-            match self.lane(*target, channel).send(message, reply_to, deferred) {
+            match self.connection(*target, channel).send(message, reply_to, deferred) {
                 Ok(()) => return Ok(()),
-                Err(NotTaken::Error(error)) => return Err(error),
-                Err(NotTaken::Removed(back)) => (message, reply_to) = *back,
+                Err(EnqueueError::Error(error)) => return Err(error),
+                Err(EnqueueError::Removed(returned)) => (message, reply_to) = *returned,
             }
         }
     }
 
-    fn channel_of(&self, verb: Verb, payload_bytes: usize) -> Channel {
+    fn channel_for(&self, verb: Verb, payload_bytes: usize) -> Channel {
         match verb.channel() {
             Channel::Urgent | Channel::Normal if payload_bytes >= self.limits.large_bytes => {
                 Channel::Large
@@ -165,49 +165,53 @@ impl Shared {
         }
     }
 
-    fn lane(self: &Arc<Self>, target: Target, channel: Channel) -> Arc<Lane> {
+    fn connection(self: &Arc<Self>, target: Target, channel: Channel) -> Arc<OutboundConnection> {
         let key = (target, channel);
-        let lanes = &self.lanes;
-        if let Some(lane) = lanes.read().unwrap_or_else(PoisonError::into_inner).get(&key) {
-            return lane.clone();
+        let connections = &self.connections;
+        if let Some(connection) =
+            connections.read().unwrap_or_else(PoisonError::into_inner).get(&key)
+        {
+            return connection.clone();
         }
-        let mut lanes = lanes.write().unwrap_or_else(PoisonError::into_inner);
-        if lanes.len() >= LANES_KEPT {
+        let mut connections = connections.write().unwrap_or_else(PoisonError::into_inner);
+        if connections.len() >= EVICTION_THRESHOLD {
             let before = self.now().saturating_sub(self.limits.idle_timeout);
-            lanes.retain(|_, lane| !lane.try_remove(before));
+            connections.retain(|_, connection| !connection.try_remove(before));
         }
-        match lanes.entry(key) {
+        match connections.entry(key) {
             Entry::Occupied(entry) => entry.get().clone(),
-            Entry::Vacant(entry) => entry.insert(Lane::new(target, channel, self.clone())).clone(),
+            Entry::Vacant(entry) => {
+                entry.insert(OutboundConnection::new(target, channel, self.clone())).clone()
+            }
         }
     }
 
-    pub(super) fn all_lanes(&self) -> Vec<Arc<Lane>> {
-        self.lanes.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+    pub(super) fn outbound_connections(&self) -> Vec<Arc<OutboundConnection>> {
+        self.connections.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
     }
 
-    /// Whether a line that a peer can cause may be written to the log, and if so, how many were
-    /// left out before it.
-    pub(super) fn admit_line(&self) -> Option<u64> {
-        self.lines.admit(self.now())
+    /// Rate-limits log messages that peers can trigger. Returns the number suppressed since the
+    /// last one, or `None` to suppress this one.
+    pub(super) fn admit_log_message(&self) -> Option<u64> {
+        self.log_limiter.admit(self.now())
     }
 
-    /// Tells who waits what became of the request. A panic there must not cost the connection.
-    pub(super) fn respond(&self, waiting: Waiting, response: Result<Bytes, RequestError>) {
-        let Some(to) = waiting.to else { return };
-        let told = catch_unwind(AssertUnwindSafe(|| to.respond(waiting.tag, response)));
-        if told.is_err() {
+    /// Invokes the request's callback, isolating the connection from panics.
+    pub(super) fn respond(&self, request: PendingRequest, response: Result<Bytes, RequestError>) {
+        let Some(callback) = request.callback else { return };
+        let result = catch_unwind(AssertUnwindSafe(|| callback.respond(request.tag, response)));
+        if result.is_err() {
             self.metrics.panics.increment();
-            tracing::error!("taking the answer of another node panicked");
+            tracing::error!("internode response callback panicked");
         }
     }
 
-    /// Starts a task that [`Shared::ended`] waits for.
+    /// Spawns a task that is tracked for shutdown.
     pub(super) fn spawn(self: &Arc<Self>, name: &'static str, task: BoxFuture<'static, ()>) {
-        let running = Running::new(self.clone());
+        let guard = TaskGuard::new(self.clone());
         let task = async move {
             task.await;
-            drop(running);
+            drop(guard);
         };
         self.runtime.spawn(name, Box::pin(task));
     }
@@ -217,20 +221,20 @@ impl Shared {
     }
 }
 
-/// Counts a task, also one that is dropped or panics.
-struct Running(Arc<Shared>);
+/// Counts a task as running until it completes, panics or is dropped.
+struct TaskGuard(Arc<Shared>);
 
-impl Running {
+impl TaskGuard {
     fn new(shared: Arc<Shared>) -> Self {
         shared.tasks.fetch_add(1, Ordering::SeqCst);
-        Running(shared)
+        TaskGuard(shared)
     }
 }
 
-impl Drop for Running {
+impl Drop for TaskGuard {
     fn drop(&mut self) {
         if self.0.tasks.fetch_sub(1, Ordering::SeqCst) == 1 {
-            self.0.ended.notify_all();
+            self.0.tasks_done.notify_all();
         }
     }
 }

@@ -1,31 +1,33 @@
-//! What messages are about, and which connection they take.
+//! Message types (verbs) and their channels.
 
-/// The connections of a pair of nodes, each a queue of its own: what is slow on one does not hold
-/// up another. Messages keep their order within a channel, and only there.
+/// A connection type between two nodes.
+///
+/// Each channel has its own queue, so a slow one does not block the others. Messages are ordered
+/// only within a channel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Channel {
-    /// Small and urgent: who is up, what was decided.
+    /// Small, latency-sensitive messages, such as gossip and metadata consensus.
     Urgent = 1,
-    /// The small messages of clients' requests.
+    /// Small messages on behalf of client requests.
     Normal = 2,
-    /// Messages of [`Limits::large_bytes`](super::Limits::large_bytes) and more.
+    /// Messages of at least [`Limits::large_bytes`](super::Limits::large_bytes).
     Large = 3,
-    /// Background work, which may be large and may wait.
+    /// Background traffic, which may be large and tolerates delay.
     Bulk = 4,
 }
 
 impl Channel {
-    /// All of them.
+    /// All channels.
     pub const ALL: [Channel; 4] = [Channel::Urgent, Channel::Normal, Channel::Large, Channel::Bulk];
 
-    /// The channel with this number.
+    /// Returns the channel with this wire code.
     #[must_use]
     pub fn from_code(code: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|channel| *channel as u8 == code)
     }
 
-    /// Its name in metrics and log lines.
+    /// Returns the name used in metrics and logs.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -41,48 +43,50 @@ impl Channel {
     }
 }
 
-/// What a message is about. Each payload's layout belongs to whoever handles the verb. Numbers are
-/// for ever: a verb that is given up leaves its number behind.
+/// The type of an internode message.
+///
+/// The verb's handler defines its payload format. Codes are part of the wire format and are never
+/// reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Verb {
-    /// Are you there? Answered by the other side's internode itself, with what its clock shows:
-    /// microseconds since the epoch, i64, big-endian.
+    /// A liveness probe, handled by the messaging layer. The response is the peer's wall clock in
+    /// microseconds since the Unix epoch, as a big-endian i64.
     Ping = 1,
-    /// A message of `helenus_gossip`.
+    /// A `helenus_gossip` message.
     Gossip = 2,
-    /// A node that belongs to no cluster asks to be taken in.
+    /// A non-member's request to join the cluster.
     Join = 3,
-    /// The metadata log's group: votes, entries, snapshots.
+    /// Raft traffic of the metadata log: votes, entries and snapshots.
     Metadata = 4,
     /// A mutation for a replica.
     Mutation = 10,
-    /// A read of a replica.
+    /// A read from a replica.
     Read = 11,
-    /// TRUNCATE, carried out on a replica.
+    /// A TRUNCATE on a replica.
     Truncate = 12,
-    /// A logged batch, to be kept until it is done: `coordinator/batch_log.rs`.
+    /// Stores a logged batch in the batchlog.
     BatchStore = 13,
-    /// It is done.
+    /// Removes a completed batch from the batchlog.
     BatchRemove = 14,
-    /// An update of counters, for the replica that is to lead it: `coordinator/counters`.
-    Count = 15,
-    /// A hint of a node that leaves, to be kept for its target: `coordinator/hints/hand_over.rs`.
+    /// A counter update, sent to the counter leader.
+    CounterMutation = 15,
+    /// Transfers a hint from a decommissioning node.
     HintStore = 16,
-    /// A client's conditional writes, for the node that decides them: `coordinator/conditional.rs`.
+    /// A conditional write, forwarded to the replica that executes it.
     Conditional = 17,
-    /// Reads a query trace from its coordinator: `node/remote_traces.rs`.
+    /// Reads a query trace from its coordinator.
     TraceRead = 18,
-    /// A mutation that was kept for a replica while it was away.
+    /// A hint replayed to its target replica.
     HintedMutation = 20,
-    /// Comparing and repairing replicas.
+    /// Anti-entropy repair.
     Repair = 21,
-    /// A page of a range, for a node that is to have it. Payloads are those of `Read`.
-    Copy = 22,
+    /// Streams one page of a token range to a pending replica. Payloads are the same as for `Read`.
+    StreamRange = 22,
 }
 
 impl Verb {
-    /// All of them.
+    /// All verbs.
     pub const ALL: [Verb; 16] = [
         Verb::Ping,
         Verb::Gossip,
@@ -93,22 +97,22 @@ impl Verb {
         Verb::Truncate,
         Verb::BatchStore,
         Verb::BatchRemove,
-        Verb::Count,
+        Verb::CounterMutation,
         Verb::HintStore,
         Verb::Conditional,
         Verb::TraceRead,
         Verb::HintedMutation,
         Verb::Repair,
-        Verb::Copy,
+        Verb::StreamRange,
     ];
 
-    /// The verb with this number, if this version knows it.
+    /// Returns the verb with this wire code, if known.
     #[must_use]
     pub fn from_code(code: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|verb| *verb as u8 == code)
     }
 
-    /// Its name in metrics and commands.
+    /// Returns the name used in metrics and admin commands.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -121,17 +125,18 @@ impl Verb {
             Verb::Truncate => "truncate",
             Verb::BatchStore => "batch_store",
             Verb::BatchRemove => "batch_remove",
-            Verb::Count => "count",
+            Verb::CounterMutation => "counter_mutation",
             Verb::HintStore => "hint_store",
             Verb::Conditional => "conditional",
             Verb::TraceRead => "trace_read",
             Verb::HintedMutation => "hint",
             Verb::Repair => "repair",
-            Verb::Copy => "copy",
+            Verb::StreamRange => "stream_range",
         }
     }
 
-    /// The channel of messages that are not large; bulk stays bulk whatever its size.
+    /// Returns the default channel. Large payloads use [`Channel::Large`] instead, except on the
+    /// bulk channel.
     #[must_use]
     pub fn channel(self) -> Channel {
         match self {
@@ -141,16 +146,18 @@ impl Verb {
             | Verb::Truncate
             | Verb::BatchStore
             | Verb::BatchRemove
-            | Verb::Count
+            | Verb::CounterMutation
             | Verb::Conditional
             | Verb::TraceRead => Channel::Normal,
-            Verb::HintStore | Verb::HintedMutation | Verb::Repair | Verb::Copy => Channel::Bulk,
+            Verb::HintStore | Verb::HintedMutation | Verb::Repair | Verb::StreamRange => {
+                Channel::Bulk
+            }
         }
     }
 
-    /// Whether it may pass while one of the two nodes belongs to no cluster.
+    /// Returns whether the verb is allowed while either node is not yet a cluster member.
     #[must_use]
-    pub fn before_membership(self) -> bool {
+    pub fn is_allowed_before_membership(self) -> bool {
         matches!(self, Verb::Ping | Verb::Gossip | Verb::Join)
     }
 }
@@ -160,12 +167,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_as_they_were() {
+    fn wire_codes_are_stable() {
         let verbs = Verb::ALL.map(|verb| format!("{verb:?}={}", verb as u8)).join(" ");
-        let known = "Ping=1 Gossip=2 Join=3 Metadata=4 Mutation=10 Read=11 Truncate=12 BatchStore=13 \
-                     BatchRemove=14 Count=15 HintStore=16 Conditional=17 TraceRead=18 \
-                     HintedMutation=20 Repair=21 Copy=22";
-        assert_eq!(verbs, known);
+        let expected = "Ping=1 Gossip=2 Join=3 Metadata=4 Mutation=10 Read=11 Truncate=12 BatchStore=13 \
+            BatchRemove=14 CounterMutation=15 HintStore=16 Conditional=17 TraceRead=18 \
+            HintedMutation=20 Repair=21 StreamRange=22";
+        assert_eq!(verbs, expected);
         let channels = Channel::ALL.map(|channel| format!("{channel:?}={}", channel as u8));
         assert_eq!(channels.join(" "), "Urgent=1 Normal=2 Large=3 Bulk=4");
         for code in 0..=255 {

@@ -1,5 +1,4 @@
-//! Requests of clients: the fast path on the connection's own task, and what becomes of a request
-//! that has to wait.
+//! Client request handling: the fast path on the connection's task, and deferred requests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,38 +8,40 @@ use cql_lite::wire::{
     Batch, DetachedResponse, ErrorBody, ErrorKind, Execute, Prepare, Query, ResponseWriter,
     StatementSource, Values,
 };
-use helenus_platform::cpu::give_way;
+use helenus_platform::cpu::yield_cpu;
 use helenus_platform::pool::PoolError;
 use helenus_platform::signal::Signal;
 use helenus_storage::Budget;
 use helenus_storage::model::LogPosition;
 
 use super::Node;
-use super::running::Ticket;
-use super::slow::Watched;
+use super::running::RequestTicket;
+use super::slow::SlowQueryTimer;
 use super::statements::{CachedStatement, StatementCache};
-use helenus_cluster::gossiping::GossipService;
+use helenus_cluster::gossip_service::GossipService;
 use helenus_common::error::{Error, Result};
 use helenus_coordinator::Workers;
-use helenus_query::{Ask, Execution, Prepared, Step, prepare as prepare_statement};
-use helenus_telemetry::{Tables, Trace, Work};
+use helenus_query::{Execution, ExecutionParams, Prepared, Step, prepare as prepare_statement};
+use helenus_telemetry::{OperationType, RequestTables, Trace};
 use helenus_transport::{
-    Answer, Client, Handled, Handler, Position, RequestContext, Reserved, overloaded,
+    Client, ConnectionContext, DeferredResponse, Handled, Handler, Position, ResponseReservation,
+    overloaded,
 };
 
-/// Work of a small request, some ten microseconds: enough for any answer that is given although
-/// there is no memory for large ones.
+/// Work budget of a small request, tens of microseconds. Enough for any response that is still
+/// allowed when memory is exhausted.
 const SMALL_UNITS: u64 = 256;
-/// Pieces of work that wait for a worker, from which on connections take less: more only make the
-/// later ones wait longer, and what each of them has read so far takes memory.
-const BACKLOG: usize = 256;
-/// Rows of a page that is more than the work of a turn, unless they are tiny.
+/// Worker queue length at which connections apply backpressure. A longer queue only adds latency
+/// and holds more partial results in memory.
+const WORKER_BACKLOG_MAX: usize = 256;
+/// Page size from which a read is expected to exceed one turn's work budget, unless its rows are
+/// tiny.
 const LONG_PAGE_ROWS: i32 = 1_000;
 
 impl Handler for Node {
     fn query(
         &self,
-        context: &mut RequestContext<'_>,
+        context: &mut ConnectionContext<'_>,
         query: &Query<'_>,
         out: &mut ResponseWriter<'_>,
     ) -> Handled {
@@ -50,10 +51,11 @@ impl Handler for Node {
         let handled = match prepare_statement(&schema, keyspace, query.text, trace.as_deref()) {
             Ok(prepared) => {
                 let trace = trace.as_ref();
-                let ask = Ask { options: &query.options, keyspace, metadata_id: None, trace };
-                self.start_statement(context, &Arc::new(prepared), ask, out)
+                let params =
+                    ExecutionParams { options: &query.options, keyspace, metadata_id: None, trace };
+                self.start_statement(context, &Arc::new(prepared), params, out)
             }
-            Err(error) => self.refuse(out, error),
+            Err(error) => self.reject(out, error),
         };
         match trace {
             None => handled,
@@ -63,18 +65,18 @@ impl Handler for Node {
 
     fn prepare(
         &self,
-        context: &mut RequestContext<'_>,
+        context: &mut ConnectionContext<'_>,
         prepare: &Prepare<'_>,
         out: &mut ResponseWriter<'_>,
     ) -> Handled {
         let trace = context.tracing.then(|| self.trace_prepare(context, out, prepare));
         let keyspace = prepare.keyspace.or(context.client.keyspace.as_deref());
-        let handled = match self.prepared(keyspace, prepare.text, trace.as_deref()) {
+        let handled = match self.prepare_and_cache(keyspace, prepare.text, trace.as_deref()) {
             Ok(cached) => {
                 out.prepared(&cached.prepare_response(context.client));
-                Handled::NOW
+                Handled::RESPONDED
             }
-            Err(error) => self.refuse(out, error),
+            Err(error) => self.reject(out, error),
         };
         match trace {
             None => handled,
@@ -84,32 +86,32 @@ impl Handler for Node {
 
     fn execute(
         &self,
-        context: &mut RequestContext<'_>,
+        context: &mut ConnectionContext<'_>,
         execute: &Execute<'_>,
         out: &mut ResponseWriter<'_>,
     ) -> Handled {
         let mut options = execute.options;
-        let prepared = match self.known_statement(context.client, execute.id, options.skip_metadata)
-        {
-            Ok(prepared) => prepared,
-            Err(error) => {
-                out.error(&error);
-                return Handled::NOW;
-            }
-        };
+        let prepared =
+            match self.lookup_statement(context.client, execute.id, options.skip_metadata) {
+                Ok(prepared) => prepared,
+                Err(error) => {
+                    out.error(&error);
+                    return Handled::RESPONDED;
+                }
+            };
         let trace = context.tracing.then(|| self.trace_execute(context, out, execute, &prepared));
         let keyspace = prepared.keyspace.clone();
         if prepared.has_changeable_columns && execute.result_metadata_id.is_none() {
             // Before v5, the request does not identify the result metadata that the client cached.
             options.skip_metadata = false;
         }
-        let ask = Ask {
+        let params = ExecutionParams {
             options: &options,
             keyspace: keyspace.as_deref(),
             metadata_id: execute.result_metadata_id,
             trace: trace.as_ref(),
         };
-        let handled = self.start_statement(context, &prepared, ask, out);
+        let handled = self.start_statement(context, &prepared, params, out);
         match trace {
             None => handled,
             Some(trace) => self.finish_trace(trace, handled, out),
@@ -118,7 +120,7 @@ impl Handler for Node {
 
     fn batch(
         &self,
-        context: &mut RequestContext<'_>,
+        context: &mut ConnectionContext<'_>,
         batch: &Batch<'_>,
         out: &mut ResponseWriter<'_>,
     ) -> Handled {
@@ -127,7 +129,7 @@ impl Handler for Node {
         let mut statements = Vec::with_capacity(batch.statements.len());
         for statement in batch.statements.iter() {
             let prepared = match statement.source {
-                StatementSource::Prepared(id) => self.known_statement(context.client, id, false),
+                StatementSource::Prepared(id) => self.lookup_statement(context.client, id, false),
                 StatementSource::Text(text) => prepare_statement(&schema, keyspace, text, None)
                     .map(Arc::new)
                     .map_err(ErrorBody::from),
@@ -136,31 +138,38 @@ impl Handler for Node {
                 Ok(prepared) => statements.push((prepared, statement.values)),
                 Err(error) => {
                     out.error(&error);
-                    return Handled::NOW;
+                    return Handled::RESPONDED;
                 }
             }
         }
-        if !self.serves() {
-            return self.refuse(out, self.serves_nobody());
+        if !self.is_serving() {
+            return self.reject(out, self.not_serving_error());
         }
-        context.work = Work::Write;
-        context.tables = Tables::of(statements.iter().filter_map(|(one, _)| one.table()));
+        context.work = OperationType::Write;
+        context.tables = RequestTables::from_ids(
+            statements.iter().filter_map(|(statement, _)| statement.table()),
+        );
         let trace = context.tracing.then(|| self.trace_batch(context, out, batch, &statements));
         let services = self.services();
-        let ask =
-            Ask { options: &batch.options, keyspace, metadata_id: None, trace: trace.as_ref() };
-        let begun = Execution::begin_batch(services, &schema, batch.kind, &statements, ask, out);
-        let handled = match begun {
+        let params = ExecutionParams {
+            options: &batch.options,
+            keyspace,
+            metadata_id: None,
+            trace: trace.as_ref(),
+        };
+        let started =
+            Execution::begin_batch(services, &schema, batch.kind, &statements, params, out);
+        let handled = match started {
             Ok(execution) => {
-                let asked = statements.first().map(|(prepared, values)| Asked {
+                let summary = statements.first().map(|(prepared, values)| RequestSummary {
                     prepared,
-                    others: statements.len() - 1,
+                    extra_statements: statements.len() - 1,
                     values,
                     is_long: false,
                 });
-                self.run(context, execution, out, asked)
+                self.run(context, execution, out, summary)
             }
-            Err(error) => self.refuse(out, error),
+            Err(error) => self.reject(out, error),
         };
         match trace {
             None => handled,
@@ -169,11 +178,11 @@ impl Handler for Node {
     }
 
     fn watermark(&self) -> Position {
-        self.engine().answer_position().0
+        self.engine().acknowledged_position().0
     }
 
     fn write_out(&self, position: Position) {
-        self.engine().write_out(LogPosition(position));
+        self.engine().submit_deferred_writes(LogPosition(position));
     }
 
     fn end_turn(&self) {
@@ -185,126 +194,134 @@ impl Handler for Node {
     }
 
     fn is_backlogged(&self) -> bool {
-        self.workers().are_backlogged(BACKLOG) || self.services().coordinator.is_short_of_memory()
+        self.workers().is_backlogged(WORKER_BACKLOG_MAX)
+            || self.services().coordinator.needs_backpressure()
     }
 
     fn failure(&self) -> Option<ErrorBody> {
         let error = self.engine().failure()?;
-        Some(ErrorBody::server(format!("the node refuses writes until it is restarted: {error}")))
+        Some(ErrorBody::server(format!("the node rejects writes until it is restarted: {error}")))
     }
 }
 
 impl Node {
-    /// Begins a statement.
     fn start_statement(
         &self,
-        context: &mut RequestContext<'_>,
+        context: &mut ConnectionContext<'_>,
         prepared: &Arc<Prepared>,
-        ask: Ask<'_>,
+        params: ExecutionParams<'_>,
         out: &mut ResponseWriter<'_>,
     ) -> Handled {
-        if !self.serves() {
-            return self.refuse(out, self.serves_nobody());
+        if !self.is_serving() {
+            return self.reject(out, self.not_serving_error());
         }
         context.work = prepared.work();
         context.tables = prepared.tables();
         let services = self.services();
         let schema = self.metadata().schema();
-        match Execution::begin(services, &schema, prepared, ask, out) {
+        match Execution::begin(services, &schema, prepared, params, out) {
             Ok(execution) => {
-                let options = ask.options;
+                let options = params.options;
                 let is_long =
                     options.paging_state.is_some() && options.page_size >= Some(LONG_PAGE_ROWS);
-                let asked = Asked { prepared, others: 0, values: &options.values, is_long };
-                self.run(context, execution, out, Some(asked))
+                let summary = RequestSummary {
+                    prepared,
+                    extra_statements: 0,
+                    values: &options.values,
+                    is_long,
+                };
+                self.run(context, execution, out, Some(summary))
             }
             Err(error) => {
-                if let Some(trace) = ask.trace {
-                    trace.event(format!("Refused: {error}"));
+                if let Some(trace) = params.trace {
+                    trace.event(format!("Rejected: {error}"));
                 }
-                self.refuse(out, error)
+                self.reject(out, error)
             }
         }
     }
 
-    /// Runs what has begun as far as it goes without waiting; `asked` is what to name should it have
-    /// to wait.
+    /// Runs `execution` inline until it completes or must be deferred. `summary` identifies a
+    /// deferred request in the slow query log and the running requests table.
     fn run(
         &self,
-        context: &mut RequestContext<'_>,
+        context: &mut ConnectionContext<'_>,
         mut execution: Execution,
         out: &mut ResponseWriter<'_>,
-        asked: Option<Asked<'_>>,
+        summary: Option<RequestSummary<'_>>,
     ) -> Handled {
         let services = self.services();
-        // A request that goes beyond a small answer's work would be refused for want of memory, as
-        // the one before it was: better now than when much of it is done.
+        // If the previous request was rejected for lack of memory, any large one will be too. Limit
+        // the budget so that it fails before doing much work.
         let is_starved = context.memory.is_some_and(|memory| memory.is_starved());
-        // While requests wait for a worker, another scan waits its turn there, and does not take the
-        // time of those on this thread that need little. Nor does what would end up there anyway.
-        let only_small = is_starved
-            || asked.is_some_and(|asked| asked.is_long)
-            || self.workers().compute().waiting() > 0;
-        let units = context.budget.units.min(if only_small { SMALL_UNITS } else { u64::MAX });
+        // While the compute pool has a queue, send scans there instead of delaying cheap requests
+        // on this thread. The same goes for requests that are known to be long.
+        let use_small_budget = is_starved
+            || summary.is_some_and(|summary| summary.is_long)
+            || self.workers().compute().pending() > 0;
+        let units = context.budget.units.min(if use_small_budget { SMALL_UNITS } else { u64::MAX });
         let mut budget = Budget::new(units.max(1));
         let step = execution.step(services, out, &mut budget);
         context.budget.spend(1 + units.saturating_sub(budget.units));
         match step {
             Ok(Step::Yield) if is_starved => {
-                context.memory.inspect(|memory| memory.refuse());
+                context.memory.inspect(|memory| memory.record_rejection());
                 out.error(&overloaded());
-                Handled::NOW
+                Handled::RESPONDED
             }
             Ok(Step::Done { hold }) => {
-                Handled::Answered { hold_until: hold.map(|position| position.0) }
+                Handled::Responded { hold_until: hold.map(|position| position.0) }
             }
             Ok(step) => {
                 let mut reserved = context.memory.map(|memory| memory.reserve());
-                let (written, held) = (out.body_bytes(), execution.held_bytes());
-                let has_room = |reserved: &mut Reserved| {
-                    reserved.cover(written) && reserved.cover_beside(held)
+                let (written, held_bytes) = (out.body_bytes(), execution.buffered_bytes());
+                let try_reserve = |reserved: &mut ResponseReservation| {
+                    reserved.try_grow(written) && reserved.try_resize_working(held_bytes)
                 };
-                if reserved.as_mut().is_some_and(|reserved| !has_room(reserved)) {
-                    // Only rows can be too many, so nothing has been written to the database.
+                if reserved.as_mut().is_some_and(|reserved| !try_reserve(reserved)) {
+                    // Only read results can be too large, so no write has been applied.
                     out.error(&overloaded());
-                    return Handled::NOW;
+                    return Handled::RESPONDED;
                 }
                 let response = out.detach();
-                let now = self.world().clock.monotonic();
-                let watched = asked.and_then(|asked| self.watch_slow(context, &asked, now));
-                let ticket = asked.map(|Asked { prepared, others, .. }| {
-                    let from = (context.client.address, context.stream);
-                    self.shared.running.enter(from, prepared.clone(), others, now)
-                });
+                let now = self.platform().clock.monotonic();
+                let slow_timer =
+                    summary.and_then(|summary| self.start_slow_query_timer(context, &summary, now));
+                let ticket =
+                    summary.map(|RequestSummary { prepared, extra_statements, .. }| {
+                        let from = (context.client.address, context.stream);
+                        self.shared.running.register(from, prepared.clone(), extra_statements, now)
+                    });
                 let node = self.clone();
-                let waiting = Waiting { node, execution, response, reserved, ticket };
-                Handled::Pending(Box::pin(waiting.watched(step, watched)))
+                let deferred = DeferredRequest { node, execution, response, reserved, ticket };
+                Handled::Pending(Box::pin(deferred.resume_timed(step, slow_timer)))
             }
             Err(error) => {
-                execution.note(|| format!("Refused: {error}"));
-                self.refuse(out, error)
+                execution.trace_event(|| format!("Rejected: {error}"));
+                self.reject(out, error)
             }
         }
     }
 
-    /// Runs what no client's connection waits for.
-    pub(super) async fn run_to_its_end(
+    /// Runs an execution that does not belong to a client connection to completion.
+    pub(super) async fn run_detached(
         &self,
         execution: Execution,
         response: DetachedResponse,
-    ) -> Answer {
+    ) -> DeferredResponse {
         let node = self.clone();
-        let mut waiting = Waiting { node, execution, response, reserved: None, ticket: None };
-        match waiting.step(SMALL_UNITS) {
-            Ok(step) => waiting.go_on(step).await,
-            Err(error) => waiting.refuse(error),
+        let mut deferred =
+            DeferredRequest { node, execution, response, reserved: None, ticket: None };
+        match deferred.step(SMALL_UNITS) {
+            Ok(step) => deferred.resume(step).await,
+            Err(error) => deferred.reject(error),
         }
     }
 
     /// Returns the statement with this id, replanned if the schema has changed.
     ///
     /// Fails with UNPREPARED if it is not cached or the client must refresh its metadata.
-    fn known_statement(
+    fn lookup_statement(
         &self,
         client: &Client,
         id: &[u8],
@@ -314,7 +331,7 @@ impl Node {
         let mut cached = self.statements().get(key).ok_or_else(|| unprepared(id))?;
         let prepared = &cached.prepared;
         if !prepared.is_current(&self.metadata().schema()) {
-            cached = self.prepared(prepared.keyspace.as_deref(), &prepared.text, None)?;
+            cached = self.prepare_and_cache(prepared.keyspace.as_deref(), &prepared.text, None)?;
         }
         if cached.is_stale_for(client, digest, skip_metadata) {
             return Err(unprepared(id));
@@ -322,7 +339,7 @@ impl Node {
         Ok(cached.prepared)
     }
 
-    fn prepared(
+    fn prepare_and_cache(
         &self,
         keyspace: Option<&str>,
         text: &str,
@@ -333,128 +350,134 @@ impl Node {
         Ok(self.statements().put(prepared, schema.version))
     }
 
-    fn refuse(&self, out: &mut ResponseWriter<'_>, error: Error) -> Handled {
-        self.shared.refusals.count(&error);
+    fn reject(&self, out: &mut ResponseWriter<'_>, error: Error) -> Handled {
+        self.shared.rejections.record(&error);
         out.error(&ErrorBody::from(error));
-        Handled::NOW
+        Handled::RESPONDED
     }
 
     fn statements(&self) -> &StatementCache {
         &self.shared.statements
     }
 
-    /// Whether clients' statements are taken.
-    pub(super) fn serves(&self) -> bool {
-        !self.engine().is_drained() && !self.is_left_behind()
+    /// Returns whether the node accepts client statements.
+    pub(super) fn is_serving(&self) -> bool {
+        !self.engine().is_drained() && !self.has_stale_schema()
     }
 
-    /// Whether others have changed the schema, and this node cannot follow, because its disk is full.
-    /// What it wrote to a table that they have truncated would be acknowledged, and nowhere.
-    fn is_left_behind(&self) -> bool {
-        if !self.metadata().awaits_room() {
+    /// Returns whether a full disk prevents this node from applying a schema change that its peers
+    /// have applied. It could otherwise acknowledge writes that a truncation then discards.
+    fn has_stale_schema(&self) -> bool {
+        if !self.metadata().is_disk_full() {
             return false;
         }
-        let own = self.metadata().state().needed_version();
+        let local_epoch = self.metadata().state().required_epoch();
         let view = self.gossip().map(GossipService::view).unwrap_or_default();
-        view.nodes().any(|node| node.needed_version > Some(own))
+        view.nodes().any(|node| node.required_epoch > Some(local_epoch))
     }
 
-    /// Of a kind that makes drivers try another node.
-    pub(super) fn serves_nobody(&self) -> Error {
-        let what = match (self.engine().is_drained(), self.shared.faults.stopped()) {
+    /// Returns the error for a node that is not serving. Its kind makes drivers try another node.
+    pub(super) fn not_serving_error(&self) -> Error {
+        let message = match (self.engine().is_drained(), self.shared.faults.stopped()) {
             (false, _) => {
-                "The disk of the node is full, and it cannot follow what others decide on the schema: \
-                 it serves no requests until there is room"
+                "The node's disk is full and it cannot apply schema changes: it serves no \
+                 requests until space is freed"
             }
             (true, Some(_)) => {
-                "The disk of the node has failed: it serves no requests until it is restarted"
+                "The node's disk has failed: it serves no requests until it is restarted"
             }
             (true, None) => "The node is drained: it serves no requests until it is restarted",
         };
-        Error::new(ErrorKind::Bootstrapping, what)
+        Error::new(ErrorKind::Bootstrapping, message)
     }
 }
 
-/// What a request asks for, to name it by.
+/// Identifies a request for diagnostics.
 #[derive(Clone, Copy)]
-pub(super) struct Asked<'a> {
+pub(super) struct RequestSummary<'a> {
     pub(super) prepared: &'a Arc<Prepared>,
-    /// Further statements of the same batch.
-    pub(super) others: usize,
+    /// Number of further statements in the same batch.
+    pub(super) extra_statements: usize,
     pub(super) values: &'a Values<'a>,
-    /// It asks for a page of many rows, after one that was full.
+    /// Whether this continues a paged read with a large page size.
     is_long: bool,
 }
 
-/// A request that could not be answered on its connection's task.
-struct Waiting {
+/// A request that could not complete on its connection's task.
+struct DeferredRequest {
     node: Node,
     execution: Execution,
     response: DetachedResponse,
-    /// The memory of the response.
-    reserved: Option<Reserved>,
-    /// Its place among the requests that are being executed.
-    ticket: Option<Ticket>,
+    /// Memory reserved for the response.
+    reserved: Option<ResponseReservation>,
+    /// The entry in the list of running requests.
+    ticket: Option<RequestTicket>,
 }
 
-impl Waiting {
-    async fn watched(self, first: Step, watched: Option<Watched>) -> Answer {
-        let Some(watched) = watched else { return self.go_on(first).await };
+impl DeferredRequest {
+    async fn resume_timed(
+        self,
+        first_step: Step,
+        resume_timed: Option<SlowQueryTimer>,
+    ) -> DeferredResponse {
+        let Some(resume_timed) = resume_timed else { return self.resume(first_step).await };
         let node = self.node.clone();
-        let answer = self.go_on(first).await;
-        node.note_slow(&watched);
-        answer
+        let completed = self.resume(first_step).await;
+        node.log_if_slow(&resume_timed);
+        completed
     }
 
-    async fn go_on(mut self, first: Step) -> Answer {
-        let mut step = first;
+    async fn resume(mut self, first_step: Step) -> DeferredResponse {
+        let mut step = first_step;
         loop {
             step = match step {
                 Step::Done { hold } => {
-                    let answer = Answer::new(self.response, hold.map(|position| position.0));
-                    return Answer { reserved: self.reserved, ..answer };
+                    let completed =
+                        DeferredResponse::new(self.response, hold.map(|position| position.0));
+                    return DeferredResponse { reservation: self.reserved, ..completed };
                 }
-                Step::Wait(waits) => {
-                    let waited = waits.await;
-                    self.execution.waited(waited);
-                    // Mostly little is left: not worth a thread.
+                Step::Wait(pending) => {
+                    let outcome = pending.await;
+                    self.execution.outcome(outcome);
+                    // Usually little work remains, so try to finish without a worker thread.
                     match self.step(SMALL_UNITS) {
-                        Err(error) => return self.refuse(error),
+                        Err(error) => return self.reject(error),
                         Ok(_) if !self.has_memory() => {
-                            return refused(self.response, &overloaded());
+                            return error_response(self.response, &overloaded());
                         }
                         Ok(step) => step,
                     }
                 }
-                waits => {
-                    if self.reserved.as_ref().is_some_and(Reserved::is_hopeless) {
-                        return refused(self.response, &overloaded());
+                pending => {
+                    if self.reserved.as_ref().is_some_and(ResponseReservation::cannot_be_satisfied)
+                    {
+                        return error_response(self.response, &overloaded());
                     }
                     let stream = self.response.stream();
                     let version = self.response.with(|out| out.version());
-                    self.tell(Ticket::waits);
+                    self.update_ticket(RequestTicket::mark_queued);
                     let node = self.node.clone();
-                    let pool = match waits {
+                    let pool = match pending {
                         Step::NeedsBlocks(_) => node.workers().disk(),
                         _ => node.workers().compute(),
                     };
-                    let done = pool.run(move || self.work(waits)).await;
-                    match done {
-                        Ok((waiting, Ok(step))) => {
-                            self = waiting;
+                    let result = pool.run(move || self.work(pending)).await;
+                    match result {
+                        Ok((deferred, Ok(step))) => {
+                            self = deferred;
                             if !self.has_memory() {
                                 let response = DetachedResponse::new(version, stream);
-                                return refused(response, &overloaded());
+                                return error_response(response, &overloaded());
                             }
                             step
                         }
-                        Ok((waiting, Err(error))) => {
-                            self = waiting;
-                            return self.refuse(error);
+                        Ok((deferred, Err(error))) => {
+                            self = deferred;
+                            return self.reject(error);
                         }
                         Err(error) => {
                             let response = DetachedResponse::new(version, stream);
-                            return refused(response, &pool_error(error));
+                            return error_response(response, &pool_error(error));
                         }
                     }
                 }
@@ -462,21 +485,21 @@ impl Waiting {
         }
     }
 
-    /// One round on a thread that may wait for the disk.
+    /// Runs one round of work on a pool thread, which may block on disk I/O.
     fn work(mut self, step: Step) -> (Self, Result<Step>) {
-        self.tell(Ticket::works);
-        let done = self.try_work(step);
-        if let Ok(Step::Done { .. }) = done {
-            // Here rather than on the connection's thread, where others wait meanwhile.
+        self.update_ticket(RequestTicket::mark_running);
+        let result = self.try_work(step);
+        if let Ok(Step::Done { .. }) = result {
+            // Shrink here to keep the cost off the connection's thread.
             self.response.shrink();
         }
-        (self, done)
+        (self, result)
     }
 
-    /// Keeps the list of running requests up to date.
-    fn tell(&self, what: impl FnOnce(&Ticket, Duration)) {
+    /// Updates this request's entry in the list of running requests.
+    fn update_ticket(&self, update: impl FnOnce(&RequestTicket, Duration)) {
         if let Some(ticket) = &self.ticket {
-            what(ticket, self.node.world().clock.monotonic());
+            update(ticket, self.node.platform().clock.monotonic());
         }
     }
 
@@ -485,19 +508,20 @@ impl Waiting {
         let services = node.services();
         match step {
             Step::NeedsBlocks(blocks) => {
-                self.execution.note(|| format!("Reading {} blocks from disk", blocks.len()));
+                self.execution.trace_event(|| format!("Reading {} blocks from disk", blocks.len()));
                 self.execution.fetch(services, blocks)?;
             }
             Step::Yield => {
-                self.execution
-                    .note(|| "Going on on a worker: the turn's budget is spent".to_owned());
-                // A worker that is woken often gets the core of the thread that has woken it, which
-                // has other connections to serve.
-                give_way();
+                self.execution.trace_event(|| {
+                    "Work budget exhausted; continuing on a worker thread".to_owned()
+                });
+                // A frequently woken worker tends to preempt the thread that woke it, which has
+                // other connections to serve.
+                yield_cpu();
             }
             Step::Wait(_) | Step::Done { .. } => {}
         }
-        Workers::in_pieces(|units| self.step(units), |step| matches!(step, Ok(Step::Yield)))
+        Workers::run_in_slices(|units| self.step(units), |step| matches!(step, Ok(Step::Yield)))
     }
 
     fn step(&mut self, units: u64) -> Result<Step> {
@@ -509,25 +533,24 @@ impl Waiting {
         Ok(step)
     }
 
-    /// Whether the node has memory for the answer as far as it is written. Only rows can be too
-    /// many, never the answer of a write.
+    /// Extends the reservation to cover the response so far. Only read results can exceed it.
     fn has_memory(&mut self) -> bool {
         let Some(reserved) = &mut self.reserved else { return true };
-        // What was sorted is in the answer now: its memory comes back first.
-        reserved.cover_beside(self.execution.held_bytes())
-            && reserved.cover(self.response.buffer_bytes())
+        // Release the sort buffer's memory first, since its rows have moved to the response.
+        reserved.try_resize_working(self.execution.buffered_bytes())
+            && reserved.try_grow(self.response.buffer_bytes())
     }
 
-    fn refuse(self, error: Error) -> Answer {
+    fn reject(self, error: Error) -> DeferredResponse {
         self.node.log_failure(&error);
-        self.node.shared.refusals.count(&error);
-        refused(self.response, &ErrorBody::from(error))
+        self.node.shared.rejections.record(&error);
+        error_response(self.response, &ErrorBody::from(error))
     }
 }
 
-fn refused(mut response: DetachedResponse, error: &ErrorBody) -> Answer {
+fn error_response(mut response: DetachedResponse, error: &ErrorBody) -> DeferredResponse {
     response.with(|out| out.error(error));
-    Answer::new(response, None)
+    DeferredResponse::new(response, None)
 }
 
 fn unprepared(id: &[u8]) -> ErrorBody {
@@ -543,6 +566,6 @@ fn pool_error(error: PoolError) -> ErrorBody {
     match error {
         PoolError::Full => ErrorBody::new(ErrorKind::Overloaded, error.to_string()),
         PoolError::Closed => ErrorBody::new(ErrorKind::Bootstrapping, error.to_string()),
-        PoolError::Panicked => ErrorBody::server("an internal error; the log has its cause"),
+        PoolError::Panicked => ErrorBody::server("internal error; see the node's log"),
     }
 }

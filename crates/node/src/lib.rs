@@ -1,11 +1,11 @@
-//! A data directory brought to life: opening it, the background work, closing it.
+//! Node lifecycle: opens a data directory, runs background tasks, serves requests and shuts down.
 //!
 //! ```text
-//! LOCK        held by the process that has the directory open
-//! IDENTITY    who the directory belongs to          cluster/identity.rs
+//! LOCK        locked by the process that has the directory open
+//! IDENTITY    host id and cluster id                cluster/identity.rs
 //! metadata/   the metadata log                      cluster/metadata_log.rs
 //! snapshots/  snapshots by tag                      node/snapshots/
-//! admin.sock  where commands reach the node         node/admin/
+//! admin.sock  the admin command socket              node/admin/
 //! engine/     the storage engine's own directory    storage/
 //! ```
 
@@ -13,18 +13,18 @@ pub mod admin;
 mod applier;
 mod background;
 mod cluster;
-mod conditional;
-mod copied;
-mod faults;
+mod compaction_boost;
+mod failure_policy;
+mod forwarded_cas;
 mod gossip_states;
 mod handler;
 pub mod messages;
 mod metrics;
 mod open;
-mod passed_jobs;
+mod outbound_streams;
 mod queues;
 mod ready;
-mod refusals;
+mod rejections;
 mod remote_traces;
 mod replication;
 mod running;
@@ -36,7 +36,7 @@ mod statements;
 #[cfg(test)]
 mod tests;
 mod traced;
-mod views;
+mod virtual_tables;
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -50,106 +50,105 @@ use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::Signal;
 use helenus_storage::{Engine, JobKind};
 
-use helenus_cluster::gossiping::{GossipReader, GossipService};
+use helenus_cluster::gossip_service::{GossipReader, GossipService};
 use helenus_cluster::identity::{Identity, IdentityError, IdentityFile};
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::ring::Ring;
-use helenus_cluster::transport::{AllUp, Liveness};
+use helenus_cluster::transport::{AlwaysUp, Liveness};
 use helenus_common::config::Config;
 use helenus_coordinator::{Timestamps, Workers};
 use helenus_internode::Internode;
 use helenus_query::Services;
-use helenus_telemetry::{LineLimiter, TableLatencies, Traces};
+use helenus_telemetry::{LogRateLimiter, TableLatencies, Traces};
 use helenus_transport::{Clients, EventHub, ServerMetrics};
 
-use cluster::{Addresses, ClockSkews, Connected};
-use faults::Faults;
-use refusals::Refusals;
+use cluster::{Addresses, ClockSkews, Messaging};
+use failure_policy::FailureState;
+use rejections::RejectionCounts;
 use replication::Replication;
 use running::RunningRequests;
 use snapshots::Snapshots;
 use statements::StatementCache;
 
-pub use cluster::Doom;
+pub use cluster::ShutdownReason;
 pub use open::OpenError;
-pub use queues::Queue;
-pub use serve::Serving;
+pub use queues::QueueUsage;
+pub use serve::ServerHandle;
 pub use snapshots::inspect_snapshot;
 pub use snapshots::{ListedSnapshot, restore};
 
-/// The world that a node lives in: real, or a test's.
+/// The disk, clock, randomness and runtime that a node runs on, real or simulated.
 #[derive(Clone)]
-pub struct World {
-    /// Where files are.
+pub struct Platform {
+    /// The file system.
     pub disk: Arc<dyn Disk>,
-    /// What time it is.
+    /// The wall and monotonic clocks.
     pub clock: Arc<dyn Clock>,
-    /// Where chance comes from.
+    /// The source of randomness.
     pub random: Arc<dyn Random>,
-    /// Who runs tasks.
+    /// The task executor.
     pub runtime: Arc<dyn Runtime>,
 }
 
-impl std::fmt::Debug for World {
+impl std::fmt::Debug for Platform {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str("World")
+        formatter.write_str("Platform")
     }
 }
 
-/// An open node. Clones are the same node.
+/// A handle to an open node. Clones share the same state.
 #[derive(Clone)]
 pub struct Node {
-    shared: Arc<Shared>,
+    shared: Arc<NodeState>,
 }
 
-struct Shared {
-    // Fixed after open.
+struct NodeState {
+    // Immutable after open.
     config: Config,
-    /// Where others reach the node.
-    own: Addresses,
-    world: World,
+    /// The advertised addresses.
+    addresses: Addresses,
+    platform: Platform,
     dir: PathBuf,
-    /// When it was opened, on the monotonic clock.
+    /// Monotonic time at which the node was opened.
     opened_at: Duration,
-    // Synchronised by themselves.
+    // Internally synchronized.
     services: Services,
     statements: Arc<StatementCache>,
     clients: Arc<Clients>,
-    /// What the tables of the node's live state are told of gossip; set with `connected`.
-    heard: Arc<OnceLock<GossipReader>>,
+    /// Gossip state for the virtual tables. Set together with `messaging`.
+    gossip_reader: Arc<OnceLock<GossipReader>>,
     snapshots: Arc<Snapshots>,
-    slow_lines: LineLimiter,
-    failure_lines: LineLimiter,
-    refusals: Refusals,
-    faults: Faults,
+    slow_query_log_limiter: LogRateLimiter,
+    failure_log_limiter: LogRateLimiter,
+    rejections: RejectionCounts,
+    faults: FailureState,
     clock_skews: ClockSkews,
     workers: Arc<Workers>,
     events: Arc<EventHub>,
     traces: Arc<Traces>,
-    /// How long clients' requests take, table by table.
+    /// Per-table client request latencies.
     latencies: Arc<TableLatencies>,
     running: Arc<RunningRequests>,
-    // Set once, at the start.
-    /// What the server of clients counts.
-    serving: OnceLock<Arc<ServerMetrics>>,
-    measured: OnceLock<serve::Measured>,
-    /// The way to other nodes, if the node listens to them.
-    connected: OnceLock<Connected>,
+    // Set once during startup.
+    server_metrics: OnceLock<Arc<ServerMetrics>>,
+    metrics_endpoint: OnceLock<serve::MetricsService>,
+    /// Unset on a standalone node.
+    messaging: OnceLock<Messaging>,
     liveness: OnceLock<Arc<dyn Liveness>>,
     replication: OnceLock<Replication>,
-    // Synchronised by themselves.
-    /// It is a member already and does not serve yet: only looked at, not told what to do.
+    // Internally synchronized.
+    /// Set while the node is a member but not yet serving. Only read-only admin commands are
+    /// allowed.
     is_starting: AtomicBool,
     stopping: AtomicBool,
     stopped: Signal,
-    /// Background tasks that have not ended yet.
-    background: background::Count,
-    passed_jobs: passed_jobs::PassedJobs,
-    // Guarded by itself: written when the node opens, closes, raises the timestamp ceiling, or
-    // changes the schema.
+    /// Background tasks that are still running.
+    background: background::TaskTracker,
+    compaction_boost: compaction_boost::CompactionPriorityBoost,
+    // Internally locked. Written on open and close, on schema changes and when the timestamp
+    // ceiling is raised.
     identity: Arc<IdentityFile>,
-    /// Taken out by `close`. Last, so that without it the directory is let go when everything
-    /// else is gone.
+    /// Released by `close`. Declared last so that it is otherwise dropped after all other fields.
     lock: Mutex<Option<Box<dyn DiskLock>>>,
 }
 
@@ -160,118 +159,121 @@ impl std::fmt::Debug for Node {
 }
 
 impl Node {
-    /// What the node was opened with.
+    /// Returns the node's configuration.
     #[must_use]
     pub fn config(&self) -> &Config {
         &self.shared.config
     }
 
-    /// The world that it lives in.
+    /// Returns the platform that the node runs on.
     #[must_use]
-    pub fn world(&self) -> &World {
-        &self.shared.world
+    pub fn platform(&self) -> &Platform {
+        &self.shared.platform
     }
 
-    /// The storage engine.
+    /// Returns the storage engine.
     #[must_use]
     pub fn engine(&self) -> &Engine {
         &self.shared.services.engine
     }
 
-    /// The schema and its history.
+    /// Returns the cluster metadata service.
     #[must_use]
     pub fn metadata(&self) -> &Metadata {
         &self.shared.services.metadata
     }
 
-    /// Timestamps for writes that bring none.
+    /// Returns the generator of server-side write timestamps.
     #[must_use]
     pub fn timestamps(&self) -> &Timestamps {
         &self.shared.services.timestamps
     }
 
-    /// What statements need of the node.
+    /// Returns the services that statements execute against.
     pub(crate) fn services(&self) -> &Services {
         &self.shared.services
     }
 
-    /// Threads that requests may keep for longer than a turn.
+    /// Returns the thread pools for blocking and long-running work.
     #[must_use]
     pub fn workers(&self) -> &Workers {
         &self.shared.workers
     }
 
-    /// Where events for clients are published.
+    /// Returns the hub that publishes events to clients.
     #[must_use]
     pub fn events(&self) -> &Arc<EventHub> {
         &self.shared.events
     }
 
-    /// Who the node is.
+    /// Returns the node's persistent identity.
     #[must_use]
     pub fn identity(&self) -> Identity {
         self.shared.identity.get()
     }
 
-    /// Counts in new shards from now on: some of what it has counted so far is lost here, or is about to be.
-    /// Waits for the disk.
-    pub(crate) fn renew_counters(&self) -> Result<(), IdentityError> {
+    /// Switches to a new counter id, because some local counter shards are or will be lost. Blocks
+    /// on disk I/O.
+    pub(crate) fn renew_counter_id(&self) -> Result<(), IdentityError> {
         let shared = &self.shared;
-        applier::renew_counters(
+        applier::renew_counter_id(
             &shared.identity,
             &shared.services.counter_id,
-            self.world().clock.wall_micros(),
+            self.platform().clock.wall_micros(),
         )
     }
 
-    /// Connections to other nodes, if the node listens to them.
+    /// Returns the internode service, or `None` on a standalone node.
     pub(crate) fn internode(&self) -> Option<&Arc<Internode>> {
-        self.shared.connected.get().map(|connected| &connected.internode)
+        self.shared.messaging.get().map(|messaging| &messaging.internode)
     }
 
-    /// The node answers other nodes for its rows from now on; until then it tells them that it is
-    /// starting.
-    pub fn answer_for_rows(&self, replica: Arc<dyn messages::ReplicaMessages>) {
-        if let Some(connected) = self.shared.connected.get() {
-            connected.messages.set_replica(replica);
+    /// Starts serving replica requests. Until this is called, peers receive a "starting" error.
+    pub fn set_replica_handler(&self, replica: Arc<dyn messages::ReplicaHandler>) {
+        if let Some(messaging) = self.shared.messaging.get() {
+            messaging.messages.set_replica(replica);
         }
     }
 
-    /// Who is up; alone, everybody is.
+    /// Returns the source of peer liveness. Without gossip, every node is considered up.
     pub(crate) fn liveness(&self) -> &Arc<dyn Liveness> {
-        self.shared.liveness.get_or_init(|| Arc::new(AllUp))
+        self.shared.liveness.get_or_init(|| Arc::new(AlwaysUp))
     }
 
-    /// What the node hears of others, if it listens to them.
+    /// Returns the gossip service, or `None` on a standalone node.
     pub(crate) fn gossip(&self) -> Option<&GossipService> {
-        self.shared.connected.get().map(|connected| &connected.gossip)
+        self.shared.messaging.get().map(|messaging| &messaging.gossip)
     }
 
-    /// The ring as this node knows it.
+    /// Returns this node's current view of the token ring.
     #[must_use]
     pub fn ring(&self) -> Arc<Ring> {
         self.metadata().state().ring.clone()
     }
 
-    /// Whether [`Self::close`] has begun.
+    /// Returns whether [`Self::close`] has started.
     #[must_use]
     pub fn is_stopping(&self) -> bool {
         self.shared.stopping.load(Ordering::SeqCst)
     }
 
-    /// Ends background work, syncs the log, marks the stop as a clean one, and lets go of the
-    /// directory: it can be opened again at once, although clones of this node are still there.
-    /// Answers still held back are safe to give once this has returned.
+    /// Stops background tasks, syncs the commit log, records a clean shutdown and unlocks the data
+    /// directory.
+    ///
+    /// The directory can be reopened immediately, even while clones of this node exist. Held
+    /// responses are safe to send once this returns.
     ///
     /// # Errors
-    /// What was acknowledged is safe all the same; the next start replays.
+    ///
+    /// Fails if the engine cannot be closed or the identity cannot be written. Acknowledged writes
+    /// remain safe: the next start replays the commit log.
     pub async fn close(&self) -> Result<(), OpenError> {
         let shared = &self.shared;
-        self.retire().await;
-        // While there are still flushes, which a change under way may wait for.
+        self.stop_messaging().await;
+        // Stop this before the flush task, which an in-flight schema change may be waiting for.
         shared.services.metadata.stop().await;
         if shared.stopping.swap(true, Ordering::SeqCst) {
-            shared.background.all_ended().await;
+            shared.background.wait_idle().await;
             return Ok(());
         }
         for kind in JobKind::ALL {
@@ -279,9 +281,9 @@ impl Node {
         }
         shared.stopped.notify_all();
         shared.replication.get().inspect(|replication| replication.stop());
-        shared.background.all_ended().await;
-        shared.passed_jobs.clear();
-        let closed = shared.services.engine.close().map_err(OpenError::Engine).and_then(|()| {
+        shared.background.wait_idle().await;
+        shared.compaction_boost.clear();
+        let result = shared.services.engine.close().map_err(OpenError::Engine).and_then(|()| {
             let stopped = shared.identity.update(|identity| {
                 identity.timestamp_ceiling = shared.services.timestamps.last();
                 identity.stopped_cleanly = true;
@@ -289,13 +291,13 @@ impl Node {
             stopped.map_err(OpenError::Identity)
         });
         shared.workers.close();
-        shared.measured.get().inspect(|measured| measured.stop());
-        // Nothing of this node writes any more.
+        shared.metrics_endpoint.get().inspect(|metrics_endpoint| metrics_endpoint.stop());
+        // No task of this node writes to the directory after this point.
         drop(shared.lock.lock().unwrap_or_else(PoisonError::into_inner).take());
-        closed
+        result
     }
 
-    /// Promises on disk that no timestamp above `ceiling` is given out before the next promise.
+    /// Durably records `ceiling` as the upper bound for generated timestamps.
     fn raise_timestamp_ceiling(&self, ceiling: i64) -> Result<(), IdentityError> {
         self.shared.identity.update(|identity| identity.timestamp_ceiling = ceiling)
     }

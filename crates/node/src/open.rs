@@ -1,4 +1,4 @@
-//! Opening a data directory, step by step as ARCHITECTURE.md tells it.
+//! Opening and initializing a data directory. ARCHITECTURE.md describes the sequence.
 
 use std::error::Error as _;
 use std::path::Path;
@@ -9,111 +9,113 @@ use std::time::Duration;
 use cql_lite::types::text::print_uuid;
 use helenus_platform::disk::{Disk, DiskLock, LockError};
 use helenus_platform::signal::Signal;
-use helenus_storage::log::PERIODIC_PACE_DEFAULT;
+use helenus_storage::log::PERIODIC_WRITE_INTERVAL_DEFAULT;
 use helenus_storage::model::counter::CounterId;
-use helenus_storage::{Durability, Engine, ErrorKind, Options, Place};
+use helenus_storage::{Durability, Engine, ErrorKind, ErrorLocation, Options};
 
-use super::applier::{EngineApplier, discard, engine_tables, tables_regained};
+use super::applier::{EngineApplier, cleanup_ranges, engine_tables, regained_table_ranges};
 use super::cluster::{Addresses, ClockSkews};
-use super::faults::Faults;
-use super::refusals::Refusals;
+use super::failure_policy::FailureState;
+use super::rejections::RejectionCounts;
 use super::running::RunningRequests;
 use super::snapshots::Snapshots;
 use super::statements::StatementCache;
-use super::views::LiveViews;
-use super::{Node, Shared, World, background, passed_jobs};
+use super::virtual_tables::NodeVirtualTables;
+use super::{Node, NodeState, Platform, background, compaction_boost};
 use helenus_cluster::identity::{Identity, IdentityError, IdentityFile};
 use helenus_cluster::members::{FEATURE_LEVEL, Member, MemberState};
-use helenus_cluster::metadata::{Metadata, Running, VOTER_PATIENCE};
-use helenus_cluster::newcomer;
-use helenus_cluster::raft::Timing;
+use helenus_cluster::metadata::{Metadata, MetadataContext, VOTER_DEMOTION_TIMEOUT};
+use helenus_cluster::pending_join;
+use helenus_cluster::raft::RaftTimeouts;
 use helenus_cluster::transport::{MetadataTransport, NoTransport};
 use helenus_common::config::{Config, DurabilityMode};
 use helenus_coordinator::{
-    Coordinator, OwnCounterId, PartitionLocks, Timestamps, Workers, batch_log,
+    Coordinator, LocalCounterId, PartitionLocks, Timestamps, Workers, batchlog,
 };
 use helenus_query::{Guardrails, Services};
-use helenus_telemetry::{LineLimiter, TableLatencies, Traces};
+use helenus_telemetry::{LogRateLimiter, TableLatencies, Traces};
 use helenus_transport::{Clients, EventHub};
 
-/// Names that an interrupted founding, or joining, may leave behind.
-const FOUNDING: &[&str] =
-    &["LOCK", "IDENTITY.tmp", "metadata", newcomer::NAME, newcomer::TEMPORARY];
-/// Work that may wait for the disk before more is refused.
-pub(super) const POOL_QUEUE: usize = 4096;
+/// Entries that an interrupted initialization or join may leave in the directory.
+const INIT_LEFTOVERS: &[&str] =
+    &["LOCK", "IDENTITY.tmp", "metadata", pending_join::FILE_NAME, pending_join::TEMP_FILE_NAME];
+/// Maximum number of tasks queued per worker pool before new ones are rejected.
+pub(super) const POOL_QUEUE_CAPACITY: usize = 4096;
 
-/// Why a data directory could not be opened.
+/// An error opening a data directory or joining the cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Somebody else has it, or it cannot be locked.
+    /// The directory is locked by another process or cannot be locked.
     #[error("{0}")]
     Locked(LockError),
-    /// The disk failed.
-    #[error("{what} {path}: {source}")]
+    /// A file system operation failed.
+    #[error("{operation} {path}: {source}")]
     Io {
-        /// What was being done.
-        what: &'static str,
-        /// To what.
+        /// The operation that failed.
+        operation: &'static str,
+        /// The affected path.
         path: String,
-        /// The system's reason.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// It, or something in it, cannot be written to.
+    /// The directory or a file in it is not writable.
     #[error(
-        "{source}; the node must be able to write to its data directory {dir}: mount its file \
-         system read-write, let the user who runs the node own it and all that is in it, or \
-         choose another one with --data-dir"
+        "{source}; the data directory {dir} must be writable: mount its file system \
+         read-write, make the node's user the owner of all its contents, or choose \
+         another directory with --data-dir"
     )]
     NotWritable {
         /// The data directory.
         dir: String,
-        /// What could not be done, to which file.
+        /// The operation that failed.
         source: Box<OpenError>,
     },
-    /// It holds something, and that is not a node's data.
+    /// The directory is neither empty nor a data directory.
     #[error(
-        "{path} is not empty and is not a data directory (it has no IDENTITY but holds '{found}'); \
-         give the node an empty one"
+        "{path} is not empty and is not a data directory (it has no IDENTITY but contains \
+         '{entry}'); use an empty directory"
     )]
-    NotOurs {
+    NotADataDirectory {
         /// The directory.
         path: String,
-        /// Something in it.
-        found: String,
+        /// The name of an unexpected entry.
+        entry: String,
     },
-    /// Its identity is damaged or newer.
+    /// The identity file is corrupt or has a newer format.
     #[error("{0}")]
     Identity(IdentityError),
-    /// The metadata log is damaged or newer, or cannot be read.
+    /// The metadata log is corrupt, unreadable or has a newer format.
     #[error("{0}")]
     Metadata(helenus_common::error::Error),
-    /// The commit log is damaged, or a part of it is missing.
+    /// The commit log is corrupt or incomplete.
     #[error(
-        "{0}; bring the file back from a copy, or start once with --set \
-         commit_log.skip_damaged=true to go on without what cannot be read"
+        "{0}; restore the file from a backup, or start once with --set \
+         commit_log.skip_corrupt=true to skip the unreadable records"
     )]
-    LogDamaged(helenus_storage::Error),
-    /// The engine's data is damaged or newer.
+    CommitLogCorrupt(helenus_storage::Error),
+    /// The storage engine's files are corrupt or have a newer format.
     #[error("{0}")]
     Engine(helenus_storage::Error),
-    /// It cannot be a node of its cluster; the sentence says why, and what to do.
+    /// The node cannot join its cluster. The message gives the cause and the remedy.
     #[error("{0}")]
     Cluster(String),
 }
 
 fn engine_error(error: helenus_storage::Error) -> OpenError {
-    let is_log = match error.place() {
-        Place::File { path, .. } => path.parent().is_some_and(|dir| dir.ends_with("engine/log")),
+    let is_log = match error.location() {
+        ErrorLocation::File { path, .. } => {
+            path.parent().is_some_and(|dir| dir.ends_with("engine/log"))
+        }
         _ => false,
     };
     if is_log && error.kind() == ErrorKind::Corrupt {
-        return OpenError::LogDamaged(error);
+        return OpenError::CommitLogCorrupt(error);
     }
     OpenError::Engine(error)
 }
 
-/// Adds what to do where the system does not let the node write.
-pub(super) fn unless_writable(dir: &Path, error: OpenError) -> OpenError {
+/// Wraps permission and read-only file system errors in [`OpenError::NotWritable`].
+pub(super) fn explain_write_denied(dir: &Path, error: OpenError) -> OpenError {
     let cause = match &error {
         OpenError::Locked(LockError { source: Some(source), .. })
         | OpenError::Io { source, .. }
@@ -129,27 +131,27 @@ pub(super) fn unless_writable(dir: &Path, error: OpenError) -> OpenError {
     error
 }
 
-pub(super) fn io(what: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> OpenError {
+pub(super) fn io(operation: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> OpenError {
     let path = path.display().to_string();
-    move |source| OpenError::Io { what, path, source }
+    move |source| OpenError::Io { operation, path, source }
 }
 
-/// A data directory that this process has taken.
-pub(super) struct Held {
+/// A data directory locked by this process.
+pub(super) struct LockedDirectory {
     pub(super) lock: Box<dyn DiskLock>,
-    /// Since when it is being opened, on the monotonic clock.
-    pub(super) at: Duration,
+    /// Monotonic time at which opening started.
+    pub(super) started_at: Duration,
 }
 
-/// What a directory says about its node.
-pub(super) struct Founded {
+/// The identity and metadata stored in a data directory.
+pub(super) struct DirectoryState {
     pub(super) identity: Identity,
     pub(super) metadata: Metadata,
 }
 
-/// Makes a directory that survives a power cut, with those above it: what is durable inside of one
-/// that does not would be lost with it.
-fn make_dir(disk: &dyn Disk, dir: &Path) -> std::io::Result<()> {
+/// Creates `dir` and its missing ancestors, syncing each parent. Otherwise a power loss could drop
+/// the directory along with the synced files in it.
+fn create_dir_durably(disk: &dyn Disk, dir: &Path) -> std::io::Result<()> {
     let is_missing = |dir: &&Path| !dir.as_os_str().is_empty() && !disk.exists(dir).unwrap_or(true);
     let missing: Vec<&Path> = dir.ancestors().take_while(is_missing).collect();
     disk.create_dir_all(dir)?;
@@ -160,41 +162,44 @@ fn make_dir(disk: &dyn Disk, dir: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Takes the directory that `config` names, and looks whom it belongs to.
-pub(super) fn hold(world: &World, config: &Config) -> Result<(Held, Option<Identity>), OpenError> {
-    let at = world.clock.monotonic();
-    let (disk, dir) = (world.disk.as_ref(), &config.data_dir);
-    make_dir(disk, dir).map_err(io("cannot create", dir))?;
+/// Creates and locks the data directory, and loads its identity if it has one.
+pub(super) fn lock_directory(
+    platform: &Platform,
+    config: &Config,
+) -> Result<(LockedDirectory, Option<Identity>), OpenError> {
+    let started_at = platform.clock.monotonic();
+    let (disk, dir) = (platform.disk.as_ref(), &config.data_dir);
+    create_dir_durably(disk, dir).map_err(io("cannot create", dir))?;
     let lock = disk.lock(&dir.join("LOCK"), "helenus").map_err(OpenError::Locked)?;
-    let found = Identity::load(disk, dir).map_err(OpenError::Identity)?;
-    Ok((Held { lock, at }, found))
+    let identity = Identity::load(disk, dir).map_err(OpenError::Identity)?;
+    Ok((LockedDirectory { lock, started_at }, identity))
 }
 
-/// Reads the metadata of the node that a directory belongs to.
+/// Opens the metadata log of an initialized directory.
 pub(super) fn read_metadata(
-    world: &World,
+    platform: &Platform,
     config: &Config,
     identity: Identity,
-) -> Result<Founded, OpenError> {
+) -> Result<DirectoryState, OpenError> {
     let metadata = Metadata::open(
-        world.disk.clone(),
-        world.clock.clone(),
+        platform.disk.clone(),
+        platform.clock.clone(),
         &config.data_dir.join("metadata"),
         identity.cluster_id,
         identity.host_id,
-        identity.metadata_version,
+        identity.metadata_epoch,
     );
-    Ok(Founded { identity, metadata: metadata.map_err(OpenError::Metadata)? })
+    Ok(DirectoryState { identity, metadata: metadata.map_err(OpenError::Metadata)? })
 }
 
-/// Refuses a directory without identity in which there is anything but what an interrupted
-/// founding leaves, and makes an empty one for the metadata.
-pub(super) fn prepare_empty(world: &World, config: &Config) -> Result<(), OpenError> {
-    let (disk, dir) = (world.disk.as_ref(), &config.data_dir);
+/// Prepares a directory without an identity by recreating an empty metadata directory. Fails if it
+/// contains anything but leftovers of an interrupted initialization.
+pub(super) fn prepare_empty(platform: &Platform, config: &Config) -> Result<(), OpenError> {
+    let (disk, dir) = (platform.disk.as_ref(), &config.data_dir);
     let entries = disk.list(dir).map_err(io("cannot list", dir))?;
-    if let Some(other) = entries.iter().find(|e| !FOUNDING.contains(&e.name.as_str())) {
-        let (path, found) = (dir.display().to_string(), other.name.clone());
-        return Err(OpenError::NotOurs { path, found });
+    if let Some(other) = entries.iter().find(|e| !INIT_LEFTOVERS.contains(&e.name.as_str())) {
+        let (path, entry) = (dir.display().to_string(), other.name.clone());
+        return Err(OpenError::NotADataDirectory { path, entry });
     }
     let metadata_dir = dir.join("metadata");
     if entries.iter().any(|entry| entry.name == "metadata") {
@@ -203,105 +208,109 @@ pub(super) fn prepare_empty(world: &World, config: &Config) -> Result<(), OpenEr
     disk.create_dir_all(&metadata_dir).map_err(io("cannot create", &metadata_dir))
 }
 
-/// Founds a cluster of one in an empty directory that was prepared.
-pub(super) fn found(
-    world: &World,
+/// Initializes a single-node cluster in a directory prepared by `prepare_empty`.
+pub(super) fn init_cluster(
+    platform: &Platform,
     config: &Config,
-    own: &Addresses,
+    addresses: &Addresses,
     host_id: Option<[u8; 16]>,
-) -> Result<Founded, OpenError> {
-    let drawn = Identity::found(world.random.as_ref());
-    let identity = Identity { host_id: host_id.unwrap_or(drawn.host_id), ..drawn };
+) -> Result<DirectoryState, OpenError> {
+    let generated = Identity::generate(platform.random.as_ref());
+    let identity = Identity { host_id: host_id.unwrap_or(generated.host_id), ..generated };
     let metadata = Metadata::create(
-        world.disk.clone(),
-        world.clock.clone(),
+        platform.disk.clone(),
+        platform.clock.clone(),
         &config.data_dir.join("metadata"),
         identity.cluster_id,
-        own_member(config, &identity, own),
+        local_member(config, &identity, addresses),
     );
-    give_identity(world, config, identity, metadata.map_err(OpenError::Metadata)?)
+    commit_identity(platform, config, identity, metadata.map_err(OpenError::Metadata)?)
 }
 
-/// Makes the directory the node's. The identity comes last: without it, a start that was
-/// interrupted is begun again.
-pub(super) fn give_identity(
-    world: &World,
+/// Completes initialization by writing the identity file. It is written last, so that an
+/// interrupted initialization starts over.
+pub(super) fn commit_identity(
+    platform: &Platform,
     config: &Config,
     identity: Identity,
     metadata: Metadata,
-) -> Result<Founded, OpenError> {
-    let (disk, dir) = (world.disk.as_ref(), &config.data_dir);
+) -> Result<DirectoryState, OpenError> {
+    let (disk, dir) = (platform.disk.as_ref(), &config.data_dir);
     disk.sync_dir(dir).map_err(io("cannot sync", dir))?;
     identity.store(disk, dir).map_err(OpenError::Identity)?;
-    newcomer::forget(disk, dir).map_err(io("cannot tidy", dir))?;
-    Ok(Founded { identity, metadata })
+    pending_join::remove(disk, dir).map_err(io("cannot clean up", dir))?;
+    Ok(DirectoryState { identity, metadata })
 }
 
 impl Node {
-    /// Opens the data directory that `config` names, founding a cluster of its own if there is
-    /// none, and starts the background work. The node hears nothing of others; [`Node::start`]
-    /// makes one that does. Blocks on the disk.
+    /// Opens the data directory as a standalone node and starts its background tasks.
+    ///
+    /// An empty directory is initialized as a single-node cluster. Use [`Node::start`] for a node
+    /// that communicates with peers. Blocks on disk I/O.
     ///
     /// # Errors
-    /// Name the file and say what to do.
-    pub fn open(world: World, config: Config) -> Result<Node, OpenError> {
+    ///
+    /// Returns an [`OpenError`] that names the file and the remedy.
+    pub fn open(platform: Platform, config: Config) -> Result<Node, OpenError> {
         let dir = config.data_dir.clone();
-        Node::open_as_it_is(world, config).map_err(|error| unless_writable(&dir, error))
+        Node::open_standalone(platform, config).map_err(|error| explain_write_denied(&dir, error))
     }
 
-    fn open_as_it_is(world: World, config: Config) -> Result<Node, OpenError> {
-        let own = Addresses::of(&config, None);
-        let (held, identity) = hold(&world, &config)?;
-        let founded = match identity {
-            Some(identity) => read_metadata(&world, &config, identity)?,
+    fn open_standalone(platform: Platform, config: Config) -> Result<Node, OpenError> {
+        let addresses = Addresses::from_config(&config, None);
+        let (locked, identity) = lock_directory(&platform, &config)?;
+        let directory = match identity {
+            Some(identity) => read_metadata(&platform, &config, identity)?,
             None => {
-                prepare_empty(&world, &config)?;
-                found(&world, &config, &own, None)?
+                prepare_empty(&platform, &config)?;
+                init_cluster(&platform, &config, &addresses, None)?
             }
         };
-        let node = Node::assemble(world, config, held, founded, own)?;
-        node.begin(Arc::new(NoTransport));
+        let node = Node::assemble(platform, config, locked, directory, addresses)?;
+        node.start_services(Arc::new(NoTransport));
         Ok(node)
     }
 
-    /// Opens the engine and puts the node together. Nothing of it runs before [`Node::begin`].
+    /// Opens the engine and constructs the node. No task runs until [`Node::start_services`].
     #[expect(clippy::too_many_lines, reason = "constructs the services in dependency order")]
     pub(super) fn assemble(
-        world: World,
+        platform: Platform,
         config: Config,
-        held: Held,
-        founded: Founded,
-        own: Addresses,
+        locked: LockedDirectory,
+        directory: DirectoryState,
+        addresses: Addresses,
     ) -> Result<Node, OpenError> {
-        let (disk, dir) = (world.disk.clone(), config.data_dir.clone());
-        let Founded { mut identity, metadata } = founded;
+        let (disk, dir) = (platform.disk.clone(), config.data_dir.clone());
+        let DirectoryState { mut identity, metadata } = directory;
         let stopped_cleanly = identity.stopped_cleanly;
-        let is_behind = metadata.ring_version() > identity.metadata_version;
-        // What this node has counted may be lost in part, also if it stopped cleanly; or is about to be
-        // given up, with ranges that it is to have once more.
-        if !identity.stopped_cleanly || config.skip_damaged_log || is_behind {
+        let has_unapplied_ring_change = metadata.ring_epoch() > identity.metadata_epoch;
+        // Renew the counter id if local shards may have been lost (after a crash or skipped log
+        // records), or are about to be removed with regained ranges.
+        if !identity.stopped_cleanly || config.skip_corrupt_log || has_unapplied_ring_change {
             identity.counter_generation = identity.counter_generation.saturating_add(1);
         }
         identity.stopped_cleanly = false;
-        let applied = std::mem::replace(&mut identity.metadata_version, metadata.version());
-        // Rows that are to go are noted as gone only when they are.
-        let has_old_rows = is_behind || metadata.state().truncations().any(|(_, at)| at > applied);
-        if has_old_rows {
-            identity.metadata_version = applied;
+        let applied = std::mem::replace(&mut identity.metadata_epoch, metadata.epoch());
+        // Keep the old epoch until pending truncations and range cleanups have been applied.
+        let has_pending_cleanup =
+            has_unapplied_ring_change || metadata.state().truncations().any(|(_, at)| at > applied);
+        if has_pending_cleanup {
+            identity.metadata_epoch = applied;
         }
-        let now = world.clock.wall_micros();
+        let now = platform.clock.wall_micros();
         identity.next_generation(now);
-        if config.seeds.is_empty() && metadata.state().members.present().count() == 1 {
-            // Nobody can know of a later life than this. Otherwise it is noted once others were asked.
+        if config.seeds.is_empty() && metadata.state().members.active().count() == 1 {
+            // No peer can know a later generation. With peers, this is recorded after the shadow
+            // round.
             identity.announced_generation = identity.gossip_generation;
         }
         let floor = identity.timestamp_ceiling;
-        identity.timestamp_ceiling = background::first_ceiling(floor, now);
+        identity.timestamp_ceiling = background::initial_ceiling(floor, now);
         identity.store(disk.as_ref(), &dir).map_err(OpenError::Identity)?;
 
-        let engine = open_engine(&world, &config, &identity, &metadata, applied)?;
-        if has_old_rows {
-            identity.metadata_version = metadata.version();
+        let engine = open_engine(&platform, &config, &identity, &metadata, applied)?;
+        if has_pending_cleanup {
+            identity.metadata_epoch = metadata.epoch();
             identity.store(disk.as_ref(), &dir).map_err(OpenError::Identity)?;
         }
         let metadata = Arc::new(metadata);
@@ -312,86 +321,86 @@ impl Node {
             tables = engine.tables().len(),
             stopped_cleanly,
             replayed_records = metrics.replayed_records.get(),
-            leftovers_removed = metrics.orphans_removed.get(),
-            took_ms = world.clock.monotonic().saturating_sub(held.at).as_secs_f64() * 1000.0,
+            orphans_removed = metrics.orphans_removed.get(),
+            took_ms = platform.clock.monotonic().saturating_sub(locked.started_at).as_secs_f64() * 1000.0,
             "opened the data directory"
         );
 
-        let runtime = world.runtime.as_ref();
-        let workers = Arc::new(Workers::new(runtime, config.fetch_threads, POOL_QUEUE));
-        let identity = Arc::new(IdentityFile::new(world.disk.clone(), dir.clone(), identity));
+        let runtime = platform.runtime.as_ref();
+        let workers = Arc::new(Workers::new(runtime, config.fetch_threads, POOL_QUEUE_CAPACITY));
+        let identity = Arc::new(IdentityFile::new(platform.disk.clone(), dir.clone(), identity));
         let snapshots = Arc::new(Snapshots {
-            disk: world.disk.clone(),
-            clock: world.clock.clone(),
-            random: world.random.clone(),
+            disk: platform.disk.clone(),
+            clock: platform.clock.clone(),
+            random: platform.random.clone(),
             engine: engine.clone(),
             identity: identity.clone(),
             dir: dir.clone(),
         });
         snapshots.remove_unfinished();
-        let traces = Arc::new(Traces::new(world.clock.clone()));
+        let traces = Arc::new(Traces::new(platform.clock.clone()));
         let statements = Arc::new(StatementCache::new(config.prepared_statements_bytes));
         let clients = Clients::new();
-        let heard = Arc::default();
+        let gossip_reader = Arc::default();
         let latencies: Arc<TableLatencies> = Arc::default();
         let running: Arc<RunningRequests> = Arc::default();
-        let views = LiveViews {
+        let virtual_tables = NodeVirtualTables {
             config: config.clone(),
             identity: identity.clone(),
-            own,
+            addresses,
             metadata: metadata.clone(),
             engine,
             traces: traces.clone(),
             statements: statements.clone(),
             clients: clients.clone(),
-            heard: Arc::clone(&heard),
+            gossip_reader: Arc::clone(&gossip_reader),
             latencies: latencies.clone(),
             running: running.clone(),
-            clock: world.clock.clone(),
+            clock: platform.clock.clone(),
             workers: workers.clone(),
         };
         Ok(Node {
-            shared: Arc::new(Shared {
-                services: services(&world, metadata, views, floor),
+            shared: Arc::new(NodeState {
+                services: services(&platform, metadata, virtual_tables, floor),
                 statements,
                 clients,
-                heard,
+                gossip_reader,
                 config,
-                own,
-                world,
+                addresses,
+                platform,
                 dir,
-                opened_at: held.at,
+                opened_at: locked.started_at,
                 snapshots,
-                slow_lines: LineLimiter::default(),
-                failure_lines: LineLimiter::default(),
-                refusals: Refusals::default(),
-                faults: Faults::default(),
+                slow_query_log_limiter: LogRateLimiter::default(),
+                failure_log_limiter: LogRateLimiter::default(),
+                rejections: RejectionCounts::default(),
+                faults: FailureState::default(),
                 clock_skews: ClockSkews::default(),
-                serving: OnceLock::new(),
-                measured: OnceLock::new(),
+                server_metrics: OnceLock::new(),
+                metrics_endpoint: OnceLock::new(),
                 workers,
                 events: EventHub::new(),
                 traces,
                 latencies,
                 running,
-                connected: OnceLock::new(),
+                messaging: OnceLock::new(),
                 liveness: OnceLock::new(),
                 replication: OnceLock::new(),
                 is_starting: AtomicBool::new(false),
                 stopping: AtomicBool::new(false),
                 stopped: Signal::new(),
-                background: background::Count::default(),
-                passed_jobs: passed_jobs::PassedJobs::default(),
+                background: background::TaskTracker::default(),
+                compaction_boost: compaction_boost::CompactionPriorityBoost::default(),
                 identity,
-                lock: Mutex::new(Some(held.lock)),
+                lock: Mutex::new(Some(locked.lock)),
             }),
         })
     }
 
-    /// Begins to take part in the metadata, and starts the background work.
-    pub(super) fn begin(&self, transport: Arc<dyn MetadataTransport>) {
+    /// Starts the metadata service and the background tasks.
+    pub(super) fn start_services(&self, transport: Arc<dyn MetadataTransport>) {
         let shared = &self.shared;
-        let (config, world) = (&shared.config, &shared.world);
+        let (config, platform) = (&shared.config, &shared.platform);
         let auto_snapshots = config.auto_snapshot.then(|| shared.snapshots.clone());
         let applier = Arc::new(EngineApplier {
             engine: self.engine().clone(),
@@ -400,105 +409,107 @@ impl Node {
             events: shared.events.clone(),
             latencies: shared.latencies.clone(),
             counter_id: shared.services.counter_id.clone(),
-            clock: world.clock.clone(),
-            no_room: AtomicBool::new(false),
+            clock: platform.clock.clone(),
+            disk_full: AtomicBool::new(false),
         });
-        self.metadata().start(Running {
-            runtime: world.runtime.clone(),
-            random: world.random.clone(),
+        self.metadata().start(MetadataContext {
+            runtime: platform.runtime.clone(),
+            random: platform.random.clone(),
             applier,
             transport,
             liveness: self.liveness().clone(),
-            own: own_member(config, &self.identity(), &shared.own),
-            timing: Timing::default(),
-            voter_patience: VOTER_PATIENCE,
+            local_member: local_member(config, &self.identity(), &shared.addresses),
+            timing: RaftTimeouts::default(),
+            voter_demotion_timeout: VOTER_DEMOTION_TIMEOUT,
         });
         self.start_background();
     }
 }
 
-/// Opens the engine as the metadata have it, of which the node had applied those up to `applied`.
+/// Opens the engine for the current schema and redoes the truncations and cleanups after epoch
+/// `applied`.
 fn open_engine(
-    world: &World,
+    platform: &Platform,
     config: &Config,
     identity: &Identity,
     metadata: &Metadata,
     applied: u64,
 ) -> Result<Engine, OpenError> {
-    let options = engine_options(world, config, identity);
+    let options = engine_options(platform, config, identity);
     let mut tables = engine_tables(&metadata.schema());
-    tables.push(batch_log::engine_table());
-    let (disk, clock, random) = (world.disk.clone(), world.clock.clone(), world.random.clone());
+    tables.push(batchlog::engine_table());
+    let (disk, clock, random) =
+        (platform.disk.clone(), platform.clock.clone(), platform.random.clone());
     let engine = Engine::open(options, disk, clock, random, &tables).map_err(engine_error)?;
     for (table, version) in metadata.state().truncations() {
-        // One that is dropped by what the engine was opened for is there no more.
-        if tables.iter().any(|(known, ..)| *known == table) {
+        // Skip tables that have since been dropped.
+        if tables.iter().any(|(id, ..)| *id == table) {
             match version > applied {
-                // The node ended before it had removed the rows, or had room to.
+                // The node stopped, or ran out of disk space, before applying the truncation.
                 true => engine.truncate(table, version).map_err(engine_error)?,
-                false => engine.note_truncation(table, version).map_err(engine_error)?,
+                false => engine.restore_truncation_time(table, version).map_err(engine_error)?,
             }
         }
     }
-    if metadata.ring_version() > applied {
-        // It may have ended before it gave up what it had of ranges that it is to have once more.
-        let lost = tables_regained(None, &metadata.state(), &identity.host_id, |_| true);
-        discard(&engine, &lost).map_err(engine_error)?;
+    if metadata.ring_epoch() > applied {
+        // The node may have stopped before cleaning up regained ranges.
+        let stale = regained_table_ranges(None, &metadata.state(), &identity.host_id, |_| true);
+        cleanup_ranges(&engine, &stale).map_err(engine_error)?;
     }
-    for damage in engine.log_damage() {
-        tracing::error!(%damage, "commit_log.skip_damaged: acknowledged writes may be lost");
+    for corruption in engine.log_corruption() {
+        tracing::error!(%corruption, "commit_log.skip_corrupt: acknowledged writes may be lost");
     }
-    for damage in engine.damages() {
+    for corruption in engine.corrupt_sstables() {
         tracing::error!(
-            file = %damage.path.display(),
-            why = damage.why,
-            "an SSTable is damaged: reads that need it fail, all else is served; put the file \
-             back from a copy while the node is stopped, or give it up with `helenus setaside`"
+            file = %corruption.path.display(),
+            reason = corruption.cause,
+            "corrupt SSTable: reads that need it will fail; stop the node and restore the \
+             file from a backup, or run `helenus quarantine`"
         );
     }
     Ok(engine)
 }
 
 fn services(
-    world: &World,
+    platform: &Platform,
     metadata: Arc<Metadata>,
-    views: LiveViews,
+    virtual_tables: NodeVirtualTables,
     timestamp_floor: i64,
 ) -> Services {
     let counter_id = {
-        let identity = views.identity.get();
+        let identity = virtual_tables.identity.get();
         CounterId { host: identity.host_id, generation: identity.counter_generation }
     };
     let coordinator = Coordinator::new(
-        views.engine.clone(),
+        virtual_tables.engine.clone(),
         metadata.clone(),
-        world.clock.clone(),
-        world.random.clone(),
-        world.runtime.clone(),
-        views.config.timeouts,
+        platform.clock.clone(),
+        platform.random.clone(),
+        platform.runtime.clone(),
+        virtual_tables.config.timeouts,
     );
     Services {
-        engine: views.engine.clone(),
+        engine: virtual_tables.engine.clone(),
         metadata,
         coordinator: Arc::new(coordinator),
-        clock: world.clock.clone(),
-        random: world.random.clone(),
-        timestamps: Arc::new(Timestamps::new(world.clock.clone(), timestamp_floor)),
+        clock: platform.clock.clone(),
+        random: platform.random.clone(),
+        timestamps: Arc::new(Timestamps::new(platform.clock.clone(), timestamp_floor)),
         locks: Arc::new(PartitionLocks::new()),
-        counter_id: Arc::new(OwnCounterId::new(counter_id)),
-        guardrails: Guardrails::new(views.config.guardrails.clone()),
-        address: views.own.internode,
-        page_bytes_max: views.config.page_bytes_max,
-        views: Arc::new(views),
+        counter_id: Arc::new(LocalCounterId::new(counter_id)),
+        guardrails: Guardrails::new(virtual_tables.config.guardrails.clone()),
+        address: virtual_tables.addresses.internode,
+        page_bytes_max: virtual_tables.config.page_bytes_max,
+        virtual_tables: Arc::new(virtual_tables),
     }
 }
 
-/// The node as it wants to be known to the cluster.
-pub(super) fn own_member(config: &Config, identity: &Identity, own: &Addresses) -> Member {
+/// Returns the member record that this node proposes to the cluster.
+pub(super) fn local_member(config: &Config, identity: &Identity, addresses: &Addresses) -> Member {
     Member {
         host_id: identity.host_id,
-        internode_address: own.internode,
-        cql_address: own.clients,
+        internode_address: addresses.internode,
+        cql_address: addresses.clients,
         data_center: config.data_center.clone(),
         rack: config.rack.clone(),
         tokens: identity.tokens.clone(),
@@ -508,14 +519,15 @@ pub(super) fn own_member(config: &Config, identity: &Identity, own: &Addresses) 
     }
 }
 
-fn engine_options(world: &World, config: &Config, identity: &Identity) -> Options {
+fn engine_options(platform: &Platform, config: &Config, identity: &Identity) -> Options {
     Options {
         host_id: identity.host_id,
         durability: match config.durability {
             DurabilityMode::Group => Durability::GROUP,
-            DurabilityMode::Periodic => {
-                Durability::Periodic { sync_every: config.sync_period, pace: PERIODIC_PACE_DEFAULT }
-            }
+            DurabilityMode::Periodic => Durability::Periodic {
+                sync_every: config.sync_period,
+                interval: PERIODIC_WRITE_INTERVAL_DEFAULT,
+            },
             DurabilityMode::Batch => Durability::Batch,
         },
         segment_bytes: config.segment_bytes,
@@ -523,11 +535,11 @@ fn engine_options(world: &World, config: &Config, identity: &Identity) -> Option
         memtable_bytes_max: config.memtable_flush_bytes,
         memtable_total_bytes_max: config.memtable_total_bytes,
         block_cache_bytes: config.block_cache_bytes,
-        skip_damaged_log: config.skip_damaged_log,
-        fork: world.runtime.clone(),
-        // The metadata log is whole, as IDENTITY's version shows: what it does not name was
-        // dropped, perhaps by a DROP that a crash cut off before the engine had carried it out.
-        drop_unnamed_tables: true,
+        skip_corrupt_log: config.skip_corrupt_log,
+        fork: platform.runtime.clone(),
+        // The epoch in IDENTITY proves that the metadata log is complete, so a table missing from
+        // the schema was dropped, perhaps just before a crash.
+        drop_unlisted_tables: true,
         ..Options::new(config.data_dir.join("engine"))
     }
 }

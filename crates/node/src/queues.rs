@@ -1,55 +1,54 @@
-//! What waits in a node, each with its bound: for whoever watches that nothing grows without end.
+//! Sizes and limits of the node's internal queues, for checking that they stay bounded.
 
 use super::Node;
-use super::open::POOL_QUEUE;
+use super::open::POOL_QUEUE_CAPACITY;
 use helenus_internode::{Direction, RELAYS_MAX};
 
-/// What the question takes whether a peer is still there, which is never refused. There is one at
-/// a time for each connection.
+/// Size of a keepalive ping. Pings bypass the queue limit, with at most one per connection.
 const PING_BYTES: usize = 64;
 
-/// Something of which much may wait.
+/// The size and limit of one internal queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Queue {
-    /// What waits.
+pub struct QueueUsage {
+    /// A description of the queued items.
     pub name: &'static str,
-    /// How much of it.
+    /// The current size.
     pub size: usize,
-    /// The most that it may be.
+    /// The maximum size.
     pub limit: usize,
 }
 
 impl Node {
-    /// What waits for other nodes, and for memory.
+    /// Returns the usage of the memory, worker and internode queues.
     #[must_use]
-    pub fn queues(&self) -> Vec<Queue> {
+    pub fn queues(&self) -> Vec<QueueUsage> {
         let coordinator = &self.services().coordinator;
-        let mut queues = vec![Queue {
-            name: "bytes of clients' writes that wait for memory",
+        let mut queues = vec![QueueUsage {
+            name: "client write bytes waiting for memory",
             size: coordinator.waiting_bytes(),
             limit: coordinator.waiting_bytes_max(),
         }];
-        let pools = self.workers().figures();
-        queues.extend(pools.map(|(pool_name, pool)| Queue {
+        let pools = self.workers().stats();
+        queues.extend(pools.map(|(pool_name, pool)| QueueUsage {
             name: match pool_name {
-                "disk" => "requests that wait for the disk",
-                _ => "requests that wait for a thread that computes",
+                "disk" => "requests queued for the disk pool",
+                _ => "requests queued for the compute pool",
             },
-            size: pool.waiting,
-            limit: POOL_QUEUE,
+            size: pool.pending,
+            limit: POOL_QUEUE_CAPACITY,
         }));
         let Some(internode) = self.internode() else { return queues };
-        let (mut sent, limits) = (internode.connections(), internode.limits());
-        sent.retain(|view| view.direction == Direction::Outbound);
-        queues.push(Queue {
-            name: "bytes that wait to be sent to other nodes",
+        let (mut outbound, limits) = (internode.connections(), internode.limits());
+        outbound.retain(|view| view.direction == Direction::Outbound);
+        queues.push(QueueUsage {
+            name: "outbound internode bytes queued",
             size: internode.queued_bytes(),
-            limit: limits.node_queue_bytes + sent.len() * PING_BYTES,
+            limit: limits.node_queue_bytes + outbound.len() * PING_BYTES,
         });
-        queues.push(Queue {
-            name: "requests on one connection that wait for their answers",
-            size: sent.iter().map(|view| view.pending).max().unwrap_or(0),
-            // One that is passed on waits for several answers.
+        queues.push(QueueUsage {
+            name: "in-flight requests on one connection",
+            size: outbound.iter().map(|view| view.pending).max().unwrap_or(0),
+            // A forwarded request awaits several responses.
             limit: limits.requests_max + RELAYS_MAX + 1,
         });
         queues

@@ -1,26 +1,28 @@
-//! Whether the node is a member of its cluster that serves clients.
+//! The readiness check.
 
 use super::Node;
-use super::cluster::own_state;
+use super::cluster::local_state;
 use helenus_cluster::members::MemberState;
 
 impl Node {
-    /// A sentence: that the node is ready for clients, or why it is not.
+    /// Returns a status message if the node serves clients as a normal cluster member.
     ///
     /// # Errors
-    /// It joins, leaves, is drained, stops, refuses writes, or does not listen.
+    ///
+    /// Returns the reason if the node is joining, leaving, drained, stopping, rejecting writes or
+    /// not yet listening.
     pub fn readiness(&self) -> Result<String, String> {
         if self.is_stopping() {
             return Err("not ready: the node is stopping".to_owned());
         }
-        if let Some(why) = self.gossip().and_then(|gossip| gossip.fatal()) {
-            return Err(format!("not ready: the node must end: {why}"));
+        if let Some(reason) = self.gossip().and_then(|gossip| gossip.fatal_error()) {
+            return Err(format!("not ready: the node is shutting down: {reason}"));
         }
-        match own_state(self) {
-            None | Some(MemberState::Arriving | MemberState::Joining) => {
+        match local_state(self) {
+            None | Some(MemberState::Registered | MemberState::Joining) => {
                 return Err("not ready: the node is joining its cluster".to_owned());
             }
-            Some(MemberState::Leaving | MemberState::Released) => {
+            Some(MemberState::Leaving | MemberState::LeftRing) => {
                 return Err("not ready: the node is leaving its cluster".to_owned());
             }
             Some(MemberState::Left) => {
@@ -28,25 +30,27 @@ impl Node {
             }
             Some(MemberState::Normal) => {}
         }
-        if let Some(why) = self.shared.faults.stopped() {
-            return Err(format!("not ready: the node serves nobody, since its disk failed: {why}"));
+        if let Some(reason) = self.shared.faults.stopped() {
+            return Err(format!(
+                "not ready: the node stopped serving after a disk failure: {reason}"
+            ));
         }
         if self.engine().is_drained() {
             return Err("not ready: the node is drained".to_owned());
         }
         if let Some(error) = self.engine().failure() {
-            return Err(format!("not ready: the node refuses writes: {error}"));
+            return Err(format!("not ready: the node rejects writes: {error}"));
         }
         if let Some(error) = self.engine().disk_full() {
             return Err(format!(
-                "not ready: the disk is full, and the node refuses writes until there is room: \
-                 {error}"
+                "not ready: the disk is full, and writes are rejected until space is \
+                 freed: {error}"
             ));
         }
-        if self.shared.serving.get().is_none() {
-            return Err("not ready: the node does not listen for clients yet".to_owned());
+        if self.shared.server_metrics.get().is_none() {
+            return Err("not ready: the node is not listening for clients yet".to_owned());
         }
-        let (name, clients) = (&self.config().cluster_name, self.shared.own.clients);
-        Ok(format!("ready: a member of cluster {name} that serves clients on {clients}"))
+        let (name, clients) = (&self.config().cluster_name, self.shared.addresses.clients);
+        Ok(format!("ready: a member of cluster {name}, serving clients on {clients}"))
     }
 }

@@ -16,9 +16,9 @@ use helenus_storage::model::PartitionKey;
 use helenus_cluster::metadata::Metadata;
 use helenus_common::error::{Error, ErrorKind, Result};
 use helenus_coordinator::{Coordinator, failure};
-use helenus_internode::{Failure, Received, ReplyWriter, Request, Target, Verb};
-use helenus_query::key_of;
-use helenus_query::source::{RemoteRows, ViewRow, Views};
+use helenus_internode::{Failure, HandlerOutcome, Request, ResponseWriter, Target, Verb};
+use helenus_query::decorate_key;
+use helenus_query::source::{RemoteRows, VirtualRow, VirtualTableProvider};
 use helenus_schema::{Schema, Table};
 
 const VERSION: u8 = 1;
@@ -46,7 +46,7 @@ pub(super) fn fetch(
     let mut sessions = Vec::new();
     for id in keys.iter().filter_map(|key| <[u8; 16]>::try_from(&*key.key).ok()) {
         // Several host ids may share a suffix, so query every match.
-        let matches = state.members.present().filter(|member| {
+        let matches = state.members.active().filter(|member| {
             member.host_id != local && member.host_id.last_chunk::<4>() == id.last_chunk()
         });
         sessions.extend(matches.map(|member| (id, Arc::clone(member))));
@@ -91,28 +91,32 @@ pub(super) fn fetch(
 
 /// Responds to a peer's [`Verb::TraceRead`] request.
 pub(super) fn serve(
-    views: &dyn Views,
+    virtual_tables: &dyn VirtualTableProvider,
     schema: &Schema,
     payload: &[u8],
-    reply: &mut ReplyWriter<'_>,
-) -> Received {
-    match local_rows(views, schema, payload) {
+    reply: &mut ResponseWriter<'_>,
+) -> HandlerOutcome {
+    match local_rows(virtual_tables, schema, payload) {
         Ok(rows) => reply.put_bytes(&encode_rows(&rows)),
         Err(error) => reply.fail(&Failure::new(failure::MALFORMED, error.message)),
     }
-    Received::NOW
+    HandlerOutcome::RESPONDED
 }
 
-fn local_rows(views: &dyn Views, schema: &Schema, payload: &[u8]) -> Result<Vec<ViewRow>> {
+fn local_rows(
+    virtual_tables: &dyn VirtualTableProvider,
+    schema: &Schema,
+    payload: &[u8],
+) -> Result<Vec<VirtualRow>> {
     let malformed = || Error::server("malformed trace request");
     let Some(([VERSION, id @ ..], name)) = payload.split_first_chunk::<17>() else {
         return Err(malformed());
     };
     let table = std::str::from_utf8(name).ok().and_then(|name| schema.table(KEYSPACE, name));
-    views.rows(schema, table.ok_or_else(malformed)?, Some(&[key_of(id)]))
+    virtual_tables.rows(schema, table.ok_or_else(malformed)?, Some(&[decorate_key(id)]))
 }
 
-fn encode_rows(rows: &[ViewRow]) -> Vec<u8> {
+fn encode_rows(rows: &[VirtualRow]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for cell in rows.iter().flatten() {
         put_framed(&mut bytes, cell.as_deref());
@@ -120,7 +124,7 @@ fn encode_rows(rows: &[ViewRow]) -> Vec<u8> {
     bytes
 }
 
-fn decode_rows(bytes: &[u8], columns: usize) -> std::result::Result<Vec<ViewRow>, CodecError> {
+fn decode_rows(bytes: &[u8], columns: usize) -> std::result::Result<Vec<VirtualRow>, CodecError> {
     let (mut reader, mut rows) = (Reader::new(bytes), Vec::new());
     while !reader.is_empty() {
         let mut row = Vec::with_capacity(columns);

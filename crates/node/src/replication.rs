@@ -1,5 +1,5 @@
-//! What is on several nodes: this node as a replica for others, its hints for them, the data that it
-//! is to receive, and the batches that it keeps for others.
+//! Wiring of the replication services: replica handlers, hinted handoff, streaming and batchlog
+//! replay.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,95 +7,105 @@ use std::time::Duration;
 use helenus_platform::runtime::BoxFuture;
 
 use super::background::wait;
-use super::cluster::Connected;
-use super::conditional::Decider;
-use super::copied::Copied;
-use super::messages::ReplicaMessages;
+use super::cluster::Messaging;
+use super::forwarded_cas::ForwardedCasHandler;
+use super::messages::ReplicaHandler;
+use super::outbound_streams::OutboundStreams;
 use super::{Node, OpenError, remote_traces};
 use helenus_cluster::metadata::Metadata;
-use helenus_coordinator::batch_log::Replay;
-use helenus_coordinator::hints::{Absences, HintOptions, HintStore, Hints, HintsWorld};
-use helenus_coordinator::read::{ReadMetrics, ReadWorld};
+use helenus_coordinator::batchlog::Replay;
+use helenus_coordinator::hints::{DowntimeTracker, HintOptions, HintStore, Hints, HintsContext};
+use helenus_coordinator::read::{ReadMetrics, ReadServices};
 use helenus_coordinator::replica_read::ReplicaReader;
 use helenus_coordinator::{
-    CounterLeader, MoveCounts, Mover, Peers, Replica, ReplicaWrites, WaitingWrites, batch_log,
+    CounterLeader, Peers, RangeMovementDriver, Replica, ReplicaWrites, StreamingStats,
+    WriteWaitQueue, batchlog,
 };
-use helenus_internode::{Incoming, Peer, Received, ReplyWriter, Verb};
-use helenus_query::source::Views;
+use helenus_internode::{HandlerOutcome, IncomingMessage, Peer, ResponseWriter, Verb};
+use helenus_query::source::VirtualTableProvider;
 use helenus_telemetry::{Counter, Gauge};
 
-/// How often batches that were left behind are looked for.
-const BATCHES_EVERY: Duration = Duration::from_secs(10);
+const BATCHLOG_REPLAY_INTERVAL: Duration = Duration::from_secs(10);
 
-struct Rows {
+struct ReplicaDispatcher {
     replica: Replica,
-    decider: Decider,
-    copied: Copied,
+    forwarded_cas: ForwardedCasHandler,
+    outbound_streams: OutboundStreams,
     metadata: Arc<Metadata>,
-    views: Arc<dyn Views>,
+    virtual_tables: Arc<dyn VirtualTableProvider>,
 }
 
-impl ReplicaMessages for Rows {
-    fn receive(&self, from: &Peer, message: Incoming, reply: &mut ReplyWriter<'_>) -> Received {
+impl ReplicaHandler for ReplicaDispatcher {
+    fn receive(
+        &self,
+        from: &Peer,
+        message: IncomingMessage,
+        reply: &mut ResponseWriter<'_>,
+    ) -> HandlerOutcome {
         match message.verb {
-            Verb::Conditional => self.decider.receive(message),
-            Verb::TraceRead => {
-                remote_traces::serve(&*self.views, &self.metadata.schema(), &message.payload, reply)
-            }
-            Verb::Copy => {
+            Verb::Conditional => self.forwarded_cas.receive(message),
+            Verb::TraceRead => remote_traces::serve(
+                &*self.virtual_tables,
+                &self.metadata.schema(),
+                &message.payload,
+                reply,
+            ),
+            Verb::StreamRange => {
                 let received = self.replica.receive(&message, reply);
-                self.copied.count(from.host_id, &self.metadata, received, reply)
+                self.outbound_streams.record(from.host_id, &self.metadata, received, reply)
             }
             _ => self.replica.receive(&message, reply),
         }
     }
 }
 
-/// What is counted of batches that coordinators have left behind.
-struct Replays {
+struct BatchlogMetrics {
     replayed: Arc<Counter>,
     failed: Arc<Counter>,
-    found: Arc<Gauge>,
+    abandoned: Arc<Gauge>,
 }
 
-/// The work that a member does for others, and for itself among them.
+/// The background replication services of a cluster member.
 pub(super) struct Replication {
     hints: Arc<Hints>,
-    mover: Arc<Mover>,
-    copied: Copied,
+    range_movements: Arc<RangeMovementDriver>,
+    outbound_streams: OutboundStreams,
 }
 
 impl Replication {
-    /// Ends the work; what was taken is written first.
+    /// Stops the services. Accepted hints are written to disk first.
     pub(super) fn stop(&self) {
         self.hints.stop();
-        self.mover.stop();
+        self.range_movements.stop();
     }
 }
 
 impl Node {
-    /// Takes part in what is on several nodes. Once, when the node is open and listens.
+    /// Starts the replication services. Called once, when the node is open and listening.
     ///
     /// # Errors
-    /// Those of the disk, on which hints are kept.
+    ///
+    /// Fails if the hint store cannot be opened.
     #[expect(clippy::too_many_lines, reason = "constructs the services in dependency order")]
-    pub(super) fn replicate(&self, connected: &Connected) -> Result<(), OpenError> {
-        let (shared, world, internode) = (&self.shared, self.world(), &connected.internode);
+    pub(super) fn start_replication(&self, messaging: &Messaging) -> Result<(), OpenError> {
+        let (shared, platform, internode) = (&self.shared, self.platform(), &messaging.internode);
         let services = &shared.services;
-        let own = self.identity().host_id;
+        let local_id = self.identity().host_id;
         let options = HintOptions::new(shared.dir.join("hints"));
         let dir = options.dir.clone();
-        let refused = |error: &dyn std::fmt::Display| OpenError::Cluster(format!("hints: {error}"));
-        let store = HintStore::open(world.disk.clone(), world.random.clone(), options);
-        let store = store.map_err(|error| refused(&error))?;
-        let absences = Absences::open(world.disk.clone(), &dir, world.clock.monotonic());
+        let hints_error =
+            |error: &dyn std::fmt::Display| OpenError::Cluster(format!("hints: {error}"));
+        let store = HintStore::open(platform.disk.clone(), platform.random.clone(), options);
+        let store = store.map_err(|error| hints_error(&error))?;
+        let downtime =
+            DowntimeTracker::open(platform.disk.clone(), &dir, platform.clock.monotonic());
         let hints = Arc::new(Hints::new(
             store,
-            absences.map_err(|error| refused(&error))?,
-            own,
-            HintsWorld {
-                clock: world.clock.clone(),
-                runtime: world.runtime.clone(),
+            downtime.map_err(|error| hints_error(&error))?,
+            local_id,
+            HintsContext {
+                clock: platform.clock.clone(),
+                runtime: platform.runtime.clone(),
                 metadata: services.metadata.clone(),
                 liveness: self.liveness().clone(),
                 internode: internode.clone(),
@@ -107,7 +117,7 @@ impl Node {
             metadata: services.metadata.clone(),
             locks: services.locks.clone(),
             workers: shared.workers.clone(),
-            clock: world.clock.clone(),
+            clock: platform.clock.clone(),
             counter_id: services.counter_id.clone(),
             tombstones_max: services.guardrails.limits.tombstone.fail(),
             coordinator: Arc::downgrade(&services.coordinator),
@@ -116,126 +126,133 @@ impl Node {
             counters: counters.clone(),
             internode: internode.clone(),
             liveness: self.liveness().clone(),
-            reads: Arc::new(ReadWorld {
+            reads: Arc::new(ReadServices {
                 engine: services.engine.clone(),
                 internode: internode.clone(),
-                clock: world.clock.clone(),
-                runtime: world.runtime.clone(),
+                clock: platform.clock.clone(),
+                runtime: platform.runtime.clone(),
                 workers: shared.workers.clone(),
                 latencies: Arc::default(),
-                metrics: ReadMetrics::new(&connected.registry),
+                metrics: ReadMetrics::new(&messaging.registry),
             }),
             hints: hints.clone(),
         });
-        let decider = Decider::new(self);
+        let forwarded_cas = ForwardedCasHandler::new(self);
         let replica = Replica {
             counters,
             hints: hints.clone(),
             writes: ReplicaWrites {
                 engine: services.engine.clone(),
                 metadata: services.metadata.clone(),
-                clock: world.clock.clone(),
-                waiting: Arc::new(WaitingWrites::of_peers(
+                clock: platform.clock.clone(),
+                write_queue: Arc::new(WriteWaitQueue::for_peers(
                     services.engine.clone(),
-                    world.clock.clone(),
-                    world.runtime.clone(),
+                    platform.clock.clone(),
+                    platform.runtime.clone(),
                 )),
             },
             reads: ReplicaReader::new(
                 services.engine.clone(),
                 services.metadata.clone(),
                 shared.workers.clone(),
-                world.clock.clone(),
+                platform.clock.clone(),
             ),
         };
-        let counter = |name, help| connected.registry.counter(name, help, Vec::new());
-        let copied = Copied::new(counter(
-            "helenus_moves_sent_bytes_total",
-            "Bytes of ranges that other nodes have copied from this one.",
+        let counter = |name, help| messaging.registry.counter(name, help, Vec::new());
+        let outbound_streams = OutboundStreams::new(counter(
+            "helenus_stream_sessions_sent_bytes_total",
+            "Bytes streamed to other nodes.",
         ));
         let metadata = services.metadata.clone();
-        let views = services.views.clone();
-        let rows = Rows { replica, decider, copied: copied.clone(), metadata, views };
-        self.answer_for_rows(Arc::new(rows));
-        let (coordinator, rate) =
-            (services.coordinator.clone(), self.config().copy_bytes_per_second);
-        let mover = Arc::new(Mover::new(coordinator, world.runtime.clone(), rate));
-        let replays = Replays {
+        let virtual_tables = services.virtual_tables.clone();
+        let dispatcher = ReplicaDispatcher {
+            replica,
+            forwarded_cas,
+            outbound_streams: outbound_streams.clone(),
+            metadata,
+            virtual_tables,
+        };
+        self.set_replica_handler(Arc::new(dispatcher));
+        let (coordinator, rate) = (services.coordinator.clone(), self.config().stream_throughput);
+        let range_movements =
+            Arc::new(RangeMovementDriver::new(coordinator, platform.runtime.clone(), rate));
+        let metrics = BatchlogMetrics {
             replayed: counter(
                 "helenus_batches_replayed_total",
-                "Logged batches that coordinators left behind, and that were sent again.",
+                "Abandoned logged batches replayed from the batchlog.",
             ),
             failed: counter(
                 "helenus_batch_replays_failed_total",
-                "Times when logged batches that were left behind had to wait.",
+                "Batchlog replay rounds that failed and will be retried.",
             ),
-            found: connected.registry.gauge(
-                "helenus_batches_left_behind",
-                "Logged batches that coordinators had left behind at the last look; no more than 128 are \
-                 looked at.",
+            abandoned: messaging.registry.gauge(
+                "helenus_batches_abandoned",
+                "Abandoned logged batches found by the last batchlog scan, up to 128.",
                 Vec::new(),
             ),
         };
         let workers: [(&'static str, BoxFuture<'static, ()>); 3] = [
             ("helenus-hints", Box::pin(hints.clone().run())),
-            ("helenus-mover", Box::pin(mover.clone().run())),
-            ("helenus-batches", Box::pin(self.clone().replay_batches(replays))),
+            ("helenus-stream", Box::pin(range_movements.clone().run())),
+            ("helenus-batches", Box::pin(self.clone().replay_batchlog(metrics))),
         ];
         for (name, work) in workers {
-            self.spawn_counted_worker(name, work);
+            self.spawn_tracked_worker(name, work);
         }
-        self.spawn_counted("handovers", |_| mover.clone().run_handovers());
-        drop(shared.replication.set(Replication { hints, mover, copied }));
+        self.spawn_tracked("ownership transitions", |_| {
+            range_movements.clone().run_progress_barrier()
+        });
+        drop(shared.replication.set(Replication { hints, range_movements, outbound_streams }));
         Ok(())
     }
 
-    /// What is kept for nodes that are away, if this one has others.
+    /// Returns the hint service, or `None` on a standalone node.
     pub(super) fn hints(&self) -> Option<&Arc<Hints>> {
         self.shared.replication.get().map(|replication| &replication.hints)
     }
 
-    /// What this node has received for ranges to come, since its start.
-    pub(super) fn move_counts(&self) -> Option<&MoveCounts> {
-        self.shared.replication.get().map(|replication| replication.mover.counts())
+    /// Returns the inbound streaming counters since startup.
+    pub(super) fn stream_counts(&self) -> Option<&StreamingStats> {
+        self.shared.replication.get().map(|replication| replication.range_movements.stats())
     }
 
-    /// Members that copy ranges from this node, and the bytes that they have taken since the last change of
-    /// the ring.
-    pub(super) fn copied(&self) -> Vec<([u8; 16], u64)> {
+    /// Returns the bytes streamed to each peer since the last ring change.
+    pub(super) fn bytes_streamed_by_peer(&self) -> Vec<([u8; 16], u64)> {
         let replication = self.shared.replication.get();
-        let since = self.metadata().ring_version();
-        replication.map_or_else(Vec::new, |replication| replication.copied.since(since))
+        let ring_version = self.metadata().ring_epoch();
+        replication
+            .map_or_else(Vec::new, |replication| replication.outbound_streams.since(ring_version))
     }
 
-    /// How far this node is with the data that it is to receive, if there is any.
-    pub(crate) fn move_progress(&self) -> Option<helenus_coordinator::MoveProgress> {
-        self.shared.replication.get()?.mover.progress()
+    /// Returns the progress of inbound streaming, if any is in progress.
+    pub(crate) fn stream_progress(&self) -> Option<helenus_coordinator::StreamingProgress> {
+        self.shared.replication.get()?.range_movements.progress()
     }
 
-    /// Replays the batches that coordinators have left behind.
-    async fn replay_batches(self, replays: Replays) {
-        let runtime = self.world().runtime.clone();
+    /// Periodically replays logged batches abandoned by their coordinators.
+    async fn replay_batchlog(self, metrics: BatchlogMetrics) {
+        let runtime = self.platform().runtime.clone();
         loop {
             let epoch = self.shared.stopped.epoch();
             if self.is_stopping() {
                 return;
             }
-            let failure = match batch_log::replay_some(&self.shared.services.coordinator).await {
-                Ok(Replay { found, replayed: count, failure }) => {
+            let failure = match batchlog::replay_batches(&self.shared.services.coordinator).await {
+                Ok(Replay { found: abandoned, replayed: count, failure }) => {
                     if count > 0 {
-                        replays.replayed.add(count as u64);
-                        tracing::info!(count, "replayed logged batches that were left behind");
+                        metrics.replayed.add(count as u64);
+                        tracing::info!(count, "replayed abandoned batches");
                     }
-                    replays.found.set(found as i64);
+                    metrics.abandoned.set(abandoned as i64);
                     failure
                 }
                 Err(error) => Some(error),
             };
             if let Some(error) = failure {
-                replays.failed.increment();
-                tracing::warn!(%error, "batches that were left behind have to wait");
+                metrics.failed.increment();
+                tracing::warn!(%error, "batchlog replay failed, retrying");
             }
-            wait(runtime.as_ref(), BATCHES_EVERY, &self.shared.stopped, epoch).await;
+            wait(runtime.as_ref(), BATCHLOG_REPLAY_INTERVAL, &self.shared.stopped, epoch).await;
         }
     }
 }

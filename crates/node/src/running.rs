@@ -1,5 +1,6 @@
-//! Requests that are being executed, for whoever asks what the node is busy with. One that is
-//! answered on its connection's task is over within some hundred microseconds and never comes here.
+//! The list of deferred requests in flight, for diagnostics.
+//!
+//! Fast path requests complete within a few hundred microseconds and are not listed.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,132 +8,132 @@ use std::time::Duration;
 
 use helenus_query::Prepared;
 
-/// Parts of the list, each with a lock of its own; a connection's requests are in one of them.
-const PARTS: usize = 32;
+/// Number of independently locked shards. All requests of a connection use the same shard.
+const SHARDS: usize = 32;
 
-/// A request that is being executed.
+/// A deferred request in flight.
 #[derive(Debug, Clone)]
 pub(super) struct RunningRequest {
     pub(super) client: SocketAddr,
     pub(super) stream: i16,
     pub(super) statement: Arc<Prepared>,
-    /// Further statements of the same batch.
-    pub(super) others: usize,
-    /// When it was found to need longer.
-    pub(super) since: Duration,
-    /// What it has waited for a worker since, without the wait that it may be in.
-    waited: Duration,
-    /// Since when it waits for a worker, if it does.
-    waits_since: Option<Duration>,
+    /// Number of further statements in the same batch.
+    pub(super) extra_statements: usize,
+    /// The time at which the request left the fast path.
+    pub(super) deferred_at: Duration,
+    /// Time spent queued for a worker, excluding the current wait.
+    queue_time: Duration,
+    /// The start of the current wait for a worker, if any.
+    queued_since: Option<Duration>,
 }
 
 impl RunningRequest {
-    /// For how long it has waited for a worker, all in all.
-    pub(super) fn waited(&self, now: Duration) -> Duration {
-        let waits = self.waits_since.map_or(Duration::ZERO, |since| now.saturating_sub(since));
-        self.waited + waits
+    /// Returns the total time spent queued for a worker.
+    pub(super) fn queue_time(&self, now: Duration) -> Duration {
+        let current_wait =
+            self.queued_since.map_or(Duration::ZERO, |start| now.saturating_sub(start));
+        self.queue_time + current_wait
     }
 }
 
-/// A part of the list: places, some of them free.
+/// A slab of requests.
 #[derive(Debug, Default)]
-struct Part {
-    places: Vec<Option<RunningRequest>>,
+struct Shard {
+    slots: Vec<Option<RunningRequest>>,
     free: Vec<usize>,
 }
 
-/// All of them.
 #[derive(Debug, Default)]
 pub(super) struct RunningRequests {
-    parts: [Mutex<Part>; PARTS],
+    shards: [Mutex<Shard>; SHARDS],
 }
 
 impl RunningRequests {
-    fn part(&self, client: SocketAddr) -> MutexGuard<'_, Part> {
-        // Ports of clients are handed out one after the other.
-        let part = usize::from(client.port()) % PARTS;
+    fn shard(&self, client: SocketAddr) -> MutexGuard<'_, Shard> {
+        // Client ports are allocated sequentially, so they spread evenly.
+        let shard = usize::from(client.port()) % SHARDS;
         #[expect(clippy::indexing_slicing, reason = "taken modulo the length")]
-        self.parts[part].lock().unwrap_or_else(PoisonError::into_inner)
+        self.shards[shard].lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Lists a request until the ticket is dropped.
-    pub(super) fn enter(
+    /// Lists a request until the returned ticket is dropped.
+    pub(super) fn register(
         self: &Arc<Self>,
         (client, stream): (SocketAddr, i16),
         statement: Arc<Prepared>,
-        others: usize,
-        since: Duration,
-    ) -> Ticket {
+        extra_statements: usize,
+        deferred_at: Duration,
+    ) -> RequestTicket {
         let request = RunningRequest {
             client,
             stream,
             statement,
-            others,
-            since,
-            waited: Duration::ZERO,
-            waits_since: None,
+            extra_statements,
+            deferred_at,
+            queue_time: Duration::ZERO,
+            queued_since: None,
         };
-        let mut part = self.part(client);
-        let place = part.free.pop().unwrap_or(part.places.len());
-        match part.places.get_mut(place) {
+        let mut shard = self.shard(client);
+        let slot = shard.free.pop().unwrap_or(shard.slots.len());
+        match shard.slots.get_mut(slot) {
             Some(free) => *free = Some(request),
-            None => part.places.push(Some(request)),
+            None => shard.slots.push(Some(request)),
         }
-        Ticket { running: self.clone(), client, place }
+        RequestTicket { running: self.clone(), client, slot }
     }
 
-    /// Those of this moment, the oldest first.
+    /// Returns a snapshot of the running requests, oldest first.
     pub(super) fn all(&self) -> Vec<RunningRequest> {
         let mut all = Vec::new();
-        for part in &self.parts {
-            let part = part.lock().unwrap_or_else(PoisonError::into_inner);
-            all.extend(part.places.iter().flatten().cloned());
+        for shard in &self.shards {
+            let shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
+            all.extend(shard.slots.iter().flatten().cloned());
         }
-        all.sort_by_key(|request| request.since);
+        all.sort_by_key(|request| request.deferred_at);
         all
     }
 }
 
-/// A request's place in the list.
+/// Keeps a request in the list until dropped.
 #[derive(Debug)]
-pub(super) struct Ticket {
+pub(super) struct RequestTicket {
     running: Arc<RunningRequests>,
     client: SocketAddr,
-    place: usize,
+    slot: usize,
 }
 
-impl Ticket {
-    /// From now on it waits for a worker.
-    pub(super) fn waits(&self, now: Duration) {
-        self.change(|request| request.waits_since = Some(now));
+impl RequestTicket {
+    /// Records that the request was queued for a worker.
+    pub(super) fn mark_queued(&self, now: Duration) {
+        self.update(|request| request.queued_since = Some(now));
     }
 
-    /// A worker has it.
-    pub(super) fn works(&self, now: Duration) {
-        self.change(|request| {
-            request.waited = request.waited(now);
-            request.waits_since = None;
+    /// Records that a worker picked up the request.
+    pub(super) fn mark_running(&self, now: Duration) {
+        self.update(|request| {
+            request.queue_time = request.queue_time(now);
+            request.queued_since = None;
         });
     }
 
-    fn change(&self, change: impl FnOnce(&mut RunningRequest)) {
-        let mut part = self.running.part(self.client);
-        if let Some(Some(request)) = part.places.get_mut(self.place) {
-            change(request);
+    fn update(&self, update: impl FnOnce(&mut RunningRequest)) {
+        let mut shard = self.running.shard(self.client);
+        if let Some(Some(request)) = shard.slots.get_mut(self.slot) {
+            update(request);
         }
     }
 }
 
-impl Drop for Ticket {
+impl Drop for RequestTicket {
     fn drop(&mut self) {
-        let mut part = self.running.part(self.client);
-        if let Some(place) = part.places.get_mut(self.place) {
-            *place = None;
-            part.free.push(self.place);
+        let mut shard = self.running.shard(self.client);
+        if let Some(slot) = shard.slots.get_mut(self.slot) {
+            *slot = None;
+            shard.free.push(self.slot);
         }
-        // After a burst the memory goes back.
-        if part.free.len() == part.places.len() {
-            *part = Part::default();
+        // Release the slab's memory after a burst.
+        if shard.free.len() == shard.slots.len() {
+            *shard = Shard::default();
         }
     }
 }

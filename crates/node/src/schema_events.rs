@@ -1,4 +1,4 @@
-//! What clients are told of a change of the schema: what is different after it.
+//! Derives client schema change events by comparing two schemas.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,67 +7,69 @@ use cql_lite::wire::{SchemaChange, SchemaChangeKind, SchemaTarget};
 
 use helenus_schema::Schema;
 
-/// The events of a change, in an order in which a client can follow them.
+/// Returns the events between two schemas, in dependency order.
 pub(super) fn schema_events(before: &Schema, after: &Schema) -> Vec<SchemaChange> {
     let mut events = Vec::new();
     if before.schema_version == after.schema_version {
         return events;
     }
-    let (were, are) = (before.keyspaces(), after.keyspaces());
-    for name in were.keys().filter(|name| !are.contains_key(*name)) {
+    let (old_keyspaces, new_keyspaces) = (before.keyspaces(), after.keyspaces());
+    for name in old_keyspaces.keys().filter(|name| !new_keyspaces.contains_key(*name)) {
         events.push(SchemaChange::keyspace(SchemaChangeKind::Dropped, name));
     }
-    for (name, is) in are {
-        // A keyspace that was dropped and made again is another one.
-        let was = were.get(name).filter(|was| was.id == is.id);
-        match was {
-            Some(was) if Arc::ptr_eq(was, is) => continue,
+    for (name, new) in new_keyspaces {
+        // A keyspace that was dropped and recreated has a different id.
+        let old = old_keyspaces.get(name).filter(|old| old.id == new.id);
+        match old {
+            Some(old) if Arc::ptr_eq(old, new) => continue,
             None => {
-                if were.contains_key(name) {
+                if old_keyspaces.contains_key(name) {
                     events.push(SchemaChange::keyspace(SchemaChangeKind::Dropped, name));
                 }
                 events.push(SchemaChange::keyspace(SchemaChangeKind::Created, name));
             }
-            Some(was) if was.options != is.options => {
+            Some(old) if old.options != new.options => {
                 events.push(SchemaChange::keyspace(SchemaChangeKind::Updated, name));
             }
             Some(_) => {}
         }
         let (no_tables, no_types) = (BTreeMap::new(), BTreeMap::new());
-        let tables = was.map_or(&no_tables, |was| &was.tables);
-        let types = was.map_or(&no_types, |was| &was.types);
-        // Types first where they come, and last where they go: tables are made of them.
-        let of_types = objects(SchemaTarget::Type, name, types, &is.types, |_, _| true);
-        let of_tables =
-            objects(SchemaTarget::Table, name, tables, &is.tables, |was, is| was.id == is.id);
-        let (gone_types, new_types): (Vec<_>, Vec<_>) =
-            of_types.into_iter().partition(|event| event.change == SchemaChangeKind::Dropped);
+        let tables = old.map_or(&no_tables, |old| &old.tables);
+        let types = old.map_or(&no_types, |old| &old.types);
+        // Tables depend on types, so types are created first and dropped last.
+        let type_events = diff_objects(SchemaTarget::Type, name, types, &new.types, |_, _| true);
+        let table_events =
+            diff_objects(SchemaTarget::Table, name, tables, &new.tables, |old, new| {
+                old.id == new.id
+            });
+        let (dropped_types, new_types): (Vec<_>, Vec<_>) =
+            type_events.into_iter().partition(|event| event.change == SchemaChangeKind::Dropped);
         events.extend(new_types);
-        events.extend(of_tables);
-        events.extend(gone_types);
+        events.extend(table_events);
+        events.extend(dropped_types);
     }
     events
 }
 
-/// What has become of the tables, or the types, of a keyspace.
-fn objects<T: PartialEq>(
+/// Returns the events for the tables or types of one keyspace.
+fn diff_objects<T: PartialEq>(
     target: SchemaTarget,
     keyspace: &str,
-    were: &BTreeMap<String, Arc<T>>,
-    are: &BTreeMap<String, Arc<T>>,
+    old_items: &BTreeMap<String, Arc<T>>,
+    new_items: &BTreeMap<String, Arc<T>>,
     is_same: impl Fn(&T, &T) -> bool,
 ) -> Vec<SchemaChange> {
     let event = |kind, name: &str| SchemaChange::object(kind, target, keyspace, name);
     let mut events = Vec::new();
-    for (name, was) in were {
-        if are.get(name).is_none_or(|is| !is_same(was, is)) {
+    for (name, old) in old_items {
+        if new_items.get(name).is_none_or(|new| !is_same(old, new)) {
             events.push(event(SchemaChangeKind::Dropped, name));
         }
     }
-    for (name, is) in are {
-        match were.get(name).filter(|was| is_same(was, is)) {
+    for (name, new) in new_items {
+        match old_items.get(name).filter(|old| is_same(old, new)) {
             None => events.push(event(SchemaChangeKind::Created, name)),
-            Some(was) if !Arc::ptr_eq(was, is) && was != is => {
+            Some(old) if !Arc::ptr_eq(old, new) && old != new => {
                 events.push(event(SchemaChangeKind::Updated, name));
             }
             Some(_) => {}

@@ -1,92 +1,101 @@
-//! The native protocol's server and the metrics endpoint of a node.
+//! Startup of the native protocol server and the metrics endpoint.
 
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use helenus_gossip::Key;
-use helenus_gossip::state::address_value;
+use helenus_gossip::StateKey;
+use helenus_gossip::state::encode_address;
 use helenus_platform::net::Network;
 
 use super::Node;
-use helenus_telemetry::{Endpoint, Kind, Registry};
-use helenus_transport::{Limits, Memory, Server, ServerMetrics, Services};
+use helenus_telemetry::{Kind, MetricsEndpoint, Registry};
+use helenus_transport::{Limits, MemoryPool, Server, ServerMetrics, Services};
 
-/// A node that serves.
+/// A handle to a node's running native protocol server.
 #[derive(Debug)]
-pub struct Serving {
+pub struct ServerHandle {
     server: Server,
 }
 
-/// Where the node is measured, and where that can be read; taken away when it closes.
-pub(super) struct Measured(Mutex<Option<(Arc<Registry>, Option<Endpoint>)>>);
+/// The metrics registry and its HTTP endpoint, both released when the node closes.
+pub(super) struct MetricsService(Mutex<Option<(Arc<Registry>, Option<MetricsEndpoint>)>>);
 
-impl Measured {
+impl MetricsService {
     fn registry(&self) -> Option<Arc<Registry>> {
-        let measured = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        measured.as_ref().map(|(registry, _)| registry.clone())
+        let metrics = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        metrics.as_ref().map(|(registry, _)| registry.clone())
     }
 
-    /// Ends the endpoint, and lets go of the metrics, which know the node.
+    /// Stops the endpoint and clears the registry, whose callbacks hold references to the node.
     pub(super) fn stop(&self) {
-        let measured = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
-        measured.inspect(|(registry, _)| registry.clear());
+        let metrics = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        metrics.inspect(|(registry, _)| registry.clear());
     }
 }
 
-impl Serving {
-    /// Where clients connect, with the real port.
+impl ServerHandle {
+    /// Returns the bound address, including the actual port.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.server.address()
     }
 
-    /// Takes no more requests and lets those under way be answered.
+    /// Stops accepting requests and waits for those in flight to complete.
     pub async fn stop(&self) {
         self.server.stop().await;
     }
 }
 
 impl Node {
-    /// Shows metrics, and whether the node is ready, where the configuration says: from the first call on,
-    /// which may be long before it serves.
-    pub(super) async fn measure(&self, network: &dyn Network) -> Arc<Registry> {
-        if let Some(measured) = self.shared.measured.get() {
-            return measured.registry().unwrap_or_default();
+    /// Starts the metrics and readiness endpoint on the first call, which may be long before the
+    /// node serves clients.
+    pub(super) async fn start_metrics(&self, network: &dyn Network) -> Arc<Registry> {
+        if let Some(metrics) = self.shared.metrics_endpoint.get() {
+            return metrics.registry().unwrap_or_default();
         }
-        let connected = self.shared.connected.get();
-        let registry = connected.map_or_else(Arc::default, |others| others.registry.clone());
+        let messaging = self.shared.messaging.get();
+        let registry = messaging.map_or_else(Arc::default, |messaging| messaging.registry.clone());
         self.register_metrics(&registry);
         let config = self.config();
         let endpoint = match config.metrics_port {
             0 => None,
             port => {
-                let at = SocketAddr::new(config.metrics_address, port);
-                // The endpoint ends with the node, which it must not keep.
+                let address = SocketAddr::new(config.metrics_address, port);
+                // Use a weak reference so that the endpoint does not keep the node alive.
                 let node = Arc::downgrade(&self.shared);
                 let ready = Box::new(move || match node.upgrade() {
                     Some(shared) => Node { shared }.readiness(),
                     None => Err("not ready: the node is closed".to_owned()),
                 });
-                let (runtime, of_all) = (self.world().runtime.clone(), registry.clone());
-                let endpoint = Endpoint::start(network, runtime, at, of_all, ready).await;
-                // A second node on this machine is no reason not to serve its clients.
-                endpoint.inspect_err(|error| tracing::warn!(%at, %error, "no metrics")).ok()
+                let (runtime, endpoint_registry) =
+                    (self.platform().runtime.clone(), registry.clone());
+                let endpoint =
+                    MetricsEndpoint::start(network, runtime, address, endpoint_registry, ready)
+                        .await;
+                // The port may be taken by another node on this machine, which must not prevent
+                // startup.
+                endpoint.inspect_err(|error| tracing::warn!(%address, %error, "failed to start metrics endpoint")).ok()
             }
         };
-        let measured = Measured(Mutex::new(Some((registry.clone(), endpoint))));
-        drop(self.shared.measured.set(measured));
+        let metrics = MetricsService(Mutex::new(Some((registry.clone(), endpoint))));
+        drop(self.shared.metrics_endpoint.set(metrics));
         registry
     }
 
-    /// Serves clients on `address`, and metrics where the configuration says.
+    /// Starts serving clients on `address`, and the metrics endpoint if it is configured.
     ///
     /// # Errors
-    /// Those of the network, mostly an address in use.
-    pub async fn serve(&self, network: &dyn Network, address: SocketAddr) -> io::Result<Serving> {
+    ///
+    /// Fails if the listener cannot be bound, typically because the address is in use.
+    pub async fn serve(
+        &self,
+        network: &dyn Network,
+        address: SocketAddr,
+    ) -> io::Result<ServerHandle> {
         let config = self.config();
-        let runtime = self.world().runtime.clone();
-        let registry = self.measure(network).await;
+        let runtime = self.platform().runtime.clone();
+        let registry = self.start_metrics(network).await;
         let limits = Limits {
             connections_max: config.connections_max,
             connections_per_address_max: config.connections_per_address_max,
@@ -100,13 +109,13 @@ impl Node {
             stall_timeout: config.stall_timeout,
             ..Limits::default()
         };
-        let memory = Memory::new(&limits);
-        let counted = memory.clone();
+        let memory = MemoryPool::new(&limits);
+        let gauge_memory = memory.clone();
         registry.ask(
             "helenus_connection_memory_bytes",
-            "Memory that connections hold beyond what is set aside for each.",
+            "Memory used by client connections beyond their reserved share.",
             Kind::Gauge,
-            move || vec![(Vec::new(), counted.taken() as f64)],
+            move || vec![(Vec::new(), gauge_memory.reserved() as f64)],
         );
         let metrics = Arc::new(ServerMetrics::new(&registry, self.shared.latencies.clone()));
         let services = Services {
@@ -115,14 +124,15 @@ impl Node {
             clients: self.shared.clients.clone(),
             limits: Arc::new(limits),
             memory,
-            metrics: self.shared.serving.get_or_init(|| metrics).clone(),
-            clock: self.world().clock.clone(),
+            metrics: self.shared.server_metrics.get_or_init(|| metrics).clone(),
+            clock: self.platform().clock.clone(),
         };
         let server = Server::start(network, runtime, address, services).await?;
         if let Some(gossip) = self.gossip() {
-            // From now on other nodes tell their clients of this one.
-            gossip.say(Key::CLIENT_ADDRESS, address_value(self.shared.own.clients));
+            // Peers now announce this node to their drivers.
+            gossip
+                .set_state(StateKey::CLIENT_ADDRESS, encode_address(self.shared.addresses.clients));
         }
-        Ok(Serving { server })
+        Ok(ServerHandle { server })
     }
 }

@@ -1,7 +1,6 @@
-//! Log lines about single requests: slow ones, and those that failed inside the node. Both are
-//! bounded, so that a bad hour does not fill a disk. A request that is answered on its
-//! connection's task cannot be slow (its budget is some hundred microseconds), so only those that
-//! have to wait are looked at.
+//! Rate-limited logging of slow queries and internal errors.
+//!
+//! Only deferred requests are timed: the fast path's work budget is a few hundred microseconds.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -11,30 +10,30 @@ use cql_lite::lexer::{Lexer, TokenKind};
 use cql_lite::wire::{BoundValue, Values};
 
 use super::Node;
-use super::handler::Asked;
+use super::handler::RequestSummary;
 use helenus_common::error::Error;
 use helenus_query::Prepared;
-use helenus_transport::RequestContext;
+use helenus_transport::ConnectionContext;
 
-/// Longest statement that is logged, in characters.
+/// Maximum length of a logged statement, in characters.
 const STATEMENT_CHARS_MAX: usize = 1000;
-/// Values of which the size is logged.
+/// Maximum number of bound values whose size is logged.
 const SIZES_MAX: usize = 32;
 
-/// What is logged of a statement, should it be slow.
-pub(super) struct Watched {
-    since: Duration,
+/// The details to log if a request turns out to be slow.
+pub(super) struct SlowQueryTimer {
+    started: Duration,
     prepared: Arc<Prepared>,
-    /// Further statements of the same batch.
-    others: usize,
-    /// Of the first [`SIZES_MAX`] values, as the protocol has them: -1 null, -2 not set.
+    /// Number of further statements in the same batch.
+    extra_statements: usize,
+    /// Sizes of the first [`SIZES_MAX`] values. As in the protocol, -1 is null and -2 is unset.
     sizes: Vec<i32>,
     values: usize,
     client: std::net::SocketAddr,
     keyspace: Option<Arc<str>>,
 }
 
-/// The sizes of bound values, never the values.
+/// Returns the sizes of the bound values. The values themselves are never logged.
 fn sizes(values: &Values<'_>) -> Vec<i32> {
     let size = |value| match value {
         BoundValue::Null => -1,
@@ -46,8 +45,7 @@ fn sizes(values: &Values<'_>) -> Vec<i32> {
     sizes
 }
 
-/// For people.
-fn sizes_text(sizes: &[i32], values: usize) -> String {
+fn format_sizes(sizes: &[i32], values: usize) -> String {
     let mut text = String::new();
     for size in sizes {
         let comma = if text.is_empty() { "" } else { ", " };
@@ -64,77 +62,77 @@ fn sizes_text(sizes: &[i32], values: usize) -> String {
     text
 }
 
-/// A statement with `?` in the place of its constants.
-fn without_constants(text: &str) -> String {
+/// Replaces every literal in a statement with `?`.
+fn redact_literals(text: &str) -> String {
     let mut lexer = Lexer::new(text);
-    let mut shown = String::new();
-    let mut copied = 0;
-    // What is not CQL is not shown: nobody knows where its constants are.
+    let mut redacted = String::new();
+    let mut previous_end = 0;
+    // Stop at a lexer error, since literals cannot be identified after it.
     while let Ok(token) = lexer.next_token() {
-        if token.kind == TokenKind::End || shown.len() > STATEMENT_CHARS_MAX {
+        if token.kind == TokenKind::End || redacted.len() > STATEMENT_CHARS_MAX {
             break;
         }
         let is_constant = token.kind.is_constant();
-        // Between tokens stand blanks and comments, and a comment may say anything.
-        if token.start > copied && !shown.is_empty() {
-            shown.push(' ');
+        // Collapse whitespace and comments, which may contain sensitive data.
+        if token.start > previous_end && !redacted.is_empty() {
+            redacted.push(' ');
         }
-        shown.push_str(if is_constant { "?" } else { token.source(text) });
-        copied = token.end;
+        redacted.push_str(if is_constant { "?" } else { token.source(text) });
+        previous_end = token.end;
     }
-    shown.chars().take(STATEMENT_CHARS_MAX).collect()
+    redacted.chars().take(STATEMENT_CHARS_MAX).collect()
 }
 
 impl Node {
-    /// What to log of a statement that has to wait, should it be slow; none if nothing is logged.
-    pub(super) fn watch_slow(
+    /// Starts timing a deferred request. Returns `None` if the slow query log is disabled.
+    pub(super) fn start_slow_query_timer(
         &self,
-        context: &RequestContext<'_>,
-        asked: &Asked<'_>,
+        context: &ConnectionContext<'_>,
+        summary: &RequestSummary<'_>,
         now: Duration,
-    ) -> Option<Watched> {
+    ) -> Option<SlowQueryTimer> {
         if self.config().slow_query_threshold.is_zero() {
             return None;
         }
-        Some(Watched {
-            since: now,
-            prepared: asked.prepared.clone(),
-            others: asked.others,
-            sizes: sizes(asked.values),
-            values: asked.values.len(),
+        Some(SlowQueryTimer {
+            started: now,
+            prepared: summary.prepared.clone(),
+            extra_statements: summary.extra_statements,
+            sizes: sizes(summary.values),
+            values: summary.values.len(),
             client: context.client.address,
             keyspace: context.client.keyspace.clone(),
         })
     }
 
-    /// Logs a statement that has been answered, if it was slow.
-    pub(super) fn note_slow(&self, watched: &Watched) {
-        let now = self.world().clock.monotonic();
-        let took = now.saturating_sub(watched.since);
-        if took >= self.config().slow_query_threshold
-            && let Some(left_out) = self.shared.slow_lines.admit(now)
+    /// Logs a completed request if it exceeded the slow query threshold.
+    pub(super) fn log_if_slow(&self, timer: &SlowQueryTimer) {
+        let now = self.platform().clock.monotonic();
+        let elapsed = now.saturating_sub(timer.started);
+        if elapsed >= self.config().slow_query_threshold
+            && let Some(suppressed) = self.shared.slow_query_log_limiter.admit(now)
         {
             tracing::warn!(
-                took_ms = took.as_secs_f64() * 1000.0,
-                statement = without_constants(&watched.prepared.text),
-                others_in_batch = watched.others,
-                bound_bytes = sizes_text(&watched.sizes, watched.values),
-                client = %watched.client,
-                keyspace = watched.keyspace.as_deref().unwrap_or(""),
-                left_out,
+                elapsed_ms = elapsed.as_secs_f64() * 1000.0,
+                statement = redact_literals(&timer.prepared.text),
+                extra_statements = timer.extra_statements,
+                bound_bytes = format_sizes(&timer.sizes, timer.values),
+                client = %timer.client,
+                keyspace = timer.keyspace.as_deref().unwrap_or(""),
+                suppressed,
                 "slow query"
             );
         }
     }
 
-    /// Logs an error that is the node's own, such as a damaged file: the client is told, and
-    /// somebody has to do something.
+    /// Logs internal errors, such as corruption, which need an operator's attention.
     pub(super) fn log_failure(&self, error: &Error) {
-        let is_own = matches!(*error.kind, helenus_common::error::ErrorKind::Server);
-        if is_own
-            && let Some(left_out) = self.shared.failure_lines.admit(self.world().clock.monotonic())
+        let is_internal = matches!(*error.kind, helenus_common::error::ErrorKind::Server);
+        if is_internal
+            && let Some(suppressed) =
+                self.shared.failure_log_limiter.admit(self.platform().clock.monotonic())
         {
-            tracing::error!(%error, left_out, "a request failed inside the node");
+            tracing::error!(%error, suppressed, "request failed with an internal error");
         }
     }
 }
@@ -145,24 +143,24 @@ mod tests {
     use cql_lite::wire::ValuesBuilder;
 
     #[test]
-    fn neither_constants_nor_comments_nor_values_are_shown() {
+    fn literals_comments_and_values_are_redacted() {
         let text = "SELECT \"Name\", f(7) FROM shop.users -- secret\n WHERE id = 'secret' AND n IN \
                     (-1, 2.5, 0xCAFE) AND ok = true AND u = ? LIMIT 10";
         assert_eq!(
-            without_constants(text),
+            redact_literals(text),
             "SELECT \"Name\", f(?) FROM shop.users WHERE id = ? AND n IN (?, ?, ?) AND ok = ? AND \
              u = ? LIMIT ?"
         );
-        assert_eq!(without_constants("SELECT 'never closed"), "SELECT");
+        assert_eq!(redact_literals("SELECT 'never closed"), "SELECT");
         let long = format!("SELECT {} FROM t", "a, ".repeat(1000));
-        assert_eq!(without_constants(&long).chars().count(), STATEMENT_CHARS_MAX);
+        assert_eq!(redact_literals(&long).chars().count(), STATEMENT_CHARS_MAX);
 
         let mut values = ValuesBuilder::positional();
         values.push(BoundValue::Bytes(b"secret")).unwrap();
         values.push(BoundValue::Null).unwrap();
-        let shown = |values: &Values<'_>| sizes_text(&sizes(values), values.len());
-        assert_eq!(shown(&values.values()), "6, null");
+        let format = |values: &Values<'_>| format_sizes(&sizes(values), values.len());
+        assert_eq!(format(&values.values()), "6, null");
         (0..40).for_each(|_| values.push(BoundValue::Unset).unwrap());
-        assert!(shown(&values.values()).ends_with(", unset, 10 more"));
+        assert!(format(&values.values()).ends_with(", unset, 10 more"));
     }
 }

@@ -1,4 +1,4 @@
-//! Prepared statements by id, within a budget of bytes; the least recently used go first.
+//! The prepared statement cache, bounded by size, which evicts the least recently used entries.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use quick_cache::sync::Cache;
 use helenus_query::Prepared;
 use helenus_transport::{Client, MetadataRefresh};
 
-/// What a plan takes beside its text, roughly.
+/// Estimated size of a plan, excluding its text.
 const PLAN_BYTES: u64 = 2048;
 
 /// A plan, with the state needed to detect clients that have cached stale metadata for it.
@@ -25,7 +25,7 @@ pub(super) struct CachedStatement {
 impl CachedStatement {
     /// Builds the PREPARE response and records that `client` has the current metadata.
     pub(super) fn prepare_response(&self, client: &Client) -> cql_lite::wire::Prepared {
-        let mut response = self.prepared.answer();
+        let mut response = self.prepared.to_response();
         match &client.metadata_refresh {
             MetadataRefresh::InResponse => {}
             MetadataRefresh::VersionedId => response.id.extend(self.metadata_digest),
@@ -56,25 +56,25 @@ impl CachedStatement {
 }
 
 #[derive(Clone)]
-struct ByText;
+struct StatementWeighter;
 
-impl Weighter<[u8; 16], CachedStatement> for ByText {
+impl Weighter<[u8; 16], CachedStatement> for StatementWeighter {
     fn weight(&self, _id: &[u8; 16], cached: &CachedStatement) -> u64 {
         // The syntax tree of an unplanned statement is several times its text.
         PLAN_BYTES + 4 * cached.prepared.text.len() as u64
     }
 }
 
-/// The cache.
+/// Prepared statements by id.
 pub(super) struct StatementCache {
-    statements: Cache<[u8; 16], CachedStatement, ByText>,
+    statements: Cache<[u8; 16], CachedStatement, StatementWeighter>,
 }
 
 impl StatementCache {
     pub(super) fn new(bytes_max: usize) -> Self {
         let bytes_max = bytes_max as u64;
         let items = usize::try_from(bytes_max / PLAN_BYTES).unwrap_or(1).max(1);
-        Self { statements: Cache::with_weighter(items, bytes_max, ByText) }
+        Self { statements: Cache::with_weighter(items, bytes_max, StatementWeighter) }
     }
 
     pub(super) fn get(&self, id: &[u8; 16]) -> Option<CachedStatement> {
@@ -104,7 +104,7 @@ impl StatementCache {
         cached
     }
 
-    /// All that are kept, in any order.
+    /// Returns all cached statements, in no particular order.
     pub(super) fn all(&self) -> Vec<Arc<Prepared>> {
         self.statements.iter().map(|(_, cached)| cached.prepared).collect()
     }

@@ -1,4 +1,4 @@
-//! Opening and closing on a simulated disk.
+//! Single-node lifecycle tests on a simulated disk, and shared test helpers.
 
 use std::cell::RefCell;
 use std::path::Path;
@@ -15,26 +15,26 @@ use helenus_platform::random::SeededRandom;
 use helenus_platform::runtime::SimRuntime;
 use helenus_storage::Budget;
 
-mod damage;
+mod compaction_boost;
+mod corruption;
+mod format_versions;
 mod full_disk;
-mod lived;
-mod newer;
-mod passed_jobs;
 mod policies;
+mod populated_directory;
 mod read_only;
 mod schema_limits;
-mod views;
+mod virtual_tables;
 
 use super::*;
-use helenus_query::{Ask, Execution, Step, prepare};
+use helenus_query::{Execution, ExecutionParams, Step, prepare};
 
-struct Lab {
+struct Fixture {
     disk: FaultyDisk,
     runtime: SimRuntime,
     clock: Arc<ManualClock>,
 }
 
-impl Lab {
+impl Fixture {
     fn new() -> Self {
         let clock = Arc::new(ManualClock::new(1_700_000_000_000_000));
         let runtime = SimRuntime::new(1, clock.clone());
@@ -46,8 +46,8 @@ impl Lab {
         self.open_with(Config::default())
     }
 
-    fn world(&self) -> World {
-        World {
+    fn platform(&self) -> Platform {
+        Platform {
             disk: Arc::new(self.disk.for_process()),
             clock: self.clock.clone(),
             random: Arc::new(SeededRandom::new(1)),
@@ -59,11 +59,11 @@ impl Lab {
         let config = Config {
             data_dir: "/data".into(),
             segment_bytes: 1 << 16,
-            // Waits for a flush, which nobody carries out while a test runs a statement.
+            // Auto snapshots wait for a flush, which cannot run while a test executes a statement.
             auto_snapshot: false,
             ..config
         };
-        Node::open(self.world(), config)
+        Node::open(self.platform(), config)
     }
 
     fn close(&self, node: Node) {
@@ -78,58 +78,64 @@ impl Lab {
 }
 
 thread_local! {
-    /// Runs what the statements of a test wait for.
+    /// Drives the futures that a test's statements wait on.
     static RUNTIME: RefCell<Option<SimRuntime>> = const { RefCell::new(None) };
 }
 
-/// Has [`run`] wait on this runtime.
+/// Sets the runtime that [`run`] blocks on.
 pub(super) fn use_runtime(runtime: &SimRuntime) {
-    RUNTIME.with(|place| *place.borrow_mut() = Some(runtime.clone()));
+    RUNTIME.with(|slot| *slot.borrow_mut() = Some(runtime.clone()));
 }
 
-fn wait_for<T: Send + 'static>(waits: impl Future<Output = T> + Send + 'static) -> T {
-    let runtime = RUNTIME.with(|place| place.borrow().clone()).unwrap();
-    runtime.block_on(1_000_000, waits).unwrap()
+fn wait_for<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> T {
+    let runtime = RUNTIME.with(|slot| slot.borrow().clone()).unwrap();
+    runtime.block_on(1_000_000, future).unwrap()
 }
 
-/// Runs a statement to its end, waiting for the disk where needed.
-fn run(node: &Node, text: &str) -> helenus_common::error::Result<ResultBody> {
-    run_at(node, text, Consistency::One)
+/// Runs a statement to completion at consistency level ONE.
+fn run(node: &Node, cql: &str) -> helenus_common::error::Result<ResultBody> {
+    run_at(node, cql, Consistency::One)
 }
 
-/// As [`run`], at a level.
+/// Like [`run`], at the given consistency level.
 pub(super) fn run_at(
     node: &Node,
-    text: &str,
+    cql: &str,
     consistency: Consistency,
 ) -> helenus_common::error::Result<ResultBody> {
-    run_with(node, text, QueryOptions { consistency, ..QueryOptions::default() })
+    run_with(node, cql, QueryOptions { consistency, ..QueryOptions::default() })
 }
 
-/// As [`run`], as the client asks for it.
+/// Like [`run`], with the given query options.
 pub(super) fn run_with(
     node: &Node,
-    text: &str,
+    cql: &str,
     options: QueryOptions<'_>,
 ) -> helenus_common::error::Result<ResultBody> {
     let services = node.services();
     let schema = node.metadata().schema();
-    let prepared = Arc::new(prepare(&schema, options.keyspace, text, None)?);
-    let ask = Ask { options: &options, keyspace: options.keyspace, metadata_id: None, trace: None };
+    let prepared = Arc::new(prepare(&schema, options.keyspace, cql, None)?);
+    let params = ExecutionParams {
+        options: &options,
+        keyspace: options.keyspace,
+        metadata_id: None,
+        trace: None,
+    };
     let mut out = BytesMut::new();
     let mut writer = ResponseWriter::new(&mut out, ProtocolVersion::V5, 0);
-    let mut execution = Execution::begin(services, &schema, &prepared, ask, &mut writer)?;
+    let mut execution = Execution::begin(services, &schema, &prepared, params, &mut writer)?;
     let mut budget = Budget::UNLIMITED;
     loop {
         match execution.step(services, &mut writer, &mut budget)? {
             Step::Done { hold } => {
-                // As a connection does at the end of its turn.
-                hold.into_iter().for_each(|position| node.engine().write_out(position));
+                // Connections do this at the end of each turn.
+                hold.into_iter()
+                    .for_each(|position| node.engine().submit_deferred_writes(position));
                 break;
             }
             Step::Yield => {}
             Step::NeedsBlocks(blocks) => execution.fetch(services, blocks)?,
-            Step::Wait(waits) => execution.waited(wait_for(waits)),
+            Step::Wait(future) => execution.outcome(wait_for(future)),
         }
     }
     writer.finish();
@@ -148,7 +154,7 @@ fn row_count(node: &Node, table: &str) -> usize {
     }
 }
 
-/// A keyspace with the tables `t` and `u`, ten rows in each.
+/// Creates keyspace `k` with tables `t` and `u`, each holding ten rows.
 fn fill(node: &Node) {
     let options = "{'class': 'SimpleStrategy', 'replication_factor': 1}";
     run(node, &format!("CREATE KEYSPACE k WITH replication = {options}")).unwrap();
@@ -160,200 +166,200 @@ fn fill(node: &Node) {
     }
 }
 
-/// The ids of the tables that have a directory.
-fn directories(lab: &Lab) -> Vec<u32> {
-    let entries = lab.disk.list(Path::new("/data/engine/tables")).unwrap();
+/// Returns the ids of the tables that have a directory.
+fn table_directories(fixture: &Fixture) -> Vec<u32> {
+    let entries = fixture.disk.list(Path::new("/data/engine/tables")).unwrap();
     entries.iter().map(|entry| u32::from_str_radix(&entry.name, 16).unwrap()).collect()
 }
 
-/// Runs a statement on a filled node with a power cut at each of its calls of the disk in turn, and has
-/// `check` look at what is left.
-fn cut_off_anywhere(text: &str, mut check: impl FnMut(&Lab, u64)) {
-    let prepared = || {
-        let lab = Lab::new();
-        let node = lab.open().unwrap();
+/// Runs a statement on a populated node once for each of its disk calls, cutting power at that
+/// call, then calls `check`.
+fn with_power_cut_at_each_call(cql: &str, mut check: impl FnMut(&Fixture, u64)) {
+    let setup = || {
+        let fixture = Fixture::new();
+        let node = fixture.open().unwrap();
         fill(&node);
-        lab.close(node);
-        let node = lab.open().unwrap();
-        (lab, node)
+        fixture.close(node);
+        let node = fixture.open().unwrap();
+        (fixture, node)
     };
     let calls = {
-        let (lab, node) = prepared();
-        let before = lab.disk.calls();
-        run(&node, text).unwrap();
-        lab.disk.calls() - before
+        let (fixture, node) = setup();
+        let before = fixture.disk.calls();
+        run(&node, cql).unwrap();
+        fixture.disk.calls() - before
     };
     for call in 1..=calls {
-        let (lab, node) = prepared();
-        lab.disk.cut_at_call(lab.disk.calls() + call);
-        drop(run(&node, text));
+        let (fixture, node) = setup();
+        fixture.disk.cut_at_call(fixture.disk.calls() + call);
+        drop(run(&node, cql));
         drop(node);
-        lab.runtime.kill();
-        lab.disk.power_cut(Default::default());
-        check(&lab, call);
+        fixture.runtime.kill();
+        fixture.disk.power_cut(Default::default());
+        check(&fixture, call);
     }
 }
 
 #[test]
-fn a_drop_that_was_cut_off_anywhere_is_finished_by_the_next_start() {
-    let (mut dropped, mut kept) = (0, 0);
-    cut_off_anywhere("DROP TABLE k.t", |lab, call| {
-        let node = lab.open().unwrap_or_else(|error| panic!("cut at call {call}: {error}"));
+fn interrupted_drop_is_completed_on_restart() {
+    let (mut dropped, mut unchanged) = (0, 0);
+    with_power_cut_at_each_call("DROP TABLE k.t", |fixture, call| {
+        let node = fixture.open().unwrap_or_else(|error| panic!("cut at call {call}: {error}"));
         assert_eq!(row_count(&node, "u"), 10, "cut at call {call}");
         if node.metadata().schema().table("k", "t").is_some() {
-            kept += 1;
+            unchanged += 1;
             assert_eq!(row_count(&node, "t"), 10, "cut at call {call}");
         } else {
             dropped += 1;
         }
-        let named: Vec<u32> = node.engine().tables().iter().map(|table| table.0).collect();
-        assert_eq!(directories(lab), named, "cut at call {call}");
-        lab.close(node);
+        let engine_tables: Vec<u32> = node.engine().tables().iter().map(|table| table.0).collect();
+        assert_eq!(table_directories(fixture), engine_tables, "cut at call {call}");
+        fixture.close(node);
     });
-    assert!(dropped > 2 && kept > 0, "{dropped} dropped, {kept} kept");
+    assert!(dropped > 2 && unchanged > 0, "{dropped} dropped, {unchanged} unchanged");
 }
 
 #[test]
-fn a_truncation_that_was_cut_off_anywhere_is_finished_by_the_next_start() {
-    let (mut truncated, mut kept) = (0, 0);
-    cut_off_anywhere("TRUNCATE k.t", |lab, call| {
+fn interrupted_truncate_is_completed_on_restart() {
+    let (mut truncated, mut unchanged) = (0, 0);
+    with_power_cut_at_each_call("TRUNCATE k.t", |fixture, call| {
         for _ in 0..2 {
-            let node = lab.open().unwrap_or_else(|error| panic!("cut at call {call}: {error}"));
+            let node = fixture.open().unwrap_or_else(|error| panic!("cut at call {call}: {error}"));
             let is_truncated = node.metadata().state().truncations().next().is_some();
-            *if is_truncated { &mut truncated } else { &mut kept } += 1;
+            *if is_truncated { &mut truncated } else { &mut unchanged } += 1;
             let rows = if is_truncated { 0 } else { 10 };
             assert_eq!(row_count(&node, "t"), rows, "cut at call {call}");
             run(&node, "INSERT INTO k.t (k) VALUES (1000)").unwrap();
             run(&node, "DELETE FROM k.t WHERE k = 1000").unwrap();
-            lab.close(node);
+            fixture.close(node);
         }
     });
-    assert!(truncated > 4 && kept > 2, "{truncated} truncated, {kept} kept");
+    assert!(truncated > 4 && unchanged > 2, "{truncated} truncated, {unchanged} unchanged");
 }
 
 #[test]
-fn a_metadata_log_that_has_lost_its_end_takes_no_table_with_it() {
-    let lab = Lab::new();
-    let node = lab.open().unwrap();
+fn truncated_metadata_log_does_not_drop_tables() {
+    let fixture = Fixture::new();
+    let node = fixture.open().unwrap();
     fill(&node);
-    lab.close(node);
-    let before = directories(&lab);
+    fixture.close(node);
+    let before = table_directories(&fixture);
     let path = Path::new("/data/metadata/log-0000000000000000");
-    let file = lab.disk.open_write(path).unwrap();
-    let mut whole = vec![0; file.len().unwrap() as usize];
-    file.read_exact_at(0, &mut whole).unwrap();
-    for length in [whole.len() - 30, whole.len() / 2, 44] {
+    let file = fixture.disk.open_write(path).unwrap();
+    let mut original = vec![0; file.len().unwrap() as usize];
+    file.read_exact_at(0, &mut original).unwrap();
+    for length in [original.len() - 30, original.len() / 2, 44] {
         file.set_len(length as u64).unwrap();
-        let refused = lab.open().unwrap_err().to_string();
-        assert!(refused.contains("log-0000000000000000 ends with version"), "{refused}");
-        assert_eq!(directories(&lab), before);
+        let message = fixture.open().unwrap_err().to_string();
+        assert!(message.contains("log-0000000000000000 ends at epoch"), "{message}");
+        assert_eq!(table_directories(&fixture), before);
     }
-    file.write_all_at(0, &whole).unwrap();
-    let node = lab.open().unwrap();
+    file.write_all_at(0, &original).unwrap();
+    let node = fixture.open().unwrap();
     assert_eq!((row_count(&node, "t"), row_count(&node, "u")), (10, 10));
 }
 
 #[test]
-fn a_closed_node_lets_go_of_its_directory_although_it_is_still_there() {
-    let lab = Lab::new();
-    let node = lab.open().unwrap();
+fn close_unlocks_directory_while_handles_remain() {
+    let fixture = Fixture::new();
+    let node = fixture.open().unwrap();
     fill(&node);
     for _ in 0..3 {
-        let (again, engine) = (node.clone(), node.engine().clone());
-        lab.runtime.block_on(100_000, async move { again.close().await }).unwrap().unwrap();
+        let (handle, engine) = (node.clone(), node.engine().clone());
+        fixture.runtime.block_on(100_000, async move { handle.close().await }).unwrap().unwrap();
         assert!(run(&node, "INSERT INTO k.t (k) VALUES (11)").is_err());
         assert!(engine.truncate(helenus_storage::model::TableId(1), 1).is_err());
     }
-    let next = lab.open().unwrap();
-    assert!(matches!(lab.open(), Err(OpenError::Locked(_))));
+    let next = fixture.open().unwrap();
+    assert!(matches!(fixture.open(), Err(OpenError::Locked(_))));
     assert_eq!(row_count(&next, "t"), 10);
-    // Being dropped at last, the first does not let go of what the second holds.
+    // Dropping the old node must not release the new node's lock.
     drop(node);
-    assert!(matches!(lab.open(), Err(OpenError::Locked(_))));
+    assert!(matches!(fixture.open(), Err(OpenError::Locked(_))));
 }
 
 #[test]
-fn an_identity_is_for_ever_and_an_unclean_stop_starts_a_new_counter_generation() {
-    let lab = Lab::new();
-    let node = lab.open().unwrap();
-    let born = node.identity();
-    lab.close(node);
-    let node = lab.open().unwrap();
-    assert_eq!(node.identity().host_id, born.host_id);
-    assert_eq!(node.identity().counter_generation, born.counter_generation);
+fn identity_persists_and_crash_renews_counter_generation() {
+    let fixture = Fixture::new();
+    let node = fixture.open().unwrap();
+    let initial = node.identity();
+    fixture.close(node);
+    let node = fixture.open().unwrap();
+    assert_eq!(node.identity().host_id, initial.host_id);
+    assert_eq!(node.identity().counter_generation, initial.counter_generation);
     drop(node);
-    lab.crash();
-    let node = lab.open().unwrap();
-    assert_eq!(node.identity().tokens, born.tokens);
-    assert_eq!(node.identity().counter_generation, born.counter_generation + 1);
+    fixture.crash();
+    let node = fixture.open().unwrap();
+    assert_eq!(node.identity().tokens, initial.tokens);
+    assert_eq!(node.identity().counter_generation, initial.counter_generation + 1);
 }
 
 #[test]
-fn a_damaged_log_is_refused_with_the_way_past_it() {
-    let lab = Lab::new();
-    let node = lab.open().unwrap();
-    lab.close(node);
+fn corrupt_commit_log_is_rejected_unless_skipped() {
+    let fixture = Fixture::new();
+    let node = fixture.open().unwrap();
+    fixture.close(node);
     let log = Path::new("/data/engine/log");
     let segment = log.join("segment-0000000000000000.log");
-    lab.disk.flip_bit(&segment, 20 * 8).unwrap();
+    fixture.disk.flip_bit(&segment, 20 * 8).unwrap();
     for _ in 0..2 {
-        let refusal = lab.open().err().unwrap().to_string();
-        assert!(refusal.contains("segment-0000000000000000.log"), "{refusal}");
-        assert!(refusal.contains("--set commit_log.skip_damaged=true"), "{refusal}");
+        let message = fixture.open().err().unwrap().to_string();
+        assert!(message.contains("segment-0000000000000000.log"), "{message}");
+        assert!(message.contains("--set commit_log.skip_corrupt=true"), "{message}");
     }
-    let node = lab.open_with(Config { skip_damaged_log: true, ..Config::default() }).unwrap();
-    assert_eq!(node.engine().log_damage().len(), 1);
-    lab.close(node);
-    assert!(lab.open().unwrap().engine().log_damage().is_empty());
+    let node = fixture.open_with(Config { skip_corrupt_log: true, ..Config::default() }).unwrap();
+    assert_eq!(node.engine().log_corruption().len(), 1);
+    fixture.close(node);
+    assert!(fixture.open().unwrap().engine().log_corruption().is_empty());
 }
 
 #[test]
-fn timestamps_do_not_go_back_with_the_clock_across_restarts() {
-    let lab = Lab::new();
-    let node = lab.open().unwrap();
+fn timestamps_are_monotonic_across_restarts() {
+    let fixture = Fixture::new();
+    let node = fixture.open().unwrap();
     let last = node.timestamps().next();
-    lab.runtime.run_for(std::time::Duration::from_secs(2));
+    fixture.runtime.run_for(std::time::Duration::from_secs(2));
     drop(node);
-    lab.crash();
-    lab.clock.set_wall_micros(1_000);
-    let node = lab.open().unwrap();
+    fixture.crash();
+    fixture.clock.set_wall_micros(1_000);
+    let node = fixture.open().unwrap();
     assert!(node.timestamps().next() > last);
     let last = node.timestamps().next();
-    lab.close(node);
-    lab.clock.set_wall_micros(500);
-    assert_eq!(lab.open().unwrap().timestamps().next(), last + 1);
+    fixture.close(node);
+    fixture.clock.set_wall_micros(500);
+    assert_eq!(fixture.open().unwrap().timestamps().next(), last + 1);
 }
 
 #[test]
-fn a_directory_is_never_guessed_at() {
-    let lab = Lab::new();
-    let node = lab.open().unwrap();
-    assert!(matches!(lab.open(), Err(OpenError::Locked(_))));
-    lab.close(node);
-    lab.disk.remove(Path::new("/data/IDENTITY")).unwrap();
-    let refused = lab.open().unwrap_err().to_string();
-    assert!(refused.contains("is not a data directory"), "{refused}");
+fn locked_or_foreign_directory_is_rejected() {
+    let fixture = Fixture::new();
+    let node = fixture.open().unwrap();
+    assert!(matches!(fixture.open(), Err(OpenError::Locked(_))));
+    fixture.close(node);
+    fixture.disk.remove(Path::new("/data/IDENTITY")).unwrap();
+    let message = fixture.open().unwrap_err().to_string();
+    assert!(message.contains("is not a data directory"), "{message}");
 
-    let lab = Lab::new();
-    lab.disk.create_dir_all(Path::new("/data")).unwrap();
-    lab.disk.create(Path::new("/data/letters.txt")).unwrap();
-    assert!(lab.open().unwrap_err().to_string().contains("letters.txt"));
+    let fixture = Fixture::new();
+    fixture.disk.create_dir_all(Path::new("/data")).unwrap();
+    fixture.disk.create(Path::new("/data/letters.txt")).unwrap();
+    assert!(fixture.open().unwrap_err().to_string().contains("letters.txt"));
 }
 
 #[test]
-fn founding_can_be_interrupted_anywhere() {
+fn initialization_survives_power_loss_at_any_point() {
     let calls = {
-        let lab = Lab::new();
-        lab.open().unwrap();
-        lab.disk.calls()
+        let fixture = Fixture::new();
+        fixture.open().unwrap();
+        fixture.disk.calls()
     };
     for call in 1..calls {
-        let lab = Lab::new();
-        lab.disk.cut_at_call(call);
-        drop(lab.open());
-        lab.runtime.kill();
-        lab.disk.power_cut(Default::default());
-        let node = lab.open().unwrap_or_else(|error| panic!("cut at call {call}: {error}"));
-        lab.close(node);
+        let fixture = Fixture::new();
+        fixture.disk.cut_at_call(call);
+        drop(fixture.open());
+        fixture.runtime.kill();
+        fixture.disk.power_cut(Default::default());
+        let node = fixture.open().unwrap_or_else(|error| panic!("cut at call {call}: {error}"));
+        fixture.close(node);
     }
 }

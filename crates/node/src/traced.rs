@@ -1,5 +1,5 @@
-//! Requests of which the client wants to know the steps (the TRACING flag). Off this path a
-//! request pays a branch before and a branch after.
+//! Query tracing for requests with the TRACING flag. An untraced request only pays for two
+//! branches.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,19 +13,19 @@ use super::Node;
 use super::remote_traces::session_id;
 use helenus_query::Prepared;
 use helenus_telemetry::{Trace, TraceStart};
-use helenus_transport::{Answer, Handled, Handler, Position, RequestContext};
+use helenus_transport::{ConnectionContext, DeferredResponse, Handled, Handler, Position};
 
-/// Hundreds of nanoseconds in a microsecond.
+/// UUID timestamps count 100 ns ticks.
 const TICKS_PER_MICRO: i64 = 10;
-/// Bound values that a trace shows.
+/// Maximum number of bound values or batch statements in a trace.
 const VALUES_MAX: usize = 32;
-/// Of a longer bound value a trace shows the length.
+/// Longer bound values are shown only by their length.
 const VALUE_BYTES_MAX: usize = 256;
 
 impl Node {
     pub(super) fn trace_query(
         &self,
-        context: &RequestContext<'_>,
+        context: &ConnectionContext<'_>,
         out: &mut ResponseWriter<'_>,
         query: &Query<'_>,
     ) -> Arc<Trace> {
@@ -36,7 +36,7 @@ impl Node {
 
     pub(super) fn trace_prepare(
         &self,
-        context: &RequestContext<'_>,
+        context: &ConnectionContext<'_>,
         out: &mut ResponseWriter<'_>,
         prepare: &Prepare<'_>,
     ) -> Arc<Trace> {
@@ -46,7 +46,7 @@ impl Node {
 
     pub(super) fn trace_execute(
         &self,
-        context: &RequestContext<'_>,
+        context: &ConnectionContext<'_>,
         out: &mut ResponseWriter<'_>,
         execute: &Execute<'_>,
         prepared: &Prepared,
@@ -59,7 +59,7 @@ impl Node {
 
     pub(super) fn trace_batch(
         &self,
-        context: &RequestContext<'_>,
+        context: &ConnectionContext<'_>,
         out: &mut ResponseWriter<'_>,
         batch: &Batch<'_>,
         statements: &[(Arc<Prepared>, Values<'_>)],
@@ -71,19 +71,19 @@ impl Node {
         self.begin_trace(context, out, "QUERY", "Execute batch of CQL3 queries", parameters)
     }
 
-    /// Begins a trace and tells the client its id.
+    /// Starts a trace and adds its id to the response.
     fn begin_trace(
         &self,
-        context: &RequestContext<'_>,
+        context: &ConnectionContext<'_>,
         out: &mut ResponseWriter<'_>,
         command: &'static str,
         request: &'static str,
         parameters: BTreeMap<String, String>,
     ) -> Arc<Trace> {
-        let world = self.world();
-        let ticks = world.clock.wall_micros().saturating_mul(TICKS_PER_MICRO);
-        let id = session_id(ticks, world.random.uuid_v4(), self.metadata().host_id());
-        // Now: an answer that goes on elsewhere takes it along.
+        let platform = self.platform();
+        let ticks = platform.clock.wall_micros().saturating_mul(TICKS_PER_MICRO);
+        let id = session_id(ticks, platform.random.uuid_v4(), self.metadata().host_id());
+        // Set the id now, so that it is carried along if the response is detached.
         out.tracing_id(id);
         self.shared.traces.begin(TraceStart {
             id,
@@ -94,43 +94,43 @@ impl Node {
         })
     }
 
-    /// Completes the trace when the answer may leave: so the wait for the log is part of it.
+    /// Finishes the trace when the response can be sent, so that it includes the commit log wait.
     pub(super) fn finish_trace(
         &self,
         trace: Arc<Trace>,
         handled: Handled,
         out: &mut ResponseWriter<'_>,
     ) -> Handled {
-        let until = |position: &Position| *position > self.watermark();
+        let is_pending = |position: &Position| *position > self.watermark();
         match handled {
-            Handled::Answered { hold_until } => {
-                let Some(position) = hold_until.filter(until) else {
+            Handled::Responded { hold_until } => {
+                let Some(position) = hold_until.filter(is_pending) else {
                     trace.finish();
-                    return Handled::Answered { hold_until };
+                    return Handled::Responded { hold_until };
                 };
                 let response = out.detach();
                 let node = self.clone();
                 Handled::Pending(Box::pin(async move {
                     node.wait_for_log(position, &trace).await;
                     trace.finish();
-                    Answer::new(response, Some(position))
+                    DeferredResponse::new(response, Some(position))
                 }))
             }
-            Handled::Pending(answer) => {
+            Handled::Pending(response) => {
                 let node = self.clone();
                 Handled::Pending(Box::pin(async move {
-                    let answer = answer.await;
-                    if let Some(position) = answer.hold_until {
+                    let response = response.await;
+                    if let Some(position) = response.hold_until {
                         node.wait_for_log(position, &trace).await;
                     }
                     trace.finish();
-                    answer
+                    response
                 }))
             }
         }
     }
 
-    /// Until the log has come to `position`, or has failed.
+    /// Waits until the commit log reaches `position` or fails.
     async fn wait_for_log(&self, position: Position, trace: &Trace) {
         let signal = self.watermark_signal();
         let mut waited = false;
@@ -154,7 +154,7 @@ impl Node {
     }
 }
 
-/// What a request says beside its statement, named as Cassandra names it.
+/// Returns the query options as trace parameters, named as in Cassandra.
 fn parameters(options: &QueryOptions<'_>) -> BTreeMap<String, String> {
     let mut parameters = BTreeMap::new();
     let mut put = |name: &str, value: String| parameters.insert(name.to_owned(), value);

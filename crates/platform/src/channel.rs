@@ -1,5 +1,5 @@
-//! A bounded queue from many senders to one receiver, on any runtime or on none. There is no
-//! unbounded one on purpose: every queue in a node has a written limit.
+//! A bounded multi-producer, single-consumer channel that works on any runtime, or without one.
+//! There is deliberately no unbounded variant: every queue in a node has an explicit limit.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -7,32 +7,32 @@ use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 
-use crate::signal::{Signal, Slot};
+use crate::signal::{Signal, WaiterSlot};
 
-/// Makes a channel that holds at most `capacity` values (at least one).
+/// Creates a channel that holds at most `capacity` values (minimum one).
 pub fn bounded<T>(capacity: usize) -> (Sender<T>, Receiver<T>) {
     let shared = Arc::new(Shared {
         capacity: capacity.max(1),
-        state: Mutex::new(State { queue: VecDeque::new(), senders: 1, receiver_gone: false }),
-        filled: Signal::new(),
-        drained: Signal::new(),
+        state: Mutex::new(State { queue: VecDeque::new(), senders: 1, receiver_dropped: false }),
+        not_empty: Signal::new(),
+        not_full: Signal::new(),
     });
-    (Sender { shared: shared.clone() }, Receiver { shared, slot: Slot::default() })
+    (Sender { shared: shared.clone() }, Receiver { shared, slot: WaiterSlot::default() })
 }
 
 struct Shared<T> {
     capacity: usize,
     state: Mutex<State<T>>,
-    /// Notified when a value arrives or the last sender leaves.
-    filled: Signal,
-    /// Notified when a value leaves or the receiver does.
-    drained: Signal,
+    /// Notified when a value is sent or the last sender is dropped.
+    not_empty: Signal,
+    /// Notified when a value is received or the receiver is dropped.
+    not_full: Signal,
 }
 
 struct State<T> {
     queue: VecDeque<T>,
     senders: usize,
-    receiver_gone: bool,
+    receiver_dropped: bool,
 }
 
 impl<T> Shared<T> {
@@ -41,27 +41,27 @@ impl<T> Shared<T> {
     }
 }
 
-/// Why a value could not be sent; the value comes back.
+/// A failed send. Holds the unsent value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SendError<T> {
-    /// The channel holds as many values as it may.
+    /// The channel is at capacity.
     Full(T),
-    /// The receiver is gone.
+    /// The receiver was dropped.
     Closed(T),
 }
 
 impl<T> fmt::Display for SendError<T> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {
-            SendError::Full(_) => "the channel is full",
-            SendError::Closed(_) => "the channel's receiver is gone",
+            SendError::Full(_) => "channel full",
+            SendError::Closed(_) => "channel closed",
         })
     }
 }
 
 impl<T: fmt::Debug> std::error::Error for SendError<T> {}
 
-/// The sending end; clone it for every sender.
+/// The sending half of a channel. Clone it for each producer.
 pub struct Sender<T> {
     shared: Arc<Shared<T>>,
 }
@@ -73,12 +73,12 @@ impl<T> fmt::Debug for Sender<T> {
 }
 
 impl<T> Sender<T> {
-    /// Number of values that wait in the channel.
+    /// Returns the number of queued values.
     pub fn len(&self) -> usize {
         self.shared.lock().queue.len()
     }
 
-    /// Whether no value waits in the channel.
+    /// Returns whether the channel is empty.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -87,7 +87,7 @@ impl<T> Sender<T> {
     pub fn try_send(&self, value: T) -> Result<(), SendError<T>> {
         {
             let mut state = self.shared.lock();
-            if state.receiver_gone {
+            if state.receiver_dropped {
                 return Err(SendError::Closed(value));
             }
             if state.queue.len() >= self.shared.capacity {
@@ -95,37 +95,37 @@ impl<T> Sender<T> {
             }
             state.queue.push_back(value);
         }
-        self.shared.filled.notify_all();
+        self.shared.not_empty.notify_all();
         Ok(())
     }
 
-    /// Sends, waiting for room. Fails only with [`SendError::Closed`]. Waiting senders get room in
-    /// no particular order.
+    /// Sends a value, waiting for capacity. Fails only with [`SendError::Closed`]. Waiting senders
+    /// are woken in no particular order.
     pub async fn send(&self, mut value: T) -> Result<(), SendError<T>> {
         loop {
-            let epoch = self.shared.drained.epoch();
+            let epoch = self.shared.not_full.epoch();
             match self.try_send(value) {
-                Err(SendError::Full(back)) => value = back,
-                done => return done,
+                Err(SendError::Full(rejected)) => value = rejected,
+                result => return result,
             }
-            self.shared.drained.wait_past(epoch).await;
+            self.shared.not_full.wait_past(epoch).await;
         }
     }
 
-    /// Waits until the receiver is gone.
+    /// Waits until the receiver is dropped.
     pub async fn closed(&self) {
         loop {
-            let epoch = self.shared.drained.epoch();
+            let epoch = self.shared.not_full.epoch();
             if self.is_closed() {
                 return;
             }
-            self.shared.drained.wait_past(epoch).await;
+            self.shared.not_full.wait_past(epoch).await;
         }
     }
 
-    /// Whether the receiver is gone.
+    /// Returns whether the receiver was dropped.
     pub fn is_closed(&self) -> bool {
-        self.shared.lock().receiver_gone
+        self.shared.lock().receiver_dropped
     }
 }
 
@@ -138,21 +138,21 @@ impl<T> Clone for Sender<T> {
 
 impl<T> Drop for Sender<T> {
     fn drop(&mut self) {
-        let last = {
+        let is_last = {
             let mut state = self.shared.lock();
             state.senders -= 1;
             state.senders == 0
         };
-        if last {
-            self.shared.filled.notify_all();
+        if is_last {
+            self.shared.not_empty.notify_all();
         }
     }
 }
 
-/// The receiving end.
+/// The receiving half of a channel.
 pub struct Receiver<T> {
     shared: Arc<Shared<T>>,
-    slot: Slot,
+    slot: WaiterSlot,
 }
 
 impl<T> fmt::Debug for Receiver<T> {
@@ -162,45 +162,45 @@ impl<T> fmt::Debug for Receiver<T> {
 }
 
 impl<T> Receiver<T> {
-    /// The next value if there is one now: `Ready(None)` when all senders are gone and nothing is
-    /// left, `Pending` (without registering anybody) when it may still come.
+    /// Receives a value without waiting. Returns `Ready(None)` if the channel is empty and all
+    /// senders are dropped, and `Pending`, without registering a waker, if it is merely empty.
     pub fn try_recv(&mut self) -> Poll<Option<T>> {
-        let (value, gone) = {
+        let (value, disconnected) = {
             let mut state = self.shared.lock();
             let value = state.queue.pop_front();
             (value, state.senders == 0)
         };
         match value {
             Some(value) => {
-                self.shared.drained.notify_all();
+                self.shared.not_full.notify_all();
                 Poll::Ready(Some(value))
             }
-            None if gone => Poll::Ready(None),
+            None if disconnected => Poll::Ready(None),
             None => Poll::Pending,
         }
     }
 
-    /// As [`Receiver::try_recv`], and registers the task when it must wait.
+    /// Like [`Receiver::try_recv`], but registers the task's waker when pending.
     pub fn poll_recv(&mut self, context: &mut Context<'_>) -> Poll<Option<T>> {
         if let ready @ Poll::Ready(_) = self.try_recv() {
             return ready;
         }
         let shared = self.shared.clone();
-        shared.filled.register(&mut self.slot, context.waker());
+        shared.not_empty.register(&mut self.slot, context.waker());
         self.try_recv()
     }
 
-    /// The next value; `None` when all senders are gone and nothing is left.
+    /// Receives the next value, or `None` once the channel is empty and all senders are dropped.
     pub async fn recv(&mut self) -> Option<T> {
         poll_fn(|context| self.poll_recv(context)).await
     }
 
-    /// Number of values that wait in the channel.
+    /// Returns the number of queued values.
     pub fn len(&self) -> usize {
         self.shared.lock().queue.len()
     }
 
-    /// Whether no value waits in the channel.
+    /// Returns whether the channel is empty.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -208,15 +208,15 @@ impl<T> Receiver<T> {
 
 impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
-        let left = {
+        let undelivered = {
             let mut state = self.shared.lock();
-            state.receiver_gone = true;
+            state.receiver_dropped = true;
             std::mem::take(&mut state.queue)
         };
-        // Values are dropped outside the lock: their own drop may come back to this channel.
-        drop(left);
-        self.shared.filled.unregister(&mut self.slot);
-        self.shared.drained.notify_all();
+        // Drop values outside the lock: their destructors may use this channel.
+        drop(undelivered);
+        self.shared.not_empty.unregister(&mut self.slot);
+        self.shared.not_full.notify_all();
     }
 }
 
@@ -227,7 +227,7 @@ mod tests {
     use std::thread;
 
     #[test]
-    fn refuses_what_exceeds_the_capacity() {
+    fn try_send_fails_when_full_or_closed() {
         let (sender, mut receiver) = bounded(2);
         assert_eq!(sender.try_send(1), Ok(()));
         assert_eq!(sender.try_send(2), Ok(()));
@@ -239,14 +239,14 @@ mod tests {
     }
 
     #[test]
-    fn carries_every_value_through_a_small_channel() {
+    fn delivers_all_values_from_concurrent_senders() {
         let (sender, mut receiver) = bounded(3);
         thread::scope(|scope| {
-            for part in 0..4_u64 {
+            for producer in 0..4_u64 {
                 let sender = sender.clone();
                 scope.spawn(move || {
                     for value in 0..500 {
-                        block_on(sender.send(part * 500 + value)).unwrap();
+                        block_on(sender.send(producer * 500 + value)).unwrap();
                     }
                 });
             }
@@ -262,13 +262,13 @@ mod tests {
     }
 
     #[test]
-    fn a_waiting_sender_learns_that_the_receiver_left() {
+    fn dropping_receiver_wakes_blocked_sender() {
         let (sender, receiver) = bounded(1);
         sender.try_send(0).unwrap();
         thread::scope(|scope| {
-            let waiting = scope.spawn(|| block_on(sender.send(1)));
+            let blocked = scope.spawn(|| block_on(sender.send(1)));
             drop(receiver);
-            assert_eq!(waiting.join().unwrap(), Err(SendError::Closed(1)));
+            assert_eq!(blocked.join().unwrap(), Err(SendError::Closed(1)));
         });
     }
 }

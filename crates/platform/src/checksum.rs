@@ -1,7 +1,7 @@
-//! Checksums: CRC-32 (IEEE 802.3, as zlib computes it) and the CRC-24 of protocol v5 frames.
+//! Checksums: CRC-32 (IEEE 802.3, as in zlib) and the CRC-24 of protocol v5 frames.
 //!
-//! A build with `--cfg fuzzing` has checksums that are always 0: a fuzzer cannot guess a CRC, and
-//! what stands behind the checks must hold on bytes that no checksum has vouched for.
+//! With `--cfg fuzzing` every checksum is 0. A fuzzer cannot guess a CRC, and the code behind the
+//! checks must be robust against arbitrary bytes.
 
 /// CRC-32 of `bytes`.
 #[inline]
@@ -12,7 +12,7 @@ pub fn crc32(bytes: &[u8]) -> u32 {
 
 /// CRC-32 of the four big-endian bytes of `salt` followed by `bytes`.
 ///
-/// Bytes left over from an earlier life of a file carry another salt and so never pass.
+/// Stale bytes in a recycled file have a different salt and fail validation.
 #[inline]
 #[must_use]
 pub fn crc32_salted(salt: u32, bytes: &[u8]) -> u32 {
@@ -21,18 +21,18 @@ pub fn crc32_salted(salt: u32, bytes: &[u8]) -> u32 {
     crc.finish()
 }
 
-/// CRC-32 computed piece by piece.
+/// An incremental CRC-32 hasher.
 #[derive(Debug, Clone)]
 pub struct Crc32(crc32fast::Hasher);
 
 impl Crc32 {
-    /// Nothing hashed yet.
+    /// Creates an empty hasher.
     #[must_use]
     pub fn new() -> Self {
         Crc32(crc32fast::Hasher::new())
     }
 
-    /// Starts as [`crc32_salted`] does.
+    /// Creates a hasher seeded with `salt`, as in [`crc32_salted`].
     #[must_use]
     pub fn salted(salt: u32) -> Self {
         let mut crc = Crc32::new();
@@ -40,12 +40,12 @@ impl Crc32 {
         crc
     }
 
-    /// Hashes `bytes` after what was hashed before.
+    /// Adds `bytes` to the checksum.
     pub fn update(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }
 
-    /// The checksum of everything given.
+    /// Returns the checksum.
     #[must_use]
     pub fn finish(self) -> u32 {
         if cfg!(fuzzing) { 0 } else { self.0.finalize() }
@@ -61,10 +61,10 @@ impl Default for Crc32 {
 const CRC24_INIT: u32 = 0x0087_5060;
 const CRC24_POLY: u32 = 0x0197_4f0b;
 
-/// CRC-24 over the header of a protocol v5 frame.
+/// CRC-24 of a protocol v5 frame header.
 ///
-/// The bytes are fed as the protocol's text prescribes: first byte first, most significant bit
-/// first. Headers are 3 or 5 bytes, so a table would not pay.
+/// Bytes are processed in order, most significant bit first, as the protocol specifies. Headers are
+/// only 3 or 5 bytes, so a lookup table would not help.
 #[must_use]
 pub fn crc24(bytes: &[u8]) -> u32 {
     if cfg!(fuzzing) {
@@ -88,29 +88,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn crc32_is_the_ieee_one() {
+    fn crc32_matches_ieee_check_value() {
         assert_eq!(crc32(b"123456789"), 0xcbf4_3926);
     }
 
     #[test]
-    fn salt_counts_as_leading_bytes() {
+    fn salt_is_hashed_as_prefix() {
         assert_eq!(crc32_salted(0x3132_3334, b"56789"), 0xcbf4_3926);
         assert_ne!(crc32_salted(1, b"x"), crc32_salted(2, b"x"));
-        let mut pieces = Crc32::salted(0x3132_3334);
-        pieces.update(b"5");
-        pieces.update(b"6789");
-        assert_eq!(pieces.finish(), 0xcbf4_3926);
+        let mut incremental = Crc32::salted(0x3132_3334);
+        incremental.update(b"5");
+        incremental.update(b"6789");
+        assert_eq!(incremental.finish(), 0xcbf4_3926);
     }
 
     #[test]
-    fn crc24_detects_every_single_bit() {
+    fn crc24_detects_every_bit_flip() {
         let header = [0x12u8, 0x34, 0x02];
-        let right = crc24(&header);
-        assert!(right < 1 << 24);
+        let expected = crc24(&header);
+        assert!(expected < 1 << 24);
         for bit in 0..24 {
-            let mut wrong = header;
-            wrong[bit / 8] ^= 1 << (bit % 8);
-            assert_ne!(crc24(&wrong), right);
+            let mut corrupted = header;
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            assert_ne!(crc24(&corrupted), expected);
         }
         assert_eq!(crc24(&[]), CRC24_INIT);
     }

@@ -1,26 +1,26 @@
-//! Time as a seam: the machine's clocks, and one that a test moves by hand.
-#![expect(clippy::disallowed_methods, reason = "the home of the clock seam")]
+//! The [`Clock`] trait, with a system clock and a manually advanced clock for tests.
+#![expect(clippy::disallowed_methods, reason = "this module implements the Clock trait")]
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// Where time comes from.
+/// A source of wall-clock and monotonic time.
 pub trait Clock: Send + Sync {
     /// Microseconds since the Unix epoch. May step in either direction.
     fn wall_micros(&self) -> i64;
 
-    /// Time since an arbitrary start. Never goes back.
+    /// Time since an arbitrary origin. Never decreases.
     fn monotonic(&self) -> Duration;
 }
 
-/// The machine's clocks.
+/// The system clocks.
 #[derive(Debug)]
 pub struct RealClock {
     start: Instant,
 }
 
 impl RealClock {
-    /// A clock whose monotonic time starts now.
+    /// Creates a clock whose monotonic time starts at zero.
     #[must_use]
     pub fn new() -> Self {
         RealClock { start: Instant::now() }
@@ -46,7 +46,7 @@ impl Clock for RealClock {
     }
 }
 
-/// A clock that stands still until it is moved.
+/// A clock that advances only when explicitly moved.
 #[derive(Debug, Default)]
 pub struct ManualClock {
     wall_micros: AtomicI64,
@@ -54,13 +54,13 @@ pub struct ManualClock {
 }
 
 impl ManualClock {
-    /// A clock that shows `wall_micros`, with monotonic time zero.
+    /// Creates a clock at `wall_micros`, with monotonic time zero.
     #[must_use]
     pub fn new(wall_micros: i64) -> Self {
         ManualClock { wall_micros: AtomicI64::new(wall_micros), monotonic_nanos: AtomicU64::new(0) }
     }
 
-    /// Moves both times forward.
+    /// Advances both wall-clock and monotonic time.
     pub fn advance(&self, by: Duration) {
         let nanos = u64::try_from(by.as_nanos()).unwrap_or(u64::MAX);
         let micros = i64::try_from(by.as_micros()).unwrap_or(i64::MAX);
@@ -68,7 +68,7 @@ impl ManualClock {
         self.wall_micros.fetch_add(micros, Ordering::SeqCst);
     }
 
-    /// Steps the wall clock, as an administrator or NTP does; monotonic time is not touched.
+    /// Steps the wall clock, as an administrator or NTP would. Monotonic time is unaffected.
     pub fn set_wall_micros(&self, wall_micros: i64) {
         self.wall_micros.store(wall_micros, Ordering::SeqCst);
     }
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn real_time_is_after_2020_and_does_not_go_back() {
+    fn real_clock_is_plausible_and_monotonic() {
         let clock = RealClock::new();
         assert!(clock.wall_micros() > 1_577_836_800_000_000);
         let first = clock.monotonic();
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn manual_time_moves_only_by_hand() {
+    fn manual_clock_advances_only_explicitly() {
         let clock = ManualClock::new(1_000);
         clock.advance(Duration::from_millis(2));
         assert_eq!(clock.wall_micros(), 3_000);

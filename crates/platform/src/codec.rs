@@ -1,38 +1,38 @@
-//! Checked readers and writers of bytes: the only place that turns integers into bytes and back.
+//! Bounds-checked byte readers and writers. All integer serialization goes through this module.
 //!
 //! Fixed-width integers come in both byte orders: big-endian (`_be`) for the client protocol and
-//! for keys that must compare by `memcmp`, little-endian (`_le`) for our own files. A varint is
-//! LEB128: seven bits a byte, low bits first, the high bit set on all but the last byte, at most
-//! ten bytes. A zigzag is a varint of `(n << 1) ^ (n >> 63)`, so small negative numbers stay short.
+//! for `memcmp`-comparable keys, little-endian (`_le`) for our own files. A varint is LEB128: seven
+//! bits per byte, low bits first, the high bit set on all but the last byte, at most ten bytes. A
+//! zigzag is a varint of `(n << 1) ^ (n >> 63)`, which keeps small negative numbers short.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::fmt;
 
 use bytes::BytesMut;
 
-/// Longest LEB128 form of a `u64`, in bytes.
+/// Maximum length of a LEB128-encoded `u64`, in bytes.
 pub const VARINT_BYTES_MAX: usize = 10;
 
-/// Bytes that could not be decoded: where, and what was expected there.
+/// A decoding error: the offset and the item that was expected there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CodecError {
     /// Offset from the start of the reader's slice.
     pub offset: usize,
-    /// What was being read.
-    pub what: &'static str,
+    /// The item being decoded.
+    pub expected: &'static str,
 }
 
 impl fmt::Display for CodecError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "cannot read {} at byte {}", self.what, self.offset)
+        write!(f, "cannot read {} at byte {}", self.expected, self.offset)
     }
 }
 
 impl std::error::Error for CodecError {}
 
-/// A cursor over borrowed bytes that checks every bound.
+/// A bounds-checked cursor over borrowed bytes.
 ///
-/// After an error the position is where the failed item began.
+/// After an error, the position is the start of the failed item.
 #[derive(Debug, Clone)]
 pub struct Reader<'a> {
     all: &'a [u8],
@@ -56,45 +56,45 @@ macro_rules! read_fixed {
 }
 
 impl<'a> Reader<'a> {
-    /// A reader at the first byte of `bytes`.
+    /// Creates a reader at the start of `bytes`.
     #[inline]
     #[must_use]
     pub fn new(bytes: &'a [u8]) -> Self {
         Reader { all: bytes, rest: bytes }
     }
 
-    /// Bytes read so far.
+    /// Returns the number of bytes read.
     #[inline]
     #[must_use]
     pub fn position(&self) -> usize {
         self.all.len() - self.rest.len()
     }
 
-    /// Bytes not read yet.
+    /// Returns the number of unread bytes.
     #[inline]
     #[must_use]
     pub fn remaining(&self) -> usize {
         self.rest.len()
     }
 
-    /// Whether everything has been read.
+    /// Returns whether all bytes have been read.
     #[inline]
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
 
-    /// The bytes not read yet, without moving.
+    /// Returns the unread bytes without advancing.
     #[inline]
     #[must_use]
     pub fn rest(&self) -> &'a [u8] {
         self.rest
     }
 
-    /// An error that names the current position.
+    /// Creates an error at the current position.
     #[must_use]
-    pub fn error(&self, what: &'static str) -> CodecError {
-        CodecError { offset: self.position(), what }
+    pub fn error(&self, expected: &'static str) -> CodecError {
+        CodecError { offset: self.position(), expected }
     }
 
     read_fixed! {
@@ -128,7 +128,7 @@ impl<'a> Reader<'a> {
         f64_be: f64 = from_be_bytes;
     }
 
-    /// A LEB128 number. A longer form than needed is accepted; one over 64 bits is not.
+    /// Reads a LEB128 varint. Accepts overlong encodings, but rejects values over 64 bits.
     #[inline]
     pub fn varint(&mut self) -> Result<u64, CodecError> {
         if let Some((&first, rest)) = self.rest.split_first()
@@ -141,7 +141,7 @@ impl<'a> Reader<'a> {
     }
 
     fn varint_long(&mut self) -> Result<u64, CodecError> {
-        // Most lengths of values.
+        // Fast path for two bytes, which covers most value lengths.
         if let [low, high, rest @ ..] = self.rest
             && *high < 0x80
         {
@@ -163,14 +163,14 @@ impl<'a> Reader<'a> {
         Err(self.error("varint"))
     }
 
-    /// A zigzag number.
+    /// Reads a zigzag-encoded varint.
     #[inline]
     pub fn zigzag(&mut self) -> Result<i64, CodecError> {
         let raw = self.varint()?;
         Ok((raw >> 1) as i64 ^ -((raw & 1) as i64))
     }
 
-    /// The next `n` bytes, borrowed.
+    /// Reads the next `n` bytes without copying.
     #[inline]
     pub fn bytes(&mut self, n: usize) -> Result<&'a [u8], CodecError> {
         match self.rest.split_at_checked(n) {
@@ -182,22 +182,22 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// A varint length, refused above `max`, and that many bytes.
+    /// Reads a byte string with a varint length prefix. Fails if the length exceeds `max`.
     #[inline]
     pub fn bytes_varint(&mut self, max: usize) -> Result<&'a [u8], CodecError> {
         let before = self.rest;
         let length = self.varint()?;
-        let taken = match usize::try_from(length) {
+        let result = match usize::try_from(length) {
             Ok(length) if length <= max => self.bytes(length),
             _ => Err(self.error("length of bytes")),
         };
-        taken.map_err(|error| {
+        result.map_err(|error| {
             self.rest = before;
             CodecError { offset: self.position(), ..error }
         })
     }
 
-    /// Moves over `n` bytes.
+    /// Skips `n` bytes.
     #[inline]
     pub fn skip(&mut self, n: usize) -> Result<(), CodecError> {
         self.bytes(n).map(|_| ())
@@ -216,7 +216,7 @@ macro_rules! put_fixed {
 
 /// Appends numbers and byte strings to a buffer; the inverse of [`Reader`].
 pub trait Put {
-    /// Appends `bytes` as they are.
+    /// Appends `bytes` without a length prefix.
     fn put_bytes(&mut self, bytes: &[u8]);
 
     put_fixed! {
@@ -250,20 +250,20 @@ pub trait Put {
         put_f64_be: f64 = to_be_bytes;
     }
 
-    /// A LEB128 number in its shortest form.
+    /// Appends a LEB128 varint in its shortest form.
     #[inline]
     fn put_varint(&mut self, value: u64) {
         if value < 0x80 {
             return self.put_u8(value as u8);
         }
-        let mut left = value;
+        let mut remaining = value;
         let mut buffer = [0u8; VARINT_BYTES_MAX];
         let mut length = 0;
         for slot in &mut buffer {
             length += 1;
-            *slot = (left & 0x7f) as u8;
-            left >>= 7;
-            if left == 0 {
+            *slot = (remaining & 0x7f) as u8;
+            remaining >>= 7;
+            if remaining == 0 {
                 break;
             }
             *slot |= 0x80;
@@ -271,13 +271,13 @@ pub trait Put {
         self.put_bytes(buffer.get(..length).unwrap_or_default());
     }
 
-    /// A signed number, zigzag then LEB128.
+    /// Appends a zigzag-encoded varint.
     #[inline]
     fn put_zigzag(&mut self, value: i64) {
         self.put_varint(zigzag_raw(value));
     }
 
-    /// A varint length, then the bytes.
+    /// Appends a byte string with a varint length prefix.
     #[inline]
     fn put_bytes_varint(&mut self, bytes: &[u8]) {
         self.put_varint(bytes.len() as u64);
@@ -303,7 +303,7 @@ fn zigzag_raw(value: i64) -> u64 {
     ((value << 1) ^ (value >> 63)) as u64
 }
 
-/// Bytes that `put_varint(value)` writes.
+/// Returns the number of bytes that `put_varint(value)` writes.
 #[inline]
 #[must_use]
 pub fn varint_len(value: u64) -> usize {
@@ -311,7 +311,7 @@ pub fn varint_len(value: u64) -> usize {
     bits.div_ceil(7)
 }
 
-/// Bytes that `put_zigzag(value)` writes.
+/// Returns the number of bytes that `put_zigzag(value)` writes.
 #[inline]
 #[must_use]
 pub fn zigzag_len(value: i64) -> usize {
@@ -322,7 +322,7 @@ pub fn zigzag_len(value: i64) -> usize {
 mod tests {
     use super::*;
 
-    const NUMBERS: [u64; 12] = [
+    const VALUES: [u64; 12] = [
         0,
         1,
         127,
@@ -338,8 +338,8 @@ mod tests {
     ];
 
     #[test]
-    fn varints_come_back_and_have_the_announced_length() {
-        for value in NUMBERS {
+    fn varint_round_trips_with_predicted_length() {
+        for value in VALUES {
             let mut out = Vec::new();
             out.put_varint(value);
             assert_eq!(out.len(), varint_len(value), "{value}");
@@ -351,8 +351,8 @@ mod tests {
     }
 
     #[test]
-    fn zigzags_come_back() {
-        for raw in NUMBERS {
+    fn zigzag_round_trips() {
+        for raw in VALUES {
             for value in [raw as i64, (raw as i64).wrapping_neg()] {
                 let mut out = BytesMut::new();
                 out.put_zigzag(value);
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn a_varint_over_64_bits_is_refused() {
+    fn varint_over_64_bits_is_rejected() {
         let mut eleven = [0xffu8; 11];
         eleven[10] = 0;
         assert!(Reader::new(&eleven).varint().is_err());
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn fixed_numbers_stand_in_the_named_order() {
+    fn fixed_width_integers_use_named_byte_order() {
         let mut out = Vec::new();
         out.put_u32_be(0x0102_0304);
         out.put_u32_le(0x0102_0304);
@@ -390,22 +390,22 @@ mod tests {
         assert_eq!(reader.u32_le(), Ok(0x0102_0304));
         assert_eq!(reader.i64_be(), Ok(-2));
         assert!(reader.is_empty());
-        assert_eq!(reader.u16_le(), Err(CodecError { offset: 16, what: "u16" }));
+        assert_eq!(reader.u16_le(), Err(CodecError { offset: 16, expected: "u16" }));
     }
 
     #[test]
-    fn a_failed_read_does_not_move() {
+    fn failed_read_does_not_advance() {
         let mut reader = Reader::new(&[5, 1, 2]);
         assert_eq!(reader.bytes_varint(100).unwrap_err().offset, 0);
         assert_eq!(reader.position(), 0);
-        assert_eq!(reader.bytes_varint(4).unwrap_err().what, "length of bytes");
+        assert_eq!(reader.bytes_varint(4).unwrap_err().expected, "length of bytes");
         assert!(reader.bytes(4).is_err());
         assert_eq!(reader.bytes(3), Ok(&[5u8, 1, 2][..]));
         assert!(reader.skip(1).is_err());
     }
 
     #[test]
-    fn byte_strings_come_back() {
+    fn byte_strings_round_trip() {
         let mut out = Vec::new();
         out.put_bytes_varint(b"abc");
         out.put_bytes_varint(b"");

@@ -1,50 +1,56 @@
-//! Sharing a core with threads that need it for a moment only. By itself, Linux may let them wait for
-//! its next tick, which comes every 1 to 10 ms, even while another core is idle.
+//! Cooperative CPU yielding. Linux may leave a briefly runnable thread waiting until the next
+//! scheduler tick (1 to 10 ms), even while another core is idle.
 //!
-//! Who gives way loses the rest of its slice, and would get little of a core that is always wanted. So
-//! a thread keeps its core for a time in proportion to what it has given.
+//! A yielding thread forfeits the rest of its time slice and would starve on a contended core.
+//! After yielding, a thread therefore keeps the core for a time proportional to the time it gave
+//! up.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-/// How much of its time a thread lets others have.
-struct Terms {
-    /// Time that it keeps, in hundredths of the time that it has given.
-    kept_percent: u32,
-    /// So much of that may be owed to it before it stops giving way.
+/// Limits the share of time that a thread spends yielding.
+struct YieldPolicy {
+    /// Run time earned, as a percentage of the time yielded.
+    run_percent: u32,
+    /// Earned run time that may accumulate before the thread stops yielding.
     credit: Duration,
 }
 
-const OF_WORKERS: Terms = Terms { kept_percent: 25, credit: Duration::ZERO };
-const OF_TASKS: Terms = Terms { kept_percent: 1_000, credit: Duration::from_millis(20) };
-/// A longer wait counts as this: the whole process may have stood still.
-const GIVEN_MAX: Duration = Duration::from_millis(16);
+const WORKER_POLICY: YieldPolicy = YieldPolicy { run_percent: 25, credit: Duration::ZERO };
+const TASK_POLICY: YieldPolicy =
+    YieldPolicy { run_percent: 1_000, credit: Duration::from_millis(20) };
+/// Cap on one measured yield, since the whole process may have been paused.
+const YIELD_TIME_MAX: Duration = Duration::from_millis(16);
 
 thread_local! {
-    /// When the thread has had all the time that it is owed.
-    static EVEN_AT: Cell<Option<Instant>> = const { Cell::new(None) };
+    /// The time at which the thread has used up its earned run time.
+    static REPAID_AT: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
-/// Lets threads run that wait for this one's core, for up to four fifths of its time. A worker calls
-/// it about every tenth of a millisecond of long work.
-pub fn give_way() {
-    give_way_on(&OF_WORKERS);
+/// Yields to threads waiting for this core, for at most 80% of the caller's time. Workers call this
+/// about every 0.1 ms during long computations.
+pub fn yield_cpu() {
+    yield_with_policy(&WORKER_POLICY);
 }
 
-/// The same for a thread that runs tasks, all of which wait meanwhile: for up to a tenth of its time.
-pub(crate) fn give_way_sparingly() {
-    give_way_on(&OF_TASKS);
+/// Like [`yield_cpu`], but for at most 10% of the time. For executor threads, where yielding delays
+/// every task.
+pub(crate) fn yield_cpu_sparingly() {
+    yield_with_policy(&TASK_POLICY);
 }
 
-#[expect(clippy::disallowed_methods, reason = "a core's time is real, and no result depends on it")]
-fn give_way_on(terms: &Terms) {
+#[expect(
+    clippy::disallowed_methods,
+    reason = "CPU time is always real, and no result depends on it"
+)]
+fn yield_with_policy(policy: &YieldPolicy) {
     let before = Instant::now();
-    let even_at = EVEN_AT.get().unwrap_or(before);
-    if even_at > before + terms.credit {
+    let repaid_at = REPAID_AT.get().unwrap_or(before);
+    if repaid_at > before + policy.credit {
         return;
     }
     std::thread::yield_now();
     let after = Instant::now();
-    let kept = (after - before).min(GIVEN_MAX) * terms.kept_percent / 100;
-    EVEN_AT.set(Some(even_at.max(after) + kept));
+    let run_time = (after - before).min(YIELD_TIME_MAX) * policy.run_percent / 100;
+    REPAID_AT.set(Some(repaid_at.max(after) + run_time));
 }

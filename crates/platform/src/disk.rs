@@ -1,12 +1,12 @@
-//! The disk as a seam: files, directories and a lock, with the rules that durability rests on.
+//! The file system abstraction: files, directories, locks and their durability rules.
 //!
-//! What every implementation promises, and what callers may rely on:
-//! - Bytes written are seen by later reads at once; they survive the death of the process, but a
-//!   power cut only after [`File::sync_data`] has returned.
-//! - A name that was created, renamed, linked or removed survives a power cut only after
-//!   [`Disk::sync_dir`] of its directory has returned.
-//! - After a failed `sync_data` nothing may be assumed of the bytes written since the last
-//!   successful one; syncing again does not bring them back.
+//! Every implementation guarantees only the following:
+//! - Written bytes are immediately visible to reads and survive a process crash. They survive a
+//!   power cut only after [`File::sync_data`] returns.
+//! - A created, renamed, linked or removed name survives a power cut only after [`Disk::sync_dir`]
+//!   on its directory returns.
+//! - After a failed `sync_data`, the bytes written since the last successful sync are undefined.
+//!   Syncing again does not recover them.
 
 use std::fmt;
 use std::io;
@@ -18,18 +18,18 @@ mod memory;
 mod real;
 mod tree;
 
-pub use faulty::{CutOptions, FaultyDisk};
+pub use faulty::{FaultyDisk, PowerCutOptions};
 pub use memory::MemoryDisk;
 pub use real::RealDisk;
 
-/// One name in a directory.
+/// A directory entry.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Entry {
     /// File name without the directory.
     pub name: String,
-    /// Bytes in the file; 0 for a directory.
+    /// File size in bytes; 0 for a directory.
     pub len: u64,
-    /// Whether it is a directory.
+    /// Whether the entry is a directory.
     pub is_dir: bool,
 }
 
@@ -50,29 +50,29 @@ pub trait Disk: Send + Sync {
     /// Removes a file.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// Whether a file or directory of this name exists.
+    /// Returns whether a file or directory exists at `path`.
     fn exists(&self, path: &Path) -> io::Result<bool>;
 
-    /// What stands in a directory, sorted by name. Names that are not UTF-8 are refused.
+    /// Lists a directory, sorted by name. Fails on names that are not UTF-8.
     fn list(&self, dir: &Path) -> io::Result<Vec<Entry>>;
 
-    /// Creates a directory and those above it; those that exist are left alone.
+    /// Creates a directory and any missing parents.
     fn create_dir_all(&self, dir: &Path) -> io::Result<()>;
 
     /// Removes a directory with everything in it.
     fn remove_dir_all(&self, dir: &Path) -> io::Result<()>;
 
-    /// Gives a file a second name, which must not exist.
+    /// Creates a hard link at `to`, which must not exist.
     fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()>;
 
-    /// Makes the names in `dir`, as they are now, survive a power cut.
+    /// Makes the current entries of `dir` durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// Takes the exclusive lock that the file `path` stands for, creating it if needed, and notes
-    /// `owner` in it. Held until the returned value is dropped or the process dies.
+    /// Takes an exclusive lock on the file at `path`, creating it if needed, and records `owner` in
+    /// it. The lock is held until the guard is dropped or the process dies.
     fn lock(&self, path: &Path, owner: &str) -> Result<Box<dyn DiskLock>, LockError>;
 
-    /// Bytes that can still be written below `path`.
+    /// Returns the free space, in bytes, of the file system that contains `path`.
     fn free_bytes(&self, path: &Path) -> io::Result<u64>;
 }
 
@@ -95,49 +95,49 @@ pub trait File: Send + Sync {
         Ok(())
     }
 
-    /// As `read_at`, but `None` where the answer would have to wait for the device, or where the
-    /// system cannot tell. A short count is possible, as with `read_at`.
+    /// Like `read_at`, but returns `None` if the read would block on the device, or if the system
+    /// cannot tell. Short reads are possible.
     fn try_read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<Option<usize>>;
 
     /// Writes all of `bytes`, growing the file if needed; a gap reads as zeros.
     fn write_all_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
 
-    /// Makes the file's bytes and length survive a power cut.
+    /// Makes the file's contents and length durable.
     fn sync_data(&self) -> io::Result<()>;
 
-    /// The file's length in bytes.
+    /// Returns the file's length in bytes.
     fn len(&self) -> io::Result<u64>;
 
-    /// Whether the file has no bytes.
+    /// Returns whether the file is empty.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
 
-    /// Cuts the file, or grows it with zeros.
+    /// Truncates the file, or extends it with zeros.
     fn set_len(&self, len: u64) -> io::Result<()>;
 
-    /// Reserves room so that writes below `len` do not fail for want of space, and grows the file
-    /// to at least `len`; bytes not written read as zeros.
+    /// Preallocates space so that writes below `len` cannot fail on a full disk, and extends the
+    /// file to at least `len`. Unwritten bytes read as zeros.
     fn allocate(&self, len: u64) -> io::Result<()>;
 
-    /// Hints that these bytes need not stay in the system's cache.
+    /// Hints that this range can be evicted from the page cache.
     fn drop_cache(&self, offset: u64, len: u64);
 }
 
-/// A held lock; dropping it lets go.
+/// A lock guard. Dropping it releases the lock.
 pub trait DiskLock: Send + Sync {
-    /// The file that stands for the lock.
+    /// Returns the path of the lock file.
     fn path(&self) -> &Path;
 }
 
-/// Why a lock was not taken.
+/// A failure to acquire a lock.
 #[derive(Debug)]
 pub struct LockError {
-    /// The file that stands for the lock.
+    /// The path of the lock file.
     pub path: PathBuf,
-    /// What the holder wrote about itself, if somebody holds it and it can be read.
+    /// The owner recorded by the current holder, if the lock is held and the file is readable.
     pub held_by: Option<String>,
-    /// The failure, if it was not that somebody else holds the lock.
+    /// The I/O error, if the cause was not contention.
     pub source: Option<io::Error>,
 }
 

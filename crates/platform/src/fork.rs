@@ -1,6 +1,5 @@
-//! Fork and join as a seam: work that is cut into pieces, which run side by side while the caller
-//! waits for all of them. Threads in production; in a simulation one thread, and an order drawn
-//! from the seed.
+//! Fork-join parallelism: the caller splits work into jobs and waits for all of them. Production
+//! uses threads; simulation uses one thread and a seeded interleaving.
 
 use std::fmt;
 use std::sync::{Mutex, PoisonError};
@@ -8,48 +7,48 @@ use std::thread;
 
 use crate::random::{Random, SeededRandom};
 
-/// A piece of work, done slice by slice: each call does one, and answers whether more is left.
-pub type Piece<'a> = Box<dyn FnMut() -> bool + Send + 'a>;
+/// A job that runs in steps. Each call performs one step and returns whether more remain.
+pub type ForkJob<'a> = Box<dyn FnMut() -> bool + Send + 'a>;
 
-/// Runs pieces of work side by side.
+/// Runs jobs in parallel.
 pub trait ForkJoin: fmt::Debug + Send + Sync {
-    /// How many pieces are worth making: as many as can run at one time, at least 1.
-    fn width(&self) -> usize;
+    /// Returns the number of jobs that can run at once (at least 1).
+    fn parallelism(&self) -> usize;
 
-    /// Runs every piece to its end, and returns then. A panic in a piece goes on in the caller.
-    fn fork_join(&self, name: &'static str, pieces: Vec<Piece<'_>>);
+    /// Runs all jobs to completion. A panic in a job propagates to the caller.
+    fn fork_join(&self, name: &'static str, jobs: Vec<ForkJob<'_>>);
 }
 
-/// One piece after another, on the calling thread.
+/// Runs jobs one after another on the calling thread.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct InTurn;
+pub struct Sequential;
 
-impl ForkJoin for InTurn {
-    fn width(&self) -> usize {
+impl ForkJoin for Sequential {
+    fn parallelism(&self) -> usize {
         1
     }
 
-    fn fork_join(&self, _name: &'static str, pieces: Vec<Piece<'_>>) {
-        pieces.into_iter().for_each(|mut piece| while piece() {});
+    fn fork_join(&self, _name: &'static str, jobs: Vec<ForkJob<'_>>) {
+        jobs.into_iter().for_each(|mut job| while job() {});
     }
 }
 
-/// A thread for each piece, the calling one among them.
+/// Runs each job on its own thread, using the calling thread for one of them.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Threads;
 
 impl ForkJoin for Threads {
-    fn width(&self) -> usize {
+    fn parallelism(&self) -> usize {
         thread::available_parallelism().map_or(1, usize::from)
     }
 
-    fn fork_join(&self, name: &'static str, pieces: Vec<Piece<'_>>) {
-        let helpers = pieces.len().saturating_sub(1);
-        let waiting = Mutex::new(pieces);
-        let next = || waiting.lock().unwrap_or_else(PoisonError::into_inner).pop();
+    fn fork_join(&self, name: &'static str, jobs: Vec<ForkJob<'_>>) {
+        let helpers = jobs.len().saturating_sub(1);
+        let queue = Mutex::new(jobs);
+        let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).pop();
         let work = || {
-            while let Some(mut piece) = next() {
-                while piece() {}
+            while let Some(mut job) = next() {
+                while job() {}
             }
         };
         thread::scope(|scope| {
@@ -57,8 +56,8 @@ impl ForkJoin for Threads {
                 let started =
                     thread::Builder::new().name(name.to_owned()).spawn_scoped(scope, work);
                 if let Err(error) = started {
-                    // The pieces are still there for those who have started, and for the caller.
-                    tracing::warn!(worker = name, %error, "cannot start a thread");
+                    // The running threads and the caller take the remaining jobs.
+                    tracing::warn!(worker = name, %error, "failed to spawn thread");
                     break;
                 }
             }
@@ -67,40 +66,44 @@ impl ForkJoin for Threads {
     }
 }
 
-/// One slice after another on the calling thread, of a piece that is drawn each time.
+/// Interleaves the steps of all jobs on the calling thread, in seeded random order.
 #[derive(Debug)]
-pub struct Drawn {
+pub struct Interleaved {
     random: SeededRandom,
-    width: usize,
+    parallelism: usize,
 }
 
-impl Drawn {
-    /// Draws from `seed`, and asks for `width` pieces.
+impl Interleaved {
+    /// Creates a scheduler seeded with `seed` that reports the given `parallelism`.
     #[must_use]
-    pub fn new(seed: u64, width: usize) -> Self {
-        Self { random: SeededRandom::new(seed), width: width.max(1) }
+    pub fn new(seed: u64, parallelism: usize) -> Self {
+        Self { random: SeededRandom::new(seed), parallelism: parallelism.max(1) }
     }
 }
 
-impl ForkJoin for Drawn {
-    fn width(&self) -> usize {
-        self.width
+impl ForkJoin for Interleaved {
+    fn parallelism(&self) -> usize {
+        self.parallelism
     }
 
-    fn fork_join(&self, _name: &'static str, pieces: Vec<Piece<'_>>) {
-        run_drawn(&self.random, pieces, |_| {});
+    fn fork_join(&self, _name: &'static str, jobs: Vec<ForkJob<'_>>) {
+        run_interleaved(&self.random, jobs, |_| {});
     }
 }
 
-/// Runs slices of drawn pieces until all have ended; `ran` is told the number of each piece.
-pub(crate) fn run_drawn(random: &dyn Random, pieces: Vec<Piece<'_>>, mut ran: impl FnMut(u64)) {
-    let mut left: Vec<(u64, Piece<'_>)> = (0..).zip(pieces).collect();
-    while !left.is_empty() {
-        let index = usize::try_from(random.below(left.len() as u64)).unwrap_or(0);
-        let Some((number, piece)) = left.get_mut(index) else { return };
-        ran(*number);
-        if !piece() {
-            drop(left.remove(index));
+/// Runs steps of randomly chosen jobs until all finish, passing each job's index to `on_step`.
+pub(crate) fn run_interleaved(
+    random: &dyn Random,
+    jobs: Vec<ForkJob<'_>>,
+    mut on_step: impl FnMut(u64),
+) {
+    let mut remaining: Vec<(u64, ForkJob<'_>)> = (0..).zip(jobs).collect();
+    while !remaining.is_empty() {
+        let index = usize::try_from(random.below(remaining.len() as u64)).unwrap_or(0);
+        let Some((job_index, job)) = remaining.get_mut(index) else { return };
+        on_step(*job_index);
+        if !job() {
+            drop(remaining.remove(index));
         }
     }
 }
@@ -114,56 +117,58 @@ mod tests {
     use crate::clock::ManualClock;
     use crate::runtime::{Runtime, SimRuntime};
 
-    /// Numbers of the pieces in the order in which their slices ran.
+    /// Returns the job index of each step, in execution order.
     fn order(fork: &dyn ForkJoin) -> Vec<usize> {
         let seen = Mutex::new(Vec::new());
-        let pieces = (0..4).map(|number| {
-            let (seen, mut left) = (&seen, number + 1);
-            let piece: Piece<'_> = Box::new(move || {
-                seen.lock().unwrap().push(number);
-                left -= 1;
-                left > 0
+        let jobs = (0..4).map(|job_index| {
+            let (seen, mut remaining) = (&seen, job_index + 1);
+            let job: ForkJob<'_> = Box::new(move || {
+                seen.lock().unwrap().push(job_index);
+                remaining -= 1;
+                remaining > 0
             });
-            piece
+            job
         });
-        fork.fork_join("test", pieces.collect());
+        fork.fork_join("test", jobs.collect());
         seen.into_inner().unwrap()
     }
 
     #[test]
-    fn every_slice_of_every_piece_runs_once_whoever_runs_it() {
-        assert_eq!(order(&InTurn), [0, 1, 1, 2, 2, 2, 3, 3, 3, 3]);
-        for fork in [&Threads as &dyn ForkJoin, &Drawn::new(3, 4)] {
+    fn every_step_runs_exactly_once() {
+        assert_eq!(order(&Sequential), [0, 1, 1, 2, 2, 2, 3, 3, 3, 3]);
+        for fork in [&Threads as &dyn ForkJoin, &Interleaved::new(3, 4)] {
             let mut order = order(fork);
             order.sort_unstable();
             assert_eq!(order, [0, 1, 1, 2, 2, 2, 3, 3, 3, 3], "{fork:?}");
         }
-        assert!(Threads.width() >= 1 && InTurn.width() == 1);
+        assert!(Threads.parallelism() >= 1 && Sequential.parallelism() == 1);
     }
 
     #[test]
-    fn pieces_run_side_by_side_on_threads() {
-        let met = AtomicU64::new(0);
-        let pieces = (0..2).map(|_| {
-            let (met, mut has_come) = (&met, false);
-            let piece: Piece<'_> = Box::new(move || {
-                if !has_come {
-                    has_come = true;
-                    met.fetch_add(1, Ordering::SeqCst);
+    fn threads_run_jobs_concurrently() {
+        let arrived = AtomicU64::new(0);
+        let jobs = (0..2).map(|_| {
+            let (arrived, mut has_arrived) = (&arrived, false);
+            let job: ForkJob<'_> = Box::new(move || {
+                if !has_arrived {
+                    has_arrived = true;
+                    arrived.fetch_add(1, Ordering::SeqCst);
                 }
                 thread::yield_now();
-                // Ends only when the other has come too.
-                met.load(Ordering::SeqCst) < 2
+                // Finishes only once the other job has started.
+                arrived.load(Ordering::SeqCst) < 2
             });
-            piece
+            job
         });
-        Threads.fork_join("test", pieces.collect());
+        Threads.fork_join("test", jobs.collect());
     }
 
     #[test]
-    fn a_drawn_order_is_the_same_for_the_same_seed_and_part_of_the_trace() {
-        assert_eq!(order(&Drawn::new(1, 4)), order(&Drawn::new(1, 4)));
-        assert!((2..20).any(|seed| order(&Drawn::new(seed, 4)) != order(&Drawn::new(1, 4))));
+    fn interleaving_is_deterministic_and_traced() {
+        assert_eq!(order(&Interleaved::new(1, 4)), order(&Interleaved::new(1, 4)));
+        assert!(
+            (2..20).any(|seed| order(&Interleaved::new(seed, 4)) != order(&Interleaved::new(1, 4)))
+        );
         let simulated = |seed| {
             let runtime = SimRuntime::new(seed, Arc::new(ManualClock::new(0)));
             let runtime: Arc<dyn Runtime> = Arc::new(runtime);

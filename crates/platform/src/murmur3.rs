@@ -1,10 +1,9 @@
-//! The hash of Cassandra's `Murmur3Partitioner`, which drivers compute too: it says where on the
-//! ring the bytes of a partition key belong.
+//! Cassandra's `Murmur3Partitioner` hash, which maps a partition key to its token. Drivers compute
+//! it too.
 //!
-//! It is MurmurHash3 x64/128 with seed 0, of which the first half is the token, with one
-//! difference: the last 0 to 15 bytes, those behind the last whole block of 16, are taken as
-//! *signed* bytes, as Java has them. The smallest `i64` is not a token of any key, because it
-//! stands for the beginning of the ring; a hash with that value becomes `i64::MAX`.
+//! The token is the first half of MurmurHash3 x64/128 with seed 0, with one deviation: the 0 to 15
+//! tail bytes after the last full 16-byte block are *signed*, as in Java. `i64::MIN` is reserved
+//! for the start of the ring, so a hash with that value becomes `i64::MAX`.
 
 use crate::codec::Reader;
 
@@ -15,7 +14,7 @@ const BLOCK_BYTES: usize = 16;
 /// The token of the empty key, and the lower end of the ring.
 pub const TOKEN_MIN: i64 = i64::MIN;
 
-/// The token of the partition key `key` (composite keys in their composed form).
+/// Returns the token of a partition key. Composite keys must be in serialized form.
 pub fn token(key: &[u8]) -> i64 {
     if key.is_empty() {
         return TOKEN_MIN;
@@ -26,7 +25,7 @@ pub fn token(key: &[u8]) -> i64 {
     }
 }
 
-/// The first 64 bits of the hash, before the smallest value is avoided.
+/// Returns the first 64 bits of the hash, before `i64::MIN` is remapped.
 fn hash(key: &[u8]) -> i64 {
     let (mut h1, mut h2) = (0u64, 0u64);
     let mut reader = Reader::new(key);
@@ -83,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tokens_agree_with_those_that_drivers_compute() {
+    fn tokens_match_driver_values() {
         let cases: [(&[u8], i64); 9] = [
             (b"test", -6017608668500074083),
             (b"xd", 4507812186440344727),
@@ -101,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn the_empty_key_stands_at_the_beginning_of_the_ring() {
+    fn empty_key_has_minimum_token() {
         assert_eq!(token(b""), i64::MIN);
     }
 }

@@ -1,12 +1,12 @@
-//! Byte streams between machines, as poll functions over boxed traits: real sockets, pairs of
-//! buffers in memory, or the simulated network of a whole cluster.
+//! The network abstraction: poll-based byte streams over real sockets, in-memory pipes or a
+//! simulated cluster network.
 
 pub mod memory;
 pub mod real;
-mod real_local;
 pub mod simulated;
 #[cfg(test)]
 mod tests;
+mod unix;
 
 use std::future::poll_fn;
 use std::io;
@@ -18,16 +18,15 @@ use bytes::BytesMut;
 
 pub use memory::MemoryNetwork;
 pub use real::TokioNetwork;
-pub use real_local::{bind_local, connect_local};
-pub use simulated::{Delays, SimHost, SimNetwork};
+pub use simulated::{Latency, SimHost, SimNetwork};
+pub use unix::{bind_unix, connect_unix};
 
 use crate::runtime::{BoxFuture, Runtime};
-use crate::signal::Slot;
-use crate::stop::Stop;
+use crate::signal::WaiterSlot;
+use crate::stop::StopFlag;
 
-/// How long to wait after a failed accept: when the process has no more file descriptors, trying
-/// again at once would only burn a core.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+/// Delay after a failed accept. Retrying immediately would spin if file descriptors are exhausted.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Opens listeners and connections.
 pub trait Network: Send + Sync {
@@ -37,34 +36,39 @@ pub trait Network: Send + Sync {
     /// Connects to `address`.
     fn connect(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>>;
 
-    /// The addresses that the name `host` means now. Holds up no thread that runs tasks.
+    /// Resolves `host` to its current addresses without blocking an executor thread.
     fn resolve(&self, host: String) -> BoxFuture<'_, io::Result<Vec<IpAddr>>> {
-        let known = host.parse::<IpAddr>().map(|ip| vec![ip]);
-        let unknown = |_| io::Error::new(io::ErrorKind::NotFound, "this network knows no names");
-        Box::pin(std::future::ready(known.map_err(unknown)))
+        let parsed = host.parse::<IpAddr>().map(|ip| vec![ip]);
+        let not_found = |_| {
+            io::Error::new(
+                io::ErrorKind::NotFound,
+                "name resolution is not supported by this network",
+            )
+        };
+        Box::pin(std::future::ready(parsed.map_err(not_found)))
     }
 
-    /// The machine's own address on the way to others, if it has one.
-    fn own_address(&self) -> Option<IpAddr> {
+    /// Returns the local address used for outbound traffic, if any.
+    fn local_ip(&self) -> Option<IpAddr> {
         None
     }
 }
 
 /// Accepts connections on one address.
 pub trait Listener: Send {
-    /// The address that it listens on, with the real port.
+    /// Returns the bound address, including the assigned port.
     fn local_addr(&self) -> io::Result<SocketAddr>;
 
-    /// The next connection, and who opened it.
+    /// Polls for the next connection and its peer address.
     fn poll_accept(
         &mut self,
         context: &mut Context<'_>,
     ) -> Poll<io::Result<(Box<dyn Stream>, SocketAddr)>>;
 }
 
-/// A connection: bytes in order, both ways.
+/// An ordered, bidirectional byte stream.
 pub trait Stream: Send {
-    /// Appends at most `max` bytes to `buffer` and says how many; 0 is the end of the stream.
+    /// Appends at most `max` bytes to `buffer` and returns the count; 0 means end of stream.
     fn poll_read(
         &mut self,
         context: &mut Context<'_>,
@@ -72,22 +76,23 @@ pub trait Stream: Send {
         max: usize,
     ) -> Poll<io::Result<usize>>;
 
-    /// Writes a prefix of `bytes` and says how long it was.
+    /// Writes a prefix of `bytes` and returns its length.
     fn poll_write(&mut self, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>>;
 
-    /// Tells the other side that nothing more will be written.
+    /// Shuts down the write half.
     fn poll_shutdown(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>>;
 }
 
-/// Hands every connection to `each`, until `stop` is raised. `what` accepts them, for the log.
+/// Passes each accepted connection to `on_connection` until `stop` is triggered. `server` names the
+/// listener in log messages.
 pub async fn accept_until(
     mut listener: Box<dyn Listener>,
-    what: &'static str,
-    stop: &Stop,
+    server: &'static str,
+    stop: &StopFlag,
     runtime: &dyn Runtime,
-    mut each: impl FnMut(Box<dyn Stream>, SocketAddr),
+    mut on_connection: impl FnMut(Box<dyn Stream>, SocketAddr),
 ) {
-    let mut slot = Slot::default();
+    let mut slot = WaiterSlot::default();
     loop {
         let accepted = poll_fn(|context| {
             if stop.poll(&mut slot, context.waker()) {
@@ -97,10 +102,10 @@ pub async fn accept_until(
         });
         match accepted.await {
             None => return,
-            Some(Ok((stream, peer))) => each(stream, peer),
+            Some(Ok((stream, peer))) => on_connection(stream, peer),
             Some(Err(error)) => {
-                tracing::warn!(%error, "{what} cannot accept a connection");
-                runtime.sleep(ACCEPT_PAUSE).await;
+                tracing::warn!(%error, "{server} failed to accept a connection");
+                runtime.sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }

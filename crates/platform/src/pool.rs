@@ -1,5 +1,5 @@
-//! A pool of workers for work that blocks: reading cold blocks, syncing files that a request
-//! waits for. The queue is bounded; what does not fit is refused, so that the caller can say so.
+//! A worker pool for blocking work, such as reading uncached blocks or syncing files for a request.
+//! The queue is bounded, and excess jobs are rejected so that callers can report overload.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -9,25 +9,25 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use crate::runtime::Runtime;
 use crate::signal::Signal;
 
-type Work = Box<dyn FnOnce() + Send>;
+type Job = Box<dyn FnOnce() + Send>;
 
-/// Why work was not done.
+/// The reason a job did not complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PoolError {
-    /// The queue holds as much as it may.
+    /// The queue is at capacity.
     Full,
     /// The pool has been closed.
     Closed,
-    /// The work panicked; the worker goes on.
+    /// The job panicked. The worker survives.
     Panicked,
 }
 
 impl std::fmt::Display for PoolError {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter.write_str(match self {
-            PoolError::Full => "too much work is waiting for the disk",
+            PoolError::Full => "the disk I/O queue is full",
             PoolError::Closed => "the node is stopping",
-            PoolError::Panicked => "the work ended in a panic",
+            PoolError::Panicked => "the job panicked",
         })
     }
 }
@@ -36,7 +36,7 @@ impl std::error::Error for PoolError {}
 
 #[derive(Default)]
 struct Queue {
-    waiting: VecDeque<Work>,
+    pending: VecDeque<Job>,
     closed: bool,
 }
 
@@ -44,12 +44,12 @@ struct Shared {
     workers: usize,
     active: AtomicU64,
     completed: AtomicU64,
-    refused: AtomicU64,
+    rejected: AtomicU64,
     capacity: usize,
-    /// How many wait in `queue`, to be read without its lock.
-    waiting: AtomicUsize,
+    /// The length of `queue`, readable without its lock.
+    pending: AtomicUsize,
     queue: Mutex<Queue>,
-    filled: Signal,
+    not_empty: Signal,
 }
 
 impl Shared {
@@ -57,57 +57,57 @@ impl Shared {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn serve(&self) {
+    async fn run_worker(&self) {
         loop {
-            let epoch = self.filled.epoch();
-            let (work, closed) = {
+            let epoch = self.not_empty.epoch();
+            let (job, closed) = {
                 let mut queue = self.lock();
-                let work = queue.waiting.pop_front();
-                self.waiting.store(queue.waiting.len(), Ordering::Relaxed);
-                (work, queue.closed)
+                let job = queue.pending.pop_front();
+                self.pending.store(queue.pending.len(), Ordering::Relaxed);
+                (job, queue.closed)
             };
-            match work {
-                Some(work) => {
+            match job {
+                Some(job) => {
                     self.active.fetch_add(1, Ordering::Relaxed);
-                    work();
+                    job();
                     self.active.fetch_sub(1, Ordering::Relaxed);
                     self.completed.fetch_add(1, Ordering::Relaxed);
                 }
                 None if closed => return,
-                None => self.filled.wait_past(epoch).await,
+                None => self.not_empty.wait_past(epoch).await,
             }
         }
     }
 }
 
-/// Figures of a pool.
+/// Statistics of a [`BlockingPool`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PoolFigures {
-    /// Its workers.
+pub struct PoolStats {
+    /// Number of workers.
     pub workers: usize,
-    /// Pieces of work that wait.
-    pub waiting: usize,
-    /// Pieces that are being done.
+    /// Number of queued jobs.
+    pub pending: usize,
+    /// Number of running jobs.
     pub active: u64,
-    /// Pieces that were done.
+    /// Number of completed jobs.
     pub completed: u64,
-    /// Pieces that were refused because too many waited.
-    pub refused: u64,
+    /// Number of jobs rejected because the queue was full.
+    pub rejected: u64,
 }
 
-/// Workers that take work from one queue, in order. Dropping it lets them finish what waits.
-pub struct Pool {
+/// Workers that run jobs from one FIFO queue. Queued jobs still run after the pool is dropped.
+pub struct BlockingPool {
     shared: Arc<Shared>,
 }
 
-impl std::fmt::Debug for Pool {
+impl std::fmt::Debug for BlockingPool {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("Pool").field("capacity", &self.shared.capacity).finish()
+        formatter.debug_struct("BlockingPool").field("capacity", &self.shared.capacity).finish()
     }
 }
 
-impl Pool {
-    /// Starts `workers` of them (at least one) with room for `capacity` pieces of waiting work.
+impl BlockingPool {
+    /// Starts `workers` workers (at least one) with a queue of `capacity` jobs.
     pub fn new(runtime: &dyn Runtime, name: &'static str, workers: usize, capacity: usize) -> Self {
         let queue = Mutex::new(Queue::default());
         let workers = workers.max(1);
@@ -115,85 +115,86 @@ impl Pool {
             workers,
             active: AtomicU64::new(0),
             completed: AtomicU64::new(0),
-            refused: AtomicU64::new(0),
+            rejected: AtomicU64::new(0),
             capacity,
-            waiting: AtomicUsize::new(0),
+            pending: AtomicUsize::new(0),
             queue,
-            filled: Signal::new(),
+            not_empty: Signal::new(),
         });
         for _ in 0..workers {
             let shared = shared.clone();
-            runtime.spawn_background(name, Box::pin(async move { shared.serve().await }));
+            runtime.spawn_background(name, Box::pin(async move { shared.run_worker().await }));
         }
         Self { shared }
     }
 
-    /// Pieces of work that wait.
-    pub fn waiting(&self) -> usize {
-        self.shared.waiting.load(Ordering::Relaxed)
+    /// Returns the number of queued jobs.
+    pub fn pending(&self) -> usize {
+        self.shared.pending.load(Ordering::Relaxed)
     }
 
-    /// What it does now and has done.
-    pub fn figures(&self) -> PoolFigures {
+    /// Returns the pool's statistics.
+    pub fn stats(&self) -> PoolStats {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        PoolFigures {
+        PoolStats {
             workers: self.shared.workers,
-            waiting: self.waiting(),
+            pending: self.pending(),
             active: count(&self.shared.active),
             completed: count(&self.shared.completed),
-            refused: count(&self.shared.refused),
+            rejected: count(&self.shared.rejected),
         }
     }
 
-    /// Runs `work` on a worker and waits for what it returns. Dropping the future does not stop
-    /// work that has begun.
+    /// Runs `job` on a worker and returns its result. Dropping the future does not cancel the job.
     ///
     /// # Errors
-    /// See [`PoolError`]; `Full` and `Closed` come at once.
-    pub async fn run<T, F>(&self, work: F) -> Result<T, PoolError>
+    ///
+    /// See [`PoolError`]. `Full` and `Closed` are returned immediately.
+    pub async fn run<T, F>(&self, job: F) -> Result<T, PoolError>
     where
         T: Send + 'static,
         F: FnOnce() -> T + Send + 'static,
     {
         let (sender, mut receiver) = crate::channel::bounded(1);
         self.submit(move || {
-            // A receiver that is gone does not want the value.
-            drop(sender.try_send(work()));
+            // The caller may have stopped waiting.
+            drop(sender.try_send(job()));
         })?;
         receiver.recv().await.ok_or(PoolError::Panicked)
     }
 
-    /// Has a worker run `work`, of which nobody is told how it ends.
+    /// Queues `job` without waiting for its result.
     ///
     /// # Errors
-    /// `Full` or `Closed`: then it does not run.
-    pub fn submit(&self, work: impl FnOnce() + Send + 'static) -> Result<(), PoolError> {
-        // The work owns all that it touches, so a panic leaves nothing half changed behind.
-        let boxed: Work = Box::new(move || drop(catch_unwind(AssertUnwindSafe(work))));
+    ///
+    /// Returns [`PoolError::Full`] or [`PoolError::Closed`] if the job was not queued.
+    pub fn submit(&self, job: impl FnOnce() + Send + 'static) -> Result<(), PoolError> {
+        // The job owns everything it touches, so a panic cannot leave shared state inconsistent.
+        let boxed: Job = Box::new(move || drop(catch_unwind(AssertUnwindSafe(job))));
         {
             let mut queue = self.shared.lock();
             if queue.closed {
                 return Err(PoolError::Closed);
             }
-            if queue.waiting.len() >= self.shared.capacity {
-                self.shared.refused.fetch_add(1, Ordering::Relaxed);
+            if queue.pending.len() >= self.shared.capacity {
+                self.shared.rejected.fetch_add(1, Ordering::Relaxed);
                 return Err(PoolError::Full);
             }
-            queue.waiting.push_back(boxed);
-            self.shared.waiting.store(queue.waiting.len(), Ordering::Relaxed);
+            queue.pending.push_back(boxed);
+            self.shared.pending.store(queue.pending.len(), Ordering::Relaxed);
         }
-        self.shared.filled.notify_all();
+        self.shared.not_empty.notify_all();
         Ok(())
     }
 
-    /// Takes no more work; what waits is still done.
+    /// Stops accepting jobs. Queued jobs still run.
     pub fn close(&self) {
         self.shared.lock().closed = true;
-        self.shared.filled.notify_all();
+        self.shared.not_empty.notify_all();
     }
 }
 
-impl Drop for Pool {
+impl Drop for BlockingPool {
     fn drop(&mut self) {
         self.close();
     }
@@ -205,14 +206,17 @@ mod tests {
     use crate::runtime::TokioRuntime;
 
     #[test]
-    fn work_is_done_panics_are_told_and_the_queue_is_bounded() {
+    fn runs_jobs_reports_panics_and_rejects_after_close() {
         let runtime = TokioRuntime::new(1).unwrap();
-        let pool = Pool::new(&runtime, "test", 1, 1);
-        let answer = runtime.block_on(async {
-            assert_eq!(pool.run(|| panic!("on purpose")).await, Err::<(), _>(PoolError::Panicked));
+        let pool = BlockingPool::new(&runtime, "test", 1, 1);
+        let result = runtime.block_on(async {
+            assert_eq!(
+                pool.run(|| panic!("expected panic")).await,
+                Err::<(), _>(PoolError::Panicked)
+            );
             pool.run(|| 6 * 7).await
         });
-        assert_eq!(answer, Ok(42));
+        assert_eq!(result, Ok(42));
         pool.close();
         assert_eq!(runtime.block_on(pool.run(|| 1)), Err(PoolError::Closed));
     }

@@ -1,13 +1,13 @@
-//! Chance as a seam: unpredictable in production, replayable from a seed in tests.
+//! The [`Random`] trait: unpredictable in production, reproducible from a seed in tests.
 
 use std::sync::{Mutex, PoisonError};
 
 use rand::rngs::{StdRng, SysRng};
 use rand::{Rng as _, SeedableRng as _};
 
-/// Where random numbers come from.
+/// A source of random numbers.
 pub trait Random: Send + Sync {
-    /// Sixty-four random bits.
+    /// Returns 64 random bits.
     fn next_u64(&self) -> u64;
 
     /// Fills `out` with random bytes.
@@ -21,19 +21,19 @@ pub trait Random: Send + Sync {
         }
     }
 
-    /// A number in `0..n`, evenly spread; 0 if `n` is 0.
+    /// Returns a uniformly distributed number in `0..n`, or 0 if `n` is 0.
     fn below(&self, n: u64) -> u64 {
         // The high half of a 128-bit product; the bias is below n / 2^64.
         ((u128::from(self.next_u64()) * u128::from(n)) >> 64) as u64
     }
 
-    /// True with probability `p`.
-    fn chance(&self, p: f64) -> bool {
-        // 53 bits are what a double holds exactly.
+    /// Returns `true` with probability `p`.
+    fn next_bool(&self, p: f64) -> bool {
+        // An `f64` represents 53 bits exactly.
         ((self.next_u64() >> 11) as f64) < p * (1u64 << 53) as f64
     }
 
-    /// A random UUID (version 4, RFC 9562).
+    /// Returns a random UUID (version 4, RFC 9562).
     fn uuid_v4(&self) -> [u8; 16] {
         let mut id = [0u8; 16];
         self.fill(&mut id);
@@ -43,7 +43,7 @@ pub trait Random: Send + Sync {
     }
 }
 
-/// Numbers nobody can foresee: a cryptographic generator seeded by the operating system.
+/// A cryptographically secure generator seeded by the operating system.
 #[derive(Debug)]
 pub struct RealRandom(Mutex<StdRng>);
 
@@ -66,14 +66,15 @@ impl Random for RealRandom {
     }
 }
 
-/// The same numbers for the same seed, on every machine and in every version of this crate.
+/// A deterministic generator whose output is stable across machines and crate versions.
 ///
-/// The generator is SplitMix64, written out here so that no dependency can change a stored seed.
+/// It is SplitMix64, implemented here so that a dependency update cannot change the meaning of a
+/// stored seed.
 #[derive(Debug)]
 pub struct SeededRandom(Mutex<u64>);
 
 impl SeededRandom {
-    /// The sequence that belongs to `seed`.
+    /// Creates a generator from `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         SeededRandom(Mutex::new(seed))
@@ -96,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_gives_its_sequence() {
+    fn seeded_output_matches_reference() {
         // Reference output of SplitMix64 for seed 1234567.
         let random = SeededRandom::new(1_234_567);
         assert_eq!(random.next_u64(), 6_457_827_717_110_365_317);
@@ -111,20 +112,20 @@ mod tests {
     }
 
     #[test]
-    fn below_and_chance_keep_their_bounds() {
+    fn below_and_next_bool_respect_bounds() {
         let random = SeededRandom::new(1);
         let mut seen = [false; 5];
         for _ in 0..200 {
             seen[random.below(5) as usize] = true;
-            assert!(!random.chance(0.0));
-            assert!(random.chance(1.0));
+            assert!(!random.next_bool(0.0));
+            assert!(random.next_bool(1.0));
         }
         assert_eq!(seen, [true; 5]);
         assert_eq!(random.below(0), 0);
     }
 
     #[test]
-    fn a_uuid_says_version_and_variant() {
+    fn uuid_has_version_and_variant_bits() {
         let id = SeededRandom::new(7).uuid_v4();
         assert_eq!((id[6] >> 4, id[8] >> 6), (4, 2));
     }

@@ -1,5 +1,5 @@
-//! Who runs tasks: short asynchronous ones on shared threads, workers that may block on disk on
-//! threads of their own. The simulated half runs all of them on one thread, from a seed.
+//! The [`Runtime`] trait. Short asynchronous tasks share executor threads, and workers that may
+//! block on disk get dedicated threads. The simulated runtime runs both on one thread, from a seed.
 
 pub mod real;
 pub mod simulated;
@@ -10,27 +10,26 @@ use std::time::Duration;
 
 use crate::fork::ForkJoin;
 
-pub use real::{Interrupts, TokioRuntime, block_on, stop_requested};
-pub use simulated::{SimGroup, SimRuntime, Stuck};
+pub use real::{Interrupts, TokioRuntime, block_on, shutdown_signal};
+pub use simulated::{SimGroup, SimRuntime, Stalled};
 
 /// A boxed future that can move between threads.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Runs tasks and knows how to wait; also runs pieces of work side by side.
+/// Spawns tasks and provides timers and fork-join parallelism.
 pub trait Runtime: ForkJoin {
-    /// Starts a task whose every poll is short and never blocks. A panic ends the task only.
+    /// Spawns a task whose polls are short and never block. A panic ends only that task.
     fn spawn(&self, name: &'static str, future: BoxFuture<'static, ()>);
 
-    /// Starts a task that may block on disk inside a poll: it gets a thread of its own.
+    /// Spawns a task on a dedicated thread, where it may block on disk I/O.
     fn spawn_worker(&self, name: &'static str, future: BoxFuture<'static, ()>);
 
-    /// The same for work that should leave the processor to others: where the system knows
-    /// priorities of threads, this one's is lower.
+    /// Like [`Runtime::spawn_worker`], but at a lower thread priority where the system supports it.
     fn spawn_background(&self, name: &'static str, future: BoxFuture<'static, ()>) {
         self.spawn_worker(name, future);
     }
 
-    /// A future that is ready once `duration` has passed since this call. It works in tasks and in
+    /// Returns a future that completes `duration` after this call. It works in both tasks and
     /// workers of this runtime.
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()>;
 }

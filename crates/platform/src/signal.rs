@@ -1,12 +1,10 @@
-//! An event counter with wakers: the one way in which parts of a node tell each other that
-//! something moved (a watermark, a queue, a list of jobs). It belongs to no runtime: whoever
-//! waits brings a `Waker`.
+//! An event count with wakers: the notification primitive for changes to watermarks, queues and job
+//! lists. It is independent of any runtime, since waiters supply a `Waker`.
 //!
-//! The rule against lost wake-ups: a notifier changes its state first and calls
-//! [`Signal::notify_all`] second; a waiter registers first and looks at the state second. Both
-//! sides use sequentially consistent operations on `epoch` and `waiting`, so either the notifier
-//! sees the waiter, or the waiter sees the new state. When nobody waits, notifying is one atomic
-//! addition and one load.
+//! To avoid lost wake-ups, a notifier updates its state and then calls [`Signal::notify_all`],
+//! while a waiter registers and then checks the state. Both use sequentially consistent operations
+//! on `epoch` and `waiter_count`, so either the notifier sees the waiter or the waiter sees the new
+//! state. Without waiters, a notification costs one atomic addition and one load.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -14,109 +12,109 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
-/// Counts events and wakes those who wait for the next one.
+/// Counts events and wakes the tasks waiting for the next one.
 #[derive(Debug, Default)]
 pub struct Signal {
     /// Number of notifications so far.
     epoch: AtomicU64,
-    /// Number of occupied places in `waiters`; lets a notifier skip the lock.
-    waiting: AtomicUsize,
+    /// Number of registered waiters. Lets a notifier skip the lock.
+    waiter_count: AtomicUsize,
     waiters: Mutex<Waiters>,
 }
 
 #[derive(Debug, Default)]
 struct Waiters {
-    /// How often the list was emptied: a [`Slot`] of an older generation is void.
+    /// Incremented whenever the list is drained, which invalidates older [`WaiterSlot`]s.
     generation: u64,
-    places: Vec<Option<Waker>>,
+    slots: Vec<Option<Waker>>,
     free: Vec<usize>,
 }
 
-/// A waiter's place in a signal's list, so that registering again costs no search.
-/// One slot belongs to one signal.
+/// A waiter's position in a signal's list, which makes re-registration O(1). Use each slot with
+/// only one signal.
 #[derive(Debug, Default)]
-pub struct Slot(Option<(u64, usize)>);
+pub struct WaiterSlot(Option<(u64, usize)>);
 
 impl Signal {
-    /// A signal on which nothing has happened yet.
+    /// Creates a signal at epoch 0.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The number of notifications so far. Read it before looking at the state that it guards.
+    /// Returns the number of notifications so far. Read it before checking the guarded state.
     pub fn epoch(&self) -> u64 {
         self.epoch.load(Ordering::SeqCst)
     }
 
-    /// Counts an event and wakes everybody who is registered; each must register again.
+    /// Increments the epoch and wakes all registered waiters, which must then register again.
     pub fn notify_all(&self) {
         self.epoch.fetch_add(1, Ordering::SeqCst);
-        if self.waiting.load(Ordering::SeqCst) == 0 {
+        if self.waiter_count.load(Ordering::SeqCst) == 0 {
             return;
         }
-        let woken = {
+        let wakers = {
             let mut waiters = self.lock();
             waiters.generation += 1;
             waiters.free.clear();
-            self.waiting.store(0, Ordering::SeqCst);
-            std::mem::take(&mut waiters.places)
+            self.waiter_count.store(0, Ordering::SeqCst);
+            std::mem::take(&mut waiters.slots)
         };
-        // Outside the lock: a waker may run code that comes back to this signal.
-        for waker in woken.into_iter().flatten() {
+        // Wake outside the lock: a waker may call back into this signal.
+        for waker in wakers.into_iter().flatten() {
             waker.wake();
         }
     }
 
-    /// Registers `waker` for the next notification, in `slot`. After this call, and not before,
-    /// look at the state once more.
-    pub fn register(&self, slot: &mut Slot, waker: &Waker) {
+    /// Registers `waker` in `slot` for the next notification. Recheck the guarded state after this
+    /// call.
+    pub fn register(&self, slot: &mut WaiterSlot, waker: &Waker) {
         let mut waiters = self.lock();
         if let Some((generation, index)) = slot.0
             && generation == waiters.generation
-            && let Some(Some(present)) = waiters.places.get_mut(index)
+            && let Some(Some(registered)) = waiters.slots.get_mut(index)
         {
-            if !present.will_wake(waker) {
-                present.clone_from(waker);
+            if !registered.will_wake(waker) {
+                registered.clone_from(waker);
             }
             return;
         }
         let index = match waiters.free.pop() {
             Some(index) => index,
             None => {
-                waiters.places.push(None);
-                waiters.places.len() - 1
+                waiters.slots.push(None);
+                waiters.slots.len() - 1
             }
         };
-        if let Some(place) = waiters.places.get_mut(index) {
-            *place = Some(waker.clone());
+        if let Some(entry) = waiters.slots.get_mut(index) {
+            *entry = Some(waker.clone());
         }
         slot.0 = Some((waiters.generation, index));
-        self.waiting.fetch_add(1, Ordering::SeqCst);
+        self.waiter_count.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Gives the place of `slot` back, if it still has one.
-    pub fn unregister(&self, slot: &mut Slot) {
+    /// Removes the registration in `slot`, if it is still active.
+    pub fn unregister(&self, slot: &mut WaiterSlot) {
         let Some((generation, index)) = slot.0.take() else {
             return;
         };
         let mut waiters = self.lock();
         if generation == waiters.generation
-            && waiters.places.get_mut(index).and_then(Option::take).is_some()
+            && waiters.slots.get_mut(index).and_then(Option::take).is_some()
         {
             waiters.free.push(index);
-            self.waiting.fetch_sub(1, Ordering::SeqCst);
+            self.waiter_count.fetch_sub(1, Ordering::SeqCst);
         }
     }
 
-    /// Registers `waker` without a slot: it stays until the next notification. For waiters that
-    /// come seldom; others keep a [`Slot`].
+    /// Registers `waker` until the next notification, without a slot. Frequent waiters should keep
+    /// a [`WaiterSlot`] instead.
     pub fn register_waker(&self, waker: &Waker) {
-        self.register(&mut Slot::default(), waker);
+        self.register(&mut WaiterSlot::default(), waker);
     }
 
-    /// Waits until more than `epoch` notifications have been counted.
+    /// Waits until the signal's epoch exceeds `epoch`.
     pub fn wait_past(&self, epoch: u64) -> WaitPast<'_> {
-        WaitPast { signal: self, epoch, slot: Slot::default() }
+        WaitPast { signal: self, epoch, slot: WaiterSlot::default() }
     }
 
     fn lock(&self) -> MutexGuard<'_, Waiters> {
@@ -124,12 +122,12 @@ impl Signal {
     }
 }
 
-/// The future of [`Signal::wait_past`]; leaves no trace in the signal when dropped.
+/// The future returned by [`Signal::wait_past`]. Dropping it unregisters the waiter.
 #[derive(Debug)]
 pub struct WaitPast<'a> {
     signal: &'a Signal,
     epoch: u64,
-    slot: Slot,
+    slot: WaiterSlot,
 }
 
 impl Future for WaitPast<'_> {
@@ -158,16 +156,16 @@ mod tests {
     use std::task::Wake;
 
     #[derive(Default)]
-    struct Count(AtomicUsize);
+    struct WakeCounter(AtomicUsize);
 
-    impl Wake for Count {
+    impl Wake for WakeCounter {
         fn wake(self: Arc<Self>) {
             self.0.fetch_add(1, Ordering::SeqCst);
         }
     }
 
-    fn counter() -> (Arc<Count>, Waker) {
-        let count = Arc::new(Count::default());
+    fn counter() -> (Arc<WakeCounter>, Waker) {
+        let count = Arc::new(WakeCounter::default());
         (count.clone(), Waker::from(count))
     }
 
@@ -175,7 +173,7 @@ mod tests {
     fn wakes_each_waiter_once_per_registration() {
         let signal = Signal::new();
         let (count, waker) = counter();
-        let mut slot = Slot::default();
+        let mut slot = WaiterSlot::default();
         signal.register(&mut slot, &waker);
         signal.register(&mut slot, &waker);
         signal.notify_all();
@@ -187,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dropped_wait_gives_its_place_back() {
+    fn dropped_wait_releases_its_slot() {
         let signal = Signal::new();
         let (count, waker) = counter();
         let mut context = Context::from_waker(&waker);
@@ -195,21 +193,21 @@ mod tests {
             let mut wait = Box::pin(signal.wait_past(signal.epoch()));
             assert!(wait.as_mut().poll(&mut context).is_pending());
         }
-        assert_eq!(signal.waiting.load(Ordering::SeqCst), 0);
-        assert_eq!(signal.lock().places.len(), 1);
+        assert_eq!(signal.waiter_count.load(Ordering::SeqCst), 0);
+        assert_eq!(signal.lock().slots.len(), 1);
         signal.notify_all();
         assert_eq!(count.0.load(Ordering::SeqCst), 0);
     }
 
     #[test]
-    fn a_stale_slot_does_not_disturb_a_newer_waiter() {
+    fn stale_slot_does_not_affect_newer_waiter() {
         let signal = Signal::new();
         let (_, waker) = counter();
         let (newer, newer_waker) = counter();
-        let mut stale = Slot::default();
+        let mut stale = WaiterSlot::default();
         signal.register(&mut stale, &waker);
         signal.notify_all();
-        let mut slot = Slot::default();
+        let mut slot = WaiterSlot::default();
         signal.register(&mut slot, &newer_waker);
         signal.unregister(&mut stale);
         signal.notify_all();
@@ -217,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_for_a_past_event_is_over_at_once() {
+    fn wait_for_past_epoch_is_ready_immediately() {
         let signal = Signal::new();
         let before = signal.epoch();
         signal.notify_all();

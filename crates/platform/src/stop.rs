@@ -1,39 +1,39 @@
-//! A flag that is raised once and wakes everybody who waits for it.
+//! A one-shot stop flag that wakes its waiters.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Waker;
 
-use crate::signal::{Signal, Slot};
+use crate::signal::{Signal, WaiterSlot};
 
-/// Raised once: a server stops, a connection closes.
+/// A flag that is triggered once, for example when a server stops or a connection closes.
 #[derive(Debug, Default)]
-pub struct Stop {
-    raised: AtomicBool,
+pub struct StopFlag {
+    triggered: AtomicBool,
     signal: Signal,
 }
 
-impl Stop {
-    /// Raises it, and wakes everybody who waits for that.
-    pub fn raise(&self) {
-        self.raised.store(true, Ordering::SeqCst);
+impl StopFlag {
+    /// Sets the flag and wakes all waiters.
+    pub fn trigger(&self) {
+        self.triggered.store(true, Ordering::SeqCst);
         self.signal.notify_all();
     }
 
-    /// Whether it is raised.
-    pub fn is_raised(&self) -> bool {
-        self.raised.load(Ordering::SeqCst)
+    /// Returns whether the flag is set.
+    pub fn is_triggered(&self) -> bool {
+        self.triggered.load(Ordering::SeqCst)
     }
 
-    /// Whether it is raised; if not, `waker` is woken when it is.
-    pub fn poll(&self, slot: &mut Slot, waker: &Waker) -> bool {
-        if !self.is_raised() {
+    /// Returns whether the flag is set. If not, registers `waker` to be woken when it is.
+    pub fn poll(&self, slot: &mut WaiterSlot, waker: &Waker) -> bool {
+        if !self.is_triggered() {
             self.signal.register(slot, waker);
         }
-        self.is_raised()
+        self.is_triggered()
     }
 
-    /// Gives the waiter's place back.
-    pub fn forget(&self, slot: &mut Slot) {
+    /// Removes the registration in `slot`.
+    pub fn unregister(&self, slot: &mut WaiterSlot) {
         self.signal.unregister(slot);
     }
 }

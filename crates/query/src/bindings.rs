@@ -1,27 +1,26 @@
-//! The values that a client sends beside a statement, in the order of the statement's markers.
+//! Bound values of a statement, in bind marker order.
 
 use cql_lite::wire::{BoundValue, ColumnSpec, Values};
 
 use helenus_common::error::{Error, Result};
 
-/// So many values are kept without an allocation.
-const INLINE: usize = 12;
+/// Number of values stored without allocating.
+const INLINE_CAPACITY: usize = 12;
 
-/// Values by marker.
+/// Bound values, indexed by marker.
 #[derive(Debug, Clone)]
 pub(crate) struct Bindings<'a> {
-    inline: [BoundValue<'a>; INLINE],
-    /// All values, if there are more than `INLINE`.
+    inline: [BoundValue<'a>; INLINE_CAPACITY],
+    /// All values, if there are more than `INLINE_CAPACITY`.
     spilled: Vec<BoundValue<'a>>,
     count: usize,
 }
 
 impl<'a> Bindings<'a> {
-    /// No values.
     pub(crate) const EMPTY: Bindings<'static> =
-        Bindings { inline: [BoundValue::Null; INLINE], spilled: Vec::new(), count: 0 };
+        Bindings { inline: [BoundValue::Null; INLINE_CAPACITY], spilled: Vec::new(), count: 0 };
 
-    /// The values of a request for a statement with these markers.
+    /// Matches a request's values to the statement's markers.
     pub(crate) fn new(values: &Values<'a>, markers: &[ColumnSpec]) -> Result<Bindings<'a>> {
         if values.is_named() {
             return Bindings::by_name(values, markers);
@@ -30,35 +29,35 @@ impl<'a> Bindings<'a> {
             return Err(count_mismatch(values.len(), markers.len()));
         }
         let mut bindings = Bindings::EMPTY;
-        if values.len() > INLINE {
+        if values.len() > INLINE_CAPACITY {
             bindings.spilled.reserve(values.len());
         }
         values.iter().for_each(|(_, value)| bindings.push(value));
         Ok(bindings)
     }
 
-    /// One value per marker, found by the marker's name; markers of one name share a value.
+    /// Looks up each marker's value by name. Markers with the same name share a value.
     fn by_name(values: &Values<'a>, markers: &[ColumnSpec]) -> Result<Bindings<'a>> {
         let mut bindings = Bindings::EMPTY;
-        let mut found = 0;
+        let mut matched = 0;
         for marker in markers {
-            let named = |(name, _): &(Option<&str>, _)| *name == Some(marker.name.as_str());
-            if let Some((_, value)) = values.iter().find(named) {
+            let has_name = |(name, _): &(Option<&str>, _)| *name == Some(marker.name.as_str());
+            if let Some((_, value)) = values.iter().find(has_name) {
                 bindings.push(value);
-                found += 1;
+                matched += 1;
             }
         }
-        if found != markers.len() {
-            return Err(count_mismatch(found, markers.len()));
+        if matched != markers.len() {
+            return Err(count_mismatch(matched, markers.len()));
         }
         Ok(bindings)
     }
 
     fn push(&mut self, value: BoundValue<'a>) {
-        if let Some(place) = self.inline.get_mut(self.count)
+        if let Some(slot) = self.inline.get_mut(self.count)
             && self.spilled.is_empty()
         {
-            *place = value;
+            *slot = value;
         } else {
             if self.spilled.is_empty() {
                 self.spilled.extend_from_slice(&self.inline);
@@ -68,10 +67,10 @@ impl<'a> Bindings<'a> {
         self.count += 1;
     }
 
-    /// The value of a marker. A marker without one cannot be: the counts were compared.
+    /// Returns a marker's value. Every marker has one, because the counts were validated.
     pub(crate) fn get(&self, marker: usize) -> BoundValue<'a> {
-        let all = if self.spilled.is_empty() { &self.inline[..] } else { &self.spilled };
-        all.get(marker).copied().unwrap_or(BoundValue::Unset)
+        let values = if self.spilled.is_empty() { &self.inline[..] } else { &self.spilled };
+        values.get(marker).copied().unwrap_or(BoundValue::Unset)
     }
 }
 
@@ -79,12 +78,11 @@ fn count_mismatch(values: usize, markers: usize) -> Error {
     Error::invalid(format!("there were {markers} markers(?) in CQL but {values} bound variables"))
 }
 
-/// Values that outlive the request's bytes.
+/// Bound values that outlive the request buffer.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct OwnedBindings(Vec<Option<Option<Vec<u8>>>>);
 
 impl OwnedBindings {
-    /// The same values, borrowed.
     pub(crate) fn borrow(&self) -> Bindings<'_> {
         let mut bindings = Bindings::EMPTY;
         for value in &self.0 {
@@ -99,7 +97,6 @@ impl OwnedBindings {
 }
 
 impl Bindings<'_> {
-    /// A copy of the values.
     pub(crate) fn to_owned(&self) -> OwnedBindings {
         let owned = |value: BoundValue<'_>| match value {
             BoundValue::Unset => None,

@@ -1,4 +1,4 @@
-//! DESCRIBE, answered by the server: rows of names, types and the CQL that makes them.
+//! Server-side DESCRIBE: returns the names, types and CREATE statements of schema objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,12 +15,12 @@ use helenus_schema::{Keyspace, KeyspaceKind, Schema, Table};
 
 use super::services::Services;
 
-/// Keyspaces that every node has, though one of them is not among its system tables.
+/// Returns whether `keyspace` is built in, including virtual keyspaces.
 fn is_system(keyspace: &Keyspace) -> bool {
     keyspace.kind != KeyspaceKind::User
 }
 
-/// One row: keyspace, type, name, and unless names alone are asked for the CQL.
+/// One result row. `statement` is `None` in name-only listings.
 struct Element {
     keyspace: String,
     kind: &'static str,
@@ -28,18 +28,18 @@ struct Element {
     statement: Option<String>,
 }
 
-/// Writes the answer to a DESCRIBE.
-pub(super) fn answer(
+/// Writes the result of a DESCRIBE.
+pub(super) fn execute(
     services: &Services,
     schema: &Schema,
-    in_use: Option<&str>,
+    current_keyspace: Option<&str>,
     describe: &Describe,
     writer: &mut ResponseWriter<'_>,
 ) -> Result<()> {
     if describe.target == DescribeTarget::Cluster {
-        return cluster(services, schema, in_use, writer);
+        return describe_cluster(services, schema, current_keyspace, writer);
     }
-    let (elements, listing) = elements(schema, in_use, describe)?;
+    let (elements, listing) = elements(schema, current_keyspace, describe)?;
     let mut names = vec!["keyspace_name", "type", "name"];
     if !listing {
         names.push("create_statement");
@@ -85,44 +85,44 @@ fn type_element(udt: &UdtType, with_statement: bool) -> Element {
     Element { keyspace, kind: "type", name, statement }
 }
 
-/// Types such that those a type uses come before it.
-fn types_in_order(keyspace: &Keyspace) -> Vec<&Arc<UdtType>> {
-    let mut left: Vec<&Arc<UdtType>> = keyspace.types.values().collect();
-    let mut done: BTreeSet<&str> = BTreeSet::new();
-    let mut ordered = Vec::with_capacity(left.len());
-    while !left.is_empty() {
+/// Returns the keyspace's types with dependencies before their users.
+fn types_in_dependency_order(keyspace: &Keyspace) -> Vec<&Arc<UdtType>> {
+    let mut remaining: Vec<&Arc<UdtType>> = keyspace.types.values().collect();
+    let mut emitted: BTreeSet<&str> = BTreeSet::new();
+    let mut ordered = Vec::with_capacity(remaining.len());
+    while !remaining.is_empty() {
         let ready = |udt: &&Arc<UdtType>| {
             keyspace.types.values().all(|other| {
-                done.contains(other.name.as_str())
+                emitted.contains(other.name.as_str())
                     || !udt
                         .fields
                         .iter()
                         .any(|(_, ty)| ty.references_udt(&other.keyspace, &other.name))
             })
         };
-        // Types cannot use one another in a circle; if they did, the first would do.
-        let at = left.iter().position(ready).unwrap_or(0);
-        let udt = left.remove(at);
-        done.insert(&udt.name);
+        // Type references cannot be cyclic; fall back to the first type regardless.
+        let index = remaining.iter().position(ready).unwrap_or(0);
+        let udt = remaining.remove(index);
+        emitted.insert(&udt.name);
         ordered.push(udt);
     }
     ordered
 }
 
-/// A keyspace with everything in it.
-fn whole_keyspace(keyspace: &Keyspace, internals: bool, out: &mut Vec<Element>) {
+/// Appends a keyspace and all of its types and tables.
+fn describe_keyspace(keyspace: &Keyspace, internals: bool, out: &mut Vec<Element>) {
     out.push(keyspace_element(keyspace, true));
-    out.extend(types_in_order(keyspace).into_iter().map(|udt| type_element(udt, true)));
+    out.extend(types_in_dependency_order(keyspace).into_iter().map(|udt| type_element(udt, true)));
     for table in keyspace.tables.values() {
         out.push(table_element(table, Some(table.create_statement(internals))));
     }
 }
 
-/// The CQL that makes every keyspace of users with everything in it, ids included.
+/// Returns a CQL script that recreates all user keyspaces, including table ids.
 pub fn schema_script(schema: &Schema) -> String {
     let mut elements = Vec::new();
     for keyspace in schema.keyspaces().values().filter(|keyspace| !is_system(keyspace)) {
-        whole_keyspace(keyspace, true, &mut elements);
+        describe_keyspace(keyspace, true, &mut elements);
     }
     elements.into_iter().filter_map(|element| element.statement).fold(
         String::new(),
@@ -141,28 +141,28 @@ fn find_keyspace<'s>(schema: &'s Schema, name: &str) -> Result<&'s Keyspace> {
     }
 }
 
-fn keyspace_of<'s>(
+fn resolve_keyspace<'s>(
     schema: &'s Schema,
-    in_use: Option<&str>,
+    current_keyspace: Option<&str>,
     name: &QualifiedName,
 ) -> Result<&'s Keyspace> {
-    let written = name.keyspace.as_ref().map(|keyspace| keyspace.as_str());
-    match written.or(in_use) {
+    let explicit = name.keyspace.as_ref().map(|keyspace| keyspace.as_str());
+    match explicit.or(current_keyspace) {
         Some(keyspace) => find_keyspace(schema, keyspace),
         None => Err(Error::invalid("No keyspace specified and no current keyspace")),
     }
 }
 
-/// What is described, and whether names alone are asked for.
+/// Returns the described elements, and whether the result is a name-only listing.
 fn elements(
     schema: &Schema,
-    in_use: Option<&str>,
+    current_keyspace: Option<&str>,
     describe: &Describe,
 ) -> Result<(Vec<Element>, bool)> {
     let mut out = Vec::new();
     let internals = describe.with_internals;
-    let listed = || -> Result<Vec<&Keyspace>> {
-        match in_use {
+    let keyspaces_in_scope = || -> Result<Vec<&Keyspace>> {
+        match current_keyspace {
             Some(name) => Ok(vec![find_keyspace(schema, name)?]),
             None => Ok(schema.keyspaces().values().map(AsRef::as_ref).collect()),
         }
@@ -173,69 +173,77 @@ fn elements(
             return Ok((out, true));
         }
         DescribeTarget::Tables => {
-            for keyspace in listed()? {
+            for keyspace in keyspaces_in_scope()? {
                 out.extend(keyspace.tables.values().map(|table| table_element(table, None)));
             }
             return Ok((out, true));
         }
         DescribeTarget::Types => {
-            for keyspace in listed()? {
+            for keyspace in keyspaces_in_scope()? {
                 out.extend(keyspace.types.values().map(|udt| type_element(udt, false)));
             }
             return Ok((out, true));
         }
         DescribeTarget::Functions | DescribeTarget::Aggregates => {
-            listed()?;
+            keyspaces_in_scope()?;
             return Ok((out, true));
         }
         DescribeTarget::Schema { full } => {
             for keyspace in schema.keyspaces().values() {
                 if *full || !is_system(keyspace) {
-                    whole_keyspace(keyspace, internals, &mut out);
+                    describe_keyspace(keyspace, internals, &mut out);
                 }
             }
         }
         DescribeTarget::Keyspace { only, name } => {
             let name =
-                name.as_ref().map(|name| name.as_str()).or(in_use).ok_or_else(|| {
+                name.as_ref().map(|name| name.as_str()).or(current_keyspace).ok_or_else(|| {
                     Error::invalid("No keyspace specified and no current keyspace")
                 })?;
             let keyspace = find_keyspace(schema, name)?;
             if *only {
                 out.push(keyspace_element(keyspace, true));
             } else {
-                whole_keyspace(keyspace, internals, &mut out);
+                describe_keyspace(keyspace, internals, &mut out);
             }
         }
         DescribeTarget::Table(name) => {
-            let keyspace = keyspace_of(schema, in_use, name)?;
+            let keyspace = resolve_keyspace(schema, current_keyspace, name)?;
             let table = keyspace.tables.get(name.name.as_str()).ok_or_else(|| {
-                missing_in("Table", name, &format!("keyspace '{}'", keyspace.name))
+                not_found("Table", name, &format!("keyspace '{}'", keyspace.name))
             })?;
             out.push(table_element(table, Some(table.create_statement(internals))));
         }
         DescribeTarget::Type(name) => {
-            let keyspace = keyspace_of(schema, in_use, name)?;
+            let keyspace = resolve_keyspace(schema, current_keyspace, name)?;
             let udt = keyspace.types.get(name.name.as_str()).ok_or_else(|| {
-                missing_in("User defined type", name, &format!("'{}'", keyspace.name))
+                not_found("User defined type", name, &format!("'{}'", keyspace.name))
             })?;
             out.push(type_element(udt, true));
         }
-        DescribeTarget::Any(name) => any(schema, in_use, name, internals, &mut out)?,
-        absent => return Err(not_there(schema, in_use, absent)?),
+        DescribeTarget::Any(name) => {
+            describe_by_name(schema, current_keyspace, name, internals, &mut out)?
+        }
+        unsupported => {
+            return Err(unsupported_target_error(schema, current_keyspace, unsupported)?);
+        }
     }
     Ok((out, false))
 }
 
-fn missing_in(what: &str, name: &QualifiedName, place: &str) -> Error {
-    Error::invalid(format!("{what} '{}' not found in {place}", name.name.as_str()))
+fn not_found(kind: &str, name: &QualifiedName, scope: &str) -> Error {
+    Error::invalid(format!("{kind} '{}' not found in {scope}", name.name.as_str()))
 }
 
-/// The error for things that this version has none of.
-fn not_there(schema: &Schema, in_use: Option<&str>, target: &DescribeTarget) -> Result<Error> {
-    let (what, name) = match target {
+/// Returns the not-found error for object kinds that Helenus does not support.
+fn unsupported_target_error(
+    schema: &Schema,
+    current_keyspace: Option<&str>,
+    target: &DescribeTarget,
+) -> Result<Error> {
+    let (kind, name) = match target {
         DescribeTarget::Index(name) => {
-            let keyspace = keyspace_of(schema, in_use, name)?;
+            let keyspace = resolve_keyspace(schema, current_keyspace, name)?;
             return Ok(Error::invalid(format!(
                 "Table for existing index '{}' not found in '{}'",
                 name.name.as_str(),
@@ -245,50 +253,50 @@ fn not_there(schema: &Schema, in_use: Option<&str>, target: &DescribeTarget) -> 
         DescribeTarget::View(name) => ("Materialized view", name),
         DescribeTarget::Function(name) => ("User defined function", name),
         DescribeTarget::Aggregate(name) => ("User defined aggregate", name),
-        _ => return Ok(Error::invalid("there is nothing of that kind")),
+        _ => return Ok(Error::invalid("unsupported DESCRIBE target")),
     };
-    let keyspace = keyspace_of(schema, in_use, name)?;
-    Ok(missing_in(what, name, &format!("'{}'", keyspace.name)))
+    let keyspace = resolve_keyspace(schema, current_keyspace, name)?;
+    Ok(not_found(kind, name, &format!("'{}'", keyspace.name)))
 }
 
-/// `DESCRIBE name`: a keyspace or a table, whichever there is.
-fn any(
+/// Handles `DESCRIBE name`, where the name may be a keyspace or a table.
+fn describe_by_name(
     schema: &Schema,
-    in_use: Option<&str>,
+    current_keyspace: Option<&str>,
     name: &QualifiedName,
     internals: bool,
     out: &mut Vec<Element>,
 ) -> Result<()> {
-    let wanted = name.name.as_str();
+    let object_name = name.name.as_str();
     let keyspace = match &name.keyspace {
         Some(keyspace) => keyspace.as_str(),
         None => {
-            if let Some(keyspace) = schema.keyspace(wanted) {
-                whole_keyspace(keyspace, internals, out);
+            if let Some(keyspace) = schema.keyspace(object_name) {
+                describe_keyspace(keyspace, internals, out);
                 return Ok(());
             }
-            in_use.unwrap_or(wanted)
+            current_keyspace.unwrap_or(object_name)
         }
     };
     let keyspace = find_keyspace(schema, keyspace)?;
-    let table = keyspace.tables.get(wanted).ok_or_else(|| {
-        Error::invalid(format!("'{wanted}' not found in keyspace '{}'", keyspace.name))
+    let table = keyspace.tables.get(object_name).ok_or_else(|| {
+        Error::invalid(format!("'{object_name}' not found in keyspace '{}'", keyspace.name))
     })?;
     out.push(table_element(table, Some(table.create_statement(internals))));
     Ok(())
 }
 
-/// `DESCRIBE CLUSTER`: from what the node tells of itself in `system.local`, and from the ring.
-fn cluster(
+/// Handles `DESCRIBE CLUSTER`, using `system.local` and the ring.
+fn describe_cluster(
     services: &Services,
     schema: &Schema,
-    in_use: Option<&str>,
+    current_keyspace: Option<&str>,
     writer: &mut ResponseWriter<'_>,
 ) -> Result<()> {
     let table = schema
         .table("system", "local")
-        .ok_or_else(|| Error::server("the node has no table system.local"))?;
-    let rows = services.views.rows(schema, table, None)?;
+        .ok_or_else(|| Error::server("table system.local is missing"))?;
+    let rows = services.virtual_tables.rows(schema, table, None)?;
     let local = rows.first();
     let value = |name: &str| -> Option<&[u8]> {
         let index = table.columns().position(|column| column.name == name)?;
@@ -296,22 +304,23 @@ fn cluster(
     };
     let text = |name: &str| String::from_utf8_lossy(value(name).unwrap_or_default()).into_owned();
     let partitioner = text("partitioner");
-    let short = partitioner.strip_prefix("org.apache.cassandra.dht.").unwrap_or(&partitioner);
+    let short_name = partitioner.strip_prefix("org.apache.cassandra.dht.").unwrap_or(&partitioner);
     let mut specs = vec![
         spec("cluster", CqlType::Text),
         spec("partitioner", CqlType::Text),
         spec("snitch", CqlType::Text),
     ];
-    let owned = in_use.and_then(|name| schema.keyspace(name)).filter(|ks| !is_system(ks));
-    if owned.is_some() {
+    let user_keyspace =
+        current_keyspace.and_then(|name| schema.keyspace(name)).filter(|ks| !is_system(ks));
+    if user_keyspace.is_some() {
         let nodes = Box::new(CqlType::List(Box::new(CqlType::Text)));
         specs.push(spec("range_ownership", CqlType::Map(Box::new(CqlType::Text), nodes)));
     }
     writer.begin_rows(&EncodedColumns::new(&specs, writer.version()), false, None);
     writer.cell(Some(text("cluster_name").as_bytes()));
-    writer.cell(Some(short.as_bytes()));
+    writer.cell(Some(short_name.as_bytes()));
     writer.cell(Some(b"SimpleSnitch"));
-    if let Some(keyspace) = owned {
+    if let Some(keyspace) = user_keyspace {
         writer.cell(Some(&range_ownership(services, keyspace)?));
     }
     writer.end_row();
@@ -319,17 +328,19 @@ fn cluster(
     Ok(())
 }
 
-/// A map from the token that ends each range of the ring to the addresses of the range's replicas.
+/// Returns a serialized map from each range's end token to its replicas' addresses.
 fn range_ownership(services: &Services, keyspace: &Keyspace) -> Result<Vec<u8>> {
     let state = services.metadata.state();
     let placement = services.coordinator.placement(&state, keyspace.id)?;
-    // The keys are texts, and in the order of texts.
+    // The keys are text, so they sort lexicographically.
     let ends: BTreeMap<String, i64> =
         state.ring.ranges().map(|range| (range.end.to_string(), range.end)).collect();
     let mut ranges = CollectionBuilder::new();
     for (key, end) in ends {
         let mut addresses = CollectionBuilder::new();
-        for node in placement.replicas(end).natural.iter().filter_map(|at| placement.node(*at)) {
+        for node in
+            placement.replicas(end).natural.iter().filter_map(|index| placement.node(*index))
+        {
             addresses.element(node.target.address.ip().to_string().as_bytes());
         }
         ranges.entry(key.as_bytes(), &addresses.finish());

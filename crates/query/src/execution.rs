@@ -1,5 +1,4 @@
-//! A statement that is being run: steps that never wait, between which the caller does what the
-//! statement waits for.
+//! Stepwise statement execution. Steps never block: the caller performs any wait between them.
 
 use cql_lite::wire::{ProtocolVersion, QueryOptions, ResponseBody};
 use helenus_platform::runtime::BoxFuture;
@@ -8,45 +7,46 @@ use helenus_storage::model::LogPosition;
 
 use helenus_common::error::Result;
 use helenus_coordinator::PartitionGuard;
-use helenus_coordinator::read::Arrived;
+use helenus_coordinator::read::ReadReady;
 
 use super::bindings::Bindings;
 use super::ddl::DdlPlan;
 use super::services::Services;
-use super::source::ViewRow;
+use super::source::VirtualRow;
 use super::term::Environment;
 
-/// How a step ended.
+/// The outcome of one execution step.
 pub enum Step {
-    /// The answer is written.
+    /// The response has been written.
     Done {
-        /// It may leave when the log's answer position has reached this; at once if none.
+        /// Hold the response until the commit log's acknowledged position reaches this one. `None`
+        /// sends it immediately.
         hold: Option<LogPosition>,
     },
-    /// The budget is spent: step again when there is time.
+    /// The work budget is exhausted. Yield, then step again.
     Yield,
-    /// Call `fetch` with these where waiting for the disk is allowed, then step again.
+    /// Call `fetch` with these blocks on a thread that may block on disk I/O, then step again.
     NeedsBlocks(BlockList),
-    /// Await this, hand what it gives to `waited`, then step again.
-    Wait(BoxFuture<'static, Waited>),
+    /// Await the future, pass its output to `waited`, then step again.
+    Wait(BoxFuture<'static, WaitOutcome>),
 }
 
-/// What a statement has waited for.
+/// The output of a [`Step::Wait`] future.
 #[derive(Debug)]
-pub enum Waited {
-    /// The locks of its partitions.
+pub enum WaitOutcome {
+    /// The statement's partition locks were acquired.
     Locked(PartitionGuard),
-    /// A change of the schema, or of a whole table's data: it is done, or it failed.
-    Changed(Result<Box<DdlPlan>>),
-    /// The replicas of what was written: enough have it, or an error. The answer is held for the
-    /// position, if there is one.
+    /// The result of a schema change or truncation.
+    SchemaChanged(Result<Box<DdlPlan>>),
+    /// The result of a replicated write, with the commit log position to hold the response for, if
+    /// any.
     Written(Result<Option<LogPosition>>),
-    /// Answers of replicas to a read.
-    Arrived(Arrived),
+    /// Replica responses to a read.
+    Arrived(ReadReady),
     /// Virtual table rows fetched from other nodes.
-    RemoteRows(Result<Vec<ViewRow>>),
-    /// The answer of another node, which has decided for this one.
-    Decided(Result<Box<ResponseBody>>),
+    RemoteRows(Result<Vec<VirtualRow>>),
+    /// The response to a forwarded CAS request.
+    Forwarded(Result<Box<ResponseBody>>),
 }
 
 impl std::fmt::Debug for Step {
@@ -60,30 +60,30 @@ impl std::fmt::Debug for Step {
     }
 }
 
-/// One execution of a statement, as a client asks for it.
+/// The client-supplied parameters of one statement execution.
 #[derive(Debug)]
 pub(crate) struct Request<'a> {
-    /// The client's values, by marker.
+    /// Bound values, indexed by bind marker.
     pub(crate) bindings: Bindings<'a>,
     /// Consistency, paging, timestamps.
     pub(crate) options: &'a QueryOptions<'a>,
-    /// The version that the client speaks.
+    /// The connection's protocol version.
     pub(crate) version: ProtocolVersion,
-    /// The moment of the request: microseconds since the epoch.
+    /// The request time, in microseconds since the Unix epoch.
     pub(crate) now: i64,
-    /// The same in seconds, or what the client wants it to be.
+    /// The request time in seconds, unless the client overrides it.
     pub(crate) now_seconds: i64,
-    /// Set if the client's idea of the result's columns is out of date: the new one.
+    /// The new result metadata id, if the client's is stale.
     pub(crate) changed_metadata: Option<[u8; 16]>,
 }
 
 impl<'a> Request<'a> {
-    /// What the statement's terms can depend on.
+    /// Returns the environment in which the statement's terms are evaluated.
     pub(crate) fn environment(&'a self, services: &'a Services) -> Environment<'a> {
         Environment::new(&self.bindings, self.now, &*services.random)
     }
 
-    /// See `changed_metadata`.
+    /// Returns `changed_metadata` as a slice.
     pub(crate) fn new_metadata_id(&self) -> Option<&[u8]> {
         self.changed_metadata.as_ref().map(<[u8; 16]>::as_slice)
     }

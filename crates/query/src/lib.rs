@@ -1,11 +1,12 @@
-//! A statement becomes a plan becomes rows.
+//! CQL statement planning and execution.
 //!
-//! [`prepare`] parses, checks and plans; [`Execution`] runs a plan in steps that never wait.
+//! [`prepare`] parses, validates and plans a statement. [`Execution`] runs a plan in non-blocking
+//! steps.
 
 mod bindings;
+mod cas_forwarding;
 pub mod ddl;
 mod describe;
-mod elsewhere;
 mod execution;
 mod function;
 mod guardrails;
@@ -24,9 +25,9 @@ mod tests;
 mod type_name;
 
 pub use describe::schema_script;
-pub use execution::{Step, Waited};
+pub use execution::{Step, WaitOutcome};
 pub use guardrails::Guardrails;
 pub use prepared::{Prepared, STATEMENT_BYTES_MAX, prepare, statement_id};
-pub use restriction::key_of;
-pub use run::{Ask, Execution};
+pub use restriction::decorate_key;
+pub use run::{Execution, ExecutionParams};
 pub use services::Services;

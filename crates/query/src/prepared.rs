@@ -1,4 +1,4 @@
-//! Prepared statements: parsed, checked and planned once, run many times.
+//! Prepared statements: parsed, validated and planned once, then executed many times.
 
 use std::sync::{Arc, OnceLock};
 
@@ -11,19 +11,19 @@ use md5::{Digest, Md5};
 
 use helenus_common::error::{Error, Result};
 use helenus_schema::{Schema, Table, TableSource};
-use helenus_telemetry::{Tables, Trace, Work};
+use helenus_telemetry::{OperationType, RequestTables, Trace};
 
-use super::ddl::{self, keyspace_of};
+use super::ddl::{self, resolve_keyspace};
 use super::modify::{
     ModifyPlan, attributes, check_batch, prepare_delete, prepare_insert, prepare_update,
 };
 use super::select::{self, SelectPlan};
 use super::term::{Markers, Term, TermCompiler};
 
-/// The most bytes of a statement's text.
+/// Maximum length of a statement's text.
 pub const STATEMENT_BYTES_MAX: usize = 16 << 20;
 
-/// What a statement does when it is run.
+/// The execution plan of a statement.
 #[derive(Debug)]
 pub(crate) enum Plan {
     Select(Arc<SelectPlan>),
@@ -32,7 +32,7 @@ pub(crate) enum Plan {
     Use(String),
     Truncate(Arc<Table>),
     Describe(ast::Describe),
-    /// Planned when it is run, against the schema of that moment.
+    /// Planned at execution time, against the then-current schema.
     Ddl(Box<Statement>),
 }
 
@@ -41,40 +41,40 @@ pub(crate) enum Plan {
 pub(crate) struct BatchPlan {
     pub(crate) kind: BatchKind,
     pub(crate) timestamp: Option<Term>,
-    /// Their markers are numbered through the whole text.
+    /// Bind markers are numbered across the whole batch.
     pub(crate) statements: Vec<Arc<ModifyPlan>>,
 }
 
-/// A statement that is ready to run.
+/// A statement that is ready to execute.
 #[derive(Debug)]
 pub struct Prepared {
-    /// What clients call it: MD5 of keyspace and text.
+    /// The statement id: the MD5 digest of keyspace and text.
     pub id: [u8; 16],
-    /// The keyspace that was in use when it was prepared.
+    /// The current keyspace at preparation time.
     pub keyspace: Option<String>,
-    /// Its text.
+    /// The CQL text.
     pub text: Arc<str>,
-    /// Its markers.
+    /// The bind markers.
     pub markers: Vec<ColumnSpec>,
-    /// For each component of the partition key the marker that gives it; empty if not all are
-    /// given by markers alone.
+    /// The bind marker index of each partition key component. Empty unless every component is a
+    /// plain marker.
     pub key_indexes: Vec<u16>,
-    /// What the result's columns are called; none for statements without rows.
+    /// The result columns, or `None` if the statement returns no rows.
     pub columns: Option<Vec<ColumnSpec>>,
-    /// Names the columns: clients notice by it that they have changed.
+    /// A digest of the result columns, which lets clients detect changes.
     pub metadata_id: [u8; 16],
-    /// Whether ALTER may give the result other columns, or types with other fields.
+    /// Whether `ALTER` can change the result's columns or their UDT fields.
     pub has_changeable_columns: bool,
     pub(crate) plan: Plan,
-    /// The version of the schema that it was planned against.
+    /// The schema version that the statement was planned against.
     schema_version: u64,
-    /// Which query a paging state belongs to.
+    /// Ties paging states to this query.
     pub(crate) fingerprint: u64,
     encoded: [OnceLock<EncodedColumns>; 3],
 }
 
 impl Prepared {
-    /// The result's columns in the form of this version.
+    /// Returns the result metadata encoded for `version`.
     pub(crate) fn encoded_columns(&self, version: ProtocolVersion) -> &EncodedColumns {
         let index = match version {
             ProtocolVersion::V3 => 0,
@@ -82,22 +82,24 @@ impl Prepared {
             ProtocolVersion::V5 => 2,
         };
         let columns = self.columns.as_deref().unwrap_or_default();
-        #[expect(clippy::indexing_slicing, reason = "three versions, three places")]
+        #[expect(clippy::indexing_slicing, reason = "one slot per protocol version")]
         self.encoded[index].get_or_init(|| EncodedColumns::new(columns, version))
     }
 
-    /// What it does with rows, as far as its latency is counted.
-    pub fn work(&self) -> Work {
+    /// Returns the operation class under which the statement's latency is recorded.
+    pub fn work(&self) -> OperationType {
         match &self.plan {
-            Plan::Select(plan) if plan.table.source != TableSource::Stored => Work::Other,
-            Plan::Select(plan) if plan.names_partitions() => Work::Read,
-            Plan::Select(_) => Work::Range,
-            Plan::Modify(_) | Plan::Batch(_) => Work::Write,
-            Plan::Use(_) | Plan::Truncate(_) | Plan::Describe(_) | Plan::Ddl(_) => Work::Other,
+            Plan::Select(plan) if plan.table.source != TableSource::Stored => OperationType::Other,
+            Plan::Select(plan) if plan.selects_keys() => OperationType::Read,
+            Plan::Select(_) => OperationType::Range,
+            Plan::Modify(_) | Plan::Batch(_) => OperationType::Write,
+            Plan::Use(_) | Plan::Truncate(_) | Plan::Describe(_) | Plan::Ddl(_) => {
+                OperationType::Other
+            }
         }
     }
 
-    /// The table that it reads or writes, if it is one, and stored.
+    /// Returns the table that the statement accesses, if it is a single stored table.
     #[inline]
     pub fn table(&self) -> Option<TableId> {
         let table = match &self.plan {
@@ -108,16 +110,18 @@ impl Prepared {
         (table.source == TableSource::Stored).then_some(table.id)
     }
 
-    /// The stored tables that it reads or writes.
-    pub fn tables(&self) -> Tables {
+    /// Returns the stored tables that the statement accesses.
+    pub fn tables(&self) -> RequestTables {
         match &self.plan {
-            Plan::Batch(batch) => Tables::of(batch.statements.iter().map(|plan| plan.table.id)),
-            _ => self.table().map_or(Tables::None, Tables::One),
+            Plan::Batch(batch) => {
+                RequestTables::from_ids(batch.statements.iter().map(|plan| plan.table.id))
+            }
+            _ => self.table().map_or(RequestTables::None, RequestTables::One),
         }
     }
 
-    /// What PREPARE answers.
-    pub fn answer(&self) -> cql_lite::wire::Prepared {
+    /// Returns the response to `PREPARE`.
+    pub fn to_response(&self) -> cql_lite::wire::Prepared {
         cql_lite::wire::Prepared {
             id: self.id.to_vec(),
             result_metadata_id: self.metadata_id.to_vec(),
@@ -137,7 +141,7 @@ impl Prepared {
         self.markers.iter().any(|marker| has_udt(&marker.ty))
     }
 
-    /// Whether the plan still holds under this schema; if not, prepare the text again.
+    /// Returns whether the plan is valid for `schema`. If not, the text must be prepared again.
     pub fn is_current(&self, schema: &Schema) -> bool {
         if self.schema_version == schema.version {
             return true;
@@ -155,7 +159,8 @@ impl Prepared {
     }
 }
 
-/// The id of a prepared statement: a pure function of keyspace and text, the same on every node.
+/// Returns a prepared statement's id. It depends only on keyspace and text, so all nodes agree on
+/// it.
 pub fn statement_id(keyspace: Option<&str>, text: &str) -> [u8; 16] {
     let mut digest = Md5::new();
     digest.update(keyspace.unwrap_or_default().as_bytes());
@@ -167,14 +172,14 @@ pub fn statement_id(keyspace: Option<&str>, text: &str) -> [u8; 16] {
 pub(crate) fn parse_statement(text: &str) -> Result<Statement> {
     if text.len() > STATEMENT_BYTES_MAX {
         return Err(Error::invalid(format!(
-            "a statement of {} bytes is over the maximum of {STATEMENT_BYTES_MAX} bytes",
+            "statement of {} bytes exceeds the maximum of {STATEMENT_BYTES_MAX} bytes",
             text.len()
         )));
     }
     parse(text).map_err(|error| Error::syntax(error.to_string()))
 }
 
-/// Prepares a statement. `keyspace`: the one in use.
+/// Prepares a statement. `keyspace` is the connection's current keyspace.
 pub fn prepare(
     schema: &Schema,
     keyspace: Option<&str>,
@@ -185,7 +190,7 @@ pub fn prepare(
         trace.event(format!("Parsing {text}"));
     }
     let statement = parse_statement(text)?;
-    let whole: Arc<str> = text.into();
+    let shared_text: Arc<str> = text.into();
     if let Some(trace) = trace {
         trace.event("Preparing statement");
     }
@@ -197,7 +202,7 @@ pub fn prepare(
         Statement::Select(select) => {
             let table = find_table(schema, keyspace, &select.table)?;
             let mut compiler = TermCompiler::new(schema, &table.keyspace, &table.name);
-            let plan = select::prepare(&mut compiler, &table, &select, &whole)?;
+            let plan = select::prepare(&mut compiler, &table, &select, &shared_text)?;
             key_indexes = compiler.markers.key_indexes(&table);
             markers = finish(compiler.markers)?;
             has_changeable_columns =
@@ -229,7 +234,7 @@ pub fn prepare(
         Statement::Use(name) => Plan::Use(name.name),
         Statement::Truncate(name) => {
             let table = find_table(schema, keyspace, &name)?;
-            if table.source == TableSource::View {
+            if table.source == TableSource::Virtual {
                 return Err(Error::invalid("Cannot truncate virtual tables"));
             }
             Plan::Truncate(table)
@@ -249,7 +254,7 @@ pub fn prepare(
     Ok(Prepared {
         id,
         keyspace: keyspace.map(str::to_owned),
-        text: whole,
+        text: shared_text,
         markers,
         key_indexes,
         metadata_id: metadata_id(columns.as_deref()),
@@ -266,11 +271,11 @@ fn finish(markers: Markers) -> Result<Vec<ColumnSpec>> {
     markers.finish()
 }
 
-/// Digest of the result's columns: what clients of v5 compare.
+/// Returns the result metadata id, which v5 clients compare to detect changes.
 fn metadata_id(columns: Option<&[ColumnSpec]>) -> [u8; 16] {
     let mut digest = Md5::new();
     for column in columns.unwrap_or_default() {
-        // Which says what is in a user-defined type, and not only its name.
+        // The class name includes a UDT's fields, not only its name.
         let ty = match has_udt(&column.ty) {
             true => class_name::print(&column.ty),
             false => column.ty.to_string(),
@@ -287,13 +292,13 @@ fn has_udt(ty: &CqlType) -> bool {
     ty.any(&|ty| matches!(ty, CqlType::Udt(_)))
 }
 
-/// The table that a statement names.
+/// Resolves a table name.
 pub(crate) fn find_table(
     schema: &Schema,
-    in_use: Option<&str>,
+    current_keyspace: Option<&str>,
     name: &ast::QualifiedName,
 ) -> Result<Arc<Table>> {
-    let keyspace = keyspace_of(name, in_use)?;
+    let keyspace = resolve_keyspace(name, current_keyspace)?;
     if schema.keyspace(keyspace).is_none() {
         return Err(Error::invalid(format!("keyspace {keyspace} does not exist")));
     }
@@ -333,17 +338,17 @@ fn batch_plan(
     markers: &mut Vec<ColumnSpec>,
     key_indexes: &mut Vec<u16>,
 ) -> Result<Plan> {
-    let mut all = Markers::default();
+    let mut batch_markers = Markers::default();
     let mut statements = Vec::with_capacity(batch.statements.len());
     for statement in &batch.statements {
         let table = find_table(schema, keyspace, table_name(statement))?;
         let mut compiler = TermCompiler::new(schema, &table.keyspace, &table.name);
-        compiler.markers = all;
+        compiler.markers = batch_markers;
         statements.push(Arc::new(plan_modification(&mut compiler, &table, statement)?));
-        all = compiler.markers;
+        batch_markers = compiler.markers;
     }
     let mut compiler = TermCompiler::new(schema, "[batch]", "[batch]");
-    compiler.markers = all;
+    compiler.markers = batch_markers;
     let (timestamp, ttl) = attributes(&mut compiler, &batch.attributes)?;
     if ttl.is_some() {
         return Err(Error::invalid("Global TTL on the BATCH statement is not supported."));
@@ -373,7 +378,7 @@ pub(crate) fn plan_modification(
     table: &Arc<Table>,
     statement: &Modification,
 ) -> Result<ModifyPlan> {
-    if table.source == TableSource::View {
+    if table.source == TableSource::Virtual {
         return Err(Error::invalid(format!(
             "Modification is not supported by table {}.{}",
             table.keyspace, table.name

@@ -1,7 +1,7 @@
-//! The row that a read stands at, taken apart: every value that a statement needs, by column.
+//! Decodes a read's current row into the column values that a statement needs.
 //!
-//! Values of simple columns stay where storage has them, those of multi-cell columns and of
-//! clustering columns are put together in buffers that are used again for every row.
+//! Single-cell values are borrowed from storage. Multi-cell and clustering values are assembled in
+//! buffers that are reused across rows.
 
 use std::ops::{Deref, DerefMut};
 
@@ -23,36 +23,36 @@ use super::restriction::ColumnRef;
 struct Slot {
     id: ColumnId,
     ty: CqlType,
-    /// Whether somebody asks for timestamps or TTLs.
+    /// Whether the statement selects the column's timestamps or TTLs.
     info: bool,
 }
 
-/// Which columns a statement needs, in the order in which storage hands them over.
+/// The columns that a statement needs, in storage order.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RowShape {
     key_columns: usize,
     clustering: Vec<(CqlType, bool)>,
     statics: Vec<Slot>,
     regulars: Vec<Slot>,
-    /// Slot of a column by its index in the table; `usize::MAX` for those not needed.
+    /// Maps a column's index in the table to its slot, or to `usize::MAX` if it is not needed.
     static_slots: Vec<usize>,
     regular_slots: Vec<usize>,
-    /// What storage has to hand over.
+    /// The columns to request from storage.
     column_set: ColumnSet,
 }
 
 impl RowShape {
-    /// The shape for these columns; `info` are those whose timestamps or TTLs are asked for.
+    /// Creates the shape for `columns`. `info` lists those whose timestamps or TTLs are selected.
     pub(crate) fn new(table: &Table, columns: &[ColumnRef], info: &[ColumnRef]) -> RowShape {
         let pick = |kind: ColumnKind, list: &[Column]| {
-            let wanted = |index: usize| columns.contains(&ColumnRef { kind, index });
+            let is_needed = |index: usize| columns.contains(&ColumnRef { kind, index });
             let mut chosen: Vec<(usize, &Column)> =
-                list.iter().enumerate().filter(|(index, _)| wanted(*index)).collect();
+                list.iter().enumerate().filter(|(index, _)| is_needed(*index)).collect();
             chosen.sort_by_key(|(_, column)| column.id);
             let mut slots = vec![usize::MAX; list.len()];
             for (slot, (index, _)) in chosen.iter().enumerate() {
-                if let Some(place) = slots.get_mut(*index) {
-                    *place = slot;
+                if let Some(entry) = slots.get_mut(*index) {
+                    *entry = slot;
                 }
             }
             let slot = |(index, column): &(usize, &Column)| Slot {
@@ -66,7 +66,7 @@ impl RowShape {
         let (regulars, regular_slots) = pick(ColumnKind::Regular, &table.regulars);
         let clustering = table.clustering.iter().map(|c| (c.ty.clone(), c.descending)).collect();
         let key_columns = table.partition_key.len();
-        let column_set = ColumnSet::of(statics.iter().chain(&regulars).map(|slot| slot.id));
+        let column_set = ColumnSet::new(statics.iter().chain(&regulars).map(|slot| slot.id));
         RowShape {
             column_set,
             key_columns,
@@ -78,7 +78,7 @@ impl RowShape {
         }
     }
 
-    /// The columns that storage has to hand over.
+    /// Returns the columns to request from storage.
     pub(crate) fn column_set(&self) -> ColumnSet {
         self.column_set.clone()
     }
@@ -92,42 +92,42 @@ impl RowShape {
     }
 }
 
-/// Where a value lies.
+/// The location of a column value, as offset and length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Place {
-    Nowhere,
-    /// In the row's own bytes.
+enum ValueLocation {
+    Absent,
+    /// In the encoded row.
     Row(u32, u32),
-    /// In the buffer of values put together.
-    Built(u32, u32),
+    /// In the buffer of assembled values.
+    Assembled(u32, u32),
 }
 
-/// When a cell was written, and how long it lives.
+/// The write timestamp and expiry of a cell.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CellInfo {
-    /// Microseconds.
+    /// The write timestamp, in microseconds.
     pub(crate) timestamp: i64,
-    /// Seconds since the epoch; `i64::MAX` for none.
+    /// The expiry in seconds since the Unix epoch, or `i64::MAX` if the cell has no TTL.
     pub(crate) expiry: i64,
 }
 
 impl CellInfo {
-    /// Stands where a field of a user-defined type has no cell.
+    /// Placeholder for a UDT field that has no cell.
     pub(crate) const NONE: CellInfo = CellInfo { timestamp: i64::MIN, expiry: i64::MAX };
 }
 
-/// The values of the columns of one row, or of a static row.
+/// The column values of one row or static row.
 #[derive(Debug, Clone, Default)]
 struct Cells {
-    places: Vec<Place>,
-    built: Vec<u8>,
-    /// Per slot that asks for it: one per cell, or per field of a user-defined type.
+    locations: Vec<ValueLocation>,
+    assembled: Vec<u8>,
+    /// For each slot that needs them, one entry per cell or UDT field.
     infos: Vec<Vec<CellInfo>>,
-    /// A copy of the row's bytes, where the row must outlive the call that brings it.
-    kept: Vec<u8>,
+    /// A copy of the encoded row, for a row that must outlive the sink callback.
+    row_copy: Vec<u8>,
 }
 
-/// The row that a read stands at.
+/// The decoded row at a read's current position.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct CurrentRow {
     key: Vec<u8>,
@@ -138,27 +138,27 @@ pub(crate) struct CurrentRow {
     regulars: Cells,
 }
 
-/// Buffers that hold more than this are not kept for the next statement.
+/// Buffers larger than this are not reused by the next statement.
 const SPARE_BYTES_MAX: usize = 16 << 10;
 
 thread_local! {
-    /// The buffers of the last statement that this thread has ended.
+    /// The buffers of the last statement that finished on this thread.
     static SPARE: std::cell::Cell<CurrentRow> = std::cell::Cell::default();
 }
 
-/// A current row whose buffers are used again by the next statement on the thread where this one
-/// ends: most read one row, and would spend as much on taking memory as on the row.
-pub(crate) struct Recycled(CurrentRow);
+/// A [`CurrentRow`] whose buffers return to a thread-local pool on drop. Most statements read one
+/// row, so allocating would cost as much as decoding.
+pub(crate) struct PooledRow(CurrentRow);
 
-impl Recycled {
-    /// One that stands at no row.
-    pub(crate) fn take() -> Recycled {
-        // A thread that ends has none any more.
-        Recycled(SPARE.try_with(std::cell::Cell::take).unwrap_or_default())
+impl PooledRow {
+    /// Returns an empty row, reusing this thread's spare buffers.
+    pub(crate) fn take() -> PooledRow {
+        // The thread-local is unavailable during thread teardown.
+        PooledRow(SPARE.try_with(std::cell::Cell::take).unwrap_or_default())
     }
 }
 
-impl Deref for Recycled {
+impl Deref for PooledRow {
     type Target = CurrentRow;
 
     fn deref(&self) -> &CurrentRow {
@@ -166,18 +166,18 @@ impl Deref for Recycled {
     }
 }
 
-impl DerefMut for Recycled {
+impl DerefMut for PooledRow {
     fn deref_mut(&mut self) -> &mut CurrentRow {
         &mut self.0
     }
 }
 
-impl Drop for Recycled {
+impl Drop for PooledRow {
     fn drop(&mut self) {
         let mut row = std::mem::take(&mut self.0);
         if row.capacity() <= SPARE_BYTES_MAX {
             row.reset();
-            // A thread that ends keeps nothing.
+            // The thread-local is unavailable during thread teardown.
             let _ = SPARE.try_with(|spare| spare.set(row));
         }
     }
@@ -194,7 +194,7 @@ fn slice(bytes: &[u8], (start, length): (u32, u32)) -> &[u8] {
 }
 
 impl CurrentRow {
-    /// Stands at no row again; the buffers stay.
+    /// Clears the row but retains its buffers.
     fn reset(&mut self) {
         self.key.clear();
         self.key_parts.clear();
@@ -204,15 +204,15 @@ impl CurrentRow {
         self.regulars.clear(0);
     }
 
-    /// About how many bytes the buffers take.
+    /// Returns the approximate size of the buffers, in bytes.
     fn capacity(&self) -> usize {
-        let places = self.key_parts.capacity() + self.clustering.capacity();
+        let spans = self.key_parts.capacity() + self.clustering.capacity();
         let bytes = self.key.capacity() + self.clustering_bytes.capacity();
-        bytes + places * 8 + self.statics.capacity() + self.regulars.capacity()
+        bytes + spans * 8 + self.statics.capacity() + self.regulars.capacity()
     }
 
-    /// Enters a partition.
-    pub(crate) fn enter(
+    /// Moves to a new partition.
+    pub(crate) fn enter_partition(
         &mut self,
         shape: &RowShape,
         key: &PartitionKey,
@@ -227,28 +227,28 @@ impl CurrentRow {
             let parts = partition_key::split(&self.key, shape.key_columns)
                 .map_err(|error| Error::server(error.to_string()))?;
             let base = self.key.as_ptr() as usize;
-            let place = |part: &&[u8]| range(part.as_ptr() as usize - base, part.len());
-            self.key_parts.extend(parts.iter().map(place));
+            let span = |part: &&[u8]| range(part.as_ptr() as usize - base, part.len());
+            self.key_parts.extend(parts.iter().map(span));
         }
         self.statics.clear(shape.statics.len());
         if let Some(row) = static_row {
             self.statics.read(&shape.statics, row)?;
-            self.statics.kept.extend_from_slice(row.bytes());
+            self.statics.row_copy.extend_from_slice(row.bytes());
         }
-        self.leave_row(shape);
+        self.clear_row(shape);
         Ok(())
     }
 
-    /// No row: clustering and regular columns are null.
-    pub(crate) fn leave_row(&mut self, shape: &RowShape) {
+    /// Sets the clustering and regular columns to null.
+    pub(crate) fn clear_row(&mut self, shape: &RowShape) {
         self.clustering.clear();
         self.clustering.resize(shape.clustering.len(), None);
         self.clustering_bytes.clear();
         self.regulars.clear(shape.regulars.len());
     }
 
-    /// Steps onto a row.
-    pub(crate) fn step(
+    /// Decodes the next row of the partition.
+    pub(crate) fn load_row(
         &mut self,
         shape: &RowShape,
         position: &[u8],
@@ -257,7 +257,7 @@ impl CurrentRow {
         self.clustering.clear();
         self.clustering_bytes.clear();
         if !shape.clustering.is_empty() {
-            let mut reader = ClusteringReader::new(position, row.spelling())?;
+            let mut reader = ClusteringReader::new(position, row.original_key())?;
             for (ty, descending) in &shape.clustering {
                 let start = self.clustering_bytes.len();
                 let column = KeyColumn { ty, descending: *descending };
@@ -270,7 +270,7 @@ impl CurrentRow {
         self.regulars.read(&shape.regulars, row)
     }
 
-    /// The value of a column; `row` are the bytes of the row stepped onto.
+    /// Returns a column's value. `row` must be the encoded row that was last loaded.
     #[inline]
     pub(crate) fn value<'a>(
         &'a self,
@@ -280,18 +280,18 @@ impl CurrentRow {
     ) -> Option<&'a [u8]> {
         match column.kind {
             ColumnKind::PartitionKey => {
-                self.key_parts.get(column.index).map(|place| slice(&self.key, *place))
+                self.key_parts.get(column.index).map(|location| slice(&self.key, *location))
             }
             ColumnKind::Clustering => {
-                let place = self.clustering.get(column.index).copied().flatten();
-                place.map(|place| slice(&self.clustering_bytes, place))
+                let location = self.clustering.get(column.index).copied().flatten();
+                location.map(|location| slice(&self.clustering_bytes, location))
             }
-            ColumnKind::Static => self.statics.value(&self.statics.kept, shape.slot(column)),
+            ColumnKind::Static => self.statics.value(&self.statics.row_copy, shape.slot(column)),
             ColumnKind::Regular => self.regulars.value(row, shape.slot(column)),
         }
     }
 
-    /// When the cells of a column were written.
+    /// Returns the timestamps and expiries of a column's cells.
     pub(crate) fn infos(&self, shape: &RowShape, column: ColumnRef) -> &[CellInfo] {
         let cells = match column.kind {
             ColumnKind::Static => &self.statics,
@@ -304,32 +304,37 @@ impl CurrentRow {
 impl Cells {
     fn capacity(&self) -> usize {
         let infos: usize = self.infos.iter().map(|infos| 24 + infos.capacity() * 16).sum();
-        self.places.capacity() * 12 + self.built.capacity() + self.kept.capacity() + infos
+        self.locations.capacity() * 12
+            + self.assembled.capacity()
+            + self.row_copy.capacity()
+            + infos
     }
 
     fn clear(&mut self, slots: usize) {
-        self.places.clear();
-        self.places.resize(slots, Place::Nowhere);
-        self.built.clear();
+        self.locations.clear();
+        self.locations.resize(slots, ValueLocation::Absent);
+        self.assembled.clear();
         self.infos.iter_mut().for_each(Vec::clear);
-        self.kept.clear();
+        self.row_copy.clear();
     }
 
     #[inline]
     fn value<'a>(&'a self, row: &'a [u8], slot: usize) -> Option<&'a [u8]> {
-        match self.places.get(slot)? {
-            Place::Nowhere => None,
-            Place::Row(start, length) => Some(slice(row, (*start, *length))),
-            Place::Built(start, length) => Some(slice(&self.built, (*start, *length))),
+        match self.locations.get(slot)? {
+            ValueLocation::Absent => None,
+            ValueLocation::Row(start, length) => Some(slice(row, (*start, *length))),
+            ValueLocation::Assembled(start, length) => {
+                Some(slice(&self.assembled, (*start, *length)))
+            }
         }
     }
 
-    /// Takes a row apart. Cells and slots both ascend by column id.
+    /// Decodes a row. Cells and slots are both sorted by column id.
     fn read(&mut self, slots: &[Slot], row: RowRef<'_>) -> Result<()> {
         let base = row.bytes().as_ptr() as usize;
         let mut entries = row.entries().peekable();
         for (index, slot) in slots.iter().enumerate() {
-            let mut collection: Option<Collection> = None;
+            let mut collection: Option<CollectionAssembler> = None;
             while let Some(entry) = entries.peek() {
                 let entry = match entry {
                     Ok(entry) => *entry,
@@ -347,86 +352,87 @@ impl Cells {
                     if let (CqlType::Udt(_), Some(path)) = (&slot.ty, cell.path) {
                         self.pad_infos(index, usize::from(path::decode_field(path)?));
                     }
-                    self.note(index, &cell);
+                    self.record_info(index, &cell);
                 }
                 if slot.ty.is_multi_cell() {
-                    let building = collection
-                        .get_or_insert_with(|| Collection::begin(&mut self.built, &slot.ty));
-                    building.push(&mut self.built, &slot.ty, &cell)?;
+                    let building = collection.get_or_insert_with(|| {
+                        CollectionAssembler::begin(&mut self.assembled, &slot.ty)
+                    });
+                    building.push(&mut self.assembled, &slot.ty, &cell)?;
                 } else if cell.kind == CellKind::Counter {
-                    let start = self.built.len();
-                    self.built.put_i64_be(counter::total(cell.value)?);
-                    self.place(index, Place::Built(start as u32, 8));
+                    let start = self.assembled.len();
+                    self.assembled.put_i64_be(counter::total(cell.value)?);
+                    self.set_location(index, ValueLocation::Assembled(start as u32, 8));
                 } else {
                     let start = cell.value.as_ptr() as usize - base;
                     let (start, length) = range(start, cell.value.len());
-                    self.place(index, Place::Row(start, length));
+                    self.set_location(index, ValueLocation::Row(start, length));
                 }
             }
             if let Some(collection) = collection {
                 if let (true, CqlType::Udt(udt)) = (slot.info, &slot.ty) {
                     self.pad_infos(index, udt.fields.len());
                 }
-                let (start, length) = collection.end(&mut self.built, &slot.ty);
-                self.place(index, Place::Built(start, length));
+                let (start, length) = collection.end(&mut self.assembled, &slot.ty);
+                self.set_location(index, ValueLocation::Assembled(start, length));
             }
         }
         Ok(())
     }
 
-    fn place(&mut self, slot: usize, place: Place) {
-        if let Some(target) = self.places.get_mut(slot) {
-            *target = place;
+    fn set_location(&mut self, slot: usize, set_location: ValueLocation) {
+        if let Some(target) = self.locations.get_mut(slot) {
+            *target = set_location;
         }
     }
 
-    fn note(&mut self, slot: usize, cell: &Cell<'_>) {
+    fn record_info(&mut self, slot: usize, cell: &Cell<'_>) {
         let info = CellInfo { timestamp: cell.timestamp, expiry: cell.expiry() };
-        self.infos_of(slot).push(info);
+        self.infos_mut(slot).push(info);
     }
 
-    /// Fills up to `count` infos with those of fields that have no cell.
+    /// Pads a slot to `count` entries with placeholders for missing UDT fields.
     fn pad_infos(&mut self, slot: usize, count: usize) {
-        let infos = self.infos_of(slot);
+        let infos = self.infos_mut(slot);
         infos.resize(count.max(infos.len()), CellInfo::NONE);
     }
 
-    fn infos_of(&mut self, slot: usize) -> &mut Vec<CellInfo> {
+    fn infos_mut(&mut self, slot: usize) -> &mut Vec<CellInfo> {
         if self.infos.len() <= slot {
             self.infos.resize_with(slot + 1, Vec::new);
         }
-        #[expect(clippy::indexing_slicing, reason = "made just above")]
+        #[expect(clippy::indexing_slicing, reason = "resized just above")]
         &mut self.infos[slot]
     }
 }
 
-/// A value of several cells being put together at the end of a buffer.
-struct Collection {
+/// Assembles a multi-cell value at the end of a buffer.
+struct CollectionAssembler {
     start: usize,
     count: u32,
-    /// Of a UDT: the next field.
+    /// The index of the next UDT field.
     next_field: u16,
 }
 
-impl Collection {
-    fn begin(out: &mut Vec<u8>, ty: &CqlType) -> Collection {
+impl CollectionAssembler {
+    fn begin(out: &mut Vec<u8>, ty: &CqlType) -> CollectionAssembler {
         let start = out.len();
         if !matches!(ty, CqlType::Udt(_)) {
             out.put_i32_be(0);
         }
-        Collection { start, count: 0, next_field: 0 }
+        CollectionAssembler { start, count: 0, next_field: 0 }
     }
 
     fn push(&mut self, out: &mut Vec<u8>, ty: &CqlType, cell: &Cell<'_>) -> Result<()> {
         let Some(path) = cell.path else {
-            return Err(Error::server("a cell of a collection has no path"));
+            return Err(Error::server("collection cell has no path"));
         };
         self.count += 1;
         match ty {
             CqlType::List(_) => put_bytes(out, cell.value),
-            CqlType::Set(element) => put_element(out, element, path, cell.path_spelling)?,
+            CqlType::Set(element) => put_element(out, element, path, cell.original_path)?,
             CqlType::Map(key, _) => {
-                put_element(out, key, path, cell.path_spelling)?;
+                put_element(out, key, path, cell.original_path)?;
                 put_bytes(out, cell.value);
             }
             CqlType::Udt(_) => {
@@ -464,19 +470,19 @@ fn put_element(
     out: &mut Vec<u8>,
     ty: &CqlType,
     path: &[u8],
-    spelling: Option<&[u8]>,
+    original_key: Option<&[u8]>,
 ) -> Result<()> {
     let start = out.len();
     out.put_i32_be(0);
-    path::decode_element(ty, path, spelling, out)?;
+    path::decode_element(ty, path, original_key, out)?;
     let length = out.len() - start - 4;
     patch_count(out, start, length as u32);
     Ok(())
 }
 
-fn patch_count(out: &mut [u8], at: usize, count: u32) {
+fn patch_count(out: &mut [u8], offset: usize, count: u32) {
     let bytes = [24, 16, 8, 0].map(|shift| (count >> shift) as u8);
-    if let Some(place) = out.get_mut(at..at + 4) {
-        place.copy_from_slice(&bytes);
+    if let Some(target) = out.get_mut(offset..offset + 4) {
+        target.copy_from_slice(&bytes);
     }
 }

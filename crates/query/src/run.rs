@@ -1,4 +1,4 @@
-//! Runs statements: what a step of each kind does, and the answer that it writes.
+//! Executes statements step by step and writes their responses.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,44 +17,46 @@ use helenus_schema::{Schema, Table};
 use helenus_telemetry::Trace;
 
 use super::bindings::Bindings;
+use super::cas_forwarding::CasRequest;
 use super::ddl::{self, DdlContext, DdlPlan};
 use super::describe;
-use super::elsewhere::Asked;
-use super::execution::{Request, Step, Waited};
+use super::execution::{Request, Step, WaitOutcome};
 use super::guardrails::definition::check_drop_table;
 use super::guardrails::statement::{check_modifications, check_select};
-use super::modify::{self, Begun, ModifyExecution, ModifyPlan, WriteStatement, WriteTimes};
+use super::modify::{
+    self, ModifyExecution, ModifyPlan, WriteParams, WriteProgress, WriteStatement,
+};
 use super::prepared::{BatchPlan, Plan, Prepared};
 use super::select::SelectExecution;
 use super::services::Services;
 
-/// A statement, or a batch of them, that is being run.
+/// An executing statement or batch.
 pub struct Execution {
     state: State,
-    /// Present if the client wants to know its steps.
+    /// Set if the client requested tracing.
     trace: Option<Arc<Trace>>,
 }
 
 enum State {
     Select(Box<SelectExecution>),
     Modify(Box<ModifyExecution>),
-    /// Waits for replicas; none while it does.
+    /// A replicated write. `None` once its future has been returned to the caller.
     Write(Option<ReplicatedWrite>),
-    /// They have it, or too few have.
+    /// The replicated write succeeded or failed.
     Written(Result<Option<LogPosition>>),
-    /// Waits for another node, which decides; none while it does.
-    Elsewhere(Option<BoxFuture<'static, Waited>>),
-    /// It has answered.
-    Decided(Result<Box<ResponseBody>>),
-    /// Changes the schema, or the data of a whole table: waits for the cluster.
-    Change {
+    /// A forwarded CAS request. `None` once its future has been returned to the caller.
+    Forwarding(Option<BoxFuture<'static, WaitOutcome>>),
+    /// The forwarded request completed.
+    Forwarded(Result<Box<ResponseBody>>),
+    /// A schema change or truncation that awaits the metadata log.
+    SchemaChange {
         prepared: Arc<Prepared>,
         keyspace: Option<String>,
         now: i64,
     },
-    /// That is done, or failed.
-    Changed(Result<Box<DdlPlan>>),
-    /// The answer is written; it may leave when the log has reached the position.
+    /// The schema change or truncation succeeded or failed.
+    SchemaChanged(Result<Box<DdlPlan>>),
+    /// The response is written, and is held until the commit log reaches this position.
     Done(Option<LogPosition>),
 }
 
@@ -65,36 +67,36 @@ impl std::fmt::Debug for Execution {
             State::Modify(_)
             | State::Write(_)
             | State::Written(_)
-            | State::Elsewhere(_)
-            | State::Decided(_) => "Execution(modification)",
-            State::Change { .. } | State::Changed(_) => "Execution(schema)",
+            | State::Forwarding(_)
+            | State::Forwarded(_) => "Execution(modification)",
+            State::SchemaChange { .. } | State::SchemaChanged(_) => "Execution(schema)",
             State::Done(_) => "Execution(done)",
         })
     }
 }
 
-/// How a statement is asked for.
+/// The per-request parameters of an execution.
 #[derive(Debug, Clone, Copy)]
-pub struct Ask<'a> {
-    /// Values, consistency, paging.
+pub struct ExecutionParams<'a> {
+    /// Bound values, consistency level and paging options.
     pub options: &'a QueryOptions<'a>,
-    /// The keyspace in use.
+    /// The connection's current keyspace.
     pub keyspace: Option<&'a str>,
-    /// What the client believes the result's columns to be (v5, EXECUTE).
+    /// The client's cached result metadata id (v5 `EXECUTE` only).
     pub metadata_id: Option<&'a [u8]>,
-    /// Present if the client wants to know the steps.
+    /// Set if the client requested tracing.
     pub trace: Option<&'a Arc<Trace>>,
 }
 
-/// What holds for a batch as a whole.
+/// Batch-level options.
 #[derive(Clone, Copy)]
-struct Batched {
+struct BatchOptions {
     kind: BatchKind,
     timestamp: Option<i64>,
 }
 
-/// The moment of a request, in microseconds, and in the seconds that expiry is judged by.
-fn moment(services: &Services, options: &QueryOptions<'_>) -> (i64, i64) {
+/// Returns the request time in microseconds, and in the seconds used for expiry.
+fn request_time(services: &Services, options: &QueryOptions<'_>) -> (i64, i64) {
     let now = services.clock.wall_micros();
     let now_seconds = match options.now_in_seconds {
         Some(seconds) => i64::from(seconds),
@@ -108,16 +110,16 @@ impl Execution {
         Execution { state, trace: None }
     }
 
-    /// Begins a statement; everything that is borrowed has been used when this returns.
+    /// Starts executing a statement. The execution retains no borrow of the request.
     pub fn begin(
         services: &Services,
         schema: &Schema,
         prepared: &Arc<Prepared>,
-        ask: Ask<'_>,
+        params: ExecutionParams<'_>,
         writer: &mut ResponseWriter<'_>,
     ) -> Result<Execution> {
-        let mut execution = Self::begin_untraced(services, schema, prepared, ask, writer)?;
-        if let Some(trace) = ask.trace {
+        let mut execution = Self::begin_untraced(services, schema, prepared, params, writer)?;
+        if let Some(trace) = params.trace {
             execution.begin_trace(services, trace);
         }
         Ok(execution)
@@ -127,26 +129,27 @@ impl Execution {
         services: &Services,
         schema: &Schema,
         prepared: &Arc<Prepared>,
-        ask: Ask<'_>,
+        params: ExecutionParams<'_>,
         writer: &mut ResponseWriter<'_>,
     ) -> Result<Execution> {
-        let (now, now_seconds) = moment(services, ask.options);
-        let bindings = Bindings::new(&ask.options.values, &prepared.markers)?;
+        let (now, now_seconds) = request_time(services, params.options);
+        let bindings = Bindings::new(&params.options.values, &prepared.markers)?;
         match &prepared.plan {
             Plan::Select(plan) => {
-                check_read(ask.options.consistency)?;
+                check_read(params.options.consistency)?;
                 let guardrails = &services.guardrails;
-                if guardrails.watches_reads {
-                    check_select(&guardrails.limits, plan, ask.options.consistency, writer)?;
+                if guardrails.checks_reads {
+                    check_select(&guardrails.limits, plan, params.options.consistency, writer)?;
                 }
-                let known = ask.metadata_id.is_none_or(|id| id == prepared.metadata_id);
+                let metadata_is_current =
+                    params.metadata_id.is_none_or(|id| id == prepared.metadata_id);
                 let request = Request {
                     bindings,
-                    options: ask.options,
+                    options: params.options,
                     version: writer.version(),
                     now,
                     now_seconds,
-                    changed_metadata: (!known).then_some(prepared.metadata_id),
+                    changed_metadata: (!metadata_is_current).then_some(prepared.metadata_id),
                 };
                 let encoded = prepared.encoded_columns(request.version);
                 let select = SelectExecution::begin(
@@ -163,8 +166,8 @@ impl Execution {
             Plan::Modify(plan) => {
                 let statement = WriteStatement { plan: Arc::clone(plan), bindings };
                 let statements = std::slice::from_ref(&statement);
-                let asked = Asked::Statement(prepared);
-                Self::write(services, schema, statements, (None, asked), ask, writer)
+                let cas_request = CasRequest::Statement(prepared);
+                Self::write(services, schema, statements, (None, cas_request), params, writer)
             }
             Plan::Batch(batch) => {
                 let statement = |plan: &Arc<ModifyPlan>| WriteStatement {
@@ -174,9 +177,16 @@ impl Execution {
                 let statements: Vec<WriteStatement<'_>> =
                     batch.statements.iter().map(statement).collect();
                 let timestamp = batch.timestamp(&bindings, services, now)?;
-                let batched = Some(Batched { kind: batch.kind, timestamp });
-                let asked = Asked::Statement(prepared);
-                Self::write(services, schema, &statements, (batched, asked), ask, writer)
+                let batch_options = Some(BatchOptions { kind: batch.kind, timestamp });
+                let cas_request = CasRequest::Statement(prepared);
+                Self::write(
+                    services,
+                    schema,
+                    &statements,
+                    (batch_options, cas_request),
+                    params,
+                    writer,
+                )
             }
             Plan::Use(name) => {
                 if schema.keyspace(name).is_none() {
@@ -186,24 +196,24 @@ impl Execution {
                 Ok(Execution::new(State::Done(None)))
             }
             Plan::Describe(describe) => {
-                describe::answer(services, schema, ask.keyspace, describe, writer)?;
+                describe::execute(services, schema, params.keyspace, describe, writer)?;
                 Ok(Execution::new(State::Done(None)))
             }
-            Plan::Truncate(_) | Plan::Ddl(_) => Ok(Execution::new(State::Change {
+            Plan::Truncate(_) | Plan::Ddl(_) => Ok(Execution::new(State::SchemaChange {
                 prepared: Arc::clone(prepared),
-                keyspace: ask.keyspace.map(str::to_owned),
+                keyspace: params.keyspace.map(str::to_owned),
                 now: services.timestamps.next(),
             })),
         }
     }
 
-    /// Begins a batch of statements, each with its own values.
+    /// Starts executing a protocol-level batch, in which each statement has its own values.
     pub fn begin_batch(
         services: &Services,
         schema: &Schema,
         kind: BatchKind,
         statements: &[(Arc<Prepared>, Values<'_>)],
-        ask: Ask<'_>,
+        params: ExecutionParams<'_>,
         writer: &mut ResponseWriter<'_>,
     ) -> Result<Execution> {
         let mut planned = Vec::with_capacity(statements.len());
@@ -219,27 +229,27 @@ impl Execution {
         }
         let plans: Vec<&ModifyPlan> = planned.iter().map(|s| &*s.plan).collect();
         modify::check_batch(kind, &plans, false)?;
-        let batched = Some(Batched { kind, timestamp: None });
-        let asked = (batched, Asked::Batch(kind, statements));
-        let mut execution = Self::write(services, schema, &planned, asked, ask, writer)?;
-        if let Some(trace) = ask.trace {
+        let batch_options = Some(BatchOptions { kind, timestamp: None });
+        let cas_request = (batch_options, CasRequest::Batch(kind, statements));
+        let mut execution = Self::write(services, schema, &planned, cas_request, params, writer)?;
+        if let Some(trace) = params.trace {
             execution.begin_trace(services, trace);
         }
         Ok(execution)
     }
 
-    /// Notes what has begun, and keeps the trace for the steps.
+    /// Traces the start of the execution and stores the trace for later steps.
     #[cold]
     fn begin_trace(&mut self, services: &Services, trace: &Arc<Trace>) {
         match &self.state {
             State::Select(select) => select.trace_sources(services, trace),
-            State::Modify(_) => {
-                trace.event("Reading before the write, under the locks of its partitions")
+            State::Modify(_) => trace.event("Acquiring partition locks for read-before-write"),
+            State::SchemaChange { .. } => trace.event("Planning schema change"),
+            State::Write(_) => trace.event("Sending mutations to replicas"),
+            State::Forwarding(_) => {
+                trace.event("Forwarding conditional update to the partition's replica")
             }
-            State::Change { .. } => trace.event("Planning the change of the schema"),
-            State::Write(_) => trace.event("Sending the mutations to their replicas"),
-            State::Elsewhere(_) => trace.event("Passing the request on to the partition's node"),
-            State::Written(_) | State::Decided(_) | State::Changed(_) | State::Done(_) => {}
+            State::Written(_) | State::Forwarded(_) | State::SchemaChanged(_) | State::Done(_) => {}
         }
         self.trace = Some(Arc::clone(trace));
     }
@@ -248,54 +258,55 @@ impl Execution {
         services: &Services,
         schema: &Schema,
         statements: &[WriteStatement<'_>],
-        (batched, asked): (Option<Batched>, Asked<'_>),
-        ask: Ask<'_>,
+        (batch_options, cas_request): (Option<BatchOptions>, CasRequest<'_>),
+        params: ExecutionParams<'_>,
         writer: &mut ResponseWriter<'_>,
     ) -> Result<Execution> {
-        let options = ask.options;
+        let options = params.options;
         check_write(statements, options)?;
-        let (now, now_seconds) = moment(services, options);
-        if services.guardrails.watches_writes {
-            let batch = batched.and_then(|batch| batch.timestamp);
+        let (now, now_seconds) = request_time(services, options);
+        if services.guardrails.checks_writes {
+            let batch = batch_options.and_then(|batch| batch.timestamp);
             check_modifications(services, statements, batch, options, now, writer)?;
         }
-        let timestamp = match batched.and_then(|batch| batch.timestamp).or(options.timestamp) {
+        let timestamp = match batch_options.and_then(|batch| batch.timestamp).or(options.timestamp)
+        {
             Some(timestamp) => timestamp,
             None => services.timestamps.next(),
         };
         let consistency = options.consistency;
-        let times = WriteTimes { timestamp, now, now_seconds, consistency };
-        let batch = batched.map(|batch| batch.kind);
-        let trace = ask.trace.map(|trace| &**trace);
-        let begun = modify::begin(services, schema, statements, batch, times, trace, writer)?;
-        Ok(Execution::new(match begun {
-            Begun::Done(position) => State::Done(position),
-            Begun::Asked(write) => State::Write(Some(write)),
-            Begun::Reads(execution) => State::Modify(execution),
-            Begun::Elsewhere(keyspace, token) => {
-                let place = (keyspace, token);
+        let times = WriteParams { timestamp, now, now_seconds, consistency };
+        let batch = batch_options.map(|batch| batch.kind);
+        let trace = params.trace.map(|trace| &**trace);
+        let start = modify::begin(services, schema, statements, batch, times, trace, writer)?;
+        Ok(Execution::new(match start {
+            WriteProgress::Done(position) => State::Done(position),
+            WriteProgress::Replicating(write) => State::Write(Some(write)),
+            WriteProgress::NeedsRead(execution) => State::Modify(execution),
+            WriteProgress::Forward(keyspace, token) => {
+                let target = (keyspace, token);
                 let version = writer.version();
-                State::Elsewhere(Some(asked.decide_elsewhere(services, place, options, version)?))
+                State::Forwarding(Some(cas_request.forward(services, target, options, version)?))
             }
         }))
     }
 
-    /// Notes a step, if the client wants to know them.
-    pub fn note(&self, activity: impl FnOnce() -> String) {
+    /// Records a trace event if tracing is enabled.
+    pub fn trace_event(&self, activity: impl FnOnce() -> String) {
         if let Some(trace) = &self.trace {
             trace.event(activity());
         }
     }
 
-    /// Memory that it holds beside what is written of its answer.
-    pub fn held_bytes(&self) -> usize {
+    /// Returns the memory that the execution holds, excluding its response buffer.
+    pub fn buffered_bytes(&self) -> usize {
         match &self.state {
             State::Select(select) => select.sorted_bytes(),
             _ => 0,
         }
     }
 
-    /// Goes on, without waiting.
+    /// Advances the execution without blocking.
     pub fn step(
         &mut self,
         services: &Services,
@@ -306,85 +317,96 @@ impl Execution {
         match &mut self.state {
             State::Select(select) => select.step(services, writer, budget, trace),
             State::Modify(modify) => modify.step(services, writer, budget, trace),
-            State::Change { prepared, keyspace, now } => {
-                let change = change(services, prepared.clone(), keyspace.take(), *now)?;
+            State::SchemaChange { prepared, keyspace, now } => {
+                let change =
+                    start_schema_change(services, prepared.clone(), keyspace.take(), *now)?;
                 Ok(Step::Wait(change))
             }
-            State::Changed(_) => self.finish_change(writer),
+            State::SchemaChanged(_) => self.finish_change(writer),
             State::Write(write) => match write.take() {
-                Some(write) => Ok(Step::Wait(replicated(write))),
-                None => Err(Error::server("a write is stepped while it waits for its replicas")),
+                Some(write) => Ok(Step::Wait(await_replicas(write))),
+                None => Err(Error::server("write stepped while awaiting replica responses")),
             },
             State::Written(_) => {
-                let State::Written(done) = std::mem::replace(&mut self.state, State::Done(None))
+                let State::Written(result) = std::mem::replace(&mut self.state, State::Done(None))
                 else {
                     return Ok(Step::Yield);
                 };
-                let hold = done?;
+                let hold = result?;
                 writer.void();
                 Ok(Step::Done { hold })
             }
-            State::Elsewhere(answer) => match answer.take() {
-                Some(answer) => Ok(Step::Wait(answer)),
-                None => Err(Error::server("a request is stepped while another node decides it")),
+            State::Forwarding(response) => match response.take() {
+                Some(response) => Ok(Step::Wait(response)),
+                None => Err(Error::server("request stepped while awaiting a forwarded response")),
             },
-            State::Decided(_) => {
-                let State::Decided(answer) = std::mem::replace(&mut self.state, State::Done(None))
+            State::Forwarded(_) => {
+                let State::Forwarded(response) =
+                    std::mem::replace(&mut self.state, State::Done(None))
                 else {
                     return Ok(Step::Yield);
                 };
-                writer.pass_on(*answer?);
+                writer.forward(*response?);
                 Ok(Step::Done { hold: None })
             }
             State::Done(position) => Ok(Step::Done { hold: *position }),
         }
     }
 
-    /// Fetches blocks for a read. Waits for the disk.
+    /// Fetches blocks for a read. Blocks on disk I/O.
     pub fn fetch(&mut self, services: &Services, blocks: BlockList) -> Result<()> {
         match &mut self.state {
             State::Select(select) => select.fetch(services, blocks),
             State::Modify(modify) => modify.fetch(services, blocks),
             State::Write(_)
             | State::Written(_)
-            | State::Elsewhere(_)
-            | State::Decided(_)
-            | State::Change { .. }
-            | State::Changed(_)
+            | State::Forwarding(_)
+            | State::Forwarded(_)
+            | State::SchemaChange { .. }
+            | State::SchemaChanged(_)
             | State::Done(_) => Ok(()),
         }
     }
 
-    /// Takes what the last step wanted to wait for.
-    pub fn waited(&mut self, waited: Waited) {
-        match (waited, &mut self.state) {
-            (Waited::Locked(guard), State::Modify(modify)) => modify.locked(guard),
-            (Waited::Changed(done), State::Change { .. }) => self.state = State::Changed(done),
-            (Waited::Arrived(arrived), State::Select(select)) => select.waited(arrived),
-            (Waited::RemoteRows(rows), State::Select(select)) => select.add_remote_rows(rows),
-            (Waited::Arrived(arrived), State::Modify(modify)) => modify.arrived(arrived),
-            (Waited::Written(done), State::Modify(modify)) => modify.written(done),
-            (Waited::Written(done), State::Write(_)) => self.state = State::Written(done),
-            (Waited::Decided(done), State::Elsewhere(_)) => self.state = State::Decided(done),
-            // Nobody waits for these there.
+    /// Delivers the output of the future from the last [`Step::Wait`].
+    pub fn outcome(&mut self, outcome: WaitOutcome) {
+        match (outcome, &mut self.state) {
+            (WaitOutcome::Locked(guard), State::Modify(modify)) => modify.on_locked(guard),
+            (WaitOutcome::SchemaChanged(result), State::SchemaChange { .. }) => {
+                self.state = State::SchemaChanged(result)
+            }
+            (WaitOutcome::Arrived(responses), State::Select(select)) => {
+                select.on_responses(responses)
+            }
+            (WaitOutcome::RemoteRows(rows), State::Select(select)) => select.add_remote_rows(rows),
+            (WaitOutcome::Arrived(responses), State::Modify(modify)) => {
+                modify.on_read_responses(responses)
+            }
+            (WaitOutcome::Written(result), State::Modify(modify)) => modify.on_written(result),
+            (WaitOutcome::Written(result), State::Write(_)) => self.state = State::Written(result),
+            (WaitOutcome::Forwarded(result), State::Forwarding(_)) => {
+                self.state = State::Forwarded(result)
+            }
+            // The current state does not expect this outcome.
             (
-                Waited::Locked(_)
-                | Waited::Changed(_)
-                | Waited::Written(_)
-                | Waited::Arrived(_)
-                | Waited::RemoteRows(_)
-                | Waited::Decided(_),
+                WaitOutcome::Locked(_)
+                | WaitOutcome::SchemaChanged(_)
+                | WaitOutcome::Written(_)
+                | WaitOutcome::Arrived(_)
+                | WaitOutcome::RemoteRows(_)
+                | WaitOutcome::Forwarded(_),
                 _,
             ) => {}
         }
     }
 
-    /// Writes the answer of a change that is done.
+    /// Writes the response to a completed schema change or truncation.
     fn finish_change(&mut self, writer: &mut ResponseWriter<'_>) -> Result<Step> {
-        let State::Changed(done) = std::mem::replace(&mut self.state, State::Done(None)) else {
+        let State::SchemaChanged(result) = std::mem::replace(&mut self.state, State::Done(None))
+        else {
             return Ok(Step::Yield);
         };
-        let plan = done?;
+        let plan = result?;
         match &plan.event {
             Some(change) => writer.schema_change(change),
             None => writer.void(),
@@ -394,18 +416,18 @@ impl Execution {
     }
 }
 
-/// Waits for the replicas of a write.
-pub(super) fn replicated(write: ReplicatedWrite) -> BoxFuture<'static, Waited> {
-    Box::pin(async move { Waited::Written(write.outcome().await) })
+/// Returns a future that waits for a write's replicas.
+pub(super) fn await_replicas(write: ReplicatedWrite) -> BoxFuture<'static, WaitOutcome> {
+    Box::pin(async move { WaitOutcome::Written(write.outcome().await) })
 }
 
-/// Begins to change the schema, or the data of a whole table.
-fn change(
+/// Starts a schema change or truncation.
+fn start_schema_change(
     services: &Services,
     prepared: Arc<Prepared>,
     keyspace: Option<String>,
     now: i64,
-) -> Result<BoxFuture<'static, Waited>> {
+) -> Result<BoxFuture<'static, WaitOutcome>> {
     if matches!(prepared.plan, Plan::Truncate(_)) {
         check_drop_table(&services.guardrails.limits)?;
     }
@@ -440,10 +462,12 @@ fn change(
             Plan::Truncate(ref table) => coordinator.truncate(table, plan).await,
             _ => metadata.change(plan).await,
         };
-        Waited::Changed(changed.map(|changed| {
-            planned.warnings.extend(changed.behind.iter().map(|host| {
+        WaitOutcome::SchemaChanged(changed.map(|changed| {
+            planned.warnings.extend(changed.lagging.iter().map(|host| {
                 let host = print_uuid(host);
-                format!("The change is decided, but host {host} has not confirmed it yet")
+                format!(
+                    "The schema change is committed, but host {host} has not acknowledged it yet"
+                )
             }));
             Box::new(planned)
         }))
@@ -451,7 +475,7 @@ fn change(
 }
 
 fn truncate(state: &ClusterState, table: &Table) -> Result<DdlPlan> {
-    // It may have been dropped while the statement waited for its turn.
+    // The table may have been dropped while the statement was queued.
     if state.schema.table_by_id(table.id).is_none() {
         return Err(Error::invalid(format!("table {} does not exist", table.name)));
     }
@@ -460,7 +484,7 @@ fn truncate(state: &ClusterState, table: &Table) -> Result<DdlPlan> {
 }
 
 impl BatchPlan {
-    /// USING TIMESTAMP of the batch.
+    /// Evaluates the batch's `USING TIMESTAMP`.
     fn timestamp(
         &self,
         bindings: &Bindings<'_>,
@@ -493,7 +517,8 @@ fn check_write(statements: &[WriteStatement<'_>], options: &QueryOptions<'_>) ->
         )));
     }
     let conditional = statements.iter().any(|s| s.plan.is_conditional());
-    if conditional && options.serial_consistency.is_some_and(|level| !level.is_serial()) {
+    if conditional && options.serial_consistency.is_some_and(|consistency| !consistency.is_serial())
+    {
         return Err(Error::invalid(
             "Invalid consistency for conditional update. Must be one of SERIAL or LOCAL_SERIAL",
         ));

@@ -1,4 +1,4 @@
-//! What statements need of the node that runs them.
+//! The node services that statement execution depends on.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,36 +8,36 @@ use helenus_platform::random::Random;
 use helenus_storage::Engine;
 
 use helenus_cluster::metadata::Metadata;
-use helenus_coordinator::{Coordinator, OwnCounterId, PartitionLocks, Timestamps};
+use helenus_coordinator::{Coordinator, LocalCounterId, PartitionLocks, Timestamps};
 
 use super::guardrails::Guardrails;
-use super::source::Views;
+use super::source::VirtualTableProvider;
 
-/// What statements need of the node that runs them.
+/// The node services that statement execution depends on.
 pub struct Services {
-    /// Where rows are.
+    /// The local storage engine.
     pub engine: Engine,
-    /// The schema, and how it changes.
+    /// The cluster metadata, including the schema.
     pub metadata: Arc<Metadata>,
-    /// Writes and reads what is on several nodes.
+    /// Executes reads and writes against replicas.
     pub coordinator: Arc<Coordinator>,
-    /// The node's own tables.
-    pub views: Arc<dyn Views>,
-    /// What time it is.
+    /// The provider of virtual table rows.
+    pub virtual_tables: Arc<dyn VirtualTableProvider>,
+    /// The time source.
     pub clock: Arc<dyn Clock>,
-    /// Where UUIDs come from.
+    /// The source of randomness for UUIDs.
     pub random: Arc<dyn Random>,
-    /// Timestamps for writes that bring none.
+    /// Generates timestamps for writes without a client timestamp.
     pub timestamps: Arc<Timestamps>,
-    /// One at a time for what reads before it writes.
+    /// Partition locks that serialize read-before-write requests.
     pub locks: Arc<PartitionLocks>,
-    /// The shard that this node's increments go to.
-    pub counter_id: Arc<OwnCounterId>,
-    /// A page ends when it has so many bytes.
+    /// The id of this node's counter shards.
+    pub counter_id: Arc<LocalCounterId>,
+    /// The response size at which a page ends.
     pub page_bytes_max: usize,
-    /// What clients may ask for.
+    /// The configured guardrails.
     pub guardrails: Guardrails,
-    /// Where other nodes would reach this one: the replica that failed, when a read fails.
+    /// This node's internode address, reported as the failed replica when a local read fails.
     pub address: SocketAddr,
 }
 

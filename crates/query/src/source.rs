@@ -1,13 +1,13 @@
-//! Where rows come from: the engine's tables, and views computed from live state (decision D8).
+//! Row sources: stored tables, and virtual tables computed from live state (decision D8).
 //!
-//! A view hands over its rows as values; they are brought into the form in which storage hands
-//! over its own, so a statement over a view is planned and run like any other.
+//! Virtual table rows are converted to the storage format, so statements on them are planned and
+//! executed like any other.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cql_lite::types::functions::time::timeuuid_at;
-use cql_lite::types::key::clustering::{KeyColumn, row as row_position, spelling};
+use cql_lite::types::key::clustering::{KeyColumn, original_key, row as row_position};
 use cql_lite::types::key::path;
 use cql_lite::types::{CqlType, frames, partition_key};
 use cql_lite::wire::Consistency;
@@ -17,34 +17,35 @@ use helenus_storage::model::{
     RowRef, Slice, Token,
 };
 use helenus_storage::{
-    BlockList, Budget, Cursor, Engine, Flow, Partitions, Read, ReadCommand, Sink,
+    BlockList, Budget, Cursor, Engine, Flow, Partitions, ReadCommand, ReadStatus, Sink,
 };
 
 use helenus_common::error::{Error, Result};
 use helenus_coordinator::Coordinator;
-use helenus_coordinator::read::{Arrived, ReadStep, ReplicatedRead};
+use helenus_coordinator::read::{ReadReady, ReadStep, ReplicatedRead};
 use helenus_schema::{Column, Schema, Table};
 
-use super::restriction::key_of;
+use super::restriction::decorate_key;
 
-/// A row of a view: its serialized values in the order of [`Table::columns`].
-pub type ViewRow = Vec<Option<Vec<u8>>>;
+/// A virtual table row: serialized values in the order of [`Table::columns`].
+pub type VirtualRow = Vec<Option<Vec<u8>>>;
 
 /// Virtual table rows being fetched from other nodes.
-pub type RemoteRows = BoxFuture<'static, Result<Vec<ViewRow>>>;
+pub type RemoteRows = BoxFuture<'static, Result<Vec<VirtualRow>>>;
 
-/// The node's live state, as tables.
-pub trait Views: Send + Sync {
-    /// All rows of a view, in any order. `keys`, if given, are the partition keys that the
-    /// statement names: rows of others may be left out.
+/// Exposes a node's live state as virtual tables.
+pub trait VirtualTableProvider: Send + Sync {
+    /// Returns the rows of a virtual table, in any order. If `keys` is given, rows of other
+    /// partitions may be omitted.
     fn rows(
         &self,
         schema: &Schema,
         table: &Table,
         keys: Option<&[PartitionKey]>,
-    ) -> Result<Vec<ViewRow>>;
+    ) -> Result<Vec<VirtualRow>>;
 
-    /// Fetches the rows of the partitions `keys` that other nodes hold, if there can be any.
+    /// Fetches rows of the partitions `keys` from other nodes. Returns `None` if other nodes cannot
+    /// have any.
     fn remote_rows(
         &self,
         _coordinator: &Coordinator,
@@ -55,26 +56,26 @@ pub trait Views: Send + Sync {
     }
 }
 
-/// A read under way.
+/// A read in progress.
 pub(crate) enum Source {
-    /// From the engine.
+    /// A read from the local engine.
     Stored(Cursor),
-    /// From several nodes.
+    /// A read from replicas.
     Replicas(Box<ReplicatedRead>),
-    /// From a view.
-    View(ViewRead),
+    /// A read from a virtual table.
+    Virtual(VirtualTableRead),
 }
 
-/// How a call of [`Source::read`] ended.
+/// The outcome of [`Source::read`].
 pub(crate) enum SourceRead {
-    /// As a read of the engine ends.
-    Ended(Read),
-    /// For other nodes.
-    Wait(BoxFuture<'static, Arrived>),
+    /// The step ended, with the same outcomes as an engine read.
+    Ended(ReadStatus),
+    /// Waiting for replica responses.
+    Wait(BoxFuture<'static, ReadReady>),
 }
 
 impl Source {
-    /// Reads on.
+    /// Advances the read.
     pub(crate) fn read(
         &mut self,
         engine: &Engine,
@@ -85,103 +86,103 @@ impl Source {
     ) -> Result<SourceRead> {
         let read = match self {
             Source::Stored(cursor) => engine.read(command, cursor, sink, budget)?,
-            Source::View(view) => view.read(command, sink)?,
+            Source::Virtual(virtual_read) => virtual_read.read(command, sink)?,
             Source::Replicas(read) => {
                 let step = read.step(sink, budget);
                 match step.map_err(|error| error.into_error(consistency))? {
-                    ReadStep::Done => Read::Done,
-                    ReadStep::Stopped => Read::Stopped,
-                    ReadStep::Yield => Read::Yield,
-                    ReadStep::TombstoneLimit => Read::TombstoneLimit,
-                    ReadStep::Wait(arrived) => return Ok(SourceRead::Wait(arrived)),
+                    ReadStep::Done => ReadStatus::Done,
+                    ReadStep::Stopped => ReadStatus::Stopped,
+                    ReadStep::Yield => ReadStatus::Yield,
+                    ReadStep::TombstoneLimit => ReadStatus::TombstoneLimit,
+                    ReadStep::Wait(responses) => return Ok(SourceRead::Wait(responses)),
                 }
             }
         };
         Ok(SourceRead::Ended(read))
     }
 
-    /// Fetches blocks. Waits for the disk.
+    /// Fetches blocks. Blocks on disk I/O.
     pub(crate) fn fetch(&mut self, engine: &Engine, blocks: BlockList) -> Result<()> {
         match self {
             Source::Stored(cursor) => Ok(engine.fetch(blocks, cursor)?),
-            // They never ask for any.
-            Source::Replicas(_) | Source::View(_) => Ok(()),
+            // These sources never request blocks.
+            Source::Replicas(_) | Source::Virtual(_) => Ok(()),
         }
     }
 
-    /// Takes what other nodes have answered.
-    pub(crate) fn waited(&mut self, arrived: Arrived) {
+    /// Passes replica responses to a replicated read.
+    pub(crate) fn on_responses(&mut self, responses: ReadReady) {
         if let Source::Replicas(read) = self {
-            read.waited(arrived);
+            read.waited(responses);
         }
     }
 
-    /// Tombstones stepped over so far.
+    /// Returns the number of tombstones scanned so far.
     pub(crate) fn tombstones(&self) -> u64 {
         match self {
             Source::Stored(cursor) => cursor.tombstones(),
             Source::Replicas(read) => read.tombstones(),
-            Source::View(_) => 0,
+            Source::Virtual(_) => 0,
         }
     }
 
-    /// Counts tombstones from nothing again, as if a new page began.
+    /// Resets the tombstone count, as if a new page had started.
     pub(crate) fn begin_page(&mut self) {
         match self {
-            Source::Stored(cursor) => cursor.forget_tombstones(),
+            Source::Stored(cursor) => cursor.reset_tombstone_count(),
             Source::Replicas(read) => read.begin_page(),
-            Source::View(_) => {}
+            Source::Virtual(_) => {}
         }
     }
 
-    /// The newest log position that was looked at.
-    pub(crate) fn newest(&self) -> Option<LogPosition> {
+    /// Returns the newest commit log position that the read observed.
+    pub(crate) fn newest_position(&self) -> Option<LogPosition> {
         match self {
-            Source::Stored(cursor) => Some(cursor.newest()),
-            Source::Replicas(read) => Some(read.newest()),
-            Source::View(_) => None,
+            Source::Stored(cursor) => Some(cursor.newest_log_position()),
+            Source::Replicas(read) => Some(read.hold_until()),
+            Source::Virtual(_) => None,
         }
     }
 
-    /// The token of the partition that the read is in.
+    /// Returns the token of the current partition.
     pub(crate) fn token(&self) -> Option<Token> {
         match self {
             Source::Stored(cursor) => cursor.partition().map(|key| key.token),
             Source::Replicas(read) => read.partition().map(|key| key.token),
-            Source::View(_) => None,
+            Source::Virtual(_) => None,
         }
     }
 }
 
-/// One partition of a view.
+/// One partition of a virtual table.
 #[derive(Debug, Default)]
-struct ViewPartition {
+struct VirtualPartition {
     static_row: Option<Vec<u8>>,
     rows: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
-/// A view's rows in the order and form of storage, and how far a read has come.
+/// A virtual table's rows in storage order and format, with the resume position.
 #[derive(Debug)]
-pub(crate) struct ViewRead {
-    partitions: BTreeMap<PartitionKey, ViewPartition>,
-    /// After this partition; with a position: after that row of it.
+pub(crate) struct VirtualTableRead {
+    partitions: BTreeMap<PartitionKey, VirtualPartition>,
+    /// Resume after this partition or, if there is a position, after that row.
     after: Option<(PartitionKey, Option<Slice>)>,
 }
 
-impl ViewRead {
-    /// Brings a view's rows into order. `after`: where an earlier page ended.
+impl VirtualTableRead {
+    /// Sorts a virtual table's rows. `after` is the end of the previous page.
     pub(crate) fn new(
         table: &Table,
-        rows: Vec<ViewRow>,
+        rows: Vec<VirtualRow>,
         after: Option<(PartitionKey, Option<Slice>)>,
-    ) -> Result<ViewRead> {
-        let mut read = ViewRead { partitions: BTreeMap::new(), after };
+    ) -> Result<VirtualTableRead> {
+        let mut read = VirtualTableRead { partitions: BTreeMap::new(), after };
         read.extend(table, rows)?;
         Ok(read)
     }
 
     /// Adds rows. Must be called before the first read.
-    pub(crate) fn extend(&mut self, table: &Table, rows: Vec<ViewRow>) -> Result<()> {
+    pub(crate) fn extend(&mut self, table: &Table, rows: Vec<VirtualRow>) -> Result<()> {
         for values in rows {
             let (key, position, static_row, row) = to_storage(table, &values)?;
             let partition = self.partitions.entry(key).or_default();
@@ -193,8 +194,8 @@ impl ViewRead {
         Ok(())
     }
 
-    fn read(&mut self, command: &ReadCommand, sink: &mut dyn Sink) -> Result<Read> {
-        let wanted: Vec<&PartitionKey> = match &command.partitions {
+    fn read(&mut self, command: &ReadCommand, sink: &mut dyn Sink) -> Result<ReadStatus> {
+        let selected: Vec<&PartitionKey> = match &command.partitions {
             Partitions::One(key) => vec![key],
             Partitions::Many(keys) => keys.iter().collect(),
             Partitions::Range { start, end } => {
@@ -205,24 +206,26 @@ impl ViewRead {
             }
         };
         let mut resumed = self.after.as_ref();
-        let skip_to = resumed.and_then(|(key, _)| wanted.iter().position(|other| *other == key));
-        for key in wanted.into_iter().skip(skip_to.unwrap_or(0)) {
+        let skip_to = resumed.and_then(|(key, _)| selected.iter().position(|other| *other == key));
+        for key in selected.into_iter().skip(skip_to.unwrap_or(0)) {
             let Some(partition) = self.partitions.get(key) else { continue };
-            let after = resumed.take_if(|(resumed, _)| resumed == key).map(|(_, at)| at.as_ref());
+            let after = resumed
+                .take_if(|(resumed, _)| resumed == key)
+                .map(|(_, position)| position.as_ref());
             match after {
                 Some(None) => continue,
                 after => {
                     if partition.read(key, command, after.flatten(), sink)? == Flow::Stop {
-                        return Ok(Read::Stopped);
+                        return Ok(ReadStatus::Stopped);
                     }
                 }
             }
         }
-        Ok(Read::Done)
+        Ok(ReadStatus::Done)
     }
 }
 
-impl ViewPartition {
+impl VirtualPartition {
     fn read(
         &self,
         key: &PartitionKey,
@@ -267,7 +270,7 @@ impl ViewPartition {
 
 type StorageRow = (PartitionKey, Vec<u8>, Option<Vec<u8>>, Vec<u8>);
 
-/// The key, position, static row and row that hold these values.
+/// Converts column values to a partition key, position, static row and row.
 fn to_storage(table: &Table, values: &[Option<Vec<u8>>]) -> Result<StorageRow> {
     let mut values = values.iter().map(Option::as_deref);
     let mut take = |columns: &[Column]| -> Vec<Option<&[u8]>> {
@@ -287,8 +290,8 @@ fn to_storage(table: &Table, values: &[Option<Vec<u8>>]) -> Result<StorageRow> {
     let position = row_position(&columns, &clustering)?;
     let mut row = RowBuilder::new();
     row.liveness(Liveness::new(0));
-    if let Some(spelling) = spelling(&columns, &clustering) {
-        row.spelling(&spelling);
+    if let Some(original_key) = original_key(&columns, &clustering) {
+        row.original_key(&original_key);
     }
     put_cells(&mut row, &table.regulars, &regulars)?;
     let mut static_row = None;
@@ -297,7 +300,7 @@ fn to_storage(table: &Table, values: &[Option<Vec<u8>>]) -> Result<StorageRow> {
         put_cells(&mut row, &table.statics, &statics)?;
         static_row = Some(row.sort_and_finish()?);
     }
-    Ok((key_of(&key), position, static_row, row.sort_and_finish()?))
+    Ok((decorate_key(&key), position, static_row, row.sort_and_finish()?))
 }
 
 fn put_cells(row: &mut RowBuilder, columns: &[Column], values: &[Option<&[u8]>]) -> Result<()> {

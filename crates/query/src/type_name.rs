@@ -1,5 +1,6 @@
-//! From a type as written to a type: names of user-defined types are looked up, and what may not
-//! stand inside something else is refused with Cassandra's wording.
+//! Resolves parsed type names to `CqlType`s.
+//!
+//! Looks up user-defined types and rejects invalid nesting with Cassandra's messages.
 
 use std::sync::Arc;
 
@@ -9,47 +10,48 @@ use cql_lite::types::{CqlType, NESTING_DEPTH_MAX};
 use helenus_common::error::{Error, Result};
 use helenus_schema::Schema;
 
-/// Most elements of a vector.
 const VECTOR_DIMENSIONS_MAX: i32 = 8192;
 
-/// Most types inside of one type, each field of each user-defined type in it counted.
+/// Maximum number of component types in one type, with user-defined types fully expanded.
 const TYPE_PARTS_MAX: usize = 1 << 16;
 
-/// The type of that name, for a statement on `keyspace`.
+/// Resolves `name` for a statement on `keyspace`.
 pub(crate) fn resolve(schema: &Schema, keyspace: &str, name: &TypeName) -> Result<CqlType> {
     let ty = resolve_inner(schema, keyspace, name, false)?.canonical();
     check_size(&ty)?;
     Ok(ty)
 }
 
-/// Refuses types that are too deep to walk or too large to write down. A few dozen short statements
-/// suffice for one: each type has two fields of the type before.
+/// Rejects types that are too deep to traverse or too large to serialize.
+///
+/// Size can grow exponentially: each of a few dozen types only needs two fields of the previous
+/// one.
 pub(crate) fn check_size(ty: &CqlType) -> Result<()> {
-    fn check(ty: &CqlType, depth: usize, left: &mut usize) -> Result<()> {
+    fn check(ty: &CqlType, depth: usize, remaining: &mut usize) -> Result<()> {
         if depth == 0 {
             return Err(Error::invalid(format!(
                 "Types cannot be nested more than {NESTING_DEPTH_MAX} levels deep"
             )));
         }
-        *left = left.checked_sub(1).ok_or_else(|| {
+        *remaining = remaining.checked_sub(1).ok_or_else(|| {
             Error::invalid(format!("A type cannot have more than {TYPE_PARTS_MAX} parts"))
         })?;
-        ty.children().into_iter().try_for_each(|part| check(part, depth - 1, left))
+        ty.children().into_iter().try_for_each(|part| check(part, depth - 1, remaining))
     }
     check(ty, NESTING_DEPTH_MAX, &mut { TYPE_PARTS_MAX })
 }
 
-/// Whether the type was written as a user-defined one outside of `frozen<…>`.
+/// Returns whether `name` is a user-defined type that is not wrapped in `frozen<…>`.
 pub(crate) fn is_bare_user_type(name: &TypeName) -> bool {
     matches!(name.kind, TypeKind::User { .. })
 }
 
-/// Whether a type as written is a counter.
+/// Returns whether `name` is the counter type.
 pub(crate) fn is_counter(name: &TypeName) -> bool {
     matches!(name.kind, TypeKind::Native(NativeType::Counter))
 }
 
-/// The type without regard to the canonical shape; `frozen`: something around it is.
+/// Resolves `name` without canonicalizing it. `frozen` is whether an enclosing type is frozen.
 fn resolve_inner(
     schema: &Schema,
     keyspace: &str,
@@ -91,14 +93,14 @@ fn resolve_inner(
         }
         TypeKind::Vector(element, dimensions) => vector(part(element, true)?, *dimensions),
         TypeKind::Frozen(inner) => Ok(CqlType::Frozen(Box::new(part(inner, true)?))),
-        TypeKind::User { keyspace: written, name } => {
-            user_type(schema, keyspace, written.as_ref().map(|ks| ks.as_str()), name.as_str())
+        TypeKind::User { keyspace: qualifier, name } => {
+            user_type(schema, keyspace, qualifier.as_ref().map(|ks| ks.as_str()), name.as_str())
         }
         TypeKind::Custom(class) => custom_type(class),
     }
 }
 
-/// The type behind the Java class name of a plain type.
+/// Maps the Java class name of a native type to that type.
 fn custom_type(class: &str) -> Result<CqlType> {
     const PACKAGE: &str = "org.apache.cassandra.db.marshal.";
     Ok(match class.strip_prefix(PACKAGE).unwrap_or(class) {
@@ -151,14 +153,14 @@ fn vector(element: CqlType, dimensions: i32) -> Result<CqlType> {
 fn user_type(
     schema: &Schema,
     keyspace: &str,
-    written: Option<&str>,
+    qualifier: Option<&str>,
     name: &str,
 ) -> Result<CqlType> {
-    if let Some(written) = written
-        && written != keyspace
+    if let Some(qualifier) = qualifier
+        && qualifier != keyspace
     {
         return Err(Error::invalid(format!(
-            "Statement on keyspace {keyspace} cannot refer to a user type in keyspace {written}; \
+            "Statement on keyspace {keyspace} cannot refer to a user type in keyspace {qualifier}; \
              user types can only be used in the keyspace they are defined in"
         )));
     }
@@ -168,10 +170,10 @@ fn user_type(
     }
 }
 
-fn check_collection_part(whole: &TypeName, part: &TypeName, frozen: bool) -> Result<()> {
+fn check_collection_part(collection: &TypeName, part: &TypeName, frozen: bool) -> Result<()> {
     if is_counter(part) {
         return Err(Error::invalid(format!(
-            "Counters are not allowed inside collections: {whole}"
+            "Counters are not allowed inside collections: {collection}"
         )));
     }
     if frozen {
@@ -179,16 +181,16 @@ fn check_collection_part(whole: &TypeName, part: &TypeName, frozen: bool) -> Res
     }
     match part.kind {
         TypeKind::List(_) | TypeKind::Set(_) | TypeKind::Map(..) => Err(Error::invalid(format!(
-            "Non-frozen collections are not allowed inside collections: {whole}"
+            "Non-frozen collections are not allowed inside collections: {collection}"
         ))),
         TypeKind::User { .. } => Err(Error::invalid(format!(
-            "Non-frozen UDTs are not allowed inside collections: {whole}"
+            "Non-frozen UDTs are not allowed inside collections: {collection}"
         ))),
         _ => Ok(()),
     }
 }
 
-/// The type that a native name stands for.
+/// Maps a native type name to its type.
 pub(crate) fn native_type(native: NativeType) -> CqlType {
     match native {
         NativeType::Ascii => CqlType::Ascii,

@@ -1,5 +1,7 @@
-//! What a DDL statement comes to: results, never CQL text, so that every node that applies them
-//! arrives at the same schema (decision D6).
+//! Schema changes: the results of DDL statements.
+//!
+//! Changes carry complete definitions rather than CQL text, so every node that applies them arrives
+//! at the same schema.
 
 use std::sync::Arc;
 
@@ -9,52 +11,52 @@ use helenus_storage::model::{KeyspaceId, TableId};
 use super::keyspace::{KeyspaceKind, KeyspaceOptions};
 use super::table::Table;
 
-/// A keyspace without what lives in it.
+/// A keyspace definition, excluding its tables and types.
 #[derive(Debug, Clone, PartialEq)]
 pub struct KeyspaceDefinition {
-    /// Never reused.
+    /// The keyspace id. Ids are never reused.
     pub id: KeyspaceId,
-    /// The name.
+    /// The keyspace name.
     pub name: String,
-    /// Who it belongs to.
+    /// Whether this is a user, system or virtual keyspace.
     pub kind: KeyspaceKind,
-    /// Its options.
+    /// The keyspace options.
     pub options: KeyspaceOptions,
 }
 
-/// One change of the schema. Definitions are complete: a `Put` makes or replaces.
+/// A schema change. Each `Put` carries a complete definition and creates or replaces its object.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Change {
-    /// Makes a keyspace, or replaces its options.
+    /// Creates a keyspace or replaces its options.
     PutKeyspace(KeyspaceDefinition),
-    /// Removes a keyspace with everything in it.
+    /// Drops a keyspace with all its tables and types.
     DropKeyspace {
-        /// Its name.
+        /// The keyspace name.
         name: String,
     },
-    /// Makes a table, or replaces its definition. Its keyspace exists.
+    /// Creates or replaces a table. The keyspace must exist.
     PutTable(Arc<Table>),
-    /// Removes a table.
+    /// Drops a table.
     DropTable {
-        /// Name of its keyspace.
+        /// The keyspace name.
         keyspace: String,
-        /// Its name.
+        /// The table name.
         name: String,
-        /// Its id.
+        /// The table id.
         id: TableId,
     },
-    /// Makes a user-defined type, or replaces its definition. Its keyspace exists.
+    /// Creates or replaces a user-defined type. The keyspace must exist.
     PutType(Arc<UdtType>),
-    /// Removes a user-defined type.
+    /// Drops a user-defined type.
     DropType {
-        /// Name of its keyspace.
+        /// The keyspace name.
         keyspace: String,
-        /// Its name.
+        /// The type name.
         name: String,
     },
-    /// Removes a table's rows; leaves the schema as it is.
+    /// Removes a table's rows without changing its definition.
     Truncate {
-        /// The table.
+        /// The table id.
         table: TableId,
     },
 }

@@ -1,4 +1,4 @@
-//! Schema changes as bytes: what a metadata-log entry and a snapshot of the schema hold.
+//! Binary encoding of schema changes, as stored in metadata log entries and snapshots.
 //!
 //! ```text
 //! change:    u8 version (1), u8 tag, varint length, body of that length
@@ -10,7 +10,7 @@
 //!   6 drop type      text keyspace, text name
 //!   7 truncate       varint table id
 //! map:       varint count, then per entry: text name, text value
-//! table:     varint id, 16 bytes uuid, text keyspace, text name, u8 flags (1 counter, 2 view),
+//! table:     varint id, 16 bytes uuid, text keyspace, text name, u8 flags (1 counter, 2 virtual),
 //!            varint next column id, varint count + columns, options,
 //!            varint count of dropped columns, then per column: column, zigzag dropped at (µs)
 //! column:    varint id, text name, type, u8 kind, varint position, u8 descending
@@ -23,7 +23,7 @@
 //!            u8 read_repair, text speculative_retry
 //! ```
 //!
-//! Types, UDTs and texts are laid out in `type_codec.rs`.
+//! `type_codec.rs` describes the layout of types, UDTs and strings.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::collections::BTreeMap;
@@ -37,9 +37,9 @@ use super::column::{Column, ColumnKind};
 use super::keyspace::{KeyspaceKind, KeyspaceOptions};
 use super::options::{Caching, ReadRepair, RowsCached, TableOptions};
 use super::table::{DroppedColumn, Table, TableSource};
-use super::type_codec::{are_small, count, cql_type, put_text, put_type, put_udt, text, udt};
+use super::type_codec::{count, cql_type, fit_size_limit, put_text, put_type, put_udt, text, udt};
 
-/// Version of the encoding of one change.
+/// The encoding version of a change.
 pub const VERSION: u8 = 1;
 
 const PUT_KEYSPACE: u8 = 1;
@@ -51,28 +51,29 @@ const DROP_TYPE: u8 = 6;
 const TRUNCATE: u8 = 7;
 
 const FLAG_COUNTER: u8 = 1;
-const FLAG_VIEW: u8 = 2;
+const FLAG_VIRTUAL: u8 = 2;
 
-/// Longest encoded change, in bytes; a table of thousands of columns stays well below.
+/// Maximum size of an encoded change. A table with thousands of columns stays well below it.
 const CHANGE_BYTES_MAX: usize = 16 << 20;
-/// Longest value of one table extension, in bytes.
+/// Maximum size of a table extension's value.
 const EXTENSION_BYTES_MAX: usize = 1 << 20;
 
 type Decoded<T> = Result<T, CodecError>;
 
 impl Change {
-    /// Whether the types in it can be written out; to be asked before anything else is done with it.
-    pub fn has_small_types(&self) -> bool {
+    /// Returns whether the change's types are small enough to encode. Check this before any other
+    /// use of the change.
+    pub fn has_encodable_types(&self) -> bool {
         match self {
             Change::PutTable(table) => {
                 let dropped = table.dropped.values().map(|dropped| &dropped.column);
-                are_small(table.columns().chain(dropped).map(|column| &column.ty))
+                fit_size_limit(table.columns().chain(dropped).map(|column| &column.ty))
             }
             _ => true,
         }
     }
 
-    /// Appends the change.
+    /// Appends the encoded change to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let mut body = Vec::new();
         let tag = match self {
@@ -113,7 +114,7 @@ impl Change {
         out.put_bytes_varint(&body);
     }
 
-    /// Reads one change.
+    /// Decodes one change.
     pub fn decode(reader: &mut Reader<'_>) -> Decoded<Change> {
         let error = reader.error("schema change of a known version");
         if reader.u8()? != VERSION {
@@ -140,12 +141,12 @@ impl Change {
 }
 
 fn id(reader: &mut Reader<'_>) -> Decoded<u32> {
-    let error = reader.error("id of 32 bits");
+    let error = reader.error("32-bit id");
     u32::try_from(reader.varint()?).map_err(|_| error)
 }
 
 fn int(reader: &mut Reader<'_>) -> Decoded<i32> {
-    let error = reader.error("integer of 32 bits");
+    let error = reader.error("32-bit integer");
     i32::try_from(reader.zigzag()?).map_err(|_| error)
 }
 
@@ -182,7 +183,7 @@ fn put_keyspace(out: &mut Vec<u8>, definition: &KeyspaceDefinition) {
 fn keyspace(reader: &mut Reader<'_>) -> Decoded<KeyspaceDefinition> {
     let id = KeyspaceId(id(reader)?);
     let name = text(reader)?;
-    let error = reader.error("kind of keyspace");
+    let error = reader.error("keyspace kind");
     let kind = match reader.u8()? {
         0 => KeyspaceKind::User,
         1 => KeyspaceKind::System,
@@ -199,8 +200,8 @@ fn put_table(out: &mut Vec<u8>, table: &Table) {
     out.put_bytes(&table.uuid);
     put_text(out, &table.keyspace);
     put_text(out, &table.name);
-    let view = if table.source == TableSource::View { FLAG_VIEW } else { 0 };
-    out.put_u8(if table.counter { FLAG_COUNTER } else { 0 } | view);
+    let virtual_flag = if table.source == TableSource::Virtual { FLAG_VIRTUAL } else { 0 };
+    out.put_u8(if table.counter { FLAG_COUNTER } else { 0 } | virtual_flag);
     out.put_varint(u64::from(table.next_column_id));
     out.put_varint(table.columns().count() as u64);
     table.columns().for_each(|column| put_column(out, column));
@@ -219,7 +220,7 @@ fn table(reader: &mut Reader<'_>) -> Decoded<Table> {
     let (keyspace, name) = (text(reader)?, text(reader)?);
     let error = reader.error("table flags");
     let flags = reader.u8()?;
-    if flags & !(FLAG_COUNTER | FLAG_VIEW) != 0 {
+    if flags & !(FLAG_COUNTER | FLAG_VIRTUAL) != 0 {
         return Err(error);
     }
     let next_column_id = self::id(reader)?;
@@ -233,7 +234,7 @@ fn table(reader: &mut Reader<'_>) -> Decoded<Table> {
         let dropped_at = reader.zigzag()?;
         dropped.insert(column.name.clone(), DroppedColumn { column, dropped_at });
     }
-    let source = if flags & FLAG_VIEW != 0 { TableSource::View } else { TableSource::Stored };
+    let source = if flags & FLAG_VIRTUAL != 0 { TableSource::Virtual } else { TableSource::Stored };
     let mut table = Table {
         id,
         uuid,
@@ -266,7 +267,7 @@ fn column(reader: &mut Reader<'_>) -> Decoded<Column> {
     let id = ColumnId(id(reader)?);
     let name = text(reader)?;
     let ty = cql_type(reader)?;
-    let error = reader.error("kind of column");
+    let error = reader.error("column kind");
     let kind = match reader.u8()? {
         0 => ColumnKind::PartitionKey,
         1 => ColumnKind::Clustering,

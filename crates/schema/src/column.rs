@@ -1,9 +1,9 @@
-//! One column of a table.
+//! Column definitions.
 
 use cql_lite::types::CqlType;
 use helenus_storage::model::ColumnId;
 
-/// The part that a column plays in its table.
+/// The role of a column in its table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum ColumnKind {
@@ -18,7 +18,7 @@ pub enum ColumnKind {
 }
 
 impl ColumnKind {
-    /// The name that `system_schema.columns.kind` shows.
+    /// Returns the name used in `system_schema.columns.kind`.
     pub fn name(self) -> &'static str {
         match self {
             ColumnKind::PartitionKey => "partition_key",
@@ -28,37 +28,37 @@ impl ColumnKind {
         }
     }
 
-    /// Whether the column is part of the primary key.
+    /// Returns whether the column is part of the primary key.
     pub fn is_key(self) -> bool {
         matches!(self, ColumnKind::PartitionKey | ColumnKind::Clustering)
     }
 }
 
-/// One column of a table.
+/// A column definition.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Column {
-    /// Unique within its table, and kept if the column is dropped and added again. Key columns
-    /// have one too, though only static and regular columns are stored under it.
+    /// Unique within the table, and reused if the column is dropped and added again. Key columns
+    /// have ids too, but only static and regular cells are stored by id.
     pub id: ColumnId,
-    /// The name, unquoted.
+    /// The unquoted name.
     pub name: String,
-    /// The type, complete: user-defined types are resolved and inside.
+    /// The type, with user-defined types fully resolved.
     pub ty: CqlType,
-    /// The part that it plays.
+    /// The column's role.
     pub kind: ColumnKind,
     /// Index within the partition key or the clustering key; 0 for other columns.
     pub position: usize,
-    /// A clustering column whose order is DESC.
+    /// Whether this is a clustering column in descending order.
     pub descending: bool,
 }
 
 impl Column {
-    /// The value that `system_schema.columns.position` shows.
+    /// Returns the value of `system_schema.columns.position`.
     pub fn schema_position(&self) -> i32 {
         if self.kind.is_key() { i32::try_from(self.position).unwrap_or(i32::MAX) } else { -1 }
     }
 
-    /// The value that `system_schema.columns.clustering_order` shows.
+    /// Returns the value of `system_schema.columns.clustering_order`.
     pub fn clustering_order(&self) -> &'static str {
         match (self.kind, self.descending) {
             (ColumnKind::Clustering, true) => "desc",

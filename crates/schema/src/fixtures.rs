@@ -53,8 +53,8 @@ pub fn sample_table() -> Table {
     table.insert_column(column(4, "a", vector, ColumnKind::Regular, 0));
     let tuple = CqlType::Tuple(vec![CqlType::Inet, CqlType::Duration]);
     table.insert_column(column(6, "s", tuple, ColumnKind::Static, 0));
-    let gone = column(7, "gone", CqlType::Blob, ColumnKind::Regular, 0);
-    table.dropped.insert("gone".to_owned(), DroppedColumn { column: gone, dropped_at: -5 });
+    let dropped = column(7, "gone", CqlType::Blob, ColumnKind::Regular, 0);
+    table.dropped.insert("gone".to_owned(), DroppedColumn { column: dropped, dropped_at: -5 });
     table.options.caching.rows = RowsCached::Count(10);
     table.options.extensions.insert("x".to_owned(), vec![0, 255]);
     table

@@ -1,4 +1,4 @@
-//! One keyspace: its replication and what lives in it.
+//! Keyspace definitions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,37 +8,37 @@ use helenus_storage::model::KeyspaceId;
 
 use super::table::Table;
 
-/// Who a keyspace belongs to.
+/// The category of a keyspace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum KeyspaceKind {
-    /// Made by CREATE KEYSPACE.
+    /// Created by `CREATE KEYSPACE`.
     User = 0,
-    /// Part of every node (`system`, `system_schema`, …); may not be changed.
+    /// Built in, such as `system` and `system_schema`. Its tables cannot be changed.
     System = 1,
-    /// As `System`, and shown in `system_virtual_schema` instead of `system_schema`.
+    /// Like `System`, but listed in `system_virtual_schema` instead of `system_schema`.
     Virtual = 2,
 }
 
-/// What stands after WITH in CREATE KEYSPACE.
+/// The options of `CREATE KEYSPACE ... WITH`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyspaceOptions {
-    /// `class` (the strategy's full Java name) and its options.
+    /// The replication options, including the strategy's fully qualified Java name under `class`.
     pub replication: BTreeMap<String, String>,
-    /// Whether writes go through the commit log. Kept; Helenus always logs.
+    /// Stored for compatibility. Helenus always writes to the commit log.
     pub durable_writes: bool,
 }
 
-/// One keyspace.
+/// A keyspace with its tables and types.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Keyspace {
-    /// Never reused.
+    /// The keyspace id. Ids are never reused.
     pub id: KeyspaceId,
-    /// The name.
+    /// The keyspace name.
     pub name: String,
-    /// Who it belongs to.
+    /// Whether this is a user, system or virtual keyspace.
     pub kind: KeyspaceKind,
-    /// Its options.
+    /// The keyspace options.
     pub options: KeyspaceOptions,
     /// Tables by name.
     pub tables: BTreeMap<String, Arc<Table>>,
@@ -47,7 +47,7 @@ pub struct Keyspace {
 }
 
 impl Keyspace {
-    /// An empty keyspace.
+    /// Creates an empty keyspace.
     pub fn new(id: KeyspaceId, name: String, kind: KeyspaceKind, options: KeyspaceOptions) -> Self {
         Keyspace { id, name, kind, options, tables: BTreeMap::new(), types: BTreeMap::new() }
     }

@@ -1,8 +1,8 @@
-//! The schema as one immutable snapshot: keyspaces, tables, types.
+//! Immutable schema snapshots: keyspaces, tables and user-defined types.
 //!
-//! A statement is planned and run against one `Arc<Schema>`. A DDL statement is planned into
-//! [`Change`]s; applying them to a snapshot gives the next one. The order of everything is that
-//! of names or ids, so whatever walks a schema does so the same way on every node.
+//! A statement is planned and executed against one `Arc<Schema>`. DDL is planned into [`Change`]s,
+//! which produce the next snapshot when applied. Everything is ordered by name or id, so iteration
+//! order is the same on every node.
 
 mod change;
 mod codec;
@@ -36,18 +36,18 @@ pub use options::{Caching, MAX_TTL_SECONDS, ReadRepair, RowsCached, TableOptions
 pub use properties::{Properties, Property};
 pub use table::{DroppedColumn, Table, TableSource};
 
-/// Ids below belong to the node's own keyspaces.
+/// Lower ids are reserved for system keyspaces.
 pub const FIRST_USER_KEYSPACE_ID: u32 = 64;
-/// Ids below belong to the node's own tables.
+/// Lower ids are reserved for system tables.
 pub const FIRST_USER_TABLE_ID: u32 = 1024;
 
-/// All keyspaces at one moment.
+/// An immutable snapshot of all keyspaces.
 #[derive(Debug, Clone)]
 pub struct Schema {
-    /// Position in the metadata log that this snapshot is of; raised by every entry applied.
+    /// The metadata epoch of this snapshot.
     pub version: u64,
-    /// What `system.local.schema_version` shows: a digest of all definitions that clients can
-    /// change, so nodes with equal schemas agree on it.
+    /// A digest of all user-modifiable definitions, so that nodes with equal schemas agree on it.
+    /// Exposed as `system.local.schema_version`.
     pub schema_version: [u8; 16],
     keyspaces: BTreeMap<String, Arc<Keyspace>>,
     tables: BTreeMap<TableId, Arc<Table>>,
@@ -62,7 +62,7 @@ impl Default for Schema {
 }
 
 impl Schema {
-    /// A schema without any keyspace.
+    /// Creates a schema without keyspaces.
     pub fn new() -> Schema {
         let mut schema = Schema {
             version: 0,
@@ -76,7 +76,7 @@ impl Schema {
         schema
     }
 
-    /// A schema with the node's own keyspaces, to start from.
+    /// Creates the initial schema, containing the given system keyspaces.
     pub fn with_system_keyspaces(keyspaces: Vec<Keyspace>) -> Schema {
         let mut schema = Schema::new();
         for keyspace in keyspaces {
@@ -89,54 +89,55 @@ impl Schema {
         schema
     }
 
-    /// All keyspaces by name.
+    /// Returns all keyspaces, keyed by name.
     pub fn keyspaces(&self) -> &BTreeMap<String, Arc<Keyspace>> {
         &self.keyspaces
     }
 
-    /// The keyspace of that name.
+    /// Looks up a keyspace by name.
     pub fn keyspace(&self, name: &str) -> Option<&Arc<Keyspace>> {
         self.keyspaces.get(name)
     }
 
-    /// The table of that name.
+    /// Looks up a table by name.
     pub fn table(&self, keyspace: &str, name: &str) -> Option<&Arc<Table>> {
         self.keyspaces.get(keyspace)?.tables.get(name)
     }
 
-    /// The table of that id.
+    /// Looks up a table by id.
     pub fn table_by_id(&self, id: TableId) -> Option<&Arc<Table>> {
         self.tables.get(&id)
     }
 
-    /// All tables by id.
+    /// Returns all tables, keyed by id.
     pub fn tables(&self) -> &BTreeMap<TableId, Arc<Table>> {
         &self.tables
     }
 
-    /// The user-defined type of that name.
+    /// Looks up a user-defined type by name.
     pub fn user_type(&self, keyspace: &str, name: &str) -> Option<&Arc<UdtType>> {
         self.keyspaces.get(keyspace)?.types.get(name)
     }
 
-    /// The id that the next keyspace gets.
+    /// Returns the id to assign to the next keyspace.
     pub fn next_keyspace_id(&self) -> KeyspaceId {
         KeyspaceId(self.next_keyspace_id)
     }
 
-    /// The id that the next table gets.
+    /// Returns the id to assign to the next table.
     pub fn next_table_id(&self) -> TableId {
         TableId(self.next_table_id)
     }
 
-    /// The snapshot with these ids next, which must not be below those in use.
+    /// Raises the next keyspace and table ids to at least the given values.
     pub fn with_next_ids(mut self, next_keyspace_id: u32, next_table_id: u32) -> Schema {
         self.next_keyspace_id = self.next_keyspace_id.max(next_keyspace_id);
         self.next_table_id = self.next_table_id.max(next_table_id);
         self
     }
 
-    /// The snapshot after the changes of one metadata entry, which has position `version`.
+    /// Returns the snapshot that results from applying the changes of the metadata entry at epoch
+    /// `version`.
     pub fn apply_all(&self, changes: &[Change], version: u64) -> Result<Schema> {
         let mut next = self.clone();
         for change in changes {
@@ -147,27 +148,27 @@ impl Schema {
         Ok(next)
     }
 
-    /// The snapshot after one change; the version is raised by one.
+    /// Returns the snapshot that results from applying one change, with the version incremented.
     pub fn apply(&self, change: &Change) -> Result<Schema> {
         self.apply_all(std::slice::from_ref(change), self.version + 1)
     }
 
-    /// The snapshot with this keyspace made or its options replaced.
+    /// Returns a snapshot in which the keyspace is created or its options are replaced.
     pub fn with_keyspace(&self, definition: KeyspaceDefinition) -> Result<Schema> {
         self.apply(&Change::PutKeyspace(definition))
     }
 
-    /// The snapshot without this keyspace.
+    /// Returns a snapshot without the keyspace.
     pub fn without_keyspace(&self, name: &str) -> Result<Schema> {
         self.apply(&Change::DropKeyspace { name: name.to_owned() })
     }
 
-    /// The snapshot with this table made or replaced.
+    /// Returns a snapshot in which the table is created or replaced.
     pub fn with_table(&self, table: Arc<Table>) -> Result<Schema> {
         self.apply(&Change::PutTable(table))
     }
 
-    /// The snapshot with this type made or replaced.
+    /// Returns a snapshot in which the type is created or replaced.
     pub fn with_type(&self, udt: Arc<UdtType>) -> Result<Schema> {
         self.apply(&Change::PutType(udt))
     }
@@ -221,9 +222,9 @@ impl Schema {
     fn keyspace_mut(&mut self, name: &str) -> Result<&mut Keyspace> {
         match self.keyspaces.get_mut(name) {
             Some(keyspace) => Ok(Arc::make_mut(keyspace)),
-            None => Err(Error::server(format!(
-                "a schema change names keyspace '{name}', which does not exist"
-            ))),
+            None => {
+                Err(Error::server(format!("schema change refers to unknown keyspace '{name}'")))
+            }
         }
     }
 
@@ -259,7 +260,7 @@ impl Schema {
             digest.update(&bytes);
         }
         let mut uuid: [u8; 16] = digest.finalize().into();
-        // RFC 4122 version 3 (name-based, MD5), as Cassandra's own schema versions.
+        // An RFC 4122 version 3 (name-based, MD5) UUID, like Cassandra's schema versions.
         uuid[6] = (uuid[6] & 0x0f) | 0x30;
         uuid[8] = (uuid[8] & 0x3f) | 0x80;
         self.schema_version = uuid;

@@ -1,8 +1,7 @@
-//! The options of a table: every one that Cassandra 5.0 knows, typed, with its defaults.
+//! Typed table options and their defaults, covering every option of Cassandra 5.0.
 //!
-//! Reading and validating what a statement says is in `options/parse.rs`, of compaction and
-//! compression in files of their own; the speculative-retry mini-language in
-//! `options/speculative.rs`.
+//! `options/parse.rs` parses and validates them. Compaction, compression and speculative retry have
+//! their own modules.
 
 mod compaction;
 mod compression;
@@ -13,14 +12,14 @@ use std::collections::BTreeMap;
 
 pub use parse::MAX_TTL_SECONDS;
 
-/// How many rows of a partition the row cache would keep.
+/// The `rows_per_partition` caching sub-option.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RowsCached {
     /// `NONE`
     None,
     /// `ALL`
     All,
-    /// A number.
+    /// A fixed number of rows.
     Count(u32),
 }
 
@@ -34,7 +33,7 @@ pub struct Caching {
 }
 
 impl Caching {
-    /// The map that `system_schema.tables.caching` shows.
+    /// Returns the value of `system_schema.tables.caching`.
     pub fn as_map(&self) -> BTreeMap<String, String> {
         let rows = match self.rows {
             RowsCached::None => "NONE".to_owned(),
@@ -48,18 +47,18 @@ impl Caching {
     }
 }
 
-/// What read repair does before a read answers.
+/// The `read_repair` table option.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum ReadRepair {
-    /// Repairs block the read (monotonic quorum reads).
+    /// The read waits for read repair, which makes quorum reads monotonic.
     Blocking = 0,
-    /// Mismatches are merged for the answer and left as they are.
+    /// Replica responses are reconciled, but stale replicas are not updated.
     None = 1,
 }
 
 impl ReadRepair {
-    /// Cassandra's name.
+    /// Returns Cassandra's name for the setting.
     pub fn name(self) -> &'static str {
         match self {
             ReadRepair::Blocking => "BLOCKING",
@@ -71,43 +70,44 @@ impl ReadRepair {
 /// The options of a table.
 #[derive(Debug, Clone, PartialEq)]
 pub struct TableOptions {
-    /// When to write to a further replica, in normal form (`99p`, `50ms`, `ALWAYS`, …).
+    /// The speculative write policy in normalized form, such as `99p`, `50ms` or `ALWAYS`.
     pub additional_write_policy: String,
-    /// Snapshot before DROP and TRUNCATE.
+    /// Whether automatic snapshots before DROP and TRUNCATE are allowed.
     pub allow_auto_snapshot: bool,
-    /// False-positive rate of the bloom filters.
+    /// Target false positive rate of the bloom filters.
     pub bloom_filter_fp_chance: f64,
-    /// Key and row cache.
+    /// Key and row cache settings.
     pub caching: Caching,
-    /// Whether writes are kept for change data capture.
+    /// Whether change data capture is enabled.
     pub cdc: bool,
-    /// Free text.
+    /// A free-form description.
     pub comment: String,
-    /// Compaction strategy (`class`, full Java name) and its options.
+    /// The compaction strategy's fully qualified `class` and its options.
     pub compaction: BTreeMap<String, String>,
-    /// Compressor (`class`) and its options; `enabled: false` alone when off.
+    /// The compressor's `class` and its options, or only `enabled: false`.
     pub compression: BTreeMap<String, String>,
     /// Name of the memtable configuration.
     pub memtable: String,
-    /// Chance that a read verifies a block's checksum. Kept; Helenus always verifies.
+    /// Probability of verifying a block's checksum. Stored for compatibility: Helenus always
+    /// verifies.
     pub crc_check_chance: f64,
-    /// Seconds after which a write without USING TTL expires; 0: never.
+    /// The TTL in seconds for writes without `USING TTL`; 0 disables it.
     pub default_time_to_live: i32,
-    /// Opaque properties of tools.
+    /// Opaque properties for external tools.
     pub extensions: BTreeMap<String, Vec<u8>>,
-    /// Seconds that a tombstone is kept for replicas that missed it.
+    /// Seconds for which a tombstone is retained before it may be purged.
     pub gc_grace_seconds: i32,
     /// Whether incremental backups include the table.
     pub incremental_backups: bool,
-    /// Index summary: largest sampling interval.
+    /// Maximum sampling interval of the index summary.
     pub max_index_interval: i32,
-    /// Flush at least this often; 0: never for age alone.
+    /// Maximum time between flushes; 0 disables periodic flushing.
     pub memtable_flush_period_in_ms: i32,
-    /// Index summary: smallest sampling interval.
+    /// Minimum sampling interval of the index summary.
     pub min_index_interval: i32,
-    /// What read repair does.
+    /// The read repair mode.
     pub read_repair: ReadRepair,
-    /// When to read from a further replica, in normal form.
+    /// The speculative retry policy in normalized form.
     pub speculative_retry: String,
 }
 
@@ -149,12 +149,12 @@ impl Default for TableOptions {
 }
 
 impl TableOptions {
-    /// Whether the compaction strategy is that of time windows.
-    pub fn has_time_windows(&self) -> bool {
+    /// Returns whether the table uses `TimeWindowCompactionStrategy`.
+    pub fn uses_twcs(&self) -> bool {
         compaction::is_time_window(&self.compaction)
     }
 
-    /// What of the options the engine acts on.
+    /// Returns the options that the storage engine acts on.
     pub(super) fn engine_options(&self) -> helenus_storage::TableOptions {
         helenus_storage::TableOptions {
             gc_grace_seconds: i64::from(self.gc_grace_seconds),
@@ -164,7 +164,7 @@ impl TableOptions {
         }
     }
 
-    /// Whether blocks on disk are compressed.
+    /// Returns whether SSTable blocks are compressed.
     pub fn is_compressed(&self) -> bool {
         self.compression.get("class").is_some_and(|class| !class.ends_with(".NoopCompressor"))
     }

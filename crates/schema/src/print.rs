@@ -1,4 +1,4 @@
-//! Definitions as the CQL that would make them, line by line as Cassandra's DESCRIBE prints them.
+//! Formats schema definitions as CQL, matching the output of Cassandra's `DESCRIBE`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -13,7 +13,7 @@ use super::{
 
 const LOCATOR: &str = "org.apache.cassandra.locator.";
 
-/// A text as a literal.
+/// Quotes `text` as a string literal.
 fn literal(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
 }
@@ -25,7 +25,7 @@ fn map_literal(map: &BTreeMap<String, String>) -> String {
 }
 
 impl Keyspace {
-    /// `CREATE KEYSPACE …`
+    /// Returns the `CREATE KEYSPACE` statement.
     pub fn create_statement(&self) -> String {
         let name = maybe_quote(&self.name);
         if self.kind == KeyspaceKind::Virtual {
@@ -49,7 +49,7 @@ impl Keyspace {
     }
 }
 
-/// `CREATE TYPE …`
+/// Returns the `CREATE TYPE` statement.
 pub fn create_type(udt: &UdtType) -> String {
     let fields: Vec<String> =
         udt.fields.iter().map(|(name, ty)| format!("    {} {ty}", maybe_quote(name))).collect();
@@ -67,7 +67,8 @@ fn column_definition(column: &Column) -> String {
 }
 
 impl Table {
-    /// `CREATE TABLE …`; with `internals`, also its id and the statements that replay its drops.
+    /// Returns the `CREATE TABLE` statement. With `internals`, includes the table id and statements
+    /// that replay its column drops.
     pub fn create_statement(&self, internals: bool) -> String {
         let name = format!("{}.{}", maybe_quote(&self.keyspace), maybe_quote(&self.name));
         // A key column may have been renamed to a dropped name, which cannot be declared twice.
@@ -75,8 +76,8 @@ impl Table {
             internals && self.column(&dropped.column.name).is_none_or(|c| !c.kind.is_key())
         };
         let dropped: Vec<&DroppedColumn> = self.dropped.values().filter(is_listed).collect();
-        let structure = format!("{name} (\n{}) WITH ", self.columns_listed(&dropped));
-        if self.source == TableSource::View {
+        let structure = format!("{name} (\n{}) WITH ", self.format_columns(&dropped));
+        if self.source == TableSource::Virtual {
             let comment = literal(&self.options.comment);
             return format!(
                 "/*\nWarning: Table {name} is a virtual table and cannot be recreated with CQL.\n\
@@ -95,7 +96,7 @@ impl Table {
             let order: Vec<String> = self.clustering.iter().map(order).collect();
             parts.push(format!("CLUSTERING ORDER BY ({})", order.join(", ")));
         }
-        parts.extend(self.options.listed());
+        parts.extend(self.options.format_options());
         let mut script = vec![format!("CREATE TABLE {structure}{};", parts.join("\n    AND "))];
         for DroppedColumn { column, dropped_at } in dropped {
             let quoted = maybe_quote(&column.name);
@@ -107,19 +108,19 @@ impl Table {
         script.join("\n")
     }
 
-    /// One line for each column; the primary key at its column if it is a single one.
-    fn columns_listed(&self, dropped: &[&DroppedColumn]) -> String {
+    /// Formats one line per column. A single-column primary key is declared inline.
+    fn format_columns(&self, dropped: &[&DroppedColumn]) -> String {
         let single = self.partition_key.len() == 1 && self.clustering.is_empty();
-        // Columns stored as several cells come after the others.
-        let mut others: Vec<&Column> = self.statics.iter().chain(&self.regulars).collect();
-        others.sort_by_key(|column| {
+        // Multi-cell columns come last.
+        let mut non_key: Vec<&Column> = self.statics.iter().chain(&self.regulars).collect();
+        non_key.sort_by_key(|column| {
             (column.kind != ColumnKind::Static, column.ty.is_multi_cell(), &column.name)
         });
-        others.retain(|column| dropped.iter().all(|dropped| dropped.column.id != column.id));
-        others.extend(dropped.iter().map(|dropped| &dropped.column));
+        non_key.retain(|column| dropped.iter().all(|dropped| dropped.column.id != column.id));
+        non_key.extend(dropped.iter().map(|dropped| &dropped.column));
         let keys = self.partition_key.iter().chain(&self.clustering);
         let mut lines: Vec<String> = keys
-            .chain(others)
+            .chain(non_key)
             .map(|column| {
                 let suffix = if single && column.kind.is_key() { " PRIMARY KEY" } else { "" };
                 format!("    {}{suffix}", column_definition(column))
@@ -133,7 +134,7 @@ impl Table {
             };
             let partition = match self.partition_key.as_slice() {
                 [one] => maybe_quote(&one.name),
-                several => format!("({})", names(several)),
+                components => format!("({})", names(components)),
             };
             let separator = if self.clustering.is_empty() { "" } else { ", " };
             let clustering = names(&self.clustering);
@@ -144,8 +145,8 @@ impl Table {
 }
 
 impl TableOptions {
-    /// `name = value` for every option, in the order of the names as Cassandra prints them.
-    fn listed(&self) -> Vec<String> {
+    /// Formats every option as `name = value`, in Cassandra's order.
+    fn format_options(&self) -> Vec<String> {
         let extensions: Vec<String> = self
             .extensions
             .iter()

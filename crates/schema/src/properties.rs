@@ -1,11 +1,12 @@
-//! What stands after WITH, before anyone knows what it means: `name = 'value'` or `name = {…}`.
-//! The getters word their errors as Cassandra's `PropertyDefinitions` does.
+//! Untyped `WITH` properties: `name = 'value'` or `name = {…}`.
+//!
+//! The getters use the error messages of Cassandra's `PropertyDefinitions`.
 
 use std::collections::BTreeMap;
 
 use helenus_common::error::{Error, Result};
 
-/// The value of one property, as text.
+/// The unparsed value of a property.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Property {
     /// A constant.
@@ -19,7 +20,7 @@ pub enum Property {
 pub struct Properties(BTreeMap<String, Property>);
 
 impl Properties {
-    /// Adds one; a second of the same name is an error.
+    /// Adds a property. Fails on a duplicate name.
     pub fn add(&mut self, name: &str, value: Property) -> Result<()> {
         let name = name.to_lowercase();
         if self.0.contains_key(&name) {
@@ -29,27 +30,27 @@ impl Properties {
         Ok(())
     }
 
-    /// Takes one out.
+    /// Removes a property.
     pub fn remove(&mut self, name: &str) {
         self.0.remove(name);
     }
 
-    /// Whether nothing was given.
+    /// Returns whether there are no properties.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether a property was given.
+    /// Returns whether the property is present.
     pub fn has(&self, name: &str) -> bool {
         self.0.contains_key(name)
     }
 
-    /// The names given, sorted.
+    /// Returns the property names in sorted order.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.0.keys().map(String::as_str)
     }
 
-    /// Refuses names outside `known`.
+    /// Rejects any name that is not in `known`.
     pub fn check_names(&self, known: &[&str]) -> Result<()> {
         match self.names().find(|name| !known.contains(name)) {
             Some(name) => Err(Error::syntax(format!("Unknown property '{name}'"))),
@@ -57,7 +58,7 @@ impl Properties {
         }
     }
 
-    /// The constant of that name.
+    /// Returns a property as a string.
     pub fn text(&self, name: &str) -> Result<Option<&str>> {
         match self.0.get(name) {
             None => Ok(None),
@@ -68,7 +69,7 @@ impl Properties {
         }
     }
 
-    /// The map of that name.
+    /// Returns a property as a map.
     pub fn map(&self, name: &str) -> Result<Option<&BTreeMap<String, String>>> {
         match self.0.get(name) {
             None => Ok(None),
@@ -79,12 +80,12 @@ impl Properties {
         }
     }
 
-    /// The boolean of that name.
+    /// Returns a property as a boolean.
     pub fn boolean(&self, name: &str) -> Result<Option<bool>> {
         self.text(name)?.map(|text| parse_boolean(name, text)).transpose()
     }
 
-    /// The 32-bit integer of that name.
+    /// Returns a property as a 32-bit integer.
     pub fn int(&self, name: &str) -> Result<Option<i32>> {
         let parse = |text: &str| {
             text.parse()
@@ -93,7 +94,7 @@ impl Properties {
         self.text(name)?.map(parse).transpose()
     }
 
-    /// The floating-point number of that name.
+    /// Returns a property as a floating-point number.
     pub fn double(&self, name: &str) -> Result<Option<f64>> {
         let parse = |text: &str| {
             text.parse()

@@ -1,4 +1,4 @@
-//! One table: its columns by the part they play, its options, and what was dropped from it.
+//! Table definitions: columns, options and dropped columns.
 
 use std::collections::BTreeMap;
 
@@ -7,14 +7,14 @@ use helenus_storage::model::{ColumnDrop, ColumnId, DroppedColumns, TableId};
 use super::column::{Column, ColumnKind};
 use super::options::TableOptions;
 
-/// Where the rows of a table come from.
+/// The source of a table's rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum TableSource {
-    /// The storage engine.
+    /// Stored in the storage engine.
     Stored = 0,
-    /// Computed from live state when read (decision D8).
-    View = 1,
+    /// Computed from live state on each read.
+    Virtual = 1,
 }
 
 /// The latest drop of a column.
@@ -26,88 +26,88 @@ pub struct DroppedColumn {
     pub dropped_at: i64,
 }
 
-/// One table of one keyspace.
+/// A table definition.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Table {
-    /// Never reused.
+    /// The table id. Ids are never reused.
     pub id: TableId,
     /// The id that clients see in `system_schema.tables.id`.
     pub uuid: [u8; 16],
-    /// Name of its keyspace.
+    /// The keyspace name.
     pub keyspace: String,
-    /// Name of the table.
+    /// The table name.
     pub name: String,
     /// Components of the partition key, in order; at least one.
     pub partition_key: Vec<Column>,
     /// Components of the clustering key, in order.
     pub clustering: Vec<Column>,
-    /// Static columns, by name.
+    /// Static columns, sorted by name.
     pub statics: Vec<Column>,
-    /// Regular columns, by name.
+    /// Regular columns, sorted by name.
     pub regulars: Vec<Column>,
-    /// What stands after WITH.
+    /// The table options.
     pub options: TableOptions,
     /// Dropped columns by name, including those that were added again.
     pub dropped: BTreeMap<String, DroppedColumn>,
-    /// The id that the next new column gets.
+    /// The id to assign to the next new column.
     pub next_column_id: u32,
-    /// All columns outside the primary key are counters.
+    /// Whether all non-key columns are counters.
     pub counter: bool,
-    /// Stored or computed.
+    /// Whether the table is stored or virtual.
     pub source: TableSource,
 }
 
 impl Table {
-    /// The column of that name.
+    /// Looks up a column by name.
     pub fn column(&self, name: &str) -> Option<&Column> {
         self.columns().find(|column| column.name == name)
     }
 
-    /// The static or regular column of that id.
+    /// Looks up a column by id.
     pub fn column_by_id(&self, id: ColumnId) -> Option<&Column> {
         self.columns().find(|column| column.id == id)
     }
 
-    /// All columns in the order of `SELECT *`: partition key, clustering key, statics by name,
-    /// regulars by name.
+    /// Returns all columns in `SELECT *` order: partition key, clustering key, then static and
+    /// regular columns, each sorted by name.
     pub fn columns(&self) -> impl Iterator<Item = &Column> {
         self.partition_key.iter().chain(&self.clustering).chain(&self.statics).chain(&self.regulars)
     }
 
-    /// Puts a column where its kind belongs, keeping statics and regulars sorted by name.
+    /// Inserts a column, keeping static and regular columns sorted by name.
     pub fn insert_column(&mut self, column: Column) {
         let list = self.columns_of_kind_mut(column.kind);
-        let at = match column.kind {
+        let index = match column.kind {
             ColumnKind::PartitionKey | ColumnKind::Clustering => column.position.min(list.len()),
             _ => list.partition_point(|c| c.name < column.name),
         };
-        list.insert(at, column);
+        list.insert(index, column);
     }
 
-    /// Takes the column of that name out.
+    /// Removes a static or regular column by name.
     pub fn remove_column(&mut self, name: &str) -> Option<Column> {
         for kind in [ColumnKind::Static, ColumnKind::Regular] {
             let list = self.columns_of_kind_mut(kind);
-            if let Some(at) = list.iter().position(|c| c.name == name) {
-                return Some(list.remove(at));
+            if let Some(index) = list.iter().position(|c| c.name == name) {
+                return Some(list.remove(index));
             }
         }
         None
     }
 
-    /// Hands out a column id.
-    pub fn take_column_id(&mut self) -> ColumnId {
+    /// Allocates a new column id.
+    pub fn allocate_column_id(&mut self) -> ColumnId {
         let id = ColumnId(self.next_column_id);
         self.next_column_id += 1;
         id
     }
 
-    /// Whether it has clustering columns.
+    /// Returns whether the table has clustering columns.
     pub fn is_clustered(&self) -> bool {
         !self.clustering.is_empty()
     }
 
-    /// Whether any column's type contains this user-defined type, at any depth.
+    /// Returns whether any column's type contains the given user-defined type, at any depth.
     pub fn uses_type(&self, keyspace: &str, name: &str) -> bool {
         self.columns().any(|c| c.ty.references_udt(keyspace, name))
     }

@@ -1,4 +1,4 @@
-//! Snapshots, changes and their bytes.
+//! Tests for schema snapshots, change encoding and table options.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ fn sample_changes() -> Vec<Change> {
 }
 
 #[test]
-fn every_change_survives_its_bytes() {
+fn changes_round_trip() {
     let mut bytes = Vec::new();
     let changes = sample_changes();
     changes.iter().for_each(|change| change.encode(&mut bytes));
@@ -43,22 +43,23 @@ fn every_change_survives_its_bytes() {
 }
 
 #[test]
-fn damaged_changes_are_errors() {
+fn corrupt_changes_do_not_panic() {
     let mut bytes = Vec::new();
     sample_changes()[2].encode(&mut bytes);
     for length in 0..bytes.len() {
         assert!(Change::decode(&mut Reader::new(&bytes[..length])).is_err(), "{length}");
     }
-    for at in 0..bytes.len() {
-        let mut damaged = bytes.clone();
-        damaged[at] ^= 0xff;
-        // Any outcome but a panic or a huge allocation will do: checksums stand elsewhere.
-        drop(Change::decode(&mut Reader::new(&damaged)));
+    for offset in 0..bytes.len() {
+        let mut corrupt = bytes.clone();
+        corrupt[offset] ^= 0xff;
+        // Decoding may succeed, since checksums are verified elsewhere, but must not panic or
+        // allocate excessively.
+        drop(Change::decode(&mut Reader::new(&corrupt)));
     }
 }
 
 #[test]
-fn applying_makes_finds_and_removes() {
+fn apply_creates_and_drops_objects() {
     let changes = sample_changes();
     let empty = Schema::new();
     let full = empty.apply_all(&changes[..3], 3).unwrap();
@@ -73,23 +74,23 @@ fn applying_makes_finds_and_removes() {
     assert_eq!(names, ["k", "c1", "c2", "s", "a", "z"]);
     assert!(table.uses_type("ks", "address"));
 
-    let again = Schema::new().apply_all(&full.as_changes(), 9).unwrap();
-    assert_eq!(again.schema_version, full.schema_version);
+    let rebuilt = Schema::new().apply_all(&full.as_changes(), 9).unwrap();
+    assert_eq!(rebuilt.schema_version, full.schema_version);
 
     let dropped = full.apply_all(&changes[4..], 4).unwrap();
     assert!(dropped.keyspace("ks").is_none());
     assert!(dropped.tables().is_empty());
     assert_eq!(dropped.schema_version, empty.schema_version);
     assert_eq!(dropped.next_table_id(), TableId(2001), "ids are never reused");
-    assert!(full.table("ks", "t").is_some(), "the older snapshot stays as it was");
+    assert!(full.table("ks", "t").is_some(), "the older snapshot is unchanged");
 }
 
 #[test]
-fn options_speak_as_cassandra() {
+fn option_errors_match_cassandra() {
     let with = |name: &str, value: &str| {
-        let mut given = Properties::default();
-        given.add(name, Property::Text(value.to_owned())).unwrap();
-        TableOptions::default().with(&given).map_err(|error| error.message)
+        let mut input = Properties::default();
+        input.add(name, Property::Text(value.to_owned())).unwrap();
+        TableOptions::default().with(&input).map_err(|error| error.message)
     };
     assert_eq!(with("gc_grace_seconds", "60").unwrap().gc_grace_seconds, 60);
     assert_eq!(with("colour", "red").unwrap_err(), "Unknown property 'colour'");
@@ -109,20 +110,20 @@ fn options_speak_as_cassandra() {
         with("compaction", "x").unwrap_err(),
         "Invalid value for property 'compaction'. It should be a map."
     );
-    let mut given = Properties::default();
+    let mut input = Properties::default();
     let map = [("x".to_owned(), "0x0aFF".to_owned()), ("y".to_owned(), "0x".to_owned())];
-    given.add("extensions", Property::Map(map.into())).unwrap();
-    let extensions = TableOptions::default().with(&given).unwrap().extensions;
+    input.add("extensions", Property::Map(map.into())).unwrap();
+    let extensions = TableOptions::default().with(&input).unwrap().extensions;
     assert_eq!(extensions["x"], [10, 255]);
     assert!(extensions["y"].is_empty());
     assert_eq!(with("speculative_retry", "99PERCENTILE").unwrap().speculative_retry, "99p");
 }
 
 #[test]
-fn what_has_no_effect_is_said() {
-    let warnings = |given: &[(&str, Property)]| {
+fn ignored_options_produce_warnings() {
+    let warnings = |input: &[(&str, Property)]| {
         let mut properties = Properties::default();
-        for (name, value) in given {
+        for (name, value) in input {
             properties.add(name, value.clone()).unwrap();
         }
         TableOptions::default().with(&properties).unwrap().warnings(&properties)

@@ -1,6 +1,6 @@
-//! Types as bytes, for schema definitions.
+//! Binary encoding of CQL types in schema definitions.
 //!
-//! A type is one tag byte and what the tag says:
+//! A type is a tag byte followed by a tag-specific body:
 //!
 //! ```text
 //! 0..=19  a native type, in the order of `NATIVE`
@@ -15,8 +15,7 @@
 //! text:  varint length, UTF-8
 //! ```
 //!
-//! User-defined types are written out in full where they are used, so a definition needs no
-//! other to be understood.
+//! User-defined types are inlined wherever they are used, so every definition is self-contained.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::sync::Arc;
@@ -24,12 +23,12 @@ use std::sync::Arc;
 use cql_lite::types::{CqlType, NESTING_DEPTH_MAX, UdtType};
 use helenus_platform::codec::{CodecError, Put, Reader};
 
-/// Longest name or option value in a definition, in bytes.
+/// Maximum length of a name or option value.
 const TEXT_BYTES_MAX: usize = 1 << 20;
-/// Most fields of a type or components of a tuple.
+/// Maximum number of UDT fields or tuple components.
 const FIELDS_MAX: u64 = 32_768;
 
-/// Position is the tag; append only.
+/// The index is the tag, so only append.
 const NATIVE: [CqlType; 20] = [
     CqlType::Ascii,
     CqlType::Bigint,
@@ -63,22 +62,22 @@ const EMPTY: u8 = 38;
 const FROZEN: u8 = 39;
 const CUSTOM: u8 = 40;
 
-/// Most types in the columns of one table, each counted with all that are in it.
+/// Maximum number of component types across all columns of a table.
 const PARTS_MAX: usize = 1 << 20;
 
 type Decoded<T> = Result<T, CodecError>;
 
-/// Whether the types together can be written out; looks at no more of them than that allows. Each may
-/// be as large as a type can be, and there are thousands of columns.
-pub(super) fn are_small<'a>(types: impl Iterator<Item = &'a CqlType>) -> bool {
-    let mut left = PARTS_MAX;
-    types.into_iter().all(|ty| is_small(ty, &mut left))
+/// Returns whether `types` fit within `PARTS_MAX` in total. Stops at the limit, since a table may
+/// have thousands of maximum-size columns.
+pub(super) fn fit_size_limit<'a>(types: impl Iterator<Item = &'a CqlType>) -> bool {
+    let mut remaining = PARTS_MAX;
+    types.into_iter().all(|ty| fits_budget(ty, &mut remaining))
 }
 
-fn is_small(ty: &CqlType, left: &mut usize) -> bool {
-    let Some(less) = left.checked_sub(1) else { return false };
-    *left = less;
-    ty.children().into_iter().all(|part| is_small(part, left))
+fn fits_budget(ty: &CqlType, remaining: &mut usize) -> bool {
+    let Some(decremented) = remaining.checked_sub(1) else { return false };
+    *remaining = decremented;
+    ty.children().into_iter().all(|part| fits_budget(part, remaining))
 }
 
 pub(super) fn put_text(out: &mut Vec<u8>, text: &str) {
@@ -91,7 +90,8 @@ pub(super) fn text(reader: &mut Reader<'_>) -> Decoded<String> {
     String::from_utf8(bytes.to_vec()).map_err(|_| error)
 }
 
-/// A count of items of at least one byte each, so never more than there are bytes left.
+/// Decodes an item count. Each item takes at least one byte, so it cannot exceed the remaining
+/// input.
 pub(super) fn count(reader: &mut Reader<'_>) -> Decoded<usize> {
     let error = reader.error("count");
     let count = reader.varint()?;
@@ -158,7 +158,7 @@ pub(super) fn udt(reader: &mut Reader<'_>) -> Decoded<UdtType> {
 }
 
 fn type_at_depth(reader: &mut Reader<'_>, depth: usize) -> Decoded<CqlType> {
-    // A frozen wrapper and the type in it are two levels here and one in the language.
+    // A frozen wrapper and its inner type count as two levels here but one in CQL.
     if depth > 2 * NESTING_DEPTH_MAX {
         return Err(reader.error("type within the nesting limit"));
     }

@@ -1,5 +1,6 @@
-//! `GET /metrics` and `GET /ready` over HTTP/1.0: just enough for Prometheus, curl and probes. It is
-//! meant for the loopback address; it has no authentication.
+//! A minimal HTTP/1.0 server for `GET /metrics` and `GET /ready`.
+//!
+//! It has no authentication and is meant for the loopback interface.
 
 use std::future::poll_fn;
 use std::io;
@@ -12,111 +13,110 @@ use std::time::Duration;
 use bytes::BytesMut;
 use helenus_platform::net::{Listener, Network, Stream, accept_until, write_all};
 use helenus_platform::runtime::Runtime;
-use helenus_platform::stop::Stop;
+use helenus_platform::stop::StopFlag;
 
 use super::registry::Registry;
 
-/// Longest request.
 const REQUEST_BYTES_MAX: usize = 8 << 10;
-/// How long a request, and the reading of its answer, may take.
+/// Time limit for reading a request and writing its response.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Exchanges at a time; more are closed.
+/// Maximum number of concurrent connections. Excess ones are closed.
 const EXCHANGES_MAX: usize = 16;
 
-/// The running endpoint; it ends when this is dropped.
-pub struct Endpoint {
+/// A running metrics endpoint. Dropping it stops the listener.
+pub struct MetricsEndpoint {
     address: SocketAddr,
-    shared: Arc<Shared>,
+    shared: Arc<EndpointState>,
 }
 
-/// Whether the node is ready, or why it is not.
-pub type Ready = Box<dyn Fn() -> Result<String, String> + Send + Sync>;
+/// A readiness check. Returns a status message, or the reason the node is not ready.
+pub type ReadinessCheck = Box<dyn Fn() -> Result<String, String> + Send + Sync>;
 
-struct Shared {
+struct EndpointState {
     registry: Arc<Registry>,
-    ready: Ready,
+    ready: ReadinessCheck,
     runtime: Arc<dyn Runtime>,
     exchanges: AtomicUsize,
-    stop: Stop,
+    stop: StopFlag,
 }
 
-impl std::fmt::Debug for Endpoint {
+impl std::fmt::Debug for MetricsEndpoint {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter.debug_struct("Endpoint").field("address", &self.address).finish_non_exhaustive()
     }
 }
 
-impl Endpoint {
-    /// Serves the metrics of `registry`, and what `ready` says, on `address`.
+impl MetricsEndpoint {
+    /// Starts serving the metrics of `registry` and the `ready` check on `address`.
     pub async fn start(
         network: &dyn Network,
         runtime: Arc<dyn Runtime>,
         address: SocketAddr,
         registry: Arc<Registry>,
-        ready: Ready,
-    ) -> io::Result<Endpoint> {
+        ready: ReadinessCheck,
+    ) -> io::Result<MetricsEndpoint> {
         let listener = network.bind(address).await?;
         let address = listener.local_addr()?;
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(EndpointState {
             registry,
             ready,
             runtime: runtime.clone(),
             exchanges: AtomicUsize::new(0),
-            stop: Stop::default(),
+            stop: StopFlag::default(),
         });
         runtime.spawn("metrics", Box::pin(accept(listener, shared.clone())));
-        Ok(Endpoint { address, shared })
+        Ok(MetricsEndpoint { address, shared })
     }
 
-    /// The address that it listens on, with the real port.
+    /// Returns the bound address, including the actual port.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 }
 
-impl Drop for Endpoint {
+impl Drop for MetricsEndpoint {
     fn drop(&mut self) {
-        self.shared.stop.raise();
+        self.shared.stop.trigger();
     }
 }
 
-async fn accept(listener: Box<dyn Listener>, shared: Arc<Shared>) {
-    let each = |stream, _| {
+async fn accept(listener: Box<dyn Listener>, shared: Arc<EndpointState>) {
+    let on_accept = |stream, _| {
         if let Some(exchange) = Exchange::begin(&shared) {
             shared.runtime.spawn("metrics-exchange", Box::pin(exchange.run(stream)));
         }
     };
-    accept_until(listener, "the metrics endpoint", &shared.stop, &*shared.runtime, each).await;
+    accept_until(listener, "the metrics endpoint", &shared.stop, &*shared.runtime, on_accept).await;
 }
 
-/// One request and its answer.
+/// One request and its response.
 struct Exchange {
-    shared: Arc<Shared>,
+    shared: Arc<EndpointState>,
 }
 
 impl Exchange {
-    fn begin(shared: &Arc<Shared>) -> Option<Self> {
+    fn begin(shared: &Arc<EndpointState>) -> Option<Self> {
         let exchange = Exchange { shared: shared.clone() };
         (shared.exchanges.fetch_add(1, Ordering::SeqCst) < EXCHANGES_MAX).then_some(exchange)
     }
 
     async fn run(self, mut stream: Box<dyn Stream>) {
-        let mut late = self.shared.runtime.sleep(EXCHANGE_TIMEOUT);
-        let talk = async {
-            let answer = self.answer(&read_request(&mut *stream).await?);
-            write_all(&mut *stream, answer.as_bytes()).await?;
+        let mut timeout = self.shared.runtime.sleep(EXCHANGE_TIMEOUT);
+        let serve = async {
+            let response = self.respond(&read_request(&mut *stream).await?);
+            write_all(&mut *stream, response.as_bytes()).await?;
             poll_fn(|context| stream.poll_shutdown(context)).await
         };
-        let mut talk = Box::pin(talk);
-        // Whether it worked is the business of who asked.
-        let _: io::Result<()> = poll_fn(|context| match late.as_mut().poll(context) {
+        let mut serve = Box::pin(serve);
+        // I/O errors and timeouts only affect this client.
+        let _: io::Result<()> = poll_fn(|context| match timeout.as_mut().poll(context) {
             Poll::Ready(()) => Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
-            Poll::Pending => talk.as_mut().poll(context),
+            Poll::Pending => serve.as_mut().poll(context),
         })
         .await;
     }
 
-    fn answer(&self, request: &[u8]) -> String {
+    fn respond(&self, request: &[u8]) -> String {
         let line = request.split(|byte| *byte == b'\r' || *byte == b'\n').next();
         let line = String::from_utf8_lossy(line.unwrap_or_default()).into_owned();
         let mut words = line.split(' ');
@@ -125,8 +125,8 @@ impl Exchange {
         let (status, body) = match (method, path) {
             ("GET", "/metrics") => ("200 OK", self.shared.registry.render()),
             ("GET", "/ready") => match (self.shared.ready)() {
-                Ok(sentence) => ("200 OK", sentence + "\n"),
-                Err(why) => ("503 Service Unavailable", why + "\n"),
+                Ok(message) => ("200 OK", message + "\n"),
+                Err(reason) => ("503 Service Unavailable", reason + "\n"),
             },
             ("GET", _) => ("404 Not Found", "see /metrics and /ready\n".to_owned()),
             _ => ("405 Method Not Allowed", "only GET\n".to_owned()),
@@ -145,12 +145,12 @@ impl Drop for Exchange {
     }
 }
 
-/// Reads up to the empty line behind the headers, or as much as a request may have.
+/// Reads until the end of the headers or the request size limit.
 async fn read_request(stream: &mut dyn Stream) -> io::Result<BytesMut> {
     let mut request = BytesMut::new();
     while !request.windows(4).any(|end| end == b"\r\n\r\n") && request.len() < REQUEST_BYTES_MAX {
-        let room = REQUEST_BYTES_MAX - request.len();
-        if poll_fn(|context| stream.poll_read(context, &mut request, room)).await? == 0 {
+        let remaining = REQUEST_BYTES_MAX - request.len();
+        if poll_fn(|context| stream.poll_read(context, &mut request, remaining)).await? == 0 {
             break;
         }
     }
@@ -167,30 +167,32 @@ mod tests {
     async fn exchange(network: &MemoryNetwork, address: SocketAddr, request: &[u8]) -> String {
         let mut stream = network.connect(address).await.unwrap();
         write_all(&mut *stream, request).await.unwrap();
-        let mut answer = BytesMut::new();
-        while poll_fn(|c| stream.poll_read(c, &mut answer, 1000)).await.unwrap() > 0 {}
-        String::from_utf8(answer.to_vec()).unwrap()
+        let mut response = BytesMut::new();
+        while poll_fn(|c| stream.poll_read(c, &mut response, 1000)).await.unwrap() > 0 {}
+        String::from_utf8(response.to_vec()).unwrap()
     }
 
     #[test]
-    fn metrics_are_served_and_nothing_else() {
+    fn serves_only_metrics_and_readiness() {
         let runtime = SimRuntime::new(1, Arc::new(ManualClock::new(0)));
         let inner: Arc<dyn Runtime> = Arc::new(runtime.clone());
-        let refused = runtime.clone().block_on(1_000_000, async move {
+        let connect_error = runtime.clone().block_on(1_000_000, async move {
             let network = MemoryNetwork::new();
             let registry = Arc::new(Registry::new());
             registry.counter("helenus_x_total", "X.", vec![]).add(7);
             let any = ([127, 0, 0, 1], 0).into();
-            let asked = AtomicUsize::new(0);
-            let ready: Ready = Box::new(move || match asked.fetch_add(1, Ordering::SeqCst) {
-                0 => Err("not ready: joining".to_owned()),
-                _ => Ok("ready".to_owned()),
-            });
-            let endpoint = Endpoint::start(&network, inner, any, registry, ready).await.unwrap();
+            let calls = AtomicUsize::new(0);
+            let ready: ReadinessCheck =
+                Box::new(move || match calls.fetch_add(1, Ordering::SeqCst) {
+                    0 => Err("not ready: joining".to_owned()),
+                    _ => Ok("ready".to_owned()),
+                });
+            let endpoint =
+                MetricsEndpoint::start(&network, inner, any, registry, ready).await.unwrap();
             let address = endpoint.address();
             let get = b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n";
-            let answer = exchange(&network, address, get).await;
-            let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+            let response = exchange(&network, address, get).await;
+            let (head, body) = response.split_once("\r\n\r\n").unwrap();
             assert!(head.starts_with("HTTP/1.0 200 OK\r\n"));
             assert!(head.contains(&format!("Content-Length: {}", body.len())));
             assert!(body.contains("helenus_x_total 7\n"));
@@ -205,12 +207,12 @@ mod tests {
             assert!(other.starts_with("HTTP/1.0 405"));
             let other = exchange(&network, address, &[b'x'; REQUEST_BYTES_MAX]).await;
             assert!(other.starts_with("HTTP/1.0 405"));
-            // Who says nothing is closed, and the endpoint ends with its handle.
+            // An incomplete request times out, and dropping the handle stops the endpoint.
             assert_eq!(exchange(&network, address, b"GET").await, "");
             drop(endpoint);
             runtime.sleep(Duration::from_millis(1)).await;
             network.connect(address).await.err().map(|error| error.kind())
         });
-        assert_eq!(refused.unwrap(), Some(io::ErrorKind::ConnectionRefused));
+        assert_eq!(connect_error.unwrap(), Some(io::ErrorKind::ConnectionRefused));
     }
 }

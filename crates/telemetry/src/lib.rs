@@ -1,18 +1,17 @@
-//! What a node says about itself: metrics, the endpoint that Prometheus reads, and traces of single
-//! requests.
+//! Metrics, the Prometheus endpoint and query tracing.
 
 mod endpoint;
-mod line_limiter;
+mod log_limiter;
 mod metric;
 mod registry;
+mod request_kind;
 mod table_latency;
 mod trace;
-mod work;
 
-pub use endpoint::{Endpoint, Ready};
-pub use line_limiter::LineLimiter;
-pub use metric::{Counter, Gauge, Histogram, Snapshot, Unit};
+pub use endpoint::{MetricsEndpoint, ReadinessCheck};
+pub use log_limiter::LogRateLimiter;
+pub use metric::{Counter, Gauge, Histogram, HistogramSnapshot, Unit};
 pub use registry::{Kind, Labels, Registry};
-pub use table_latency::{TableLatencies, TableRecorder, Tables};
+pub use request_kind::OperationType;
+pub use table_latency::{RequestTables, TableLatencies, TableRecorder};
 pub use trace::{Trace, TraceEvent, TraceStart, Traces};
-pub use work::Work;

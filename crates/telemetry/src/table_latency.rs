@@ -1,6 +1,6 @@
-//! How long clients' requests take, table by table: from reading a request to the moment when its
-//! answer may leave. Recording takes no lock and allocates nothing, except when a table is read or
-//! written for the first time.
+//! Per-table coordinator latencies, from reading a request until its response can be sent.
+//!
+//! Recording is lock-free and only allocates on a table's first use.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,73 +8,73 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Cache};
-use helenus_platform::counts::Counts;
-use helenus_platform::recent::{Figures, Recent};
+use helenus_platform::decaying_histogram::{DecayedSnapshot, DecayingHistogram};
+use helenus_platform::histogram::BucketCounts;
 use helenus_storage::model::TableId;
 
-use super::Work;
+use super::OperationType;
 
-/// The tables that a request is about.
+/// The tables that a request accesses.
 #[derive(Debug, Clone, Default)]
-pub enum Tables {
-    /// None that is counted apart.
+pub enum RequestTables {
+    /// No table with its own statistics.
     #[default]
     None,
-    /// This one.
+    /// A single table.
     One(TableId),
-    /// Those of a batch.
+    /// The tables of a batch.
     Many(Box<[TableId]>),
 }
 
-impl Tables {
-    /// Of all these, which may be named more than once.
-    pub fn of(tables: impl IntoIterator<Item = TableId>) -> Tables {
+impl RequestTables {
+    /// Collects table ids, removing duplicates.
+    pub fn from_ids(tables: impl IntoIterator<Item = TableId>) -> RequestTables {
         let mut tables = tables.into_iter();
-        let Some(first) = tables.next() else { return Tables::None };
+        let Some(first) = tables.next() else { return RequestTables::None };
         let mut others: Vec<TableId> = tables.filter(|table| *table != first).collect();
         if others.is_empty() {
-            return Tables::One(first);
+            return RequestTables::One(first);
         }
         others.push(first);
         others.sort_unstable();
         others.dedup();
-        Tables::Many(others.into())
+        RequestTables::Many(others.into())
     }
 
-    fn all(&self) -> &[TableId] {
+    fn as_slice(&self) -> &[TableId] {
         match self {
-            Tables::None => &[],
-            Tables::One(table) => std::slice::from_ref(table),
-            Tables::Many(tables) => tables,
+            RequestTables::None => &[],
+            RequestTables::One(table) => std::slice::from_ref(table),
+            RequestTables::Many(tables) => tables,
         }
     }
 }
 
-/// One kind of work on one table.
+/// Latencies of one request kind on one table.
 #[derive(Debug)]
 struct Latency {
     count: AtomicU64,
-    /// Nanoseconds.
-    took: Recent,
+    /// In nanoseconds.
+    elapsed: DecayingHistogram,
 }
 
-/// Reads, reads of ranges and writes, in the order of [`Work`]; made when there is the first.
-type OfTable = [OnceLock<Box<Latency>>; 3];
+/// Indexed by [`RequestKind`] and allocated on first use.
+type LatenciesByKind = [OnceLock<Box<Latency>>; 3];
 
-type ByTable = BTreeMap<TableId, Arc<OfTable>>;
-type Known = ArcSwap<ByTable>;
+type TableMap = BTreeMap<TableId, Arc<LatenciesByKind>>;
+type SharedTableMap = ArcSwap<TableMap>;
 
-/// The latencies of all tables that clients have used.
+/// Coordinator latencies of every table that clients have accessed.
 #[derive(Debug, Default)]
 pub struct TableLatencies {
-    tables: Arc<Known>,
+    tables: Arc<SharedTableMap>,
 }
 
-/// Where one connection records: it keeps the list of tables at hand, because to ask for it costs
-/// more than everything else here.
+/// Records latencies for one connection. Caches the table map, since loading it costs more than
+/// recording.
 pub struct TableRecorder {
-    all: Arc<TableLatencies>,
-    known: Option<Cache<Arc<Known>, Arc<ByTable>>>,
+    shared: Arc<TableLatencies>,
+    cached: Option<Cache<Arc<SharedTableMap>, Arc<TableMap>>>,
 }
 
 impl std::fmt::Debug for TableRecorder {
@@ -84,35 +84,42 @@ impl std::fmt::Debug for TableRecorder {
 }
 
 impl TableRecorder {
-    /// Records with the others in `all`.
-    pub fn new(all: Arc<TableLatencies>) -> TableRecorder {
-        TableRecorder { all, known: None }
+    /// Creates a recorder that writes to `shared`.
+    pub fn new(shared: Arc<TableLatencies>) -> TableRecorder {
+        TableRecorder { shared, cached: None }
     }
 
-    /// Counts a request that took so long and is answered `now`.
+    /// Records a request that took `elapsed` and completed at `now`.
     #[inline]
-    pub fn record(&mut self, tables: &Tables, work: Work, took: Duration, now: Duration) {
-        if matches!(tables, Tables::None) {
+    pub fn record(
+        &mut self,
+        tables: &RequestTables,
+        kind: OperationType,
+        elapsed: Duration,
+        now: Duration,
+    ) {
+        if matches!(tables, RequestTables::None) {
             return;
         }
-        let known = self.known.get_or_insert_with(|| Cache::new(self.all.tables.clone())).load();
-        for table in tables.all() {
-            match known.get(table) {
-                Some(latencies) => record(latencies, work, took, now),
-                None => record(&self.all.add(*table), work, took, now),
+        let cached =
+            self.cached.get_or_insert_with(|| Cache::new(self.shared.tables.clone())).load();
+        for table in tables.as_slice() {
+            match cached.get(table) {
+                Some(latencies) => record(latencies, kind, elapsed, now),
+                None => record(&self.shared.add(*table), kind, elapsed, now),
             }
         }
     }
 
-    /// Lets go of the list, which may be an old one, until it is needed again.
-    pub fn rest(&mut self) {
-        self.known = None;
+    /// Drops the cached table map, which may be outdated, until it is needed again.
+    pub fn release(&mut self) {
+        self.cached = None;
     }
 }
 
 impl TableLatencies {
     #[cold]
-    fn add(&self, table: TableId) -> Arc<OfTable> {
+    fn add(&self, table: TableId) -> Arc<LatenciesByKind> {
         let mut added = Arc::default();
         self.tables.rcu(|tables| {
             let mut tables = BTreeMap::clone(tables);
@@ -122,47 +129,53 @@ impl TableLatencies {
         added
     }
 
-    /// Forgets all tables but these.
-    pub fn retain(&self, is_there: impl Fn(TableId) -> bool) {
+    /// Removes the tables for which `keep` returns false.
+    pub fn retain(&self, keep: impl Fn(TableId) -> bool) {
         self.tables.rcu(|tables| {
             let mut tables = BTreeMap::clone(tables);
-            tables.retain(|table, _| is_there(*table));
+            tables.retain(|table, _| keep(*table));
             tables
         });
     }
 
-    /// How long recent requests took that did this with any table. What a batch did counts for each of its
-    /// tables.
-    pub fn of_all(&self, work: Work, now: Duration) -> Counts {
-        let mut all = Counts::default();
+    /// Returns recent latencies of one request kind across all tables. A batch counts once per
+    /// table.
+    pub fn aggregate(&self, kind: OperationType, now: Duration) -> BucketCounts {
+        let mut all = BucketCounts::default();
         for latencies in self.tables.load().values() {
-            let Some(latency) = latencies.get(work as usize).and_then(OnceLock::get) else {
+            let Some(latency) = latencies.get(kind as usize).and_then(OnceLock::get) else {
                 continue;
             };
-            for (bucket, weight) in latency.took.figures(now).weights.bins() {
+            for (bucket, weight) in latency.elapsed.snapshot(now).weights.bins() {
                 all.add(bucket, weight);
             }
         }
         all
     }
 
-    /// How many requests there were that did this with the table, and how long recent ones took.
-    pub fn figures(&self, table: TableId, work: Work, now: Duration) -> (u64, Figures) {
+    /// Returns the total request count and recent latencies of one request kind on `table`.
+    pub fn stats(
+        &self,
+        table: TableId,
+        kind: OperationType,
+        now: Duration,
+    ) -> (u64, DecayedSnapshot) {
         let tables = self.tables.load();
-        let latency = tables.get(&table).and_then(|latencies| latencies.get(work as usize)?.get());
+        let latency = tables.get(&table).and_then(|latencies| latencies.get(kind as usize)?.get());
         latency.map_or_else(Default::default, |latency| {
-            (latency.count.load(Ordering::Relaxed), latency.took.figures(now))
+            (latency.count.load(Ordering::Relaxed), latency.elapsed.snapshot(now))
         })
     }
 }
 
 #[inline]
-fn record(latencies: &OfTable, work: Work, took: Duration, now: Duration) {
-    let Some(latency) = latencies.get(work as usize) else { return };
-    let new = || Box::new(Latency { count: AtomicU64::new(0), took: Recent::new(now) });
+fn record(latencies: &LatenciesByKind, kind: OperationType, elapsed: Duration, now: Duration) {
+    let Some(latency) = latencies.get(kind as usize) else { return };
+    let new =
+        || Box::new(Latency { count: AtomicU64::new(0), elapsed: DecayingHistogram::new(now) });
     let latency = latency.get_or_init(new);
     latency.count.fetch_add(1, Ordering::Relaxed);
-    latency.took.record_duration(took, 1, now);
+    latency.elapsed.record_duration(elapsed, 1, now);
 }
 
 #[cfg(test)]
@@ -170,29 +183,50 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_table_has_its_own_and_a_batch_counts_for_all_of_its_tables() {
+    fn latencies_are_per_table_and_batches_count_for_each() {
         let latencies: Arc<TableLatencies> = Arc::default();
         let mut recorder = TableRecorder::new(latencies.clone());
-        let (one, other) = (TableId(1), TableId(2));
+        let (first, second) = (TableId(1), TableId(2));
         let now = Duration::from_secs(90);
-        let batch = Tables::of([one, other, one, other]);
-        assert_eq!(batch.all(), [one, other]);
-        assert!(matches!(Tables::of([one, one]), Tables::One(table) if table == one));
-        recorder.record(&batch, Work::Write, Duration::from_millis(2), now);
-        recorder.record(&Tables::One(one), Work::Write, Duration::from_millis(8), now);
-        recorder.record(&Tables::One(one), Work::Other, Duration::from_millis(8), now);
-        let of = |table, work| latencies.figures(table, work, now);
-        let (count, figures) = of(one, Work::Write);
-        let (median, largest) = (figures.weights.quantile(0.5), figures.weights.largest());
+        let batch = RequestTables::from_ids([first, second, first, second]);
+        assert_eq!(batch.as_slice(), [first, second]);
+        assert!(
+            matches!(RequestTables::from_ids([first, first]), RequestTables::One(table) if table == first)
+        );
+        recorder.record(&batch, OperationType::Write, Duration::from_millis(2), now);
+        recorder.record(
+            &RequestTables::One(first),
+            OperationType::Write,
+            Duration::from_millis(8),
+            now,
+        );
+        recorder.record(
+            &RequestTables::One(first),
+            OperationType::Other,
+            Duration::from_millis(8),
+            now,
+        );
+        let stats_for = |table, kind| latencies.stats(table, kind, now);
+        let (count, stats) = stats_for(first, OperationType::Write);
+        let (median, largest) = (stats.weights.quantile(0.5), stats.weights.max());
         assert_eq!(count, 2);
         assert!((2_000_000..2_500_000).contains(&median) && largest >= 8_000_000);
-        assert_eq!((of(other, Work::Write).0, of(one, Work::Read).0), (1, 0));
+        assert_eq!(
+            (stats_for(second, OperationType::Write).0, stats_for(first, OperationType::Read).0),
+            (1, 0)
+        );
         // Two writes, one of which counts for both tables.
-        let all = latencies.of_all(Work::Write, now);
-        assert_eq!((all.quantile(0.6), all.largest()), (median, figures.weights.largest()));
-        assert_eq!(latencies.of_all(Work::Write, now + Duration::from_secs(1200)).count(), 0);
-        recorder.rest();
-        latencies.retain(|table| table == other);
-        assert_eq!((of(other, Work::Write).0, of(one, Work::Write).0), (1, 0));
+        let all = latencies.aggregate(OperationType::Write, now);
+        assert_eq!((all.quantile(0.6), all.max()), (median, stats.weights.max()));
+        assert_eq!(
+            latencies.aggregate(OperationType::Write, now + Duration::from_secs(1200)).count(),
+            0
+        );
+        recorder.release();
+        latencies.retain(|table| table == second);
+        assert_eq!(
+            (stats_for(second, OperationType::Write).0, stats_for(first, OperationType::Write).0),
+            (1, 0)
+        );
     }
 }

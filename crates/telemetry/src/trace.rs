@@ -1,5 +1,4 @@
-//! Traces of single requests, kept in memory: the newest of them, each of bounded size. Nothing
-//! here is touched by a request that is not traced.
+//! In-memory query traces, bounded in number and size. Untraced requests never reach this module.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -8,46 +7,46 @@ use std::time::Duration;
 
 use helenus_platform::clock::Clock;
 
-/// Traces that are kept; the oldest makes room.
+/// Maximum number of traces. The oldest is evicted first.
 const SESSIONS_MAX: usize = 512;
-/// Events of a trace; later ones are only counted.
+/// Maximum number of events per trace. Later ones are only counted.
 const EVENTS_MAX: usize = 128;
-/// Bytes of one text of a trace; a longer one is cut.
+/// Longer strings are truncated.
 const TEXT_BYTES_MAX: usize = 1024;
 
-/// What is known of a request before it is run.
+/// The details of a request that are known before it runs.
 #[derive(Debug)]
 pub struct TraceStart {
-    /// The id that the client is told: a version 1 UUID.
+    /// The session id returned to the client, a version 1 UUID.
     pub id: [u8; 16],
-    /// The message that asked for it (`QUERY`).
+    /// The request's opcode name, such as `QUERY`.
     pub command: &'static str,
-    /// What the node was asked to do.
+    /// A description of the request.
     pub request: &'static str,
-    /// The statement, its consistency, and what else came with it.
+    /// The statement, consistency level and other request parameters.
     pub parameters: BTreeMap<String, String>,
-    /// Who asked.
+    /// The client's address.
     pub client: IpAddr,
 }
 
 /// One step of a traced request.
 #[derive(Debug, Clone)]
 pub struct TraceEvent {
-    /// When, since the request began.
+    /// Time since the start of the request.
     pub elapsed: Duration,
-    /// What was done.
+    /// A description of the step.
     pub activity: String,
-    /// The thread that did it.
+    /// The name of the executing thread.
     pub thread: String,
 }
 
 /// The trace of one request.
 pub struct Trace {
-    /// What is known from the start.
+    /// The request details.
     pub start: TraceStart,
-    /// Wall time of the start: microseconds since the epoch.
+    /// The start time in microseconds since the Unix epoch.
     pub started_at: i64,
-    began: Duration,
+    started_monotonic: Duration,
     clock: Arc<dyn Clock>,
     progress: Mutex<Progress>,
 }
@@ -55,7 +54,7 @@ pub struct Trace {
 #[derive(Debug, Default)]
 struct Progress {
     events: Vec<TraceEvent>,
-    left_out: u64,
+    dropped: u64,
     duration: Option<Duration>,
 }
 
@@ -66,12 +65,12 @@ impl std::fmt::Debug for Trace {
 }
 
 impl Trace {
-    /// Notes a step that has just been done, or is just being begun.
+    /// Records an event at the current time.
     pub fn event(&self, activity: impl Into<String>) {
-        let elapsed = self.clock.monotonic().saturating_sub(self.began);
+        let elapsed = self.clock.monotonic().saturating_sub(self.started_monotonic);
         let mut progress = self.lock();
         if progress.events.len() >= EVENTS_MAX {
-            progress.left_out += 1;
+            progress.dropped += 1;
             return;
         }
         let activity = truncated(activity.into());
@@ -79,24 +78,24 @@ impl Trace {
         progress.events.push(TraceEvent { elapsed, activity, thread });
     }
 
-    /// The answer may leave: the trace is complete.
+    /// Completes the trace. Called when the response can be sent.
     pub fn finish(&self) {
-        let elapsed = self.clock.monotonic().saturating_sub(self.began);
+        let elapsed = self.clock.monotonic().saturating_sub(self.started_monotonic);
         let mut progress = self.lock();
-        if progress.left_out > 0 {
-            let activity = format!("{} more events were left out", progress.left_out);
+        if progress.dropped > 0 {
+            let activity = format!("{} more events were dropped", progress.dropped);
             let thread = String::new();
             progress.events.push(TraceEvent { elapsed, activity, thread });
         }
         progress.duration = Some(elapsed);
     }
 
-    /// The steps so far.
+    /// Returns the events recorded so far.
     pub fn events(&self) -> Vec<TraceEvent> {
         self.lock().events.clone()
     }
 
-    /// How long the request took; none while it is under way.
+    /// Returns the request's duration, or `None` while it is in flight.
     pub fn duration(&self) -> Option<Duration> {
         self.lock().duration
     }
@@ -116,7 +115,7 @@ fn truncated(mut text: String) -> String {
     text
 }
 
-/// The newest traces of a node.
+/// A node's most recent traces.
 pub struct Traces {
     clock: Arc<dyn Clock>,
     sessions: Mutex<VecDeque<Arc<Trace>>>,
@@ -129,19 +128,19 @@ impl std::fmt::Debug for Traces {
 }
 
 impl Traces {
-    /// None yet. `clock` tells how long things take.
+    /// Creates an empty trace store.
     pub fn new(clock: Arc<dyn Clock>) -> Self {
         Traces { clock, sessions: Mutex::default() }
     }
 
-    /// Begins a trace, which is seen from now on.
+    /// Starts a trace, which is immediately visible to readers.
     pub fn begin(&self, mut start: TraceStart) -> Arc<Trace> {
         let truncate = |(name, value)| (truncated(name), truncated(value));
         start.parameters = start.parameters.into_iter().map(truncate).collect();
         let trace = Arc::new(Trace {
             start,
             started_at: self.clock.wall_micros(),
-            began: self.clock.monotonic(),
+            started_monotonic: self.clock.monotonic(),
             clock: self.clock.clone(),
             progress: Mutex::default(),
         });
@@ -153,7 +152,7 @@ impl Traces {
         trace
     }
 
-    /// All that are kept, oldest first.
+    /// Returns all retained traces, oldest first.
     pub fn all(&self) -> Vec<Arc<Trace>> {
         let sessions = self.sessions.lock().unwrap_or_else(PoisonError::into_inner);
         sessions.iter().cloned().collect()
@@ -177,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn traces_and_their_parts_are_bounded() {
+    fn trace_count_and_size_are_bounded() {
         let traces = Traces::new(Arc::new(ManualClock::new(5)));
         let first = traces.begin(start(0, &"ü".repeat(10_000)));
         assert!(first.start.parameters["query"].capacity() < TEXT_BYTES_MAX + 8);
@@ -188,7 +187,7 @@ mod tests {
         first.finish();
         let events = first.events();
         assert_eq!(events.len(), EVENTS_MAX + 1);
-        assert_eq!(events[EVENTS_MAX].activity, "10 more events were left out");
+        assert_eq!(events[EVENTS_MAX].activity, "10 more events were dropped");
         assert!(events.iter().all(|event| event.activity.capacity() < TEXT_BYTES_MAX + 8));
         assert!(first.duration().is_some());
         for number in 0..SESSIONS_MAX {
@@ -196,11 +195,11 @@ mod tests {
         }
         let all = traces.all();
         assert_eq!(all.len(), SESSIONS_MAX);
-        assert!(!all.iter().any(|trace| Arc::ptr_eq(trace, &first)), "the oldest made room");
+        assert!(!all.iter().any(|trace| Arc::ptr_eq(trace, &first)), "the oldest trace is evicted");
     }
 
     #[test]
-    fn events_say_when() {
+    fn events_record_elapsed_time() {
         let clock = Arc::new(ManualClock::new(7));
         let traces = Traces::new(clock.clone());
         let trace = traces.begin(start(1, "x"));

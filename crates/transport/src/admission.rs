@@ -1,4 +1,4 @@
-//! Which connections are let in: so many at a time, and so many of one address.
+//! Connection admission: enforces the node-wide and per-address connection limits.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -10,21 +10,19 @@ use helenus_platform::signal::Signal;
 use super::limits::Limits;
 use super::metrics::ServerMetrics;
 
-/// Why a connection is closed as soon as it is accepted.
+/// The reason a connection is closed immediately after being accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Refusal {
-    /// The node has as many as it may.
-    TooMany,
-    /// Its address has as many as it may.
-    TooManyOfAddress,
+pub(super) enum Rejection {
+    NodeLimit,
+    AddressLimit,
 }
 
-impl Refusal {
-    /// The key that says how many there may be.
-    pub(super) fn key(self) -> &'static str {
+impl Rejection {
+    /// Returns the configuration key of the exceeded limit.
+    pub(super) fn config_key(self) -> &'static str {
         match self {
-            Refusal::TooMany => "limits.connections",
-            Refusal::TooManyOfAddress => "limits.connections_per_address",
+            Rejection::NodeLimit => "limits.connections",
+            Rejection::AddressLimit => "limits.connections_per_address",
         }
     }
 }
@@ -35,16 +33,16 @@ pub(super) struct Admission {
     connections_per_address_max: usize,
     metrics: Arc<ServerMetrics>,
     open: AtomicUsize,
-    /// Empty while addresses are not limited.
+    /// Empty if there is no per-address limit.
     by_address: Mutex<HashMap<IpAddr, usize>>,
-    /// Notified when one is closed.
+    /// Notified when a connection closes.
     pub(super) closed: Signal,
 }
 
-/// One open connection, until it is dropped.
-pub(super) struct Admitted {
+/// Counts one connection as open until dropped.
+pub(super) struct ConnectionPermit {
     admission: Arc<Admission>,
-    /// Where it is counted among those of its address, if they are limited.
+    /// The address that the connection is counted under, if there is a per-address limit.
     address: Option<IpAddr>,
 }
 
@@ -60,34 +58,33 @@ impl Admission {
         })
     }
 
-    /// How many are open.
+    /// Returns the number of open connections.
     pub(super) fn open(&self) -> usize {
         self.open.load(Ordering::SeqCst)
     }
 
-    /// Lets a connection in, or says why not.
-    pub(super) fn admit(self: &Arc<Self>, peer: SocketAddr) -> Result<Admitted, Refusal> {
+    pub(super) fn admit(self: &Arc<Self>, peer: SocketAddr) -> Result<ConnectionPermit, Rejection> {
         if self.open.fetch_add(1, Ordering::SeqCst) >= self.connections_max {
             self.open.fetch_sub(1, Ordering::SeqCst);
-            self.metrics.refused.increment();
-            return Err(Refusal::TooMany);
+            self.metrics.rejected.increment();
+            return Err(Rejection::NodeLimit);
         }
         self.metrics.connections.add(1);
-        let mut admitted = Admitted { admission: self.clone(), address: None };
+        let mut permit = ConnectionPermit { admission: self.clone(), address: None };
         if self.connections_per_address_max > 0 {
-            // An IPv4 client of an IPv6 socket is the same client.
+            // Treat an IPv4-mapped IPv6 address as the IPv4 address.
             let address = peer.ip().to_canonical();
             let mut by_address = self.lock();
             let count = by_address.entry(address).or_default();
             if *count >= self.connections_per_address_max {
-                self.metrics.refused_of_address.increment();
-                return Err(Refusal::TooManyOfAddress);
+                self.metrics.rejected_by_address.increment();
+                return Err(Rejection::AddressLimit);
             }
             *count += 1;
-            admitted.address = Some(address);
+            permit.address = Some(address);
         }
         self.metrics.accepted.increment();
-        Ok(admitted)
+        Ok(permit)
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<IpAddr, usize>> {
@@ -95,7 +92,7 @@ impl Admission {
     }
 }
 
-impl Drop for Admitted {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let admission = &*self.admission;
         if let Some(address) = self.address {
@@ -119,7 +116,7 @@ mod tests {
     use helenus_telemetry::Registry;
 
     #[test]
-    fn an_address_has_so_many_and_no_more() {
+    fn enforces_per_address_limit() {
         let limits =
             Limits { connections_max: 4, connections_per_address_max: 2, ..Limits::default() };
         let metrics = Arc::new(ServerMetrics::new(&Registry::new(), Arc::default()));
@@ -127,19 +124,19 @@ mod tests {
         let admit =
             |text: &str, port| admission.admit((text.parse::<IpAddr>().unwrap(), port).into());
         let first = admit("10.0.0.1", 1).unwrap();
-        // The same client, as an IPv6 socket sees it.
+        // The same client, as an IPv4-mapped address.
         let second = admit("::ffff:10.0.0.1", 2).unwrap();
-        assert_eq!(admit("10.0.0.1", 3).err(), Some(Refusal::TooManyOfAddress));
-        assert_eq!(admission.open(), 2, "who is refused does not count");
+        assert_eq!(admit("10.0.0.1", 3).err(), Some(Rejection::AddressLimit));
+        assert_eq!(admission.open(), 2, "rejected connections are not counted");
         let third = admit("10.0.0.2", 1).unwrap();
         let fourth = admit("10.0.0.3", 1).unwrap();
-        assert_eq!(admit("10.0.0.4", 1).err(), Some(Refusal::TooMany));
+        assert_eq!(admit("10.0.0.4", 1).err(), Some(Rejection::NodeLimit));
         drop(second);
-        let again = admit("10.0.0.1", 4).unwrap();
+        let fifth = admit("10.0.0.1", 4).unwrap();
         assert_eq!(metrics.accepted.get(), 5);
-        assert_eq!((metrics.refused.get(), metrics.refused_of_address.get()), (1, 1));
-        drop((first, third, fourth, again));
+        assert_eq!((metrics.rejected.get(), metrics.rejected_by_address.get()), (1, 1));
+        drop((first, third, fourth, fifth));
         assert_eq!((admission.open(), metrics.connections.get()), (0, 0));
-        assert!(admission.lock().is_empty(), "nothing is kept of who has left");
+        assert!(admission.lock().is_empty(), "closed connections leave no entries");
     }
 }

@@ -1,5 +1,4 @@
-//! Who is connected, for whoever wants to look: each connection keeps a few words about itself up
-//! to date here.
+//! Registry of connected clients, for introspection. Each connection updates its own entry.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,26 +7,26 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use cql_lite::wire::ProtocolVersion;
 
-/// What is known of a connection.
+/// A snapshot of one client connection.
 #[derive(Debug, Clone)]
 pub struct ClientState {
-    /// Where it comes from.
+    /// The client's address.
     pub address: SocketAddr,
-    /// STARTUP has been answered.
+    /// Whether STARTUP has completed.
     pub is_ready: bool,
-    /// The version that it speaks.
+    /// The negotiated protocol version.
     pub version: ProtocolVersion,
-    /// The options of its STARTUP, by upper-case key.
+    /// The STARTUP options, with upper-case keys.
     pub options: Arc<[(String, String)]>,
-    /// The keyspace that USE chose.
+    /// The keyspace selected by USE.
     pub keyspace: Option<Arc<str>>,
-    /// Requests that the node has executed for it.
+    /// Number of requests executed.
     pub requests: u64,
 }
 
 #[derive(Debug)]
 struct Entry {
-    /// Written by one connection only.
+    /// Written only by the owning connection.
     requests: AtomicU64,
     state: Mutex<ClientState>,
 }
@@ -38,7 +37,7 @@ impl Entry {
     }
 }
 
-/// All connections of a server.
+/// The registry of a server's client connections.
 #[derive(Debug, Default)]
 pub struct Clients {
     inner: Mutex<Inner>,
@@ -46,17 +45,17 @@ pub struct Clients {
 
 #[derive(Debug, Default)]
 struct Inner {
-    next: u64,
+    next_id: u64,
     entries: BTreeMap<u64, Arc<Entry>>,
 }
 
 impl Clients {
-    /// Nobody is connected.
+    /// Creates an empty registry.
     pub fn new() -> Arc<Self> {
         Arc::default()
     }
 
-    /// Everybody who is connected now, longest first.
+    /// Returns all connected clients, oldest first.
     pub fn all(&self) -> Vec<ClientState> {
         let entries: Vec<Arc<Entry>> = self.lock().entries.values().cloned().collect();
         let state = |entry: Arc<Entry>| ClientState {
@@ -66,7 +65,7 @@ impl Clients {
         entries.into_iter().map(state).collect()
     }
 
-    pub(super) fn join(self: &Arc<Self>, address: SocketAddr) -> Membership {
+    pub(super) fn register(self: &Arc<Self>, address: SocketAddr) -> ClientRegistration {
         let state = ClientState {
             address,
             is_ready: false,
@@ -77,10 +76,10 @@ impl Clients {
         };
         let entry = Arc::new(Entry { requests: AtomicU64::new(0), state: Mutex::new(state) });
         let mut inner = self.lock();
-        let id = inner.next;
-        inner.next += 1;
+        let id = inner.next_id;
+        inner.next_id += 1;
         inner.entries.insert(id, entry.clone());
-        Membership { clients: self.clone(), id, entry }
+        ClientRegistration { clients: self.clone(), id, entry }
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -88,23 +87,23 @@ impl Clients {
     }
 }
 
-/// A connection's place among the clients; dropping it leaves.
+/// A connection's registry entry, which is removed on drop.
 #[derive(Debug)]
-pub(super) struct Membership {
+pub(super) struct ClientRegistration {
     clients: Arc<Clients>,
     id: u64,
     entry: Arc<Entry>,
 }
 
-impl Membership {
-    /// One more request. Nobody else counts here, so no atomic addition is needed.
+impl ClientRegistration {
+    /// Counts a request. There is a single writer, so no read-modify-write is needed.
     #[inline]
     pub(super) fn count_request(&self) {
         let requests = &self.entry.requests;
         requests.store(requests.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
     }
 
-    /// STARTUP is settled.
+    /// Records the result of STARTUP.
     pub(super) fn set_ready(&self, version: ProtocolVersion, options: &Arc<[(String, String)]>) {
         let mut state = self.entry.lock();
         state.is_ready = true;
@@ -112,13 +111,12 @@ impl Membership {
         state.options = options.clone();
     }
 
-    /// USE chose a keyspace.
     pub(super) fn set_keyspace(&self, keyspace: &Arc<str>) {
         self.entry.lock().keyspace = Some(keyspace.clone());
     }
 }
 
-impl Drop for Membership {
+impl Drop for ClientRegistration {
     fn drop(&mut self) {
         self.clients.lock().entries.remove(&self.id);
     }
@@ -129,11 +127,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_leaves_is_gone_and_the_others_stay() {
+    fn dropping_registration_removes_only_that_client() {
         let clients = Clients::new();
         let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
-        let first = clients.join(address(1));
-        let second = clients.join(address(2));
+        let first = clients.register(address(1));
+        let second = clients.register(address(2));
         second.count_request();
         second.count_request();
         second.set_ready(ProtocolVersion::V4, &Arc::from([("A".to_owned(), "b".to_owned())]));

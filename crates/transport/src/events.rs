@@ -1,21 +1,20 @@
-//! Events on their way from whoever notices them to every connection that registered for them, in
-//! the order of their publication.
+//! Ordered broadcast of server events to registered connections.
 //!
-//! The hub keeps the last [`EVENTS_KEPT`] events. A connection that is further behind has lost
-//! some and must close: its driver then connects again and reads the whole schema, which is right,
-//! where a missing event would leave it wrong for good.
+//! The hub retains the last [`RETAINED_EVENTS`] events. A connection that lags further must close:
+//! its driver then reconnects and reloads the schema, whereas a missed event would leave it
+//! permanently stale.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 
 use cql_lite::wire::Event;
-use helenus_platform::signal::{Signal, Slot};
+use helenus_platform::signal::{Signal, WaiterSlot};
 
-/// Events that a slow connection can be behind.
-pub const EVENTS_KEPT: usize = 1024;
+/// Maximum number of events that a connection may lag behind.
+pub const RETAINED_EVENTS: usize = 1024;
 
-/// Takes events in and keeps them for the connections.
+/// Buffers published events for subscribers.
 #[derive(Debug, Default)]
 pub struct EventHub {
     state: Mutex<State>,
@@ -24,36 +23,38 @@ pub struct EventHub {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Number of the event after the last one.
+    /// Sequence number of the next event.
     next: u64,
-    /// The last events; the newest has number `next - 1`.
-    kept: VecDeque<Arc<Event>>,
+    /// The most recent events; the newest has sequence number `next - 1`.
+    recent: VecDeque<Arc<Event>>,
 }
 
 impl EventHub {
-    /// A hub that has seen nothing.
+    /// Creates an empty hub.
     pub fn new() -> Arc<Self> {
         Arc::default()
     }
 
-    /// Tells every registered connection. To be called before the change's own answer is given, so
-    /// that a client that gets the answer can rely on its own event being on the way.
+    /// Publishes an event to all subscribers.
+    ///
+    /// Call this before responding to the request that caused it, so that the event is already
+    /// queued when the client sees the response.
     pub fn publish(&self, event: Event) {
         {
             let mut state = self.lock();
-            if state.kept.len() == EVENTS_KEPT {
-                state.kept.pop_front();
+            if state.recent.len() == RETAINED_EVENTS {
+                state.recent.pop_front();
             }
-            state.kept.push_back(Arc::new(event));
+            state.recent.push_back(Arc::new(event));
             state.next += 1;
         }
         self.signal.notify_all();
     }
 
-    /// Sees every event from now on.
+    /// Subscribes to all future events.
     pub fn subscribe(self: &Arc<Self>) -> Subscription {
         let next = self.lock().next;
-        Subscription { hub: self.clone(), next, slot: Slot::default() }
+        Subscription { hub: self.clone(), next, slot: WaiterSlot::default() }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -61,35 +62,35 @@ impl EventHub {
     }
 }
 
-/// One connection's view of the events.
+/// One connection's position in the event stream.
 #[derive(Debug)]
 pub struct Subscription {
     hub: Arc<EventHub>,
-    /// Number of the next event to be seen.
+    /// Sequence number of the next event to deliver.
     next: u64,
-    slot: Slot,
+    slot: WaiterSlot,
 }
 
-/// The events were more than the hub keeps: some are lost.
+/// The subscriber fell too far behind and missed events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lagged;
 
 impl Subscription {
-    /// The next event, if there is one.
+    /// Returns the next event, if any.
     pub fn try_next(&mut self) -> Result<Option<Arc<Event>>, Lagged> {
         let state = self.hub.lock();
-        let behind = state.next - self.next;
-        let Some(behind) = usize::try_from(behind).ok().filter(|n| *n <= state.kept.len()) else {
+        let lag = state.next - self.next;
+        let Some(lag) = usize::try_from(lag).ok().filter(|n| *n <= state.recent.len()) else {
             return Err(Lagged);
         };
-        let event = state.kept.get(state.kept.len() - behind).cloned();
+        let event = state.recent.get(state.recent.len() - lag).cloned();
         if event.is_some() {
             self.next += 1;
         }
         Ok(event)
     }
 
-    /// Wakes `waker` when another event is published. Look for one after this call.
+    /// Wakes `waker` on the next published event. Check for events after calling this.
     pub fn register(&mut self, waker: &Waker) {
         self.hub.signal.register(&mut self.slot, waker);
     }
@@ -111,34 +112,34 @@ mod tests {
     }
 
     #[test]
-    fn events_come_in_order_and_only_from_the_subscription_on() {
+    fn subscribers_receive_later_events_in_order() {
         let hub = EventHub::new();
         hub.publish(event(0));
         let mut early = hub.subscribe();
         hub.publish(event(1));
         let mut late = hub.subscribe();
         hub.publish(event(2));
-        let all = |subscription: &mut Subscription| {
+        let drain = |subscription: &mut Subscription| {
             std::iter::from_fn(|| subscription.try_next().unwrap())
                 .map(|event| (*event).clone())
                 .collect::<Vec<_>>()
         };
-        assert_eq!(all(&mut early), [event(1), event(2)]);
-        assert_eq!(all(&mut late), [event(2)]);
+        assert_eq!(drain(&mut early), [event(1), event(2)]);
+        assert_eq!(drain(&mut late), [event(2)]);
     }
 
     #[test]
-    fn who_is_too_far_behind_learns_it() {
+    fn slow_subscriber_gets_lagged() {
         let hub = EventHub::new();
         let mut slow = hub.subscribe();
-        for number in 0..EVENTS_KEPT {
+        for number in 0..RETAINED_EVENTS {
             hub.publish(event(number));
         }
         assert_eq!(slow.try_next().unwrap().as_deref(), Some(&event(0)));
-        hub.publish(event(EVENTS_KEPT));
+        hub.publish(event(RETAINED_EVENTS));
         assert!(slow.try_next().unwrap().is_some());
-        hub.publish(event(EVENTS_KEPT + 1));
-        hub.publish(event(EVENTS_KEPT + 2));
+        hub.publish(event(RETAINED_EVENTS + 1));
+        hub.publish(event(RETAINED_EVENTS + 2));
         assert_eq!(slow.try_next(), Err(Lagged));
     }
 }

@@ -1,4 +1,4 @@
-//! A handler for tests that does what the text of a statement says.
+//! A test handler whose behavior is scripted by the statement text.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -13,13 +13,13 @@ use helenus_platform::clock::ManualClock;
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::signal::Signal;
 
-use super::handler::{Answer, Handled, Handler, Position, RequestContext};
-use super::{Clients, EventHub, Limits, Memory, ServerMetrics, Services};
+use super::handler::{ConnectionContext, DeferredResponse, Handled, Handler, Position};
+use super::{Clients, EventHub, Limits, MemoryPool, ServerMetrics, Services};
 use helenus_telemetry::Registry;
 
-/// Understands `void`, `hold N`, `rows N` (one row of N bytes), `use KS`, `work N`, `panic`,
-/// `silent`, `later` (a void answer, given by [`FakeHandler::finish_later`]), `later N` (a row) and
-/// `later panic`.
+/// Supports `void`, `hold N`, `rows N` (one row of N bytes), `use KS`, `work N`, `panic`, `silent`,
+/// `later` (a void response, completed by [`FakeHandler::finish_later`]), `later N` (a deferred
+/// row) and `later panic`.
 pub(super) struct FakeHandler {
     pub(super) watermark: AtomicU64,
     pub(super) signal: Signal,
@@ -41,7 +41,7 @@ impl FakeHandler {
         })
     }
 
-    /// What a server with this handler needs.
+    /// Returns server services that use this handler.
     pub(super) fn services(
         self: &Arc<Self>,
         limits: Limits,
@@ -52,7 +52,7 @@ impl FakeHandler {
             handler: self.clone(),
             events: EventHub::new(),
             clients: Clients::new(),
-            memory: Memory::new(&limits),
+            memory: MemoryPool::new(&limits),
             limits: Arc::new(limits),
             clock,
             metrics: Arc::new(ServerMetrics::new(registry, Arc::default())),
@@ -64,12 +64,12 @@ impl FakeHandler {
         self.signal.notify_all();
     }
 
-    /// How many `later` requests are open; cancelled ones are not.
-    pub(super) fn open(&self) -> usize {
+    /// Returns the number of in-flight `later` requests, excluding cancelled ones.
+    pub(super) fn deferred_count(&self) -> usize {
         self.gate.lock().unwrap().iter().filter(|gate| !gate.is_closed()).count()
     }
 
-    /// Lets the `index`-th `later` request (that is still open) finish.
+    /// Completes the `index`-th unfinished `later` request.
     pub(super) fn finish_later(&self, index: usize) {
         self.gate.lock().unwrap().remove(index).try_send(()).unwrap();
     }
@@ -82,7 +82,7 @@ impl FakeHandler {
 
     fn run(
         &self,
-        context: &mut RequestContext<'_>,
+        context: &mut ConnectionContext<'_>,
         text: &str,
         out: &mut ResponseWriter<'_>,
     ) -> Handled {
@@ -92,7 +92,7 @@ impl FakeHandler {
         match verb {
             "hold" => {
                 out.void();
-                return Handled::Answered { hold_until: Some(number) };
+                return Handled::Responded { hold_until: Some(number) };
             }
             "rows" => put_row(out, number as usize),
             "use" => out.set_keyspace(rest),
@@ -100,7 +100,7 @@ impl FakeHandler {
                 context.budget.spend(number);
                 out.void();
             }
-            "panic" => panic!("told to"),
+            "panic" => panic!("injected panic"),
             "silent" => {}
             "later" => {
                 let mut response = out.detach();
@@ -108,24 +108,24 @@ impl FakeHandler {
                 let panics = rest == "panic";
                 return Handled::Pending(Box::pin(async move {
                     gate.recv().await;
-                    assert!(!panics, "told to, later");
+                    assert!(!panics, "injected deferred panic");
                     response.with(|out| match number {
                         0 => out.void(),
                         bytes => put_row(out, bytes as usize),
                     });
-                    Answer::new(response, None)
+                    DeferredResponse::new(response, None)
                 }));
             }
             _ => out.void(),
         }
-        Handled::NOW
+        Handled::RESPONDED
     }
 }
 
 impl Handler for FakeHandler {
     fn query(
         &self,
-        context: &mut RequestContext<'_>,
+        context: &mut ConnectionContext<'_>,
         query: &Query<'_>,
         out: &mut ResponseWriter<'_>,
     ) -> Handled {
@@ -134,17 +134,17 @@ impl Handler for FakeHandler {
 
     fn prepare(
         &self,
-        _context: &mut RequestContext<'_>,
+        _context: &mut ConnectionContext<'_>,
         prepare: &Prepare<'_>,
         out: &mut ResponseWriter<'_>,
     ) -> Handled {
         out.prepared(&Prepared { id: prepare.text.as_bytes().to_vec(), ..Prepared::default() });
-        Handled::NOW
+        Handled::RESPONDED
     }
 
     fn execute(
         &self,
-        context: &mut RequestContext<'_>,
+        context: &mut ConnectionContext<'_>,
         execute: &Execute<'_>,
         out: &mut ResponseWriter<'_>,
     ) -> Handled {
@@ -153,13 +153,13 @@ impl Handler for FakeHandler {
 
     fn batch(
         &self,
-        _context: &mut RequestContext<'_>,
+        _context: &mut ConnectionContext<'_>,
         batch: &Batch<'_>,
         out: &mut ResponseWriter<'_>,
     ) -> Handled {
         assert_eq!(batch.statements.iter().count(), batch.statements.len());
         out.void();
-        Handled::NOW
+        Handled::RESPONDED
     }
 
     fn watermark(&self) -> Position {
@@ -183,12 +183,12 @@ impl Handler for FakeHandler {
     }
 }
 
-/// One row of one column with so many bytes.
+/// Writes a result with a single cell of `bytes` bytes.
 fn put_row(out: &mut ResponseWriter<'_>, bytes: usize) {
     let name = || "x".to_owned();
     let spec = ColumnSpec { keyspace: name(), table: name(), name: name(), ty: CqlType::Blob };
     out.begin_rows(&EncodedColumns::new(&[spec], out.version()), false, None);
-    // Not to become shorter by compression.
+    // Random, so that it is incompressible.
     let mut cell = vec![0; bytes];
     SeededRandom::new(1).fill(&mut cell);
     out.cell(Some(&cell));
@@ -198,7 +198,7 @@ fn put_row(out: &mut ResponseWriter<'_>, bytes: usize) {
 
 pub(super) const VOID: Response = Response::Result(ResultBody::Void);
 
-/// The message of an error.
+/// Returns the message of an error response.
 pub(super) fn message(response: &Response) -> &str {
     match response {
         Response::Error(error) => &error.message,

@@ -1,10 +1,9 @@
-//! What a connection asks of the node: the one interface between the protocol and everything that
-//! lies below it.
+//! The request handler interface between the protocol layer and the node.
 //!
-//! A handler is called on the connection's own task and must not block. It answers at once into
-//! the connection's output, or hands back a future that answers later; the connection then goes on
-//! with the next request. An answer may name a log position: the connection keeps it back until
-//! the log's watermark has reached that position, without a task or a wake-up per request.
+//! A handler runs on the connection's task and must not block. It either writes its response
+//! directly into the connection's output or returns a future, and the connection continues with the
+//! next request. A response may name a commit log position: the connection holds it until the
+//! watermark reaches that position, with no task or wake-up per request.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,23 +15,23 @@ use cql_lite::wire::{
 use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::Signal;
 
-use super::memory::{AnswerMemory, Reserved};
+use super::memory::{ResponseMemory, ResponseReservation};
 use super::metadata_refresh::MetadataRefresh;
-use helenus_telemetry::{Tables, Work};
+use helenus_telemetry::{OperationType, RequestTables};
 
-/// A position of the commit log, as the storage engine counts them.
+/// A commit log position, as defined by the storage engine.
 pub type Position = u64;
 
 /// Executes requests.
 ///
-/// Each method writes one complete answer to `out` and returns [`Handled::Answered`], or writes
-/// nothing (or detaches what it wrote) and returns [`Handled::Pending`]. A panic inside answers
-/// this request with a server error and harms no other.
+/// Each method either writes one complete response to `out` and returns [`Handled::Responded`], or
+/// writes nothing (or detaches its output) and returns [`Handled::Pending`]. A panic fails only
+/// that request, with a server error.
 pub trait Handler: Send + Sync {
     /// Executes a statement given as text.
     fn query(
         &self,
-        context: &mut RequestContext<'_>,
+        context: &mut ConnectionContext<'_>,
         query: &Query<'_>,
         out: &mut ResponseWriter<'_>,
     ) -> Handled;
@@ -40,7 +39,7 @@ pub trait Handler: Send + Sync {
     /// Prepares a statement.
     fn prepare(
         &self,
-        context: &mut RequestContext<'_>,
+        context: &mut ConnectionContext<'_>,
         prepare: &Prepare<'_>,
         out: &mut ResponseWriter<'_>,
     ) -> Handled;
@@ -48,7 +47,7 @@ pub trait Handler: Send + Sync {
     /// Executes a prepared statement.
     fn execute(
         &self,
-        context: &mut RequestContext<'_>,
+        context: &mut ConnectionContext<'_>,
         execute: &Execute<'_>,
         out: &mut ResponseWriter<'_>,
     ) -> Handled;
@@ -56,136 +55,146 @@ pub trait Handler: Send + Sync {
     /// Executes a batch.
     fn batch(
         &self,
-        context: &mut RequestContext<'_>,
+        context: &mut ConnectionContext<'_>,
         batch: &Batch<'_>,
         out: &mut ResponseWriter<'_>,
     ) -> Handled;
 
-    /// How far the log has come: answers held for this position or an earlier one may leave.
+    /// Returns the commit log position up to which held responses may be sent.
     fn watermark(&self) -> Position;
 
-    /// Sends what the answers held for positions up to this one wait for on its way. To be called
-    /// before waiting for the watermark, once for all requests of a turn: until then nobody may
-    /// have been told that there is anything to write. Does not wait.
+    /// Starts writing the commit log up to `position`, without waiting.
+    ///
+    /// Call once per turn, before waiting for the watermark: until then the log writer may not have
+    /// been notified.
     fn write_out(&self, position: Position);
 
-    /// Sends what requests of a turn have for other nodes on its way. To be called after every turn,
-    /// once for all of its requests. Does not wait.
+    /// Flushes the internode messages queued during a turn, without waiting. Call after every turn.
     fn end_turn(&self);
 
-    /// Notified whenever [`Handler::watermark`] or [`Handler::failure`] changes.
+    /// Returns the signal that is notified when [`Handler::watermark`] or [`Handler::failure`]
+    /// changes.
     fn watermark_signal(&self) -> &Signal;
 
-    /// Whether so much work waits for a worker that a connection with requests under way had better
-    /// take no more until one of them is answered.
+    /// Returns whether the worker queue is so long that connections with requests in flight should
+    /// wait for one to complete before accepting more.
     fn is_backlogged(&self) -> bool {
         false
     }
 
-    /// Set once the log has failed for good: every answer that is still held becomes this error.
+    /// Returns the commit log's permanent failure, if any. It replaces every response still held.
     fn failure(&self) -> Option<ErrorBody>;
 }
 
-/// What became of a request.
+/// The outcome of handling a request.
 pub enum Handled {
-    /// The answer is written.
-    Answered {
-        /// It may leave when the watermark has reached this position; at once if none.
+    /// The response has been written.
+    Responded {
+        /// The watermark position required to send the response; `None` sends it immediately.
         hold_until: Option<Position>,
     },
-    /// The answer comes later. Dropping the future cancels the request.
-    Pending(BoxFuture<'static, Answer>),
+    /// The response is deferred. Dropping the future cancels the request.
+    Pending(BoxFuture<'static, DeferredResponse>),
 }
 
 impl Handled {
-    /// The answer is written and may leave at once.
-    pub const NOW: Handled = Handled::Answered { hold_until: None };
+    /// The response has been written and can be sent immediately.
+    pub const RESPONDED: Handled = Handled::Responded { hold_until: None };
 }
 
 impl std::fmt::Debug for Handled {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Handled::Answered { hold_until } => {
-                formatter.debug_struct("Answered").field("hold_until", hold_until).finish()
+            Handled::Responded { hold_until } => {
+                formatter.debug_struct("Responded").field("hold_until", hold_until).finish()
             }
             Handled::Pending(_) => formatter.write_str("Pending"),
         }
     }
 }
 
-/// A complete answer that was written apart from its connection.
+/// The complete response to a deferred request.
 #[derive(Debug)]
-pub struct Answer {
-    /// The stream that it goes to.
+pub struct DeferredResponse {
+    /// The stream id of the request.
     pub stream: i16,
-    /// One finished frame.
+    /// The encoded response frame.
     pub frame: BytesMut,
-    /// See [`Handled::Answered`].
+    /// See [`Handled::Responded`].
     pub hold_until: Option<Position>,
-    /// The keyspace that the connection has from now on, if the answer says so.
+    /// The connection's new keyspace, if the response sets one.
     pub keyspace: Option<String>,
-    /// The memory that it is counted in, if whoever wrote it has seen to that.
-    pub reserved: Option<Reserved>,
+    /// The memory reserved for the frame, if the handler reserved it.
+    pub reservation: Option<ResponseReservation>,
 }
 
-impl Answer {
-    /// Finishes `response`; see [`Handled::Answered`] for `hold_until`.
+impl DeferredResponse {
+    /// Finishes `response`. See [`Handled::Responded`] for `hold_until`.
     pub fn new(response: DetachedResponse, hold_until: Option<Position>) -> Self {
         let stream = response.stream();
         let (frame, finished) = response.finish();
-        Answer { stream, frame, hold_until, keyspace: finished.keyspace, reserved: None }
+        DeferredResponse {
+            stream,
+            frame,
+            hold_until,
+            keyspace: finished.keyspace,
+            reservation: None,
+        }
     }
 }
 
-/// Who sent a request, and what it may cost. Copy what must outlive the call.
+/// Connection state available to a handler during one request. Copy anything that must outlive the
+/// call.
 #[derive(Debug)]
-pub struct RequestContext<'a> {
-    /// The connection that it came from.
+pub struct ConnectionContext<'a> {
+    /// The client that sent the request.
     pub client: &'a Client,
-    /// The stream that the answer goes to.
+    /// The stream id of the request.
     pub stream: i16,
-    /// The client asks for a trace.
+    /// Whether the client requested tracing.
     pub tracing: bool,
-    /// What is left of the connection's turn; take off what the request visits.
+    /// The remaining budget of this turn. The handler deducts the work it does.
     pub budget: &'a mut TurnBudget,
-    /// Where an answer that is written apart is counted; none: the caller bounds memory itself.
-    pub memory: Option<&'a Arc<AnswerMemory>>,
-    /// What the handler has found the request to be: how long that takes is counted apart.
-    pub work: Work,
-    /// The tables that it does that with, set beside `work`.
-    pub tables: Tables,
+    /// The memory account for deferred responses; `None` if the caller bounds memory itself.
+    pub memory: Option<&'a Arc<ResponseMemory>>,
+    /// The operation type, set by the handler for latency metrics.
+    pub work: OperationType,
+    /// The tables accessed, set by the handler together with `work`.
+    pub tables: RequestTables,
 }
 
-/// What is known of a connection.
+/// The session state of a client connection.
 #[derive(Debug, Clone)]
 pub struct Client {
-    /// Where it comes from.
+    /// The client's address.
     pub address: SocketAddr,
-    /// The version that it speaks.
+    /// The negotiated protocol version.
     pub version: ProtocolVersion,
-    /// The keyspace that USE chose.
+    /// The keyspace selected by USE.
     pub keyspace: Option<Arc<str>>,
-    /// The options of its STARTUP, by upper-case key.
+    /// The STARTUP options, with upper-case keys.
     pub options: Arc<[(String, String)]>,
     /// How the client learns that a prepared statement's metadata has changed.
     pub metadata_refresh: MetadataRefresh,
 }
 
-/// Work that a connection may still do in this turn: rows and cells visited, and 64 bytes of data
-/// count one each. A request that has used it up goes on elsewhere.
+/// The work remaining in a connection's turn.
+///
+/// Each row, each cell and every 64 bytes of data cost one unit. A request that exhausts the budget
+/// is deferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TurnBudget {
-    /// Units that are left.
+    /// Remaining units.
     pub units: u64,
 }
 
 impl TurnBudget {
-    /// Takes off `units`, down to zero.
+    /// Deducts `units`, saturating at zero.
     pub fn spend(&mut self, units: u64) {
         self.units = self.units.saturating_sub(units);
     }
 
-    /// Whether nothing is left.
+    /// Returns whether the budget is exhausted.
     pub fn is_spent(&self) -> bool {
         self.units == 0
     }

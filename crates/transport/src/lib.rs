@@ -1,8 +1,7 @@
-//! The native protocol's server: sockets and connections, their limits, and events.
+//! The native protocol server: connections, limits and events.
 //!
-//! `connection/` is a state machine without I/O: bytes in, answers out. The socket shell moves the
-//! bytes and runs what has to wait. Both ask the node through [`Handler`] and know nothing else of
-//! it.
+//! `connection/` is an I/O-free state machine from request bytes to response bytes. The socket task
+//! performs the I/O and runs deferred requests. Both access the node only through [`Handler`].
 
 mod admission;
 mod clients;
@@ -22,11 +21,13 @@ mod tests;
 
 pub use clients::{ClientState, Clients};
 pub use connection::{CQL_VERSION, Connection, Services, Turn, overloaded};
-pub use events::{EVENTS_KEPT, EventHub, Lagged, Subscription};
-pub use handler::{Answer, Client, Handled, Handler, Position, RequestContext, TurnBudget};
-pub use helenus_telemetry::{Tables, Work};
+pub use events::{EventHub, Lagged, RETAINED_EVENTS, Subscription};
+pub use handler::{
+    Client, ConnectionContext, DeferredResponse, Handled, Handler, Position, TurnBudget,
+};
+pub use helenus_telemetry::{OperationType, RequestTables};
 pub use limits::Limits;
 pub use listener::Server;
-pub use memory::{AnswerMemory, Memory, Reserved};
+pub use memory::{MemoryPool, ResponseMemory, ResponseReservation};
 pub use metadata_refresh::{MetadataRefresh, PreparedVersions};
-pub use metrics::{RequestFigures, ServerMetrics};
+pub use metrics::{RequestStats, ServerMetrics};

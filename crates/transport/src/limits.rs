@@ -1,46 +1,45 @@
-//! What one connection, and all of them together, may take.
+//! Per-connection and node-wide limits of the native protocol server.
 
 use std::time::Duration;
 
-/// Bounds of the server. Every one is finite, so that no client can take the node's memory.
+/// Server limits. All are finite, so that no client can exhaust the node's memory.
 #[derive(Debug, Clone)]
 pub struct Limits {
-    /// Connections at a time.
+    /// Maximum concurrent connections.
     pub connections_max: usize,
-    /// Connections of one address at a time; 0: as many as the node may have.
+    /// Maximum concurrent connections per client address; 0 means no separate limit.
     pub connections_per_address_max: usize,
-    /// Longest body of a frame (`native_transport_max_frame_size`).
+    /// Maximum frame body size (`native_transport_max_frame_size`).
     pub frame_bytes_max: usize,
-    /// Longest body of a frame before the connection is set up.
+    /// Maximum frame body size before STARTUP completes.
     pub first_frame_bytes_max: usize,
-    /// Longest text of a statement.
+    /// Maximum length of a statement's text.
     pub statement_bytes_max: usize,
-    /// Memory of all connections together; see [`Memory`](super::Memory).
+    /// Total memory for all connections; see [`Memory`](super::Memory).
     pub bytes_in_flight_max: usize,
-    /// What a connection's answers may take, those on their way and those that are expected.
+    /// Maximum bytes of one connection's responses, both buffered and expected.
     pub connection_bytes_in_flight_max: usize,
-    /// An answer is expected to have so many bytes while nothing is known of a connection's.
-    pub answer_bytes_expected: usize,
-    /// Requests of the node that are executed apart from their connections. Beyond it, a
-    /// connection has one at a time.
+    /// Initial estimate of the size of a connection's deferred responses.
+    pub expected_response_bytes: usize,
+    /// Node-wide limit on deferred requests. Beyond it, each connection may have only one.
     pub node_pending_max: usize,
-    /// Requests that a connection executes before it lets others run.
+    /// Requests that a connection executes before yielding.
     pub turn_requests_max: usize,
-    /// Work that it does before it lets others run; see [`TurnBudget`](super::TurnBudget). A unit
-    /// is 50 ns inside a partition, and up to 200 ns in a scan of many small ones.
+    /// Work units before yielding; see [`TurnBudget`](super::TurnBudget). A unit takes 50 ns within
+    /// a partition, and up to 200 ns in a scan of many small partitions.
     pub turn_units: u64,
-    /// Requests of a connection that are executed apart from it.
+    /// Maximum deferred requests per connection.
     pub pending_max: usize,
-    /// Bytes of answers that wait for the log.
+    /// Maximum bytes of responses held for the commit log.
     pub held_bytes_max: usize,
-    /// Bytes of answers that wait for the client to read them. The last answer may exceed it.
+    /// Maximum bytes of unsent responses. The last response may exceed it.
     pub output_bytes_max: usize,
-    /// A connection that has not been set up by then is closed.
+    /// Time allowed to complete STARTUP before the connection is closed.
     pub startup_timeout: Duration,
-    /// When memory is short, a connection is closed on which nothing has moved for so long
-    /// although the client has answers to read, or a frame to finish.
+    /// While memory is low, a connection with unread responses or a partial frame is closed after
+    /// this long without progress.
     pub stall_timeout: Duration,
-    /// How long answers on their way may take when the server stops.
+    /// Maximum wait for in-flight responses at shutdown.
     pub drain_timeout: Duration,
 }
 
@@ -54,7 +53,7 @@ impl Default for Limits {
             statement_bytes_max: 16 << 20,
             bytes_in_flight_max: 512 << 20,
             connection_bytes_in_flight_max: 32 << 20,
-            answer_bytes_expected: 16 << 10,
+            expected_response_bytes: 16 << 10,
             node_pending_max: 16_384,
             turn_requests_max: 64,
             turn_units: 4000,

@@ -1,4 +1,4 @@
-//! Accepts connections, as many as the limits allow, and lets them end in order.
+//! Accepts client connections within the limits and shuts them down gracefully.
 
 use std::future::poll_fn;
 use std::io;
@@ -8,15 +8,15 @@ use std::task::Poll;
 
 use helenus_platform::net::{Listener, Network, Stream, accept_until};
 use helenus_platform::runtime::Runtime;
-use helenus_platform::signal::Slot;
-use helenus_platform::stop::Stop;
+use helenus_platform::signal::WaiterSlot;
+use helenus_platform::stop::StopFlag;
 
 use super::admission::Admission;
 use super::connection::{Connection, Services};
 use super::socket::Socket;
-use helenus_telemetry::LineLimiter;
+use helenus_telemetry::LogRateLimiter;
 
-/// A running server.
+/// A running native protocol server.
 pub struct Server {
     address: SocketAddr,
     shared: Arc<Shared>,
@@ -25,10 +25,10 @@ pub struct Server {
 struct Shared {
     services: Services,
     runtime: Arc<dyn Runtime>,
-    stop: Arc<Stop>,
+    stop: Arc<StopFlag>,
     admission: Arc<Admission>,
-    /// Lines about connections that were refused.
-    lines: LineLimiter,
+    /// Rate-limits log messages about rejected connections.
+    log_limiter: LogRateLimiter,
 }
 
 impl std::fmt::Debug for Server {
@@ -38,7 +38,7 @@ impl std::fmt::Debug for Server {
 }
 
 impl Server {
-    /// Listens on `address` and serves from now on.
+    /// Binds to `address` and starts serving.
     pub async fn start(
         network: &dyn Network,
         runtime: Arc<dyn Runtime>,
@@ -52,34 +52,34 @@ impl Server {
             services,
             runtime: runtime.clone(),
             stop: Arc::default(),
-            lines: LineLimiter::default(),
+            log_limiter: LogRateLimiter::default(),
         });
         runtime.spawn("accept", Box::pin(accept(listener, shared.clone())));
         Ok(Server { address, shared })
     }
 
-    /// The address that it listens on, with the real port.
+    /// Returns the bound address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// How many connections are open.
+    /// Returns the number of open connections.
     pub fn connections(&self) -> usize {
         self.shared.admission.open()
     }
 
-    /// Accepts no more, lets every connection answer what it has taken, and waits for them, but
-    /// not for ever.
+    /// Stops accepting connections and waits up to the drain timeout for accepted requests to
+    /// finish.
     pub async fn stop(&self) {
-        self.shared.stop.raise();
-        let mut late = self.shared.runtime.sleep(self.shared.services.limits.drain_timeout);
-        let mut slot = Slot::default();
+        self.shared.stop.trigger();
+        let mut timeout = self.shared.runtime.sleep(self.shared.services.limits.drain_timeout);
+        let mut slot = WaiterSlot::default();
         poll_fn(|context| {
             self.shared.admission.closed.register(&mut slot, context.waker());
             if self.connections() == 0 {
                 return Poll::Ready(());
             }
-            late.as_mut().poll(context)
+            timeout.as_mut().poll(context)
         })
         .await;
         self.shared.admission.closed.unregister(&mut slot);
@@ -88,24 +88,24 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        self.shared.stop.raise();
+        self.shared.stop.trigger();
     }
 }
 
 async fn accept(listener: Box<dyn Listener>, shared: Arc<Shared>) {
-    let each = |stream, peer| serve(stream, peer, &shared);
-    accept_until(listener, "the server", &shared.stop, &*shared.runtime, each).await;
+    let on_accept = |stream, peer| serve(stream, peer, &shared);
+    accept_until(listener, "the server", &shared.stop, &*shared.runtime, on_accept).await;
 }
 
-/// Starts a connection's task, or closes the connection if there are too many, as Cassandra does:
-/// without a word, which costs the least and which drivers take for a node that is not there.
+/// Spawns a connection's task. Beyond a limit, closes the socket without a response, as Cassandra
+/// does: that is cheapest, and drivers treat the node as down.
 fn serve(stream: Box<dyn Stream>, peer: SocketAddr, shared: &Arc<Shared>) {
-    let admitted = match shared.admission.admit(peer) {
-        Ok(admitted) => admitted,
-        Err(refusal) => {
-            if let Some(left_out) = shared.lines.admit(shared.services.clock.monotonic()) {
-                let limit = refusal.key();
-                tracing::warn!(client = %peer, limit, left_out, "refused: too many connections");
+    let permit = match shared.admission.admit(peer) {
+        Ok(permit) => permit,
+        Err(rejection) => {
+            if let Some(suppressed) = shared.log_limiter.admit(shared.services.clock.monotonic()) {
+                let limit = rejection.config_key();
+                tracing::warn!(client = %peer, limit, suppressed, "connection rejected: too many connections");
             }
             return;
         }
@@ -113,11 +113,11 @@ fn serve(stream: Box<dyn Stream>, peer: SocketAddr, shared: &Arc<Shared>) {
     let connection = Connection::new(shared.services.clone(), peer);
     let socket = Socket::new(stream, connection, shared.runtime.clone(), shared.stop.clone());
     let task = async move {
-        let ended = socket.await;
-        if let Err(error) = ended {
-            tracing::debug!(client = %peer, %error, "connection ended");
+        let result = socket.await;
+        if let Err(error) = result {
+            tracing::debug!(client = %peer, %error, "connection closed");
         }
-        drop(admitted);
+        drop(permit);
     };
     shared.runtime.spawn("connection", Box::pin(task));
 }

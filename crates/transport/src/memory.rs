@@ -1,15 +1,15 @@
-//! The memory that clients can make the node hold: one figure for all connections together.
+//! Node-wide memory accounting for client connections.
 //!
 //! ```text
-//! limits.bytes_in_flight  =  OWN_BYTES for each connection that may be open   (set aside)
-//!                         +  what all of them share: frames that are being read, unread answers,
-//!                            answers held for the log, answers of requests executed apart
+//! limits.bytes_in_flight  =  BASE_BYTES per allowed connection (preallocated)
+//!                         +  the shared pool: frames being read, unsent responses,
+//!                            held responses and deferred responses
 //! ```
 //!
-//! What a connection needs beyond its own bytes it takes out of the shared part, in steps, so that
-//! a light connection touches no shared counter at all and a busy one does once in a while. A
-//! light connection therefore goes on whatever the others do; one that needs more waits, or is
-//! told that the node is overloaded, while the shared part is used up.
+//! A connection reserves memory beyond its base allowance from the shared pool, in fixed
+//! increments. A light connection thus never touches a shared counter and always makes progress,
+//! and a busy one touches it rarely. While the pool is exhausted, a connection that needs more
+//! waits or receives OVERLOADED.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -19,98 +19,97 @@ use helenus_platform::signal::Signal;
 use super::limits::Limits;
 use helenus_common::config::CONNECTION_BYTES;
 
-/// What every connection may hold without asking.
-pub(super) const OWN_BYTES: usize = CONNECTION_BYTES;
-/// Shared memory is taken in multiples of this.
+/// Memory that each connection may use without a reservation.
+pub(super) const BASE_BYTES: usize = CONNECTION_BYTES;
+/// Granularity of reservations from the shared pool.
 const STEP_BYTES: usize = 64 << 10;
-/// An answer up to this size is given whatever the node's memory is like: it may say that
-/// something was written, which cannot be taken back. So the figure can be exceeded by as much for
-/// each request under way.
-pub(super) const SMALL_ANSWER_BYTES: usize = 4 << 10;
+/// Responses up to this size are never rejected, because they may acknowledge a write that cannot
+/// be undone. The limit can therefore be exceeded by this much per in-flight request.
+pub(super) const SMALL_RESPONSE_BYTES: usize = 4 << 10;
 
-/// What all connections share.
+/// The memory pool shared by all connections.
 #[derive(Debug)]
-pub struct Memory {
-    /// Fixed.
+pub struct MemoryPool {
     shared_bytes_max: usize,
-    /// Most that answers of one connection's requests, executed apart, may take.
+    /// Maximum bytes of deferred responses per connection.
     connection_bytes_max: usize,
-    /// Bytes that are taken.
-    taken: Aligned<AtomicUsize>,
-    /// Somebody has asked for more than was left, and not enough has come back since.
-    exhausted: Aligned<AtomicBool>,
-    /// Notified when there is memory again.
+    reserved: CachePadded<AtomicUsize>,
+    /// Set when a reservation fails; cleared once usage falls to the resume threshold.
+    exhausted: CachePadded<AtomicBool>,
+    /// Notified when `exhausted` is cleared.
     freed: Signal,
 }
 
-/// On a cache line of its own.
+/// Aligns a value to its own cache line.
 #[derive(Debug, Default)]
 #[repr(align(64))]
-struct Aligned<T>(T);
+struct CachePadded<T>(T);
 
-impl Memory {
-    /// What `limits` leave for connections to share.
+impl MemoryPool {
+    /// Creates a pool of the memory that `limits` leave after the per-connection allowances.
     pub fn new(limits: &Limits) -> Arc<Self> {
-        let set_aside = limits.connections_max.saturating_mul(OWN_BYTES);
-        Arc::new(Memory {
-            shared_bytes_max: limits.bytes_in_flight_max.saturating_sub(set_aside),
+        let base_total = limits.connections_max.saturating_mul(BASE_BYTES);
+        Arc::new(MemoryPool {
+            shared_bytes_max: limits.bytes_in_flight_max.saturating_sub(base_total),
             connection_bytes_max: limits.connection_bytes_in_flight_max,
-            taken: Aligned::default(),
-            exhausted: Aligned::default(),
+            reserved: CachePadded::default(),
+            exhausted: CachePadded::default(),
             freed: Signal::new(),
         })
     }
 
-    /// Bytes of the shared part that are taken.
-    pub fn taken(&self) -> usize {
-        self.taken.0.load(Ordering::Relaxed)
+    /// Returns the bytes reserved from the pool.
+    pub fn reserved(&self) -> usize {
+        self.reserved.0.load(Ordering::Relaxed)
     }
 
-    /// Whether what is shared is used up, or nearly.
+    /// Returns whether a reservation has failed and the pool is still nearly full.
     #[inline]
-    pub(super) fn is_short(&self) -> bool {
-        self.exhausted.0.load(Ordering::SeqCst) && self.taken.0.load(Ordering::SeqCst) > self.low()
+    pub(super) fn is_low(&self) -> bool {
+        self.exhausted.0.load(Ordering::SeqCst)
+            && self.reserved.0.load(Ordering::SeqCst) > self.resume_threshold()
     }
 
-    /// Whether somebody has asked for more than was left, and little has come back since.
-    pub(super) fn is_missed(&self) -> bool {
+    /// Returns whether a reservation has failed since waiters were last woken.
+    pub(super) fn is_exhausted(&self) -> bool {
         self.exhausted.0.load(Ordering::SeqCst)
     }
 
-    /// Below this it is worth waking those who wait.
-    fn low(&self) -> usize {
+    /// Returns the usage at or below which waiters are woken.
+    fn resume_threshold(&self) -> usize {
         self.shared_bytes_max - self.shared_bytes_max / 8
     }
 
-    /// Notified when there is memory again: register, and then ask once more.
+    /// Returns the signal for freed memory. Register with it, then retry.
     pub(super) fn freed(&self) -> &Signal {
         &self.freed
     }
 
-    fn try_take(&self, bytes: usize) -> bool {
-        let fits =
-            |taken: usize| taken.checked_add(bytes).filter(|after| *after <= self.shared_bytes_max);
-        let taken = &self.taken.0;
-        if taken.fetch_update(Ordering::SeqCst, Ordering::SeqCst, fits).is_ok() {
+    fn try_acquire(&self, bytes: usize) -> bool {
+        let add_within_limit = |reserved: usize| {
+            reserved.checked_add(bytes).filter(|after| *after <= self.shared_bytes_max)
+        };
+        let reserved = &self.reserved.0;
+        if reserved.fetch_update(Ordering::SeqCst, Ordering::SeqCst, add_within_limit).is_ok() {
             return true;
         }
-        // First the flag, then another look: either this sees what comes back meanwhile, or
-        // whoever gives it back sees the flag.
+        // Set the flag, then retry: either the retry sees a concurrent release, or the releasing
+        // thread sees the flag.
         self.exhausted.0.store(true, Ordering::SeqCst);
-        taken.fetch_update(Ordering::SeqCst, Ordering::SeqCst, fits).is_ok()
+        reserved.fetch_update(Ordering::SeqCst, Ordering::SeqCst, add_within_limit).is_ok()
     }
 
-    /// Takes what has to be taken, even beyond the limit.
-    fn take(&self, bytes: usize) {
-        if !self.try_take(bytes) {
-            self.taken.0.fetch_add(bytes, Ordering::SeqCst);
+    /// Acquires `bytes` even if that exceeds the limit.
+    fn force_acquire(&self, bytes: usize) {
+        if !self.try_acquire(bytes) {
+            self.reserved.0.fetch_add(bytes, Ordering::SeqCst);
         }
     }
 
-    fn give(&self, bytes: usize) {
-        let after = self.taken.0.fetch_sub(bytes, Ordering::SeqCst).saturating_sub(bytes);
+    fn release(&self, bytes: usize) {
+        let after = self.reserved.0.fetch_sub(bytes, Ordering::SeqCst).saturating_sub(bytes);
         if self.exhausted.0.load(Ordering::SeqCst)
-            && after <= self.low()
+            && after <= self.resume_threshold()
             && self.exhausted.0.swap(false, Ordering::SeqCst)
         {
             self.freed.notify_all();
@@ -118,201 +117,201 @@ impl Memory {
     }
 }
 
-/// What one connection holds.
+/// One connection's reservation from the pool.
 #[derive(Debug)]
-pub(super) struct Share {
-    memory: Arc<Memory>,
-    /// Beyond [`OWN_BYTES`]; a multiple of [`STEP_BYTES`].
-    taken: usize,
+pub(super) struct ConnectionReservation {
+    memory: Arc<MemoryPool>,
+    /// Bytes beyond [`BASE_BYTES`]; a multiple of [`STEP_BYTES`].
+    reserved: usize,
 }
 
-fn steps(bytes: usize) -> usize {
-    bytes.saturating_sub(OWN_BYTES).next_multiple_of(STEP_BYTES)
+fn shared_bytes_for(bytes: usize) -> usize {
+    bytes.saturating_sub(BASE_BYTES).next_multiple_of(STEP_BYTES)
 }
 
-impl Share {
-    pub(super) fn new(memory: Arc<Memory>) -> Self {
-        Share { memory, taken: 0 }
+impl ConnectionReservation {
+    pub(super) fn new(memory: Arc<MemoryPool>) -> Self {
+        ConnectionReservation { memory, reserved: 0 }
     }
 
-    /// What the connection may hold now.
-    pub(super) fn covered(&self) -> usize {
-        OWN_BYTES + self.taken
+    /// Returns the bytes that the connection may currently use.
+    pub(super) fn capacity(&self) -> usize {
+        BASE_BYTES + self.reserved
     }
 
-    /// Makes sure that the connection may hold `bytes`; refused if too little is left.
+    /// Grows the capacity to at least `bytes`. Returns `false` if the pool has too little left.
     #[inline]
-    pub(super) fn try_cover(&mut self, bytes: usize) -> bool {
-        let more = steps(bytes).saturating_sub(self.taken);
-        let done = more == 0 || self.memory.try_take(more);
-        if done {
-            self.taken += more;
+    pub(super) fn try_grow(&mut self, bytes: usize) -> bool {
+        let additional = shared_bytes_for(bytes).saturating_sub(self.reserved);
+        let is_reserved = additional == 0 || self.memory.try_acquire(additional);
+        if is_reserved {
+            self.reserved += additional;
         }
-        done
+        is_reserved
     }
 
-    /// Counts `bytes` that the connection holds already.
-    pub(super) fn cover(&mut self, bytes: usize) {
-        let more = steps(bytes).saturating_sub(self.taken);
-        if more > 0 {
-            self.memory.take(more);
-            self.taken += more;
+    /// Grows the capacity to `bytes` that are already in use, even beyond the limit.
+    pub(super) fn force_grow(&mut self, bytes: usize) {
+        let additional = shared_bytes_for(bytes).saturating_sub(self.reserved);
+        if additional > 0 {
+            self.memory.force_acquire(additional);
+            self.reserved += additional;
         }
     }
 
-    /// Gives back what is not needed for `bytes`.
+    /// Releases the reservation in excess of `bytes`.
     pub(super) fn shrink(&mut self, bytes: usize) {
-        let less = self.taken.saturating_sub(steps(bytes));
-        if less > 0 {
-            self.taken -= less;
-            self.memory.give(less);
+        let excess = self.reserved.saturating_sub(shared_bytes_for(bytes));
+        if excess > 0 {
+            self.reserved -= excess;
+            self.memory.release(excess);
         }
     }
 }
 
-impl Drop for Share {
+impl Drop for ConnectionReservation {
     fn drop(&mut self) {
         self.shrink(0);
     }
 }
 
-/// The answers of one connection's requests that are executed apart, until the connection takes
-/// them.
+/// Accounts for one connection's deferred responses until the connection consumes them.
 #[derive(Debug)]
-pub struct AnswerMemory {
-    memory: Arc<Memory>,
+pub struct ResponseMemory {
+    memory: Arc<MemoryPool>,
     bytes: AtomicUsize,
-    /// The last answer that was not a small one was refused.
-    is_missed: AtomicBool,
-    /// An answer was refused since the connection last asked.
-    is_refused: AtomicBool,
+    /// Whether the last large response was rejected.
+    last_failed: AtomicBool,
+    /// Whether a response was rejected since the connection last checked.
+    has_rejection: AtomicBool,
 }
 
-impl AnswerMemory {
-    pub(super) fn new(memory: Arc<Memory>) -> Arc<Self> {
-        let [is_missed, is_refused] = [(); 2].map(|()| AtomicBool::new(false));
-        Arc::new(AnswerMemory { memory, bytes: AtomicUsize::new(0), is_missed, is_refused })
+impl ResponseMemory {
+    pub(super) fn new(memory: Arc<MemoryPool>) -> Arc<Self> {
+        let [last_failed, has_rejection] = [(); 2].map(|()| AtomicBool::new(false));
+        Arc::new(ResponseMemory { memory, bytes: AtomicUsize::new(0), last_failed, has_rejection })
     }
 
-    /// Notes that an answer is refused.
-    pub fn refuse(&self) {
-        self.note_missed(true);
-        self.is_refused.store(true, Ordering::Relaxed);
+    /// Records that a response was rejected.
+    pub fn record_rejection(&self) {
+        self.set_last_failed(true);
+        self.has_rejection.store(true, Ordering::Relaxed);
     }
 
-    /// Whether an answer was refused since the last call.
-    pub(super) fn take_refused(&self) -> bool {
-        self.is_refused.load(Ordering::Relaxed) && self.is_refused.swap(false, Ordering::Relaxed)
+    /// Returns whether a response was rejected since the last call.
+    pub(super) fn take_rejection(&self) -> bool {
+        self.has_rejection.load(Ordering::Relaxed)
+            && self.has_rejection.swap(false, Ordering::Relaxed)
     }
 
-    /// Whether the connection's last answer that was not a small one found no memory, and there is
-    /// none now: what would become another such answer need not be executed.
+    /// Returns whether the last large response was rejected and memory is still low. If so,
+    /// executing another large request is pointless.
     pub fn is_starved(&self) -> bool {
-        self.is_missed.load(Ordering::Relaxed) && self.memory.is_short()
+        self.last_failed.load(Ordering::Relaxed) && self.memory.is_low()
     }
 
-    /// Whether the last answer that was not a small one found no memory.
-    fn note_missed(&self, is_missed: bool) {
-        if self.is_missed.load(Ordering::Relaxed) != is_missed {
-            self.is_missed.store(is_missed, Ordering::Relaxed);
+    fn set_last_failed(&self, last_failed: bool) {
+        if self.last_failed.load(Ordering::Relaxed) != last_failed {
+            self.last_failed.store(last_failed, Ordering::Relaxed);
         }
     }
 
-    /// Counts an answer that is being written.
-    pub fn reserve(self: &Arc<Self>) -> Reserved {
-        Reserved { account: self.clone(), bytes: 0, beside: 0 }
+    /// Returns an empty reservation for a new response.
+    pub fn reserve(self: &Arc<Self>) -> ResponseReservation {
+        ResponseReservation { account: self.clone(), bytes: 0, working_bytes: 0 }
     }
 }
 
-/// The memory of one answer; given back when dropped.
+/// The memory reserved for one response. Released on drop.
 #[derive(Debug)]
-pub struct Reserved {
-    account: Arc<AnswerMemory>,
+pub struct ResponseReservation {
+    account: Arc<ResponseMemory>,
     bytes: usize,
-    /// See [`Self::cover_beside`].
-    beside: usize,
+    /// See [`Self::try_resize_working`].
+    working_bytes: usize,
 }
 
-impl Reserved {
-    /// Makes sure that the answer may have `bytes`; refused if the node, or the connection, holds
-    /// too much. Small answers are never refused.
+impl ResponseReservation {
+    /// Grows the reservation to at least `bytes`. Returns `false` if the node or connection limit
+    /// would be exceeded. Small responses always succeed.
     #[must_use]
-    pub fn cover(&mut self, bytes: usize) -> bool {
-        let more = bytes.saturating_sub(self.bytes);
-        if more == 0 {
+    pub fn try_grow(&mut self, bytes: usize) -> bool {
+        let additional = bytes.saturating_sub(self.bytes);
+        if additional == 0 {
             return true;
         }
-        let AnswerMemory { memory, bytes: held, .. } = &*self.account;
-        if bytes <= SMALL_ANSWER_BYTES {
-            memory.take(more);
+        let ResponseMemory { memory, bytes: account_bytes, .. } = &*self.account;
+        if bytes <= SMALL_RESPONSE_BYTES {
+            memory.force_acquire(additional);
         } else {
-            let is_much = held.load(Ordering::Relaxed) + more > memory.connection_bytes_max;
-            let is_missed = is_much || !memory.try_take(more);
-            if is_missed {
-                self.account.refuse();
+            let exceeds_connection_limit =
+                account_bytes.load(Ordering::Relaxed) + additional > memory.connection_bytes_max;
+            let is_rejected = exceeds_connection_limit || !memory.try_acquire(additional);
+            if is_rejected {
+                self.account.record_rejection();
                 return false;
             }
-            self.account.note_missed(false);
+            self.account.set_last_failed(false);
         }
-        held.fetch_add(more, Ordering::Relaxed);
-        self.bytes += more;
+        account_bytes.fetch_add(additional, Ordering::Relaxed);
+        self.bytes += additional;
         true
     }
 
-    /// Makes sure that whoever writes the answer may hold `bytes` beside it for as long as that takes, and
-    /// gives back what is not needed any more. Only what the node has counts.
+    /// Resizes the working memory used to build the response to `bytes`. It counts only toward the
+    /// node limit.
     #[must_use]
-    pub fn cover_beside(&mut self, bytes: usize) -> bool {
-        if bytes == self.beside {
+    pub fn try_resize_working(&mut self, bytes: usize) -> bool {
+        if bytes == self.working_bytes {
             return true;
         }
         let memory = &self.account.memory;
-        let more = bytes.saturating_sub(self.beside);
-        if more == 0 {
-            memory.give(self.beside - bytes);
-        } else if bytes <= SMALL_ANSWER_BYTES {
-            memory.take(more);
-        } else if !memory.try_take(more) {
-            self.account.refuse();
+        let additional = bytes.saturating_sub(self.working_bytes);
+        if additional == 0 {
+            memory.release(self.working_bytes - bytes);
+        } else if bytes <= SMALL_RESPONSE_BYTES {
+            memory.force_acquire(additional);
+        } else if !memory.try_acquire(additional) {
+            self.account.record_rejection();
             return false;
         }
-        self.beside = bytes;
+        self.working_bytes = bytes;
         true
     }
 
-    /// Whether the answer is more than a small one and the node's memory is used up: it would be
-    /// refused when it is complete, so that going on with it is work for nothing.
-    pub fn is_hopeless(&self) -> bool {
-        let is_hopeless = self.bytes > SMALL_ANSWER_BYTES && self.account.memory.is_short();
-        if is_hopeless {
-            self.account.refuse();
+    /// Returns whether the response is large while memory is low. It would be rejected on
+    /// completion, so further work on it is wasted.
+    pub fn cannot_be_satisfied(&self) -> bool {
+        let cannot_be_satisfied = self.bytes > SMALL_RESPONSE_BYTES && self.account.memory.is_low();
+        if cannot_be_satisfied {
+            self.account.record_rejection();
         }
-        is_hopeless
+        cannot_be_satisfied
     }
 
-    /// Makes sure that the finished answer may have `bytes`, as [`Self::cover`] does, and gives
-    /// back what it does not need.
+    /// Resizes the reservation to exactly `bytes` for the finished response. Fails like
+    /// [`Self::try_grow`].
     #[must_use]
-    pub fn settle(&mut self, bytes: usize) -> bool {
-        let covered = self.cover(bytes);
+    pub fn try_resize(&mut self, bytes: usize) -> bool {
+        let is_reserved = self.try_grow(bytes);
         self.shrink(bytes);
-        covered
+        is_reserved
     }
 
     fn shrink(&mut self, bytes: usize) {
-        let less = self.bytes.saturating_sub(bytes);
-        if less > 0 {
-            self.account.bytes.fetch_sub(less, Ordering::Relaxed);
-            self.account.memory.give(less);
-            self.bytes -= less;
+        let excess = self.bytes.saturating_sub(bytes);
+        if excess > 0 {
+            self.account.bytes.fetch_sub(excess, Ordering::Relaxed);
+            self.account.memory.release(excess);
+            self.bytes -= excess;
         }
     }
 }
 
-impl Drop for Reserved {
+impl Drop for ResponseReservation {
     fn drop(&mut self) {
-        if self.beside > 0 {
-            self.account.memory.give(self.beside);
+        if self.working_bytes > 0 {
+            self.account.memory.release(self.working_bytes);
         }
         self.shrink(0);
     }
@@ -322,92 +321,98 @@ impl Drop for Reserved {
 mod tests {
     use super::*;
 
-    /// Shared memory of ten steps for ten connections.
-    fn memory() -> Arc<Memory> {
-        Memory::new(&Limits {
+    /// Returns a pool of ten steps for ten connections.
+    fn memory() -> Arc<MemoryPool> {
+        MemoryPool::new(&Limits {
             connections_max: 10,
-            bytes_in_flight_max: 10 * OWN_BYTES + 10 * STEP_BYTES,
+            bytes_in_flight_max: 10 * BASE_BYTES + 10 * STEP_BYTES,
             connection_bytes_in_flight_max: 5 * STEP_BYTES,
             ..Limits::default()
         })
     }
 
     #[test]
-    fn a_light_connection_takes_nothing_of_what_is_shared() {
+    fn light_connection_does_not_use_pool() {
         let memory = memory();
-        let mut share = Share::new(memory.clone());
-        assert!(share.try_cover(OWN_BYTES));
-        assert_eq!(memory.taken(), 0);
-        assert!(share.try_cover(OWN_BYTES + 1));
-        assert_eq!(memory.taken(), STEP_BYTES);
-        assert!(share.try_cover(100));
-        assert_eq!(memory.taken(), STEP_BYTES, "what is taken stays until it is given back");
-        share.shrink(OWN_BYTES);
-        assert_eq!(memory.taken(), 0);
+        let mut reservation = ConnectionReservation::new(memory.clone());
+        assert!(reservation.try_grow(BASE_BYTES));
+        assert_eq!(memory.reserved(), 0);
+        assert!(reservation.try_grow(BASE_BYTES + 1));
+        assert_eq!(memory.reserved(), STEP_BYTES);
+        assert!(reservation.try_grow(100));
+        assert_eq!(memory.reserved(), STEP_BYTES, "the reservation persists until it is shrunk");
+        reservation.shrink(BASE_BYTES);
+        assert_eq!(memory.reserved(), 0);
     }
 
     #[test]
-    fn what_is_used_up_is_refused_and_whoever_waits_is_told_when_some_is_back() {
+    fn exhausted_pool_rejects_and_release_wakes_waiters() {
         let memory = memory();
-        let (mut greedy, mut other) = (Share::new(memory.clone()), Share::new(memory.clone()));
-        assert!(greedy.try_cover(OWN_BYTES + 10 * STEP_BYTES));
-        assert!(!memory.is_short(), "nobody has missed any");
-        assert!(other.try_cover(OWN_BYTES));
-        assert!(!other.try_cover(OWN_BYTES + 1));
-        assert!(memory.is_short());
+        let (mut greedy, mut other) = (
+            ConnectionReservation::new(memory.clone()),
+            ConnectionReservation::new(memory.clone()),
+        );
+        assert!(greedy.try_grow(BASE_BYTES + 10 * STEP_BYTES));
+        assert!(!memory.is_low(), "no reservation has failed");
+        assert!(other.try_grow(BASE_BYTES));
+        assert!(!other.try_grow(BASE_BYTES + 1));
+        assert!(memory.is_low());
         let before = memory.freed().epoch();
-        greedy.shrink(OWN_BYTES + 9 * STEP_BYTES);
-        assert_eq!(memory.freed().epoch(), before, "nine of ten steps are still taken");
-        assert!(memory.is_short());
-        greedy.shrink(OWN_BYTES + 8 * STEP_BYTES);
+        greedy.shrink(BASE_BYTES + 9 * STEP_BYTES);
+        assert_eq!(memory.freed().epoch(), before, "nine of ten steps are still reserved");
+        assert!(memory.is_low());
+        greedy.shrink(BASE_BYTES + 8 * STEP_BYTES);
         assert_eq!(memory.freed().epoch(), before + 1);
-        assert!(!memory.is_short());
-        assert!(other.try_cover(OWN_BYTES + 1));
-        // What is there already is counted, whatever the limit says.
-        other.cover(OWN_BYTES + 5 * STEP_BYTES);
-        assert_eq!(memory.taken(), 13 * STEP_BYTES);
+        assert!(!memory.is_low());
+        assert!(other.try_grow(BASE_BYTES + 1));
+        // Memory already in use is counted even beyond the limit.
+        other.force_grow(BASE_BYTES + 5 * STEP_BYTES);
+        assert_eq!(memory.reserved(), 13 * STEP_BYTES);
         drop((greedy, other));
-        assert_eq!(memory.taken(), 0);
+        assert_eq!(memory.reserved(), 0);
     }
 
     #[test]
-    fn answers_of_one_connection_are_bounded_and_small_ones_always_fit() {
+    fn response_memory_is_bounded_except_for_small_responses() {
         let memory = memory();
-        let answers = AnswerMemory::new(memory.clone());
-        let (mut first, mut second) = (answers.reserve(), answers.reserve());
-        assert!(first.cover(3 * STEP_BYTES));
-        assert!(second.cover(2 * STEP_BYTES));
-        assert!(!second.cover(2 * STEP_BYTES + 1), "five steps for a connection");
-        assert!(answers.reserve().cover(SMALL_ANSWER_BYTES));
-        let others = AnswerMemory::new(memory.clone());
-        let mut third = others.reserve();
-        assert!(third.cover(5 * STEP_BYTES));
-        assert!(!first.is_hopeless(), "nobody has missed any yet");
-        let stranger = AnswerMemory::new(memory.clone());
-        assert!(!stranger.reserve().cover(SMALL_ANSWER_BYTES + 1), "ten steps for the node");
-        let mut small = stranger.reserve();
-        assert!(small.cover(SMALL_ANSWER_BYTES));
-        assert!(first.is_hopeless() && !small.is_hopeless());
-        assert!(answers.is_starved() && stranger.is_starved() && !others.is_starved());
+        let account = ResponseMemory::new(memory.clone());
+        let (mut first, mut second) = (account.reserve(), account.reserve());
+        assert!(first.try_grow(3 * STEP_BYTES));
+        assert!(second.try_grow(2 * STEP_BYTES));
+        assert!(!second.try_grow(2 * STEP_BYTES + 1), "the connection limit is five steps");
+        assert!(account.reserve().try_grow(SMALL_RESPONSE_BYTES));
+        let other_account = ResponseMemory::new(memory.clone());
+        let mut third = other_account.reserve();
+        assert!(third.try_grow(5 * STEP_BYTES));
+        assert!(!first.cannot_be_satisfied(), "the pool has not rejected a reservation yet");
+        let third_account = ResponseMemory::new(memory.clone());
+        assert!(
+            !third_account.reserve().try_grow(SMALL_RESPONSE_BYTES + 1),
+            "the node limit is ten steps"
+        );
+        let mut small = third_account.reserve();
+        assert!(small.try_grow(SMALL_RESPONSE_BYTES));
+        assert!(first.cannot_be_satisfied() && !small.cannot_be_satisfied());
+        assert!(account.is_starved() && third_account.is_starved() && !other_account.is_starved());
         drop(small);
-        assert!(third.settle(STEP_BYTES));
-        assert_eq!(memory.taken(), 6 * STEP_BYTES, "what is not needed is given back");
+        assert!(third.try_resize(STEP_BYTES));
+        assert_eq!(memory.reserved(), 6 * STEP_BYTES, "the excess is released");
         drop((first, second, third));
-        assert_eq!(memory.taken(), 0);
+        assert_eq!(memory.reserved(), 0);
     }
 
     #[test]
-    fn no_wake_up_is_lost_between_threads() {
+    fn concurrent_release_loses_no_wakeups() {
         use helenus_platform::runtime::block_on;
         let memory = memory();
         std::thread::scope(|scope| {
             for _ in 0..4 {
                 scope.spawn(|| {
                     for _ in 0..2_000 {
-                        let mut share = Share::new(memory.clone());
+                        let mut reservation = ConnectionReservation::new(memory.clone());
                         loop {
                             let epoch = memory.freed().epoch();
-                            if share.try_cover(OWN_BYTES + 4 * STEP_BYTES) {
+                            if reservation.try_grow(BASE_BYTES + 4 * STEP_BYTES) {
                                 break;
                             }
                             block_on(memory.freed().wait_past(epoch));
@@ -416,22 +421,25 @@ mod tests {
                 });
             }
         });
-        assert_eq!(memory.taken(), 0);
+        assert_eq!(memory.reserved(), 0);
     }
 
     #[test]
-    fn what_is_held_beside_an_answer_counts_for_the_node_and_not_for_the_connection() {
+    fn working_memory_counts_only_toward_node_limit() {
         let memory = memory();
-        let account = AnswerMemory::new(memory.clone());
-        let mut one = account.reserve();
-        assert!(one.cover_beside(8 * STEP_BYTES), "a connection may have five steps of answers");
-        assert!(one.cover(STEP_BYTES));
-        assert_eq!(memory.taken(), 9 * STEP_BYTES);
-        assert!(!account.reserve().cover_beside(2 * STEP_BYTES));
-        assert!(one.cover_beside(0));
-        assert_eq!(memory.taken(), STEP_BYTES);
-        assert!(one.cover_beside(STEP_BYTES));
-        drop(one);
-        assert_eq!(memory.taken(), 0);
+        let account = ResponseMemory::new(memory.clone());
+        let mut reservation = account.reserve();
+        assert!(
+            reservation.try_resize_working(8 * STEP_BYTES),
+            "the five-step connection limit does not apply"
+        );
+        assert!(reservation.try_grow(STEP_BYTES));
+        assert_eq!(memory.reserved(), 9 * STEP_BYTES);
+        assert!(!account.reserve().try_resize_working(2 * STEP_BYTES));
+        assert!(reservation.try_resize_working(0));
+        assert_eq!(memory.reserved(), STEP_BYTES);
+        assert!(reservation.try_resize_working(STEP_BYTES));
+        drop(reservation);
+        assert_eq!(memory.reserved(), 0);
     }
 }

@@ -1,4 +1,4 @@
-//! What the server counts.
+//! Native protocol server metrics.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,10 +6,11 @@ use std::time::Duration;
 use cql_lite::wire::Opcode;
 
 use helenus_telemetry::{
-    Counter, Gauge, Histogram, Registry, Snapshot, TableLatencies, Tables, Unit, Work,
+    Counter, Gauge, Histogram, HistogramSnapshot, OperationType, Registry, RequestTables,
+    TableLatencies, Unit,
 };
 
-/// What a request asks the node for.
+/// The type of a client request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RequestKind {
     Query = 0,
@@ -18,23 +19,23 @@ pub(super) enum RequestKind {
     Batch = 3,
 }
 
-/// A request on its way: what it is, and when it was read.
+/// An in-flight request's metric labels and start time.
 #[derive(Debug, Clone)]
 pub(super) struct Timing {
     pub(super) kind: RequestKind,
-    pub(super) work: Work,
-    pub(super) tables: Tables,
-    pub(super) since: Duration,
+    pub(super) work: OperationType,
+    pub(super) tables: RequestTables,
+    pub(super) started_at: Duration,
 }
 
-/// Names of the kinds, as labels.
-const KINDS: [&str; 4] = ["query", "prepare", "execute", "batch"];
-/// Names of what they do, in the order of [`Work`].
-const WORKS: [&str; 4] = ["read", "range", "write", "other"];
+/// Label values, in the order of [`RequestKind`].
+const KIND_LABELS: [&str; 4] = ["query", "prepare", "execute", "batch"];
+/// Label values, in the order of [`OperationType`].
+const WORK_LABELS: [&str; 4] = ["read", "range", "write", "other"];
 
 impl RequestKind {
-    /// The kind of a message that the node executes.
-    pub(super) fn of(opcode: Opcode) -> Option<Self> {
+    /// Returns `None` for opcodes that are not dispatched to the handler.
+    pub(super) fn from_opcode(opcode: Opcode) -> Option<Self> {
         match opcode {
             Opcode::Query => Some(RequestKind::Query),
             Opcode::Prepare => Some(RequestKind::Prepare),
@@ -45,125 +46,122 @@ impl RequestKind {
     }
 }
 
-/// The metrics of all connections together.
+/// Metrics aggregated over all client connections.
 #[derive(Debug)]
 pub struct ServerMetrics {
-    /// Connections that are open.
+    /// Open connections.
     pub(super) connections: Arc<Gauge>,
-    /// Connections that were accepted.
+    /// Connections accepted.
     pub(super) accepted: Arc<Counter>,
-    /// Connections that were closed at once because there were too many.
-    pub(super) refused: Arc<Counter>,
-    /// Connections that were closed at once because there were too many of their address.
-    pub(super) refused_of_address: Arc<Counter>,
-    /// Connections that were closed because their clients let memory lie that was short.
+    /// Connections rejected by the node-wide limit.
+    pub(super) rejected: Arc<Counter>,
+    /// Connections rejected by the per-address limit.
+    pub(super) rejected_by_address: Arc<Counter>,
+    /// Connections closed for stalling while memory was low.
     pub(super) stalled: Arc<Counter>,
-    /// Connections that take no requests now because the node, or they, have too much to do.
+    /// Connections paused by backpressure.
     pub(super) paused: Arc<Gauge>,
-    /// Requests that were answered with OVERLOADED.
+    /// Requests rejected with OVERLOADED.
     pub(super) overloaded: Arc<Counter>,
     /// Bytes read from clients.
     pub(super) received: Arc<Counter>,
     /// Bytes written to clients.
     pub(super) sent: Arc<Counter>,
-    /// Requests that are executed apart from their connections now.
-    pub(super) apart: Arc<Gauge>,
+    /// Deferred requests in flight.
+    pub(super) deferred: Arc<Gauge>,
     /// Requests that panicked.
     pub(super) panics: Arc<Counter>,
-    /// Answers that are errors.
+    /// Error responses.
     pub(super) errors: Arc<Counter>,
-    /// Events passed on.
+    /// Events sent to clients.
     pub(super) events: Arc<Counter>,
-    /// From the reading of a request to the moment when its answer may leave, by kind and work.
+    /// Time from reading a request until its response can be sent, by kind and work.
     latency: [[Arc<Histogram>; 4]; 4],
-    /// Where connections record the same by table.
+    /// The same latency per table.
     pub(super) tables: Arc<TableLatencies>,
 }
 
-/// What waits and what was done, for who looks.
+/// A snapshot of request activity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RequestFigures {
-    /// Requests that wait or yield, off their turn.
-    pub apart: u64,
-    /// Connections that are not read because of a limit.
+pub struct RequestStats {
+    /// Deferred requests in flight.
+    pub deferred: u64,
+    /// Connections paused by backpressure.
     pub paused: u64,
-    /// Requests whose answers were given.
+    /// Completed requests.
     pub completed: u64,
-    /// Requests that were answered with OVERLOADED.
+    /// Requests rejected with OVERLOADED.
     pub overloaded: u64,
 }
 
 impl ServerMetrics {
-    /// Registers the metrics. Latencies of single tables are counted in `tables`.
+    /// Registers the metrics. Per-table latencies are recorded in `tables`.
     pub fn new(registry: &Registry, tables: Arc<TableLatencies>) -> Self {
         let counter = |name, help| registry.counter(name, help, Vec::new());
         let gauge = |name, help| registry.gauge(name, help, Vec::new());
-        let refused = |limit: &str| {
+        let rejected = |limit: &str| {
             registry.counter(
-                "helenus_connections_refused_total",
-                "Connections over a limit: of the node, or of an address.",
+                "helenus_connections_rejected_total",
+                "Connections rejected by the node-wide or per-address limit.",
                 vec![("limit", limit.to_owned())],
             )
         };
-        let latency = KINDS.map(|kind| {
-            WORKS.map(|work| {
+        let latency = KIND_LABELS.map(|kind| {
+            WORK_LABELS.map(|work| {
                 registry.histogram(
                     "helenus_request_seconds",
-                    "From reading a request to the moment when its answer may leave.",
+                    "Time from reading a request until its response can be sent.",
                     Unit::Seconds,
                     vec![("kind", kind.to_owned()), ("work", work.to_owned())],
                 )
             })
         });
         ServerMetrics {
-            connections: gauge("helenus_connections", "Connections that are open."),
+            connections: gauge("helenus_connections", "Open client connections."),
             accepted: counter("helenus_connections_accepted_total", "Connections accepted."),
-            refused: refused("node"),
-            refused_of_address: refused("address"),
+            rejected: rejected("node"),
+            rejected_by_address: rejected("address"),
             stalled: counter(
                 "helenus_connections_stalled_total",
-                "Connections closed because they held memory that was short and did not move.",
+                "Connections closed for stalling while memory was low.",
             ),
-            paused: gauge(
-                "helenus_connections_paused",
-                "Connections that are not read because of a limit.",
-            ),
-            overloaded: counter("helenus_overloaded_total", "Requests answered with OVERLOADED."),
+            paused: gauge("helenus_connections_paused", "Connections paused by backpressure."),
+            overloaded: counter("helenus_overloaded_total", "Requests rejected with OVERLOADED."),
             received: counter("helenus_received_bytes_total", "Bytes read from clients."),
             sent: counter("helenus_sent_bytes_total", "Bytes written to clients."),
-            apart: gauge("helenus_requests_apart", "Requests that wait or yield, off their turn."),
+            deferred: gauge("helenus_requests_deferred", "Deferred requests in flight."),
             panics: counter("helenus_request_panics_total", "Requests that panicked."),
-            errors: counter("helenus_error_answers_total", "Answers that are errors."),
-            events: counter("helenus_events_sent_total", "Events passed on to clients."),
+            errors: counter("helenus_error_responses_total", "Error responses sent."),
+            events: counter("helenus_events_sent_total", "Events sent to clients."),
             latency,
             tables,
         }
     }
 
-    /// Counts a request whose answer may leave.
+    /// Records the latency of a request whose response can now be sent.
     #[inline]
-    pub(super) fn answered(&self, timing: &Timing, now: Duration) {
-        let of_kind = self.latency.get(timing.kind as usize);
-        if let Some(histogram) = of_kind.and_then(|kinds| kinds.get(timing.work as usize)) {
-            histogram.record_duration(now.saturating_sub(timing.since));
+    pub(super) fn record_response(&self, timing: &Timing, now: Duration) {
+        let by_work = self.latency.get(timing.kind as usize);
+        if let Some(histogram) = by_work.and_then(|kinds| kinds.get(timing.work as usize)) {
+            histogram.record_duration(now.saturating_sub(timing.started_at));
         }
     }
 
-    /// How long requests took that do this.
-    pub fn latency(&self, work: Work) -> Snapshot {
-        let mut all = Snapshot::empty(Unit::Seconds);
+    /// Returns the latency histogram for one operation type.
+    pub fn latency(&self, work: OperationType) -> HistogramSnapshot {
+        let mut merged = HistogramSnapshot::empty(Unit::Seconds);
         let histograms = self.latency.iter().filter_map(|kind| kind.get(work as usize));
-        histograms.for_each(|histogram| all.add(&histogram.snapshot()));
-        all
+        histograms.for_each(|histogram| merged.merge(&histogram.snapshot()));
+        merged
     }
 
-    /// What waits and what was done.
-    pub fn figures(&self) -> RequestFigures {
-        let now = |gauge: &Gauge| u64::try_from(gauge.get()).unwrap_or(0);
+    /// Returns a snapshot of request activity.
+    pub fn stats(&self) -> RequestStats {
+        let read_gauge = |gauge: &Gauge| u64::try_from(gauge.get()).unwrap_or(0);
         let histograms = self.latency.iter().flatten();
-        RequestFigures {
-            apart: now(&self.apart),
-            paused: now(&self.paused),
+        RequestStats {
+            deferred: read_gauge(&self.deferred),
+            paused: read_gauge(&self.paused),
             completed: histograms.map(|histogram| histogram.snapshot().count()).sum(),
             overloaded: self.overloaded.get(),
         }

@@ -1,6 +1,5 @@
-//! Moves the bytes of one connection between its socket and its state machine, and runs what it
-//! executes apart. One task a connection; every poll does all that can be done now and ends with
-//! at most one write.
+//! The per-connection task: moves bytes between the socket and the state machine, and polls
+//! deferred requests. Each poll does all available work and batches its output.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -14,123 +13,126 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use helenus_platform::net::Stream;
 use helenus_platform::runtime::{BoxFuture, Runtime};
-use helenus_platform::signal::Slot;
-use helenus_platform::stop::Stop;
+use helenus_platform::signal::WaiterSlot;
+use helenus_platform::stop::StopFlag;
 
-use super::connection::{Completed, Connection, PendingRequest, Room, Turn};
+use super::connection::{CompletedRequest, Connection, DeferredRequest, ReadCapacity, Turn};
 
-/// Rounds of executing and reading in one poll, before others may run.
+/// Execute and read rounds per poll before yielding.
 const ROUNDS_MAX: usize = 4;
 
-/// The task of one connection.
+/// The task that drives one connection.
 pub(super) struct Socket {
     stream: Box<dyn Stream>,
     connection: Connection,
     runtime: Arc<dyn Runtime>,
-    /// What is executed apart from the turns. Goes with the connection.
-    apart: FuturesUnordered<PendingRequest>,
-    /// Answers that there was no room for yet.
-    answers: VecDeque<Completed>,
+    /// In-flight deferred requests. They are cancelled when the task is dropped.
+    deferred: FuturesUnordered<DeferredRequest>,
+    /// Completed requests waiting for output capacity.
+    completed: VecDeque<CompletedRequest>,
     /// Raised when the server stops.
-    server_stop: Arc<Stop>,
-    stop_slot: Slot,
-    /// The waker that is registered in it.
+    server_stop: Arc<StopFlag>,
+    stop_slot: WaiterSlot,
+    /// The waker registered with `server_stop`.
     stop_waker: Option<Waker>,
-    /// Runs until the connection is set up.
+    /// Set until STARTUP completes.
     startup_timer: Option<BoxFuture<'static, ()>>,
-    /// There while the connection holds buffers.
-    watch: Option<Watch>,
-    /// Wakes the task when a connection that rests may go on, and when that is.
-    rest: Option<(BoxFuture<'static, ()>, Duration)>,
-    /// It takes no requests because of a limit.
+    /// Set while the connection holds buffers.
+    idle_check: Option<IdleCheck>,
+    /// The timer and deadline for the end of the connection's backoff.
+    backoff_timer: Option<(BoxFuture<'static, ()>, Duration)>,
+    /// Whether a limit has paused request processing.
     is_paused: bool,
 }
 
-/// Looks after a connection that holds memory: one that has fallen silent gives its buffers back,
-/// one that lets memory lie that others need is closed.
-struct Watch {
-    /// Kept, because it wakes the task at the end of the period.
+/// A periodic check on a connection that holds memory. An idle connection frees its buffers, and a
+/// stalled one is closed if others need its memory.
+struct IdleCheck {
+    /// Retained to wake the task at the deadline.
     _timer: BoxFuture<'static, ()>,
-    ends: Duration,
-    /// What had moved when the period began.
-    moved_bytes: u64,
-    /// How long nothing had.
-    still: Duration,
+    deadline: Duration,
+    /// Bytes transferred when the interval began.
+    transferred_bytes: u64,
+    /// Idle time before the interval began.
+    idle_for: Duration,
 }
 
-/// A connection on which nothing has moved for so long gives its buffers back.
-const WATCH_PERIOD: Duration = Duration::from_secs(1);
+/// A connection that is idle for this long frees its buffers.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Socket {
     pub(super) fn new(
         stream: Box<dyn Stream>,
         connection: Connection,
         runtime: Arc<dyn Runtime>,
-        server_stop: Arc<Stop>,
+        server_stop: Arc<StopFlag>,
     ) -> Self {
         let startup_timer = Some(runtime.sleep(connection.limits().startup_timeout));
         Socket {
             stream,
             connection,
             runtime,
-            apart: FuturesUnordered::new(),
-            answers: VecDeque::new(),
+            deferred: FuturesUnordered::new(),
+            completed: VecDeque::new(),
             server_stop,
-            stop_slot: Slot::default(),
+            stop_slot: WaiterSlot::default(),
             stop_waker: None,
             startup_timer,
-            watch: None,
-            rest: None,
+            idle_check: None,
+            backoff_timer: None,
             is_paused: false,
         }
     }
 
-    /// Everything that came from elsewhere since the last poll.
-    fn take_news(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+    /// Handles timeouts, shutdown, completed requests and events since the last poll.
+    fn poll_notifications(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         if let Some(timer) = &mut self.startup_timer {
-            if self.connection.is_set_up() {
+            if self.connection.is_ready() {
                 self.startup_timer = None;
             } else if timer.as_mut().poll(context).is_ready() {
-                return Err(io::Error::new(io::ErrorKind::TimedOut, "no STARTUP came"));
+                return Err(io::Error::new(
+                    io::ErrorKind::TimedOut,
+                    "timed out waiting for STARTUP",
+                ));
             }
         }
-        // The flag is raised once, so a waker that is registered stays so until then.
+        // The flag is raised only once, so a registered waker stays registered until then.
         let registered = self.stop_waker.as_ref().is_some_and(|w| w.will_wake(context.waker()));
         if !registered {
             self.stop_waker = Some(context.waker().clone());
         }
-        if registered && !self.server_stop.is_raised() {
-            // Nothing to do, which costs no lock.
+        if registered && !self.server_stop.is_triggered() {
+            // Fast path: avoids taking the lock.
         } else if self.server_stop.poll(&mut self.stop_slot, context.waker()) {
             self.connection.drain();
         }
-        self.take_answers(context);
-        self.connection.pass_events(context.waker());
+        self.poll_deferred(context);
+        self.connection.forward_events(context.waker());
         Ok(())
     }
 
-    /// Goes on with what is executed apart, and takes the answers that are there.
-    fn take_answers(&mut self, context: &mut Context<'_>) {
-        // Whether or not the client reads: a request may hold what others wait for.
-        while let Poll::Ready(Some(answer)) = self.apart.poll_next_unpin(context) {
-            self.answers.push_back(answer);
+    /// Polls deferred requests and passes completed ones to the connection.
+    fn poll_deferred(&mut self, context: &mut Context<'_>) {
+        // Poll even if the client is not reading: a request may hold resources that others need.
+        while let Poll::Ready(Some(request)) = self.deferred.poll_next_unpin(context) {
+            self.completed.push_back(request);
         }
-        while self.connection.takes_answers() {
-            let Some(answer) = self.answers.pop_front() else { break };
-            self.connection.complete(answer);
+        while self.connection.can_accept_responses() {
+            let Some(request) = self.completed.pop_front() else { break };
+            self.connection.complete(request);
         }
     }
 
-    fn run_started(&mut self, context: &mut Context<'_>) {
-        let started = self.connection.started();
+    fn start_deferred(&mut self, context: &mut Context<'_>) {
+        let started = self.connection.drain_new_deferred();
         if started.len() == 0 {
             return;
         }
-        self.apart.extend(started);
-        self.take_answers(context);
+        self.deferred.extend(started);
+        self.poll_deferred(context);
     }
 
-    /// Writes what it can; says whether everything is out.
+    /// Writes as much as possible and returns whether the output is empty.
     fn write(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
         loop {
             let output = self.connection.output();
@@ -146,49 +148,51 @@ impl Socket {
         }
     }
 
-    /// Sees to it that a connection which rests is woken.
-    fn wake_after_rest(&mut self, context: &mut Context<'_>) {
-        let Some(left) = self.connection.rest_left() else { return };
+    /// Schedules a wake-up for the end of the connection's backoff.
+    fn arm_backoff_timer(&mut self, context: &mut Context<'_>) {
+        let Some(remaining) = self.connection.remaining_backoff() else { return };
         let now = self.connection.now();
-        if self.rest.as_ref().is_none_or(|(_, ends)| *ends <= now) {
-            self.rest = Some((self.runtime.sleep(left), now + left));
+        if self.backoff_timer.as_ref().is_none_or(|(_, deadline)| *deadline <= now) {
+            self.backoff_timer = Some((self.runtime.sleep(remaining), now + remaining));
         }
-        if let Some((timer, _)) = &mut self.rest
+        if let Some((timer, _)) = &mut self.backoff_timer
             && timer.as_mut().poll(context).is_ready()
         {
             context.waker().wake_by_ref();
         }
     }
 
-    /// Before the task sleeps.
-    fn look_after(&mut self, context: &mut Context<'_>) -> io::Result<()> {
-        self.connection.settle(self.is_paused);
-        let mut still = Duration::ZERO;
-        if let Some(watch) = &self.watch {
-            if self.connection.now() < watch.ends {
+    /// Runs before the task sleeps: frees idle buffers and detects stalls.
+    fn check_idle(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        self.connection.prepare_to_park(self.is_paused);
+        let mut idle_for = Duration::ZERO;
+        if let Some(idle_check) = &self.idle_check {
+            if self.connection.now() < idle_check.deadline {
                 return Ok(());
             }
-            if self.connection.moved_bytes() == watch.moved_bytes {
-                self.connection.rest();
-                still = watch.still + WATCH_PERIOD;
+            if self.connection.transferred_bytes() == idle_check.transferred_bytes {
+                self.connection.release_buffers();
+                idle_for = idle_check.idle_for + IDLE_CHECK_INTERVAL;
             }
-            self.watch = None;
-            if still >= self.connection.limits().stall_timeout && self.connection.is_in_the_way() {
+            self.idle_check = None;
+            if idle_for >= self.connection.limits().stall_timeout
+                && self.connection.is_starving_others()
+            {
                 self.connection.metrics().stalled.increment();
-                let what = "it held memory that was short, and its client did nothing";
-                return Err(io::Error::new(io::ErrorKind::TimedOut, what));
+                let message = "client stalled while memory was low";
+                return Err(io::Error::new(io::ErrorKind::TimedOut, message));
             }
         }
         if self.connection.has_buffers() {
-            let mut timer = self.runtime.sleep(WATCH_PERIOD);
+            let mut timer = self.runtime.sleep(IDLE_CHECK_INTERVAL);
             if timer.as_mut().poll(context).is_ready() {
                 context.waker().wake_by_ref();
             }
-            self.watch = Some(Watch {
+            self.idle_check = Some(IdleCheck {
                 _timer: timer,
-                ends: self.connection.now() + WATCH_PERIOD,
-                moved_bytes: self.connection.moved_bytes(),
-                still,
+                deadline: self.connection.now() + IDLE_CHECK_INTERVAL,
+                transferred_bytes: self.connection.transferred_bytes(),
+                idle_for,
             });
         }
         Ok(())
@@ -197,36 +201,36 @@ impl Socket {
     fn poll_io(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.is_paused = false;
         for _ in 0..ROUNDS_MAX {
-            self.take_news(context)?;
-            // Without room, answers and events were left where they are, and nobody was asked to
-            // tell of the next: once there is room, one must look again.
-            let left_news = !self.connection.takes_answers();
+            self.poll_notifications(context)?;
+            // With a full output, responses and events stay queued and no waker is registered for
+            // them, so poll again once there is capacity.
+            let was_output_full = !self.connection.can_accept_responses();
             let turn = self.connection.turn();
-            self.run_started(context);
+            self.start_deferred(context);
             self.connection.end_turn();
             self.connection.release(context.waker());
             let all_sent = self.write(context)?;
-            self.connection.note_sent(all_sent);
+            self.connection.record_write(all_sent);
             if self.connection.is_done() {
                 return self.stream.poll_shutdown(context);
             }
             match turn {
-                _ if left_news && self.connection.takes_answers() => {}
-                // What blocked it may be gone by now: the output, above all.
-                Turn::Blocked if self.connection.can_go_on() => {}
-                Turn::Blocked if self.connection.awaits_room(context.waker()) => {}
-                Turn::Again if all_sent || self.connection.can_go_on() => break,
-                // Woken by the socket, by an answer, by the log, or when there is memory again.
-                Turn::Again | Turn::Blocked | Turn::Closing => {
+                _ if was_output_full && self.connection.can_accept_responses() => {}
+                // The write above may have unblocked the connection.
+                Turn::Blocked if self.connection.can_make_progress() => {}
+                Turn::Blocked if self.connection.poll_unblocked(context.waker()) => {}
+                Turn::Yield if all_sent || self.connection.can_make_progress() => break,
+                // Woken by the socket, a completed request, the commit log or freed memory.
+                Turn::Yield | Turn::Blocked | Turn::Closing => {
                     self.is_paused = turn == Turn::Blocked;
-                    self.wake_after_rest(context);
+                    self.arm_backoff_timer(context);
                     return Poll::Pending;
                 }
                 Turn::NeedInput(missing) => {
-                    let max = match self.connection.room_to_read(missing, context.waker()) {
-                        Room::Bytes(max) => max,
-                        Room::Refused => continue,
-                        Room::None => {
+                    let max = match self.connection.reserve_read(missing, context.waker()) {
+                        ReadCapacity::Bytes(max) => max,
+                        ReadCapacity::Rejected => continue,
+                        ReadCapacity::Exhausted => {
                             self.is_paused = true;
                             return Poll::Pending;
                         }
@@ -251,7 +255,7 @@ impl Future for Socket {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let polled = self.poll_io(context);
         if polled.is_pending() {
-            self.look_after(context)?;
+            self.check_idle(context)?;
         }
         polled
     }
@@ -259,6 +263,6 @@ impl Future for Socket {
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        self.server_stop.forget(&mut self.stop_slot);
+        self.server_stop.unregister(&mut self.stop_slot);
     }
 }

@@ -1,4 +1,4 @@
-//! Whole servers: on simulated time and a network in memory, and once on real ones.
+//! Server tests on a simulated clock and in-memory network, and one over real TCP.
 
 mod overload;
 
@@ -21,7 +21,7 @@ use super::*;
 use helenus_telemetry::Registry;
 
 const ADDRESS: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 0);
-/// More polls than any of these tests needs.
+/// An upper bound on the polls of any test here.
 const POLLS_MAX: u64 = 1_000_000;
 
 struct Client {
@@ -53,7 +53,7 @@ impl Client {
         self.send(stream, &Request::Query(Query { text, options })).await;
     }
 
-    /// The next answer; none when the server has closed.
+    /// Returns the next response, or `None` once the server has closed the connection.
     async fn receive(&mut self) -> io::Result<Option<(i16, Response)>> {
         loop {
             if let Some((stream, body)) = self.codec.decode().unwrap() {
@@ -67,7 +67,7 @@ impl Client {
     }
 }
 
-struct World {
+struct Fixture {
     clock: Arc<ManualClock>,
     runtime: Arc<SimRuntime>,
     network: MemoryNetwork,
@@ -76,13 +76,13 @@ struct World {
     registry: Arc<Registry>,
 }
 
-impl World {
-    fn new(seed: u64, limits: Limits) -> World {
+impl Fixture {
+    fn new(seed: u64, limits: Limits) -> Fixture {
         let clock = Arc::new(ManualClock::new(0));
         let handler = FakeHandler::new();
         let registry = Arc::new(Registry::new());
         let services = handler.services(limits, clock.clone(), &registry);
-        World {
+        Fixture {
             runtime: Arc::new(SimRuntime::new(seed, clock.clone())),
             clock,
             network: MemoryNetwork::new(),
@@ -98,25 +98,25 @@ impl World {
     }
 }
 
-/// Runs a scenario on simulated time; returns what it returned and the trace of the run.
-fn simulate<T, F>(seed: u64, limits: Limits, scenario: impl FnOnce(Arc<World>) -> F) -> (T, u64)
+/// Runs a scenario on simulated time and returns its result and trace hash.
+fn simulate<T, F>(seed: u64, limits: Limits, scenario: impl FnOnce(Arc<Fixture>) -> F) -> (T, u64)
 where
     T: Send + 'static,
     F: Future<Output = T> + Send + 'static,
 {
-    let world = Arc::new(World::new(seed, limits));
-    let output = world.runtime.block_on(POLLS_MAX, scenario(world.clone())).unwrap();
-    (output, world.runtime.trace_hash())
+    let fixture = Arc::new(Fixture::new(seed, limits));
+    let output = fixture.runtime.block_on(POLLS_MAX, scenario(fixture.clone())).unwrap();
+    (output, fixture.runtime.trace_hash())
 }
 
 #[test]
-fn many_clients_are_served_at_once_and_the_same_seed_is_the_same_run() {
+fn concurrent_clients_are_served_deterministically() {
     let run = |seed| {
-        simulate(seed, Limits::default(), |world| async move {
-            let server = world.start().await;
-            // The log's watermark follows with a delay.
-            let log = world.clone();
-            world.runtime.spawn(
+        simulate(seed, Limits::default(), |fixture| async move {
+            let server = fixture.start().await;
+            // Advance the commit log watermark with a delay.
+            let log = fixture.clone();
+            fixture.runtime.spawn(
                 "log",
                 Box::pin(async move {
                     for position in 1..=200 {
@@ -127,7 +127,7 @@ fn many_clients_are_served_at_once_and_the_same_seed_is_the_same_run() {
             );
             let mut clients = Vec::new();
             for version in ProtocolVersion::ALL {
-                clients.push(Client::connect(&world.network, &server, version).await);
+                clients.push(Client::connect(&fixture.network, &server, version).await);
             }
             for stream in 0..100_i16 {
                 for client in &mut clients {
@@ -136,22 +136,22 @@ fn many_clients_are_served_at_once_and_the_same_seed_is_the_same_run() {
                 }
             }
             for client in &mut clients {
-                let mut seen = Vec::new();
-                while seen.len() < 100 {
-                    seen.push(client.receive().await.unwrap().unwrap().0);
+                let mut streams = Vec::new();
+                while streams.len() < 100 {
+                    streams.push(client.receive().await.unwrap().unwrap().0);
                 }
-                // Answers that waited for nothing came first.
-                assert!(seen[..50].iter().all(|stream| stream % 2 == 1));
-                seen.sort_unstable();
-                assert_eq!(seen, (0..100).collect::<Vec<_>>());
+                // Responses that were not held arrive first.
+                assert!(streams[..50].iter().all(|stream| stream % 2 == 1));
+                streams.sort_unstable();
+                assert_eq!(streams, (0..100).collect::<Vec<_>>());
             }
             assert_eq!(server.connections(), 3);
-            let text = world.registry.render();
+            let text = fixture.registry.render();
             for line in [
                 "helenus_connections 3",
                 "helenus_connections_accepted_total 3",
                 "helenus_request_seconds_count{kind=\"query\",work=\"other\"} 300",
-                "helenus_error_answers_total 0",
+                "helenus_error_responses_total 0",
             ] {
                 assert!(text.contains(&format!("{line}\n")), "{line}\n{text}");
             }
@@ -163,54 +163,54 @@ fn many_clients_are_served_at_once_and_the_same_seed_is_the_same_run() {
 }
 
 #[test]
-fn a_connection_that_says_nothing_is_closed() {
-    let ((), _) = simulate(1, Limits::default(), |world| async move {
-        let server = world.start().await;
-        let mut silent = world.network.connect(server.address()).await.unwrap();
+fn silent_connection_times_out() {
+    let ((), _) = simulate(1, Limits::default(), |fixture| async move {
+        let server = fixture.start().await;
+        let mut silent = fixture.network.connect(server.address()).await.unwrap();
         let mut buffer = BytesMut::new();
-        let end = poll_fn(|context| silent.poll_read(context, &mut buffer, 100)).await;
-        assert_eq!(end.unwrap(), 0);
+        let read = poll_fn(|context| silent.poll_read(context, &mut buffer, 100)).await;
+        assert_eq!(read.unwrap(), 0);
         let timeout = Limits::default().startup_timeout;
-        assert!((timeout..timeout * 2).contains(&world.clock.monotonic()));
+        assert!((timeout..timeout * 2).contains(&fixture.clock.monotonic()));
     });
 }
 
 #[test]
-fn closing_a_connection_cancels_what_runs_for_it() {
-    let ((), _) = simulate(1, Limits::default(), |world| async move {
-        let server = world.start().await;
-        let mut client = Client::connect(&world.network, &server, ProtocolVersion::V4).await;
+fn disconnect_cancels_deferred_requests() {
+    let ((), _) = simulate(1, Limits::default(), |fixture| async move {
+        let server = fixture.start().await;
+        let mut client = Client::connect(&fixture.network, &server, ProtocolVersion::V4).await;
         for stream in 0..5 {
             client.query(stream, "later").await;
         }
         client.query(5, "void").await;
         assert_eq!(client.receive().await.unwrap(), Some((5, VOID)));
-        assert_eq!(world.handler.open(), 5);
+        assert_eq!(fixture.handler.deferred_count(), 5);
         drop(client);
-        world.runtime.sleep(Duration::from_secs(1)).await;
-        assert_eq!((world.handler.open(), server.connections()), (0, 0));
+        fixture.runtime.sleep(Duration::from_secs(1)).await;
+        assert_eq!((fixture.handler.deferred_count(), server.connections()), (0, 0));
     });
 }
 
 #[test]
-fn requests_that_run_apart_answer_over_the_socket() {
-    let ((), _) = simulate(1, Limits::default(), |world| async move {
-        let server = world.start().await;
-        let mut client = Client::connect(&world.network, &server, ProtocolVersion::V5).await;
-        // More than the channel of answers holds.
+fn deferred_responses_reach_the_socket() {
+    let ((), _) = simulate(1, Limits::default(), |fixture| async move {
+        let server = fixture.start().await;
+        let mut client = Client::connect(&fixture.network, &server, ProtocolVersion::V5).await;
+        // Enough to queue many completed responses at once.
         for stream in 0..200 {
             client.query(stream, if stream == 9 { "later panic" } else { "later" }).await;
         }
         client.query(200, "void").await;
         assert_eq!(client.receive().await.unwrap(), Some((200, VOID)));
         for _ in 0..200 {
-            world.handler.finish_later(0);
+            fixture.handler.finish_later(0);
         }
         let mut streams = Vec::new();
         while streams.len() < 200 {
-            let (stream, answer) = client.receive().await.unwrap().unwrap();
+            let (stream, response) = client.receive().await.unwrap().unwrap();
             if stream == 9 {
-                assert_eq!(message(&answer), "internal error: told to, later");
+                assert_eq!(message(&response), "internal error: injected deferred panic");
             }
             streams.push(stream);
         }
@@ -220,24 +220,24 @@ fn requests_that_run_apart_answer_over_the_socket() {
 }
 
 #[test]
-fn answers_that_waited_for_room_come_when_there_is_some() {
-    // Each answer is more than the output and the network hold, so that the next have to wait,
-    // and the connection drains, so that no request comes to wake it.
+fn queued_responses_are_sent_when_output_drains() {
+    // Each response exceeds the output limit and the socket buffer, so later ones must wait. The
+    // connection is draining, so no new request wakes it.
     let limits = Limits { output_bytes_max: 1000, ..Limits::default() };
-    let ((), _) = simulate(1, limits, |world| async move {
-        let server = Arc::new(world.start().await);
-        let mut client = Client::connect(&world.network, &server, ProtocolVersion::V4).await;
+    let ((), _) = simulate(1, limits, |fixture| async move {
+        let server = Arc::new(fixture.start().await);
+        let mut client = Client::connect(&fixture.network, &server, ProtocolVersion::V4).await;
         for stream in 0..4 {
             client.query(stream, "later 100000").await;
         }
-        world.runtime.sleep(Duration::from_millis(1)).await;
+        fixture.runtime.sleep(Duration::from_millis(1)).await;
         let stopping = server.clone();
-        world.runtime.spawn("stop", Box::pin(async move { stopping.stop().await }));
+        fixture.runtime.spawn("stop", Box::pin(async move { stopping.stop().await }));
         for _ in 0..4 {
-            world.handler.finish_later(0);
+            fixture.handler.finish_later(0);
         }
         for _ in 0..4 {
-            world.runtime.sleep(Duration::from_millis(1)).await;
+            fixture.runtime.sleep(Duration::from_millis(1)).await;
             assert!(client.receive().await.unwrap().is_some());
         }
         assert_eq!(client.receive().await.unwrap(), None);
@@ -245,30 +245,30 @@ fn answers_that_waited_for_room_come_when_there_is_some() {
 }
 
 #[test]
-fn a_client_that_does_not_read_stops_being_read() {
+fn unread_responses_pause_reading() {
     let limits = Limits { output_bytes_max: 50_000, ..Limits::default() };
-    let ((), _) = simulate(1, limits, |world| async move {
-        let server = world.start().await;
-        let mut client = Client::connect(&world.network, &server, ProtocolVersion::V3).await;
+    let ((), _) = simulate(1, limits, |fixture| async move {
+        let server = fixture.start().await;
+        let mut client = Client::connect(&fixture.network, &server, ProtocolVersion::V3).await;
         let options = QueryOptions::default();
         let mut out = BytesMut::new();
         for stream in 0..1000 {
             let query = Request::Query(Query { text: "rows 10000", options });
             client.codec.encode(stream, &query, false, &mut out);
         }
-        // Written as far as the server takes it, without reading one answer.
+        // Write as much as the server accepts, without reading any response.
         let mut written = 0;
         for _ in 0..100 {
-            world.runtime.sleep(Duration::from_millis(1)).await;
+            fixture.runtime.sleep(Duration::from_millis(1)).await;
             let rest = out.get(written..).unwrap_or_default();
-            let step = poll_fn(|c| Poll::Ready(client.stream.poll_write(c, rest))).await;
-            if let Poll::Ready(count) = step {
+            let poll = poll_fn(|c| Poll::Ready(client.stream.poll_write(c, rest))).await;
+            if let Poll::Ready(count) = poll {
                 written += count.unwrap();
             }
         }
-        let calls = world.handler.calls.load(Ordering::SeqCst);
-        assert!(calls < 1000, "{calls} answers for a client that reads none");
-        // Once it reads, everything comes.
+        let calls = fixture.handler.calls.load(Ordering::SeqCst);
+        assert!(calls < 1000, "{calls} requests executed for a client that is not reading");
+        // All responses arrive once the client reads.
         for _ in 0..calls {
             assert!(client.receive().await.unwrap().is_some());
         }
@@ -276,53 +276,53 @@ fn a_client_that_does_not_read_stops_being_read() {
 }
 
 #[test]
-fn too_many_connections_are_refused() {
+fn connections_beyond_limit_are_rejected() {
     let limits = Limits { connections_max: 2, ..Limits::default() };
-    let ((), _) = simulate(1, limits, |world| async move {
-        let server = world.start().await;
-        let first = Client::connect(&world.network, &server, ProtocolVersion::V4).await;
-        let _second = Client::connect(&world.network, &server, ProtocolVersion::V4).await;
-        let mut third = world.network.connect(server.address()).await.unwrap();
+    let ((), _) = simulate(1, limits, |fixture| async move {
+        let server = fixture.start().await;
+        let first = Client::connect(&fixture.network, &server, ProtocolVersion::V4).await;
+        let _second = Client::connect(&fixture.network, &server, ProtocolVersion::V4).await;
+        let mut third = fixture.network.connect(server.address()).await.unwrap();
         let mut buffer = BytesMut::new();
-        let end = poll_fn(|context| third.poll_read(context, &mut buffer, 100)).await;
-        assert_eq!(end.unwrap(), 0);
+        let read = poll_fn(|context| third.poll_read(context, &mut buffer, 100)).await;
+        assert_eq!(read.unwrap(), 0);
         drop(first);
-        world.runtime.sleep(Duration::from_secs(1)).await;
-        Client::connect(&world.network, &server, ProtocolVersion::V4).await;
+        fixture.runtime.sleep(Duration::from_secs(1)).await;
+        Client::connect(&fixture.network, &server, ProtocolVersion::V4).await;
     });
 }
 
 #[test]
-fn a_server_that_stops_answers_what_it_has_taken() {
-    let ((), _) = simulate(1, Limits::default(), |world| async move {
-        let server = Arc::new(world.start().await);
-        let mut client = Client::connect(&world.network, &server, ProtocolVersion::V4).await;
+fn shutdown_completes_accepted_requests() {
+    let ((), _) = simulate(1, Limits::default(), |fixture| async move {
+        let server = Arc::new(fixture.start().await);
+        let mut client = Client::connect(&fixture.network, &server, ProtocolVersion::V4).await;
         client.query(1, "hold 1").await;
         client.query(2, "later").await;
-        world.runtime.sleep(Duration::from_millis(1)).await;
-        let (stopping, later) = (server.clone(), world.clone());
-        world.runtime.spawn("stop", Box::pin(async move { stopping.stop().await }));
-        world.runtime.spawn(
+        fixture.runtime.sleep(Duration::from_millis(1)).await;
+        let (stopping, background) = (server.clone(), fixture.clone());
+        fixture.runtime.spawn("stop", Box::pin(async move { stopping.stop().await }));
+        fixture.runtime.spawn(
             "log",
             Box::pin(async move {
-                later.runtime.sleep(Duration::from_millis(1)).await;
-                later.handler.advance(1);
-                later.handler.finish_later(0);
+                background.runtime.sleep(Duration::from_millis(1)).await;
+                background.handler.advance(1);
+                background.handler.finish_later(0);
             }),
         );
         let mut streams = Vec::new();
-        while let Ok(Some((stream, answer))) = client.receive().await {
-            assert_eq!(answer, VOID);
+        while let Ok(Some((stream, response))) = client.receive().await {
+            assert_eq!(response, VOID);
             streams.push(stream);
         }
         streams.sort_unstable();
         assert_eq!(streams, [1, 2]);
-        assert!(world.network.connect(server.address()).await.is_err());
+        assert!(fixture.network.connect(server.address()).await.is_err());
     });
 }
 
 #[test]
-fn a_real_socket_works_too() {
+fn serves_requests_over_tcp() {
     let runtime = Arc::new(TokioRuntime::new(2).unwrap());
     let handler = FakeHandler::new();
     let clock = Arc::new(ManualClock::new(0));
@@ -336,7 +336,7 @@ fn a_real_socket_works_too() {
                 client.query(1, "rows 300000").await;
                 client.query(2, &format!("hold {}", round + 1)).await;
                 client.query(3, "later").await;
-                while handler.open() == 0 {
+                while handler.deferred_count() == 0 {
                     std::thread::yield_now();
                 }
                 handler.advance(round + 1);

@@ -1,4 +1,4 @@
-//! The network driver's errors as ours, with the node's own code and message where there are some.
+//! Converts `scylla` errors to [`Error`], preserving the server's error code and message.
 
 use std::error::Error as StdError;
 
@@ -10,84 +10,84 @@ use scylla::frame::protocol_features::ProtocolFeatures;
 
 use crate::error::{Error, ErrorKind};
 
-fn refused(error: &DbError, message: String) -> Error {
+fn from_db_error(error: &DbError, message: String) -> Error {
     match error {
-        // A code that is another on every connection.
+        // This error's code is negotiated per connection.
         DbError::RateLimitReached { .. } => Error::new(ErrorKind::Unavailable, message),
-        error => Error::coded(error.code(&ProtocolFeatures::default()), message),
+        error => Error::from_server(error.code(&ProtocolFeatures::default()), message),
     }
 }
 
-fn caused(kind: ErrorKind, error: impl StdError + Send + Sync + 'static) -> Error {
-    Error::caused(kind, error.to_string(), error)
+fn with_source(kind: ErrorKind, error: impl StdError + Send + Sync + 'static) -> Error {
+    Error::with_source(kind, error.to_string(), error)
 }
 
-pub(super) fn execution(error: ExecutionError) -> Error {
+pub(super) fn from_execution(error: ExecutionError) -> Error {
     match error {
-        ExecutionError::LastAttemptError(error) => attempt(error),
-        ExecutionError::PrepareError(error) => preparing(error),
-        ExecutionError::RequestTimeout(after) => Error::timeout(after),
-        ExecutionError::UseKeyspaceError(error) => using(error),
-        ExecutionError::BadQuery(_) => caused(ErrorKind::Invalid, error),
+        ExecutionError::LastAttemptError(error) => from_attempt(error),
+        ExecutionError::PrepareError(error) => from_prepare(error),
+        ExecutionError::RequestTimeout(timeout) => Error::timeout(timeout),
+        ExecutionError::UseKeyspaceError(error) => from_use_keyspace(error),
+        ExecutionError::BadQuery(_) => with_source(ErrorKind::Invalid, error),
         ExecutionError::EmptyPlan | ExecutionError::ConnectionPoolError(_) => {
-            caused(ErrorKind::Unavailable, error)
+            with_source(ErrorKind::Unavailable, error)
         }
-        // The change was made; whether every node knows it is open.
+        // The schema change was applied, but not every node is known to have seen it.
         ExecutionError::SchemaAgreementError(_) | ExecutionError::MetadataError(_) => {
-            caused(ErrorKind::Timeout, error)
+            with_source(ErrorKind::Timeout, error)
         }
-        error => caused(ErrorKind::Failed, error),
+        error => with_source(ErrorKind::Failed, error),
     }
 }
 
-pub(super) fn preparing(error: PrepareError) -> Error {
+pub(super) fn from_prepare(error: PrepareError) -> Error {
     match error {
-        PrepareError::AllAttemptsFailed { first_attempt } => attempt(first_attempt),
-        PrepareError::ConnectionPoolError(_) => caused(ErrorKind::Unavailable, error),
-        error => caused(ErrorKind::Failed, error),
+        PrepareError::AllAttemptsFailed { first_attempt } => from_attempt(first_attempt),
+        PrepareError::ConnectionPoolError(_) => with_source(ErrorKind::Unavailable, error),
+        error => with_source(ErrorKind::Failed, error),
     }
 }
 
-fn using(error: UseKeyspaceError) -> Error {
+fn from_use_keyspace(error: UseKeyspaceError) -> Error {
     match error {
-        UseKeyspaceError::RequestError(error) => attempt(error),
-        UseKeyspaceError::RequestTimeout(after) => Error::timeout(after),
-        error => caused(ErrorKind::Invalid, error),
+        UseKeyspaceError::RequestError(error) => from_attempt(error),
+        UseKeyspaceError::RequestTimeout(timeout) => Error::timeout(timeout),
+        error => with_source(ErrorKind::Invalid, error),
     }
 }
 
-fn attempt(error: RequestAttemptError) -> Error {
+fn from_attempt(error: RequestAttemptError) -> Error {
     match error {
-        RequestAttemptError::DbError(error, message) => refused(&error, message),
-        // What was sent may have arrived.
-        RequestAttemptError::BrokenConnectionError(_) => caused(ErrorKind::Timeout, error),
-        RequestAttemptError::UnableToAllocStreamId => caused(ErrorKind::Unavailable, error),
+        RequestAttemptError::DbError(error, message) => from_db_error(&error, message),
+        // The request may have reached the node.
+        RequestAttemptError::BrokenConnectionError(_) => with_source(ErrorKind::Timeout, error),
+        RequestAttemptError::UnableToAllocStreamId => with_source(ErrorKind::Unavailable, error),
         RequestAttemptError::SerializationError(_)
-        | RequestAttemptError::CqlRequestSerialization(_) => caused(ErrorKind::Invalid, error),
-        error => caused(ErrorKind::Failed, error),
+        | RequestAttemptError::CqlRequestSerialization(_) => with_source(ErrorKind::Invalid, error),
+        error => with_source(ErrorKind::Failed, error),
     }
 }
 
-/// Why no connection could be made.
-pub(super) fn connecting(error: NewSessionError, nodes: &[String]) -> Error {
+/// Converts a failure to establish a session.
+pub(super) fn from_new_session(error: NewSessionError, nodes: &[String]) -> Error {
     let (kind, code) = match &error {
         NewSessionError::EmptyKnownNodesList | NewSessionError::IllegalConfig(_) => {
             (ErrorKind::Invalid, None)
         }
         NewSessionError::MetadataError(MetadataError::ConnectionPoolError(
             ConnectionPoolError::Broken { last_connection_error },
-        )) => setup(last_connection_error),
+        )) => classify_setup_error(last_connection_error),
         _ => (ErrorKind::Unavailable, None),
     };
     let message = format!("cannot connect to {}: {error}", nodes.join(", "));
     match code {
-        Some(code) => Error::coded(code, message),
-        None => Error::caused(kind, message, error),
+        Some(code) => Error::from_server(code, message),
+        None => Error::with_source(kind, message, error),
     }
 }
 
-/// What the last node that was tried had against it.
-fn setup(error: &ConnectionError) -> (ErrorKind, Option<i32>) {
+/// Returns the error kind and server code of the last connection attempt.
+fn classify_setup_error(error: &ConnectionError) -> (ErrorKind, Option<i32>) {
     let ConnectionError::ConnectionSetupRequestError(error) = error else {
         return (ErrorKind::Unavailable, None);
     };

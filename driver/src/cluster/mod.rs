@@ -1,4 +1,4 @@
-//! The half that is a cluster, through the `scylla` crate.
+//! The cluster backend, built on the `scylla` crate.
 
 mod errors;
 
@@ -14,54 +14,54 @@ use scylla::statement::batch::{Batch as DriverBatch, BatchType};
 use scylla::statement::prepared::PreparedStatement;
 use scylla::statement::unprepared::Statement as DriverStatement;
 
-use crate::batch::{Batch, BatchItem, Kind};
-use crate::bound::Bound;
+use crate::batch::{Batch, BatchItem, BatchKind};
+use crate::bound::BoundValues;
 use crate::builder::SessionBuilder;
 use crate::error::{Error, ErrorKind, Result};
-use crate::options::Settled;
-use crate::rows::{Body, Page, PagingState};
-use crate::statement::PreparedOf;
+use crate::options::ResolvedOptions;
+use crate::rows::{Page, PageBody, PagingState};
+use crate::statement::PreparedInner;
 
-/// Connections to a cluster.
+/// A session with a remote cluster.
 pub(crate) struct Cluster {
     driver: Driver,
-    /// Where the driver's tasks and timers run: the program's own tokio, or one of ours in a
-    /// program without.
+    /// Runs the driver's tasks and timers: the application's tokio runtime, or a private one if
+    /// there is none.
     runtime: TokioRuntime,
     closed: AtomicBool,
 }
 
-/// Sets on a statement of the driver's, of whatever kind, what was settled.
-macro_rules! settle {
-    ($statement:expr, $settled:expr) => {{
-        let (statement, settled) = ($statement, $settled);
-        statement.set_consistency(settled.consistency);
-        statement.set_serial_consistency(Some(settled.serial_consistency));
-        statement.set_request_timeout(settled.timeout);
-        statement.set_timestamp(settled.timestamp);
-        statement.set_is_idempotent(settled.idempotent);
+/// Applies resolved options to any kind of `scylla` statement.
+macro_rules! apply_options {
+    ($statement:expr, $options:expr) => {{
+        let (statement, options) = ($statement, $options);
+        statement.set_consistency(options.consistency);
+        statement.set_serial_consistency(Some(options.serial_consistency));
+        statement.set_request_timeout(options.timeout);
+        statement.set_timestamp(options.timestamp);
+        statement.set_is_idempotent(options.idempotent);
     }};
 }
 
 impl Cluster {
     pub(crate) async fn connect(builder: &SessionBuilder, nodes: &[String]) -> Result<Self> {
         let runtime = TokioRuntime::current_or_new(1).map_err(|error| {
-            Error::caused(ErrorKind::Failed, format!("cannot start threads: {error}"), error)
+            Error::with_source(ErrorKind::Failed, format!("cannot start threads: {error}"), error)
         })?;
-        // Timeouts are settled for each statement; without one it waits for ever.
+        // Timeouts are set per statement; a statement without one waits indefinitely.
         let profile = ExecutionProfile::builder().request_timeout(None).build();
-        let mut connecting = DriverBuilder::new()
+        let mut driver_builder = DriverBuilder::new()
             .known_nodes(nodes)
             .default_execution_profile_handle(profile.into_handle())
             .fetch_schema_metadata(false);
         if let Some((name, password)) = &builder.user {
-            connecting = connecting.user(name, password);
+            driver_builder = driver_builder.user(name, password);
         }
         if let Some(datacenter) = &builder.datacenter {
-            connecting = connecting.prefer_datacenter(datacenter.clone());
+            driver_builder = driver_builder.prefer_datacenter(datacenter.clone());
         }
-        let connected = runtime.within(connecting.build()).await;
-        let driver = connected.map_err(|error| errors::connecting(error, nodes))?;
+        let result = runtime.with_context(driver_builder.build()).await;
+        let driver = result.map_err(|error| errors::from_new_session(error, nodes))?;
         Ok(Self { driver, runtime, closed: AtomicBool::new(false) })
     }
 
@@ -79,62 +79,68 @@ impl Cluster {
     pub(crate) async fn query(
         &self,
         text: &str,
-        settled: &Settled,
+        options: &ResolvedOptions,
         state: Option<&PagingState>,
     ) -> Result<Page> {
-        let mut statement = DriverStatement::new(text).with_page_size(settled.page_size);
-        settle!(&mut statement, settled);
-        let asked = self.driver()?.query_single_page(statement, (), driver_state(state));
-        page(self.runtime.within(asked).await.map_err(errors::execution)?)
+        let mut statement = DriverStatement::new(text).with_page_size(options.page_size);
+        apply_options!(&mut statement, options);
+        let request = self.driver()?.query_single_page(statement, (), driver_state(state));
+        into_page(self.runtime.with_context(request).await.map_err(errors::from_execution)?)
     }
 
-    pub(crate) async fn prepare(&self, text: &str, settled: &Settled) -> Result<PreparedStatement> {
+    pub(crate) async fn prepare(
+        &self,
+        text: &str,
+        options: &ResolvedOptions,
+    ) -> Result<PreparedStatement> {
         let mut statement = DriverStatement::new(text);
-        settle!(&mut statement, settled);
-        let asked = self.driver()?.prepare(statement);
-        self.runtime.within(asked).await.map_err(errors::preparing)
+        apply_options!(&mut statement, options);
+        let request = self.driver()?.prepare(statement);
+        self.runtime.with_context(request).await.map_err(errors::from_prepare)
     }
 
     pub(crate) async fn execute(
         &self,
         prepared: &PreparedStatement,
-        bound: &Bound,
-        settled: &Settled,
+        bound: &BoundValues,
+        options: &ResolvedOptions,
         state: Option<&PagingState>,
     ) -> Result<Page> {
         let mut prepared = prepared.clone();
-        settle!(&mut prepared, settled);
-        prepared.set_page_size(settled.page_size);
-        let asked = self.driver()?.execute_single_page(&prepared, bound, driver_state(state));
-        page(self.runtime.within(asked).await.map_err(errors::execution)?)
+        apply_options!(&mut prepared, options);
+        prepared.set_page_size(options.page_size);
+        let request = self.driver()?.execute_single_page(&prepared, bound, driver_state(state));
+        into_page(self.runtime.with_context(request).await.map_err(errors::from_execution)?)
     }
 
-    pub(crate) async fn batch(&self, batch: &Batch, settled: &Settled) -> Result<Page> {
+    pub(crate) async fn batch(&self, batch: &Batch, options: &ResolvedOptions) -> Result<Page> {
         let kind = match batch.kind {
-            Kind::Logged => BatchType::Logged,
-            Kind::Unlogged => BatchType::Unlogged,
-            Kind::Counter => BatchType::Counter,
+            BatchKind::Logged => BatchType::Logged,
+            BatchKind::Unlogged => BatchType::Unlogged,
+            BatchKind::Counter => BatchType::Counter,
         };
-        let mut asked = DriverBatch::new(kind);
-        settle!(&mut asked, settled);
-        let nothing = Bound::default();
+        let mut request = DriverBatch::new(kind);
+        apply_options!(&mut request, options);
+        let no_values = BoundValues::default();
         let mut values = Vec::with_capacity(batch.items.len());
         for item in &batch.items {
             match item {
                 BatchItem::Text(text) => {
-                    asked.append_statement(text.as_str());
-                    values.push(&nothing);
+                    request.append_statement(text.as_str());
+                    values.push(&no_values);
                 }
-                BatchItem::Prepared(PreparedOf::Cluster(prepared), bound) => {
-                    asked.append_statement(prepared.as_ref().clone());
+                BatchItem::Prepared(PreparedInner::Cluster(prepared), bound) => {
+                    request.append_statement(prepared.as_ref().clone());
                     values.push(bound);
                 }
                 #[cfg(feature = "embedded")]
-                BatchItem::Prepared(PreparedOf::Embedded(_), _) => return Err(Error::elsewhere()),
+                BatchItem::Prepared(PreparedInner::Embedded(_), _) => {
+                    return Err(Error::foreign_statement());
+                }
             }
         }
-        let answered = self.runtime.within(self.driver()?.batch(&asked, values)).await;
-        page((answered.map_err(errors::execution)?, PagingStateResponse::NoMorePages))
+        let result = self.runtime.with_context(self.driver()?.batch(&request, values)).await;
+        into_page((result.map_err(errors::from_execution)?, PagingStateResponse::NoMorePages))
     }
 }
 
@@ -142,7 +148,7 @@ fn driver_state(state: Option<&PagingState>) -> DriverState {
     state.map_or_else(DriverState::start, |state| DriverState::new_from_raw_bytes(state.as_bytes()))
 }
 
-fn page((result, state): (QueryResult, PagingStateResponse)) -> Result<Page> {
+fn into_page((result, state): (QueryResult, PagingStateResponse)) -> Result<Page> {
     let warnings = result.warnings().map(str::to_owned).collect();
     let next = match state {
         PagingStateResponse::HasMorePages { state } => {
@@ -154,7 +160,11 @@ fn page((result, state): (QueryResult, PagingStateResponse)) -> Result<Page> {
         return Ok(Page { warnings, next, ..Page::default() });
     }
     let rows = result.into_rows_result().map_err(|error| {
-        Error::caused(ErrorKind::Failed, format!("the answer has no rows: {error}"), error)
+        Error::with_source(
+            ErrorKind::Failed,
+            format!("the response is not a rows result: {error}"),
+            error,
+        )
     })?;
-    Ok(Page { body: Body::Cluster(Box::new(rows)), warnings, next })
+    Ok(Page { body: PageBody::Cluster(Box::new(rows)), warnings, next })
 }

@@ -1,4 +1,4 @@
-//! The node's words as the driver's: errors, consistency levels, types.
+//! Converts the node's errors, consistency levels and types to and from the driver's.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -12,18 +12,18 @@ use scylla_cql_core::frame::response::result::{
 use crate::error::Error;
 use crate::{ColumnSpec, Consistency, SerialConsistency};
 
-/// What a client over the network would be told.
-pub(super) fn refused(error: ErrorBody) -> Error {
-    Error::coded(i32::try_from(error.kind.code()).unwrap_or(0), error.message)
+/// Converts an error response to the error that a network client would see.
+pub(super) fn server_error(error: ErrorBody) -> Error {
+    Error::from_server(i32::try_from(error.kind.code()).unwrap_or(0), error.message)
 }
 
-pub(super) fn consistency(level: Consistency) -> WireConsistency {
-    // Both number them as the protocol does.
-    WireConsistency::from_code(level as u16).unwrap_or(WireConsistency::LocalQuorum)
+pub(super) fn consistency(value: Consistency) -> WireConsistency {
+    // Both enums use the protocol's codes.
+    WireConsistency::from_code(value as u16).unwrap_or(WireConsistency::LocalQuorum)
 }
 
-pub(super) fn serial_consistency(level: SerialConsistency) -> WireConsistency {
-    match level {
+pub(super) fn serial_consistency(value: SerialConsistency) -> WireConsistency {
+    match value {
         SerialConsistency::Serial => WireConsistency::Serial,
         SerialConsistency::LocalSerial => WireConsistency::LocalSerial,
     }
@@ -39,7 +39,7 @@ fn column_type(ty: &CqlType, frozen: bool) -> ColumnType<'static> {
     let native = match ty {
         CqlType::Ascii => NativeType::Ascii,
         CqlType::Bigint => NativeType::BigInt,
-        // A type that only its Java class names is bytes to everybody else, and so is nothing.
+        // Custom types and the empty type are exposed as opaque bytes.
         CqlType::Blob | CqlType::Empty | CqlType::Custom(_) => NativeType::Blob,
         CqlType::Boolean => NativeType::Boolean,
         CqlType::Counter => NativeType::Counter,

@@ -1,13 +1,14 @@
-//! The half that is a node inside this process. It asks the node as a connection would, in the
-//! native protocol's own terms and bytes, so that what holds for a client over the network holds
-//! here; what the node can answer at once is answered on the calling thread, without a task, a
-//! thread or a wake-up between.
+//! The embedded backend: a node in this process.
+//!
+//! Requests go to the node's native protocol handler and responses come back as protocol frames, so
+//! the behavior matches that of a network client. A request that the node can complete immediately
+//! runs on the calling thread, without a task, thread switch or wake-up.
 
-mod ask;
 mod convert;
-mod hold;
 mod open;
 mod prepared;
+mod request;
+mod wait;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -24,38 +25,38 @@ use helenus_platform::runtime::{Runtime, TokioRuntime, block_on};
 use helenus_transport::{Client, Handler};
 
 use crate::batch::{Batch, BatchItem};
-use crate::bound::Bound;
+use crate::bound::BoundValues;
 use crate::error::{Error, ErrorKind, Result};
-use crate::options::Settled;
-use crate::rows::{Body, Page, PagingState};
-use crate::statement::PreparedOf;
+use crate::options::ResolvedOptions;
+use crate::rows::{Page, PageBody, PagingState};
+use crate::statement::PreparedInner;
 
 pub(crate) use open::{open, open_memory};
-pub(crate) use prepared::PreparedHere;
+pub(crate) use prepared::EmbeddedPrepared;
 
-use ask::{Answered, VERSION};
 use prepared::{ResultColumns, wire_columns};
+use request::{Reply, VERSION};
 
-/// The native protocol's code for a statement that must be prepared again.
+/// The native protocol error code for an unknown prepared statement.
 const UNPREPARED: i32 = 0x2500;
 
-/// A session's node.
+/// A session's handle to an in-process node.
 pub(crate) struct Embedded {
     handler: Arc<dyn Handler>,
-    /// The session as the node sees a connection; replaced by USE.
+    /// The per-connection state that the node expects. Replaced by USE.
     client: ArcSwap<Client>,
-    /// Who measures timeouts; without it nothing times out.
+    /// The timer for request timeouts. Without one, requests never time out.
     timer: Option<Arc<dyn Runtime>>,
     closed: AtomicBool,
-    /// Present when the session opened the node itself.
-    opened: Option<Opened>,
+    /// Set if the session opened the node and must close it.
+    owned: Option<OwnedNode>,
 }
 
-/// What a session opened, and closes.
-struct Opened {
+/// A node that the session opened and is responsible for closing.
+struct OwnedNode {
     node: Node,
     runtime: Arc<TokioRuntime>,
-    /// The data directory; none in memory.
+    /// The data directory, or `None` for an in-memory node.
     dir: Option<PathBuf>,
 }
 
@@ -63,7 +64,7 @@ impl Embedded {
     fn new(
         handler: Arc<dyn Handler>,
         timer: Option<Arc<dyn Runtime>>,
-        opened: Option<Opened>,
+        owned: Option<OwnedNode>,
     ) -> Self {
         let client = Client {
             address: SocketAddr::from(([127, 0, 0, 1], 0)),
@@ -73,185 +74,198 @@ impl Embedded {
             metadata_refresh: Default::default(),
         };
         let client = ArcSwap::from_pointee(client);
-        Self { handler, client, timer, closed: AtomicBool::new(false), opened }
+        Self { handler, client, timer, closed: AtomicBool::new(false), owned }
     }
 
-    /// A session on a node that somebody else has opened, and will close.
-    pub(crate) fn on(handler: Arc<dyn Handler>) -> Self {
+    /// Wraps a node that the caller has opened and will close.
+    pub(crate) fn from_handler(handler: Arc<dyn Handler>) -> Self {
         Self::new(handler, None, None)
     }
 
     pub(crate) fn node(&self) -> Option<&Node> {
-        self.opened.as_ref().map(|opened| &opened.node)
+        self.owned.as_ref().map(|owned| &owned.node)
     }
 
     pub(crate) fn dir(&self) -> Option<&PathBuf> {
-        self.opened.as_ref()?.dir.as_ref()
+        self.owned.as_ref()?.dir.as_ref()
     }
 
-    /// Executes a statement as text, without values.
+    /// Executes an unprepared statement without values.
     pub(crate) async fn query(
         &self,
         text: &str,
-        settled: &Settled,
+        resolved: &ResolvedOptions,
         state: Option<&PagingState>,
     ) -> Result<Page> {
-        let options = query_options(settled, state);
+        let options = query_options(resolved, state);
         let query = Query { text, options };
-        let answered = self
-            .ask(settled.timeout, |handler, context, out| handler.query(context, &query, out))
+        let reply = self
+            .send(resolved.timeout, |handler, context, out| handler.query(context, &query, out))
             .await?;
-        page(answered, None)
+        into_page(reply, None)
     }
 
-    pub(crate) async fn prepare(&self, text: &str, settled: &Settled) -> Result<PreparedHere> {
+    pub(crate) async fn prepare(
+        &self,
+        text: &str,
+        resolved: &ResolvedOptions,
+    ) -> Result<EmbeddedPrepared> {
         let keyspace = self.client.load().keyspace.clone();
-        self.prepare_in(text, keyspace, settled).await
+        self.prepare_in(text, keyspace, resolved).await
     }
 
     async fn prepare_in(
         &self,
         text: &str,
         keyspace: Option<Arc<str>>,
-        settled: &Settled,
-    ) -> Result<PreparedHere> {
+        resolved: &ResolvedOptions,
+    ) -> Result<EmbeddedPrepared> {
         let prepare = Prepare { text, keyspace: keyspace.as_deref() };
-        let answered = self
-            .ask(settled.timeout, |handler, context, out| handler.prepare(context, &prepare, out))
+        let reply = self
+            .send(resolved.timeout, |handler, context, out| handler.prepare(context, &prepare, out))
             .await?;
-        match answered.response {
+        match reply.response {
             Response::Result(ResultBody::Prepared(prepared)) => {
-                Ok(PreparedHere::new(text, keyspace, prepared))
+                Ok(EmbeddedPrepared::new(text, keyspace, prepared))
             }
-            other => Err(ask::unclear(format!("PREPARE was answered with {other:?}"))),
+            other => Err(request::malformed_response(format!(
+                "unexpected response to PREPARE: {other:?}"
+            ))),
         }
     }
 
     pub(crate) async fn execute(
         &self,
-        prepared: &PreparedHere,
-        bound: &Bound,
-        settled: &Settled,
+        prepared: &EmbeddedPrepared,
+        bound: &BoundValues,
+        resolved: &ResolvedOptions,
         state: Option<&PagingState>,
     ) -> Result<Page> {
         let values = bound.values()?;
-        let answered = self.try_execute(prepared, values, settled, state).await;
-        let answered = match answered {
-            // The node has forgotten the statement, as it may: it is prepared once more.
+        let reply = self.try_execute(prepared, values, resolved, state).await;
+        let reply = match reply {
+            // The node evicted the statement from its cache: prepare it again and retry.
             Err(error) if error.code() == Some(UNPREPARED) => {
-                self.prepare_in(prepared.text(), prepared.keyspace(), settled).await?;
-                self.try_execute(prepared, values, settled, state).await?
+                self.prepare_in(prepared.text(), prepared.keyspace(), resolved).await?;
+                self.try_execute(prepared, values, resolved, state).await?
             }
-            answered => answered?,
+            reply => reply?,
         };
-        let (answered, asked_with) = answered;
-        page(answered, Some((prepared, &asked_with)))
+        let (reply, sent_columns) = reply;
+        into_page(reply, Some((prepared, &sent_columns)))
     }
 
-    /// The answer, and the columns that the node was told are known here: another request may
-    /// replace those of the statement before the answer comes.
+    /// Returns the response and the result metadata that the request referred to. A concurrent
+    /// request may replace the statement's metadata before the response arrives.
     async fn try_execute(
         &self,
-        prepared: &PreparedHere,
+        prepared: &EmbeddedPrepared,
         values: Values<'_>,
-        settled: &Settled,
+        resolved: &ResolvedOptions,
         state: Option<&PagingState>,
-    ) -> Result<(Answered, Arc<ResultColumns>)> {
+    ) -> Result<(Reply, Arc<ResultColumns>)> {
         let result = prepared.result();
         let skip_metadata = result.columns.is_some();
-        let options = QueryOptions { values, skip_metadata, ..query_options(settled, state) };
+        let options = QueryOptions { values, skip_metadata, ..query_options(resolved, state) };
         let execute =
             Execute { id: prepared.id(), result_metadata_id: Some(&result.metadata_id), options };
-        let answered = self
-            .ask(settled.timeout, |handler, context, out| handler.execute(context, &execute, out))
+        let reply = self
+            .send(resolved.timeout, |handler, context, out| handler.execute(context, &execute, out))
             .await?;
-        Ok((answered, result))
+        Ok((reply, result))
     }
 
-    pub(crate) async fn batch(&self, batch: &Batch, settled: &Settled) -> Result<Page> {
-        let answered = match self.try_batch(batch, settled).await {
+    pub(crate) async fn batch(&self, batch: &Batch, resolved: &ResolvedOptions) -> Result<Page> {
+        let reply = match self.try_batch(batch, resolved).await {
             Err(error) if error.code() == Some(UNPREPARED) => {
                 for item in &batch.items {
-                    if let BatchItem::Prepared(PreparedOf::Embedded(prepared), _) = item {
-                        self.prepare_in(prepared.text(), prepared.keyspace(), settled).await?;
+                    if let BatchItem::Prepared(PreparedInner::Embedded(prepared), _) = item {
+                        self.prepare_in(prepared.text(), prepared.keyspace(), resolved).await?;
                     }
                 }
-                self.try_batch(batch, settled).await?
+                self.try_batch(batch, resolved).await?
             }
-            answered => answered?,
+            reply => reply?,
         };
-        page(answered, None)
+        into_page(reply, None)
     }
 
-    async fn try_batch(&self, batch: &Batch, settled: &Settled) -> Result<Answered> {
+    async fn try_batch(&self, batch: &Batch, resolved: &ResolvedOptions) -> Result<Reply> {
         let mut builder = cql_lite::wire::BatchBuilder::new();
         for item in &batch.items {
             let statement = match item {
                 BatchItem::Text(text) => {
                     BatchStatement { source: StatementSource::Text(text), values: Values::EMPTY }
                 }
-                BatchItem::Prepared(PreparedOf::Embedded(prepared), bound) => BatchStatement {
+                BatchItem::Prepared(PreparedInner::Embedded(prepared), bound) => BatchStatement {
                     source: StatementSource::Prepared(prepared.id()),
                     values: bound.values()?,
                 },
                 #[cfg(feature = "cluster")]
-                BatchItem::Prepared(PreparedOf::Cluster(_), _) => return Err(Error::elsewhere()),
+                BatchItem::Prepared(PreparedInner::Cluster(_), _) => {
+                    return Err(Error::foreign_statement());
+                }
             };
             builder.push(&statement).map_err(|e| Error::new(ErrorKind::Invalid, e.to_string()))?;
         }
         let kind = match batch.kind {
-            crate::batch::Kind::Logged => BatchKind::Logged,
-            crate::batch::Kind::Unlogged => BatchKind::Unlogged,
-            crate::batch::Kind::Counter => BatchKind::Counter,
+            crate::batch::BatchKind::Logged => BatchKind::Logged,
+            crate::batch::BatchKind::Unlogged => BatchKind::Unlogged,
+            crate::batch::BatchKind::Counter => BatchKind::Counter,
         };
-        let options = query_options(settled, None);
+        let options = query_options(resolved, None);
         let statements = builder.statements(VERSION);
         let batch = WireBatch { kind, statements, options };
-        self.ask(settled.timeout, |handler, context, out| handler.batch(context, &batch, out)).await
+        self.send(resolved.timeout, |handler, context, out| handler.batch(context, &batch, out))
+            .await
     }
 
-    /// Closes the node, if the session opened it, and waits for its threads.
+    /// Closes the node if the session owns it, and joins its threads.
     pub(crate) fn close(&self) -> Result<()> {
         if self.closed.swap(true, Ordering::SeqCst) {
             return Ok(());
         }
-        let Some(opened) = &self.opened else { return Ok(()) };
-        if opened.runtime.is_worker() {
-            // The last handle was dropped by a waker on a thread of the node itself, which cannot
-            // wait for its own end.
-            let node = opened.node.clone();
+        let Some(owned) = &self.owned else { return Ok(()) };
+        if owned.runtime.is_worker() {
+            // A waker dropped the last handle on one of the node's own threads, which cannot join
+            // itself.
+            let node = owned.node.clone();
             let close = async move { drop(node.close().await) };
-            opened.runtime.spawn_worker("helenus-close", Box::pin(close));
+            owned.runtime.spawn_worker("helenus-close", Box::pin(close));
             return Ok(());
         }
-        let closed = block_on(opened.node.close());
-        opened.runtime.join_workers();
-        closed.map_err(open::storage_error)
+        let result = block_on(owned.node.close());
+        owned.runtime.join_workers();
+        result.map_err(open::storage_error)
     }
 }
 
 impl Drop for Embedded {
     fn drop(&mut self) {
-        // Nobody is left to be told; the next open recovers what is not done here.
+        // `drop` cannot report the error. The next open recovers from an incomplete shutdown.
         drop(self.close());
     }
 }
 
-fn query_options<'a>(settled: &Settled, state: Option<&'a PagingState>) -> QueryOptions<'a> {
+fn query_options<'a>(
+    resolved: &ResolvedOptions,
+    state: Option<&'a PagingState>,
+) -> QueryOptions<'a> {
     QueryOptions {
-        consistency: convert::consistency(settled.consistency),
-        page_size: Some(settled.page_size),
+        consistency: convert::consistency(resolved.consistency),
+        page_size: Some(resolved.page_size),
         paging_state: state.map(PagingState::as_bytes),
-        serial_consistency: Some(convert::serial_consistency(settled.serial_consistency)),
-        timestamp: settled.timestamp,
+        serial_consistency: Some(convert::serial_consistency(resolved.serial_consistency)),
+        timestamp: resolved.timestamp,
         ..QueryOptions::default()
     }
 }
 
-/// An answer as a page. Unless the answer brings columns, they are those that it was asked with.
-fn page(answered: Answered, prepared: Option<(&PreparedHere, &ResultColumns)>) -> Result<Page> {
-    let warnings = answered.warnings;
-    let Response::Result(ResultBody::Rows(rows)) = answered.response else {
+/// Converts a response to a page. If it carries no column metadata, uses the metadata that the
+/// request referred to.
+fn into_page(reply: Reply, prepared: Option<(&EmbeddedPrepared, &ResultColumns)>) -> Result<Page> {
+    let warnings = reply.warnings;
+    let Response::Result(ResultBody::Rows(rows)) = reply.response else {
         return Ok(Page { warnings, ..Page::default() });
     };
     let (metadata, count, cells) = rows.into_parts();
@@ -264,13 +278,15 @@ fn page(answered: Answered, prepared: Option<(&PreparedHere, &ResultColumns)>) -
             columns
         }
         None => prepared
-            .and_then(|(_, asked_with)| asked_with.columns.clone())
-            .ok_or_else(|| ask::unclear("rows without columns".into()))?,
+            .and_then(|(_, sent_columns)| sent_columns.columns.clone())
+            .ok_or_else(|| request::malformed_response("rows without column metadata".into()))?,
     };
     if columns.len() != metadata.column_count {
-        let (known, count) = (columns.len(), metadata.column_count);
-        return Err(ask::unclear(format!("rows of {count} columns, of which {known} are known")));
+        let (described, count) = (columns.len(), metadata.column_count);
+        return Err(request::malformed_response(format!(
+            "rows have {count} columns but the metadata describes {described}"
+        )));
     }
     let next = metadata.paging_state.map(PagingState::from_bytes);
-    Ok(Page { body: Body::Cells { columns, count, cells }, warnings, next })
+    Ok(Page { body: PageBody::Cells { columns, count, cells }, warnings, next })
 }

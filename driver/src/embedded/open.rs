@@ -1,59 +1,62 @@
-//! Opening a node: on a data directory, or in memory.
+//! Opens an embedded node on a data directory or in memory.
 
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use helenus_common::config::{Config, DurabilityMode};
-use helenus_node::{Node, OpenError, World};
+use helenus_node::{Node, OpenError, Platform};
 use helenus_platform::channel::bounded;
 use helenus_platform::clock::RealClock;
 use helenus_platform::disk::{Disk, MemoryDisk, RealDisk};
-use helenus_platform::fork::{ForkJoin, InTurn, Piece};
+use helenus_platform::fork::{ForkJob, ForkJoin, Sequential};
 use helenus_platform::random::RealRandom;
 use helenus_platform::runtime::{BoxFuture, Runtime, TokioRuntime};
 
-use super::{Embedded, Opened};
+use super::{Embedded, OwnedNode};
 use crate::error::{Error, ErrorKind, Result};
 
-/// Threads that all sessions of the process share: they keep timers, and do the background work
-/// of nodes in memory.
+/// Size of the process-wide thread pool that runs timers and the background work of in-memory
+/// nodes.
 const SHARED_THREADS: usize = 2;
 
-fn no_threads(error: std::io::Error) -> Error {
-    Error::caused(ErrorKind::Failed, format!("cannot start threads: {error}"), error)
+fn thread_start_error(error: std::io::Error) -> Error {
+    Error::with_source(ErrorKind::Failed, format!("cannot start threads: {error}"), error)
 }
 
-/// What the process's sessions have in common. Started with the first, kept to the end.
-fn shared() -> Result<&'static TokioRuntime> {
+/// Returns the process-wide runtime, which starts on first use and is never shut down.
+fn shared_runtime() -> Result<&'static TokioRuntime> {
     static SHARED: OnceLock<TokioRuntime> = OnceLock::new();
     if let Some(shared) = SHARED.get() {
         return Ok(shared);
     }
-    let started = TokioRuntime::new(SHARED_THREADS).map_err(no_threads)?;
-    Ok(SHARED.get_or_init(|| started))
+    let runtime = TokioRuntime::new(SHARED_THREADS).map_err(thread_start_error)?;
+    Ok(SHARED.get_or_init(|| runtime))
 }
 
-/// Opens the directory that `config` names, on a thread of its own: replaying a log takes time.
+/// Opens the configured data directory on a worker thread, because commit log replay can be slow.
 pub(crate) async fn open(config: Config) -> Result<Embedded> {
-    let runtime = Arc::new(shared()?.sharing());
+    let runtime = Arc::new(shared_runtime()?.child());
     let (sender, mut receiver) = bounded(1);
     let workers = runtime.clone();
-    let opening = async move {
-        let opened = open_here(RealDisk::new(), config, workers.clone(), workers);
-        // If nobody waits any more, it is closed again by being dropped.
-        drop(sender.try_send(opened));
+    let open_task = async move {
+        let result = open_blocking(RealDisk::new(), config, workers.clone(), workers);
+        // If the caller has stopped waiting, dropping the node closes it.
+        drop(sender.try_send(result));
     };
-    runtime.spawn_worker("helenus-open", Box::pin(opening));
+    runtime.spawn_worker("helenus-open", Box::pin(open_task));
     receiver.recv().await.unwrap_or_else(|| {
-        Err(Error::new(ErrorKind::Failed, "the thread that was to open the directory has died"))
+        Err(Error::new(
+            ErrorKind::Failed,
+            "the thread opening the data directory exited unexpectedly",
+        ))
     })
 }
 
-/// Opens a node in memory, on this thread: it takes no time and no threads.
+/// Opens an in-memory node on the calling thread. This is fast and starts no threads.
 pub(crate) fn open_memory() -> Result<Embedded> {
-    let runtime = Arc::new(shared()?.sharing());
-    let world = Arc::new(TasksOnly(runtime.clone()));
+    let runtime = Arc::new(shared_runtime()?.child());
+    let node_runtime = Arc::new(TaskRuntime(runtime.clone()));
     let config = Config {
         data_dir: PathBuf::from("/memory"),
         durability: DurabilityMode::Periodic,
@@ -64,65 +67,66 @@ pub(crate) fn open_memory() -> Result<Embedded> {
         memtable_total_bytes: 64 << 20,
         block_cache_bytes: 1 << 20,
         fetch_threads: 1,
-        // Nobody could go back to it; and taking one waits for a flush on a thread that others
-        // share here.
+        // An in-memory snapshot could never be restored, and taking one would block a shared thread
+        // on a flush.
         auto_snapshot: false,
         ..Config::default()
     };
-    open_here(MemoryDisk::new(), config, world, runtime)
+    open_blocking(MemoryDisk::new(), config, node_runtime, runtime)
 }
 
-/// Room for a mutation of 8 MiB.
+/// Large enough for an 8 MiB mutation.
 const MEMORY_SEGMENT_BYTES: u64 = 16 << 20;
 
-fn open_here(
+fn open_blocking(
     disk: impl Disk + 'static,
     config: Config,
-    world: Arc<dyn Runtime>,
+    node_runtime: Arc<dyn Runtime>,
     runtime: Arc<TokioRuntime>,
 ) -> Result<Embedded> {
     let dir = config.data_dir.clone();
-    let world = World {
+    let platform = Platform {
         disk: Arc::new(disk),
         clock: Arc::new(RealClock::new()),
-        random: Arc::new(RealRandom::new().map_err(no_threads)?),
-        runtime: world,
+        random: Arc::new(RealRandom::new().map_err(thread_start_error)?),
+        runtime: node_runtime,
     };
-    let node = Node::open(world, config).map_err(storage_error)?;
+    let node = Node::open(platform, config).map_err(storage_error)?;
     let handler = Arc::new(node.clone());
     let timer: Arc<dyn Runtime> = runtime.clone();
-    Ok(Embedded::new(handler, Some(timer), Some(Opened { node, runtime, dir: Some(dir) })))
+    Ok(Embedded::new(handler, Some(timer), Some(OwnedNode { node, runtime, dir: Some(dir) })))
 }
 
-/// Why a directory could not be opened or closed.
+/// Converts a failure to open or close a data directory.
 pub(super) fn storage_error(error: OpenError) -> Error {
     match &error {
         OpenError::Locked(lock) if lock.source.is_none() => {
             let message = format!(
-                "{error}; end that process, or connect to it if it serves: a data directory \
-                 belongs to one process at a time"
+                "{error}; only one process can use a data directory at a time: stop that \
+                 process, or connect to it if it is a server"
             );
-            Error::caused(ErrorKind::InUse, message, error)
+            Error::with_source(ErrorKind::InUse, message, error)
         }
-        _ => Error::caused(ErrorKind::Storage, error.to_string(), error),
+        _ => Error::with_source(ErrorKind::Storage, error.to_string(), error),
     }
 }
 
-/// Runs workers as tasks on the shared threads: on a disk in memory nothing blocks them.
+/// Runs workers as tasks on the shared threads. This is safe because an in-memory disk never
+/// blocks.
 #[derive(Debug)]
-struct TasksOnly(Arc<TokioRuntime>);
+struct TaskRuntime(Arc<TokioRuntime>);
 
-impl ForkJoin for TasksOnly {
-    fn width(&self) -> usize {
-        InTurn.width()
+impl ForkJoin for TaskRuntime {
+    fn parallelism(&self) -> usize {
+        Sequential.parallelism()
     }
 
-    fn fork_join(&self, name: &'static str, pieces: Vec<Piece<'_>>) {
-        InTurn.fork_join(name, pieces);
+    fn fork_join(&self, name: &'static str, pieces: Vec<ForkJob<'_>>) {
+        Sequential.fork_join(name, pieces);
     }
 }
 
-impl Runtime for TasksOnly {
+impl Runtime for TaskRuntime {
     fn spawn(&self, name: &'static str, future: BoxFuture<'static, ()>) {
         self.0.spawn(name, future);
     }

@@ -1,4 +1,4 @@
-//! A statement that the node inside this process has prepared.
+//! Prepared statements of the embedded backend.
 
 use std::sync::Arc;
 
@@ -8,24 +8,24 @@ use cql_lite::wire::{ColumnSpec as WireColumn, Prepared as WirePrepared};
 use super::convert::column;
 use crate::ColumnSpec;
 
-/// What PREPARE answered.
-pub(crate) struct PreparedHere {
+/// The result of a PREPARE request to the embedded node.
+pub(crate) struct EmbeddedPrepared {
     text: Box<str>,
     keyspace: Option<Arc<str>>,
     id: Vec<u8>,
     markers: Vec<ColumnSpec<'static>>,
-    /// Replaced when the schema has changed under the statement.
+    /// Replaced when a schema change alters the result metadata.
     result: ArcSwap<ResultColumns>,
 }
 
-/// The columns of the statement's result, as the node last described them.
+/// The statement's most recent result metadata.
 pub(super) struct ResultColumns {
     pub(super) metadata_id: Vec<u8>,
-    /// None for statements without a result, or with one that varies.
+    /// `None` if the statement returns no rows or its columns vary.
     pub(super) columns: Option<Arc<[ColumnSpec<'static>]>>,
 }
 
-impl std::fmt::Debug for PreparedHere {
+impl std::fmt::Debug for EmbeddedPrepared {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter.debug_struct("Prepared").field("text", &self.text).finish_non_exhaustive()
     }
@@ -35,7 +35,7 @@ pub(super) fn wire_columns(columns: Vec<WireColumn>) -> Arc<[ColumnSpec<'static>
     columns.into_iter().map(column).collect()
 }
 
-impl PreparedHere {
+impl EmbeddedPrepared {
     pub(super) fn new(text: &str, keyspace: Option<Arc<str>>, prepared: WirePrepared) -> Self {
         let columns = prepared.columns.filter(|columns| !columns.is_empty()).map(wire_columns);
         let result = ResultColumns { metadata_id: prepared.result_metadata_id, columns };

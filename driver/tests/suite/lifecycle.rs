@@ -1,4 +1,4 @@
-//! Sessions begin and end: directories, crashes, memory, threads.
+//! Session lifecycle: opening, closing, locking and crash recovery.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -6,17 +6,17 @@ use std::time::Duration;
 use helenus_driver::blocking::Session as Blocking;
 use helenus_driver::{ErrorKind, Result, Session};
 
-/// A directory of this test's own, removed at the end.
-struct Dir(PathBuf);
+/// A temporary directory that is removed on drop.
+struct TempDir(PathBuf);
 
-impl Dir {
+impl TempDir {
     fn new(name: &str) -> Self {
         let name = format!("helenus-driver-{name}-{}", std::process::id());
         Self(std::env::temp_dir().join(name))
     }
 }
 
-impl Drop for Dir {
+impl Drop for TempDir {
     fn drop(&mut self) {
         drop(std::fs::remove_dir_all(&self.0));
     }
@@ -31,8 +31,8 @@ fn create(session: &Blocking) -> Result<()> {
 }
 
 #[test]
-fn a_directory_opens_again_right_after_it_was_closed_or_dropped() {
-    let dir = Dir::new("again");
+fn directory_reopens_after_close_or_drop() {
+    let dir = TempDir::new("again");
     create(&Blocking::open(&dir.0).unwrap()).unwrap();
     for round in 0..6 {
         let session = Blocking::open(&dir.0).unwrap();
@@ -47,24 +47,24 @@ fn a_directory_opens_again_right_after_it_was_closed_or_dropped() {
 }
 
 #[test]
-fn a_directory_in_use_is_refused_with_who_has_it() {
-    let dir = Dir::new("in-use");
+fn locked_directory_error_names_the_holder() {
+    let dir = TempDir::new("in-use");
     let session = Blocking::open(&dir.0).unwrap();
-    let refused = Blocking::open(&dir.0).unwrap_err();
-    assert_eq!(refused.kind(), ErrorKind::InUse);
+    let error = Blocking::open(&dir.0).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::InUse);
     let holder = format!("(pid {})", std::process::id());
-    assert!(refused.to_string().contains(&holder), "{refused}");
+    assert!(error.to_string().contains(&holder), "{error}");
     session.close().unwrap();
 }
 
 #[test]
-fn what_is_not_a_data_directory_is_left_alone() {
-    let dir = Dir::new("not-ours");
+fn foreign_directory_is_rejected_and_untouched() {
+    let dir = TempDir::new("not-ours");
     std::fs::create_dir_all(&dir.0).unwrap();
     std::fs::write(dir.0.join("letters.txt"), "dear Cassandra").unwrap();
-    let refused = Blocking::open(&dir.0).unwrap_err();
-    assert_eq!(refused.kind(), ErrorKind::Storage);
-    assert!(refused.to_string().contains("letters.txt"), "{refused}");
+    let error = Blocking::open(&dir.0).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Storage);
+    assert!(error.to_string().contains("letters.txt"), "{error}");
     assert_eq!(
         std::fs::read_dir(&dir.0)
             .unwrap()
@@ -74,10 +74,10 @@ fn what_is_not_a_data_directory_is_left_alone() {
     );
 }
 
-/// What a process that was killed leaves behind is a copy of its directory taken while it works.
+/// Copying the directory of a running node simulates a killed process.
 #[test]
-fn a_directory_opens_after_a_crash_with_all_that_was_acknowledged() {
-    let (dir, copy) = (Dir::new("crash"), Dir::new("crashed"));
+fn acknowledged_writes_survive_a_crash() {
+    let (dir, copy) = (TempDir::new("crash"), TempDir::new("crashed"));
     let session = Blocking::open(&dir.0).unwrap();
     create(&session).unwrap();
     let insert = session.prepare("INSERT INTO app.t (k, v) VALUES (?, 1)").unwrap();
@@ -105,8 +105,8 @@ fn copy_dir(from: &std::path::Path, to: &std::path::Path) {
 }
 
 #[test]
-fn an_open_that_is_given_up_lets_the_directory_go() {
-    let dir = Dir::new("given-up");
+fn cancelled_open_releases_the_directory() {
+    let dir = TempDir::new("given-up");
     for _ in 0..3 {
         let mut opening = Box::pin(Session::open(&dir.0));
         let mut context = std::task::Context::from_waker(std::task::Waker::noop());
@@ -123,43 +123,43 @@ fn an_open_that_is_given_up_lets_the_directory_go() {
 }
 
 #[test]
-fn both_halves_work_inside_tokio_and_time_out() {
+fn both_backends_run_and_time_out_inside_tokio() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         for session in [crate::embedded().await, crate::connected().await] {
             session.query("CREATE TABLE t (k int PRIMARY KEY)", ()).await.unwrap();
             session.query("INSERT INTO t (k) VALUES (?)", (1,)).await.unwrap();
-            // A timer ticks in milliseconds, so not every answer is late.
-            let mut late = None;
+            // Timers have millisecond resolution, so not every request times out.
+            let mut timeout_error = None;
             for number in 0..200 {
                 let create = format!("CREATE TABLE late{number} (k int PRIMARY KEY)");
                 let create = helenus_driver::Statement::new(create);
                 let create = create.timeout(Duration::from_nanos(1));
-                late = late.or(session.query(create, ()).await.err());
-                if late.is_some() {
+                timeout_error = timeout_error.or(session.query(create, ()).await.err());
+                if timeout_error.is_some() {
                     break;
                 }
             }
-            assert_eq!(late.unwrap().kind(), ErrorKind::Timeout);
+            assert_eq!(timeout_error.unwrap().kind(), ErrorKind::Timeout);
         }
     });
 }
 
 #[test]
-fn nobody_there_is_unavailable() {
+fn unreachable_node_is_unavailable() {
     let error = Blocking::connect(["127.0.0.1:1"]).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert!(error.to_string().contains("127.0.0.1:1"), "{error}");
 }
 
 #[test]
-fn a_statement_of_the_other_half_is_refused() {
+fn statement_from_the_other_backend_is_rejected() {
     helenus_driver::wait(async {
-        let (here, there) = (crate::embedded().await, crate::connected().await);
-        let statement = here.prepare("SELECT * FROM system.local").await.unwrap();
-        let error = there.execute(&statement, ()).await.unwrap_err();
+        let (embedded, connected) = (crate::embedded().await, crate::connected().await);
+        let statement = embedded.prepare("SELECT * FROM system.local").await.unwrap();
+        let error = connected.execute(&statement, ()).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
-        // Another node of the same half prepares it again by itself.
+        // Another embedded node re-prepares the statement transparently.
         let other = crate::embedded().await;
         assert_eq!(other.execute(&statement, ()).await.unwrap().len(), 1);
     });

@@ -1,10 +1,10 @@
-//! One suite, run on both halves: on a node inside this process, and over the network against a
-//! node that this process serves. What a statement does, and what goes wrong, must be the same.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
-#![expect(clippy::disallowed_methods, reason = "looks at data directories from outside")]
+//! A test suite that runs against both backends: an embedded node, and a node served over TCP by
+//! this process. Results and errors must be identical.
+#![expect(clippy::unwrap_used, reason = "tests report failure by panicking")]
+#![expect(clippy::disallowed_methods, reason = "inspects data directories directly")]
 
+mod backends;
 mod errors;
-mod halves;
 mod lifecycle;
 mod paging;
 mod statements;
@@ -14,21 +14,21 @@ use std::future::Future;
 
 use helenus_driver::{Result, Session};
 
-pub(crate) use halves::{connected, embedded};
+pub(crate) use backends::{connected, embedded};
 
-/// Runs `test` on a session with a keyspace `ks` of its own, in use.
+/// Runs `test` on a session whose default keyspace is private to the test.
 pub(crate) fn on<F: Future<Output = Result<()>>>(
     session: impl Future<Output = Session>,
     test: impl FnOnce(Session) -> F,
 ) {
-    let done = helenus_driver::wait(async {
+    let result = helenus_driver::wait(async {
         let session = session.await;
         test(session).await
     });
-    done.unwrap();
+    result.unwrap();
 }
 
-/// Defines each test twice: once for each half.
+/// Defines each test once per backend.
 macro_rules! both {
     ($($name:ident)*) => {
         mod on_embedded {

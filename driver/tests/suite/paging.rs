@@ -1,4 +1,4 @@
-//! Results of many pages.
+//! Paged results.
 
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
@@ -8,10 +8,10 @@ use helenus_driver::{PagingState, Result, Session};
 use crate::both;
 
 both! {
-    all_pages_are_one_result
-    pages_and_rows_stream
-    a_stream_that_nobody_waited_for_loses_nothing
-    a_page_goes_on_where_the_last_one_ended
+    execute_collects_all_pages
+    streams_yield_pages_and_rows
+    stream_next_is_cancel_safe
+    paging_state_resumes_the_query
 }
 
 const ROWS: i32 = 1_000;
@@ -25,7 +25,7 @@ async fn fill(session: &Session) -> Result<()> {
     Ok(())
 }
 
-async fn all_pages_are_one_result(session: Session) -> Result<()> {
+async fn execute_collects_all_pages(session: Session) -> Result<()> {
     fill(&session).await?;
     let select = session.prepare("SELECT c, v FROM t WHERE p = ?").await?.page_size(64);
     let rows = session.execute(&select, (1,)).await?;
@@ -39,7 +39,7 @@ async fn all_pages_are_one_result(session: Session) -> Result<()> {
     Ok(())
 }
 
-async fn pages_and_rows_stream(session: Session) -> Result<()> {
+async fn streams_yield_pages_and_rows(session: Session) -> Result<()> {
     fill(&session).await?;
     let select = session.prepare("SELECT c FROM t WHERE p = 1").await?.page_size(300);
     let mut pages = session.stream(&select, ())?;
@@ -48,8 +48,8 @@ async fn pages_and_rows_stream(session: Session) -> Result<()> {
         sizes.push(page?.len());
     }
     assert_eq!(sizes, [300, 300, 300, 100]);
-    let what = helenus_driver::Statement::new("SELECT c FROM t WHERE p = ?").page_size(17);
-    let mut rows = session.query_stream(what, (1,)).await?.rows::<(i32,)>();
+    let statement = helenus_driver::Statement::new("SELECT c FROM t WHERE p = ?").page_size(17);
+    let mut rows = session.query_stream(statement, (1,)).await?.rows::<(i32,)>();
     for c in 0..ROWS {
         assert_eq!(rows.next().await.unwrap()?, (c,));
     }
@@ -61,13 +61,13 @@ async fn pages_and_rows_stream(session: Session) -> Result<()> {
     Ok(())
 }
 
-async fn a_stream_that_nobody_waited_for_loses_nothing(session: Session) -> Result<()> {
+async fn stream_next_is_cancel_safe(session: Session) -> Result<()> {
     fill(&session).await?;
     let select = session.prepare("SELECT c FROM t WHERE p = 1").await?.page_size(50);
     let mut rows = session.stream(&select, ())?.rows::<(i32,)>();
     let mut seen = Vec::new();
     loop {
-        // Looked at once and given up, in between.
+        // Poll once and drop the future, then call `next` again.
         let mut context = Context::from_waker(Waker::noop());
         if let Poll::Ready(Some(row)) = pin!(rows.next()).poll(&mut context) {
             seen.push(row?.0);
@@ -82,7 +82,7 @@ async fn a_stream_that_nobody_waited_for_loses_nothing(session: Session) -> Resu
     Ok(())
 }
 
-async fn a_page_goes_on_where_the_last_one_ended(session: Session) -> Result<()> {
+async fn paging_state_resumes_the_query(session: Session) -> Result<()> {
     fill(&session).await?;
     let select = session.prepare("SELECT c FROM t WHERE p = 1").await?.page_size(400);
     let mut state = None;
@@ -90,15 +90,15 @@ async fn a_page_goes_on_where_the_last_one_ended(session: Session) -> Result<()>
     loop {
         let (page, next) = session.execute_page(&select, (), state).await?;
         seen.push(page.len());
-        // As a program does that sends it to its client and gets it back.
+        // Round-trip the state through bytes, as a stateless service would.
         state = next.map(|next| PagingState::from_bytes(next.as_bytes()));
         if state.is_none() {
             break;
         }
     }
     assert_eq!(seen, [400, 400, 200]);
-    let spoiled = PagingState::from_bytes(&b"no paging state"[..]);
-    let refused = session.execute_page(&select, (), Some(spoiled)).await.unwrap_err();
-    assert_eq!(refused.kind(), helenus_driver::ErrorKind::Invalid, "{refused}");
+    let invalid_state = PagingState::from_bytes(&b"no paging state"[..]);
+    let error = session.execute_page(&select, (), Some(invalid_state)).await.unwrap_err();
+    assert_eq!(error.kind(), helenus_driver::ErrorKind::Invalid, "{error}");
     Ok(())
 }

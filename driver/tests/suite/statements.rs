@@ -1,4 +1,4 @@
-//! What statements do: conditions, batches, schema, changing columns.
+//! Conditional statements, batches, execution options and schema changes.
 
 use std::pin::pin;
 use std::task::{Context, Waker};
@@ -9,25 +9,25 @@ use helenus_driver::{Batch, Consistency, Prepared, Result, Session, Statement};
 use crate::both;
 
 both! {
-    a_condition_says_whether_it_was_applied
-    a_batch_is_all_of_its_writes
-    a_batch_of_conditions_answers_as_one
-    statements_say_how_they_are_executed
-    a_prepared_statement_follows_the_schema
-    the_schema_is_described
-    clones_share_the_session_and_tasks_the_work
+    conditional_statements_report_applied
+    batch_applies_all_writes
+    conditional_batch_reports_applied
+    statement_options_reach_the_node
+    prepared_statement_tracks_schema_changes
+    schema_metadata_matches_ddl
+    clones_work_concurrently
 }
 
-async fn a_condition_says_whether_it_was_applied(session: Session) -> Result<()> {
+async fn conditional_statements_report_applied(session: Session) -> Result<()> {
     session.query("CREATE TABLE t (k int PRIMARY KEY, v int)", ()).await?;
     let insert = session.prepare("INSERT INTO t (k, v) VALUES (?, ?) IF NOT EXISTS").await?;
     assert!(session.execute(&insert, (1, 1)).await?.applied()?);
-    let refused = session.execute(&insert, (1, 2)).await?;
-    assert!(!refused.applied()?);
-    assert_eq!(refused.one::<(bool, i32, i32)>()?, (false, 1, 1));
+    let not_applied = session.execute(&insert, (1, 2)).await?;
+    assert!(!not_applied.applied()?);
+    assert_eq!(not_applied.one::<(bool, i32, i32)>()?, (false, 1, 1));
     let update = session.prepare("UPDATE t SET v = ? WHERE k = ? IF v = ?").await?;
-    let refused = session.execute(&update, (3, 1, 9)).await?;
-    assert_eq!(refused.one::<(bool, Option<i32>)>()?, (false, Some(1)));
+    let not_applied = session.execute(&update, (3, 1, 9)).await?;
+    assert_eq!(not_applied.one::<(bool, Option<i32>)>()?, (false, Some(1)));
     assert!(session.execute(&update, (3, 1, 1)).await?.applied()?);
     let plain = session.query("SELECT v FROM t", ()).await?;
     assert_eq!(plain.applied().unwrap_err().kind(), helenus_driver::ErrorKind::Mismatch);
@@ -35,7 +35,7 @@ async fn a_condition_says_whether_it_was_applied(session: Session) -> Result<()>
     Ok(())
 }
 
-async fn a_batch_is_all_of_its_writes(session: Session) -> Result<()> {
+async fn batch_applies_all_writes(session: Session) -> Result<()> {
     session.query("CREATE TABLE t (k int, c int, v text, PRIMARY KEY (k, c))", ()).await?;
     let insert = session.prepare("INSERT INTO t (k, c, v) VALUES (?, ?, ?)").await?;
     let delete = session.prepare("DELETE FROM t WHERE k = ? AND c = ?").await?;
@@ -55,7 +55,7 @@ async fn a_batch_is_all_of_its_writes(session: Session) -> Result<()> {
     Ok(())
 }
 
-async fn a_batch_of_conditions_answers_as_one(session: Session) -> Result<()> {
+async fn conditional_batch_reports_applied(session: Session) -> Result<()> {
     session.query("CREATE TABLE t (k int, c int, v int, PRIMARY KEY (k, c))", ()).await?;
     let insert = "INSERT INTO t (k, c, v) VALUES (?, ?, ?) IF NOT EXISTS";
     let insert = session.prepare(insert).await?;
@@ -65,7 +65,7 @@ async fn a_batch_of_conditions_answers_as_one(session: Session) -> Result<()> {
     Ok(())
 }
 
-async fn statements_say_how_they_are_executed(session: Session) -> Result<()> {
+async fn statement_options_reach_the_node(session: Session) -> Result<()> {
     session.query("CREATE TABLE t (k int PRIMARY KEY, v int)", ()).await?;
     let late = Statement::new("INSERT INTO t (k, v) VALUES (1, 1)").timestamp(2_000);
     session.query(late.consistency(Consistency::One), ()).await?;
@@ -75,14 +75,14 @@ async fn statements_say_how_they_are_executed(session: Session) -> Result<()> {
     session.batch(&batch).await?;
     let select = Statement::new("SELECT v, writetime(v) FROM t").consistency(Consistency::Quorum);
     assert_eq!(session.query(select, ()).await?.one::<(i32, i64)>()?, (1, 2_000));
-    // A level that does not read is refused by the node, which therefore was told of it.
+    // The node rejects ANY for reads, which proves that the consistency level was sent.
     let select = session.prepare("SELECT v FROM t").await?.consistency(Consistency::Any);
-    let refused = session.execute(&select, ()).await.unwrap_err();
-    assert_eq!(refused.kind(), helenus_driver::ErrorKind::Invalid, "{refused}");
+    let error = session.execute(&select, ()).await.unwrap_err();
+    assert_eq!(error.kind(), helenus_driver::ErrorKind::Invalid, "{error}");
     Ok(())
 }
 
-async fn a_prepared_statement_follows_the_schema(session: Session) -> Result<()> {
+async fn prepared_statement_tracks_schema_changes(session: Session) -> Result<()> {
     session.query("CREATE TABLE t (k int PRIMARY KEY, v int)", ()).await?;
     session.query("INSERT INTO t (k, v) VALUES (1, 2)", ()).await?;
     let select: Prepared = session.prepare("SELECT * FROM t WHERE k = ?").await?;
@@ -100,9 +100,9 @@ async fn a_prepared_statement_follows_the_schema(session: Session) -> Result<()>
     Ok(())
 }
 
-/// Only where the test can stop an answer on its way, which is in this process.
+/// Embedded only, because only there can the test pause a request in flight.
 #[test]
-fn a_slow_answer_keeps_the_columns_that_it_was_asked_with() {
+fn in_flight_request_keeps_its_result_metadata() {
     crate::on(crate::embedded(), |session| async move {
         session.query("CREATE TABLE t (k int PRIMARY KEY, v int)", ()).await?;
         let insert = session.prepare("INSERT INTO t (k, v) VALUES (?, 7)").await?;
@@ -122,14 +122,14 @@ fn a_slow_answer_keeps_the_columns_that_it_was_asked_with() {
     });
 }
 
-async fn the_schema_is_described(session: Session) -> Result<()> {
+async fn schema_metadata_matches_ddl(session: Session) -> Result<()> {
     session.query("CREATE TYPE place (street text, number int)", ()).await?;
     let create = "CREATE TABLE t (p int, q text, c int, d int, s int static, \
                   v frozen<place>, a list<text>, PRIMARY KEY ((q, p), c, d)) \
                   WITH CLUSTERING ORDER BY (c DESC, d ASC) AND comment = 'a table'";
     session.query(create, ()).await?;
-    let used = session.query("SELECT keyspace_name FROM system_schema.types", ()).await?;
-    let (keyspace,) = used.iter::<(String,)>()?.last().unwrap()?;
+    let type_rows = session.query("SELECT keyspace_name FROM system_schema.types", ()).await?;
+    let (keyspace,) = type_rows.iter::<(String,)>()?.last().unwrap()?;
     let schema = session.schema().await?;
     assert_eq!(schema.keyspace(&keyspace).unwrap().types["place"].len(), 2);
     let table = schema.table(&keyspace, "t").unwrap();
@@ -144,7 +144,7 @@ async fn the_schema_is_described(session: Session) -> Result<()> {
     Ok(())
 }
 
-async fn clones_share_the_session_and_tasks_the_work(session: Session) -> Result<()> {
+async fn clones_work_concurrently(session: Session) -> Result<()> {
     session.query("CREATE TABLE t (k int PRIMARY KEY, v int)", ()).await?;
     let insert = session.prepare("INSERT INTO t (k, v) VALUES (?, ?)").await?;
     std::thread::scope(|scope| {

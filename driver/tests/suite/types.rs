@@ -1,4 +1,4 @@
-//! Values of every type come back as they were bound.
+//! Values of every type round-trip.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt::Debug;
@@ -15,17 +15,17 @@ use helenus_driver::{
 use crate::both;
 
 both! {
-    every_scalar_type_comes_back
-    collections_come_back
-    user_defined_types_are_structs
-    rows_are_structs_by_name
-    null_deletes_and_unset_leaves_alone
+    scalar_types_round_trip
+    collection_types_round_trip
+    udts_map_to_structs
+    rows_map_to_structs_by_name
+    null_deletes_and_unset_preserves
     counters_count
     null_elements_deserialize_as_none
-    any_value_can_be_read_without_knowing_its_type
+    rows_deserialize_as_dynamic_values
 }
 
-/// Stores `value` in a column of type `cql` and reads it again.
+/// Stores `value` in a column of type `cql` and reads it back.
 async fn round_trip<T>(session: &Session, number: usize, cql: &str, value: T)
 where
     T: SerializeValue + for<'f, 'm> DeserializeValue<'f, 'm> + PartialEq + Debug,
@@ -37,13 +37,13 @@ where
     session.execute(&insert, (1, Some(&value))).await.unwrap();
     session.execute(&insert, (2, None::<T>)).await.unwrap();
     let select = session.prepare(format!("SELECT v FROM t{number} WHERE k = ?")).await.unwrap();
-    let found = session.execute(&select, (1,)).await.unwrap();
-    assert_eq!(found.one::<(Option<T>,)>().unwrap().0, Some(value), "{cql}");
-    let found = session.execute(&select, (2,)).await.unwrap();
-    assert_eq!(found.one::<(Option<T>,)>().unwrap().0, None, "{cql}");
+    let rows = session.execute(&select, (1,)).await.unwrap();
+    assert_eq!(rows.one::<(Option<T>,)>().unwrap().0, Some(value), "{cql}");
+    let rows = session.execute(&select, (2,)).await.unwrap();
+    assert_eq!(rows.one::<(Option<T>,)>().unwrap().0, None, "{cql}");
 }
 
-async fn every_scalar_type_comes_back(session: Session) -> Result<()> {
+async fn scalar_types_round_trip(session: Session) -> Result<()> {
     let s = &session;
     round_trip(s, 1, "ascii", "plain".to_owned()).await;
     round_trip(s, 2, "text", "Κασσάνδρα".to_owned()).await;
@@ -70,7 +70,7 @@ async fn every_scalar_type_comes_back(session: Session) -> Result<()> {
     Ok(())
 }
 
-async fn collections_come_back(session: Session) -> Result<()> {
+async fn collection_types_round_trip(session: Session) -> Result<()> {
     let s = &session;
     round_trip(s, 1, "list<int>", vec![3, 1, 2, 1]).await;
     round_trip(s, 2, "set<text>", BTreeSet::from(["a".to_owned(), "b".to_owned()])).await;
@@ -99,7 +99,7 @@ struct Person {
     former: Option<Vec<Address>>,
 }
 
-async fn user_defined_types_are_structs(session: Session) -> Result<()> {
+async fn udts_map_to_structs(session: Session) -> Result<()> {
     session.query("CREATE TYPE address (street text, number int)", ()).await?;
     let create = "CREATE TABLE people (name text PRIMARY KEY, lives address, \
                   former list<frozen<address>>)";
@@ -118,7 +118,7 @@ async fn user_defined_types_are_structs(session: Session) -> Result<()> {
     Ok(())
 }
 
-async fn rows_are_structs_by_name(session: Session) -> Result<()> {
+async fn rows_map_to_structs_by_name(session: Session) -> Result<()> {
     session.query("CREATE TABLE people (name text PRIMARY KEY, lives int, former int)", ()).await?;
     #[derive(Debug, PartialEq, SerializeRow, DeserializeRow)]
     #[scylla(crate = helenus_driver)]
@@ -145,18 +145,18 @@ async fn rows_are_structs_by_name(session: Session) -> Result<()> {
     Ok(())
 }
 
-async fn null_deletes_and_unset_leaves_alone(session: Session) -> Result<()> {
+async fn null_deletes_and_unset_preserves(session: Session) -> Result<()> {
     session.query("CREATE TABLE t (k int PRIMARY KEY, a int, b int)", ()).await?;
     let insert = session.prepare("INSERT INTO t (k, a, b) VALUES (1, ?, ?)").await?;
-    let found = async || {
+    let read_row = async || {
         let rows = session.query("SELECT a, b FROM t WHERE k = 1", ()).await.unwrap();
         rows.one::<(Option<i32>, Option<i32>)>().unwrap()
     };
     session.execute(&insert, (1, 2)).await?;
     session.execute(&insert, (MaybeUnset::<i32>::Unset, None::<i32>)).await?;
-    assert_eq!(found().await, (Some(1), None));
+    assert_eq!(read_row().await, (Some(1), None));
     session.execute(&insert, (None::<i32>, MaybeUnset::Set(5))).await?;
-    assert_eq!(found().await, (None, Some(5)));
+    assert_eq!(read_row().await, (None, Some(5)));
     Ok(())
 }
 
@@ -173,7 +173,7 @@ async fn counters_count(session: Session) -> Result<()> {
     Ok(())
 }
 
-async fn any_value_can_be_read_without_knowing_its_type(session: Session) -> Result<()> {
+async fn rows_deserialize_as_dynamic_values(session: Session) -> Result<()> {
     session.query("CREATE TABLE t (k int PRIMARY KEY, v list<text>, w int)", ()).await?;
     session.query("INSERT INTO t (k, v) VALUES (1, ['a'])", ()).await?;
     let rows = session.query("SELECT k, v, w FROM t", ()).await?;

@@ -1,5 +1,5 @@
-//! Scripts to begin with, and other ones made of them. A changed byte mostly makes a syntax error,
-//! which the target `parser` is for; changed words and clauses reach the planner.
+//! Seed scripts and a token-level mutator. Byte mutations mostly produce syntax errors, which the
+//! `parser` target covers; mutating words and clauses reaches the query planner.
 
 use std::sync::LazyLock;
 
@@ -9,8 +9,8 @@ use cql_lite::wire::frame::{Direction, begin_frame, end_frame};
 use cql_lite::wire::segment::{SegmentMode, wrap_envelopes};
 use helenus_platform::random::{Random, SeededRandom};
 
-use super::wire::DIALECTS;
-use super::{STATEMENTS_MAX, parts};
+use super::connection::PROTOCOL_VARIANTS;
+use super::{STATEMENTS_MAX, split_input};
 
 macro_rules! cases {
     ($($name:literal)*) => {
@@ -24,7 +24,7 @@ const CASES: [&str; 12] = cases! {
     "restrictions" "select" "types"
 };
 
-/// Values at the ends of their types.
+/// Boundary values of the CQL types.
 const EXTREMES: &str = "0 -1 127 -128 32767 65536 2147483647 -2147483648 630720000 \
     9223372036854775807 -9223372036854775808 99999999999999999999999 1e308 1e-320 -0.0 1.00 \
     1e2147483647 1e-2147483647 NaN -Infinity '' 'é' '0' '-1' 'NaN' '9223372036854775807' 0x 0x80 \
@@ -33,10 +33,10 @@ const EXTREMES: &str = "0 -1 127 -128 32767 65536 2147483647 -2147483648 6307200
 const TYPES: &str = "ascii bigint blob boolean counter date decimal double duration float inet int \
     smallint text time timestamp timeuuid tinyint uuid varint list<int> set<text> map<text,int> \
     frozen<list<int>> frozen<set<decimal>> tuple<int,text> vector<float,2> vector<text,1>";
-/// Changes that are tried until one is still CQL.
-const TRIES: usize = 20;
+/// Maximum number of attempts to find a mutation that still parses.
+const MUTATION_ATTEMPTS: usize = 20;
 
-static KNOWN: LazyLock<Vec<String>> =
+static CORPUS_STATEMENTS: LazyLock<Vec<String>> =
     LazyLock::new(|| CASES.into_iter().flat_map(statements).collect());
 
 fn statements(case: &str) -> Vec<String> {
@@ -44,7 +44,7 @@ fn statements(case: &str) -> Vec<String> {
     lines.map(|statement| statement.replace("$ks", "ks")).collect()
 }
 
-/// Words, and each other character by itself, with the spaces that follow.
+/// Splits `line` into words and single punctuation characters, each with its trailing spaces.
 fn words(line: &str) -> Vec<&str> {
     let in_word = |c: char| c.is_alphanumeric() || "_'\"".contains(c);
     let (mut words, mut rest) = (Vec::new(), line);
@@ -57,39 +57,41 @@ fn words(line: &str) -> Vec<&str> {
     words
 }
 
-struct Dice(SeededRandom);
+struct Rng(SeededRandom);
 
-impl Dice {
+impl Rng {
     fn below(&self, bound: usize) -> usize {
         self.0.below(bound.max(1) as u64) as usize
     }
 
-    fn one_of<T: Clone>(&self, all: &[T]) -> T {
-        all[self.below(all.len())].clone()
+    fn choose<T: Clone>(&self, items: &[T]) -> T {
+        items[self.below(items.len())].clone()
     }
 }
 
-/// An input with one statement more, less, or changed; none where bytes are to be changed instead.
-pub fn reword(data: &[u8], seed: u32) -> Option<Vec<u8>> {
-    let dice = Dice(SeededRandom::new(seed.into()));
-    let (mut mode, script, raw) = parts(data)?;
+/// Inserts, removes or mutates statements in the input. Returns `None` to fall back to byte-level
+/// mutation.
+pub fn mutate(data: &[u8], seed: u32) -> Option<Vec<u8>> {
+    let rng = Rng(SeededRandom::new(seed.into()));
+    let (mut mode, script, raw) = split_input(data)?;
     let mut lines: Vec<String> = str::from_utf8(script).ok()?.lines().map(str::to_owned).collect();
-    if lines.is_empty() || dice.below(10) < if raw.is_empty() { 1 } else { 9 } {
+    if lines.is_empty() || rng.below(10) < if raw.is_empty() { 1 } else { 9 } {
         return None;
     }
     lines.truncate(STATEMENTS_MAX);
-    // A node is dearer than a statement: each is shown several new ones.
-    for _ in 0..=dice.below(4) {
-        let at = dice.below(lines.len());
-        let other = dice.one_of(if dice.below(2) == 0 { &lines } else { &KNOWN });
-        match dice.below(12) {
-            0 => mode = dice.below(256) as u8,
-            1 => lines.insert(at + 1, other),
-            2 if lines.len() > 1 => drop(lines.remove(at)),
+    // Starting a node costs more than a statement, so apply several mutations per run.
+    for _ in 0..=rng.below(4) {
+        let index = rng.below(lines.len());
+        let donor = rng.choose(if rng.below(2) == 0 { &lines } else { &CORPUS_STATEMENTS });
+        match rng.below(12) {
+            0 => mode = rng.below(256) as u8,
+            1 => lines.insert(index + 1, donor),
+            2 if lines.len() > 1 => drop(lines.remove(index)),
             _ => {
-                let mut tries = (0..TRIES).map(|_| changed(&dice, &lines[at], &other));
-                if let Some(line) = tries.find(|line| cql_lite::parse(line).is_ok()) {
-                    lines[at] = line;
+                let mut candidates =
+                    (0..MUTATION_ATTEMPTS).map(|_| mutate_statement(&rng, &lines[index], &donor));
+                if let Some(line) = candidates.find(|line| cql_lite::parse(line).is_ok()) {
+                    lines[index] = line;
                 }
             }
         }
@@ -97,42 +99,48 @@ pub fn reword(data: &[u8], seed: u32) -> Option<Vec<u8>> {
     Some([&[mode], lines.join("\n").as_bytes(), raw].concat())
 }
 
-/// `line` with an extreme, another type, or some words of `other` in it.
-fn changed(dice: &Dice, line: &str, other: &str) -> String {
-    let (own, other) = (words(line), words(other));
-    let at = dice.below(own.len() + 1);
-    let from = dice.below(other.len());
-    let listed = |list: &'static str| dice.one_of(&list.split(' ').collect::<Vec<_>>()).to_owned();
-    let is_type = own.get(at).is_some_and(|word| TYPES.split(' ').any(|ty| ty == word.trim()));
-    let (new, replaced) = match dice.below(4) {
-        _ if is_type => (listed(TYPES), 1),
-        0 => (listed(EXTREMES), 1),
-        1 => (other[from..].concat(), dice.below(2) * own.len()),
-        _ => (other[from..].iter().take(dice.below(9)).copied().collect(), dice.below(5)),
+/// Splices a boundary value, another type, or words from `donor` into `line`.
+fn mutate_statement(rng: &Rng, line: &str, donor: &str) -> String {
+    let (tokens, donor) = (words(line), words(donor));
+    let index = rng.below(tokens.len() + 1);
+    let from = rng.below(donor.len());
+    let choose_from =
+        |list: &'static str| rng.choose(&list.split(' ').collect::<Vec<_>>()).to_owned();
+    let is_type =
+        tokens.get(index).is_some_and(|word| TYPES.split(' ').any(|ty| ty == word.trim()));
+    let (new, replaced) = match rng.below(4) {
+        _ if is_type => (choose_from(TYPES), 1),
+        0 => (choose_from(EXTREMES), 1),
+        1 => (donor[from..].concat(), rng.below(2) * tokens.len()),
+        _ => (donor[from..].iter().take(rng.below(9)).copied().collect(), rng.below(5)),
     };
-    let behind = own.get(at + replaced..).unwrap_or_default();
-    format!("{} {} {}", own[..at].concat().trim_end(), new.trim(), behind.concat())
+    let suffix = tokens.get(index + replaced..).unwrap_or_default();
+    format!("{} {} {}", tokens[..index].concat().trim_end(), new.trim(), suffix.concat())
 }
 
-/// Runs of statements of the tests, each after what makes and fills its tables; and every kind of
-/// request in every dialect.
+/// Returns chunks of the conformance cases, each preceded by the statements that create and fill
+/// its tables, plus every request type in every protocol variant.
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
-    const RUN: usize = 16;
+    const CHUNK_LEN: usize = 16;
     let mut seeds = Vec::new();
-    for all in CASES.map(statements) {
-        for (number, run) in all.chunks(RUN).enumerate() {
-            let named: Vec<&str> = run.iter().flat_map(|line| words(line)).map(str::trim).collect();
+    for case_statements in CASES.map(statements) {
+        for (number, chunk) in case_statements.chunks(CHUNK_LEN).enumerate() {
+            let mentioned: Vec<&str> =
+                chunk.iter().flat_map(|line| words(line)).map(str::trim).collect();
             let is_needed = |line: &&String| {
                 line.starts_with("CREATE TYPE")
                     || (line.starts_with("CREATE") || line.starts_with("INSERT"))
-                        && words(line).get(2).is_some_and(|name| named.contains(&name.trim()))
+                        && words(line).get(2).is_some_and(|name| mentioned.contains(&name.trim()))
             };
-            let before = all[..number * RUN].iter().filter(is_needed).take(STATEMENTS_MAX - RUN);
-            let lines: Vec<&str> = before.chain(run).map(String::as_str).collect();
+            let setup = case_statements[..number * CHUNK_LEN]
+                .iter()
+                .filter(is_needed)
+                .take(STATEMENTS_MAX - CHUNK_LEN);
+            let lines: Vec<&str> = setup.chain(chunk).map(String::as_str).collect();
             seeds.push([&[0x40 + seeds.len() as u8 % 32], lines.join("\n").as_bytes()].concat());
         }
     }
-    for (mode, (version, compression)) in DIALECTS.into_iter().enumerate() {
+    for (mode, (version, compression)) in PROTOCOL_VARIANTS.into_iter().enumerate() {
         let mut seed = BytesMut::from(&[mode as u8][..]);
         seed.extend_from_slice(b"CREATE TABLE t (a text PRIMARY KEY)\0");
         for (opcode, body) in crate::seeds::requests(version) {

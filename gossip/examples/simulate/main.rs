@@ -1,16 +1,16 @@
-//! Simulates a whole cluster's gossip and prints how it fares:
+//! Simulates gossip in a whole cluster and prints the results:
 //!
 //! ```text
 //! cargo run --release -p helenus-gossip --example simulate -- [NAME=VALUE]... [SCENARIO]...
 //! ```
 //!
-//! Scenarios: loss delay asymmetric flapping pauses split restart; all of them unless named.
-//! Names: `nodes`, `seconds`, `seed`, `loss`, and of the gossip `interval` (ms), `fan_out`,
-//! `threshold`; `interval`, `fan_out` and `threshold` take lists like `500,1000`, and every
-//! combination is tried. The same arguments give the same table and the same trace hash, except for
-//! `µs a round`: how long the machine took for one round of one node, the simulator included.
-#![expect(clippy::print_stdout, clippy::print_stderr, reason = "it is what the program is for")]
-#![expect(clippy::expect_used, reason = "a simulation that breaks its own rules stops")]
+//! Scenarios: loss, delay, asymmetric, flapping, pauses, split and restart; the default is all.
+//! Settings: `nodes`, `seconds`, `seed`, `loss`, and the gossip parameters `interval` (ms),
+//! `fan_out` and `threshold`. The last three accept lists such as `500,1000`, and every combination
+//! is run. The same arguments produce the same table and trace hash, except for `µs per round`: the
+//! real time for one round of one node, including simulator overhead.
+#![expect(clippy::print_stdout, clippy::print_stderr, reason = "this program prints a report")]
+#![expect(clippy::expect_used, reason = "a violated invariant aborts the simulation")]
 
 mod scenario;
 mod world;
@@ -48,13 +48,13 @@ fn parse<T: std::str::FromStr>(text: &str) -> Result<T, String> {
     text.parse().map_err(|_| format!("{text} is not a number"))
 }
 
-fn list<T: std::str::FromStr>(text: &str) -> Result<Vec<T>, String> {
+fn parse_list<T: std::str::FromStr>(text: &str) -> Result<Vec<T>, String> {
     text.split(',').map(parse).collect()
 }
 
-fn arguments() -> Result<Arguments, String> {
+fn parse_arguments() -> Result<Arguments, String> {
     let defaults = Config::new("simulated");
-    let mut all = Arguments {
+    let mut args = Arguments {
         nodes: 1000,
         seconds: 3600,
         seed: 1,
@@ -66,31 +66,31 @@ fn arguments() -> Result<Arguments, String> {
     };
     for argument in std::env::args().skip(1) {
         match argument.split_once('=') {
-            Some(("nodes", value)) => all.nodes = parse(value)?,
-            Some(("seconds", value)) => all.seconds = parse(value)?,
-            Some(("seed", value)) => all.seed = parse(value)?,
-            Some(("loss", value)) => all.loss = parse(value)?,
-            Some(("interval", value)) => all.intervals = list(value)?,
-            Some(("fan_out", value)) => all.fan_outs = list(value)?,
-            Some(("threshold", value)) => all.thresholds = list(value)?,
+            Some(("nodes", value)) => args.nodes = parse(value)?,
+            Some(("seconds", value)) => args.seconds = parse(value)?,
+            Some(("seed", value)) => args.seed = parse(value)?,
+            Some(("loss", value)) => args.loss = parse(value)?,
+            Some(("interval", value)) => args.intervals = parse_list(value)?,
+            Some(("fan_out", value)) => args.fan_outs = parse_list(value)?,
+            Some(("threshold", value)) => args.thresholds = parse_list(value)?,
             _ => match SCENARIOS.iter().find(|(name, _)| *name == argument) {
-                Some(scenario) => all.scenarios.push(*scenario),
+                Some(scenario) => args.scenarios.push(*scenario),
                 None => return Err(format!("{argument}: no such scenario or setting")),
             },
         }
     }
-    if all.nodes < 10 {
+    if args.nodes < 10 {
         return Err("there must be at least 10 nodes".to_owned());
     }
-    if all.scenarios.is_empty() {
-        all.scenarios = SCENARIOS.to_vec();
+    if args.scenarios.is_empty() {
+        args.scenarios = SCENARIOS.to_vec();
     }
-    Ok(all)
+    Ok(args)
 }
 
 fn main() -> ExitCode {
-    let all = match arguments() {
-        Ok(all) => all,
+    let args = match parse_arguments() {
+        Ok(args) => args,
         Err(error) => {
             eprintln!("{error}");
             return ExitCode::from(2);
@@ -98,30 +98,42 @@ fn main() -> ExitCode {
     };
     println!(
         "{} nodes, {} s simulated, {} % loss, seed {}",
-        all.nodes,
-        all.seconds,
-        all.loss * 100.0,
-        all.seed
+        args.nodes,
+        args.seconds,
+        args.loss * 100.0,
+        args.seed
     );
     println!(
-        "| scenario | interval, fan-out, threshold | rounds to know: median, p99, max | \
-         s to convict: median, max | false | s to be up: start, again | longest silence, s | \
-         kB/s sent | largest message | µs a round | trace |"
+        "| scenario | interval, fan-out, threshold | rounds to propagate: median, p99, \
+         max | s to convict: median, max | false convictions | s to all up: start, \
+         recovery | longest silence, s | kB/s sent | largest message | µs per round | \
+         trace |"
     );
     println!("|---|---|---|---|---|---|---|---|---|---|---|");
-    for &interval in &all.intervals {
-        for &fan_out in &all.fan_outs {
-            for &phi_threshold in &all.thresholds {
-                for &(name, scenario) in &all.scenarios {
+    for &interval in &args.intervals {
+        for &fan_out in &args.fan_outs {
+            for &phi_threshold in &args.thresholds {
+                for &(name, scenario) in &args.scenarios {
                     let config = Config {
                         interval: Duration::from_millis(interval),
                         fan_out,
                         phi_threshold,
                         ..Config::new("simulated")
                     };
-                    let Arguments { nodes, seconds, loss, seed, .. } = all;
+                    let Arguments { nodes, seconds, loss, seed, .. } = args;
                     let on_the_wire = false;
-                    row(name, &Plan { scenario, nodes, seconds, loss, seed, config, on_the_wire });
+                    print_row(
+                        name,
+                        &Plan {
+                            scenario,
+                            nodes,
+                            seconds,
+                            loss,
+                            seed,
+                            config,
+                            serialize: on_the_wire,
+                        },
+                    );
                 }
             }
         }
@@ -129,27 +141,27 @@ fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-fn row(name: &str, plan: &Plan) {
+fn print_row(name: &str, plan: &Plan) {
     let clock = RealClock::new();
     let outcome = scenario::run(plan);
     let micros = clock.monotonic().as_micros() as f64 / outcome.rounds.max(1) as f64;
-    let Outcome { seen, seconds_to_recover, .. } = &outcome;
-    let again = seconds_to_recover.iter().copied().fold(f64::NAN, f64::max);
+    let Outcome { stats: seen, seconds_to_recover, .. } = &outcome;
+    let recovery = seconds_to_recover.iter().copied().fold(f64::NAN, f64::max);
     println!(
         "| {} | {} ms, {}, {} | {} | {} | {}{} | {:.1}{} | {:.1} | {:.1} | {} | {:.0} | {:016x} |",
         name,
         plan.config.interval.as_millis(),
         plan.config.fan_out,
         plan.config.phi_threshold,
-        figures(&seen.rounds_to_know, &[0.5, 0.99, 1.0]),
-        figures(&seen.seconds_to_convict, &[0.5, 1.0]),
+        format_quantiles(&seen.rounds_to_propagate, &[0.5, 0.99, 1.0]),
+        format_quantiles(&seen.seconds_to_convict, &[0.5, 1.0]),
         seen.false_convictions,
-        match seen.after_own_pause {
+        match seen.after_local_pause {
             0 => String::new(),
-            more => format!(" and {more} after its own pause"),
+            count => format!(" and {count} after a local pause"),
         },
         outcome.seconds_to_start,
-        if again.is_nan() { String::new() } else { format!(", {again:.1}") },
+        if recovery.is_nan() { String::new() } else { format!(", {recovery:.1}") },
         outcome.silence_max,
         outcome.bytes_per_second / 1000.0,
         seen.message_bytes_max,
@@ -158,11 +170,11 @@ fn row(name: &str, plan: &Plan) {
     );
 }
 
-fn figures(values: &[f64], parts: &[f64]) -> String {
+fn format_quantiles(values: &[f64], quantiles: &[f64]) -> String {
     if values.is_empty() {
         return "-".to_owned();
     }
-    let figures: Vec<String> =
-        parts.iter().map(|part| format!("{:.1}", quantile(values, *part))).collect();
-    figures.join(", ")
+    let formatted: Vec<String> =
+        quantiles.iter().map(|q| format!("{:.1}", quantile(values, *q))).collect();
+    formatted.join(", ")
 }

@@ -1,10 +1,10 @@
-//! What is encoded comes back; what is not a message is refused, whatever it is.
+//! Round-trip and malformed-input tests of the message codec.
 
 use helenus_platform::codec::Reader;
 use proptest::prelude::*;
 
 use super::*;
-use crate::state::{Entry, Key};
+use crate::state::{StateKey, VersionedValue};
 
 const EXAMPLE: &str = include_str!("../../../docs/format/gossip.md");
 
@@ -18,12 +18,12 @@ fn generation() -> impl Strategy<Value = Generation> {
 
 prop_compose! {
     fn digest()(host in any::<u128>(), generation in generation(), version in 0u64..1 << 40)
-        -> Digest {
-        Digest { host: HostId(host), generation, version }
+        -> GossipDigest {
+        GossipDigest { host: HostId(host), generation, version }
     }
 }
 
-fn delta() -> impl Strategy<Value = NodeDelta> {
+fn delta() -> impl Strategy<Value = EndpointDelta> {
     let entries = prop::collection::btree_map(
         1u8..=200,
         (1u64..1000, prop::collection::vec(any::<u8>(), 0..20)),
@@ -32,19 +32,19 @@ fn delta() -> impl Strategy<Value = NodeDelta> {
     (any::<u128>(), generation(), 0u64..1 << 40, prop::option::of(1u64..10_000), entries).prop_map(
         |(host, generation, after, heartbeat, entries)| {
             let mut version = after;
-            let entries: Vec<Entry> = entries
+            let entries: Vec<VersionedValue> = entries
                 .into_iter()
                 .map(|(key, (step, value))| {
                     // Values take even versions, the heartbeat an odd one.
                     version = (version + step * 2) & !1;
-                    Entry { version, key: Key(key), value: value.into() }
+                    VersionedValue { version, key: StateKey(key), value: value.into() }
                 })
                 .collect();
             let heartbeat = match heartbeat {
                 None if !entries.is_empty() => 0,
                 step => (after + step.unwrap_or(1) * 2) | 1,
             };
-            NodeDelta { host: HostId(host), generation, after, heartbeat, entries }
+            EndpointDelta { host: HostId(host), generation, after, heartbeat, entries }
         },
     )
 }
@@ -54,8 +54,8 @@ fn body() -> impl Strategy<Value = Body> {
     let deltas = || prop::collection::vec(delta(), 0..8);
     prop_oneof![
         (digests(), any::<u128>(), any::<bool>()).prop_map(|(mut digests, bound, all)| {
-            let window = Window { start: HostId(bound), end: HostId(bound / 2) };
-            let window = if all { Window::ALL } else { window };
+            let window = DigestWindow { start: HostId(bound), end: HostId(bound / 2) };
+            let window = if all { DigestWindow::ALL } else { window };
             digests.retain(|digest| window.contains(digest.host));
             digests.sort_by_key(|digest| digest.host);
             digests.dedup_by_key(|digest| digest.host);
@@ -64,7 +64,7 @@ fn body() -> impl Strategy<Value = Body> {
         (digests(), deltas(), any::<bool>()).prop_map(|(requests, deltas, whole)| Body::Ack {
             requests,
             deltas,
-            whole
+            complete: whole
         }),
         deltas().prop_map(|deltas| Body::Ack2 { deltas }),
     ]
@@ -86,7 +86,7 @@ prop_compose! {
             cluster_id,
             host: HostId(host),
             generation: Generation(generation),
-            exchange,
+            exchange_id: exchange,
             shadow,
             body,
         }
@@ -95,7 +95,7 @@ prop_compose! {
 
 proptest! {
     #[test]
-    fn what_is_encoded_comes_back(message in message()) {
+    fn messages_round_trip(message in message()) {
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
         prop_assert_eq!(bytes.len(), message.encoded_len());
@@ -103,7 +103,7 @@ proptest! {
     }
 
     #[test]
-    fn a_flipped_bit_or_a_cut_is_noticed(message in message(), at in any::<usize>()) {
+    fn bit_flips_and_truncation_are_detected(message in message(), at in any::<usize>()) {
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
         let bit = at % (bytes.len() * 8);
@@ -112,10 +112,10 @@ proptest! {
         prop_assert!(Message::decode(&bytes).is_err());
     }
 
-    /// With the checksum made right again, what is damaged is refused or means something that
-    /// can be encoded again; it never panics.
+    /// A corrupted message with a recomputed checksum is either rejected or round-trips. Decoding
+    /// never panics.
     #[test]
-    fn damage_with_a_right_checksum_is_harmless(
+    fn corruption_with_valid_checksum_never_panics(
         message in message(),
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
     ) {
@@ -130,22 +130,22 @@ proptest! {
         checked.put_u32_be(crc32(&bytes[PREFIX_BYTES..]));
         checked.extend_from_slice(&bytes[PREFIX_BYTES..]);
         if let Ok(decoded) = Message::decode(&checked) {
-            let mut again = Vec::new();
-            decoded.encode(&mut again);
-            prop_assert_eq!(Message::decode(&again), Ok(decoded));
+            let mut reencoded = Vec::new();
+            decoded.encode(&mut reencoded);
+            prop_assert_eq!(Message::decode(&reencoded), Ok(decoded));
         }
     }
 }
 
-fn refused(change: impl FnOnce(&mut Message)) -> MessageError {
-    let digest = |host| Digest { host: HostId(host), generation: Generation(5), version: 6 };
-    let window = Window { start: HostId(1), end: HostId(9) };
+fn decode_error(change: impl FnOnce(&mut Message)) -> MessageError {
+    let digest = |host| GossipDigest { host: HostId(host), generation: Generation(5), version: 6 };
+    let window = DigestWindow { start: HostId(1), end: HostId(9) };
     let mut message = Message {
         cluster_name: "c".into(),
         cluster_id: None,
         host: HostId(1),
         generation: Generation(5),
-        exchange: 1,
+        exchange_id: 1,
         shadow: false,
         body: Body::Syn { window, digests: [digest(1), digest(2)].into() },
     };
@@ -160,66 +160,75 @@ fn refused(change: impl FnOnce(&mut Message)) -> MessageError {
 }
 
 #[test]
-fn nonsense_is_named() {
-    let news = || NodeDelta {
+fn malformed_message_errors_name_the_field() {
+    let valid_delta = || EndpointDelta {
         host: HostId(1),
         generation: Generation(1),
         after: 3,
         heartbeat: 4,
-        entries: vec![Entry { version: 5, key: Key::LOAD, value: [0; 8].into() }],
+        entries: vec![VersionedValue { version: 5, key: StateKey::LOAD, value: [0; 8].into() }],
     };
     let ack2 = |deltas| move |message: &mut Message| message.body = Body::Ack2 { deltas };
     type Change = Box<dyn FnOnce(&mut Message)>;
     let cases: Vec<(&str, Change)> = vec![
-        ("the cluster's name", Box::new(|m| m.cluster_name = "".into())),
-        ("the sender's generation", Box::new(|m| m.generation = Generation::REMOVED)),
+        ("invalid cluster name", Box::new(|m| m.cluster_name = "".into())),
+        ("invalid sender generation", Box::new(|m| m.generation = Generation::REMOVED)),
         (
-            "the order of digests",
+            "invalid digest order",
             Box::new(|m| {
                 let Body::Syn { digests, .. } = &mut m.body else { return };
                 *digests = digests.iter().rev().copied().collect();
             }),
         ),
         (
-            "the order of digests",
+            "invalid digest order",
             Box::new(|m| {
                 let Body::Syn { window, .. } = &mut m.body else { return };
                 window.end = HostId(2);
             }),
         ),
         (
-            "without news",
-            Box::new(ack2(vec![NodeDelta { heartbeat: 0, entries: vec![], ..news() }])),
+            "empty delta",
+            Box::new(ack2(vec![EndpointDelta { heartbeat: 0, entries: vec![], ..valid_delta() }])),
         ),
-        ("there already", Box::new(ack2(vec![NodeDelta { heartbeat: 5, ..news() }]))),
         (
-            "a generation",
-            Box::new(ack2(vec![NodeDelta { generation: Generation(1 << 50), ..news() }])),
+            "duplicate version",
+            Box::new(ack2(vec![EndpointDelta { heartbeat: 5, ..valid_delta() }])),
         ),
-        ("a version", Box::new(ack2(vec![NodeDelta { heartbeat: 1 << 49, ..news() }]))),
         (
-            "a key",
+            "invalid generation",
+            Box::new(ack2(vec![EndpointDelta {
+                generation: Generation(1 << 50),
+                ..valid_delta()
+            }])),
+        ),
+        (
+            "invalid version",
+            Box::new(ack2(vec![EndpointDelta { heartbeat: 1 << 49, ..valid_delta() }])),
+        ),
+        (
+            "invalid key",
             Box::new(ack2(vec![{
-                let mut delta = news();
-                delta.entries.push(Entry { version: 8, ..delta.entries[0].clone() });
+                let mut delta = valid_delta();
+                delta.entries.push(VersionedValue { version: 8, ..delta.entries[0].clone() });
                 delta
             }])),
         ),
     ];
-    for (what, change) in cases {
-        let error = refused(change).to_string();
-        assert!(error.contains(what), "{what}: {error}");
+    for (expected, change) in cases {
+        let error = decode_error(change).to_string();
+        assert!(error.contains(expected), "{expected}: {error}");
     }
 }
 
 #[test]
-fn a_count_is_not_believed() {
+fn oversized_count_and_message_are_rejected() {
     let message = Message {
         cluster_name: "c".into(),
         cluster_id: None,
         host: HostId(1),
         generation: Generation(5),
-        exchange: 1,
+        exchange_id: 1,
         shadow: false,
         body: Body::Ack2 { deltas: Vec::new() },
     };
@@ -232,26 +241,26 @@ fn a_count_is_not_believed() {
     checked.put_u32_be(crc);
     checked.extend_from_slice(&bytes[PREFIX_BYTES..]);
     let error = Message::decode(&checked).unwrap_err();
-    assert!(matches!(error, MessageError::Nonsense { what: "a count", .. }), "{error}");
+    assert!(matches!(error, MessageError::Malformed { field: "count", .. }), "{error}");
     assert_eq!(
         Message::decode(&vec![0; MESSAGE_BYTES_MAX + 1]),
         Err(MessageError::TooLong(MESSAGE_BYTES_MAX + 1))
     );
 }
 
-/// The bytes of the dump in the document, each line checked against its own field.
-fn dump() -> Vec<u8> {
+/// Parses the hex dump in the format document, checking each line against its annotation.
+fn hex_dump() -> Vec<u8> {
     let (_, rest) = EXAMPLE.split_once("```hex\n").unwrap();
-    let (dump, _) = rest.split_once("```").unwrap();
+    let (hex_dump, _) = rest.split_once("```").unwrap();
     let mut all = Vec::new();
-    for line in dump.lines() {
+    for line in hex_dump.lines() {
         let mut parts = line.split('|').map(str::trim);
         let (hex, field) = (parts.next().unwrap(), parts.next().expect(line));
         let bytes: Vec<u8> =
             hex.split(' ').map(|byte| u8::from_str_radix(byte, 16).expect(line)).collect();
         let (name, value) = field.split_once(" = ").expect(line);
         let mut reader = Reader::new(&bytes);
-        let said = match name.split(' ').next().unwrap() {
+        let actual = match name.split(' ').next().unwrap() {
             "u8" => i64::from(reader.u8().unwrap()),
             "u32_be" => i64::from(reader.u32_be().unwrap()),
             "varint" => reader.varint().unwrap() as i64,
@@ -265,19 +274,19 @@ fn dump() -> Vec<u8> {
             }
             other => panic!("unknown type {other}: {line}"),
         };
-        assert!(reader.is_empty(), "bytes are left over: {line}");
+        assert!(reader.is_empty(), "trailing bytes: {line}");
         let expected = match value.strip_prefix("0x") {
             Some(hex) => i64::from_str_radix(hex, 16),
             None => value.parse(),
         };
-        assert_eq!(Ok(said), expected, "{line}");
+        assert_eq!(Ok(actual), expected, "{line}");
         all.extend_from_slice(&bytes);
     }
     all
 }
 
 #[test]
-fn the_example_in_the_document_is_a_message() {
+fn format_document_example_matches_codec() {
     let host = HostId(0x0123_4567_89ab_4def_8011_2233_4455_6677);
     let other = HostId(0x7654_3210_fedc_4ba9_8877_6655_4433_2211);
     let message = Message {
@@ -285,30 +294,30 @@ fn the_example_in_the_document_is_a_message() {
         cluster_id: Some(ClusterId(0xc1c1_c1c1_c1c1_4c1c_8c1c_c1c1_c1c1_c1c1)),
         host,
         generation: Generation(1_795_000_000),
-        exchange: 300,
+        exchange_id: 300,
         shadow: false,
         body: Body::Ack {
-            requests: vec![Digest {
+            requests: vec![GossipDigest {
                 host: other,
                 generation: Generation(1_794_999_990),
                 version: 41,
             }],
-            deltas: vec![NodeDelta {
+            deltas: vec![EndpointDelta {
                 host,
                 generation: Generation(1_795_000_000),
                 after: 7,
                 heartbeat: 200,
                 entries: vec![
-                    Entry { version: 9, key: Key::STATUS, value: [2].into() },
-                    Entry { version: 12, key: Key::RACK, value: b"r1"[..].into() },
+                    VersionedValue { version: 9, key: StateKey::STATUS, value: [2].into() },
+                    VersionedValue { version: 12, key: StateKey::RACK, value: b"r1"[..].into() },
                 ],
             }],
-            whole: true,
+            complete: true,
         },
     };
     let mut bytes = Vec::new();
     message.encode(&mut bytes);
     let hex: Vec<String> = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-    assert_eq!(dump(), bytes, "{}", hex.join(" "));
-    assert_eq!(Message::decode(&dump()), Ok(message));
+    assert_eq!(hex_dump(), bytes, "{}", hex.join(" "));
+    assert_eq!(Message::decode(&hex_dump()), Ok(message));
 }

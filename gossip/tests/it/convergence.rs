@@ -1,11 +1,11 @@
-//! Whatever is lost, repeated, delayed and reordered: versions never go back, what a node has of
-//! another one has no holes, and once the faults stop everybody knows the same.
+//! Property test: under any loss, duplication, delay and reordering, versions never regress,
+//! replicated states have no gaps, and all nodes converge once the faults stop.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use helenus_gossip::state::number_value;
-use helenus_gossip::{Config, Digest, Generation, Gossip, Key, Message, Value};
+use helenus_gossip::state::encode_u64;
+use helenus_gossip::{Config, Generation, GossipDigest, Gossiper, Message, StateKey, Value};
 use proptest::prelude::*;
 use proptest::sample::Index;
 
@@ -15,17 +15,17 @@ const NODES: usize = 4;
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// A round of a node.
+    /// A node runs a round.
     Tick(usize),
     /// Time passes.
     Wait(u64),
-    /// A message arrives, and perhaps stays under way, to arrive again.
+    /// A message is delivered, and optionally stays in flight to be duplicated.
     Deliver(Index, bool),
     /// A message is lost.
-    Lose(Index),
-    /// A node says something, perhaps at length.
-    Say(usize, u8, bool),
-    /// A node begins a new life.
+    Drop(Index),
+    /// A node sets an application state, optionally a large one.
+    Publish(usize, u8, bool),
+    /// A node restarts with a new generation.
     Restart(usize),
 }
 
@@ -33,63 +33,63 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         6 => (0..NODES).prop_map(Step::Tick),
         2 => (1..2000u64).prop_map(Step::Wait),
-        8 => (any::<Index>(), any::<bool>()).prop_map(|(at, stays)| Step::Deliver(at, stays)),
-        2 => any::<Index>().prop_map(Step::Lose),
+        8 => (any::<Index>(), any::<bool>()).prop_map(|(at, duplicate)| Step::Deliver(at, duplicate)),
+        2 => any::<Index>().prop_map(Step::Drop),
         3 => (0..NODES, 100..106u8, any::<bool>())
-            .prop_map(|(node, key, long)| Step::Say(node, key, long)),
+            .prop_map(|(node, key, long)| Step::Publish(node, key, long)),
         1 => (0..NODES).prop_map(Step::Restart),
     ]
 }
 
-/// What each node has said in its present life: the value of each key and its version.
-type Said = Vec<BTreeMap<Key, (u64, Value)>>;
+/// Each node's application states in its current generation, with their versions.
+type PublishedStates = Vec<BTreeMap<StateKey, (u64, Value)>>;
 
-struct Trial {
+struct Fixture {
     config: Config,
     now: Duration,
-    nodes: Vec<Gossip>,
+    nodes: Vec<Gossiper>,
     /// Sender, receiver, message.
-    mail: Vec<(usize, usize, Message)>,
-    said: Said,
-    /// What each node had of each other at the last look.
-    seen: BTreeMap<(usize, usize), Digest>,
+    in_flight: Vec<(usize, usize, Message)>,
+    published: PublishedStates,
+    /// Each node's digest of each other node at the last check.
+    seen: BTreeMap<(usize, usize), GossipDigest>,
     count: u64,
 }
 
-impl Trial {
+impl Fixture {
     fn new() -> Self {
         let mut config = Config::new("test");
-        // Two long values do not fit into one message.
+        // Small enough that two large values do not fit in one message.
         config.message_bytes_max = 2048;
         let now = Duration::from_secs(1);
         let nodes =
             (0..NODES).map(|n| member(&config, local(n, GENERATION), &[address(0)], now)).collect();
-        Trial {
+        Fixture {
             config,
             now,
             nodes,
-            mail: Vec::new(),
-            said: vec![BTreeMap::new(); NODES],
+            in_flight: Vec::new(),
+            published: vec![BTreeMap::new(); NODES],
             seen: BTreeMap::new(),
             count: 0,
         }
     }
 
-    fn own_digest(&self, node: usize) -> Digest {
+    fn local_digest(&self, node: usize) -> GossipDigest {
         self.nodes[node].digest(host(node)).unwrap()
     }
 
     fn collect(&mut self, node: usize) {
         for (to, message) in self.nodes[node].take_outputs() {
             let to = (0..NODES).find(|node| address(*node) == to).unwrap();
-            self.mail.push((node, to, message));
+            self.in_flight.push((node, to, message));
         }
     }
 
-    fn deliver(&mut self, at: usize, stays: bool) {
-        let (from, to, message) = match stays {
-            true => self.mail[at].clone(),
-            false => self.mail.swap_remove(at),
+    fn deliver(&mut self, at: usize, duplicate: bool) {
+        let (from, to, message) = match duplicate {
+            true => self.in_flight[at].clone(),
+            false => self.in_flight.swap_remove(at),
         };
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
@@ -98,120 +98,128 @@ impl Trial {
         self.collect(to);
     }
 
-    fn take(&mut self, step: &Step) {
+    fn apply(&mut self, step: &Step) {
         match step {
             Step::Tick(node) => {
                 self.nodes[*node].tick(self.now);
                 self.collect(*node);
             }
             Step::Wait(millis) => self.now += Duration::from_millis(*millis),
-            Step::Deliver(at, stays) if !self.mail.is_empty() => {
-                self.deliver(at.index(self.mail.len()), *stays);
+            Step::Deliver(at, duplicate) if !self.in_flight.is_empty() => {
+                self.deliver(at.index(self.in_flight.len()), *duplicate);
             }
-            Step::Lose(at) if !self.mail.is_empty() => {
-                self.mail.swap_remove(at.index(self.mail.len()));
+            Step::Drop(at) if !self.in_flight.is_empty() => {
+                self.in_flight.swap_remove(at.index(self.in_flight.len()));
             }
-            Step::Say(node, key, long) => {
+            Step::Publish(node, key, long) => {
                 self.count += 1;
-                let mut value = number_value(self.count).to_vec();
+                let mut value = encode_u64(self.count).to_vec();
                 value.resize(if *long { 1000 } else { 8 }, 0);
-                let (key, value) = (Key(*key), Value::from(value));
-                self.nodes[*node].local_update(key, value.clone()).unwrap();
-                let version = self.own_digest(*node).version;
-                self.said[*node].insert(key, (version, value));
+                let (key, value) = (StateKey(*key), Value::from(value));
+                self.nodes[*node].set_local_state(key, value.clone()).unwrap();
+                let version = self.local_digest(*node).version;
+                self.published[*node].insert(key, (version, value));
             }
             Step::Restart(node) => {
                 self.count += 1;
-                let generation = self.own_digest(*node).generation.0 + 1;
+                let generation = self.local_digest(*node).generation.0 + 1;
                 let local = local(*node, generation);
                 self.nodes[*node] = member(&self.config, local, &[address(0)], self.now);
-                self.said[*node].clear();
-                self.seen.retain(|(by, _), _| by != node);
+                self.published[*node].clear();
+                self.seen.retain(|(observer, _), _| observer != node);
             }
             _ => {}
         }
     }
 
-    /// Nothing has gone back, and nothing has holes.
+    /// Checks that no version has regressed and no state has gaps.
     fn check(&mut self) {
-        for by in 0..NODES {
-            for of in 0..NODES {
-                let Some(has) = self.nodes[by].digest(host(of)) else { continue };
-                if let Some(before) = self.seen.insert((by, of), has) {
-                    let order = |d: Digest| (d.generation, d.version);
-                    assert!(order(before) <= order(has), "{by} went back on {of}");
+        for observer in 0..NODES {
+            for subject in 0..NODES {
+                let Some(digest) = self.nodes[observer].digest(host(subject)) else { continue };
+                if let Some(before) = self.seen.insert((observer, subject), digest) {
+                    let order = |d: GossipDigest| (d.generation, d.version);
+                    assert!(
+                        order(before) <= order(digest),
+                        "node {observer} regressed on node {subject}"
+                    );
                 }
-                if has.generation != self.own_digest(of).generation {
+                if digest.generation != self.local_digest(subject).generation {
                     continue;
                 }
-                for (key, (version, value)) in &self.said[of] {
-                    let known = self.nodes[by].value(host(of), *key);
-                    if *version <= has.version {
-                        assert_eq!(known, Some(value), "{by} has a hole in what {of} said");
+                for (key, (version, value)) in &self.published[subject] {
+                    let known = self.nodes[observer].value(host(subject), *key);
+                    if *version <= digest.version {
+                        assert_eq!(
+                            known,
+                            Some(value),
+                            "node {observer} has a gap in the state of node {subject}"
+                        );
                     }
                 }
             }
         }
     }
 
-    /// The faults stop: everything that is sent arrives. The rounds until all know the same.
+    /// Runs fault-free rounds until all nodes converge.
     fn heal(&mut self) {
-        self.mail.clear();
+        self.in_flight.clear();
         let mut known = BTreeMap::new();
         for round in 0..60 {
             self.now += self.config.interval;
             for node in 0..NODES {
                 self.nodes[node].tick(self.now);
                 self.collect(node);
-                while !self.mail.is_empty() {
+                while !self.in_flight.is_empty() {
                     self.deliver(0, false);
                 }
             }
             self.check();
             known.clear();
-            for (of, said) in self.said.iter().enumerate() {
-                for (key, (_, value)) in said {
-                    let all = self.nodes.iter().all(|n| n.value(host(of), *key) == Some(value));
-                    known.insert((of, *key), all);
+            for (subject, published) in self.published.iter().enumerate() {
+                for (key, (_, value)) in published {
+                    let all =
+                        self.nodes.iter().all(|n| n.value(host(subject), *key) == Some(value));
+                    known.insert((subject, *key), all);
                 }
             }
-            let met = self.nodes.iter_mut().all(|node| {
+            let all_up = self.nodes.iter_mut().all(|node| {
                 let view = node.view();
                 view.nodes().filter(|node| node.up).count() == NODES
             });
-            if met && known.values().all(|known| *known) {
+            if all_up && known.values().all(|known| *known) {
                 return;
             }
-            assert!(round < 59, "not all is known to all: {known:?}");
+            assert!(round < 59, "nodes did not converge: {known:?}");
         }
     }
 }
 
 proptest! {
     #[test]
-    fn whatever_happens_all_converge(steps in prop::collection::vec(step(), 0..200)) {
-        let mut trial = Trial::new();
+    fn nodes_converge_after_any_faults(steps in prop::collection::vec(step(), 0..200)) {
+        let mut fixture = Fixture::new();
         for step in &steps {
-            trial.take(step);
-            trial.check();
+            fixture.apply(step);
+            fixture.check();
         }
-        trial.heal();
+        fixture.heal();
     }
 }
 
 #[test]
-fn the_trial_really_cuts_and_reorders() {
-    let mut trial = Trial::new();
+fn fixture_exercises_delta_truncation() {
+    let mut fixture = Fixture::new();
     for key in 100..106 {
-        trial.take(&Step::Say(1, key, true));
+        fixture.apply(&Step::Publish(1, key, true));
     }
-    trial.take(&Step::Tick(1));
-    let own = trial.own_digest(1);
-    while !trial.mail.is_empty() {
-        trial.deliver(0, false);
+    fixture.apply(&Step::Tick(1));
+    let local = fixture.local_digest(1);
+    while !fixture.in_flight.is_empty() {
+        fixture.deliver(0, false);
     }
-    let has = trial.nodes[0].digest(host(1)).unwrap();
-    assert!(has.version < own.version, "everything fitted into one message");
-    assert_eq!(has.generation, Generation(GENERATION));
-    trial.check();
+    let digest = fixture.nodes[0].digest(host(1)).unwrap();
+    assert!(digest.version < local.version, "the state must not fit in one message");
+    assert_eq!(digest.generation, Generation(GENERATION));
+    fixture.check();
 }

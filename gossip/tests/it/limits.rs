@@ -1,52 +1,52 @@
-//! Bounds: of nodes, messages, answers, events, outputs.
+//! Limits on nodes, message sizes, responses, events and outputs.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use helenus_gossip::state::{KEYS_MAX, VALUE_BYTES_MAX};
 use helenus_gossip::{
-    Body, Config, Digest, Event, Generation, HostId, Key, Message, Value, Window,
+    Body, Config, DigestWindow, Event, Generation, GossipDigest, HostId, Message, StateKey, Value,
 };
 
-use crate::cluster::{CLUSTER, Cluster, GENERATION, address, host, local, member};
+use crate::cluster::{CLUSTER, GENERATION, TestCluster, address, host, local, member};
 
 #[test]
-fn nodes_beyond_the_limit_are_refused() {
+fn nodes_beyond_limit_are_rejected() {
     let mut config = Config::new("test");
     config.nodes_max = 4;
-    let mut cluster = Cluster::new(6, config);
+    let mut cluster = TestCluster::new(6, config);
     cluster.rounds(40);
     for node in 0..6 {
         assert_eq!(cluster.node(node).sizes().0, 4, "node {node}");
     }
-    assert!((0..6).any(|node| cluster.node(node).counters().refused_full > 0));
+    assert!((0..6).any(|node| cluster.node(node).counters().rejected_node_limit > 0));
 }
 
-/// In messages that hold a few dozen digests, and less than one node's values, 150 nodes still
-/// tell one another everything.
+/// 150 nodes converge even though a message holds only a few dozen digests and less than one node's
+/// state.
 #[test]
-fn a_small_message_only_takes_longer() {
+fn small_message_limit_only_slows_convergence() {
     let mut config = Config::new("test");
     config.message_bytes_max = 2048;
-    let mut cluster = Cluster::new(150, config);
+    let mut cluster = TestCluster::new(150, config);
     let long = |byte: u8| Value::from(vec![byte; VALUE_BYTES_MAX]);
     for key in 100..103 {
-        cluster.node(7).local_update(Key(key), long(key)).unwrap();
+        cluster.node(7).set_local_state(StateKey(key), long(key)).unwrap();
     }
     cluster.rounds(150);
     for node in 0..150 {
         assert_eq!(cluster.node(node).sizes().0, 150, "node {node}");
         for key in 100..103 {
-            assert_eq!(cluster.node(node).value(host(7), Key(key)), Some(&long(key)));
+            assert_eq!(cluster.node(node).value(host(7), StateKey(key)), Some(&long(key)));
         }
     }
 }
 
 #[test]
-fn answers_are_bounded_in_each_interval() {
+fn responses_are_limited_per_interval() {
     let mut config = Config::new("test");
-    config.answers_max = 3;
-    let mut cluster = Cluster::new(1, config.clone());
+    config.responses_max = 3;
+    let mut cluster = TestCluster::new(1, config.clone());
     let mut other = member(&config, local(1, GENERATION), &[address(0)], cluster.now);
     let now = cluster.now + Duration::from_millis(500);
     other.tick(now);
@@ -55,29 +55,29 @@ fn answers_are_bounded_in_each_interval() {
         cluster.deliver(1, 0, &syn);
     }
     assert_eq!(cluster.node(0).take_outputs().len(), 3);
-    assert_eq!(cluster.node(0).counters().answers_refused, 2);
+    assert_eq!(cluster.node(0).counters().responses_throttled, 2);
     cluster.node(0).tick(now);
     cluster.node(0).take_outputs();
     cluster.deliver(1, 0, &syn);
     assert_eq!(cluster.node(0).take_outputs().len(), 1);
 }
 
-/// A peer that invents nodes: each is asked for, none is kept unless something is said of it, and
-/// what was asked for and comes is bounded by the limit.
+/// Digests of fabricated nodes are requested, within the message limit, but use no table space
+/// until their state arrives.
 #[test]
-fn invented_nodes_take_no_place() {
-    let mut cluster = Cluster::new(1, Config::new("test"));
-    let digests: Vec<Digest> = (1..20_000)
-        .map(|id| Digest { host: HostId(id), generation: Generation(GENERATION), version: 5 })
+fn fabricated_digests_use_no_table_space() {
+    let mut cluster = TestCluster::new(1, Config::new("test"));
+    let digests: Vec<GossipDigest> = (1..20_000)
+        .map(|id| GossipDigest { host: HostId(id), generation: Generation(GENERATION), version: 5 })
         .collect();
     let syn = Message {
         cluster_name: "test".into(),
         cluster_id: Some(CLUSTER),
         host: HostId(1),
         generation: Generation(GENERATION),
-        exchange: 1,
+        exchange_id: 1,
         shadow: false,
-        body: Body::Syn { window: Window::ALL, digests: digests.into() },
+        body: Body::Syn { window: DigestWindow::ALL, digests: digests.into() },
     };
     let now = cluster.now;
     cluster.node(0).receive(now, address(1), syn);
@@ -90,14 +90,14 @@ fn invented_nodes_take_no_place() {
 }
 
 #[test]
-fn what_nobody_takes_is_bounded() {
+fn undrained_events_and_outputs_are_bounded() {
     let mut config = Config::new("test");
-    (config.nodes_max, config.answers_max) = (10, u32::MAX);
+    (config.nodes_max, config.responses_max) = (10, u32::MAX);
     let mut node = member(&config, local(0, GENERATION), &[], Duration::ZERO);
     let mut other = member(&config, local(1, GENERATION), &[address(0)], Duration::ZERO);
     for round in 1..3000u32 {
         let now = Duration::from_millis(500) * round;
-        other.local_update(Key::LOAD, Value::from(&round.to_be_bytes()[..])).unwrap();
+        other.set_local_state(StateKey::LOAD, Value::from(&round.to_be_bytes()[..])).unwrap();
         other.tick(now);
         for (_, syn) in other.take_outputs() {
             node.receive(now, address(1), syn);
@@ -121,11 +121,12 @@ fn what_nobody_takes_is_bounded() {
 }
 
 #[test]
-fn a_peer_with_too_many_keys_is_taken_up_to_the_limit() {
-    let mut cluster = Cluster::met(2);
+fn application_states_are_capped_at_key_limit() {
+    let mut cluster = TestCluster::converged(2);
     for key in 100..100 + KEYS_MAX as u8 {
-        let refused = cluster.node(1).local_update(Key(key), Value::from(&[key][..])).is_err();
-        assert_eq!(refused, key >= 100 + KEYS_MAX as u8 - 3, "key {key}");
+        let rejected =
+            cluster.node(1).set_local_state(StateKey(key), Value::from(&[key][..])).is_err();
+        assert_eq!(rejected, key >= 100 + KEYS_MAX as u8 - 3, "key {key}");
     }
     cluster.rounds(5);
     assert_eq!(cluster.node(0).view().get(host(1)).unwrap().values.len(), KEYS_MAX);

@@ -1,5 +1,5 @@
-//! Gossip from outside: what single nodes do, that everybody converges, and a simulated cluster.
-#![expect(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
+//! Gossip integration tests: protocol behavior, convergence and cluster simulation.
+#![expect(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
 mod cluster;
 mod convergence;

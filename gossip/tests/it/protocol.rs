@@ -1,49 +1,50 @@
-//! What a node does with single messages, and with the passing of time.
+//! Protocol behavior for individual messages and over time.
 
 use std::time::Duration;
 
-use helenus_gossip::state::{address_value, number_value};
+use helenus_gossip::state::{encode_address, encode_u64};
 use helenus_gossip::{
-    Body, ClusterId, Config, Entry, Error, Event, Generation, Key, Message, NodeDelta, Status,
-    Value,
+    Body, ClusterId, Config, EndpointDelta, Error, Event, Generation, Message, StateKey, Status,
+    Value, VersionedValue,
 };
 
-use crate::cluster::{Cluster, GENERATION, address, host, local, member};
+use crate::cluster::{GENERATION, TestCluster, address, host, local, member};
 
 #[test]
-fn nodes_learn_of_one_another_through_a_seed() {
-    let mut cluster = Cluster::met(5);
+fn nodes_discover_each_other_through_seed() {
+    let mut cluster = TestCluster::converged(5);
     let view = cluster.node(4).view();
     let node = view.get(host(2)).unwrap();
     assert_eq!(node.status, Some(Status::Normal));
     assert_eq!(node.address, Some(address(2)));
     assert_eq!(node.rack.as_deref(), Some("r1"));
     assert_eq!(node.generation, Generation(GENERATION));
-    cluster.node(2).local_update(Key::LOAD, number_value(7)).unwrap();
+    cluster.node(2).set_local_state(StateKey::LOAD, encode_u64(7)).unwrap();
     cluster.rounds(5);
     for other in [0, 1, 3, 4] {
-        let changed = Event::Changed { host: host(2), key: Key::LOAD };
+        let changed = Event::Changed { host: host(2), key: StateKey::LOAD };
         assert_eq!(cluster.events.iter().filter(|e| **e == (other, changed.clone())).count(), 1);
         assert_eq!(cluster.node(other).view().get(host(2)).unwrap().load, Some(7));
     }
 }
 
 #[test]
-fn a_view_is_made_only_when_something_has_changed() {
-    let mut cluster = Cluster::met(3);
+fn view_is_rebuilt_only_after_change() {
+    let mut cluster = TestCluster::converged(3);
     let before = cluster.node(0).view();
     cluster.rounds(3);
     let same = cluster.node(0).view();
-    let first = |view: &helenus_gossip::View| std::ptr::from_ref(view.nodes().next().unwrap());
-    assert_eq!(first(&before), first(&same), "heartbeats alone make no new view");
-    cluster.node(1).local_update(Key::LOAD, number_value(1)).unwrap();
+    let first =
+        |view: &helenus_gossip::GossipView| std::ptr::from_ref(view.nodes().next().unwrap());
+    assert_eq!(first(&before), first(&same), "heartbeats must not rebuild the view");
+    cluster.node(1).set_local_state(StateKey::LOAD, encode_u64(1)).unwrap();
     cluster.rounds(3);
     assert_ne!(cluster.node(0).view(), before);
 }
 
 #[test]
-fn another_cluster_is_refused_and_counted() {
-    let mut cluster = Cluster::met(2);
+fn foreign_cluster_is_rejected_and_counted() {
+    let mut cluster = TestCluster::converged(2);
     let foreign = |change: fn(&mut Message)| {
         let config = Config::new("test");
         let mut node = member(&config, local(9, GENERATION), &[address(0)], Duration::ZERO);
@@ -55,39 +56,39 @@ fn another_cluster_is_refused_and_counted() {
     let changes: [fn(&mut Message); 3] = [
         |message| message.cluster_name = "other".into(),
         |message| message.cluster_id = Some(ClusterId(7)),
-        // Who belongs to no cluster may only look around.
+        // A node without a cluster may only send shadow messages.
         |message| message.cluster_id = None,
     ];
     for (count, change) in (1..).zip(changes) {
         cluster.deliver(1, 0, &foreign(change));
-        assert_eq!(cluster.node(0).counters().refused_cluster, count);
+        assert_eq!(cluster.node(0).counters().rejected_cluster, count);
         assert!(cluster.node(0).take_outputs().is_empty());
     }
     cluster.deliver(1, 0, &foreign(|_| {}));
-    assert_eq!(cluster.node(0).take_outputs().len(), 1, "and our own is answered");
+    assert_eq!(cluster.node(0).take_outputs().len(), 1, "a SYN from our cluster gets a response");
 }
 
 #[test]
-fn there_is_one_exchange_with_a_peer_at_a_time() {
-    let mut cluster = Cluster::met(2);
+fn at_most_one_exchange_per_peer() {
+    let mut cluster = TestCluster::converged(2);
     cluster.nodes[1] = None;
-    let mut begun = 0;
+    let mut started = 0;
     let rounds = 9;
     for _ in 0..rounds {
         cluster.now += cluster.config.interval;
         let now = cluster.now;
         cluster.node(0).tick(now);
-        begun += cluster.node(0).take_outputs().len();
+        started += cluster.node(0).take_outputs().len();
     }
-    // Each is given up after two rounds.
-    assert_eq!(begun, rounds / 2 + 1);
+    // Each exchange times out after two rounds.
+    assert_eq!(started, rounds / 2 + 1);
     let counters = *cluster.node(0).counters();
     assert_eq!(counters.exchanges_timed_out, rounds as u64 / 2);
 }
 
 #[test]
-fn a_repeated_answer_is_not_answered_again() {
-    let mut cluster = Cluster::met(2);
+fn duplicate_ack_gets_no_second_ack2() {
+    let mut cluster = TestCluster::converged(2);
     cluster.now += cluster.config.interval;
     let now = cluster.now;
     cluster.node(1).tick(now);
@@ -102,15 +103,15 @@ fn a_repeated_answer_is_not_answered_again() {
     assert_eq!(cluster.node(0).take_outputs().len(), 1);
     cluster.deliver(1, 0, &ack);
     assert_eq!(cluster.node(0).take_outputs().len(), 0);
-    assert_eq!(cluster.node(0).counters().late, 1);
+    assert_eq!(cluster.node(0).counters().late_messages, 1);
 }
 
 #[test]
-fn a_silent_node_is_convicted_and_comes_back() {
-    let mut cluster = Cluster::met(4);
+fn silent_node_is_convicted_and_recovers() {
+    let mut cluster = TestCluster::converged(4);
     let node = cluster.nodes[3].take();
     cluster.rounds(10);
-    assert!(cluster.node(0).is_up(host(3)), "5 s are not enough");
+    assert!(cluster.node(0).is_up(host(3)), "must not be convicted after 5 s");
     assert!(cluster.node(0).phi(host(3)).unwrap() > 2.0);
     cluster.rounds(10);
     for other in 0..3 {
@@ -119,80 +120,80 @@ fn a_silent_node_is_convicted_and_comes_back() {
     }
     cluster.nodes[3] = node;
     cluster.rounds(10);
-    assert_eq!(cluster.ups(0), 4);
+    assert_eq!(cluster.live_count(0), 4);
     assert!(cluster.events.contains(&(0, Event::Up(host(3)))));
 }
 
 #[test]
-fn who_greets_is_up_for_all_at_once() {
-    let mut cluster = Cluster::met(4);
+fn direct_exchange_marks_both_sides_up() {
+    let mut cluster = TestCluster::converged(4);
     cluster.nodes[3] = None;
     cluster.rounds(20);
     cluster.restart(3, GENERATION + 1);
     cluster.rounds_where(1, |from, to| [from, to].iter().all(|node| [0, 3].contains(node)));
-    // The others hear of it from node 0 before it greets them: its greeting has no news to bring.
-    let newcomer = cluster.nodes[3].take();
+    // Node 0 relays the new state first, so the direct exchange carries nothing new.
+    let restarted = cluster.nodes[3].take();
     cluster.rounds(5);
-    cluster.nodes[3] = newcomer;
-    assert!(!cluster.node(1).is_up(host(3)), "one sign of life by way of others is not enough");
-    let everybody = [address(0), address(1), address(2), address(3)];
+    cluster.nodes[3] = restarted;
+    assert!(!cluster.node(1).is_up(host(3)), "one relayed heartbeat must not mark a node up");
+    let peers = [address(0), address(1), address(2), address(3)];
     let now = cluster.now;
-    cluster.node(3).greet(now, &everybody);
-    cluster.settle(3);
+    cluster.node(3).gossip_with(now, &peers);
+    cluster.flush(3);
     for other in 0..3 {
-        assert!(cluster.node(other).is_up(host(3)), "node {other} does not know");
-        assert!(cluster.node(3).is_up(host(other)), "of node {other} it does not know");
+        assert!(cluster.node(other).is_up(host(3)), "node {other} does not see node 3 as up");
+        assert!(cluster.node(3).is_up(host(other)), "node 3 does not see node {other} as up");
     }
 }
 
 #[test]
-fn a_greeting_of_before_its_death_does_not_bring_a_node_back() {
-    let mut cluster = Cluster::met(3);
+fn stale_syn_does_not_revive_dead_node() {
+    let mut cluster = TestCluster::converged(3);
     let now = cluster.now;
-    cluster.node(2).greet(now, &[address(0)]);
-    let (_, greeting) = cluster.node(2).take_outputs().remove(0);
+    cluster.node(2).gossip_with(now, &[address(0)]);
+    let (_, syn) = cluster.node(2).take_outputs().remove(0);
     cluster.rounds(2);
     cluster.nodes[2] = None;
     cluster.rounds(20);
     assert!(!cluster.node(0).is_up(host(2)));
-    cluster.deliver(2, 0, &greeting);
+    cluster.deliver(2, 0, &syn);
     assert!(!cluster.node(0).is_up(host(2)));
 }
 
 #[test]
-fn one_old_heartbeat_does_not_bring_the_dead_back() {
-    let mut cluster = Cluster::met(4);
-    // Node 0 hears nothing of node 3 any more; then node 3 dies, and node 0 hears its last words.
+fn stale_heartbeat_does_not_revive_dead_node() {
+    let mut cluster = TestCluster::converged(4);
+    // Node 0 is partitioned while node 3 dies, and later receives node 3's last heartbeat.
     cluster.rounds_where(8, |from, to| from != 0 && to != 0);
     cluster.nodes[3] = None;
     cluster.rounds_where(20, |from, to| from != 0 && to != 0);
     assert!(!cluster.node(0).is_up(host(3)));
     cluster.events.clear();
     cluster.rounds(10);
-    assert_eq!(cluster.ups(0), 3);
+    assert_eq!(cluster.live_count(0), 3);
     assert!(!cluster.events.contains(&(0, Event::Up(host(3)))));
 }
 
 #[test]
-fn our_own_pause_convicts_nobody() {
-    let mut cluster = Cluster::met(5);
+fn local_pause_causes_no_convictions() {
+    let mut cluster = TestCluster::converged(5);
     let node = cluster.nodes[2].take();
     cluster.rounds(3);
     cluster.nodes[2] = node;
     cluster.now += Duration::from_secs(300);
     let now = cluster.now;
     cluster.node(2).tick(now);
-    assert_eq!(cluster.ups(2), 5);
-    assert_eq!(cluster.node(2).counters().pauses, 1);
+    assert_eq!(cluster.live_count(2), 5);
+    assert_eq!(cluster.node(2).counters().local_pauses, 1);
     cluster.rounds(40);
-    assert_eq!(cluster.ups(2), 5);
+    assert_eq!(cluster.live_count(2), 5);
     assert_eq!(cluster.node(2).counters().convictions, 0);
 }
 
 #[test]
-fn a_new_life_replaces_the_old_one_whole() {
-    let mut cluster = Cluster::met(3);
-    cluster.node(1).local_update(Key::LOAD, number_value(5)).unwrap();
+fn new_generation_replaces_all_state() {
+    let mut cluster = TestCluster::converged(3);
+    cluster.node(1).set_local_state(StateKey::LOAD, encode_u64(5)).unwrap();
     cluster.rounds(5);
     cluster.restart(1, GENERATION + 60);
     cluster.rounds(10);
@@ -201,22 +202,25 @@ fn a_new_life_replaces_the_old_one_whole() {
     let node = view.get(host(1)).unwrap();
     assert_eq!((node.generation, node.load), (Generation(GENERATION + 60), None));
     assert!(node.up);
-    // What is left of the old life changes nothing.
+    // An older generation has no effect.
     cluster.restart(1, GENERATION + 30);
     cluster.rounds(10);
     let known = cluster.node(2).digest(host(1)).unwrap();
     assert_eq!(known.generation, Generation(GENERATION + 60));
-    let impersonated = Event::Impersonated { generation: Generation(GENERATION + 60) };
-    assert!(cluster.events.contains(&(1, impersonated)), "the old life learns that it is old");
+    let duplicate = Event::DuplicateHostId { generation: Generation(GENERATION + 60) };
+    assert!(
+        cluster.events.contains(&(1, duplicate)),
+        "the older generation must detect the conflict"
+    );
 }
 
 #[test]
-fn an_address_changes_with_the_same_host_id() {
-    let mut cluster = Cluster::met(3);
-    cluster.node(1).local_update(Key::ADDRESS, address_value(address(9))).unwrap();
+fn address_change_keeps_host_id() {
+    let mut cluster = TestCluster::converged(3);
+    cluster.node(1).set_local_state(StateKey::ADDRESS, encode_address(address(9))).unwrap();
     cluster.rounds(5);
     assert_eq!(cluster.node(2).view().get(host(1)).unwrap().address, Some(address(9)));
-    let talks_to = |cluster: &mut Cluster| -> Vec<_> {
+    let contacted = |cluster: &mut TestCluster| -> Vec<_> {
         let now = cluster.now;
         cluster.node(2).tick(now);
         cluster.node(2).take_outputs().into_iter().map(|(to, _)| to).collect()
@@ -224,86 +228,89 @@ fn an_address_changes_with_the_same_host_id() {
     let peers: Vec<_> = (0..10)
         .flat_map(|_| {
             cluster.now += cluster.config.interval * 3;
-            talks_to(&mut cluster)
+            contacted(&mut cluster)
         })
         .collect();
     assert!(peers.contains(&address(9)) && !peers.contains(&address(1)), "{peers:?}");
 }
 
 #[test]
-fn a_generation_far_in_the_future_is_refused() {
-    let mut cluster = Cluster::met(3);
+fn far_future_generation_is_rejected() {
+    let mut cluster = TestCluster::converged(3);
     let two_years = GENERATION + 2 * 366 * 24 * 3600;
     cluster.restart(2, two_years);
     cluster.rounds(10);
     let known = cluster.node(0).digest(host(2)).unwrap();
     assert_eq!(known.generation, Generation(GENERATION));
-    assert!(cluster.node(0).counters().refused_generation > 0);
+    assert!(cluster.node(0).counters().rejected_generation > 0);
     cluster.restart(2, GENERATION + 360 * 24 * 3600);
     cluster.rounds(10);
     assert!(cluster.node(0).digest(host(2)).unwrap().generation > Generation(GENERATION));
 }
 
 #[test]
-fn a_node_that_lost_its_count_says_everything_anew() {
-    let mut cluster = Cluster::met(3);
+fn reused_generation_renumbers_local_state() {
+    let mut cluster = TestCluster::converged(3);
     for load in 1..50 {
-        cluster.node(1).local_update(Key::LOAD, number_value(load)).unwrap();
+        cluster.node(1).set_local_state(StateKey::LOAD, encode_u64(load)).unwrap();
     }
     cluster.rounds(5);
-    // The same generation again, which should not be, with a count that begins at 0.
+    // Restart with the same generation, which is a misuse, so versions start from 0 again.
     cluster.restart(1, GENERATION);
-    cluster.node(1).local_update(Key::LOAD, number_value(1000)).unwrap();
+    cluster.node(1).set_local_state(StateKey::LOAD, encode_u64(1000)).unwrap();
     cluster.rounds(10);
     assert_eq!(cluster.node(2).view().get(host(1)).unwrap().load, Some(1000));
     assert!(cluster.node(2).is_up(host(1)));
 }
 
 #[test]
-fn what_a_node_says_of_itself_is_checked() {
-    let mut cluster = Cluster::met(2);
+fn local_state_updates_are_validated() {
+    let mut cluster = TestCluster::converged(2);
     let node = cluster.node(0);
-    let refused = node.local_update(Key::STATUS, Status::Left.value());
+    let result = node.set_local_state(StateKey::STATUS, Status::Left.to_value());
     let (before, after) = (Some(Status::Normal), Status::Left);
-    assert_eq!(refused, Err(Error::Status { before, after }));
-    let nonsense = Value::from(&[1, 2, 3][..]);
-    let refused = node.local_update(Key::ADDRESS, nonsense.clone());
-    assert_eq!(refused, Err(Error::NotAValue { key: Key::ADDRESS }));
-    assert_eq!(node.local_update(Key(0), nonsense), Err(Error::NotAValue { key: Key(0) }));
-    node.local_update(Key::STATUS, Status::Leaving.value()).unwrap();
-    node.local_update(Key::STATUS, Status::Left.value()).unwrap();
+    assert_eq!(result, Err(Error::InvalidTransition { before, after }));
+    let invalid = Value::from(&[1, 2, 3][..]);
+    let result = node.set_local_state(StateKey::ADDRESS, invalid.clone());
+    assert_eq!(result, Err(Error::InvalidValue { key: StateKey::ADDRESS }));
+    assert_eq!(
+        node.set_local_state(StateKey(0), invalid),
+        Err(Error::InvalidValue { key: StateKey(0) })
+    );
+    node.set_local_state(StateKey::STATUS, Status::Leaving.to_value()).unwrap();
+    node.set_local_state(StateKey::STATUS, Status::Left.to_value()).unwrap();
     cluster.rounds(5);
     assert!(cluster.events.contains(&(1, Event::Left(host(0)))));
     assert!(!cluster.node(1).is_up(host(0)));
 }
 
 #[test]
-fn a_heartbeat_that_shares_the_version_of_a_value_is_no_news() {
-    let mut cluster = Cluster::met(2);
+fn heartbeat_with_duplicate_version_is_ignored() {
+    let mut cluster = TestCluster::converged(2);
     let before = cluster.node(0).digest(host(1)).unwrap();
     let version = before.version + 1;
-    let delta = |heartbeat, entries| NodeDelta {
+    let delta = |heartbeat, entries| EndpointDelta {
         host: host(1),
         generation: before.generation,
         after: before.version,
         heartbeat,
         entries,
     };
-    let value = Entry { version, key: Key::LOAD, value: number_value(1) };
+    let value = VersionedValue { version, key: StateKey::LOAD, value: encode_u64(1) };
     for delta in [delta(0, vec![value]), delta(version, Vec::new())] {
         let message = Message {
             cluster_name: "test".into(),
             cluster_id: Some(crate::cluster::CLUSTER),
             host: host(1),
             generation: before.generation,
-            exchange: 1,
+            exchange_id: 1,
             shadow: false,
             body: Body::Ack2 { deltas: vec![delta] },
         };
         cluster.deliver(1, 0, &message);
     }
     assert_eq!(cluster.node(0).digest(host(1)).unwrap().version, version);
-    // What it tells of node 1 now is still a message.
+    // Node 0's gossip about node 1 must still decode.
     let now = cluster.now;
     let mut other = member(&Config::new("test"), local(5, GENERATION), &[address(0)], now);
     other.tick(now);
@@ -316,12 +323,12 @@ fn a_heartbeat_that_shares_the_version_of_a_value_is_no_news() {
 }
 
 #[test]
-fn values_of_newer_releases_are_passed_on() {
-    let mut cluster = Cluster::met(3);
-    let value = Value::from(&b"from tomorrow"[..]);
-    cluster.node(0).local_update(Key(200), value.clone()).unwrap();
-    cluster.node(0).local_update(Key::STATUS, Status::Leaving.value()).unwrap();
-    // Only by way of node 1.
+fn unknown_keys_are_relayed() {
+    let mut cluster = TestCluster::converged(3);
+    let value = Value::from(&b"future value"[..]);
+    cluster.node(0).set_local_state(StateKey(200), value.clone()).unwrap();
+    cluster.node(0).set_local_state(StateKey::STATUS, Status::Leaving.to_value()).unwrap();
+    // Nodes 0 and 2 communicate only through node 1.
     cluster.rounds_where(10, |from, to| (from, to) != (0, 2) && (from, to) != (2, 0));
-    assert_eq!(cluster.node(2).value(host(0), Key(200)), Some(&value));
+    assert_eq!(cluster.node(2).value(host(0), StateKey(200)), Some(&value));
 }

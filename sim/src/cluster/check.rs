@@ -1,21 +1,20 @@
-//! What is looked at before, between and after the faults.
+//! Invariant checks before, during and after the fault phase.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
 
-use super::oracle::{Strength, Value};
+use super::oracle::{Guarantee, Value};
 use super::workload::{Inspector, TABLES};
-use super::{Cluster, HEAL_MAX, MOVES_MAX, STEP, Work, claims};
+use super::{Cluster, RANGE_MOVEMENT_TIMEOUT, RECOVERY_TIMEOUT, STEP, Workload, claims};
 use crate::workload::locked;
 
-/// How long batches may take that were left behind, once all nodes are up.
-const BATCHES_MAX: Duration = Duration::from_secs(60);
-/// How long something may wait in a node of which clients want nothing any more: longer than any
-/// request about metadata waits for its answer.
-const QUEUES_MAX: Duration = Duration::from_secs(30);
-/// What every node must do once it has healed.
+/// Time allowed for abandoned batches to be replayed once all nodes are up.
+const BATCH_REPLAY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time allowed for an idle node's queues to drain. Longer than any metadata request timeout.
+const QUEUE_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// Statements that must succeed on every node after recovery.
 const PROBES: &[&str] = &[
     "CREATE TABLE IF NOT EXISTS sim.probe (k bigint PRIMARY KEY)",
     "INSERT INTO sim.rows (p, c, v) VALUES (1000, 0, 'probe')",
@@ -23,66 +22,66 @@ const PROBES: &[&str] = &[
     "SELECT v FROM sim.rows",
     "SELECT n FROM sim.counts WHERE k = 0",
 ];
-/// How often something is tried again.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Cluster {
     /// Waits until every node serves clients.
-    pub(super) fn await_all_serving(&self, patience: Duration) -> Result<(), String> {
-        let end = self.now() + patience;
+    pub(super) fn await_all_serving(&self, timeout: Duration) -> Result<(), String> {
+        let deadline = self.now() + timeout;
         loop {
             let waiting: Vec<usize> = self
                 .machines
                 .iter()
-                .filter(|m| m.is_member() && !m.is_to_leave() && m.node().is_none())
+                .filter(|m| m.is_member() && !m.should_leave() && m.node().is_none())
                 .map(|m| m.number)
                 .collect();
             if waiting.is_empty() {
                 return Ok(());
             }
-            if self.now() > end {
+            if self.now() > deadline {
                 let runtime = &self.runtime;
                 return Err(format!(
-                    "nodes {waiting:?} do not serve after {patience:?}: {runtime:?}"
+                    "nodes {waiting:?} do not serve after {timeout:?}: {runtime:?}"
                 ));
             }
             self.run_for(STEP)?;
         }
     }
 
-    /// What something comes to that must succeed within [`HEAL_MAX`] when nothing is wrong.
-    pub(super) fn insist<
+    /// Retries `attempt`, which must succeed within [`RECOVERY_TIMEOUT`] on a healthy cluster.
+    pub(super) fn retry_until_ok<
         T: Send + 'static,
         F: Future<Output = Result<T, String>> + Send + 'static,
     >(
         &self,
-        what: &str,
+        description: &str,
         mut attempt: impl FnMut() -> F,
     ) -> Result<T, String> {
-        let end = self.now() + HEAL_MAX;
+        let deadline = self.now() + RECOVERY_TIMEOUT;
         loop {
-            match self.block_on(what, attempt()) {
+            match self.block_on(description, attempt()) {
                 Ok(value) => return Ok(value),
-                Err(why) if self.now() > end => {
-                    return Err(format!("not healed after {HEAL_MAX:?}: {why}"));
+                Err(error) if self.now() > deadline => {
+                    return Err(format!("not healed after {RECOVERY_TIMEOUT:?}: {error}"));
                 }
-                Err(_) => self.run_for(PAUSE)?,
+                Err(_) => self.run_for(RETRY_INTERVAL)?,
             }
         }
     }
 
     pub(super) fn create_tables(&self) -> Result<(), String> {
-        // Who makes the keyspace must know of every data centre.
-        self.agree_on_metadata()?;
-        let replication = self.replication(self.replicas());
+        // The node that creates the keyspace must know every data center.
+        self.await_metadata_agreement()?;
+        let replication = self.replication(self.initial_replication_factor());
         let keyspace = format!("CREATE KEYSPACE sim WITH replication = {replication}");
         let shared = self.shared();
-        let more = if self.options.work == Work::Claims { claims::TABLES } else { &[] };
-        self.block_on("making the tables", async move {
+        let extra_tables =
+            if self.options.workload == Workload::Claims { claims::TABLES } else { &[] };
+        self.block_on("creating the tables", async move {
             let mut inspector = Inspector::connect(shared, 0).await?;
             let all = std::iter::once(keyspace.as_str()).chain(TABLES.iter().copied());
-            for text in all.chain(more.iter().copied()) {
-                inspector.ask(text, Consistency::Quorum).await?;
+            for statement in all.chain(extra_tables.iter().copied()) {
+                inspector.execute(statement, Consistency::Quorum).await?;
             }
             Ok(())
         })
@@ -90,223 +89,240 @@ impl Cluster {
 
     /// Waits until every node writes and reads at QUORUM.
     pub(super) fn await_healed(&self) -> Result<(), String> {
-        self.await_all_serving(if self.options.moves { MOVES_MAX } else { HEAL_MAX })?;
+        self.await_all_serving(if self.options.topology_changes {
+            RANGE_MOVEMENT_TIMEOUT
+        } else {
+            RECOVERY_TIMEOUT
+        })?;
         self.await_left()?;
-        if self.options.replication {
+        if self.options.replication_changes {
             self.await_replicated()?;
         }
-        let probes = match self.options.work {
-            Work::Everything | Work::UniqueKeys => PROBES,
-            Work::Schema | Work::Claims => &PROBES[..1],
+        let probes = match self.options.workload {
+            Workload::Mixed | Workload::UniqueKeys => PROBES,
+            Workload::Schema | Workload::Claims => &PROBES[..1],
         };
         for node in self.members() {
-            self.insist(&format!("node {node} after all faults"), || {
+            self.retry_until_ok(&format!("node {node} after all faults"), || {
                 let shared = self.shared();
                 async move {
                     let mut inspector = Inspector::connect(shared, node).await?;
-                    for text in probes {
-                        let level = Consistency::Quorum;
-                        inspector.ask(text, level).await.map_err(|why| format!("{text}: {why}"))?;
+                    for statement in probes {
+                        let consistency = Consistency::Quorum;
+                        inspector
+                            .execute(statement, consistency)
+                            .await
+                            .map_err(|error| format!("{statement}: {error}"))?;
                     }
                     Ok(())
                 }
             })?;
         }
-        self.log.say("--- every node serves");
+        self.log.append("--- every node serves");
         Ok(())
     }
 
-    /// Looks at every promise when all is quiet.
-    pub(super) fn judge(&self) -> Result<(), String> {
-        locked(&self.oracle).set_owners_change(false);
-        if matches!(self.options.work, Work::Everything | Work::UniqueKeys) {
+    /// Checks all invariants once the workload has stopped.
+    pub(super) fn check_invariants(&self) -> Result<(), String> {
+        locked(&self.oracle).set_ownership_may_change(false);
+        if matches!(self.options.workload, Workload::Mixed | Workload::UniqueKeys) {
             // These run first because the reads at ALL below trigger read repair.
-            self.judge_replicas()?;
+            self.check_quorum_durability()?;
             if !locked(&self.oracle).violations().is_empty() {
                 return Ok(());
             }
             self.await_hint_convergence()?;
         }
-        if self.options.work == Work::Everything {
-            self.keep_reads_at_home()?;
-            self.agree_on_metadata()?;
-            self.judge_rows()?;
-            self.judge_batches()?;
-            self.purge()?;
-            self.judge_rows()?;
+        if self.options.workload == Workload::Mixed {
+            self.disable_speculative_retry()?;
+            self.await_metadata_agreement()?;
+            self.check_rows()?;
+            self.check_batches()?;
+            self.purge_tombstones()?;
+            self.check_rows()?;
         }
-        self.judge_claims()?;
+        self.check_claims()?;
         self.await_empty_queues()?;
-        self.agree_on_metadata()?;
+        self.await_metadata_agreement()?;
         for node in self.members() {
             let shared = self.shared();
-            let known = self.block_on(&format!("tables of node {node}"), async move {
+            let observed = self.block_on(&format!("tables of node {node}"), async move {
                 Inspector::connect(shared, node).await?.tables().await
             })?;
             let mut oracle = locked(&self.oracle);
-            let mut made: Vec<String> = oracle.tables().map(str::to_owned).collect();
-            made.extend(oracle.columns());
-            for name in made.into_iter().filter(|name| !known.contains(name)) {
-                oracle.violate(format!("node {node} does not know {name}, which was made"));
+            let mut created: Vec<String> = oracle.tables().map(str::to_owned).collect();
+            created.extend(oracle.columns());
+            for name in created.into_iter().filter(|name| !observed.contains(name)) {
+                oracle.record_violation(format!(
+                    "node {node} is missing {name}, whose creation was acknowledged"
+                ));
             }
         }
         Ok(())
     }
 
-    /// From here on, who is asked for its own rows at ONE asks nobody else, however slow its disk has
-    /// been.
-    fn keep_reads_at_home(&self) -> Result<(), String> {
+    /// Disables speculative retry, so that reads at ONE stay local regardless of disk latency.
+    fn disable_speculative_retry(&self) -> Result<(), String> {
         let node = self.any_member();
-        self.insist("having every node read its own rows", || {
+        self.retry_until_ok("disabling speculative retry", || {
             let shared = self.shared();
             async move {
                 let mut inspector = Inspector::connect(shared, node).await?;
                 for table in ["rows", "quiet", "counts"] {
-                    let text = format!("ALTER TABLE sim.{table} WITH speculative_retry = 'NEVER'");
-                    inspector.ask(&text, Consistency::Quorum).await?;
+                    let statement =
+                        format!("ALTER TABLE sim.{table} WITH speculative_retry = 'NEVER'");
+                    inspector.execute(&statement, Consistency::Quorum).await?;
                 }
                 Ok(())
             }
         })
     }
 
-    /// What was promised at QUORUM is on a majority of those that are its replicas now, whoever it
-    /// was on when it was promised: every read at QUORUM meets it, not only one that is made.
-    fn judge_replicas(&self) -> Result<(), String> {
-        self.agree_on_metadata()?;
-        let mut replicas_of: BTreeMap<u64, Vec<usize>> = BTreeMap::new();
-        let mut keys_of: BTreeMap<usize, Vec<u64>> = BTreeMap::new();
+    /// Checks that every write acknowledged at QUORUM is on a majority of its current replicas, so
+    /// that any possible QUORUM read sees it.
+    fn check_quorum_durability(&self) -> Result<(), String> {
+        self.await_metadata_agreement()?;
+        let mut replicas_by_key: BTreeMap<u64, Vec<usize>> = BTreeMap::new();
+        let mut keys_by_node: BTreeMap<usize, Vec<u64>> = BTreeMap::new();
         let ownership = self.current_ownership()?;
         for key in locked(&self.oracle).keys() {
             let replicas = ownership.replicas(key).into_iter().map(|host| self.node_number(host));
             let replicas = replicas.collect::<Result<Vec<_>, _>>()?;
-            replicas.iter().for_each(|node| keys_of.entry(*node).or_default().push(key));
-            replicas_of.insert(key, replicas);
+            replicas.iter().for_each(|node| keys_by_node.entry(*node).or_default().push(key));
+            replicas_by_key.insert(key, replicas);
         }
         let mut rows = BTreeMap::new();
-        for (node, keys) in keys_of {
+        for (node, keys) in keys_by_node {
             rows.insert(node, self.read_local_rows(node, &keys)?);
         }
-        for (key, replicas) in replicas_of {
-            let value = |node: &usize| rows.get(node).and_then(|own| own.get(&key)).cloned();
+        for (key, replicas) in replicas_by_key {
+            let value = |node: &usize| rows.get(node).and_then(|local| local.get(&key)).cloned();
             let values: Vec<_> = replicas.iter().map(|node| value(node).flatten()).collect();
             let mut oracle = locked(&self.oracle);
-            let has = values.iter().filter(|value| oracle.keeps_quorum(key, value)).count();
-            if has <= replicas.len() / 2 {
-                let what = format!(
-                    "of the replicas {replicas:?} of key {key}, only {has} have what was promised \
-                     at QUORUM: {}; they have {values:?}",
-                    oracle.promised_at_quorum(key)
+            let up_to_date =
+                values.iter().filter(|value| oracle.satisfies_quorum_floor(key, value)).count();
+            if up_to_date <= replicas.len() / 2 {
+                let description = format!(
+                    "only {up_to_date} of the replicas {replicas:?} of key {key} hold the write \
+                     acknowledged at QUORUM: {}; they hold {values:?}",
+                    oracle.floor_at_quorum(key)
                 );
-                oracle.violate(what);
+                oracle.record_violation(description);
             }
         }
         Ok(())
     }
 
-    /// Every key is still whose it was said to be, whichever node is asked.
-    fn judge_claims(&self) -> Result<(), String> {
+    /// Checks that every node reports the recorded owner of each claimed key.
+    fn check_claims(&self) -> Result<(), String> {
         let keys = locked(&self.oracle).claims.decided();
         if keys.is_empty() {
             return Ok(());
         }
         for node in self.members() {
-            let owners = self.insist(&format!("owners of claimed keys via node {node}"), || {
-                let (shared, keys) = (self.shared(), keys.clone());
-                async move {
-                    let mut inspector = Inspector::connect(shared, node).await?;
-                    let mut owners = Vec::new();
-                    for key in keys {
-                        owners.push((key, inspector.owner(key).await?));
+            let owners =
+                self.retry_until_ok(&format!("owners of claimed keys via node {node}"), || {
+                    let (shared, keys) = (self.shared(), keys.clone());
+                    async move {
+                        let mut inspector = Inspector::connect(shared, node).await?;
+                        let mut owners = Vec::new();
+                        for key in keys {
+                            owners.push((key, inspector.owner(key).await?));
+                        }
+                        Ok(owners)
                     }
-                    Ok(owners)
-                }
-            })?;
+                })?;
             let mut oracle = locked(&self.oracle);
             for (key, owner) in owners {
-                let broken = oracle.claims.told(key, owner.as_deref().unwrap_or("nobody"));
-                broken.into_iter().for_each(|what| oracle.violate(format!("in the end: {what}")));
+                let violation =
+                    oracle.claims.observe_owner(key, owner.as_deref().unwrap_or("<none>"));
+                violation.into_iter().for_each(|description| {
+                    oracle.record_violation(format!("final check: {description}"))
+                });
             }
         }
         Ok(())
     }
 
-    /// One read at ALL of everything keeps every promise, and leaves all replicas alike.
-    fn judge_rows(&self) -> Result<(), String> {
+    /// Checks a full read at ALL against the oracle, and that it leaves all replicas identical.
+    fn check_rows(&self) -> Result<(), String> {
         let (shared, oracle, node) = (self.shared(), &self.oracle, self.any_member());
         let before = {
             let oracle = locked(oracle);
-            oracle.begin_read(&oracle.keys(), Strength::All)
+            oracle.begin_read(&oracle.keys(), Guarantee::All)
         };
-        let (found, counts) = self.insist("reading everything at ALL", || {
+        let (rows_at_all, counts) = self.retry_until_ok("reading everything at ALL", || {
             let shared = shared.clone();
             async move {
                 let mut inspector = Inspector::connect(shared, node).await?;
-                let found = inspector.rows(Consistency::All).await?;
-                Ok((found, inspector.counts(Consistency::All).await?))
+                let rows_at_all = inspector.rows(Consistency::All).await?;
+                Ok((rows_at_all, inspector.counts(Consistency::All).await?))
             }
         })?;
         {
             let mut oracle = locked(oracle);
             for key in oracle.keys() {
-                let value = found.get(&key).cloned().flatten();
-                oracle.observe(&before, key, &value, true, "in the end at ALL");
+                let value = rows_at_all.get(&key).cloned().flatten();
+                oracle.observe(&before, key, &value, true, "final read at ALL");
             }
             for counter in oracle.counters() {
                 let count = counts.get(&counter).copied().unwrap_or(0);
                 let floor = oracle.counter_floor(counter);
-                oracle.observe_counter(counter, floor, count, true, "in the end at ALL");
+                oracle.observe_counter(counter, floor, count, true, "final read at ALL");
             }
         }
         for node in self.members() {
-            let own = self.insist(&format!("reading node {node} at ONE"), || {
+            let local = self.retry_until_ok(&format!("reading node {node} at ONE"), || {
                 let shared = self.shared();
                 async move {
                     let mut inspector = Inspector::connect(shared, node).await?;
-                    let own = inspector.rows(Consistency::One).await?;
-                    Ok((own, inspector.counts(Consistency::One).await?))
+                    let local = inspector.rows(Consistency::One).await?;
+                    Ok((local, inspector.counts(Consistency::One).await?))
                 }
             })?;
-            // What nobody was promised may still come, as hints of writes that timed out do.
+            // Unacknowledged writes may still arrive, for example as hints.
             let mut oracle = locked(oracle);
-            let who = format!("node {node} at ONE, after a read at ALL");
-            let (rows, own_counts) = own;
+            let reader = format!("node {node} at ONE, after a read at ALL");
+            let (rows, local_counts) = local;
             for key in oracle.keys() {
-                let (own, all) = (rows.get(&key), found.get(&key));
-                let value = own.cloned().flatten();
-                if own != all && !oracle.is_current(key, &value) {
-                    let what = format!("{who}: key {key} is {value:?} and not {all:?}");
-                    oracle.violate(what);
+                let (local, all) = (rows.get(&key), rows_at_all.get(&key));
+                let value = local.cloned().flatten();
+                if local != all && !oracle.is_current(key, &value) {
+                    let description = format!("{reader}: key {key} is {value:?} and not {all:?}");
+                    oracle.record_violation(description);
                 }
             }
-            for (counter, count) in own_counts {
+            for (counter, count) in local_counts {
                 let floor = oracle.counter_floor(counter);
-                oracle.observe_counter(counter, floor, count, true, &who);
+                oracle.observe_counter(counter, floor, count, true, &reader);
             }
         }
         Ok(())
     }
 
-    /// Logged batches that were left behind are there as a whole in the end. Who keeps one sends it
-    /// when it is old enough, and what could not be delivered then comes as a hint later.
-    fn judge_batches(&self) -> Result<(), String> {
-        let (end, node) = (self.now() + BATCHES_MAX, self.any_member());
+    /// Checks that abandoned logged batches are eventually applied in full, through batchlog replay
+    /// and then hints.
+    fn check_batches(&self) -> Result<(), String> {
+        let (deadline, node) = (self.now() + BATCH_REPLAY_TIMEOUT, self.any_member());
         loop {
-            let found = self.insist("reading everything at ALL", || {
+            let rows_at_all = self.retry_until_ok("reading everything at ALL", || {
                 let shared = self.shared();
                 async move { Inspector::connect(shared, node).await?.rows(Consistency::All).await }
             })?;
-            let halves = locked(&self.oracle).half_batches(&found);
-            if halves.is_empty() {
+            let partial_batches = locked(&self.oracle).partial_batches(&rows_at_all);
+            if partial_batches.is_empty() {
                 return Ok(());
             }
-            if self.now() > end {
+            if self.now() > deadline {
                 let mut oracle = locked(&self.oracle);
-                halves.into_iter().for_each(|half| oracle.violate(half));
+                partial_batches.into_iter().for_each(|partial| oracle.record_violation(partial));
                 return Ok(());
             }
-            self.log.say(&format!("--- {} parts of batches have yet to come", halves.len()));
-            self.run_for(PAUSE)?;
+            self.log.append(&format!(
+                "--- {} batch mutations are still missing",
+                partial_batches.len()
+            ));
+            self.run_for(RETRY_INTERVAL)?;
         }
     }
 
@@ -316,37 +332,37 @@ impl Cluster {
         node: usize,
         keys: &[u64],
     ) -> Result<BTreeMap<u64, Value>, String> {
-        self.insist(&format!("reading node {node} at NODE_LOCAL"), || {
+        self.retry_until_ok(&format!("reading node {node} at NODE_LOCAL"), || {
             let (shared, keys) = (self.shared(), keys.to_vec());
-            async move { Inspector::connect(shared, node).await?.own_rows(&keys).await }
+            async move { Inspector::connect(shared, node).await?.local_rows(&keys).await }
         })
     }
 
-    /// What waits in a node has its bounds, whatever the others do.
+    /// Checks that every node's queues stay within their limits.
     pub(super) fn check_queues(&self) -> Result<(), String> {
         for machine in &self.machines {
             let queues = machine.node().map(|node| node.queues()).unwrap_or_default();
             if let Some(queue) = queues.iter().find(|queue| queue.size > queue.limit) {
-                return Err(format!("node {} has too much that waits: {queue:?}", machine.number));
+                return Err(format!("node {} exceeds a queue limit: {queue:?}", machine.number));
             }
         }
         Ok(())
     }
 
-    /// Nothing waits for ever: each queue is empty at some moment. Not all at the same one, as
-    /// nodes have something to tell each other all the time.
+    /// Checks that each queue drains at some point. Background traffic means that they need not all
+    /// be empty at once.
     fn await_empty_queues(&self) -> Result<(), String> {
-        let end = self.now() + QUEUES_MAX;
+        let deadline = self.now() + QUEUE_DRAIN_TIMEOUT;
         let mut emptied = BTreeSet::new();
         loop {
             let mut waiting = Vec::new();
             for machine in self.machines.iter().filter(|machine| machine.is_member()) {
-                let node = machine.node().ok_or("a node has gone")?;
+                let node = machine.node().ok_or("a node is down")?;
                 for queue in node.queues() {
-                    let place = (machine.number, queue.name);
+                    let queue_id = (machine.number, queue.name);
                     if queue.size == 0 {
-                        emptied.insert(place);
-                    } else if !emptied.contains(&place) {
+                        emptied.insert(queue_id);
+                    } else if !emptied.contains(&queue_id) {
                         waiting.push((machine.number, queue));
                     }
                 }
@@ -354,52 +370,57 @@ impl Cluster {
             if waiting.is_empty() {
                 return Ok(());
             }
-            if self.now() > end {
-                return Err(format!("after {QUEUES_MAX:?} nodes still have waiting: {waiting:?}"));
+            if self.now() > deadline {
+                return Err(format!(
+                    "queues did not drain within {QUEUE_DRAIN_TIMEOUT:?}: {waiting:?}"
+                ));
             }
             self.run_for(STEP)?;
         }
     }
 
-    /// There is one history of the metadata: who has a version has the same as everybody.
+    /// Checks that all nodes have identical metadata at each epoch.
     pub(super) fn compare_metadata(&self) {
         for machine in &self.machines {
             let Some(node) = machine.node() else { continue };
             let state = node.metadata().state();
             if state.schema.keyspace("sim").is_some() {
-                locked(&self.ownerships).insert(state.owners_version, state.clone());
+                locked(&self.ownerships).insert(state.ownership_epoch, state.clone());
             }
             let mut metadata = locked(&self.metadata);
-            if let Some(known) = metadata.get(&state.version) {
-                // Encoding costs, and most looks find nothing new.
-                let is_newest = metadata.keys().next_back() == Some(&state.version);
-                if !is_newest || *known == state.encode() {
+            if let Some(observed) = metadata.get(&state.epoch) {
+                // Encoding is expensive, and most checks find nothing new.
+                let is_newest = metadata.keys().next_back() == Some(&state.epoch);
+                if !is_newest || *observed == state.encode() {
                     continue;
                 }
-                let what = format!("node {} has another version {}", machine.number, state.version);
-                locked(&self.oracle).violate(what);
+                let description = format!(
+                    "node {} has divergent metadata at epoch {}",
+                    machine.number, state.epoch
+                );
+                locked(&self.oracle).record_violation(description);
             }
-            metadata.insert(state.version, state.encode().to_vec());
+            metadata.insert(state.epoch, state.encode().to_vec());
         }
     }
 
-    pub(super) fn agree_on_metadata(&self) -> Result<(), String> {
-        let end = self.now() + HEAL_MAX;
+    pub(super) fn await_metadata_agreement(&self) -> Result<(), String> {
+        let deadline = self.now() + RECOVERY_TIMEOUT;
         loop {
             let mut states = Vec::new();
             for machine in self.machines.iter().filter(|machine| machine.is_member()) {
-                let node = machine.node().ok_or("a node has gone")?;
+                let node = machine.node().ok_or("a node is down")?;
                 let state = node.metadata().state();
-                states.push((state.version, state.schema.schema_version, state.encode()));
+                states.push((state.epoch, state.schema.schema_version, state.encode()));
             }
             if states.windows(2).all(|pair| matches!(pair, [one, other] if one == other)) {
                 return Ok(());
             }
-            if self.now() > end {
+            if self.now() > deadline {
                 let versions: Vec<_> = states.iter().map(|(version, ..)| *version).collect();
-                return Err(format!("the nodes' metadata stay different: {versions:?}"));
+                return Err(format!("metadata did not converge; epochs by node: {versions:?}"));
             }
-            self.run_for(PAUSE)?;
+            self.run_for(RETRY_INTERVAL)?;
         }
     }
 }

@@ -1,47 +1,49 @@
-//! What several clients were told who want the same key: `INSERT … IF NOT EXISTS` in a keyspace of one
-//! replica, through whichever node. One of them gets it, all others hear who, and so it stays.
+//! Oracle for contended `INSERT ... IF NOT EXISTS` in a keyspace with one replica, through any
+//! coordinator.
+//!
+//! Exactly one client wins each key, all others see that winner, and the winner never changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What a claim needs.
+/// Schema for the claims workload.
 pub(crate) const TABLES: &[&str] = &[
     "CREATE KEYSPACE one WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1}",
-    "CREATE TABLE one.claims (k bigint PRIMARY KEY, who text)",
+    "CREATE TABLE one.claims (k bigint PRIMARY KEY, owner text)",
 ];
 
 #[derive(Debug, Default)]
 struct Claim {
-    /// Those who have asked for it, and were not refused.
-    asked: BTreeSet<String>,
-    /// Who has it, as soon as anybody was told.
+    /// Claimants whose request was not definitely rejected.
+    candidates: BTreeSet<String>,
+    /// The winner, once any client has observed it.
     owner: Option<String>,
 }
 
-/// All keys that were claimed.
+/// State of all claimed keys.
 #[derive(Debug, Default)]
 pub(crate) struct Claims(BTreeMap<u64, Claim>);
 
 impl Claims {
-    pub(crate) fn begin(&mut self, key: u64, who: &str) {
-        self.0.entry(key).or_default().asked.insert(who.to_owned());
+    pub(crate) fn begin(&mut self, key: u64, claimant: &str) {
+        self.0.entry(key).or_default().candidates.insert(claimant.to_owned());
     }
 
-    /// The claim is known not to have happened.
-    pub(crate) fn refuse(&mut self, key: u64, who: &str) {
-        self.0.entry(key).or_default().asked.remove(who);
+    /// Records that the claim definitely had no effect.
+    pub(crate) fn reject(&mut self, key: u64, claimant: &str) {
+        self.0.entry(key).or_default().candidates.remove(claimant);
     }
 
-    /// Somebody was told that this is whose key it is; what is wrong with that.
-    pub(crate) fn told(&mut self, key: u64, owner: &str) -> Option<String> {
+    /// Records that a client observed `owner` for `key`. Returns the violation, if any.
+    pub(crate) fn observe_owner(&mut self, key: u64, owner: &str) -> Option<String> {
         let claim = self.0.entry(key).or_default();
-        if !claim.asked.contains(owner) {
-            return Some(format!("key {key} is {owner}'s, who has not asked for it"));
+        if !claim.candidates.contains(owner) {
+            return Some(format!("key {key} is owned by {owner}, which never claimed it"));
         }
         let before = claim.owner.get_or_insert_with(|| owner.to_owned());
-        (before != owner).then(|| format!("key {key} is {owner}'s, and was {before}'s"))
+        (before != owner).then(|| format!("key {key} changed owner from {before} to {owner}"))
     }
 
-    /// The keys of which anybody was told whose they are.
+    /// Returns the keys whose owner has been observed.
     pub(crate) fn decided(&self) -> Vec<u64> {
         self.0.iter().filter(|(_, claim)| claim.owner.is_some()).map(|(key, _)| *key).collect()
     }
@@ -52,15 +54,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_has_one_owner_who_has_asked_for_it() {
+    fn key_has_one_owner_from_its_claimants() {
         let mut claims = Claims::default();
-        ["a", "b", "c"].into_iter().for_each(|who| claims.begin(1, who));
-        claims.refuse(1, "c");
+        ["a", "b", "c"].into_iter().for_each(|claimant| claims.begin(1, claimant));
+        claims.reject(1, "c");
         assert!(claims.decided().is_empty());
-        assert!(claims.told(1, "c").is_some());
-        assert_eq!(claims.told(1, "a"), None);
-        assert_eq!(claims.told(1, "a"), None);
-        assert!(claims.told(1, "b").is_some());
+        assert!(claims.observe_owner(1, "c").is_some());
+        assert_eq!(claims.observe_owner(1, "a"), None);
+        assert_eq!(claims.observe_owner(1, "a"), None);
+        assert!(claims.observe_owner(1, "b").is_some());
         assert_eq!(claims.decided(), [1]);
     }
 }

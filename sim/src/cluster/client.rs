@@ -1,5 +1,4 @@
-//! A client of a simulated cluster: the native protocol over the simulated network, one request
-//! at a time.
+//! A native protocol client for the simulated network, with one request in flight at a time.
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -15,60 +14,59 @@ use cql_lite::wire::{
 use helenus_platform::net::{Network, SimHost, Stream, write_all};
 use helenus_platform::runtime::{BoxFuture, Runtime};
 
-/// How long a client waits for an answer: longer than most writes may take, and not so long that
-/// a run is spent waiting for a node that stands still.
+/// Request timeout. Longer than most writes, but short enough that a paused node does not stall the
+/// run.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// How long it waits for a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const READ_BYTES: usize = 64 << 10;
 
-/// Why a request has no result.
+/// Reason a request failed.
 #[derive(Clone, Debug)]
-pub(crate) enum Failed {
-    /// It certainly did nothing.
-    Refused(ErrorBody),
-    /// It may have done something, now or later.
+pub(crate) enum QueryError {
+    /// The request definitely had no effect.
+    Rejected(ErrorBody),
+    /// The request may take effect, now or later.
     Unknown(String),
-    /// The node says that the client is wrong, which these clients never are.
-    Wrong(ErrorBody),
+    /// The node reported a client error, which the workload should never cause.
+    Invalid(ErrorBody),
 }
 
-impl std::fmt::Display for Failed {
+impl std::fmt::Display for QueryError {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Failed::Refused(error) => write!(formatter, "refused: {}", error.message),
-            Failed::Unknown(why) => write!(formatter, "unknown: {why}"),
-            Failed::Wrong(error) => write!(formatter, "wrong: {error:?}"),
+            QueryError::Rejected(error) => write!(formatter, "rejected: {}", error.message),
+            QueryError::Unknown(reason) => write!(formatter, "unknown: {reason}"),
+            QueryError::Invalid(error) => write!(formatter, "invalid: {error:?}"),
         }
     }
 }
 
-fn judge(error: ErrorBody) -> Failed {
+fn classify_error(error: ErrorBody) -> QueryError {
     match &error.kind {
-        ErrorKind::Unavailable { .. } | ErrorKind::Bootstrapping => Failed::Refused(error),
+        ErrorKind::Unavailable { .. } | ErrorKind::Bootstrapping => QueryError::Rejected(error),
         ErrorKind::WriteTimeout { .. }
         | ErrorKind::ReadTimeout { .. }
         | ErrorKind::WriteFailure { .. }
         | ErrorKind::ReadFailure { .. }
         | ErrorKind::Truncate
         | ErrorKind::Overloaded
-        // A node without the metadata's majority answers a change of the schema like that.
-        | ErrorKind::Server => Failed::Unknown(format!("{:?}: {}", error.kind, error.message)),
-        _ => Failed::Wrong(error),
+        // A node without a metadata majority fails schema changes with this error.
+        | ErrorKind::Server => QueryError::Unknown(format!("{:?}: {}", error.kind, error.message)),
+        _ => QueryError::Invalid(error),
     }
 }
 
-/// What a statement is executed with.
+/// Per-statement options.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct How<'a> {
+pub(crate) struct QueryParams<'a> {
     pub(crate) consistency: Consistency,
     pub(crate) timestamp: Option<i64>,
     pub(crate) page: Option<(i32, Option<&'a [u8]>)>,
 }
 
-impl How<'_> {
-    pub(crate) fn at(consistency: Consistency) -> Self {
-        How { consistency, timestamp: None, page: None }
+impl QueryParams<'_> {
+    pub(crate) fn new(consistency: Consistency) -> Self {
+        QueryParams { consistency, timestamp: None, page: None }
     }
 }
 
@@ -77,7 +75,7 @@ pub(crate) struct Client {
     stream: Box<dyn Stream>,
     codec: ClientCodec,
     runtime: Arc<dyn Runtime>,
-    patience: Duration,
+    timeout: Duration,
     stream_id: i16,
 }
 
@@ -89,37 +87,41 @@ impl Client {
         address: SocketAddr,
     ) -> Result<Client, String> {
         let connecting = host.connect(address);
-        let stream = within(&runtime, CONNECT_TIMEOUT, connecting).await;
-        let stream = stream.ok_or("connecting takes too long")?.map_err(|e| e.to_string())?;
+        let stream = run_with_timeout(&runtime, CONNECT_TIMEOUT, connecting).await;
+        let stream = stream.ok_or("connection timed out")?.map_err(|e| e.to_string())?;
         let codec = ClientCodec::new(ProtocolVersion::V5, false);
-        let mut client = Client { stream, codec, runtime, patience: TIMEOUT, stream_id: 0 };
+        let mut client = Client { stream, codec, runtime, timeout: TIMEOUT, stream_id: 0 };
         let options = client.codec.startup_options();
         match client.call(&Request::Startup(options)).await? {
             Response::Ready => Ok(client),
-            other => Err(format!("the node answers {other:?} to STARTUP")),
+            other => Err(format!("unexpected response to STARTUP: {other:?}")),
         }
     }
 
-    /// Waits so long for each answer.
-    pub(crate) fn with_patience(self, patience: Duration) -> Client {
-        Client { patience, ..self }
+    /// Sets the request timeout.
+    pub(crate) fn with_timeout(self, timeout: Duration) -> Client {
+        Client { timeout, ..self }
     }
 
-    /// Executes a statement. After [`Failed::Unknown`] the connection may be of no more use.
-    pub(crate) async fn query(&mut self, text: &str, how: How<'_>) -> Result<Rows, Failed> {
+    /// Executes a statement. After [`QueryError::Unknown`] the connection may be unusable.
+    pub(crate) async fn query(
+        &mut self,
+        text: &str,
+        params: QueryParams<'_>,
+    ) -> Result<Rows, QueryError> {
         let options = QueryOptions {
-            consistency: how.consistency,
-            timestamp: how.timestamp,
-            page_size: how.page.map(|(rows, _)| rows),
-            paging_state: how.page.and_then(|(_, state)| state),
+            consistency: params.consistency,
+            timestamp: params.timestamp,
+            page_size: params.page.map(|(rows, _)| rows),
+            paging_state: params.page.and_then(|(_, state)| state),
             ..QueryOptions::default()
         };
         let request = Request::Query(Query { text, options });
-        match self.call(&request).await.map_err(Failed::Unknown)? {
+        match self.call(&request).await.map_err(QueryError::Unknown)? {
             Response::Result(ResultBody::Rows(rows)) => Ok(rows),
             Response::Result(_) => Ok(Rows::default()),
-            Response::Error(error) => Err(judge(error)),
-            other => Err(Failed::Unknown(format!("an answer that is none: {other:?}"))),
+            Response::Error(error) => Err(classify_error(error)),
+            other => Err(QueryError::Unknown(format!("unexpected response: {other:?}"))),
         }
     }
 
@@ -127,8 +129,8 @@ impl Client {
         self.stream_id = (self.stream_id + 1) % 1_000;
         let mut output = BytesMut::new();
         self.codec.encode(self.stream_id, request, false, &mut output);
-        let (runtime, patience) = (self.runtime.clone(), self.patience);
-        let answer: BoxFuture<'_, Result<Response, String>> = Box::pin(async move {
+        let (runtime, timeout) = (self.runtime.clone(), self.timeout);
+        let response: BoxFuture<'_, Result<Response, String>> = Box::pin(async move {
             let written = write_all(&mut *self.stream, &output).await;
             written.map_err(|error| error.to_string())?;
             loop {
@@ -139,7 +141,9 @@ impl Client {
                 }
             }
         });
-        within(&runtime, patience, answer).await.unwrap_or_else(|| Err("no answer".to_owned()))
+        run_with_timeout(&runtime, timeout, response)
+            .await
+            .unwrap_or_else(|| Err("request timed out".to_owned()))
     }
 
     async fn fill(&mut self) -> Result<(), String> {
@@ -153,8 +157,8 @@ impl Client {
     }
 }
 
-/// What `future` comes to, if it does in time.
-pub(crate) async fn within<T>(
+/// Awaits `future`, or returns `None` after `timeout`.
+pub(crate) async fn run_with_timeout<T>(
     runtime: &Arc<dyn Runtime>,
     timeout: Duration,
     mut future: BoxFuture<'_, T>,

@@ -1,205 +1,209 @@
-//! What goes wrong in a simulation: a list of faults with their times, drawn from the seed before
-//! anything runs. Leaving one out moves no other, so that a plan can be shrunk.
+//! Fault plans: timed faults generated from the seed before the run.
+//!
+//! Removing one fault does not shift the others, so a plan can be shrunk.
 
 use std::fmt;
 use std::time::Duration;
 
 use helenus_platform::random::{Random, SeededRandom};
 
-/// One fault.
+/// A scheduled fault.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Fault {
-    /// When it begins, counted from the first request.
+    /// Start time, relative to the start of the fault phase.
     pub at: Duration,
-    /// How long it lasts.
-    pub lasts: Duration,
-    /// What happens.
-    pub what: What,
+    /// Duration of the fault.
+    pub duration: Duration,
+    /// Type and target of the fault.
+    pub kind: FaultKind,
 }
 
-/// What happens. Nodes count from zero.
+/// The type and target of a fault. Nodes are numbered from zero.
 #[derive(Clone, Debug, PartialEq)]
-pub enum What {
-    /// The process dies at once; what it has written stays. It starts again afterwards.
+pub enum FaultKind {
+    /// Kills the process, keeping its written data. It restarts when the fault ends.
     Kill(usize),
-    /// The power fails, at the disk's so-and-so-manieth sync from then on; of what was not
-    /// synced, some survives. It starts again afterwards.
+    /// Cuts power at a later sync, keeping only some unsynced data. The node restarts when the
+    /// fault ends.
     PowerCut {
-        /// Whose.
+        /// The affected node.
         node: usize,
-        /// After so many more syncs.
+        /// Number of further syncs before the cut.
         syncs: u64,
         /// A write may survive in part.
         torn: bool,
         /// Later writes may survive without earlier ones.
         reorder: bool,
     },
-    /// The process stands still, as after SIGSTOP.
+    /// Pauses the process, like SIGSTOP.
     Pause(usize),
-    /// Nothing gets to the node or from it, clients included.
+    /// Drops all traffic to and from the node, including client traffic.
     Isolate(usize),
-    /// Nothing gets from one node to the other.
+    /// Drops traffic from the first node to the second.
     CutOneWay(usize, usize),
-    /// Nothing gets from one node to the other, nor back.
+    /// Drops traffic between two nodes in both directions.
     Cut(usize, usize),
-    /// What goes from one node to the other takes this long, at most.
+    /// Delays traffic from the first node to the second by up to this long.
     SlowLink(usize, usize, Duration),
-    /// Messages of other nodes come in another order than they were sent in, some late, some twice.
-    Disorder(usize),
-    /// All connections between two nodes are reset.
+    /// Reorders, delays and duplicates the node's inbound internode messages.
+    Reorder(usize),
+    /// Resets all connections between two nodes.
     Reset(usize, usize),
-    /// The wall clock is wrong by so many microseconds.
-    WrongClock(usize, i64),
-    /// The wall clock runs so many parts in a million too fast.
-    Drift(usize, i64),
-    /// Every step of a worker waits this long for the disk, at most.
+    /// Offsets the wall clock by this many microseconds.
+    ClockSkew(usize, i64),
+    /// Speeds up the wall clock by this many parts per million.
+    ClockDrift(usize, i64),
+    /// Delays each worker step by up to this long.
     SlowDisk(usize, Duration),
-    /// There is no room on the disk for anything new.
+    /// Fills the disk.
     FullDisk(usize),
-    /// Every call of the disk fails. The process is killed and started again afterwards.
+    /// Fails every disk operation. The process is restarted when the fault ends.
     BrokenDisk(usize),
-    /// Every sync fails, and what it should have made durable is lost. As `BrokenDisk` otherwise.
+    /// Fails every sync and loses the unsynced data. Otherwise like `BrokenDisk`.
     FailingSyncs(usize),
-    /// A new machine is switched on, and its node joins the cluster.
+    /// Starts a new machine, whose node joins the cluster.
     Join(usize),
-    /// An operator has the node leave the cluster, unless too few nodes would be left.
+    /// Decommissions the node, unless too few would remain.
     Leave(usize),
-    /// An operator has the clients' keyspace have so many replicas from now on.
-    Replicas(usize),
+    /// Changes the replication factor of the workload's keyspace.
+    SetReplicationFactor(usize),
 }
 
 impl fmt::Display for Fault {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (at, lasts) = (self.at.as_secs_f64(), self.lasts.as_secs_f64());
-        write!(formatter, "{at:8.3} s, for {lasts:6.3} s: {:?}", self.what)
+        let (at, duration) = (self.at.as_secs_f64(), self.duration.as_secs_f64());
+        write!(formatter, "{at:8.3} s, for {duration:6.3} s: {:?}", self.kind)
     }
 }
 
-/// Which kinds of faults a plan has.
+/// The kinds of faults that a plan may contain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kinds {
-    /// Nothing goes wrong.
+pub enum FaultSet {
+    /// No faults.
     None,
-    /// No process crashes.
-    NothingIsLost,
-    /// Everything.
+    /// All faults except process kills and power cuts.
+    NoCrashes,
+    /// All faults.
     All,
 }
 
-fn between(random: &SeededRandom, least: u64, most: u64) -> Duration {
-    Duration::from_millis(least + random.below(most.saturating_sub(least) + 1))
+fn between(random: &SeededRandom, min: u64, max: u64) -> Duration {
+    Duration::from_millis(min + random.below(max.saturating_sub(min) + 1))
 }
 
-/// Draws a plan for so many nodes: a fault about every second and a half, over `duration`.
-pub(crate) fn plan(seed: u64, nodes: usize, duration: Duration, kinds: Kinds) -> Vec<Fault> {
+/// Generates a plan with about one fault every 1.5 s over `total`.
+pub(crate) fn plan(seed: u64, nodes: usize, total: Duration, fault_set: FaultSet) -> Vec<Fault> {
     let random = SeededRandom::new(seed);
     let mut faults = Vec::new();
     let mut at = Duration::ZERO;
     loop {
         at += between(&random, 100, 3_000);
-        if kinds == Kinds::None || nodes == 0 || at >= duration {
+        if fault_set == FaultSet::None || nodes == 0 || at >= total {
             return faults;
         }
-        let lasts = match random.below(3) {
+        let duration = match random.below(3) {
             0 => between(&random, 50, 1_000),
             1 => between(&random, 1_000, 5_000),
             _ => between(&random, 5_000, 20_000),
         };
-        let what = draw(&random, nodes, kinds);
-        faults.push(Fault { at, lasts, what });
+        let kind = random_fault(&random, nodes, fault_set);
+        faults.push(Fault { at, duration, kind });
     }
 }
 
-/// Machines that may join while clients are at work.
-pub(crate) const NEWCOMERS: usize = 2;
+/// Maximum number of machines that join during a run.
+pub(crate) const JOINING_NODES_MAX: usize = 2;
 
-/// Draws which nodes join a cluster of so many, and which leave it: one or two.
-pub(crate) fn moves(seed: u64, nodes: usize, duration: Duration) -> Vec<Fault> {
+/// Generates one or two joins and decommissions for a cluster of `nodes`.
+pub(crate) fn topology_changes(seed: u64, nodes: usize, duration: Duration) -> Vec<Fault> {
     let random = SeededRandom::new(seed);
     let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let at = between(&random, 200, millis / 2);
     let later = at + between(&random, 0, millis / 2);
-    let node = |most: usize| usize::try_from(random.below(most as u64)).unwrap_or(0);
-    let moves = match random.below(10) {
-        0..3 => vec![(at, What::Join(nodes))],
-        3..5 => vec![(at, What::Join(nodes)), (later, What::Join(nodes + 1))],
-        5..7 if nodes > 3 => vec![(at, What::Leave(node(nodes)))],
-        _ => vec![(at, What::Join(nodes)), (later, What::Leave(node(nodes + 1)))],
+    let node = |max: usize| usize::try_from(random.below(max as u64)).unwrap_or(0);
+    let changes = match random.below(10) {
+        0..3 => vec![(at, FaultKind::Join(nodes))],
+        3..5 => vec![(at, FaultKind::Join(nodes)), (later, FaultKind::Join(nodes + 1))],
+        5..7 if nodes > 3 => vec![(at, FaultKind::Leave(node(nodes)))],
+        _ => vec![(at, FaultKind::Join(nodes)), (later, FaultKind::Leave(node(nodes + 1)))],
     };
-    moves.into_iter().map(|(at, what)| Fault { at, lasts: Duration::ZERO, what }).collect()
+    changes.into_iter().map(|(at, kind)| Fault { at, duration: Duration::ZERO, kind }).collect()
 }
 
-/// The most replicas that a row has.
+/// Maximum replication factor.
 pub(crate) const REPLICAS_MAX: usize = 3;
 
-/// Draws how many replicas rows get, on so many nodes. They begin with the most: some are taken
-/// away, and mostly given back later.
-pub(crate) fn replicas(seed: u64, nodes: usize, duration: Duration) -> Vec<Fault> {
+/// Generates replication factor changes: a decrease from the maximum, usually followed by an
+/// increase.
+pub(crate) fn replication_changes(seed: u64, nodes: usize, duration: Duration) -> Vec<Fault> {
     let random = SeededRandom::new(seed);
     let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    let most = nodes.clamp(1, REPLICAS_MAX);
+    let max = nodes.clamp(1, REPLICAS_MAX);
     let at = between(&random, 200, millis / 2);
-    // Data moves for a while after the first change.
+    // Leave time for streaming after the first change.
     let later = at + between(&random, millis / 8, millis / 2);
     let below = |end: usize| usize::try_from(random.below(end as u64)).unwrap_or(0);
-    let fewer = 1 + below(most - 1);
-    // One node has no other number.
-    let more = (fewer + 1 + below(most - fewer)).min(most);
+    let fewer = 1 + below(max - 1);
+    // A single node allows only one replication factor.
+    let more = (fewer + 1 + below(max - fewer)).min(max);
     let changes = match random.below(10) {
         0 => vec![(at, fewer)],
         1 if fewer > 1 => vec![(at, fewer), (later, 1)],
         _ => vec![(at, fewer), (later, more)],
     };
-    let fault =
-        |(at, replicas)| Fault { at, lasts: Duration::ZERO, what: What::Replicas(replicas) };
+    let fault = |(at, replicas)| Fault {
+        at,
+        duration: Duration::ZERO,
+        kind: FaultKind::SetReplicationFactor(replicas),
+    };
     changes.into_iter().map(fault).collect()
 }
 
-/// Draws which disks fail of so many, which is not zero: one or two.
-pub(crate) fn disks(seed: u64, nodes: usize, duration: Duration) -> Vec<Fault> {
+/// Generates one or two disk faults. `nodes` must not be zero.
+pub(crate) fn disk_faults(seed: u64, nodes: usize, total: Duration) -> Vec<Fault> {
     let random = SeededRandom::new(seed);
-    let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    let millis = u64::try_from(total.as_millis()).unwrap_or(u64::MAX);
     let fault = |_| {
         let at = between(&random, 200, millis);
-        let lasts = between(&random, 10, 6_000);
+        let duration = between(&random, 10, 6_000);
         let node = usize::try_from(random.below(nodes as u64)).unwrap_or(0);
-        let what = match random.below(3) {
-            0 => What::FullDisk(node),
-            1 => What::BrokenDisk(node),
-            _ => What::FailingSyncs(node),
+        let kind = match random.below(3) {
+            0 => FaultKind::FullDisk(node),
+            1 => FaultKind::BrokenDisk(node),
+            _ => FaultKind::FailingSyncs(node),
         };
-        Fault { at, lasts, what }
+        Fault { at, duration, kind }
     };
     (0..1 + random.below(2)).map(fault).collect()
 }
 
-/// `nodes` is not zero.
-fn draw(random: &SeededRandom, nodes: usize, kinds: Kinds) -> What {
+/// `nodes` must not be zero.
+fn random_fault(random: &SeededRandom, nodes: usize, fault_set: FaultSet) -> FaultKind {
     let pick = || usize::try_from(random.below(nodes as u64)).unwrap_or(0);
     let node = pick();
-    // Another one, where there is one.
-    let ahead = usize::try_from(random.below(nodes.saturating_sub(1) as u64)).unwrap_or(0);
-    let other = (node + 1 + ahead) % nodes;
-    let signed = |most: u64| i64::try_from(random.below(2 * most)).unwrap_or(0) - most as i64;
-    let harmless = kinds == Kinds::NothingIsLost;
+    // Pick a different node if there is one.
+    let offset = usize::try_from(random.below(nodes.saturating_sub(1) as u64)).unwrap_or(0);
+    let other = (node + 1 + offset) % nodes;
+    let signed = |max: u64| i64::try_from(random.below(2 * max)).unwrap_or(0) - max as i64;
+    let no_crashes = fault_set == FaultSet::NoCrashes;
     match random.below(100) {
-        0..14 if !harmless => What::Kill(node),
-        14..32 if !harmless => What::PowerCut {
+        0..14 if !no_crashes => FaultKind::Kill(node),
+        14..32 if !no_crashes => FaultKind::PowerCut {
             node,
             syncs: 1 + random.below(20),
-            torn: random.chance(0.5),
-            reorder: random.chance(0.5),
+            torn: random.next_bool(0.5),
+            reorder: random.next_bool(0.5),
         },
-        0..45 => What::Pause(node),
-        45..54 => What::Isolate(node),
-        54..63 => What::CutOneWay(node, other),
-        63..70 => What::Cut(node, other),
-        70..75 => What::SlowLink(node, other, between(random, 10, 2_000)),
-        75..83 => What::Disorder(node),
-        83..86 => What::Reset(node, other),
-        86..90 => What::WrongClock(node, signed(10_000_000)),
-        90..94 => What::Drift(node, signed(20_000)),
-        _ => What::SlowDisk(node, between(random, 1, 300)),
+        0..45 => FaultKind::Pause(node),
+        45..54 => FaultKind::Isolate(node),
+        54..63 => FaultKind::CutOneWay(node, other),
+        63..70 => FaultKind::Cut(node, other),
+        70..75 => FaultKind::SlowLink(node, other, between(random, 10, 2_000)),
+        75..83 => FaultKind::Reorder(node),
+        83..86 => FaultKind::Reset(node, other),
+        86..90 => FaultKind::ClockSkew(node, signed(10_000_000)),
+        90..94 => FaultKind::ClockDrift(node, signed(20_000)),
+        _ => FaultKind::SlowDisk(node, between(random, 1, 300)),
     }
 }
 
@@ -208,11 +212,11 @@ mod tests {
     use super::*;
     use crate::cluster::Options;
 
-    /// How often rows get more replicas than they had.
-    fn raises(faults: &[Fault], mut before: usize) -> usize {
+    /// Counts the replication factor increases in a plan.
+    fn count_increases(faults: &[Fault], mut before: usize) -> usize {
         let mut count = 0;
         for fault in faults {
-            if let What::Replicas(replicas) = fault.what {
+            if let FaultKind::SetReplicationFactor(replicas) = fault.kind {
                 count += usize::from(replicas > before);
                 before = replicas;
             }
@@ -221,24 +225,25 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_is_its_seeds_and_within_its_time() {
+    fn plan_is_deterministic_and_within_duration() {
         let long = Duration::from_secs(600);
-        let drawn = plan(7, 3, long, Kinds::All);
-        assert_eq!(drawn, plan(7, 3, long, Kinds::All));
-        assert_ne!(drawn, plan(8, 3, long, Kinds::All));
-        assert!(drawn.len() > 200 && drawn.iter().all(|fault| fault.at < long));
-        let loses = |fault: &Fault| matches!(fault.what, What::Kill(_) | What::PowerCut { .. });
-        assert!(drawn.iter().any(loses));
-        assert!(!plan(7, 3, long, Kinds::NothingIsLost).iter().any(loses));
-        assert_eq!(plan(7, 3, long, Kinds::None), []);
+        let generated = plan(7, 3, long, FaultSet::All);
+        assert_eq!(generated, plan(7, 3, long, FaultSet::All));
+        assert_ne!(generated, plan(8, 3, long, FaultSet::All));
+        assert!(generated.len() > 200 && generated.iter().all(|fault| fault.at < long));
+        let is_crash =
+            |fault: &Fault| matches!(fault.kind, FaultKind::Kill(_) | FaultKind::PowerCut { .. });
+        assert!(generated.iter().any(is_crash));
+        assert!(!plan(7, 3, long, FaultSet::NoCrashes).iter().any(is_crash));
+        assert_eq!(plan(7, 3, long, FaultSet::None), []);
     }
 
     #[test]
-    fn disks_fail_in_every_way() {
-        let drawn = |seed| disks(seed, 3, Duration::from_secs(12));
-        let all: Vec<Fault> = (0..100).flat_map(drawn).collect();
-        let is_full = |fault: &&Fault| matches!(fault.what, What::FullDisk(0..3));
-        let is_broken = |fault: &&Fault| matches!(fault.what, What::BrokenDisk(0..3));
+    fn disk_faults_cover_every_kind() {
+        let generated = |seed| disk_faults(seed, 3, Duration::from_secs(12));
+        let all: Vec<Fault> = (0..100).flat_map(generated).collect();
+        let is_full = |fault: &&Fault| matches!(fault.kind, FaultKind::FullDisk(0..3));
+        let is_broken = |fault: &&Fault| matches!(fault.kind, FaultKind::BrokenDisk(0..3));
         let (full, broken) = (all.iter().filter(is_full), all.iter().filter(is_broken));
         let counts = (all.len(), full.count(), broken.count());
         assert!(counts.0 > 120 && counts.1 > 20 && counts.2 > 20, "{counts:?}");
@@ -246,55 +251,59 @@ mod tests {
     }
 
     #[test]
-    fn replicas_become_more_and_fewer() {
+    fn replication_factor_increases_and_decreases() {
         let (mut seen, mut raised) = ([0; REPLICAS_MAX + 1], 0);
         for seed in 0..100 {
             let mut before = 3;
-            let drawn = replicas(seed, 5, Duration::from_secs(12));
-            raised += raises(&drawn, before);
-            for fault in drawn {
-                let What::Replicas(replicas) = fault.what else { panic!("{fault}") };
+            let generated = replication_changes(seed, 5, Duration::from_secs(12));
+            raised += count_increases(&generated, before);
+            for fault in generated {
+                let FaultKind::SetReplicationFactor(replicas) = fault.kind else {
+                    panic!("{fault}")
+                };
                 assert_ne!(replicas, before);
                 (before, seen[replicas]) = (replicas, seen[replicas] + 1);
             }
-            let alone = replicas(seed, 1, Duration::from_secs(12));
-            assert!(alone.iter().all(|fault| fault.what == What::Replicas(1)));
+            let single_node = replication_changes(seed, 1, Duration::from_secs(12));
+            assert!(
+                single_node.iter().all(|fault| fault.kind == FaultKind::SetReplicationFactor(1))
+            );
         }
         assert!(seen[0] == 0 && seen[1..].iter().all(|count| *count > 10), "{seen:?}");
         assert!(raised > 70, "{raised}");
     }
 
     #[test]
-    fn rows_get_more_replicas_in_most_runs_of_every_day() {
-        // As `replicas_change_while_clients_are_at_work` has them.
+    fn default_seeds_mostly_increase_replication_factor() {
+        // Uses the same options as `replication_changes_under_load`.
         let is_raised = |seed: &u64| {
             let options = Options::new(*seed);
             let nodes = options.nodes.max(2);
-            let plan = Options { replication: true, nodes, ..options }.plan();
-            raises(&plan, nodes.min(REPLICAS_MAX)) > 0
+            let plan = Options { replication_changes: true, nodes, ..options }.plan();
+            count_increases(&plan, nodes.min(REPLICAS_MAX)) > 0
         };
         assert!((0..3).filter(is_raised).count() > 1);
     }
 
     #[test]
-    fn nodes_join_before_they_leave_and_some_of_each() {
+    fn plans_contain_joins_and_leave_only_after_joining() {
         let (mut joined, mut left) = (0, 0);
         for seed in 0..100 {
             let mut members = 3;
-            for fault in moves(seed, 3, Duration::from_secs(12)) {
-                match fault.what {
-                    What::Join(node) => {
+            for fault in topology_changes(seed, 3, Duration::from_secs(12)) {
+                match fault.kind {
+                    FaultKind::Join(node) => {
                         assert_eq!(node, members);
                         (members, joined) = (members + 1, joined + 1);
                     }
-                    What::Leave(node) => {
+                    FaultKind::Leave(node) => {
                         assert!(node < members);
                         left += 1;
                     }
-                    other => panic!("{other:?} is no move"),
+                    other => panic!("{other:?} is not a topology change"),
                 }
             }
-            assert!((4..=3 + NEWCOMERS).contains(&members), "{members}");
+            assert!((4..=3 + JOINING_NODES_MAX).contains(&members), "{members}");
         }
         assert!(joined > 100 && left > 20, "{joined} joined, {left} left");
     }

@@ -1,5 +1,5 @@
-//! The readable history of a simulation: what clients did, which faults were made, and what the
-//! nodes wrote to their logs. Every line is part of the trace, too.
+//! The simulation's event log: client requests, injected faults and node log messages. Every entry
+//! also feeds the trace hash.
 
 use std::fmt::{Debug, Write as _};
 use std::sync::{Arc, Mutex};
@@ -12,20 +12,20 @@ use tracing::{Event, Level, Metadata, Subscriber};
 
 use crate::workload::locked;
 
-/// Clones are the same one.
+/// A shared event log. Clones append to the same log.
 #[derive(Clone)]
-pub(crate) struct Log {
+pub(crate) struct EventLog {
     runtime: SimRuntime,
     clock: Arc<ManualClock>,
     lines: Arc<Mutex<Vec<String>>>,
 }
 
-impl Log {
+impl EventLog {
     pub(crate) fn new(runtime: SimRuntime, clock: Arc<ManualClock>) -> Self {
-        Log { runtime, clock, lines: Arc::default() }
+        EventLog { runtime, clock, lines: Arc::default() }
     }
 
-    pub(crate) fn say(&self, line: &str) {
+    pub(crate) fn append(&self, line: &str) {
         self.runtime.record(line.as_bytes());
         let now = self.clock.monotonic().as_secs_f64();
         locked(&self.lines).push(format!("{now:10.6} {line}"));
@@ -36,10 +36,10 @@ impl Log {
     }
 }
 
-/// An event's message and fields, as one line.
-struct Line(String);
+/// Formats an event's message and fields on one line.
+struct EventFormatter(String);
 
-impl Visit for Line {
+impl Visit for EventFormatter {
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
         // Writing to a string cannot fail.
         let _ = match field.name() {
@@ -49,8 +49,8 @@ impl Visit for Line {
     }
 }
 
-/// Log lines of the nodes.
-impl Subscriber for Log {
+/// Captures the nodes' log messages.
+impl Subscriber for EventLog {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         *metadata.level() <= Level::INFO
     }
@@ -64,10 +64,10 @@ impl Subscriber for Log {
     fn record_follows_from(&self, _span: &Id, _follows: &Id) {}
 
     fn event(&self, event: &Event<'_>) {
-        let who = self.runtime.running().unwrap_or_else(|| "nobody".to_owned());
-        let mut line = Line(format!("    {who} {}:", event.metadata().level()));
+        let task = self.runtime.current_group_name().unwrap_or_else(|| "harness".to_owned());
+        let mut line = EventFormatter(format!("    {task} {}:", event.metadata().level()));
         event.record(&mut line);
-        self.say(&line.0);
+        self.append(&line.0);
     }
 
     fn enter(&self, _span: &Id) {}

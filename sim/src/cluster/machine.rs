@@ -1,4 +1,4 @@
-//! One machine of a simulated cluster: a disk, an address, a clock, and the lives of its node.
+//! A simulated machine: its disk, address and clock, and the lifecycle of its node.
 
 use std::cell::{Cell, RefCell};
 use std::net::{IpAddr, SocketAddr};
@@ -9,69 +9,68 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use helenus_common::config::{Config, DurabilityMode};
-use helenus_node::{Doom, Node, Serving, World};
+use helenus_node::{Node, Platform, ServerHandle, ShutdownReason};
 use helenus_platform::clock::{Clock, ManualClock};
-use helenus_platform::disk::{CutOptions, Disk, FaultyDisk};
+use helenus_platform::disk::{Disk, FaultyDisk, PowerCutOptions};
 use helenus_platform::net::{Network, SimNetwork};
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::runtime::{SimGroup, SimRuntime};
 
 use super::Options;
-use super::disorder::{Disorder, DisorderedNetwork};
 use super::hints::HINT_PERSIST_TIME;
-use super::planted::{Plant, PlantedDisk};
+use super::injected_bug::{BuggyDisk, InjectedBug};
+use super::reorder::{Reordering, ReorderingNetwork};
 use crate::workload::locked;
 
 pub(crate) const CQL_PORT: u16 = 9042;
 const INTERNODE_PORT: u16 = 7000;
-/// The data centres.
-pub(crate) const NEAR: &str = "near";
-pub(crate) const FAR: &str = "far";
-/// Small, so that a queue that only grows is noticed. A batch of hints must fit into an eighth.
+/// Data center names.
+pub(crate) const LOCAL_DC: &str = "near";
+pub(crate) const REMOTE_DC: &str = "far";
+/// Small, so that unbounded queue growth is detected. A hint batch must fit in one eighth of it.
 const SEND_QUEUE_BYTES: usize = 2 << 20;
-/// How often the operator looks whether a node that is to leave serves, or tries again.
-const OPERATOR_PAUSE: Duration = Duration::from_millis(500);
+const DECOMMISSION_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What a node says that is started after it has left.
+/// Fragment of the startup error of a decommissioned node.
 const HAS_LEFT: &str = "has left its cluster";
 
-/// How far a node is.
+/// Lifecycle state of a machine's node.
 #[derive(Default)]
-enum Life {
+enum NodeStatus {
     #[default]
     Down,
-    /// Its machine has not been switched on yet.
+    /// The machine has not been powered on yet.
     Absent,
     Starting,
-    /// The node, and what keeps its port open.
-    Serving(Node, Serving),
-    /// It has left, and is about to end.
-    Ending,
-    /// It has left for good.
+    /// The node and its listener.
+    Serving(Node, ServerHandle),
+    /// Decommissioned and shutting down.
+    Stopping,
+    /// Decommissioned and stopped.
     Left,
-    /// It did not start, or had to stop.
+    /// The node failed to start or stopped unexpectedly.
     Failed(String),
 }
 
-/// The state of a machine that harness and node both set.
-type Place = Arc<Mutex<Life>>;
+/// Node status shared between the harness and the node's task.
+type SharedStatus = Arc<Mutex<NodeStatus>>;
 
-/// Shows the node of a machine.
+/// A read-only handle to a machine's node.
 #[derive(Clone)]
-pub(crate) struct Window(Place);
+pub(crate) struct NodeHandle(SharedStatus);
 
-impl Window {
-    /// The node, if it serves.
+impl NodeHandle {
+    /// Returns the node if it is serving.
     pub(crate) fn node(&self) -> Option<Node> {
         serving(&self.0)
     }
 
-    /// Whether a node starts there: it answers others before it serves.
+    /// Returns whether the node is starting. It responds to peers before it serves clients.
     pub(crate) fn is_starting(&self) -> bool {
-        matches!(*locked(&self.0), Life::Starting)
+        matches!(*locked(&self.0), NodeStatus::Starting)
     }
 
-    /// Whether the machine belongs to the cluster, or is about to.
+    /// Returns whether the machine is a cluster member or is joining.
     pub(crate) fn is_member(&self) -> bool {
         is_member(&self.0)
     }
@@ -85,15 +84,15 @@ pub(crate) struct Machine {
     network: SimNetwork,
     seeds: String,
     pub(crate) data_center: &'static str,
-    plant: Option<Plant>,
+    injected_bug: Option<InjectedBug>,
     random: SeededRandom,
-    place: Place,
-    /// Whether an operator wants the node to leave.
-    is_to_leave: Arc<AtomicBool>,
-    /// A fault of the disk has begun since the last start.
-    disk_fails: Arc<AtomicBool>,
-    /// Messages of other nodes come in disorder.
-    disorder: Arc<AtomicBool>,
+    status: SharedStatus,
+    /// Whether a decommission was requested.
+    should_leave: Arc<AtomicBool>,
+    /// Whether a disk fault was injected since the last start.
+    disk_failed: Arc<AtomicBool>,
+    /// Whether inbound internode messages are reordered.
+    reordering: Arc<AtomicBool>,
     stream_bytes_per_second: usize,
     clock: Arc<ManualClock>,
     /// Start of the first pause or disk fault, either of which can delay hint flushes.
@@ -102,13 +101,13 @@ pub(crate) struct Machine {
     hint_loss_windows: RefCell<Vec<Range<Duration>>>,
 }
 
-/// The address of a node.
+/// Returns the IP address of node `number`.
 pub(crate) fn ip(number: usize) -> IpAddr {
     IpAddr::from([10, 0, 0, u8::try_from(number + 1).unwrap_or(u8::MAX)])
 }
 
 impl Machine {
-    /// An empty machine.
+    /// Creates a machine with an empty disk.
     pub(crate) fn new(
         number: usize,
         options: &Options,
@@ -118,9 +117,10 @@ impl Machine {
         random: &dyn Random,
     ) -> Self {
         let disk = FaultyDisk::new(random.next_u64());
-        disk.set_cold(0.2);
+        disk.set_cache_miss_probability(0.2);
         let seeds: Vec<String> = (0..options.nodes).map(|other| ip(other).to_string()).collect();
-        let life = if number < options.nodes { Life::Down } else { Life::Absent };
+        let initial_status =
+            if number < options.nodes { NodeStatus::Down } else { NodeStatus::Absent };
         Machine {
             number,
             ip: ip(number),
@@ -128,13 +128,13 @@ impl Machine {
             group: runtime.group(&format!("node {number}")),
             network: network.clone(),
             seeds: seeds.join(","),
-            data_center: if options.far && number > 0 { FAR } else { NEAR },
-            plant: options.plant,
+            data_center: if options.multi_dc && number > 0 { REMOTE_DC } else { LOCAL_DC },
+            injected_bug: options.injected_bug,
             random: SeededRandom::new(random.next_u64()),
-            place: Arc::new(Mutex::new(life)),
-            is_to_leave: Arc::default(),
-            disk_fails: Arc::default(),
-            disorder: Arc::default(),
+            status: Arc::new(Mutex::new(initial_status)),
+            should_leave: Arc::default(),
+            disk_failed: Arc::default(),
+            reordering: Arc::default(),
             stream_bytes_per_second: options.stream_bytes_per_second,
             clock: clock.clone(),
             first_stall: Cell::default(),
@@ -157,9 +157,10 @@ impl Machine {
             // Small, so that reads wait for the disk and overlap.
             block_cache_bytes: 4 << 10,
             fetch_threads: 2,
-            copy_bytes_per_second: self.stream_bytes_per_second,
+            stream_throughput: self.stream_bytes_per_second,
             send_queue_bytes: SEND_QUEUE_BYTES,
-            // Waits for a flush inside a statement, which one thread cannot.
+            // A snapshot blocks on a flush inside a statement, which would deadlock a single
+            // thread.
             auto_snapshot: false,
             ..Config::default()
         };
@@ -172,163 +173,169 @@ impl Machine {
         SocketAddr::new(self.ip, CQL_PORT)
     }
 
-    /// Begins a life, unless there is one.
+    /// Starts the node unless it is running.
     pub(crate) fn start(&self) {
-        if !matches!(*locked(&self.place), Life::Down | Life::Failed(_)) {
+        if !matches!(*locked(&self.status), NodeStatus::Down | NodeStatus::Failed(_)) {
             return;
         }
-        *locked(&self.place) = Life::Starting;
+        *locked(&self.status) = NodeStatus::Starting;
         self.disk.heal();
-        self.disk_fails.store(false, Ordering::SeqCst);
+        self.disk_failed.store(false, Ordering::SeqCst);
         let disk = self.disk.for_process();
-        let disk: Arc<dyn Disk> = match self.plant {
-            Some(plant) => Arc::new(PlantedDisk { disk, plant }),
+        let disk: Arc<dyn Disk> = match self.injected_bug {
+            Some(injected_bug) => Arc::new(BuggyDisk { disk, bug: injected_bug }),
             None => Arc::new(disk),
         };
-        let world = World {
+        let platform = Platform {
             disk,
             clock: self.group.clock(),
             random: Arc::new(SeededRandom::new(self.random.next_u64())),
             runtime: self.group.runtime(),
         };
-        let disorder = Disorder {
-            is_on: self.disorder.clone(),
+        let reordering = Reordering {
+            is_enabled: self.reordering.clone(),
             runtime: self.group.runtime(),
             clock: self.group.clock(),
             random: Arc::new(SeededRandom::new(self.random.next_u64())),
             port: INTERNODE_PORT,
         };
-        let network = DisorderedNetwork { host: self.network.host(self.ip), disorder };
-        let (config, address, place) = (self.config(), self.address(), self.place.clone());
-        let (power, leaves) = (self.disk.clone(), self.is_to_leave.clone());
-        let disk_fails = self.disk_fails.clone();
+        let network = ReorderingNetwork { host: self.network.host(self.ip), reordering };
+        let (config, address, status) = (self.config(), self.address(), self.status.clone());
+        let (raw_disk, should_leave) = (self.disk.clone(), self.should_leave.clone());
+        let disk_failed = self.disk_failed.clone();
         self.group.runtime().spawn_worker(
             "node",
             Box::pin(async move {
                 let started = match config {
-                    Ok(config) => begin(world, network, config, address).await,
+                    Ok(config) => start_node(platform, network, config, address).await,
                     Err(error) => Err(error),
                 };
                 let (node, serving) = match started {
                     Ok(started) => started,
-                    // It dies of that in a moment.
-                    Err(_) if power.is_off() => return,
-                    Err(error) if disk_fails.load(Ordering::SeqCst) => {
-                        tracing::info!(error, "the node does not start on a disk that fails");
-                        *locked(&place) = Life::Down;
+                    // The pending power cut is about to kill it.
+                    Err(_) if raw_disk.is_powered_off() => return,
+                    Err(error) if disk_failed.load(Ordering::SeqCst) => {
+                        tracing::info!(error, "node failed to start on a faulty disk");
+                        *locked(&status) = NodeStatus::Down;
                         return;
                     }
                     Err(error) => {
-                        let is_out = leaves.load(Ordering::SeqCst) && error.contains(HAS_LEFT);
-                        *locked(&place) = if is_out { Life::Left } else { Life::Failed(error) };
+                        let has_left =
+                            should_leave.load(Ordering::SeqCst) && error.contains(HAS_LEFT);
+                        *locked(&status) =
+                            if has_left { NodeStatus::Left } else { NodeStatus::Failed(error) };
                         return;
                     }
                 };
-                *locked(&place) = Life::Serving(node.clone(), serving);
-                let why = node.doomed().await;
-                if why != Doom::Left && disk_fails.load(Ordering::SeqCst) {
-                    tracing::info!(?why, "the node ends on a disk that fails");
-                    *locked(&place) = Life::Down;
+                *locked(&status) = NodeStatus::Serving(node.clone(), serving);
+                let reason = node.await_shutdown_reason().await;
+                if reason != ShutdownReason::Left && disk_failed.load(Ordering::SeqCst) {
+                    tracing::info!(?reason, "node stopped on a faulty disk");
+                    *locked(&status) = NodeStatus::Down;
                     return;
                 }
-                if why != Doom::Left || !leaves.load(Ordering::SeqCst) {
-                    *locked(&place) = Life::Failed(format!("it must stop: {why:?}"));
+                if reason != ShutdownReason::Left || !should_leave.load(Ordering::SeqCst) {
+                    *locked(&status) =
+                        NodeStatus::Failed(format!("stopped unexpectedly: {reason:?}"));
                     return;
                 }
-                let ended = std::mem::replace(&mut *locked(&place), Life::Ending);
-                if let Life::Serving(_, serving) = ended {
+                let previous = std::mem::replace(&mut *locked(&status), NodeStatus::Stopping);
+                if let NodeStatus::Serving(_, serving) = previous {
                     serving.stop().await;
                 }
                 let closed = node.close().await;
-                *locked(&place) = match closed {
-                    Err(error) if !power.is_off() && !disk_fails.load(Ordering::SeqCst) => {
-                        Life::Failed(format!("it has left, and cannot stop: {error}"))
+                *locked(&status) = match closed {
+                    Err(error)
+                        if !raw_disk.is_powered_off() && !disk_failed.load(Ordering::SeqCst) =>
+                    {
+                        NodeStatus::Failed(format!("shutdown after decommission failed: {error}"))
                     }
-                    _ => Life::Left,
+                    _ => NodeStatus::Left,
                 };
             }),
         );
-        if self.is_to_leave.load(Ordering::SeqCst) {
-            self.operate();
+        if self.should_leave.load(Ordering::SeqCst) {
+            self.spawn_decommission();
         }
     }
 
-    /// Switches a new machine on.
-    pub(crate) fn switch_on(&self) {
-        let mut place = locked(&self.place);
-        if matches!(*place, Life::Absent) {
-            *place = Life::Down;
-            drop(place);
+    /// Powers on a new machine.
+    pub(crate) fn power_on(&self) {
+        let mut status = locked(&self.status);
+        if matches!(*status, NodeStatus::Absent) {
+            *status = NodeStatus::Down;
+            drop(status);
             self.start();
         }
     }
 
-    /// From now on an operator asks the node to leave whenever it serves, until it has left.
-    pub(crate) fn leave(&self) {
-        if !self.is_to_leave.swap(true, Ordering::SeqCst) {
-            self.operate();
+    /// Requests a decommission, retried whenever the node is serving until it has left.
+    pub(crate) fn decommission(&self) {
+        if !self.should_leave.swap(true, Ordering::SeqCst) {
+            self.spawn_decommission();
         }
     }
 
-    /// The operator's task dies with the process, as his command would.
-    fn operate(&self) {
-        let (runtime, place) = (self.group.runtime(), self.place.clone());
+    /// Spawns the decommission loop. Like an operator's command, it dies with the process.
+    fn spawn_decommission(&self) {
+        let (runtime, status) = (self.group.runtime(), self.status.clone());
         let task = async move {
             loop {
-                if let Some(node) = serving(&place) {
+                if let Some(node) = serving(&status) {
                     match node.decommission(false).await {
                         Ok(()) => return,
-                        Err(error) => tracing::info!(%error, "the node does not leave yet"),
+                        Err(error) => tracing::info!(%error, "decommission failed, retrying"),
                     }
                 }
-                runtime.sleep(OPERATOR_PAUSE).await;
+                runtime.sleep(DECOMMISSION_RETRY_INTERVAL).await;
             }
         };
         self.group.runtime().spawn("operator", Box::pin(task));
     }
 
-    /// Whether the disk has failed since the last start: the node may write no more.
-    pub(crate) fn has_failed(&self) -> bool {
-        self.disk_fails.load(Ordering::SeqCst)
+    /// Returns whether a disk fault since the last start may have disabled writes.
+    pub(crate) fn has_disk_failed(&self) -> bool {
+        self.disk_failed.load(Ordering::SeqCst)
     }
 
-    /// From now on messages of other nodes come in disorder, or as they were sent.
-    pub(crate) fn set_disorder(&self, is_on: bool) {
-        self.disorder.store(is_on, Ordering::SeqCst);
+    /// Enables or disables reordering of inbound internode messages.
+    pub(crate) fn set_reordering(&self, is_enabled: bool) {
+        self.reordering.store(is_enabled, Ordering::SeqCst);
     }
 
-    /// Kills the process, mends the disk, and starts the process again.
+    /// Kills the process, clears disk faults and starts the process again.
     pub(crate) fn restart(&self) {
         if self.is_member() {
             self.disk.crash_process();
-            self.die();
+            self.terminate();
             self.start();
         }
     }
 
-    /// From now on the disk fails as `fail` has it, until a start; a node may not survive that.
+    /// Injects the disk fault `fail` until the next start. The node may not survive it.
     pub(crate) fn fail_disk(&self, fail: impl FnOnce(&FaultyDisk)) {
         if self.is_member() {
-            self.disk_fails.store(true, Ordering::SeqCst);
+            self.disk_failed.store(true, Ordering::SeqCst);
             self.record_stall();
             fail(&self.disk);
         }
     }
 
-    /// Ends a life as `kill -9` does, if there is one.
+    /// Kills the process, if it is running, like `kill -9`.
     pub(crate) fn kill(&self) {
-        if matches!(*locked(&self.place), Life::Down | Life::Absent | Life::Left) {
+        if matches!(*locked(&self.status), NodeStatus::Down | NodeStatus::Absent | NodeStatus::Left)
+        {
             return;
         }
         self.disk.crash_process();
-        self.die();
+        self.terminate();
     }
 
-    /// Ends a life by a power cut: nobody is told.
-    pub(crate) fn lose_power(&self, options: CutOptions) {
+    /// Cuts power. Peers see no connection reset.
+    pub(crate) fn lose_power(&self, options: PowerCutOptions) {
         self.network.isolate(self.ip);
         self.disk.power_cut(options);
-        self.die();
+        self.terminate();
     }
 
     pub(crate) fn record_stall(&self) {
@@ -344,71 +351,72 @@ impl Machine {
     /// Returns whether hints for a write coordinated during `in_flight` may have been lost.
     pub(crate) fn may_have_lost_hints(&self, in_flight: &Range<Duration>) -> bool {
         let windows = self.hint_loss_windows.borrow();
-        windows.iter().any(|window| window.start <= in_flight.end && in_flight.start <= window.end)
+        windows.iter().any(|period| period.start <= in_flight.end && in_flight.start <= period.end)
     }
 
-    fn die(&self) {
+    fn terminate(&self) {
         self.record_hint_loss();
         self.network.kill(self.ip);
         self.group.kill();
-        // After its tasks: nothing of it runs any more when the node's own parts are dropped.
-        let ended = {
-            let mut place = locked(&self.place);
-            let next = match &*place {
-                Life::Absent => Life::Absent,
-                Life::Left => Life::Left,
-                _ => Life::Down,
+        // Drop the node only after its tasks have been killed.
+        let previous = {
+            let mut status = locked(&self.status);
+            let next = match &*status {
+                NodeStatus::Absent => NodeStatus::Absent,
+                NodeStatus::Left => NodeStatus::Left,
+                _ => NodeStatus::Down,
             };
-            std::mem::replace(&mut *place, next)
+            std::mem::replace(&mut *status, next)
         };
-        drop(ended);
+        drop(previous);
     }
 
-    /// The node, if it serves.
+    /// Returns the node if it is serving.
     pub(crate) fn node(&self) -> Option<Node> {
-        serving(&self.place)
+        serving(&self.status)
     }
 
-    /// Where to look for the node at any time.
-    pub(crate) fn window(&self) -> Window {
-        Window(self.place.clone())
+    /// Returns a handle that stays valid across restarts.
+    pub(crate) fn handle(&self) -> NodeHandle {
+        NodeHandle(self.status.clone())
     }
 
-    /// Whether it belongs to the cluster, or is about to.
+    /// Returns whether the machine is a cluster member or is joining.
     pub(crate) fn is_member(&self) -> bool {
-        is_member(&self.place)
+        is_member(&self.status)
     }
 
-    /// Whether an operator wants the node to leave.
-    pub(crate) fn is_to_leave(&self) -> bool {
-        self.is_to_leave.load(Ordering::SeqCst)
+    /// Returns whether a decommission was requested.
+    pub(crate) fn should_leave(&self) -> bool {
+        self.should_leave.load(Ordering::SeqCst)
     }
 
     pub(crate) fn has_left(&self) -> bool {
-        matches!(*locked(&self.place), Life::Left)
+        matches!(*locked(&self.status), NodeStatus::Left)
     }
 
-    /// Tries to start a node that has left; [`Self::has_left`] must be true again then.
+    /// Tries to restart a decommissioned node, after which [`Self::has_left`] must become true
+    /// again.
     pub(crate) fn start_after_leaving(&self) {
-        if self.has_failed() {
+        if self.has_disk_failed() {
             self.record_hint_loss();
         }
         self.network.kill(self.ip);
         self.group.kill();
-        let mut place = locked(&self.place);
-        if matches!(*place, Life::Left) {
-            *place = Life::Down;
-            drop(place);
+        let mut status = locked(&self.status);
+        if matches!(*status, NodeStatus::Left) {
+            *status = NodeStatus::Down;
+            drop(status);
             self.start();
         }
     }
 
-    /// Why the last life ended by itself, told once.
-    pub(crate) fn failure(&self) -> Option<String> {
-        let mut place = locked(&self.place);
-        match &*place {
-            Life::Failed(_) => match std::mem::take(&mut *place) {
-                Life::Failed(why) => Some(why),
+    /// Takes the reason for the node's last unexpected stop.
+    pub(crate) fn take_failure(&self) -> Option<String> {
+        let mut status = locked(&self.status);
+        match &*status {
+            NodeStatus::Failed(_) => match std::mem::take(&mut *status) {
+                NodeStatus::Failed(reason) => Some(reason),
                 _ => None,
             },
             _ => None,
@@ -416,30 +424,30 @@ impl Machine {
     }
 }
 
-fn is_member(place: &Place) -> bool {
-    !matches!(*locked(place), Life::Absent | Life::Left)
+fn is_member(status: &SharedStatus) -> bool {
+    !matches!(*locked(status), NodeStatus::Absent | NodeStatus::Left)
 }
 
-fn serving(place: &Place) -> Option<Node> {
-    match &*locked(place) {
-        Life::Serving(node, _) => Some(node.clone()),
+fn serving(status: &SharedStatus) -> Option<Node> {
+    match &*locked(status) {
+        NodeStatus::Serving(node, _) => Some(node.clone()),
         _ => None,
     }
 }
 
-/// A node from its start until it serves clients.
-async fn begin(
-    world: World,
-    network: DisorderedNetwork,
+/// Starts a node and its client listener.
+async fn start_node(
+    platform: Platform,
+    network: ReorderingNetwork,
     config: Config,
     address: SocketAddr,
-) -> Result<(Node, Serving), String> {
+) -> Result<(Node, ServerHandle), String> {
     let network: Arc<dyn Network> = Arc::new(network);
-    let node = Node::start(world, network.clone(), config).await;
-    let node = node.map_err(|error| format!("it does not start: {error}"))?;
+    let node = Node::start(platform, network.clone(), config).await;
+    let node = node.map_err(|error| format!("failed to start: {error}"))?;
     let serving = node.serve(network.as_ref(), address).await;
-    Ok((node, serving.map_err(|error| format!("it does not serve: {error}"))?))
+    Ok((node, serving.map_err(|error| format!("failed to serve clients: {error}"))?))
 }
 
-/// The longest that a start may take when nothing is wrong.
-pub(crate) const START_MAX: Duration = Duration::from_secs(60);
+/// Time allowed for startup without faults.
+pub(crate) const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);

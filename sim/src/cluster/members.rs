@@ -1,4 +1,4 @@
-//! Who belongs to the simulated cluster: nodes that join and leave while clients are at work.
+//! Cluster membership in the simulation: joins, decommissions and range ownership.
 
 use std::sync::Arc;
 
@@ -8,10 +8,10 @@ use helenus_storage::sstable::murmur3_token;
 
 use super::machine::Machine;
 use super::workload::partition_key;
-use super::{Cluster, MOVES_MAX, STEP};
+use super::{Cluster, RANGE_MOVEMENT_TIMEOUT, STEP};
 use crate::workload::locked;
 
-/// Natural replicas of the workload's keyspace at one metadata version.
+/// Natural replicas of the workload's keyspace at one metadata epoch.
 pub(super) struct Ownership {
     ring: Arc<Ring>,
     map: ReplicaMap,
@@ -21,7 +21,7 @@ impl Ownership {
     fn new(state: &ClusterState) -> Result<Self, String> {
         let keyspace = state.schema.keyspace("sim").ok_or("keyspace sim does not exist")?;
         // The previous replication settings apply until streaming completes.
-        let previous = state.moving.get(&keyspace.id);
+        let previous = state.previous_replication.get(&keyspace.id);
         let strategy = Strategy::parse(previous.unwrap_or(&keyspace.options.replication));
         let strategy = strategy.map_err(|error| error.to_string())?;
         let map = ReplicaMap::new(state.ring.clone(), &strategy, None);
@@ -31,62 +31,66 @@ impl Ownership {
     /// Returns the host ids of the replicas of `key`.
     pub(super) fn replicas(&self, key: u64) -> Vec<[u8; 16]> {
         let token = murmur3_token(&partition_key(key).to_be_bytes());
-        let members = self.map.replicas(token.0).iter().filter_map(|at| self.ring.member(*at));
+        let members =
+            self.map.replicas(token.0).iter().filter_map(|index| self.ring.member(*index));
         members.map(|member| member.host_id).collect()
     }
 }
 
 impl Cluster {
     /// Returns the initial replication factor.
-    pub(super) fn replicas(&self) -> usize {
+    pub(super) fn initial_replication_factor(&self) -> usize {
         self.options.nodes.min(self.options.replication_factor)
     }
 
-    /// Numbers of the nodes that belong to the cluster, or are about to.
+    /// Returns the nodes that are members or are joining.
     pub(super) fn members(&self) -> Vec<usize> {
         self.members_where(|_| true)
     }
 
-    /// Those of them of which this is true.
-    pub(super) fn members_where(&self, is_so: impl Fn(&Machine) -> bool) -> Vec<usize> {
+    /// Returns the members that satisfy `predicate`.
+    pub(super) fn members_where(&self, predicate: impl Fn(&Machine) -> bool) -> Vec<usize> {
         let members = self.machines.iter().filter(|machine| machine.is_member());
-        members.filter(|machine| is_so(machine)).map(|machine| machine.number).collect()
+        members.filter(|machine| predicate(machine)).map(|machine| machine.number).collect()
     }
 
-    /// One that does, to be asked what all should know.
+    /// Returns an arbitrary member.
     pub(super) fn any_member(&self) -> usize {
         self.members().first().copied().unwrap_or(0)
     }
 
-    /// Has an operator take the node out, if enough others stay for all replicas.
-    pub(super) fn let_leave(&self, machine: &Machine) {
-        let stays = |other: &&Machine| other.is_member() && !other.is_to_leave();
+    /// Decommissions the node if enough others remain for all replicas.
+    pub(super) fn request_decommission(&self, machine: &Machine) {
+        let stays = |other: &&Machine| other.is_member() && !other.should_leave();
         let others = self.machines.iter().filter(stays).filter(|m| m.number != machine.number);
         let others: Vec<&Machine> = others.collect();
         if machine.is_member() && self.can_have_all_replicas(&others) {
-            machine.leave();
+            machine.decommission();
         } else {
-            self.log.say(&format!("--- node {} has to stay", machine.number));
+            self.log.append(&format!(
+                "--- node {} is not decommissioned: too few nodes would remain",
+                machine.number
+            ));
         }
     }
 
-    /// Waits until everybody who is to leave has left; then a node that has left is started once
-    /// more, and must stay out.
+    /// Waits for all decommissions, then restarts the decommissioned nodes to check that they
+    /// cannot rejoin.
     pub(super) fn await_left(&self) -> Result<(), String> {
-        self.await_gone("does not leave")?;
+        self.await_decommissions("did not finish decommissioning")?;
         for machine in self.machines.iter().filter(|machine| machine.has_left()) {
             machine.start_after_leaving();
         }
-        self.await_gone("has left, and comes back")
+        self.await_decommissions("rejoined after decommission")
     }
 
-    fn await_gone(&self, otherwise: &str) -> Result<(), String> {
-        let end = self.now() + MOVES_MAX;
+    fn await_decommissions(&self, failure: &str) -> Result<(), String> {
+        let deadline = self.now() + RANGE_MOVEMENT_TIMEOUT;
         loop {
-            let stays = |machine: &&Machine| machine.is_to_leave() && !machine.has_left();
+            let stays = |machine: &&Machine| machine.should_leave() && !machine.has_left();
             let Some(machine) = self.machines.iter().find(stays) else { return Ok(()) };
-            if self.now() > end {
-                return Err(format!("node {} {otherwise}: {:?}", machine.number, self.runtime));
+            if self.now() > deadline {
+                return Err(format!("node {} {failure}: {:?}", machine.number, self.runtime));
             }
             self.run_for(STEP)?;
         }

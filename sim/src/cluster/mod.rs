@@ -1,29 +1,29 @@
-//! Whole clusters in one process: nodes on simulated machines and a simulated network, clients
-//! that speak the native protocol, and faults drawn from the seed. Then all faults are off: the
-//! cluster must heal, and every promise is looked at.
+//! Cluster simulation: nodes on simulated machines and a simulated network, native protocol
+//! clients, and seeded faults. After the faults end, the cluster must recover and all invariants
+//! are checked.
 //!
 //! `docs/testing.md` lists the invariants.
 //!
-//! A node that is away, or cut off, does not hear of changes of the schema. Until it does, it may
-//! refuse statements about what it does not know; no other node may.
+//! A node that is down or partitioned misses schema changes. Until it catches up, it may reject
+//! statements about objects that it does not know. No other node may.
 //!
-//! What it leaves out: what the models of disk and network leave out, and performance.
+//! Performance, and behavior outside the disk and network models, are not covered.
 
 mod check;
 mod claims;
 mod client;
-mod disorder;
+mod consistency;
 mod faults;
 mod hints;
-mod levels;
+mod injected_bug;
 mod log;
 mod machine;
 mod members;
 mod oracle;
-mod own_table;
-mod planted;
+mod private_table;
 mod progress;
 mod purge;
+mod reorder;
 mod replication;
 mod workload;
 
@@ -38,44 +38,43 @@ use std::time::Duration;
 use helenus_cluster::state::ClusterState;
 use helenus_common::config::Config;
 use helenus_platform::clock::{Clock, ManualClock};
-use helenus_platform::disk::CutOptions;
-use helenus_platform::net::{Delays, SimNetwork};
+use helenus_platform::disk::PowerCutOptions;
+use helenus_platform::net::{Latency, SimNetwork};
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::runtime::{Runtime, SimRuntime};
 
-pub use faults::{Fault, Kinds, What};
+pub use faults::{Fault, FaultKind, FaultSet};
 pub use hints::HintCoverage;
-pub use planted::Plant;
+pub use injected_bug::InjectedBug;
 pub use progress::Progress;
 
 use crate::workload::locked;
-use levels::Levels;
-use log::Log;
-use machine::{Machine, START_MAX};
+use consistency::ConsistencyModel;
+use log::EventLog;
+use machine::{Machine, STARTUP_TIMEOUT};
 use oracle::Oracle;
-use replication::Orders;
-use workload::{ClientTask, Shared};
+use replication::ReplicationQueue;
+use workload::{ClientTask, WorkloadContext};
 
-/// 2026-01-01, in microseconds since the epoch.
+/// 2026-01-01, in microseconds since the Unix epoch.
 const START_MICROS: i64 = 1_767_225_600_000_000;
-/// Polls after which something counts as stuck.
+/// Poll count after which a future is considered stuck.
 const POLLS_MAX: u64 = 50_000_000;
-/// How long a node may take to have its data and join, or to have handed it over and left, once all
-/// faults are off.
-const MOVES_MAX: Duration = Duration::from_secs(120);
-/// How often the harness looks around.
+/// Time allowed for a bootstrap or decommission to finish after all faults end.
+const RANGE_MOVEMENT_TIMEOUT: Duration = Duration::from_secs(120);
+/// Interval between harness checks.
 const STEP: Duration = Duration::from_millis(1);
-/// How often it compares the nodes' metadata, and looks at what waits in them.
+/// Interval between metadata comparisons and queue checks.
 const METADATA_STEP: Duration = Duration::from_millis(20);
-/// The longest that a power cut waits for its sync.
-const SYNC_PATIENCE: Duration = Duration::from_secs(2);
-/// How long the cluster may take until every node serves, once all faults are off.
-pub const HEAL_MAX: Duration = Duration::from_secs(60);
+/// Maximum time that a power cut waits for its triggering sync.
+const POWER_CUT_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time allowed for every node to serve again after all faults end.
+pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What to simulate.
+/// Simulation parameters.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Decides everything that is left to chance.
+    /// Seed for all random choices.
     pub seed: u64,
     /// Initial number of nodes: 1 to 5.
     pub nodes: usize,
@@ -83,113 +82,117 @@ pub struct Options {
     pub replication_factor: usize,
     /// Inbound streaming throttle of each node.
     pub stream_bytes_per_second: usize,
-    /// Clients at work.
+    /// Number of concurrent clients.
     pub clients: u64,
-    /// How long faults are made.
+    /// Duration of the fault phase.
     pub duration: Duration,
-    /// Which ones.
-    pub kinds: Kinds,
-    /// What clients do.
-    pub work: Work,
-    /// Whether nodes join and leave meanwhile.
-    pub moves: bool,
-    /// Whether an operator changes how many replicas rows have meanwhile.
-    pub replication: bool,
-    /// Whether the keyspace says for each data centre how many replicas rows have there.
-    pub by_data_center: bool,
-    /// Whether disks get full, break, or fail to sync.
-    pub disks: bool,
-    /// Whether only the first node is in one data centre, and the others in another: writes through
-    /// it travel once and are passed on there.
-    pub far: bool,
-    /// A fault that is planted in every node.
-    pub plant: Option<Plant>,
+    /// Kinds of faults to inject.
+    pub fault_set: FaultSet,
+    /// Client workload.
+    pub workload: Workload,
+    /// Whether nodes join and leave during the run.
+    pub topology_changes: bool,
+    /// Whether the replication factor changes during the run.
+    pub replication_changes: bool,
+    /// Whether the keyspace uses `NetworkTopologyStrategy` instead of `SimpleStrategy`.
+    pub network_topology_strategy: bool,
+    /// Whether disks fill up, break, or fail to sync.
+    pub disk_faults: bool,
+    /// Whether the first node is alone in one data center and the rest are in another, which
+    /// exercises cross-data-center forwarding.
+    pub multi_dc: bool,
+    /// A bug injected into every node.
+    pub injected_bug: Option<InjectedBug>,
 }
 
-/// What clients do.
+/// The client workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Work {
-    /// Writes, reads, batches, counters, scans, and now and then a change of the schema.
-    Everything,
-    /// Changes of the schema only.
+pub enum Workload {
+    /// Writes, reads, batches, counters, scans and occasional schema changes.
+    Mixed,
+    /// Schema changes only.
     Schema,
-    /// Claims of keys that several want, with IF NOT EXISTS, and nothing else.
+    /// Contended `INSERT ... IF NOT EXISTS` only.
     Claims,
     /// QUORUM reads and writes of keys that are written once, with a fixed coordinator per client.
     UniqueKeys,
 }
 
 impl Options {
-    /// A short run of the size that the seed decides; mostly three nodes.
+    /// Returns a short run whose cluster size depends on the seed, usually three nodes.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         let random = SeededRandom::new(seed ^ 0x5eed);
         let nodes = [3, 3, 3, 3, 4, 5, 2, 1];
         let nodes = nodes.get(usize::try_from(random.below(8)).unwrap_or(0)).copied().unwrap_or(3);
-        let kinds = if random.chance(0.3) { Kinds::NothingIsLost } else { Kinds::All };
-        let by_data_center = random.chance(0.5);
+        let fault_set = if random.next_bool(0.3) { FaultSet::NoCrashes } else { FaultSet::All };
+        let network_topology_strategy = random.next_bool(0.5);
         Self {
             seed,
             nodes,
             replication_factor: faults::REPLICAS_MAX,
-            stream_bytes_per_second: Config::default().copy_bytes_per_second,
+            stream_bytes_per_second: Config::default().stream_throughput,
             clients: 4,
             duration: Duration::from_secs(12),
-            kinds,
-            work: Work::Everything,
-            moves: false,
-            replication: false,
-            by_data_center,
-            disks: false,
-            far: false,
-            plant: None,
+            fault_set,
+            workload: Workload::Mixed,
+            topology_changes: false,
+            replication_changes: false,
+            network_topology_strategy,
+            disk_faults: false,
+            multi_dc: false,
+            injected_bug: None,
         }
     }
 
-    /// The faults that the seed decides.
+    /// Generates the fault plan for the seed.
     #[must_use]
     pub fn plan(&self) -> Vec<Fault> {
         let seed = self.seed ^ 0xfa_0175;
-        let mut plan = faults::plan(seed, self.machines(), self.duration, self.kinds);
-        if self.moves {
-            plan.extend(faults::moves(self.seed ^ 0x30_7e5, self.nodes, self.duration));
+        let mut plan = faults::plan(seed, self.machines(), self.duration, self.fault_set);
+        if self.topology_changes {
+            plan.extend(faults::topology_changes(self.seed ^ 0x30_7e5, self.nodes, self.duration));
         }
-        if self.replication {
-            plan.extend(faults::replicas(self.seed ^ 0x4e_b11c, self.nodes, self.duration));
+        if self.replication_changes {
+            plan.extend(faults::replication_changes(
+                self.seed ^ 0x4e_b11c,
+                self.nodes,
+                self.duration,
+            ));
         }
-        if self.disks {
-            plan.extend(faults::disks(self.seed ^ 0xd1_5c5, self.nodes, self.duration));
+        if self.disk_faults {
+            plan.extend(faults::disk_faults(self.seed ^ 0xd1_5c5, self.nodes, self.duration));
         }
         plan.sort_by_key(|fault| fault.at);
         plan
     }
 
-    /// How many machines there are, those included that are not switched on yet.
+    /// Returns the number of machines, including those that join later.
     fn machines(&self) -> usize {
-        self.nodes + if self.moves { faults::NEWCOMERS } else { 0 }
+        self.nodes + if self.topology_changes { faults::JOINING_NODES_MAX } else { 0 }
     }
 }
 
-/// What came of it.
+/// Results of a simulation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// A hash over everything that ran, in its order.
+    /// Hash of the execution trace.
     pub trace_hash: u64,
-    /// Promises that clients were given.
-    pub promises: u64,
+    /// Number of acknowledgements and reads that the oracle checked.
+    pub checks: u64,
     /// Successful requests in the fault phase. A random plan can legitimately prevent all of them.
     pub progress_during_faults: Progress,
     /// `None` if hint convergence was not checked: the run failed earlier, or its workload is
-    /// [`Work::Schema`] or [`Work::Claims`].
+    /// [`Workload::Schema`] or [`Workload::Claims`].
     pub hint_coverage: Option<HintCoverage>,
-    /// Promises that were broken.
+    /// Invariant violations.
     pub violations: Vec<String>,
-    /// What happened, line by line, with the simulated time.
+    /// Event log with simulated timestamps.
     pub history: Vec<String>,
 }
 
 impl Report {
-    /// Describes what the run exercised and what it left unchecked.
+    /// Summarizes the checks that the run exercised and skipped.
     #[must_use]
     pub fn coverage_summary(&self) -> String {
         let progress = self.progress_during_faults;
@@ -200,31 +203,31 @@ impl Report {
     }
 }
 
-/// Runs one simulation with the faults that its seed decides.
+/// Runs one simulation with the fault plan generated from its seed.
 #[must_use]
 pub fn run(options: &Options) -> Report {
     run_plan(options, &options.plan())
 }
 
-/// Runs one simulation with these faults.
+/// Runs one simulation with the given fault plan.
 #[must_use]
 pub fn run_plan(options: &Options, plan: &[Fault]) -> Report {
     let cluster = Cluster::new(options);
-    let ran = catch_unwind(AssertUnwindSafe(|| {
-        tracing::subscriber::with_default(cluster.log.clone(), || cluster.live(plan))
+    let result = catch_unwind(AssertUnwindSafe(|| {
+        tracing::subscriber::with_default(cluster.log.clone(), || cluster.simulate(plan))
     }));
-    let outcome = ran.unwrap_or_else(|panic| {
+    let outcome = result.unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
-        Err(format!("a panic: {}", text.unwrap_or("of an unknown kind")))
+        Err(format!("panic: {}", text.unwrap_or("unknown payload")))
     });
     let mut oracle = locked(&cluster.oracle);
-    if let Err(what) = outcome {
-        oracle.violate(what);
+    if let Err(message) = outcome {
+        oracle.record_violation(message);
     }
     Report {
         trace_hash: cluster.runtime.trace_hash(),
-        promises: oracle.promises(),
+        checks: oracle.checks(),
         progress_during_faults: cluster.progress_during_faults.get(),
         hint_coverage: cluster.hint_coverage.get(),
         violations: oracle.violations().to_vec(),
@@ -232,40 +235,39 @@ pub fn run_plan(options: &Options, plan: &[Fault]) -> Report {
     }
 }
 
-/// The faults of `plan` that are needed for some promise to be broken: leaves out one after the
-/// other as long as one still is.
+/// Minimizes a failing `plan` by removing faults for as long as some invariant is still violated.
 #[must_use]
 pub fn shrink(options: &Options, plan: &[Fault]) -> Vec<Fault> {
     let fails = |plan: &[Fault]| !run_plan(options, plan).violations.is_empty();
     let mut needed = plan.to_vec();
-    let mut part = needed.len().div_ceil(2);
-    while part > 0 {
+    let mut chunk = needed.len().div_ceil(2);
+    while chunk > 0 {
         let mut at = 0;
         while at < needed.len() {
-            let mut fewer = needed.clone();
-            fewer.drain(at..(at + part).min(needed.len()));
-            if fails(&fewer) {
-                needed = fewer;
+            let mut candidate = needed.clone();
+            candidate.drain(at..(at + chunk).min(needed.len()));
+            if fails(&candidate) {
+                needed = candidate;
             } else {
-                at += part;
+                at += chunk;
             }
         }
-        part = if part == 1 { 0 } else { part.div_ceil(2) };
+        chunk = if chunk == 1 { 0 } else { chunk.div_ceil(2) };
     }
     needed
 }
 
-/// What the harness does at some time.
+/// The start or end of a fault.
 #[derive(Clone, Debug)]
 enum Action {
-    Begin(What),
-    End(What),
+    Begin(FaultKind),
+    End(FaultKind),
 }
 
-/// A power cut that waits for its sync.
-struct Fuse {
+/// A power cut waiting for its triggering sync.
+struct PendingPowerCut {
     node: usize,
-    options: CutOptions,
+    options: PowerCutOptions,
     until: Duration,
 }
 
@@ -277,13 +279,13 @@ struct Cluster {
     network: SimNetwork,
     machines: Vec<Machine>,
     oracle: Arc<Mutex<Oracle>>,
-    log: Log,
-    /// What the operator is to do about the keyspace's replication.
-    orders: Arc<Mutex<Orders>>,
-    /// Metadata by their version, as any node had them.
+    log: EventLog,
+    /// Pending replication changes.
+    replication_queue: Arc<Mutex<ReplicationQueue>>,
+    /// Encoded metadata by epoch, as observed on any node.
     metadata: Mutex<BTreeMap<u64, Vec<u8>>>,
-    compared: Mutex<Duration>,
-    /// A metadata snapshot for each observed `owners_version`.
+    last_compared: Mutex<Duration>,
+    /// A metadata snapshot for each observed `ownership_epoch`.
     ownerships: Mutex<BTreeMap<u64, Arc<ClusterState>>>,
     progress_during_faults: Cell<Progress>,
     hint_coverage: Cell<Option<HintCoverage>>,
@@ -297,18 +299,19 @@ impl Cluster {
         let shared: Arc<dyn Runtime> = Arc::new(runtime.clone());
         let network = SimNetwork::new(random.next_u64(), shared, clock.clone());
         let machine = |number| Machine::new(number, options, &clock, &runtime, &network, &random);
-        // The only replica that has acknowledged something may be none in the end.
-        let forgets_weak = options.replication || (options.far && options.moves);
-        let mut oracle = Oracle::new(forgets_weak);
-        oracle.set_owners_change(options.moves || options.replication);
+        // A sole replica that acknowledged a write may lose the range.
+        let ignore_weak_acks =
+            options.replication_changes || (options.multi_dc && options.topology_changes);
+        let mut oracle = Oracle::new(ignore_weak_acks);
+        oracle.set_ownership_may_change(options.topology_changes || options.replication_changes);
         Cluster {
             machines: (0..options.machines()).map(machine).collect(),
-            log: Log::new(runtime.clone(), clock.clone()),
+            log: EventLog::new(runtime.clone(), clock.clone()),
             options: options.clone(),
             oracle: Arc::new(Mutex::new(oracle)),
-            orders: Arc::default(),
+            replication_queue: Arc::default(),
             metadata: Mutex::default(),
-            compared: Mutex::default(),
+            last_compared: Mutex::default(),
             ownerships: Mutex::default(),
             progress_during_faults: Cell::default(),
             hint_coverage: Cell::default(),
@@ -319,24 +322,27 @@ impl Cluster {
         }
     }
 
-    fn shared(&self) -> Shared {
-        Shared {
+    fn shared(&self) -> WorkloadContext {
+        WorkloadContext {
             oracle: self.oracle.clone(),
             log: self.log.clone(),
             runtime: self.runtime.clone(),
             clock: self.clock.clone(),
             network: self.network.clone(),
-            nodes: self.machines.iter().map(Machine::window).collect(),
-            levels: Levels::new(&self.options, self.replicas()),
-            work: self.options.work,
+            nodes: self.machines.iter().map(Machine::handle).collect(),
+            consistency_model: ConsistencyModel::new(
+                &self.options,
+                self.initial_replication_factor(),
+            ),
+            workload: self.options.workload,
             initial_nodes: self.options.nodes,
             stop: Arc::default(),
-            working: Arc::default(),
+            active_clients: Arc::default(),
         }
     }
 
-    /// The whole simulation.
-    fn live(&self, plan: &[Fault]) -> Result<(), String> {
+    /// Runs the whole simulation.
+    fn simulate(&self, plan: &[Fault]) -> Result<(), String> {
         for machine in &self.machines {
             if !machine.is_member() {
                 continue;
@@ -344,53 +350,53 @@ impl Cluster {
             machine.start();
             self.run_for(Duration::from_millis(self.random.below(300)))?;
         }
-        self.await_all_serving(START_MAX)?;
+        self.await_all_serving(STARTUP_TIMEOUT)?;
         self.create_tables()?;
         let shared = self.shared();
         for number in 0..self.options.clients {
-            shared.working.fetch_add(1, Ordering::SeqCst);
+            shared.active_clients.fetch_add(1, Ordering::SeqCst);
             let client = ClientTask::new(number, self.random.next_u64(), shared.clone());
-            self.runtime.spawn("client", Box::pin(client.work()));
+            self.runtime.spawn("client", Box::pin(client.run()));
         }
         self.await_progress("before faults")?;
-        self.make_faults(plan)?;
+        self.inject_faults(plan)?;
         self.progress_during_faults.set(self.take_progress());
         self.heal();
         self.await_healed()?;
         self.await_progress("after healing")?;
         shared.stop.store(true, Ordering::SeqCst);
-        // Each has an answer to wait for, and then looks back at all that it was promised.
-        let end = self.now() + 2 * HEAL_MAX;
-        while shared.working.load(Ordering::SeqCst) > 0 {
+        // Each client finishes its request and then verifies its private table.
+        let end = self.now() + 2 * RECOVERY_TIMEOUT;
+        while shared.active_clients.load(Ordering::SeqCst) > 0 {
             if self.now() > end {
-                return Err("clients wait for answers for ever".to_owned());
+                return Err("clients did not finish: requests are stuck".to_owned());
             }
             self.run_for(STEP)?;
         }
-        self.judge()
+        self.check_invariants()
     }
 
     fn now(&self) -> Duration {
         self.clock.monotonic()
     }
 
-    /// Lets time pass, looks at what the nodes know, and whether one has stopped by itself.
+    /// Advances time while checking metadata consistency, queue limits and node failures.
     fn run_for(&self, duration: Duration) -> Result<(), String> {
         let end = self.now() + duration;
         while self.now() < end {
             let before = self.now();
             self.runtime.run_for(STEP.min(end.saturating_sub(before)));
             if self.now() == before {
-                return Err(format!("nothing runs any more: {:?}", self.runtime));
+                return Err(format!("simulation made no progress: {:?}", self.runtime));
             }
             for machine in &self.machines {
-                if let Some(why) = machine.failure() {
-                    return Err(format!("node {}: {why}", machine.number));
+                if let Some(reason) = machine.take_failure() {
+                    return Err(format!("node {}: {reason}", machine.number));
                 }
             }
-            let mut compared = locked(&self.compared);
-            if *compared + METADATA_STEP <= self.now() {
-                *compared = self.now();
+            let mut last_compared = locked(&self.last_compared);
+            if *last_compared + METADATA_STEP <= self.now() {
+                *last_compared = self.now();
                 self.compare_metadata();
                 self.check_queues()?;
             }
@@ -398,113 +404,126 @@ impl Cluster {
         Ok(())
     }
 
-    /// Expands the plan into beginnings and ends, and lives through it.
-    fn make_faults(&self, plan: &[Fault]) -> Result<(), String> {
+    /// Expands the plan into start and end actions and runs them.
+    fn inject_faults(&self, plan: &[Fault]) -> Result<(), String> {
         let start = self.now();
         let mut actions: Vec<(Duration, Action)> = Vec::new();
         for fault in plan {
-            actions.push((fault.at, Action::Begin(fault.what.clone())));
-            actions.push((fault.at + fault.lasts, Action::End(fault.what.clone())));
+            actions.push((fault.at, Action::Begin(fault.kind.clone())));
+            actions.push((fault.at + fault.duration, Action::End(fault.kind.clone())));
         }
         actions.sort_by_key(|(at, _)| *at);
         let mut actions: VecDeque<_> = actions.into();
-        let mut fuses: Vec<Fuse> = Vec::new();
+        let mut pending_cuts: Vec<PendingPowerCut> = Vec::new();
         while self.now() < start + self.options.duration {
             let due = actions.front().is_some_and(|(at, _)| start + *at <= self.now());
             if due && let Some((_, action)) = actions.pop_front() {
-                self.act(&action, &mut fuses);
+                self.apply_action(&action, &mut pending_cuts);
                 continue;
             }
-            let is_burnt = |fuse: &Fuse| {
-                let disk = self.machines.get(fuse.node).map(|machine| &machine.disk);
-                self.now() >= fuse.until || disk.is_some_and(|disk| disk.is_off())
+            let is_due = |cut: &PendingPowerCut| {
+                let disk = self.machines.get(cut.node).map(|machine| &machine.disk);
+                self.now() >= cut.until || disk.is_some_and(|disk| disk.is_powered_off())
             };
-            for fuse in fuses.extract_if(.., |fuse| is_burnt(fuse)) {
-                self.cut_power(&fuse);
+            for cut in pending_cuts.extract_if(.., |cut| is_due(cut)) {
+                self.cut_power(&cut);
             }
             self.run_for(STEP)?;
         }
-        // Those whose end was planned for later end now, as all faults do.
-        fuses.iter().for_each(|fuse| self.cut_power(fuse));
+        // Trigger any power cuts still pending at the end of the fault phase.
+        pending_cuts.iter().for_each(|cut| self.cut_power(cut));
         Ok(())
     }
 
-    fn cut_power(&self, fuse: &Fuse) {
-        let Some(machine) = self.machines.get(fuse.node) else { return };
-        self.log.say(&format!("--- node {} loses its power", fuse.node));
-        machine.lose_power(fuse.options);
+    fn cut_power(&self, cut: &PendingPowerCut) {
+        let Some(machine) = self.machines.get(cut.node) else { return };
+        self.log.append(&format!("--- node {} loses power", cut.node));
+        machine.lose_power(cut.options);
     }
 
-    fn act(&self, action: &Action, fuses: &mut Vec<Fuse>) {
-        let (what, begins) = match action {
-            Action::Begin(what) => (what, true),
-            Action::End(what) => (what, false),
+    fn apply_action(&self, action: &Action, pending_cuts: &mut Vec<PendingPowerCut>) {
+        let (kind, begins) = match action {
+            Action::Begin(kind) => (kind, true),
+            Action::End(kind) => (kind, false),
         };
-        self.log.say(&format!("--- {} {what:?}", if begins { "begins:" } else { "ends:" }));
+        self.log.append(&format!("--- {} {kind:?}", if begins { "begins:" } else { "ends:" }));
         let ip = |node: usize| machine::ip(node);
-        let Some(machine) = self.machines.get(node_of(what)) else { return };
-        match (what, begins) {
-            (What::Kill(_), true) => machine.kill(),
-            (What::PowerCut { node, syncs, torn, reorder }, true) => {
+        let Some(machine) = self.machines.get(primary_node(kind)) else { return };
+        match (kind, begins) {
+            (FaultKind::Kill(_), true) => machine.kill(),
+            (FaultKind::PowerCut { node, syncs, torn, reorder }, true) => {
                 machine.disk.cut_at_sync(machine.disk.syncs() + syncs);
-                let options = CutOptions { torn: *torn, reorder: *reorder };
-                fuses.push(Fuse { node: *node, options, until: self.now() + SYNC_PATIENCE });
+                let options = PowerCutOptions { torn: *torn, reorder: *reorder };
+                pending_cuts.push(PendingPowerCut {
+                    node: *node,
+                    options,
+                    until: self.now() + POWER_CUT_SYNC_TIMEOUT,
+                });
             }
-            (What::Kill(node) | What::PowerCut { node, .. }, false) => {
-                // The end may be near enough that the fuse still burns.
-                for fuse in fuses.extract_if(.., |fuse| fuse.node == *node) {
-                    self.cut_power(&fuse);
+            (FaultKind::Kill(node) | FaultKind::PowerCut { node, .. }, false) => {
+                // The power cut may still be waiting for its sync.
+                for cut in pending_cuts.extract_if(.., |cut| cut.node == *node) {
+                    self.cut_power(&cut);
                 }
-                self.join_network(*node);
+                self.reconnect(*node);
                 machine.start();
             }
-            (What::Pause(_), true) => {
+            (FaultKind::Pause(_), true) => {
                 machine.record_stall();
                 machine.group.pause();
             }
-            (What::Pause(_), false) => machine.group.resume(),
-            (What::Isolate(node), true) => self.network.isolate(ip(*node)),
-            (What::Isolate(node), false) => self.join_network(*node),
-            (What::CutOneWay(from, to), true) => self.network.cut(ip(*from), ip(*to)),
-            (What::CutOneWay(from, to), false) => self.network.heal(ip(*from), ip(*to)),
-            (What::Cut(from, to), true) => self.network.partition(&[ip(*from)], &[ip(*to)]),
-            (What::Cut(from, to), false) => {
+            (FaultKind::Pause(_), false) => machine.group.resume(),
+            (FaultKind::Isolate(node), true) => self.network.isolate(ip(*node)),
+            (FaultKind::Isolate(node), false) => self.reconnect(*node),
+            (FaultKind::CutOneWay(from, to), true) => self.network.cut(ip(*from), ip(*to)),
+            (FaultKind::CutOneWay(from, to), false) => self.network.heal(ip(*from), ip(*to)),
+            (FaultKind::Cut(from, to), true) => self.network.partition(&[ip(*from)], &[ip(*to)]),
+            (FaultKind::Cut(from, to), false) => {
                 self.network.heal(ip(*from), ip(*to));
                 self.network.heal(ip(*to), ip(*from));
             }
-            (What::SlowLink(from, to, most), _) => {
-                let slow =
-                    Delays { max: *most, late_chance: 0.1, late_max: *most, ..Delays::default() };
-                let delays = if begins { slow } else { Delays::default() };
-                self.network.set_delays_between(ip(*from), ip(*to), delays);
+            (FaultKind::SlowLink(from, to, max_delay), _) => {
+                let slow = Latency {
+                    max: *max_delay,
+                    spike_probability: 0.1,
+                    spike_max: *max_delay,
+                    ..Latency::default()
+                };
+                let delays = if begins { slow } else { Latency::default() };
+                self.network.set_link_latency(ip(*from), ip(*to), delays);
             }
-            (What::Disorder(_), begins) => machine.set_disorder(begins),
-            (What::Reset(one, other), _) => self.network.reset(ip(*one), ip(*other)),
-            (What::WrongClock(_, micros), true) => machine.group.step_wall(*micros),
-            (What::WrongClock(_, micros), false) => machine.group.step_wall(-micros),
-            (What::Drift(_, rate), true) => machine.group.set_drift(*rate),
-            (What::Drift(..), false) => machine.group.set_drift(0),
-            (What::SlowDisk(_, most), true) => {
+            (FaultKind::Reorder(_), begins) => machine.set_reordering(begins),
+            (FaultKind::Reset(one, other), _) => self.network.reset(ip(*one), ip(*other)),
+            (FaultKind::ClockSkew(_, micros), true) => machine.group.step_wall(*micros),
+            (FaultKind::ClockSkew(_, micros), false) => machine.group.step_wall(-micros),
+            (FaultKind::ClockDrift(_, rate), true) => machine.group.set_drift(*rate),
+            (FaultKind::ClockDrift(..), false) => machine.group.set_drift(0),
+            (FaultKind::SlowDisk(_, max_delay), true) => {
                 machine.record_stall();
-                machine.group.set_worker_delay(*most);
+                machine.group.set_worker_delay(*max_delay);
             }
-            (What::SlowDisk(..), false) => machine.group.set_worker_delay(Duration::ZERO),
-            (What::FullDisk(_), true) => machine.fail_disk(|disk| disk.set_full(true)),
-            (What::FullDisk(_), false) => machine.disk.set_full(false),
-            (What::BrokenDisk(_), true) => {
+            (FaultKind::SlowDisk(..), false) => machine.group.set_worker_delay(Duration::ZERO),
+            (FaultKind::FullDisk(_), true) => machine.fail_disk(|disk| disk.set_full(true)),
+            (FaultKind::FullDisk(_), false) => machine.disk.set_full(false),
+            (FaultKind::BrokenDisk(_), true) => {
                 machine.fail_disk(|disk| disk.fail_after_calls(0, ErrorKind::Other));
             }
-            (What::FailingSyncs(_), true) => machine.fail_disk(|disk| disk.fail_sync(true)),
-            (What::BrokenDisk(_) | What::FailingSyncs(_), false) => machine.restart(),
-            (What::Join(_), true) => machine.switch_on(),
-            (What::Leave(_), true) => self.let_leave(machine),
-            (What::Replicas(replicas), true) => self.let_replicate(*replicas),
-            (What::Join(_) | What::Leave(_) | What::Replicas(_), false) => {}
+            (FaultKind::FailingSyncs(_), true) => machine.fail_disk(|disk| disk.fail_sync(true)),
+            (FaultKind::BrokenDisk(_) | FaultKind::FailingSyncs(_), false) => machine.restart(),
+            (FaultKind::Join(_), true) => machine.power_on(),
+            (FaultKind::Leave(_), true) => self.request_decommission(machine),
+            (FaultKind::SetReplicationFactor(replicas), true) => {
+                self.request_replication_factor(*replicas)
+            }
+            (
+                FaultKind::Join(_) | FaultKind::Leave(_) | FaultKind::SetReplicationFactor(_),
+                false,
+            ) => {}
         }
     }
 
     /// Undoes [`SimNetwork::isolate`].
-    fn join_network(&self, node: usize) {
+    fn reconnect(&self, node: usize) {
         let clients = (0..self.options.clients).map(|client| {
             std::net::IpAddr::from([10, 0, 1, u8::try_from(client + 1).unwrap_or(u8::MAX)])
         });
@@ -517,18 +536,18 @@ impl Cluster {
 
     /// Ends all faults.
     fn heal(&self) {
-        self.log.say("--- all faults end");
+        self.log.append("--- all faults end");
         self.network.heal_all();
         for machine in &self.machines {
             for other in &self.machines {
-                self.network.set_delays_between(machine.ip, other.ip, Delays::default());
+                self.network.set_link_latency(machine.ip, other.ip, Latency::default());
             }
             machine.group.resume();
             machine.group.set_worker_delay(Duration::ZERO);
             machine.group.heal_clock();
-            machine.set_disorder(false);
+            machine.set_reordering(false);
             machine.disk.set_full(false);
-            if machine.has_failed() {
+            if machine.has_disk_failed() {
                 machine.restart();
             }
             machine.start();
@@ -537,34 +556,36 @@ impl Cluster {
 
     fn block_on<T: Send + 'static>(
         &self,
-        what: &str,
+        description: &str,
         future: impl Future<Output = Result<T, String>> + Send + 'static,
     ) -> Result<T, String> {
-        let done = self.runtime.block_on(POLLS_MAX, future);
-        done.map_err(|stuck| format!("{what}: {stuck}"))?.map_err(|why| format!("{what}: {why}"))
+        let result = self.runtime.block_on(POLLS_MAX, future);
+        result
+            .map_err(|stall| format!("{description}: {stall}"))?
+            .map_err(|reason| format!("{description}: {reason}"))
     }
 }
 
-/// The node that a fault is about first; any, if it is about all.
-fn node_of(what: &What) -> usize {
-    match what {
-        What::Kill(node)
-        | What::PowerCut { node, .. }
-        | What::Pause(node)
-        | What::Isolate(node)
-        | What::CutOneWay(node, _)
-        | What::Cut(node, _)
-        | What::SlowLink(node, ..)
-        | What::Disorder(node)
-        | What::Reset(node, _)
-        | What::WrongClock(node, _)
-        | What::Drift(node, _)
-        | What::SlowDisk(node, _)
-        | What::FullDisk(node)
-        | What::BrokenDisk(node)
-        | What::FailingSyncs(node)
-        | What::Join(node)
-        | What::Leave(node) => *node,
-        What::Replicas(_) => 0,
+/// Returns the first node that a fault affects, or 0 for a cluster-wide one.
+fn primary_node(kind: &FaultKind) -> usize {
+    match kind {
+        FaultKind::Kill(node)
+        | FaultKind::PowerCut { node, .. }
+        | FaultKind::Pause(node)
+        | FaultKind::Isolate(node)
+        | FaultKind::CutOneWay(node, _)
+        | FaultKind::Cut(node, _)
+        | FaultKind::SlowLink(node, ..)
+        | FaultKind::Reorder(node)
+        | FaultKind::Reset(node, _)
+        | FaultKind::ClockSkew(node, _)
+        | FaultKind::ClockDrift(node, _)
+        | FaultKind::SlowDisk(node, _)
+        | FaultKind::FullDisk(node)
+        | FaultKind::BrokenDisk(node)
+        | FaultKind::FailingSyncs(node)
+        | FaultKind::Join(node)
+        | FaultKind::Leave(node) => *node,
+        FaultKind::SetReplicationFactor(_) => 0,
     }
 }

@@ -1,11 +1,10 @@
-//! What the clients of a cluster were promised, when several of them write the same keys through
-//! several nodes.
+//! Oracle for concurrent clients that write the same keys through several nodes.
 //!
-//! Every write carries a timestamp of its client's, and no two have the same, so the newest write
-//! of a key is known whatever the nodes' clocks show. Each key has a floor: the newest timestamp
-//! that was acknowledged at QUORUM, or that a QUORUM read has shown. A QUORUM read must show
-//! nothing older than the floor of the moment when it began. A write that timed out or was cut
-//! off is unknown, never absent: it may show, at once or later, until something newer is promised.
+//! Every write has a unique client timestamp, so a key's newest write is known regardless of node
+//! clocks. Each key has a *floor*: the newest timestamp acknowledged at QUORUM or returned by a
+//! QUORUM read. A QUORUM read must return nothing older than the floor at its start. A write that
+//! timed out or lost its connection is indeterminate: it may appear at any time until a newer one
+//! raises the floor.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,24 +12,24 @@ use super::claims::Claims;
 use super::hints::AcknowledgedWrite;
 use super::progress::Progress;
 
-/// A value: `None` is no row.
+/// A row's value, or `None` if it is absent.
 pub(crate) type Value = Option<String>;
 
-/// Microseconds, and unique.
+/// A unique write timestamp in microseconds.
 pub(crate) type Timestamp = i64;
 
-/// How much a level promises.
+/// The guarantee given by a consistency level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Strength {
+pub(crate) enum Guarantee {
     /// One replica.
     Weak,
-    /// Meets every other quorum.
+    /// Intersects every other quorum.
     Quorum,
     /// Every replica.
     All,
 }
 
-/// Several keys written at once, with one timestamp.
+/// A write of one or more keys with a single timestamp.
 #[derive(Clone, Debug)]
 pub(crate) struct Write {
     pub(crate) timestamp: Timestamp,
@@ -38,98 +37,98 @@ pub(crate) struct Write {
 }
 
 #[derive(Debug, Default)]
-struct Key {
-    /// Every write that began and was not refused.
+struct KeyState {
+    /// Every write that started and was not definitely rejected.
     writes: BTreeMap<Timestamp, Value>,
-    /// The newest that a quorum has promised; zero before the first.
+    /// Newest timestamp guaranteed on a quorum, or zero.
     floor: Timestamp,
-    /// The newest that anybody has promised.
+    /// Newest timestamp guaranteed on at least one replica.
     weak_floor: Timestamp,
 }
 
-impl Key {
-    fn floor(&self, strength: Strength) -> Timestamp {
-        match strength {
-            Strength::Weak => Timestamp::MIN,
-            Strength::Quorum => self.floor,
-            Strength::All => self.floor.max(self.weak_floor),
+impl KeyState {
+    fn floor(&self, guarantee: Guarantee) -> Timestamp {
+        match guarantee {
+            Guarantee::Weak => Timestamp::MIN,
+            Guarantee::Quorum => self.floor,
+            Guarantee::All => self.floor.max(self.weak_floor),
         }
     }
 
-    fn promise(&mut self, timestamp: Timestamp, strength: Strength) {
+    fn raise_floor(&mut self, timestamp: Timestamp, guarantee: Guarantee) {
         self.weak_floor = self.weak_floor.max(timestamp);
-        if strength >= Strength::Quorum {
+        if guarantee >= Guarantee::Quorum {
             self.floor = self.floor.max(timestamp);
         }
     }
 
-    /// The oldest write not older than `floor` that shows as `value`: what was shown is at least
-    /// that. Zero for the absence of what was never written.
-    fn explain(&self, value: &Value, floor: Timestamp) -> Option<Timestamp> {
-        let is_like =
+    /// Returns the timestamp of the oldest write at or above `floor` that produces `value`, or zero
+    /// for a row that was never written.
+    fn oldest_matching_write(&self, value: &Value, floor: Timestamp) -> Option<Timestamp> {
+        let matches =
             |(timestamp, written): (&Timestamp, &Value)| (written == value).then_some(*timestamp);
-        let fresh = value.is_none() && floor <= 0;
-        if fresh { Some(0) } else { self.writes.range(floor..).find_map(is_like) }
+        let is_unwritten = value.is_none() && floor <= 0;
+        if is_unwritten { Some(0) } else { self.writes.range(floor..).find_map(matches) }
     }
 }
 
 #[derive(Debug, Default)]
-struct Counter {
-    /// Increments that began and were not refused.
-    begun: i64,
+struct CounterState {
+    /// Increments that started and were not definitely rejected.
+    started: i64,
     acknowledged: i64,
-    /// The most that a quorum has shown.
-    shown: i64,
+    /// Highest value returned by a quorum read.
+    observed: i64,
 }
 
-/// What was known when a read began.
+/// The floors at the start of a read.
 #[derive(Clone, Debug)]
-pub(crate) struct Before {
-    strength: Strength,
+pub(crate) struct ReadStart {
+    guarantee: Guarantee,
     floors: BTreeMap<u64, Timestamp>,
 }
 
 /// The oracle of one simulation.
 #[derive(Debug, Default)]
 pub(crate) struct Oracle {
-    keys: BTreeMap<u64, Key>,
-    counters: BTreeMap<u64, Counter>,
-    /// Logged batches of which nobody knows: all of each is there in the end, or nothing.
+    keys: BTreeMap<u64, KeyState>,
+    counters: BTreeMap<u64, CounterState>,
+    /// Logged batches with an unknown outcome. Each must end up fully applied or not at all.
     unknown_batches: Vec<Write>,
-    /// Tables that were made, and whether dropping them has begun.
+    /// Created tables, and whether a drop has started.
     tables: BTreeMap<String, bool>,
     /// Columns that were added to tables.
     columns: BTreeSet<(String, String)>,
-    /// What a single replica has promised need not last: others may take its place.
-    forgets_weak: bool,
-    /// Who owns what may change: what less than a quorum has shown, and nobody has acknowledged, need not
-    /// last. The new owners of a range may have copied it from others.
-    owners_change: bool,
-    /// Keys that several clients want.
+    /// Whether writes acknowledged below QUORUM may be lost because their replica is replaced.
+    ignore_weak_acks: bool,
+    /// Whether ranges may move. An unacknowledged write seen below QUORUM may then be lost, because
+    /// new replicas may stream from other nodes.
+    ownership_may_change: bool,
+    /// State of the claims workload.
     pub(crate) claims: Claims,
     pub(crate) progress: Progress,
     pub(crate) acknowledged_writes: Vec<AcknowledgedWrite>,
     violations: Vec<String>,
-    promises: u64,
+    checks: u64,
 }
 
 impl Oracle {
-    /// One that has heard of nothing yet. With `forgets_weak`, what was promised by less than a
-    /// quorum is not asked for later.
-    pub(crate) fn new(forgets_weak: bool) -> Self {
-        Oracle { forgets_weak, ..Oracle::default() }
+    /// Creates an empty oracle. With `ignore_weak_acks`, writes acknowledged below QUORUM need not
+    /// persist.
+    pub(crate) fn new(ignore_weak_acks: bool) -> Self {
+        Oracle { ignore_weak_acks, ..Oracle::default() }
     }
 
-    /// Says whether owners may change from now on.
-    pub(crate) fn set_owners_change(&mut self, owners_change: bool) {
-        self.owners_change = owners_change;
+    /// Sets whether ranges may move from now on.
+    pub(crate) fn set_ownership_may_change(&mut self, ownership_may_change: bool) {
+        self.ownership_may_change = ownership_may_change;
     }
 
-    /// A timestamp near `wanted` that nobody else has.
-    pub(crate) fn timestamp(&mut self, wanted: Timestamp, client: u64) -> Timestamp {
-        // The lowest digits tell clients apart, the others order the writes of one.
+    /// Returns a unique timestamp close to `preferred`.
+    pub(crate) fn timestamp(&mut self, preferred: Timestamp, client: u64) -> Timestamp {
+        // The last two digits identify the client, and the rest order its writes.
         let number = i64::try_from(client % 100).unwrap_or(0);
-        let mut timestamp = wanted - wanted.rem_euclid(100) + number;
+        let mut timestamp = preferred - preferred.rem_euclid(100) + number;
         while self.keys.values().any(|key| key.writes.contains_key(&timestamp)) {
             timestamp += 100;
         }
@@ -143,204 +142,210 @@ impl Oracle {
         }
     }
 
-    pub(crate) fn acknowledge(&mut self, write: &Write, strength: Strength) {
-        self.promises += 1;
-        if strength == Strength::Weak && self.forgets_weak {
+    pub(crate) fn acknowledge(&mut self, write: &Write, guarantee: Guarantee) {
+        self.checks += 1;
+        if guarantee == Guarantee::Weak && self.ignore_weak_acks {
             return;
         }
         for (number, _) in &write.keys {
-            self.keys.entry(*number).or_default().promise(write.timestamp, strength);
+            self.keys.entry(*number).or_default().raise_floor(write.timestamp, guarantee);
         }
     }
 
-    /// The write is known not to have happened.
-    pub(crate) fn refuse(&mut self, write: &Write) {
+    /// Records that the write definitely had no effect.
+    pub(crate) fn reject(&mut self, write: &Write) {
         for (number, _) in &write.keys {
             self.keys.entry(*number).or_default().writes.remove(&write.timestamp);
         }
     }
 
-    /// Nobody will ever know whether this logged batch happened.
-    pub(crate) fn give_up_batch(&mut self, write: Write) {
+    /// Records a logged batch whose outcome is unknown.
+    pub(crate) fn mark_batch_unknown(&mut self, write: Write) {
         self.unknown_batches.push(write);
     }
 
-    /// A read of these keys begins.
-    pub(crate) fn begin_read(&self, keys: &[u64], strength: Strength) -> Before {
-        let floor = |number: &u64| self.keys.get(number).map_or(0, |key| key.floor(strength));
+    /// Captures the floors of `keys` at the start of a read.
+    pub(crate) fn begin_read(&self, keys: &[u64], guarantee: Guarantee) -> ReadStart {
+        let floor = |number: &u64| self.keys.get(number).map_or(0, |key| key.floor(guarantee));
         let floors = keys.iter().map(|number| (*number, floor(number))).collect();
-        Before { strength, floors }
+        ReadStart { guarantee, floors }
     }
 
-    /// The read has shown this. `who` says who read it, and how. With `keeps_shown`, that is a promise
-    /// itself, whoever has written it.
+    /// Checks a value returned to `reader`. With `is_monotonic`, the value also raises the key's
+    /// floor.
     pub(crate) fn observe(
         &mut self,
-        before: &Before,
+        start: &ReadStart,
         number: u64,
         value: &Value,
-        keeps_shown: bool,
-        who: &str,
+        is_monotonic: bool,
+        reader: &str,
     ) {
-        self.promises += 1;
-        let floor = before.floors.get(&number).copied().unwrap_or(0);
-        let owners_change = self.owners_change;
+        self.checks += 1;
+        let floor = start.floors.get(&number).copied().unwrap_or(0);
+        let ownership_may_change = self.ownership_may_change;
         let key = self.keys.entry(number).or_default();
-        let is_invented = value.is_some() && !key.writes.values().any(|written| written == value);
-        if is_invented {
-            self.violate(format!("{who}: key {number} is {value:?}, which nobody has written"));
+        let is_phantom = value.is_some() && !key.writes.values().any(|written| written == value);
+        if is_phantom {
+            self.record_violation(format!(
+                "{reader}: key {number} is {value:?}, which was never written"
+            ));
             return;
         }
-        if before.strength == Strength::Weak {
-            if let (Some(_), Some(shown)) = (value, key.explain(value, Timestamp::MIN))
-                && !self.forgets_weak
-                && !owners_change
+        if start.guarantee == Guarantee::Weak {
+            if let (Some(_), Some(observed)) =
+                (value, key.oldest_matching_write(value, Timestamp::MIN))
+                && !self.ignore_weak_acks
+                && !ownership_may_change
             {
-                key.promise(shown, Strength::Weak);
+                key.raise_floor(observed, Guarantee::Weak);
             }
             return;
         }
-        match key.explain(value, floor) {
-            Some(shown) if keeps_shown => key.promise(shown, before.strength),
+        match key.oldest_matching_write(value, floor) {
+            Some(observed) if is_monotonic => key.raise_floor(observed, start.guarantee),
             Some(_) => {}
             None => {
                 let newest = key.writes.range(floor..).map(|(t, v)| format!("{t}: {v:?}"));
                 let newest: Vec<_> = newest.collect();
-                let shown = key.explain(value, Timestamp::MIN);
-                let what = format!(
-                    "{who}: key {number} is {value:?} (of {shown:?}), but {floor} was promised; \
-                     it may be {newest:?}"
+                let observed = key.oldest_matching_write(value, Timestamp::MIN);
+                let message = format!(
+                    "{reader}: key {number} is {value:?} (timestamp {observed:?}), but the \
+                     floor is {floor}; expected one of {newest:?}"
                 );
-                self.violate(what);
+                self.record_violation(message);
             }
         }
     }
 
     pub(crate) fn begin_increment(&mut self, counter: u64) {
-        self.counters.entry(counter).or_default().begun += 1;
+        self.counters.entry(counter).or_default().started += 1;
     }
 
     pub(crate) fn acknowledge_increment(&mut self, counter: u64) {
-        self.promises += 1;
+        self.checks += 1;
         self.counters.entry(counter).or_default().acknowledged += 1;
     }
 
-    pub(crate) fn refuse_increment(&mut self, counter: u64) {
-        self.counters.entry(counter).or_default().begun -= 1;
+    pub(crate) fn reject_increment(&mut self, counter: u64) {
+        self.counters.entry(counter).or_default().started -= 1;
     }
 
-    /// The least that a read of a counter may show that begins now.
+    /// Returns the lowest value that a counter read starting now may return.
     pub(crate) fn counter_floor(&self, counter: u64) -> i64 {
-        self.counters.get(&counter).map_or(0, |known| known.acknowledged.max(known.shown))
+        self.counters.get(&counter).map_or(0, |state| state.acknowledged.max(state.observed))
     }
 
-    /// As [`Self::observe`], of a counter that was to be `floor` at least.
+    /// Like [`Self::observe`], for a counter that must be at least `floor`.
     pub(crate) fn observe_counter(
         &mut self,
         counter: u64,
         floor: i64,
         count: i64,
-        keeps_shown: bool,
-        who: &str,
+        is_monotonic: bool,
+        reader: &str,
     ) {
-        self.promises += 1;
-        let known = self.counters.entry(counter).or_default();
-        if count < floor || count > known.begun {
-            let what = format!(
-                "{who}: counter {counter} is {count}; at least {floor} was promised, and {} \
-                 increments have begun",
-                known.begun
+        self.checks += 1;
+        let state = self.counters.entry(counter).or_default();
+        if count < floor || count > state.started {
+            let message = format!(
+                "{reader}: counter {counter} is {count}; expected at least {floor} and at \
+                 most {}",
+                state.started
             );
-            self.violate(what);
+            self.record_violation(message);
             return;
         }
-        if keeps_shown {
-            known.shown = known.shown.max(count);
+        if is_monotonic {
+            state.observed = state.observed.max(count);
         }
     }
 
-    /// A table was made, and nobody drops it.
-    pub(crate) fn made_table(&mut self, name: &str) {
-        self.promises += 1;
+    /// Records an acknowledged CREATE TABLE.
+    pub(crate) fn table_created(&mut self, name: &str) {
+        self.checks += 1;
         self.tables.insert(name.to_owned(), false);
     }
 
-    /// Dropping the table begins.
+    /// Records the start of a DROP TABLE.
     pub(crate) fn drop_table(&mut self, name: &str) {
         self.tables.insert(name.to_owned(), true);
     }
 
-    /// Some table that was made and not dropped.
+    /// Returns the tables that were created and not dropped.
     pub(crate) fn tables(&self) -> impl Iterator<Item = &str> {
         self.tables.iter().filter(|(_, dropped)| !**dropped).map(|(name, _)| name.as_str())
     }
 
-    /// A column was added to a table.
-    pub(crate) fn made_column(&mut self, table: &str, column: &str) {
-        self.promises += 1;
+    /// Records an acknowledged column addition.
+    pub(crate) fn column_added(&mut self, table: &str, column: &str) {
+        self.checks += 1;
         self.columns.insert((table.to_owned(), column.to_owned()));
     }
 
-    /// Every such column of tables that were not dropped, as `table.column`.
+    /// Returns the added columns of live tables as `table.column`.
     pub(crate) fn columns(&self) -> Vec<String> {
-        let is_there = |(table, _): &&(String, String)| self.tables.get(table) == Some(&false);
-        let columns = self.columns.iter().filter(is_there);
+        let is_present = |(table, _): &&(String, String)| self.tables.get(table) == Some(&false);
+        let columns = self.columns.iter().filter(is_present);
         columns.map(|(table, column)| format!("{table}.{column}")).collect()
     }
 
-    /// A client has read a table of its own, and these promises were broken.
-    pub(crate) fn observe_own_table(&mut self, who: &str, broken: &[String]) {
-        self.promises += 1;
-        self.violations.extend(broken.iter().map(|what| format!("{who}: {what}")));
+    /// Records a read of a client's private table and any violations that it found.
+    pub(crate) fn observe_private_table(&mut self, reader: &str, violations: &[String]) {
+        self.checks += 1;
+        self.violations.extend(violations.iter().map(|message| format!("{reader}: {message}")));
     }
 
-    /// Batches that what every key is does not explain as a whole.
-    pub(crate) fn half_batches(&self, found: &BTreeMap<u64, Value>) -> Vec<String> {
-        let mut halves = Vec::new();
+    /// Describes each batch that is only partially applied in `rows`.
+    pub(crate) fn partial_batches(&self, rows: &BTreeMap<u64, Value>) -> Vec<String> {
+        let mut partial = Vec::new();
         for batch in &self.unknown_batches {
-            let is_there = |(number, value): &(u64, Value)| {
-                value.is_some() && found.get(number) == Some(value)
-            };
-            if !batch.keys.iter().any(is_there) {
+            let is_present =
+                |(number, value): &(u64, Value)| value.is_some() && rows.get(number) == Some(value);
+            if !batch.keys.iter().any(is_present) {
                 continue;
             }
             for (number, value) in &batch.keys {
-                let shown = found.get(number).cloned().flatten();
-                let known = self.keys.get(number);
-                if known.and_then(|key| key.explain(&shown, batch.timestamp)).is_none() {
-                    halves.push(format!(
-                        "half a batch: of {batch:?}, key {number} is {shown:?} and not {value:?}"
+                let observed = rows.get(number).cloned().flatten();
+                let state = self.keys.get(number);
+                if state
+                    .and_then(|key| key.oldest_matching_write(&observed, batch.timestamp))
+                    .is_none()
+                {
+                    partial.push(format!(
+                        "partial batch {batch:?}: key {number} is {observed:?}, expected \
+                         {value:?}"
                     ));
                 }
             }
         }
-        halves
+        partial
     }
 
-    /// The newest write of a key that anybody was promised, for comparing single replicas.
-    pub(crate) fn promised(&self, number: u64) -> Timestamp {
-        self.keys.get(&number).map_or(0, |key| key.floor(Strength::All))
+    /// Returns the key's newest timestamp guaranteed on any replica.
+    pub(crate) fn floor_at_all(&self, number: u64) -> Timestamp {
+        self.keys.get(&number).map_or(0, |key| key.floor(Guarantee::All))
     }
 
-    /// Whether `value` is what a replica may have that has got everything that was promised.
+    /// Returns whether `value` is valid on a replica that has every guaranteed write.
     pub(crate) fn is_current(&self, number: u64, value: &Value) -> bool {
-        self.is_at_least(number, value, self.promised(number))
+        self.is_at_least(number, value, self.floor_at_all(number))
     }
 
     /// Returns whether `value` was written at `timestamp` or later.
     pub(crate) fn is_at_least(&self, number: u64, value: &Value, timestamp: Timestamp) -> bool {
         let Some(key) = self.keys.get(&number) else { return value.is_none() };
-        key.explain(value, timestamp).is_some()
+        key.oldest_matching_write(value, timestamp).is_some()
     }
 
-    /// The newest write of a key that a quorum was promised to have.
-    pub(crate) fn promised_at_quorum(&self, number: u64) -> Timestamp {
-        self.keys.get(&number).map_or(0, |key| key.floor(Strength::Quorum))
+    /// Returns the key's newest timestamp guaranteed on a quorum.
+    pub(crate) fn floor_at_quorum(&self, number: u64) -> Timestamp {
+        self.keys.get(&number).map_or(0, |key| key.floor(Guarantee::Quorum))
     }
 
-    /// Whether `value` is what one of a quorum of replicas may have.
-    pub(crate) fn keeps_quorum(&self, number: u64, value: &Value) -> bool {
-        self.is_at_least(number, value, self.promised_at_quorum(number))
+    /// Returns whether `value` is at least as new as the key's quorum floor.
+    pub(crate) fn satisfies_quorum_floor(&self, number: u64, value: &Value) -> bool {
+        self.is_at_least(number, value, self.floor_at_quorum(number))
     }
 
     pub(crate) fn keys(&self) -> Vec<u64> {
@@ -351,21 +356,21 @@ impl Oracle {
         self.counters.keys().copied().collect()
     }
 
-    pub(crate) fn violate(&mut self, what: String) {
-        self.violations.push(what);
+    pub(crate) fn record_violation(&mut self, message: String) {
+        self.violations.push(message);
     }
 
     pub(crate) fn violations(&self) -> &[String] {
         &self.violations
     }
 
-    /// A client was told something that is looked at elsewhere.
-    pub(crate) fn promise(&mut self) {
-        self.promises += 1;
+    /// Counts a check performed outside the oracle.
+    pub(crate) fn record_check(&mut self) {
+        self.checks += 1;
     }
 
-    pub(crate) fn promises(&self) -> u64 {
-        self.promises
+    pub(crate) fn checks(&self) -> u64 {
+        self.checks
     }
 }
 
@@ -382,85 +387,85 @@ mod tests {
         Write { timestamp, keys: vec![(1, value)] }
     }
 
-    fn read(oracle: &mut Oracle, strength: Strength, shown: &Value) -> usize {
-        let before = oracle.begin_read(&[1], strength);
-        oracle.observe(&before, 1, shown, true, "test");
+    fn read(oracle: &mut Oracle, guarantee: Guarantee, observed: &Value) -> usize {
+        let start = oracle.begin_read(&[1], guarantee);
+        oracle.observe(&start, 1, observed, true, "test");
         oracle.violations().len()
     }
 
     #[test]
-    fn what_a_quorum_has_promised_must_be_read_at_quorum() {
+    fn quorum_read_must_see_quorum_write() {
         let mut oracle = Oracle::default();
         for (timestamp, text) in [(10, "a"), (20, "b")] {
             oracle.begin(&write(timestamp, text));
-            oracle.acknowledge(&write(timestamp, text), Strength::Quorum);
+            oracle.acknowledge(&write(timestamp, text), Guarantee::Quorum);
         }
-        assert_eq!(read(&mut oracle, Strength::Quorum, &value("b")), 0);
-        assert_eq!(read(&mut oracle, Strength::Weak, &value("a")), 0);
-        assert_eq!(read(&mut oracle, Strength::Quorum, &value("a")), 1);
-        assert_eq!(read(&mut oracle, Strength::Quorum, &None), 2);
-        assert_eq!(read(&mut oracle, Strength::Weak, &value("invented")), 3);
+        assert_eq!(read(&mut oracle, Guarantee::Quorum, &value("b")), 0);
+        assert_eq!(read(&mut oracle, Guarantee::Weak, &value("a")), 0);
+        assert_eq!(read(&mut oracle, Guarantee::Quorum, &value("a")), 1);
+        assert_eq!(read(&mut oracle, Guarantee::Quorum, &None), 2);
+        assert_eq!(read(&mut oracle, Guarantee::Weak, &value("invented")), 3);
     }
 
     #[test]
-    fn an_older_timestamp_never_wins_whenever_it_was_written() {
+    fn older_timestamp_never_wins() {
         let mut oracle = Oracle::default();
         for (timestamp, text) in [(20, "b"), (10, "a")] {
             oracle.begin(&write(timestamp, text));
-            oracle.acknowledge(&write(timestamp, text), Strength::Quorum);
+            oracle.acknowledge(&write(timestamp, text), Guarantee::Quorum);
         }
-        assert_eq!(read(&mut oracle, Strength::Quorum, &value("b")), 0);
-        assert_eq!(read(&mut oracle, Strength::Quorum, &value("a")), 1);
+        assert_eq!(read(&mut oracle, Guarantee::Quorum, &value("b")), 0);
+        assert_eq!(read(&mut oracle, Guarantee::Quorum, &value("a")), 1);
     }
 
     #[test]
-    fn an_unknown_write_may_show_and_then_stays() {
+    fn indeterminate_write_persists_once_observed() {
         let mut oracle = Oracle::default();
         oracle.begin(&write(10, "a"));
-        oracle.acknowledge(&write(10, "a"), Strength::Quorum);
+        oracle.acknowledge(&write(10, "a"), Guarantee::Quorum);
         oracle.begin(&write(20, "b"));
-        assert_eq!(read(&mut oracle, Strength::Quorum, &value("a")), 0);
-        assert_eq!(read(&mut oracle, Strength::Quorum, &value("b")), 0);
-        assert_eq!(read(&mut oracle, Strength::Quorum, &value("a")), 1);
+        assert_eq!(read(&mut oracle, Guarantee::Quorum, &value("a")), 0);
+        assert_eq!(read(&mut oracle, Guarantee::Quorum, &value("b")), 0);
+        assert_eq!(read(&mut oracle, Guarantee::Quorum, &value("a")), 1);
     }
 
     #[test]
-    fn what_was_deleted_does_not_come_back() {
+    fn deleted_row_must_not_reappear() {
         let mut oracle = Oracle::default();
         for (timestamp, text) in [(10, "a"), (20, "")] {
             oracle.begin(&write(timestamp, text));
-            oracle.acknowledge(&write(timestamp, text), Strength::Quorum);
+            oracle.acknowledge(&write(timestamp, text), Guarantee::Quorum);
         }
-        assert_eq!(read(&mut oracle, Strength::Quorum, &None), 0);
-        assert_eq!(read(&mut oracle, Strength::Quorum, &value("a")), 1);
+        assert_eq!(read(&mut oracle, Guarantee::Quorum, &None), 0);
+        assert_eq!(read(&mut oracle, Guarantee::Quorum, &value("a")), 1);
     }
 
     #[test]
-    fn a_refused_write_never_shows_and_a_weak_one_shows_at_all() {
+    fn rejected_write_is_invisible_and_weak_write_is_visible_at_all() {
         let mut oracle = Oracle::default();
         oracle.begin(&write(10, "a"));
-        oracle.refuse(&write(10, "a"));
+        oracle.reject(&write(10, "a"));
         oracle.begin(&write(20, "b"));
-        oracle.acknowledge(&write(20, "b"), Strength::Weak);
-        assert_eq!(read(&mut oracle, Strength::Quorum, &None), 0);
-        assert_eq!(read(&mut oracle, Strength::All, &value("b")), 0);
-        assert_eq!(read(&mut oracle, Strength::All, &None), 1);
-        assert_eq!(read(&mut oracle, Strength::Weak, &value("a")), 2);
+        oracle.acknowledge(&write(20, "b"), Guarantee::Weak);
+        assert_eq!(read(&mut oracle, Guarantee::Quorum, &None), 0);
+        assert_eq!(read(&mut oracle, Guarantee::All, &value("b")), 0);
+        assert_eq!(read(&mut oracle, Guarantee::All, &None), 1);
+        assert_eq!(read(&mut oracle, Guarantee::Weak, &value("a")), 2);
     }
 
     #[test]
-    fn what_less_than_a_quorum_has_promised_may_be_forgotten_where_replicas_change() {
-        for (forgets, violations) in [(false, 1), (true, 0)] {
-            let mut oracle = Oracle::new(forgets);
+    fn weak_write_may_be_lost_when_replicas_change() {
+        for (ignore_weak, violations) in [(false, 1), (true, 0)] {
+            let mut oracle = Oracle::new(ignore_weak);
             oracle.begin(&write(10, "a"));
-            oracle.acknowledge(&write(10, "a"), Strength::Weak);
-            assert_eq!(read(&mut oracle, Strength::Weak, &value("a")), 0);
-            assert_eq!(read(&mut oracle, Strength::All, &None), violations);
+            oracle.acknowledge(&write(10, "a"), Guarantee::Weak);
+            assert_eq!(read(&mut oracle, Guarantee::Weak, &value("a")), 0);
+            assert_eq!(read(&mut oracle, Guarantee::All, &None), violations);
         }
     }
 
     #[test]
-    fn a_counter_counts_what_was_acknowledged_and_no_more_than_was_tried() {
+    fn counter_is_between_acknowledged_and_started_increments() {
         let mut oracle = Oracle::default();
         (0..3).for_each(|_| oracle.begin_increment(1));
         oracle.acknowledge_increment(1);
@@ -474,16 +479,16 @@ mod tests {
     }
 
     #[test]
-    fn half_a_batch_is_noticed_unless_something_newer_hides_the_rest() {
+    fn partial_batch_is_detected_unless_overwritten() {
         let mut oracle = Oracle::default();
         let batch = Write { timestamp: 10, keys: vec![(1, value("a")), (2, value("b"))] };
         oracle.begin(&batch);
         let newer = Write { timestamp: 20, keys: vec![(2, value("c"))] };
         oracle.begin(&newer);
-        oracle.give_up_batch(batch);
+        oracle.mark_batch_unknown(batch);
         for (second, violations) in [(value("b"), 0), (value("c"), 0), (None, 1)] {
-            let found = BTreeMap::from([(1, value("a")), (2, second)]);
-            assert_eq!(oracle.half_batches(&found).len(), violations);
+            let rows = BTreeMap::from([(1, value("a")), (2, second)]);
+            assert_eq!(oracle.partial_batches(&rows).len(), violations);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What was deleted stays deleted when its tombstones are gone.
+//! Checks that deleted data stays deleted after its tombstones are purged.
 
 use std::time::Duration;
 
@@ -9,74 +9,76 @@ use helenus_storage::model::TableId;
 use super::workload::Inspector;
 use super::{Cluster, STEP};
 
-/// The tables whose tombstones are to go.
+/// Tables whose tombstones are purged.
 const TABLES: [&str; 2] = ["rows", "quiet"];
-/// What their `gc_grace_seconds` becomes.
+/// The lowered `gc_grace_seconds`.
 const GRACE_SECONDS: u64 = 2;
-/// How long tombstones may stay after that: some were made by clocks that were ahead.
-const PURGED_MAX: Duration = Duration::from_secs(90);
-/// How often nodes are asked to compact.
-const PAUSE: Duration = Duration::from_secs(5);
+/// Time allowed for the purge. Some tombstones come from clocks that ran ahead.
+const PURGE_TIMEOUT: Duration = Duration::from_secs(90);
+const COMPACTION_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Cluster {
-    /// Has every node forget what was deleted, once all replicas are alike.
-    pub(super) fn purge(&self) -> Result<(), String> {
+    /// Purges all tombstones on every node. Replicas must be consistent first.
+    pub(super) fn purge_tombstones(&self) -> Result<(), String> {
         let node = self.any_member();
-        self.insist("having deletions forgotten", || {
+        self.retry_until_ok("lowering gc_grace_seconds", || {
             let shared = self.shared();
             async move {
                 let mut inspector = Inspector::connect(shared, node).await?;
                 for table in TABLES {
-                    let with = format!("gc_grace_seconds = {GRACE_SECONDS}");
-                    let text = format!("ALTER TABLE sim.{table} WITH {with}");
-                    inspector.ask(&text, Consistency::Quorum).await?;
+                    let option = format!("gc_grace_seconds = {GRACE_SECONDS}");
+                    let text = format!("ALTER TABLE sim.{table} WITH {option}");
+                    inspector.execute(&text, Consistency::Quorum).await?;
                 }
                 Ok(())
             }
         })?;
-        self.agree_on_metadata()?;
-        let end = self.now() + PURGED_MAX;
+        self.await_metadata_agreement()?;
+        let deadline = self.now() + PURGE_TIMEOUT;
         loop {
-            self.run_for(PAUSE)?;
-            let mut left = 0;
+            self.run_for(COMPACTION_INTERVAL)?;
+            let mut remaining = 0;
             for number in self.members() {
                 let node = self.machines.get(number).and_then(|machine| machine.node());
-                left += self.compact(&node.ok_or("a node has gone")?, end)?;
+                remaining += self.compact(&node.ok_or("a node is down")?, deadline)?;
             }
-            if left == 0 {
-                self.log.say("--- no node has a tombstone any more");
+            if remaining == 0 {
+                self.log.append("--- all tombstones purged");
                 return Ok(());
             }
-            if self.now() > end {
-                return Err(format!("after {PURGED_MAX:?} nodes still have {left} tombstones"));
+            if self.now() > deadline {
+                return Err(format!(
+                    "after {PURGE_TIMEOUT:?} nodes still have {remaining} tombstones"
+                ));
             }
         }
     }
 
-    /// Compacts the tables of a node until `end` at the latest; how many tombstones are left.
-    fn compact(&self, node: &Node, end: Duration) -> Result<u64, String> {
+    /// Flushes and compacts a node's tables before `deadline`, and returns the remaining tombstone
+    /// count.
+    fn compact(&self, node: &Node, deadline: Duration) -> Result<u64, String> {
         let (engine, schema) = (node.engine(), node.metadata().schema());
         let tables = TABLES.iter().filter_map(|name| schema.table("sim", name));
-        let mut left = 0;
+        let mut remaining = 0;
         for table in tables.map(|table| table.id).collect::<Vec<TableId>>() {
             let flushed = engine.flush(Some(table)).map_err(|error| error.to_string())?;
-            self.wait_until(end, "flushed", || engine.is_flushed(Some(table), flushed))?;
+            self.wait_until(deadline, "flushed", || engine.is_flushed(Some(table), flushed))?;
             engine.compact(table).map_err(|error| error.to_string())?;
-            self.wait_until(end, "compacted", || !engine.is_compacting(table))?;
-            left += engine.table_stats(table).map_or(0, |stats| stats.tombstones);
+            self.wait_until(deadline, "compacted", || !engine.is_compacting(table))?;
+            remaining += engine.table_stats(table).map_or(0, |stats| stats.tombstones);
         }
-        Ok(left)
+        Ok(remaining)
     }
 
     fn wait_until(
         &self,
-        end: Duration,
-        what: &str,
+        deadline: Duration,
+        state: &str,
         is_done: impl Fn() -> bool,
     ) -> Result<(), String> {
         while !is_done() {
-            if self.now() > end {
-                return Err(format!("after {PURGED_MAX:?} a table is not {what}"));
+            if self.now() > deadline {
+                return Err(format!("after {PURGE_TIMEOUT:?} a table is not {state}"));
             }
             self.run_for(STEP)?;
         }

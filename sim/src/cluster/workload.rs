@@ -1,4 +1,4 @@
-//! What the clients of a simulated cluster do: all of them write the same keys, through any node.
+//! The cluster workload: all clients write the same keys through any node.
 
 mod claims;
 mod schema;
@@ -16,98 +16,100 @@ use helenus_platform::net::{SimHost, SimNetwork};
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::runtime::{Runtime, SimRuntime};
 
-use super::Work;
-use super::client::{Client, Failed, How};
+use super::Workload;
+use super::client::{Client, QueryError, QueryParams};
+use super::consistency::ConsistencyModel;
 use super::hints::AcknowledgedWrite;
-use super::levels::Levels;
-use super::log::Log;
-use super::machine::{self, Window};
-use super::oracle::{Oracle, Strength, Value, Write};
-use super::own_table::OwnTable;
+use super::log::EventLog;
+use super::machine::{self, NodeHandle};
+use super::oracle::{Guarantee, Oracle, Value, Write};
+use super::private_table::PrivateTable;
 use crate::workload::locked;
 
 const PARTITIONS: u64 = 8;
 const ROWS_PER_PARTITION: u64 = 4;
 pub(crate) const KEYS: u64 = PARTITIONS * ROWS_PER_PARTITION;
 const COUNTERS: u64 = 3;
-/// Where keys begin that are written once and read only in the end: no read repairs them, so that
-/// every replica has them from the write or from a hint.
-const FIRST_QUIET: u64 = 1_000_000;
-/// So many of each client's.
-const QUIET_PER_CLIENT: u64 = 10_000;
+/// First key of the write-once range. These keys are read only at the end, so each replica must get
+/// them from the write or a hint, not from read repair.
+const FIRST_WRITE_ONCE_KEY: u64 = 1_000_000;
+const WRITE_ONCE_KEYS_PER_CLIENT: u64 = 10_000;
 /// Small, so that scans have several pages.
 const PAGE_ROWS: i32 = 5;
-/// The number in a hundred that stands for rows of a client's own table.
-const OWN_WORK: u64 = 53;
-/// The first of those that stand for changes of the schema.
-const SCHEMA_WORK: u64 = 54;
-/// Stands for a claim: none of those that are drawn.
-const CLAIM: u64 = 100;
-const UNIQUE_KEYS: u64 = 101;
-/// The first of those that stand for reads of one row.
-const READ_WORK: u64 = 57;
-/// How far clients' clocks are apart, in microseconds.
+/// Operations are drawn from `0..100`. This value selects the private table.
+const OP_PRIVATE_TABLE: u64 = 53;
+/// Start of the range for schema changes.
+const OP_SCHEMA: u64 = 54;
+/// Outside the drawn range; selected only by its workload.
+const OP_CLAIM: u64 = 100;
+const OP_UNIQUE_KEYS: u64 = 101;
+/// Start of the range for single-row reads.
+const OP_READ: u64 = 57;
+/// Maximum skew between client clocks, in microseconds.
 const CLIENT_SKEW: u64 = 200_000;
 
-/// The tables of a simulation.
+/// Schema of the workload.
 pub(crate) const TABLES: &[&str] = &[
     "CREATE TABLE sim.rows (p bigint, c bigint, v text, PRIMARY KEY (p, c))",
     "CREATE TABLE sim.quiet (k bigint PRIMARY KEY, v text)",
     "CREATE TABLE sim.counts (k bigint PRIMARY KEY, n counter)",
 ];
 
-/// What all clients share.
+/// State shared by all clients.
 #[derive(Clone)]
-pub(crate) struct Shared {
+pub(crate) struct WorkloadContext {
     pub(crate) oracle: Arc<Mutex<Oracle>>,
-    pub(crate) log: Log,
+    pub(crate) log: EventLog,
     pub(crate) runtime: SimRuntime,
     pub(crate) clock: Arc<ManualClock>,
     pub(crate) network: SimNetwork,
-    /// Machines, whether a node serves there or not.
-    pub(crate) nodes: Vec<Window>,
-    pub(crate) levels: Levels,
-    pub(crate) work: Work,
+    /// One handle per machine, whether serving or not.
+    pub(crate) nodes: Vec<NodeHandle>,
+    pub(crate) consistency_model: ConsistencyModel,
+    pub(crate) workload: Workload,
     pub(crate) initial_nodes: usize,
     pub(crate) stop: Arc<AtomicBool>,
-    /// Clients that are still at work.
-    pub(crate) working: Arc<AtomicUsize>,
+    /// Number of clients still running.
+    pub(crate) active_clients: Arc<AtomicUsize>,
 }
 
-impl Shared {
-    /// Numbers of the nodes that belong to the cluster, or are about to.
+impl WorkloadContext {
+    /// Returns the nodes that are members or are joining.
     fn members(&self) -> Vec<usize> {
         let nodes = self.nodes.iter().enumerate();
-        nodes.filter(|(_, window)| window.is_member()).map(|(number, _)| number).collect()
+        nodes.filter(|(_, handle)| handle.is_member()).map(|(number, _)| number).collect()
     }
 
-    /// The version that has changed last who owns what; none while a node knows of data on the move, or may.
-    pub(crate) fn owned_since(&self) -> Option<u64> {
-        if self.nodes.iter().any(Window::is_starting) {
+    /// Returns the epoch of the last ownership change, or `None` while any node sees, or may see, a
+    /// range movement.
+    pub(crate) fn stable_ownership_epoch(&self) -> Option<u64> {
+        if self.nodes.iter().any(NodeHandle::is_starting) {
             return None;
         }
-        let mut since = 0;
-        for node in self.nodes.iter().filter_map(Window::node) {
+        let mut epoch = 0;
+        for node in self.nodes.iter().filter_map(NodeHandle::node) {
             let state = node.metadata().state();
-            let is_settled = state.ring == state.next_ring && state.moving.is_empty();
-            if !is_settled || state.handover.is_some() {
+            let is_settled =
+                state.ring == state.pending_ring && state.previous_replication.is_empty();
+            if !is_settled || state.transition.is_some() {
                 return None;
             }
-            since = since.max(state.ring_version).max(state.owners_version);
+            epoch = epoch.max(state.ring_epoch).max(state.ownership_epoch);
         }
-        Some(since)
+        Some(epoch)
     }
 
-    /// Whether what a quorum shows now, of which it was asked at the moment of `owned_since`, is a promise.
-    /// While data moves it is none: the new owner of a range may have copied it before that was written.
-    pub(crate) fn keeps_shown(&self, owned_since: Option<u64>) -> bool {
-        owned_since.is_some() && owned_since == self.owned_since()
+    /// Returns whether a quorum read that started at `stable_ownership_epoch` is monotonic. During
+    /// a range movement it is not, because a new replica may have streamed the range before the
+    /// write arrived.
+    pub(crate) fn is_monotonic(&self, stable_ownership_epoch: Option<u64>) -> bool {
+        stable_ownership_epoch.is_some() && stable_ownership_epoch == self.stable_ownership_epoch()
     }
 
-    /// Whether a node knows a client's own table, with all its columns.
-    fn knows(&self, node: usize, own: &OwnTable) -> bool {
-        let node = self.nodes.get(node).and_then(Window::node);
-        node.is_some_and(|node| own.is_in(&node.metadata().schema()))
+    /// Returns whether a node's schema has a client's private table with all its columns.
+    fn node_has_table(&self, node: usize, private_table: &PrivateTable) -> bool {
+        let node = self.nodes.get(node).and_then(NodeHandle::node);
+        node.is_some_and(|node| private_table.is_in(&node.metadata().schema()))
     }
 }
 
@@ -115,8 +117,8 @@ fn name(consistency: Consistency) -> &'static str {
     consistency.name()
 }
 
-fn insert_text(key: u64, value: &Value) -> String {
-    if key >= FIRST_QUIET {
+fn write_statement(key: u64, value: &Value) -> String {
+    if key >= FIRST_WRITE_ONCE_KEY {
         let value = value.as_deref().unwrap_or_default();
         return format!("INSERT INTO sim.quiet (k, v) VALUES ({key}, '{value}')");
     }
@@ -127,9 +129,9 @@ fn insert_text(key: u64, value: &Value) -> String {
     }
 }
 
-/// The key of the partition that has this key.
+/// Returns the partition key for a workload key.
 pub(crate) fn partition_key(key: u64) -> u64 {
-    if key >= FIRST_QUIET { key } else { key / ROWS_PER_PARTITION }
+    if key >= FIRST_WRITE_ONCE_KEY { key } else { key / ROWS_PER_PARTITION }
 }
 
 fn bigint(bytes: Option<&[u8]>) -> Option<u64> {
@@ -137,7 +139,7 @@ fn bigint(bytes: Option<&[u8]>) -> Option<u64> {
 }
 
 /// Collects values by key from rows of `p, c, v` or `k, v`.
-fn read_rows(rows: &Rows, found: &mut BTreeMap<u64, Value>) {
+fn read_rows(rows: &Rows, values: &mut BTreeMap<u64, Value>) {
     for row in rows.iter() {
         let (key, value) = match row[..] {
             [p, c, v] => (bigint(p).zip(bigint(c)).map(|(p, c)| p * ROWS_PER_PARTITION + c), v),
@@ -145,62 +147,62 @@ fn read_rows(rows: &Rows, found: &mut BTreeMap<u64, Value>) {
             _ => continue,
         };
         let Some(key) = key else { continue };
-        found.insert(key, value.map(|text| String::from_utf8_lossy(text).into_owned()));
+        values.insert(key, value.map(|text| String::from_utf8_lossy(text).into_owned()));
     }
 }
 
-/// One client.
+/// A workload client.
 pub(crate) struct ClientTask {
     number: u64,
     random: SeededRandom,
-    shared: Shared,
+    shared: WorkloadContext,
     host: SimHost,
     connection: Option<(usize, Client)>,
-    /// What is known of the table that only this client uses.
-    own: Option<OwnTable>,
+    /// Expected state of the table that only this client uses.
+    private_table: Option<PrivateTable>,
     written: u64,
-    /// Of this client's clock, in microseconds.
+    /// Offset of this client's clock, in microseconds.
     skew: i64,
 }
 
 impl ClientTask {
-    pub(crate) fn new(number: u64, seed: u64, shared: Shared) -> Self {
+    pub(crate) fn new(number: u64, seed: u64, shared: WorkloadContext) -> Self {
         let ip = IpAddr::from([10, 0, 1, u8::try_from(number + 1).unwrap_or(u8::MAX)]);
         let host = shared.network.host(ip);
         let random = SeededRandom::new(seed);
         let skew = i64::try_from(random.below(CLIENT_SKEW)).unwrap_or(0);
-        let (connection, own) = (None, None);
-        ClientTask { number, random, shared, host, connection, own, written: 0, skew }
+        let (connection, private_table) = (None, None);
+        ClientTask { number, random, shared, host, connection, private_table, written: 0, skew }
     }
 
-    /// Works until it is told to stop.
-    pub(crate) async fn work(mut self) {
+    /// Runs the workload until stopped.
+    pub(crate) async fn run(mut self) {
         while !self.shared.stop.load(Ordering::SeqCst) {
-            let (what, pause_max) = match self.shared.work {
-                Work::Everything => (self.random.below(100), 60_000),
-                Work::Schema => (SCHEMA_WORK, 600_000),
-                Work::Claims => (CLAIM, 100_000),
-                Work::UniqueKeys => (UNIQUE_KEYS, 60_000),
+            let (operation, pause_max) = match self.shared.workload {
+                Workload::Mixed => (self.random.below(100), 60_000),
+                Workload::Schema => (OP_SCHEMA, 600_000),
+                Workload::Claims => (OP_CLAIM, 100_000),
+                Workload::UniqueKeys => (OP_UNIQUE_KEYS, 60_000),
             };
             let pause = Duration::from_micros(self.random.below(pause_max));
             self.shared.runtime.sleep(pause).await;
-            match what {
+            match operation {
                 0..30 => self.write_one().await,
-                30..40 => self.write_quiet().await,
+                30..40 => self.write_once().await,
                 40..48 => self.write_batch().await,
-                48..OWN_WORK => self.increment().await,
-                OWN_WORK => self.use_own_table().await,
-                SCHEMA_WORK..READ_WORK => self.change_schema().await,
-                READ_WORK..84 => self.read_one().await,
+                48..OP_PRIVATE_TABLE => self.increment().await,
+                OP_PRIVATE_TABLE => self.use_private_table().await,
+                OP_SCHEMA..OP_READ => self.change_schema().await,
+                OP_READ..84 => self.read_one().await,
                 84..92 => self.read_partition().await,
                 92..96 => self.read_counter().await,
-                CLAIM => self.claim().await,
-                UNIQUE_KEYS => self.use_unique_keys().await,
+                OP_CLAIM => self.claim().await,
+                OP_UNIQUE_KEYS => self.use_unique_keys().await,
                 _ => self.scan().await,
             }
         }
-        self.look_back().await;
-        self.shared.working.fetch_sub(1, Ordering::SeqCst);
+        self.verify_private_table().await;
+        self.shared.active_clients.fetch_sub(1, Ordering::SeqCst);
     }
 
     fn key(&self) -> u64 {
@@ -209,29 +211,29 @@ impl ClientTask {
 
     fn new_value(&mut self) -> String {
         self.written += 1;
-        let filling = "-".repeat(usize::try_from(self.random.below(200)).unwrap_or(0));
-        format!("c{}w{}{filling}", self.number, self.written)
+        let padding = "-".repeat(usize::try_from(self.random.below(200)).unwrap_or(0));
+        format!("c{}w{}{padding}", self.number, self.written)
     }
 
     fn new_write(&mut self, keys: Vec<(u64, Value)>) -> Write {
-        let wanted = self.shared.clock.wall_micros() + self.skew;
+        let preferred = self.shared.clock.wall_micros() + self.skew;
         let mut oracle = locked(&self.shared.oracle);
-        let write = Write { timestamp: oracle.timestamp(wanted, self.number), keys };
+        let write = Write { timestamp: oracle.timestamp(preferred, self.number), keys };
         oracle.begin(&write);
         write
     }
 
-    /// Stays with its node, or connects to another one; which it is.
-    async fn connect(&mut self) -> Result<usize, Failed> {
+    /// Keeps the current connection or opens a new one, and returns its node.
+    async fn connect(&mut self) -> Result<usize, QueryError> {
         // Clients stay with a node for a while.
-        if self.connection.is_some() && self.random.chance(0.05) {
+        if self.connection.is_some() && self.random.next_bool(0.05) {
             self.connection = None;
         }
         if let Some((node, _)) = &self.connection {
             return Ok(*node);
         }
-        let node = match self.shared.work {
-            Work::UniqueKeys => self.number % self.shared.initial_nodes as u64,
+        let node = match self.shared.workload {
+            Workload::UniqueKeys => self.number % self.shared.initial_nodes as u64,
             _ => self.random.below(self.shared.nodes.len() as u64),
         };
         let node = usize::try_from(node).unwrap_or(0);
@@ -239,8 +241,8 @@ impl ClientTask {
         Ok(node)
     }
 
-    /// Connects to this node, and leaves the one that it was connected to.
-    async fn connect_to(&mut self, node: usize) -> Result<(), Failed> {
+    /// Replaces the current connection with one to `node`.
+    async fn connect_to(&mut self, node: usize) -> Result<(), QueryError> {
         self.connection = None;
         let address = SocketAddr::new(machine::ip(node), machine::CQL_PORT);
         let runtime: Arc<dyn Runtime> = Arc::new(self.shared.runtime.clone());
@@ -249,81 +251,83 @@ impl ClientTask {
                 self.connection = Some((node, client));
                 Ok(())
             }
-            Err(why) => {
+            Err(error) => {
                 let pause = Duration::from_millis(1 + self.random.below(200));
                 self.shared.runtime.sleep(pause).await;
-                // Nothing was asked: as good as a refusal.
-                Err(Failed::Refused(cql_lite::wire::ErrorBody::server(why)))
+                // No request was sent, so this counts as a rejection.
+                Err(QueryError::Rejected(cql_lite::wire::ErrorBody::server(error)))
             }
         }
     }
 
-    /// Executes a statement on the node that this client is connected to, or on another one.
-    async fn ask(&mut self, text: &str, how: How<'_>) -> Result<Rows, Failed> {
+    /// Executes a statement, connecting first if needed.
+    async fn execute(&mut self, text: &str, params: QueryParams<'_>) -> Result<Rows, QueryError> {
         self.connect().await?;
-        self.ask_here(text, how, true).await
+        self.execute_on_connection(text, params, true).await
     }
 
-    /// Executes a statement on the node that this client is connected to. A node that does not know
-    /// all that the statement names may refuse it.
-    async fn ask_here(
+    /// Executes a statement on the current connection. Unless `schema_is_current`, the node may
+    /// reject it as invalid.
+    async fn execute_on_connection(
         &mut self,
         text: &str,
-        how: How<'_>,
-        node_knows: bool,
-    ) -> Result<Rows, Failed> {
+        params: QueryParams<'_>,
+        schema_is_current: bool,
+    ) -> Result<Rows, QueryError> {
         let Some((node, client)) = &mut self.connection else {
-            return Err(Failed::Unknown("no connection".to_owned()));
+            return Err(QueryError::Unknown("no connection".to_owned()));
         };
         let node = *node;
-        let at = name(how.consistency);
-        let began = self.shared.clock.monotonic();
-        let answer = client.query(text, how).await;
-        if answer.is_ok() {
+        let level_name = name(params.consistency);
+        let started = self.shared.clock.monotonic();
+        let result = client.query(text, params).await;
+        if result.is_ok() {
             locked(&self.shared.oracle).progress.record_success(text);
         }
-        let took = self.shared.clock.monotonic().saturating_sub(began).as_secs_f64();
-        let said = match &answer {
+        let elapsed = self.shared.clock.monotonic().saturating_sub(started).as_secs_f64();
+        let summary = match &result {
             Ok(rows) if rows.is_empty() => "ok".to_owned(),
-            Ok(rows) => show(rows),
-            Err(failed) => failed.to_string(),
+            Ok(rows) => format_rows(rows),
+            Err(error) => error.to_string(),
         };
-        let time = how.timestamp.map_or_else(String::new, |at| format!(" @{at}"));
+        let time =
+            params.timestamp.map_or_else(String::new, |level_name| format!(" @{level_name}"));
         let text: String = text.chars().take(160).collect();
-        self.shared.log.say(&format!(
-            "client {} -> node {node}: {text}{time} {at}: {said} ({took:.3} s)",
+        self.shared.log.append(&format!(
+            "client {} -> node {node}: {text}{time} {level_name}: {summary} ({elapsed:.3} s)",
             self.number
         ));
-        match &answer {
-            Err(Failed::Wrong(error)) => {
-                if !node_knows && error.kind == ErrorKind::Invalid {
-                    return Err(Failed::Refused(error.clone()));
+        match &result {
+            Err(QueryError::Invalid(error)) => {
+                if !schema_is_current && error.kind == ErrorKind::Invalid {
+                    return Err(QueryError::Rejected(error.clone()));
                 }
-                let what = format!("node {node} refuses {text}: {error:?}");
-                locked(&self.shared.oracle).violate(what);
+                let message = format!("node {node} rejected {text}: {error:?}");
+                locked(&self.shared.oracle).record_violation(message);
             }
-            Err(Failed::Unknown(_)) => self.connection = None,
+            Err(QueryError::Unknown(_)) => self.connection = None,
             _ => {}
         }
-        answer
+        result
     }
 
     async fn write(&mut self, text: &str, write: Write, is_batch: bool) {
         let consistency = match is_batch {
-            true => Levels::draw(&self.random),
-            false => Levels::draw_for_write(&self.random),
+            true => ConsistencyModel::random_level(&self.random),
+            false => ConsistencyModel::random_write_level(&self.random),
         };
         self.write_at(text, write, consistency).await;
     }
 
     async fn write_at(&mut self, text: &str, write: Write, consistency: Consistency) {
         let started = self.shared.clock.monotonic();
-        let how = How { timestamp: Some(write.timestamp), ..How::at(consistency) };
-        let answer = self.ask(text, how).await;
+        let params =
+            QueryParams { timestamp: Some(write.timestamp), ..QueryParams::new(consistency) };
+        let result = self.execute(text, params).await;
         let mut oracle = locked(&self.shared.oracle);
-        match answer {
+        match result {
             Ok(_) => {
-                let strength = self.shared.levels.strength(consistency);
+                let strength = self.shared.consistency_model.strength(consistency);
                 if let Some(strength) = strength {
                     oracle.acknowledge(&write, strength);
                 }
@@ -331,27 +335,27 @@ impl ClientTask {
                     write,
                     coordinator: self.connection.as_ref().map_or(0, |(node, _)| *node),
                     in_flight: started..self.shared.clock.monotonic(),
-                    reached_quorum: strength >= Some(Strength::Quorum),
+                    reached_quorum: strength >= Some(Guarantee::Quorum),
                 });
             }
-            Err(Failed::Refused(_)) => oracle.refuse(&write),
-            Err(_) if write.keys.len() > 1 => oracle.give_up_batch(write),
+            Err(QueryError::Rejected(_)) => oracle.reject(&write),
+            Err(_) if write.keys.len() > 1 => oracle.mark_batch_unknown(write),
             Err(_) => {}
         }
     }
 
     async fn write_one(&mut self) {
         let key = self.key();
-        let value = self.random.chance(0.8).then(|| self.new_value());
+        let value = self.random.next_bool(0.8).then(|| self.new_value());
         let write = self.new_write(vec![(key, value.clone())]);
-        self.write(&insert_text(key, &value), write, false).await;
+        self.write(&write_statement(key, &value), write, false).await;
     }
 
-    async fn write_quiet(&mut self) {
+    async fn write_once(&mut self) {
         let value = self.new_value();
-        let key = FIRST_QUIET + self.number * QUIET_PER_CLIENT + self.written;
+        let key = FIRST_WRITE_ONCE_KEY + self.number * WRITE_ONCE_KEYS_PER_CLIENT + self.written;
         let write = self.new_write(vec![(key, Some(value.clone()))]);
-        self.write(&insert_text(key, &Some(value)), write, false).await;
+        self.write(&write_statement(key, &Some(value)), write, false).await;
     }
 
     async fn write_batch(&mut self) {
@@ -361,7 +365,7 @@ impl ClientTask {
         let write = self.new_write(keys);
         let mut text = String::from("BEGIN BATCH ");
         for (key, value) in &write.keys {
-            text += &insert_text(*key, value);
+            text += &write_statement(*key, value);
             text += "; ";
         }
         text += "APPLY BATCH";
@@ -372,44 +376,46 @@ impl ClientTask {
         let counter = self.random.below(COUNTERS);
         locked(&self.shared.oracle).begin_increment(counter);
         let text = format!("UPDATE sim.counts SET n = n + 1 WHERE k = {counter}");
-        let answer = self.ask(&text, How::at(Consistency::Quorum)).await;
+        let result = self.execute(&text, QueryParams::new(Consistency::Quorum)).await;
         let mut oracle = locked(&self.shared.oracle);
-        match answer {
+        match result {
             Ok(_) => oracle.acknowledge_increment(counter),
-            Err(Failed::Refused(_)) => oracle.refuse_increment(counter),
+            Err(QueryError::Rejected(_)) => oracle.reject_increment(counter),
             Err(_) => {}
         }
     }
 
     async fn read(&mut self, text: &str, keys: &[u64], consistency: Consistency) {
-        let strength = self.shared.levels.strength(consistency).unwrap_or(Strength::Weak);
-        let owned_since = self.shared.owned_since();
-        let before = locked(&self.shared.oracle).begin_read(keys, strength);
-        let Ok(found) = self.pages(text, consistency).await else { return };
+        let strength =
+            self.shared.consistency_model.strength(consistency).unwrap_or(Guarantee::Weak);
+        let stable_ownership_epoch = self.shared.stable_ownership_epoch();
+        let start = locked(&self.shared.oracle).begin_read(keys, strength);
+        let Ok(values) = self.pages(text, consistency).await else { return };
         let node = self.connection.as_ref().map_or(0, |(node, _)| *node);
-        let who = format!("client {} via node {node} at {}", self.number, name(consistency));
-        let keeps_shown = self.shared.keeps_shown(owned_since);
+        let reader = format!("client {} via node {node} at {}", self.number, name(consistency));
+        let is_monotonic = self.shared.is_monotonic(stable_ownership_epoch);
         let mut oracle = locked(&self.shared.oracle);
         for key in keys {
-            let value = found.get(key).cloned().flatten();
-            oracle.observe(&before, *key, &value, keeps_shown, &who);
+            let value = values.get(key).cloned().flatten();
+            oracle.observe(&start, *key, &value, is_monotonic, &reader);
         }
     }
 
-    /// All pages of a query for `p, c, v`.
+    /// Fetches all pages of a query for `p, c, v`.
     async fn pages(
         &mut self,
         text: &str,
         consistency: Consistency,
-    ) -> Result<BTreeMap<u64, Value>, Failed> {
-        let (mut found, mut state) = (BTreeMap::new(), None::<Vec<u8>>);
+    ) -> Result<BTreeMap<u64, Value>, QueryError> {
+        let (mut values, mut state) = (BTreeMap::new(), None::<Vec<u8>>);
         loop {
             let page = Some((PAGE_ROWS, state.as_deref()));
-            let rows = self.ask(text, How { page, ..How::at(consistency) }).await?;
-            read_rows(&rows, &mut found);
+            let rows =
+                self.execute(text, QueryParams { page, ..QueryParams::new(consistency) }).await?;
+            read_rows(&rows, &mut values);
             state.clone_from(&rows.metadata.paging_state);
             if state.is_none() {
-                return Ok(found);
+                return Ok(values);
             }
         }
     }
@@ -418,24 +424,24 @@ impl ClientTask {
         let key = self.key();
         let (p, c) = (key / ROWS_PER_PARTITION, key % ROWS_PER_PARTITION);
         let text = format!("SELECT p, c, v FROM sim.rows WHERE p = {p} AND c = {c}");
-        let level = Levels::draw(&self.random);
-        self.read(&text, &[key], level).await;
+        let consistency = ConsistencyModel::random_level(&self.random);
+        self.read(&text, &[key], consistency).await;
     }
 
     async fn read_partition(&mut self) {
         let p = self.random.below(PARTITIONS);
         let first = p * ROWS_PER_PARTITION;
         let keys: Vec<u64> = (first..first + ROWS_PER_PARTITION).collect();
-        let order = if self.random.chance(0.3) { " ORDER BY c DESC" } else { "" };
+        let order = if self.random.next_bool(0.3) { " ORDER BY c DESC" } else { "" };
         let text = format!("SELECT p, c, v FROM sim.rows WHERE p = {p}{order}");
-        let level = Levels::draw(&self.random);
-        self.read(&text, &keys, level).await;
+        let consistency = ConsistencyModel::random_level(&self.random);
+        self.read(&text, &keys, consistency).await;
     }
 
     async fn scan(&mut self) {
         let keys: Vec<u64> = (0..KEYS).collect();
-        let level = Levels::draw(&self.random);
-        self.read("SELECT p, c, v FROM sim.rows", &keys, level).await;
+        let consistency = ConsistencyModel::random_level(&self.random);
+        self.read("SELECT p, c, v FROM sim.rows", &keys, consistency).await;
     }
 
     async fn read_counter(&mut self) {
@@ -444,21 +450,21 @@ impl ClientTask {
         self.observe_counter(counter, floor, Consistency::Quorum).await;
     }
 
-    async fn observe_counter(&mut self, counter: u64, floor: i64, level: Consistency) {
-        let owned_since = self.shared.owned_since();
+    async fn observe_counter(&mut self, counter: u64, floor: i64, consistency: Consistency) {
+        let stable_ownership_epoch = self.shared.stable_ownership_epoch();
         let text = format!("SELECT n FROM sim.counts WHERE k = {counter}");
-        let Ok(rows) = self.ask(&text, How::at(level)).await else { return };
+        let Ok(rows) = self.execute(&text, QueryParams::new(consistency)).await else { return };
         let count = rows.iter().next().and_then(|row| bigint(row.first().copied().flatten()));
         let count = i64::try_from(count.unwrap_or(0)).unwrap_or(-1);
         let node = self.connection.as_ref().map_or(0, |(node, _)| *node);
-        let who = format!("client {} via node {node} at {}", self.number, name(level));
-        let keeps_shown = self.shared.keeps_shown(owned_since);
-        locked(&self.shared.oracle).observe_counter(counter, floor, count, keeps_shown, &who);
+        let reader = format!("client {} via node {node} at {}", self.number, name(consistency));
+        let is_monotonic = self.shared.is_monotonic(stable_ownership_epoch);
+        locked(&self.shared.oracle).observe_counter(counter, floor, count, is_monotonic, &reader);
     }
 }
 
-/// Rows in short.
-fn show(rows: &Rows) -> String {
+/// Formats rows compactly for the event log.
+fn format_rows(rows: &Rows) -> String {
     let cell = |cell: &Option<&[u8]>| match cell {
         None => "null".to_owned(),
         Some(bytes) => match bigint(Some(bytes)).filter(|number| *number < 1 << 40) {
@@ -470,14 +476,14 @@ fn show(rows: &Rows) -> String {
     rows.iter().map(row).collect::<Vec<_>>().join(" | ")
 }
 
-/// What the harness itself asks of one node.
+/// The harness's own connection to a node, used by the checks.
 pub(crate) struct Inspector {
     client: Client,
 }
 
 impl Inspector {
     /// Connects to a node.
-    pub(crate) async fn connect(shared: Shared, node: usize) -> Result<Inspector, String> {
+    pub(crate) async fn connect(shared: WorkloadContext, node: usize) -> Result<Inspector, String> {
         let host = shared.network.host(IpAddr::from([10, 0, 2, 1]));
         let address = SocketAddr::new(machine::ip(node), machine::CQL_PORT);
         let runtime: Arc<dyn Runtime> = Arc::new(shared.runtime.clone());
@@ -486,66 +492,76 @@ impl Inspector {
     }
 
     /// Executes a statement.
-    pub(crate) async fn ask(&mut self, text: &str, level: Consistency) -> Result<Rows, String> {
-        self.client.query(text, How::at(level)).await.map_err(|failed| failed.to_string())
+    pub(crate) async fn execute(
+        &mut self,
+        text: &str,
+        consistency: Consistency,
+    ) -> Result<Rows, String> {
+        self.client
+            .query(text, QueryParams::new(consistency))
+            .await
+            .map_err(|error| error.to_string())
     }
 
-    /// Every key that there is: one partition after the other, and those that are never read.
+    /// Reads all keys: each partition in turn, then the write-once table.
     pub(crate) async fn rows(
         &mut self,
-        level: Consistency,
+        consistency: Consistency,
     ) -> Result<BTreeMap<u64, Value>, String> {
-        let mut found: BTreeMap<u64, Value> = (0..KEYS).map(|key| (key, None)).collect();
+        let mut values: BTreeMap<u64, Value> = (0..KEYS).map(|key| (key, None)).collect();
         for p in 0..PARTITIONS {
             let text = format!("SELECT p, c, v FROM sim.rows WHERE p = {p}");
-            read_rows(&self.ask(&text, level).await?, &mut found);
+            read_rows(&self.execute(&text, consistency).await?, &mut values);
         }
-        let quiet = self.ask("SELECT k, v FROM sim.quiet", level).await?;
-        read_rows(&quiet, &mut found);
-        Ok(found)
+        let write_once_rows = self.execute("SELECT k, v FROM sim.quiet", consistency).await?;
+        read_rows(&write_once_rows, &mut values);
+        Ok(values)
     }
 
     /// Reads `keys` from the node's local storage. The node must be a replica of each.
-    pub(crate) async fn own_rows(&mut self, keys: &[u64]) -> Result<BTreeMap<u64, Value>, String> {
-        let mut found = BTreeMap::new();
+    pub(crate) async fn local_rows(
+        &mut self,
+        keys: &[u64],
+    ) -> Result<BTreeMap<u64, Value>, String> {
+        let mut values = BTreeMap::new();
         for key in keys {
-            let text = if *key >= FIRST_QUIET {
+            let text = if *key >= FIRST_WRITE_ONCE_KEY {
                 format!("SELECT v FROM sim.quiet WHERE k = {key}")
             } else {
                 let (p, c) = (key / ROWS_PER_PARTITION, key % ROWS_PER_PARTITION);
                 format!("SELECT v FROM sim.rows WHERE p = {p} AND c = {c}")
             };
-            let rows = self.ask(&text, Consistency::NodeLocal).await?;
+            let rows = self.execute(&text, Consistency::NodeLocal).await?;
             let value = rows.iter().next().and_then(|row| row.first().copied().flatten());
-            found.insert(*key, value.map(|text| String::from_utf8_lossy(text).into_owned()));
+            values.insert(*key, value.map(|text| String::from_utf8_lossy(text).into_owned()));
         }
-        Ok(found)
+        Ok(values)
     }
 
-    /// Every counter.
+    /// Reads all counters.
     pub(crate) async fn counts(
         &mut self,
-        level: Consistency,
+        consistency: Consistency,
     ) -> Result<BTreeMap<u64, i64>, String> {
-        let mut found = BTreeMap::new();
+        let mut values = BTreeMap::new();
         for counter in 0..COUNTERS {
             let text = format!("SELECT n FROM sim.counts WHERE k = {counter}");
-            let rows = self.ask(&text, level).await?;
+            let rows = self.execute(&text, consistency).await?;
             let count = rows.iter().next().and_then(|row| bigint(row.first().copied().flatten()));
-            found.insert(counter, i64::try_from(count.unwrap_or(0)).unwrap_or(-1));
+            values.insert(counter, i64::try_from(count.unwrap_or(0)).unwrap_or(-1));
         }
-        Ok(found)
+        Ok(values)
     }
 
-    /// Names of the tables of the clients, and of their columns as `table.column`.
+    /// Returns the keyspace's table names, and its columns as `table.column`.
     pub(crate) async fn tables(&mut self) -> Result<Vec<String>, String> {
         let mut names = Vec::new();
-        for what in [
+        for selection in [
             "table_name FROM system_schema.tables",
             "table_name, column_name FROM system_schema.columns",
         ] {
-            let text = format!("SELECT {what} WHERE keyspace_name = 'sim'");
-            let rows = self.ask(&text, Consistency::One).await?;
+            let text = format!("SELECT {selection} WHERE keyspace_name = 'sim'");
+            let rows = self.execute(&text, Consistency::One).await?;
             let name = |row: Vec<Option<&[u8]>>| {
                 let parts = row.into_iter().flatten().map(String::from_utf8_lossy);
                 parts.collect::<Vec<_>>().join(".")

@@ -1,21 +1,21 @@
 //! Cluster scenarios with random fault plans. `docs/testing.md` explains how to select and replay
 //! seeds.
-#![expect(clippy::print_stdout, reason = "a failure is told with its history")]
+#![expect(clippy::print_stdout, reason = "failures print their history")]
 
 use std::time::Duration;
 
-use helenus_sim::cluster::{Fault, Options, Progress, Report, Work, run, run_plan};
+use helenus_sim::cluster::{Fault, Options, Progress, Report, Workload, run, run_plan};
 
 use crate::{env_number, seeds};
 
-/// How long faults are made where it does not matter which.
+/// Fault phase duration for tests in which the particular faults do not matter.
 const SHORT: Duration = Duration::from_secs(4);
-/// Lines of the history that a failure prints.
+/// Number of history lines printed on failure.
 const LINES: usize = 40;
 
-fn try_seeds(default_count: u64, with: impl Fn(Options) -> Options) {
+fn try_seeds(default_count: u64, configure: impl Fn(Options) -> Options) {
     assert_passes(seeds(default_count).map(|seed| {
-        let options = with(Options::new(seed));
+        let options = configure(Options::new(seed));
         let plan = options.plan();
         (options, plan)
     }));
@@ -34,7 +34,7 @@ pub(crate) fn assert_passes(runs: impl Iterator<Item = (Options, Vec<Fault>)>) {
             let start = report.history.len().saturating_sub(lines);
             report.history[start..].iter().for_each(|line| println!("{line}"));
             failed.push((options, report.violations));
-        } else if !matches!(options.work, Work::Schema | Work::Claims) {
+        } else if !matches!(options.workload, Workload::Schema | Workload::Claims) {
             let checked = report.hint_coverage.map_or(0, |hints| hints.checked);
             assert!(checked > 0, "the hint convergence check covered no write: {options:?}");
         }
@@ -43,11 +43,11 @@ pub(crate) fn assert_passes(runs: impl Iterator<Item = (Options, Vec<Fault>)>) {
     assert!(progress.is_sufficient(), "no progress during faults on any seed: {progress:?}");
 }
 
-/// What comes of it twice.
+/// Runs a simulation twice, asserts that the runs are identical, and returns the report.
 fn run_twice(options: &Options) -> Report {
     let (first, second) = (run(options), run(options));
-    for (one, other) in first.history.iter().zip(&second.history) {
-        assert_eq!(one, other);
+    for (left, right) in first.history.iter().zip(&second.history) {
+        assert_eq!(left, right);
     }
     assert_eq!(first, second);
     assert!(first.violations.is_empty(), "{:#?}", first.violations);
@@ -55,57 +55,66 @@ fn run_twice(options: &Options) -> Report {
 }
 
 #[test]
-fn the_same_seed_is_the_same_run() {
-    let of = |seed| Options { nodes: 3, duration: SHORT, ..Options::new(seed) };
-    assert_ne!(run_twice(&of(1)).trace_hash, run(&of(2)).trace_hash);
-    // An operator takes replicas away and gives them back.
-    let report = run_twice(&Options { replication: true, duration: SHORT / 2, ..of(0) });
+fn same_seed_gives_same_run() {
+    let options_for = |seed| Options { nodes: 3, duration: SHORT, ..Options::new(seed) };
+    assert_ne!(run_twice(&options_for(1)).trace_hash, run(&options_for(2)).trace_hash);
+    // Include replication factor changes.
+    let report =
+        run_twice(&Options { replication_changes: true, duration: SHORT / 2, ..options_for(0) });
     assert!(report.history.iter().any(|line| line.contains("operator ->")), "no operator");
 }
 
 #[test]
-fn promises_are_kept_whatever_goes_wrong() {
+fn invariants_hold_under_random_faults() {
     try_seeds(4, |options| options);
 }
 
 #[test]
-fn one_node_keeps_its_promises_to_clients_on_a_network() {
+fn single_node_invariants_hold_over_network() {
     try_seeds(1, |options| Options { nodes: 1, ..options });
 }
 
 #[test]
-fn changes_of_the_schema_are_one_history_on_all_nodes() {
-    try_seeds(3, |options| Options { work: Work::Schema, ..options });
+fn schema_history_is_identical_on_all_nodes() {
+    try_seeds(3, |options| Options { workload: Workload::Schema, ..options });
 }
 
 #[test]
-fn nodes_join_and_leave_while_clients_are_at_work() {
-    try_seeds(3, |options| Options { moves: true, ..options });
+fn nodes_join_and_leave_under_load() {
+    try_seeds(3, |options| Options { topology_changes: true, ..options });
 }
 
 #[test]
-fn one_node_decides_who_gets_a_key() {
-    try_seeds(3, |options| Options { work: Work::Claims, ..options });
-    try_seeds(3, |options| Options { work: Work::Claims, moves: true, ..options });
+fn conditional_insert_has_one_winner() {
+    try_seeds(3, |options| Options { workload: Workload::Claims, ..options });
+    try_seeds(3, |options| Options {
+        workload: Workload::Claims,
+        topology_changes: true,
+        ..options
+    });
 }
 
 #[test]
-fn replicas_change_while_clients_are_at_work() {
-    // One node has no choice.
-    try_seeds(3, |options| Options { replication: true, nodes: options.nodes.max(2), ..options });
+fn replication_changes_under_load() {
+    // A single node cannot change its replication factor.
+    try_seeds(3, |options| Options {
+        replication_changes: true,
+        nodes: options.nodes.max(2),
+        ..options
+    });
 }
 
 #[test]
-fn writes_are_passed_on_in_another_data_centre_and_nothing_is_lost() {
-    try_seeds(3, |options| Options { far: true, ..options });
+fn cross_dc_forwarding_loses_no_writes() {
+    try_seeds(3, |options| Options { multi_dc: true, ..options });
 }
 
 #[test]
-fn disks_fail_and_nothing_is_lost() {
-    try_seeds(3, |options| Options { disks: true, ..options });
+fn disk_faults_lose_no_writes() {
+    try_seeds(3, |options| Options { disk_faults: true, ..options });
 }
 
 #[test]
-fn disks_fail_while_nodes_join_and_leave() {
-    try_seeds(3, |options| Options { disks: true, moves: true, ..options });
+fn disk_faults_during_topology_changes() {
+    try_seeds(3, |options| Options { disk_faults: true, topology_changes: true, ..options });
 }

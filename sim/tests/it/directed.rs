@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use helenus_common::fault_injection::InjectedFault;
-use helenus_sim::cluster::{Fault, Options, Plant, Report, What, Work, run_plan};
+use helenus_sim::cluster::{Fault, FaultKind, InjectedBug, Options, Report, Workload, run_plan};
 
 use crate::cluster::assert_passes;
 use crate::seeds;
@@ -16,7 +16,7 @@ use crate::seeds;
 const SEEDS: u64 = 2;
 
 // Fragments of the expected violation messages.
-const LOST_WRITE: &str = "have what was promised at QUORUM";
+const LOST_WRITE: &str = "hold the write acknowledged at QUORUM";
 const STALE_READ: &str = "at QUORUM: key";
 const LOST_HINT: &str = "hints did not converge";
 
@@ -31,24 +31,24 @@ impl Scenario {
             nodes,
             replication_factor,
             clients: 6,
-            work: Work::UniqueKeys,
+            workload: Workload::UniqueKeys,
             duration: Duration::from_secs(2),
             ..Options::new(0)
         };
         Scenario { options, plan: Vec::new() }
     }
 
-    fn event(mut self, start_millis: u64, duration_millis: u64, what: What) -> Self {
-        self.options.moves |= matches!(what, What::Join(_) | What::Leave(_));
-        self.options.replication |= matches!(what, What::Replicas(_));
-        let [at, lasts] = [start_millis, duration_millis].map(Duration::from_millis);
-        assert!(at + lasts < self.options.duration, "{what:?} outlasts the scenario");
-        self.plan.push(Fault { at, lasts, what });
+    fn event(mut self, start_millis: u64, duration_millis: u64, kind: FaultKind) -> Self {
+        self.options.topology_changes |= matches!(kind, FaultKind::Join(_) | FaultKind::Leave(_));
+        self.options.replication_changes |= matches!(kind, FaultKind::SetReplicationFactor(_));
+        let [at, duration] = [start_millis, duration_millis].map(Duration::from_millis);
+        assert!(at + duration < self.options.duration, "{kind:?} outlasts the scenario");
+        self.plan.push(Fault { at, duration, kind });
         self
     }
 
     fn options(&self, seed: u64) -> Options {
-        Options { seed, by_data_center: seed.is_multiple_of(2), ..self.options }
+        Options { seed, network_topology_strategy: seed.is_multiple_of(2), ..self.options }
     }
 
     fn assert_passes(&self) {
@@ -63,9 +63,10 @@ impl Scenario {
 
     /// Requires detection on 90% of the seeds, rounded down, and on at least one.
     fn assert_detection_rate(&self, fault: &str, violation: &str, run: impl Fn(Options) -> Report) {
-        let (detected, missed): (Vec<_>, Vec<_>) = seeds(SEEDS)
-            .map(|seed| (seed, run(self.options(seed)).violations))
-            .partition(|(_, found)| found.iter().any(|message| message.contains(violation)));
+        let (detected, missed): (Vec<_>, Vec<_>) =
+            seeds(SEEDS).map(|seed| (seed, run(self.options(seed)).violations)).partition(
+                |(_, violations)| violations.iter().any(|message| message.contains(violation)),
+            );
         let total = detected.len() + missed.len();
         println!("{fault}: detected on {} of {total} seeds", detected.len());
         assert!(detected.len() >= (total * 9 / 10).max(1), "{fault} not detected: {missed:#?}");
@@ -76,10 +77,10 @@ impl Scenario {
 /// power, which discards the unsynced writes and the hints that could restore them.
 #[test]
 fn acknowledged_writes_survive_power_loss() {
-    let stall = |node| What::SlowDisk(node, Duration::from_secs(3_600));
+    let stall = |node| FaultKind::SlowDisk(node, Duration::from_secs(3_600));
     let mut scenario = Scenario::new(3, 3).event(500, 500, stall(1)).event(500, 500, stall(2));
     for node in 0..3 {
-        let cut = What::PowerCut { node, syncs: 1, torn: false, reorder: false };
+        let cut = FaultKind::PowerCut { node, syncs: 1, torn: false, reorder: false };
         scenario = scenario.event(1_000, 0, cut);
     }
     scenario.assert_passes();
@@ -89,7 +90,7 @@ fn acknowledged_writes_survive_power_loss() {
 
 /// Throttled streaming keeps replicas pending for seconds. With a replication factor of 1, no
 /// second response can supply the rows that they lack.
-fn check_pending_replicas(change: What, stream_bytes_per_second: usize) {
+fn check_pending_replicas(change: FaultKind, stream_bytes_per_second: usize) {
     let mut scenario = Scenario::new(2, 1).event(200, 0, change);
     scenario.options.stream_bytes_per_second = stream_bytes_per_second;
     scenario.assert_passes();
@@ -99,12 +100,12 @@ fn check_pending_replicas(change: What, stream_bytes_per_second: usize) {
 
 #[test]
 fn pending_replica_serves_no_reads_during_bootstrap() {
-    check_pending_replicas(What::Join(2), 1_000);
+    check_pending_replicas(FaultKind::Join(2), 1_000);
 }
 
 #[test]
 fn pending_replica_serves_no_reads_during_replication_increase() {
-    check_pending_replicas(What::Replicas(2), 2_000);
+    check_pending_replicas(FaultKind::SetReplicationFactor(2), 2_000);
 }
 
 #[test]
@@ -118,22 +119,26 @@ fn workload_makes_progress() {
 fn check_hints(scenario: &Scenario) {
     scenario.assert_passes();
     scenario.assert_detection_rate("LostHints", LOST_HINT, |options| {
-        run_plan(&Options { plant: Some(Plant::LostHints), ..options }, &scenario.plan)
+        run_plan(&Options { injected_bug: Some(InjectedBug::LostHints), ..options }, &scenario.plan)
     });
 }
 
 #[test]
 fn hints_converge_after_disk_failure() {
-    check_hints(&Scenario::new(4, 3).event(200, 800, What::BrokenDisk(1)));
+    check_hints(&Scenario::new(4, 3).event(200, 800, FaultKind::BrokenDisk(1)));
 }
 
 #[test]
 fn hints_converge_across_decommission() {
-    check_hints(&Scenario::new(4, 3).event(200, 800, What::Kill(1)).event(800, 0, What::Leave(3)));
+    check_hints(&Scenario::new(4, 3).event(200, 800, FaultKind::Kill(1)).event(
+        800,
+        0,
+        FaultKind::Leave(3),
+    ));
 }
 
 #[test]
 fn hints_converge_across_replication_increase() {
-    let scenario = Scenario::new(4, 3).event(200, 800, What::Kill(1));
-    check_hints(&scenario.event(800, 0, What::Replicas(4)));
+    let scenario = Scenario::new(4, 3).event(200, 800, FaultKind::Kill(1));
+    check_hints(&scenario.event(800, 0, FaultKind::SetReplicationFactor(4)));
 }

@@ -1,11 +1,10 @@
-//! Simulations of one node: the same seed is the same run, promises are kept, planted faults are
-//! noticed.
+//! Single-node simulations: determinism, durability guarantees and detection of injected bugs.
 
 mod cluster;
 mod directed;
 
 use helenus_common::config::DurabilityMode;
-use helenus_sim::{Options, Plant, run};
+use helenus_sim::{InjectedBug, Options, run};
 
 const MODES: [DurabilityMode; 3] =
     [DurabilityMode::Group, DurabilityMode::Periodic, DurabilityMode::Batch];
@@ -25,31 +24,31 @@ fn seeds(default_count: u64) -> std::ops::Range<u64> {
 }
 
 #[test]
-fn the_same_seed_is_the_same_run() {
+fn same_seed_gives_same_run() {
     let first = run(Options::new(1));
     assert_eq!(first, run(Options::new(1)));
     assert_ne!(first.trace_hash, run(Options::new(2)).trace_hash);
 }
 
 #[test]
-fn promises_are_kept_in_every_mode() {
-    let mut promises = 0;
+fn invariants_hold_in_every_durability_mode() {
+    let mut checks = 0;
     for seed in seeds(6) {
         for durability in MODES {
             let options = Options { durability, ..Options::new(seed) };
             let report = run(options);
             assert_eq!(report.violations, [], "{options:?}");
-            promises += report.promises;
+            checks += report.checks;
         }
     }
     let minimum = 333 * seeds(6).count() as u64;
-    assert!(promises > minimum, "the clients did next to nothing: {promises} promises");
+    assert!(checks > minimum, "too little work to be meaningful: {checks} checks");
 }
 
 #[test]
-fn an_answer_before_the_watermark_is_noticed() {
-    let plant = Some(Plant::AnswerBeforeWatermark);
-    let noticed =
-        (0..15).find(|seed| !run(Options { plant, ..Options::new(*seed) }).violations.is_empty());
-    assert!(noticed.is_some(), "answers were given too early and nobody noticed");
+fn early_acknowledgement_is_detected() {
+    let injected_bug = Some(InjectedBug::AckBeforeWatermark);
+    let detected = (0..15)
+        .find(|seed| !run(Options { injected_bug, ..Options::new(*seed) }).violations.is_empty());
+    assert!(detected.is_some(), "early acknowledgements were not detected");
 }

@@ -1,63 +1,63 @@
-//! Comma-separated values, in both directions.
+//! CSV reader and writer.
 //!
-//! A field stands in quotes if it would be misread without them. A text that looks like null but
-//! is none stands in quotes too, so that the two are told apart when it is read.
+//! Fields are quoted only where necessary. Text that equals the null marker is also quoted, which
+//! distinguishes it from null.
 
 use cql_lite::types::CqlType;
 
 use crate::shell::print::value::ValueStyle;
 
-/// The characters that structure a file.
+/// The delimiter, quote and escape characters of a CSV file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::shell) struct Dialect {
-    /// Between fields.
+    /// Separates fields.
     pub(in crate::shell) delimiter: u8,
-    /// Around fields.
+    /// Encloses fields.
     pub(in crate::shell) quote: u8,
-    /// Before a quote that belongs to the field, and before itself.
+    /// Escapes a quote or itself within a field.
     pub(in crate::shell) escape: u8,
 }
 
 impl Default for Dialect {
-    /// As spreadsheets have it: quotes in fields are doubled.
+    /// The spreadsheet convention: quotes within fields are doubled.
     fn default() -> Self {
         Dialect { delimiter: b',', quote: b'"', escape: b'"' }
     }
 }
 
-/// A field as it was read.
+/// A parsed field.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(in crate::shell) struct Field {
-    /// Its text, without quotes and escapes.
+    /// The contents, unquoted and unescaped.
     pub(in crate::shell) text: Vec<u8>,
-    /// Whether it stood in quotes: then it is not null, whatever it looks like.
+    /// Whether the field was quoted. A quoted field is never null.
     pub(in crate::shell) quoted: bool,
 }
 
-/// Where reading stands within a record.
+/// The scanner's state within a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(in crate::shell) enum State {
-    /// Before a field: only here does a quote open one.
+pub(in crate::shell) enum ScanState {
+    /// At the start of a field, the only position where a quote opens a quoted field.
     #[default]
     Start,
-    /// In a field, outside of quotes.
-    Plain,
-    /// Inside of quotes.
+    /// In an unquoted field.
+    Unquoted,
+    /// In a quoted field.
     Quoted,
-    /// Behind a quote that ends them, or is the first of two that mean one.
-    Closed,
-    /// Behind an escape.
+    /// After a closing quote, or after the first of a doubled quote.
+    AfterQuote,
+    /// After an escape character.
     Escaped { in_quotes: bool },
 }
 
-/// Appends the line with the names of columns.
-pub(in crate::shell) fn write_names<'a>(out: &mut String, names: impl Iterator<Item = &'a str>) {
-    Dialect::default().write_texts(out, names);
+/// Appends a header line of column names.
+pub(in crate::shell) fn write_header<'a>(out: &mut String, names: impl Iterator<Item = &'a str>) {
+    Dialect::default().write_record(out, names);
 }
 
 impl Dialect {
-    /// Appends a line of texts.
-    pub(in crate::shell) fn write_texts<'a>(
+    /// Appends a record of text fields.
+    pub(in crate::shell) fn write_record<'a>(
         &self,
         out: &mut String,
         texts: impl Iterator<Item = &'a str>,
@@ -68,7 +68,7 @@ impl Dialect {
             }
             let start = out.len();
             out.push_str(text);
-            self.protect(out, start, false);
+            self.quote_if_needed(out, start, false);
         }
         out.push('\n');
     }
@@ -91,17 +91,17 @@ impl Dialect {
             }
             style.print(out, ty, bytes);
             let looks_null = out.get(start..) == Some(style.null.as_str());
-            self.protect(out, start, looks_null);
+            self.quote_if_needed(out, start, looks_null);
         }
         out.push('\n');
     }
 
-    /// Whether a field with `byte` would be misread as it is.
+    /// Returns whether `byte` needs quoting or escaping.
     fn is_special(&self, byte: u8) -> bool {
         [self.delimiter, self.quote, self.escape, b'\n', b'\r'].contains(&byte)
     }
 
-    /// Appends the text that stands for null. In quotes it would be that text.
+    /// Appends the null marker, escaped but not quoted: in quotes it would be read back as text.
     fn write_null(&self, out: &mut String, null: &str) {
         for character in null.chars() {
             if u8::try_from(character).is_ok_and(|byte| self.is_special(byte)) {
@@ -111,14 +111,14 @@ impl Dialect {
         }
     }
 
-    /// Whether null can be written as `null` and read again: without quotes around it, an escape
-    /// that is the quote itself escapes nothing.
+    /// Returns whether `null` round-trips as the null marker. If the escape character is the quote
+    /// character, special characters cannot be escaped outside quotes.
     pub(in crate::shell) fn can_write_null(&self, null: &str) -> bool {
         self.escape != self.quote || !null.bytes().any(|byte| self.is_special(byte))
     }
 
-    /// Puts the field that begins at `start` into quotes, if it needs them.
-    fn protect(&self, out: &mut String, start: usize, force: bool) {
+    /// Quotes the field that begins at `start` if it has special characters or `force` is set.
+    fn quote_if_needed(&self, out: &mut String, start: usize, force: bool) {
         let field = out.as_bytes().get(start..).unwrap_or_default();
         if !force && !field.iter().any(|byte| self.is_special(*byte)) {
             return;
@@ -134,77 +134,81 @@ impl Dialect {
         out.push(char::from(self.quote));
     }
 
-    /// Takes one byte; true if it ends a record.
-    pub(in crate::shell) fn ends_record(&self, state: &mut State, byte: u8) -> bool {
+    /// Advances `state` by one byte and returns `true` if that byte ends a record.
+    pub(in crate::shell) fn ends_record(&self, state: &mut ScanState, byte: u8) -> bool {
         let escapes = byte == self.escape && self.escape != self.quote;
         *state = match *state {
-            State::Escaped { in_quotes: true } => State::Quoted,
-            State::Escaped { in_quotes: false } => State::Plain,
-            State::Quoted if escapes => State::Escaped { in_quotes: true },
-            State::Quoted if byte == self.quote => State::Closed,
-            State::Quoted => State::Quoted,
-            _ if escapes => State::Escaped { in_quotes: false },
-            State::Start if byte == self.quote => State::Quoted,
-            State::Closed if byte == self.quote && self.escape == self.quote => State::Quoted,
-            _ if byte == self.delimiter || byte == b'\n' => State::Start,
-            _ => State::Plain,
+            ScanState::Escaped { in_quotes: true } => ScanState::Quoted,
+            ScanState::Escaped { in_quotes: false } => ScanState::Unquoted,
+            ScanState::Quoted if escapes => ScanState::Escaped { in_quotes: true },
+            ScanState::Quoted if byte == self.quote => ScanState::AfterQuote,
+            ScanState::Quoted => ScanState::Quoted,
+            _ if escapes => ScanState::Escaped { in_quotes: false },
+            ScanState::Start if byte == self.quote => ScanState::Quoted,
+            ScanState::AfterQuote if byte == self.quote && self.escape == self.quote => {
+                ScanState::Quoted
+            }
+            _ if byte == self.delimiter || byte == b'\n' => ScanState::Start,
+            _ => ScanState::Unquoted,
         };
-        *state == State::Start && byte == b'\n'
+        *state == ScanState::Start && byte == b'\n'
     }
 
-    /// Reads the record that `bytes` begins with, and says how long it is with its line end.
-    /// `fields` is used again from record to record; the fields' number is returned too.
+    /// Parses the first record in `bytes` into `fields`, whose buffers are reused across calls.
+    /// Returns the record's length, including the line terminator, and its number of fields.
     pub(in crate::shell) fn read(&self, bytes: &[u8], fields: &mut Vec<Field>) -> (usize, usize) {
         let mut count = 0;
-        let mut at = 0;
+        let mut offset = 0;
         loop {
             if fields.len() == count {
                 fields.push(Field::default());
             }
-            let Some(field) = fields.get_mut(count) else { return (at, count) };
+            let Some(field) = fields.get_mut(count) else { return (offset, count) };
             field.text.clear();
             field.quoted = false;
             count += 1;
-            let (end, ended) = self.read_field(bytes, at, field);
-            at = end;
-            if ended {
-                return (at, count);
+            let (end, record_ended) = self.read_field(bytes, offset, field);
+            offset = end;
+            if record_ended {
+                return (offset, count);
             }
         }
     }
 
-    /// Reads a field from `at`; returns where the next begins, and whether the record ended.
-    fn read_field(&self, bytes: &[u8], mut at: usize, field: &mut Field) -> (usize, bool) {
+    /// Parses the field at `offset`. Returns the next field's offset and whether the record ended.
+    fn read_field(&self, bytes: &[u8], mut offset: usize, field: &mut Field) -> (usize, bool) {
         let mut in_quotes = false;
-        // As much of the text is the field's own, whatever it is, and no part of a line end.
-        let mut kept = 0;
-        while let Some(&byte) = bytes.get(at) {
-            at += 1;
+        // Length of the prefix that was quoted or escaped; a `\r` in it is not part of a line
+        // ending.
+        let mut literal_len = 0;
+        while let Some(&byte) = bytes.get(offset) {
+            offset += 1;
             if byte == self.escape && self.escape != self.quote {
-                // An escape at the very end stands for itself.
-                field.text.push(bytes.get(at).copied().unwrap_or(byte));
-                at += 1;
-                kept = field.text.len();
+                // A trailing escape character is literal.
+                field.text.push(bytes.get(offset).copied().unwrap_or(byte));
+                offset += 1;
+                literal_len = field.text.len();
             } else if byte == self.quote {
-                if in_quotes && self.escape == self.quote && bytes.get(at) == Some(&self.quote) {
+                if in_quotes && self.escape == self.quote && bytes.get(offset) == Some(&self.quote)
+                {
                     field.text.push(byte);
-                    at += 1;
+                    offset += 1;
                 } else if in_quotes || (field.text.is_empty() && !field.quoted) {
                     in_quotes = !in_quotes;
                     field.quoted = true;
-                    kept = field.text.len();
+                    literal_len = field.text.len();
                 } else {
                     field.text.push(byte);
                 }
             } else if in_quotes {
                 field.text.push(byte);
             } else if byte == self.delimiter {
-                return (at, false);
+                return (offset, false);
             } else if byte == b'\n' {
-                if field.text.len() > kept && field.text.last() == Some(&b'\r') {
+                if field.text.len() > literal_len && field.text.last() == Some(&b'\r') {
                     field.text.pop();
                 }
-                return (at, true);
+                return (offset, true);
             } else {
                 field.text.push(byte);
             }
@@ -220,10 +224,10 @@ mod tests {
     const COPY: Dialect = Dialect { delimiter: b',', quote: b'"', escape: b'\\' };
 
     fn read_all(dialect: Dialect, text: &str) -> Vec<Vec<String>> {
-        let (mut fields, mut at, mut records) = (Vec::new(), 0, Vec::new());
-        while at < text.len() {
-            let (length, count) = dialect.read(&text.as_bytes()[at..], &mut fields);
-            at += length;
+        let (mut fields, mut offset, mut records) = (Vec::new(), 0, Vec::new());
+        while offset < text.len() {
+            let (length, count) = dialect.read(&text.as_bytes()[offset..], &mut fields);
+            offset += length;
             let texts = fields[..count].iter();
             records.push(texts.map(|f| String::from_utf8(f.text.clone()).unwrap()).collect());
         }
@@ -231,19 +235,19 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_reads_back() {
+    fn records_round_trip() {
         let texts =
             ["plain", "a,b", "say \"hi\"", "back\\slash", "two\nlines", "", "é'", "\\\"", "\r"];
         for dialect in [COPY, Dialect::default(), Dialect { delimiter: b'|', ..COPY }] {
             let mut out = String::new();
-            dialect.write_texts(&mut out, texts.into_iter());
-            dialect.write_texts(&mut out, ["second"].into_iter());
+            dialect.write_record(&mut out, texts.into_iter());
+            dialect.write_record(&mut out, ["second"].into_iter());
             assert_eq!(read_all(dialect, &out), [texts.to_vec(), vec!["second"]], "{out}");
         }
     }
 
     #[test]
-    fn null_and_an_empty_text_are_told_apart() {
+    fn null_is_distinct_from_empty_text() {
         let style = ValueStyle::file();
         let mut out = String::new();
         let text = CqlType::Text;
@@ -257,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn any_text_can_stand_for_null() {
+    fn arbitrary_null_markers_round_trip() {
         let text = CqlType::Text;
         for null in ["\\N", "a,b", "\"", "\"\"", "\n", "\r", "-"] {
             let style = ValueStyle { null: null.to_owned(), ..ValueStyle::file() };
@@ -274,27 +278,28 @@ mod tests {
     }
 
     #[test]
-    fn records_end_at_line_ends_outside_of_quotes() {
+    fn records_end_at_unquoted_newlines() {
         let bytes = b"a,\"b\nc\"\nd\\\ne\nf";
-        let mut state = State::default();
-        let ends = (0..bytes.len()).filter(|at| COPY.ends_record(&mut state, bytes[*at]));
+        let mut state = ScanState::default();
+        let ends = (0..bytes.len()).filter(|offset| COPY.ends_record(&mut state, bytes[*offset]));
         assert_eq!(ends.collect::<Vec<_>>(), [7, 12]);
         assert_eq!(read_all(COPY, "a,b\r\nc,d"), [["a", "b"], ["c", "d"]]);
         assert_eq!(read_all(COPY, "5\" pipe,b\nc,d"), [["5\" pipe", "b"], ["c", "d"]]);
     }
 
-    /// Every text of six of the characters that matter is cut where it is read to.
+    /// Checks every six-character string over the significant characters.
     #[test]
-    fn records_are_cut_as_they_are_read() {
+    fn scanner_and_parser_agree_on_record_boundaries() {
         const CHARACTERS: &[u8] = b"a,\"\\\n\r";
         let count = CHARACTERS.len().pow(6);
         for dialect in [COPY, Dialect::default()] {
             let mut fields = Vec::new();
             for number in 0..count {
-                let at =
-                    |place| CHARACTERS[number / CHARACTERS.len().pow(place) % CHARACTERS.len()];
-                let bytes = [at(0), at(1), at(2), at(3), at(4), at(5)];
-                let mut state = State::default();
+                let char_at =
+                    |digit| CHARACTERS[number / CHARACTERS.len().pow(digit) % CHARACTERS.len()];
+                let bytes =
+                    [char_at(0), char_at(1), char_at(2), char_at(3), char_at(4), char_at(5)];
+                let mut state = ScanState::default();
                 let end = bytes.iter().position(|byte| dialect.ends_record(&mut state, *byte));
                 let (length, _) = dialect.read(&bytes, &mut fields);
                 assert_eq!(end.map_or(6, |end| end + 1), length, "{}", bytes.escape_ascii());

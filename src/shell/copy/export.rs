@@ -1,5 +1,5 @@
-//! COPY TO: ranges of tokens are read by several connections and written as they come.
-#![expect(clippy::disallowed_methods, reason = "files that the user names, not the database's")]
+//! COPY TO: reads token ranges in parallel and writes pages as they arrive.
+#![expect(clippy::disallowed_methods, reason = "accesses user-specified files, not database files")]
 
 use std::fs::File;
 use std::io::{BufWriter, IsTerminal, Write};
@@ -17,128 +17,141 @@ use helenus_platform::runtime::Runtime;
 
 use super::options::{CopyCommand, CopyOptions};
 use super::progress::Progress;
-use super::{Door, Table, quoted_list};
-use crate::shell::batch::user_path;
-use crate::shell::connection::{Connection, is_wrong_request};
+use super::{Connector, CopyTable, quoted_list};
+use crate::shell::batch::expand_home;
+use crate::shell::connection::{Connection, is_client_error};
+use crate::shell::error::ShellError;
 use crate::shell::execute::json_line;
-use crate::shell::failure::Failure;
 use crate::shell::session::Session;
-use crate::shell::wait::{Ended, attend, within};
+use crate::shell::wait::{WaitOutcome, interruptible, with_timeout};
 
-/// Ranges for each connection: so many that the last ones end at about the same time.
+/// Token ranges per connection. Several small ranges let the workers finish at about the same time.
 const RANGES_PER_CONNECTION: usize = 8;
-/// Printed pages that wait for the writer.
-const PAGES_WAITING: usize = 16;
+/// Capacity of the queue of formatted pages.
+const PAGE_QUEUE_CAPACITY: usize = 16;
 
-/// What a worker has to say.
-enum Report {
-    /// So many rows, printed.
+/// A message from a worker to the writer.
+enum WorkerEvent {
+    /// A row count and the formatted rows.
     Rows(u64, String),
-    /// A range is done.
-    Done,
-    Failed(Failure),
+    /// A token range has been exported.
+    RangeDone,
+    Failed(ShellError),
 }
 
-struct Plan {
+struct ExportPlan {
     select: String,
-    /// Ranges of tokens, the lower end excluded; one without bounds where there are no tokens.
+    /// Token ranges with an exclusive start, or a single `None` for a virtual table.
     ranges: Vec<Option<(i64, i64)>>,
-    next: AtomicUsize,
+    next_range: AtomicUsize,
     options: CopyOptions,
     session_options: QueryOptions<'static>,
 }
 
-/// Copies the rows of `table` to where the command says.
+/// Exports the rows of `table` to the command's destination.
 pub(super) fn run(
     session: &mut Session,
     command: &CopyCommand,
-    table: &Table,
-) -> Result<(), Failure> {
+    table: &CopyTable,
+) -> Result<(), ShellError> {
     let mut table = table.clone();
-    table.copied.retain(|name| !command.options.skip_columns.contains(name));
+    table.selected.retain(|name| !command.options.skip_columns.contains(name));
     let options = &command.options;
-    let path = command.file.as_deref().map(user_path);
+    let path = command.file.as_deref().map(expand_home);
     let mut out: Box<dyn Write> = match &path {
         Some(path) => Box::new(BufWriter::with_capacity(
             1 << 20,
-            File::create(path).map_err(|error| Failure::file(path, &error))?,
+            File::create(path).map_err(|error| ShellError::file(path, &error))?,
         )),
         None => Box::new(std::io::stdout()),
     };
-    let wrote = |done: std::io::Result<()>| {
-        done.map_err(|error| match (&path, error.kind()) {
-            (None, std::io::ErrorKind::BrokenPipe) => Failure::OutputClosed,
-            (path, _) => Failure::file(path.as_deref().unwrap_or("STDOUT".as_ref()), &error),
+    let check_write = |ranges_done: std::io::Result<()>| {
+        ranges_done.map_err(|error| match (&path, error.kind()) {
+            (None, std::io::ErrorKind::BrokenPipe) => ShellError::OutputClosed,
+            (path, _) => ShellError::file(path.as_deref().unwrap_or("STDOUT".as_ref()), &error),
         })
     };
     if options.header && !options.json {
         let mut line = String::new();
-        options.dialect.write_texts(&mut line, table.copied.iter().map(String::as_str));
-        wrote(out.write_all(line.as_bytes()))?;
+        options.dialect.write_record(&mut line, table.selected.iter().map(String::as_str));
+        check_write(out.write_all(line.as_bytes()))?;
     }
-    let (mut reports, ranges) = start(session, &table, options);
+    let (mut events, ranges) = spawn_workers(session, &table, options);
     let visible = path.is_some() && std::io::stderr().is_terminal();
-    let of_all = Some(ranges as u64);
-    let mut progress = Progress::new(visible, of_all, session.now(), options.report_every);
-    let (mut rows, mut done) = (0, 0);
+    let total_ranges = Some(ranges as u64);
+    let mut progress = Progress::new(visible, total_ranges, session.now(), options.report_interval);
+    let (mut rows, mut ranges_done) = (0, 0);
     while rows < options.rows_max {
-        let Some(report) = next(session, &mut reports)? else { break };
-        match report {
-            Report::Rows(count, text) => {
-                let room = options.rows_max - rows;
-                let text = if count > room { first_records(&text, room, options) } else { &text };
-                wrote(out.write_all(text.as_bytes()))?;
-                rows += count.min(room);
+        let Some(event) = next_event(session, &mut events)? else { break };
+        match event {
+            WorkerEvent::Rows(count, text) => {
+                let remaining = options.rows_max - rows;
+                let text = if count > remaining {
+                    first_records(&text, remaining, options)
+                } else {
+                    &text
+                };
+                check_write(out.write_all(text.as_bytes()))?;
+                rows += count.min(remaining);
             }
-            Report::Done => done += 1,
-            Report::Failed(failure) => return Err(failure),
+            WorkerEvent::RangeDone => ranges_done += 1,
+            WorkerEvent::Failed(failure) => return Err(failure),
         }
-        progress.show(session.now(), rows, done);
+        progress.update(session.now(), rows, ranges_done);
     }
-    wrote(out.flush())?;
-    let sum = progress.end(session.now(), rows, "exported");
+    check_write(out.flush())?;
+    let summary = progress.finish(session.now(), rows, "exported");
     if path.is_some() {
-        crate::shell::sink::Sink::say(&sum)?;
+        crate::shell::sink::Sink::print(&summary)?;
     }
     Ok(())
 }
 
-/// The next report; Ctrl-C ends the copy.
-fn next(session: &mut Session, reports: &mut Receiver<Report>) -> Result<Option<Report>, Failure> {
-    if let Poll::Ready(report) = reports.try_recv() {
-        return Ok(report);
+/// Waits for the next worker event. Ctrl-C aborts the export.
+fn next_event(
+    session: &mut Session,
+    events: &mut Receiver<WorkerEvent>,
+) -> Result<Option<WorkerEvent>, ShellError> {
+    if let Poll::Ready(event) = events.try_recv() {
+        return Ok(event);
     }
     let runtime = session.runtime.clone();
     let limit = std::time::Duration::from_secs(86_400);
-    let waiting = attend(runtime.as_ref(), &mut session.interrupts, limit, reports.recv());
-    match runtime.block_on(waiting) {
-        Ended::Done(report) => Ok(report),
-        Ended::Interrupted => Err(Failure::Interrupted),
-        Ended::TimedOut => Err(Failure::Failed("nothing came for a day".to_owned())),
+    let receive = interruptible(runtime.as_ref(), &mut session.interrupts, limit, events.recv());
+    match runtime.block_on(receive) {
+        WaitOutcome::Done(event) => Ok(event),
+        WaitOutcome::Interrupted => Err(ShellError::Interrupted),
+        WaitOutcome::TimedOut => {
+            Err(ShellError::Other("export made no progress for 24 hours".to_owned()))
+        }
     }
 }
 
-/// The first `count` records of printed ones.
+/// Returns the first `count` records of `text`.
 fn first_records<'a>(text: &'a str, count: u64, options: &CopyOptions) -> &'a str {
-    let mut at = 0;
+    let mut offset = 0;
     let mut fields = Vec::new();
     for _ in 0..count {
-        let rest = text.as_bytes().get(at..).unwrap_or_default();
-        at += if options.json {
+        let rest = text.as_bytes().get(offset..).unwrap_or_default();
+        offset += if options.json {
             rest.iter().position(|byte| *byte == b'\n').map_or(rest.len(), |end| end + 1)
         } else {
             options.dialect.read(rest, &mut fields).0
         };
     }
-    text.get(..at).unwrap_or(text)
+    text.get(..offset).unwrap_or(text)
 }
 
-/// Begins to read; says into how many ranges the table was cut.
-fn start(session: &Session, table: &Table, options: &CopyOptions) -> (Receiver<Report>, usize) {
-    let columns = quoted_list(&table.copied);
+/// Spawns the workers. Returns their event channel and the number of token ranges.
+fn spawn_workers(
+    session: &Session,
+    table: &CopyTable,
+    options: &CopyOptions,
+) -> (Receiver<WorkerEvent>, usize) {
+    let columns = quoted_list(&table.selected);
     let from = format!("SELECT {columns} FROM {}", table.display());
     let key = table.partition_key();
-    // Tables that the node makes up have no ranges of tokens.
+    // Virtual tables have no token ranges.
     let is_virtual = ["system_views", "system_virtual_schema"].contains(&table.keyspace.as_str());
     let (select, ranges) = if is_virtual {
         (from, vec![None])
@@ -146,28 +159,28 @@ fn start(session: &Session, table: &Table, options: &CopyOptions) -> (Receiver<R
         let select = format!("{from} WHERE token({key}) > ? AND token({key}) <= ?");
         (select, ranges(options).into_iter().map(Some).collect())
     };
-    let plan = Arc::new(Plan {
+    let plan = Arc::new(ExportPlan {
         select,
         ranges,
-        next: AtomicUsize::new(0),
+        next_range: AtomicUsize::new(0),
         options: options.clone(),
         session_options: session.options(None),
     });
-    let (sender, reports) = bounded(PAGES_WAITING);
+    let (sender, events) = bounded(PAGE_QUEUE_CAPACITY);
     for _ in 0..options.connections.min(plan.ranges.len()) {
-        let (plan, sender, door) = (plan.clone(), sender.clone(), Door::new(session));
+        let (plan, sender, connector) = (plan.clone(), sender.clone(), Connector::new(session));
         let work = async move {
-            if let Err(failure) = work(&plan, &door, &sender).await {
-                // Nobody listens any more if the copy has ended already.
-                drop(sender.send(Report::Failed(failure)).await);
+            if let Err(failure) = run_worker(&plan, &connector, &sender).await {
+                // The receiver is gone if the export has already ended.
+                drop(sender.send(WorkerEvent::Failed(failure)).await);
             }
         };
         session.runtime.spawn_worker("copy", Box::pin(work));
     }
-    (reports, plan.ranges.len())
+    (events, plan.ranges.len())
 }
 
-/// The tokens between the ends that were asked for, in equal parts.
+/// Splits the requested token range into equal subranges.
 fn ranges(options: &CopyOptions) -> Vec<(i64, i64)> {
     let (begin, end) = (i128::from(options.begin_token), i128::from(options.end_token));
     let parts = (options.connections * RANGES_PER_CONNECTION) as i128;
@@ -178,31 +191,46 @@ fn ranges(options: &CopyOptions) -> Vec<(i64, i64)> {
     (0..parts).map(|part| (bound(part), bound(part + 1))).filter(|(low, high)| low < high).collect()
 }
 
-async fn work(plan: &Plan, door: &Door, out: &Sender<Report>) -> Result<(), Failure> {
+async fn run_worker(
+    plan: &ExportPlan,
+    connector: &Connector,
+    out: &Sender<WorkerEvent>,
+) -> Result<(), ShellError> {
     let mut reader = None;
-    while let Some(range) = plan.ranges.get(plan.next.fetch_add(1, Ordering::Relaxed)) {
-        let mut state: Option<Vec<u8>> = None;
+    while let Some(range) = plan.ranges.get(plan.next_range.fetch_add(1, Ordering::Relaxed)) {
+        let mut paging_state: Option<Vec<u8>> = None;
         loop {
-            let rows = page(plan, door, &mut reader, *range, state.as_deref()).await?;
+            let rows = fetch_page_with_retry(
+                plan,
+                connector,
+                &mut reader,
+                *range,
+                paging_state.as_deref(),
+            )
+            .await?;
             let Some((_, prepared)) = &reader else { return Ok(()) };
             let columns = prepared.columns.as_deref().unwrap_or_default();
-            let text = print(plan, columns, &rows)?;
-            if out.send(Report::Rows(rows.len() as u64, text)).await.is_err() {
+            let text = format_rows(plan, columns, &rows)?;
+            if out.send(WorkerEvent::Rows(rows.len() as u64, text)).await.is_err() {
                 return Ok(());
             }
-            state = rows.metadata.paging_state;
-            if state.is_none() {
+            paging_state = rows.metadata.paging_state;
+            if paging_state.is_none() {
                 break;
             }
         }
-        if out.send(Report::Done).await.is_err() {
+        if out.send(WorkerEvent::RangeDone).await.is_err() {
             return Ok(());
         }
     }
     Ok(())
 }
 
-fn print(plan: &Plan, columns: &[ColumnSpec], rows: &Rows) -> Result<String, Failure> {
+fn format_rows(
+    plan: &ExportPlan,
+    columns: &[ColumnSpec],
+    rows: &Rows,
+) -> Result<String, ShellError> {
     let mut text = String::new();
     for row in rows.iter() {
         if plan.options.json {
@@ -215,51 +243,51 @@ fn print(plan: &Plan, columns: &[ColumnSpec], rows: &Rows) -> Result<String, Fai
     Ok(text)
 }
 
-/// Reads a page, on a new connection if the old one breaks or does not answer.
-async fn page(
-    plan: &Plan,
-    door: &Door,
+/// Fetches a page, retrying on a new connection after a failure or timeout.
+async fn fetch_page_with_retry(
+    plan: &ExportPlan,
+    connector: &Connector,
     reader: &mut Option<(Connection, Prepared)>,
     range: Option<(i64, i64)>,
-    state: Option<&[u8]>,
-) -> Result<Rows, Failure> {
+    paging_state: Option<&[u8]>,
+) -> Result<Rows, ShellError> {
     let mut attempt = 1;
     loop {
-        let reading = read(plan, door, reader, range, state);
+        let request = fetch_page(plan, connector, reader, range, paging_state);
         let timeout = plan.options.page_timeout;
-        let read = within(door.runtime.as_ref(), timeout, reading).await;
-        let failure = match read {
+        let result = with_timeout(connector.runtime.as_ref(), timeout, request).await;
+        let failure = match result {
             Some(Ok(rows)) => return Ok(rows),
             Some(Err(failure)) => failure,
-            None => Failure::lost(format!(
-                "no page within {} s; PAGETIMEOUT waits longer",
+            None => ShellError::connection(format!(
+                "page request timed out after {} s; use PAGETIMEOUT to increase the limit",
                 timeout.as_secs()
             )),
         };
         *reader = None;
-        let wrong = matches!(&failure, Failure::Refused(error) if is_wrong_request(error));
-        if wrong || attempt >= plan.options.attempts {
+        let is_permanent = matches!(&failure, ShellError::Server(error) if is_client_error(error));
+        if is_permanent || attempt >= plan.options.attempts_max {
             return Err(failure);
         }
         attempt += 1;
     }
 }
 
-async fn read(
-    plan: &Plan,
-    door: &Door,
+async fn fetch_page(
+    plan: &ExportPlan,
+    connector: &Connector,
     reader: &mut Option<(Connection, Prepared)>,
     range: Option<(i64, i64)>,
-    state: Option<&[u8]>,
-) -> Result<Rows, Failure> {
+    paging_state: Option<&[u8]>,
+) -> Result<Rows, ShellError> {
     let (connection, prepared) = match reader {
         Some(reader) => reader,
         None => {
-            let mut connection = door.open().await?;
+            let mut connection = connector.connect().await?;
             let prepare = Request::Prepare(Prepare { text: &plan.select, keyspace: None });
-            let body = connection.ask(&prepare, false).await?;
+            let body = connection.call(&prepare, false).await?;
             let Response::Result(ResultBody::Prepared(prepared)) = body.response else {
-                return Err(Failure::unexpected(&body.response));
+                return Err(ShellError::unexpected(&body.response));
             };
             reader.insert((connection, prepared))
         }
@@ -268,22 +296,22 @@ async fn read(
     if let Some((low, high)) = range {
         for token in [low, high] {
             let pushed = values.push(BoundValue::Bytes(&token.to_be_bytes()));
-            pushed.map_err(|error| Failure::Failed(error.to_string()))?;
+            pushed.map_err(|error| ShellError::Other(error.to_string()))?;
         }
     }
     let options = QueryOptions {
         values: values.values(),
         skip_metadata: true,
-        page_size: Some(plan.options.page_rows),
-        paging_state: state,
+        page_size: Some(plan.options.page_size),
+        paging_state,
         ..plan.session_options
     };
     let (id, metadata) = (&prepared.id, &prepared.result_metadata_id);
     let execute = Execute { id, result_metadata_id: Some(metadata), options };
-    let body = connection.ask(&Request::Execute(execute), false).await?;
+    let body = connection.call(&Request::Execute(execute), false).await?;
     match body.response {
         Response::Result(ResultBody::Rows(rows)) => Ok(rows),
-        other => Err(Failure::unexpected(&other)),
+        other => Err(ShellError::unexpected(&other)),
     }
 }
 
@@ -303,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_is_cut_between_records() {
+    fn first_records_splits_at_record_boundaries() {
         let options = CopyOptions::default();
         assert_eq!(first_records("a\n\"b\nc\"\nd\n", 2, &options), "a\n\"b\nc\"\n");
     }

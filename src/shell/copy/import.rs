@@ -1,5 +1,5 @@
-//! COPY FROM: reads files in chunks of whole records and deals them out to the workers.
-#![expect(clippy::disallowed_methods, reason = "files that the user names, not the database's")]
+//! COPY FROM: splits the input into chunks of whole records and distributes them to workers.
+#![expect(clippy::disallowed_methods, reason = "accesses user-specified files, not database files")]
 
 use std::fs::{File, OpenOptions};
 use std::io::{IsTerminal, Read, Write};
@@ -13,112 +13,122 @@ use cql_lite::types::names::maybe_quote;
 use helenus_platform::channel::{Receiver, SendError, Sender, bounded};
 use helenus_platform::runtime::Runtime;
 
-use super::csv::{Dialect, State};
-use super::ingest::{Chunk, Plan, Tally, work};
+use super::csv::{Dialect, ScanState};
+use super::ingest::{Chunk, ImportPlan, ImportStats, run_worker};
 use super::options::{CopyCommand, CopyOptions};
 use super::pattern::files_like;
 use super::progress::Progress;
-use super::{Door, Table, quoted_list};
-use crate::shell::batch::user_path;
-use crate::shell::failure::Failure;
+use super::{Connector, CopyTable, quoted_list};
+use crate::shell::batch::expand_home;
+use crate::shell::error::ShellError;
 use crate::shell::schema::ColumnKind;
 use crate::shell::session::Session;
 use crate::shell::sink::Sink;
-use crate::shell::wait::{Ended, attend};
+use crate::shell::wait::{WaitOutcome, interruptible};
 
-/// Bytes that are read at once.
+/// Size of one read from the input.
 const READ_BYTES: usize = 1 << 20;
-/// A record longer than this is none: a quote is not closed.
+/// Maximum record size. A longer record indicates an unclosed quote.
 const RECORD_BYTES_MAX: usize = 256 << 20;
-/// Chunks that wait for a worker.
-const CHUNKS_WAITING: usize = 2;
-/// How often to look whether a worker has room, or is done.
-const LOOK: Duration = Duration::from_millis(2);
-/// Failed rows of which the reason is printed.
-const REASONS_MAX: u64 = 5;
+/// Capacity of each worker's chunk queue.
+const CHUNK_QUEUE_CAPACITY: usize = 2;
+/// Interval for polling workers for queue capacity or completion.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Number of failed rows whose error is printed.
+const PRINTED_ERRORS_MAX: u64 = 5;
 
-/// Copies rows of the files that the command names to `table`.
+/// Imports the command's input files into `table`.
 pub(super) fn run(
     session: &mut Session,
     command: &CopyCommand,
-    mut table: Table,
-) -> Result<(), Failure> {
+    mut table: CopyTable,
+) -> Result<(), ShellError> {
     let options = &command.options;
-    let mut source = Source::open(command)?;
-    let mut cutter = Cutter { options, buffer: Vec::new(), state: State::default(), scanned: 0 };
+    let mut source = InputFiles::open(command)?;
+    let mut splitter =
+        RecordSplitter { options, buffer: Vec::new(), state: ScanState::default(), scanned: 0 };
     if options.header && !options.json {
-        let names = cutter.header(&mut source)?;
+        let names = splitter.header(&mut source)?;
         if command.columns.is_empty() {
-            table.copied = names;
-            table.check()?;
+            table.selected = names;
+            table.validate_columns()?;
         }
     }
     let plan = Arc::new(plan(session, &table, options)?);
-    let tally = Arc::new(Tally::default());
+    let stats = Arc::new(ImportStats::default());
     let (sender, mut done) = bounded::<()>(1);
     let mut workers = Vec::new();
     for _ in 0..options.connections {
-        let (chunks, received) = bounded(CHUNKS_WAITING);
-        let (plan, tally, door) = (plan.clone(), tally.clone(), Door::new(session));
+        let (chunks, chunk_receiver) = bounded(CHUNK_QUEUE_CAPACITY);
+        let (plan, stats, connector) = (plan.clone(), stats.clone(), Connector::new(session));
         let alive = sender.clone();
-        let working = async move {
-            work(&plan, &door, &tally, received).await;
-            // Gone with the last worker, which ends the wait for all of them.
+        let task = async move {
+            run_worker(&plan, &connector, &stats, chunk_receiver).await;
+            // The channel closes when the last worker drops its sender.
             drop(alive);
         };
-        session.runtime.spawn_worker("copy", Box::pin(working));
+        session.runtime.spawn_worker("copy", Box::pin(task));
         workers.push(chunks);
     }
     drop(sender);
     let visible = std::io::stderr().is_terminal() && command.file.is_some();
-    let progress = Progress::new(visible, source.bytes, session.now(), options.report_every);
-    let mut copy =
-        Copy { session, options, tally: &tally, progress, errors: Errors::new(&table, options) };
-    let fed = copy.feed(&mut source, &mut cutter, &workers);
-    if fed.is_err() {
-        tally.stop.store(true, Ordering::SeqCst);
+    let progress = Progress::new(visible, source.bytes, session.now(), options.report_interval);
+    let mut importer = Importer {
+        session,
+        options,
+        stats: &stats,
+        progress,
+        errors: ErrorFile::new(&table, options),
+    };
+    let feed_result = importer.feed(&mut source, &mut splitter, &workers);
+    if feed_result.is_err() {
+        stats.stop.store(true, Ordering::SeqCst);
     }
     drop(workers);
-    let ended = copy.finish(&mut done, source.read);
-    let sum = copy.sum();
-    Sink::say(&sum)?;
-    fed.and(ended)?;
-    let fatal = tally.fatal.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take();
+    let finish_result = importer.finish(&mut done, source.read);
+    let summary = importer.summary();
+    Sink::print(&summary)?;
+    feed_result.and(finish_result)?;
+    let fatal = stats.fatal.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take();
     let failed =
-        tally.parse_errors.load(Ordering::Relaxed) + tally.insert_errors.load(Ordering::Relaxed);
+        stats.parse_errors.load(Ordering::Relaxed) + stats.insert_errors.load(Ordering::Relaxed);
     match fatal {
         Some(failure) => Err(failure),
-        None if failed > 0 => Err(Failure::Failed(format!("{failed} rows were not imported"))),
+        None if failed > 0 => Err(ShellError::Other(format!("{failed} rows were not imported"))),
         None => Ok(()),
     }
 }
 
-fn plan(session: &mut Session, table: &Table, options: &CopyOptions) -> Result<Plan, Failure> {
-    let is_left_out = |name: &String| options.skip_columns.contains(name);
+fn plan(
+    session: &mut Session,
+    table: &CopyTable,
+    options: &CopyOptions,
+) -> Result<ImportPlan, ShellError> {
+    let is_skipped = |name: &String| options.skip_columns.contains(name);
     let names: Vec<String> =
-        table.copied.iter().filter(|name| !is_left_out(name)).cloned().collect();
-    for column in &table.all {
+        table.selected.iter().filter(|name| !is_skipped(name)).cloned().collect();
+    for column in &table.columns {
         let is_key = matches!(column.kind, ColumnKind::PartitionKey | ColumnKind::Clustering);
         if is_key && !names.contains(&column.name) {
-            return Err(Failure::Usage(format!(
+            return Err(ShellError::Usage(format!(
                 "Primary key column '{}' missing or skipped",
                 column.name
             )));
         }
     }
     let mut next = 0;
-    let places = table.copied.iter().map(|name| {
-        let place = (!is_left_out(name)).then_some(next);
-        next += usize::from(place.is_some());
-        place
+    let bind_indexes = table.selected.iter().map(|name| {
+        let bind_index = (!is_skipped(name)).then_some(next);
+        next += usize::from(bind_index.is_some());
+        bind_index
     });
-    let places = places.collect();
+    let bind_indexes = bind_indexes.collect();
     let is_key = |name: &String| {
         let kind = table.column(name).map(|column| column.kind);
         matches!(kind, Some(ColumnKind::PartitionKey | ColumnKind::Clustering))
     };
     let key: Vec<bool> = names.iter().map(is_key).collect();
-    let counter = table.all.iter().any(|column| column.ty == "counter");
+    let counter = table.columns.iter().any(|column| column.ty == "counter");
     let ttl = options.ttl.map_or(String::new(), |ttl| format!(" USING TTL {ttl}"));
     let statement = if counter {
         counter_update(table, &names, &key)
@@ -126,33 +136,47 @@ fn plan(session: &mut Session, table: &Table, options: &CopyOptions) -> Result<P
         let markers = vec!["?"; names.len()].join(", ");
         format!("INSERT INTO {} ({}) VALUES ({markers}){ttl}", table.display(), quoted_list(&names))
     };
-    // Of others each row goes to its own replicas, and a batch of several would have to wait for all.
-    let one_node = !counter && session.rows("SELECT peer FROM system.peers LIMIT 1")?.is_empty();
+    // In a multi-node cluster, rows have different replicas and a mixed batch would wait for all of
+    // them.
+    let single_node =
+        !counter && session.query_all("SELECT peer FROM system.peers LIMIT 1")?.is_empty();
     let (options, session_options) = (options.clone(), session.options(None));
     if counter {
-        // The markers of an UPDATE stand in another order than the columns.
+        // An UPDATE binds the non-key columns first, then the key columns.
         let order = |keys: bool| names.iter().zip(&key).filter(move |(_, key)| **key == keys);
         let names: Vec<String> =
             order(false).chain(order(true)).map(|(name, _)| name.clone()).collect();
-        let places =
-            table.copied.iter().map(|name| names.iter().position(|known| known == name)).collect();
+        let bind_indexes = table
+            .selected
+            .iter()
+            .map(|name| names.iter().position(|candidate| candidate == name))
+            .collect();
         let key = names.iter().map(is_key).collect();
-        return Ok(Plan {
+        return Ok(ImportPlan {
             statement,
-            places,
+            bind_indexes,
             names,
-            key,
+            is_key: key,
             counter,
-            one_node,
+            single_node,
             options,
             session_options,
         });
     }
-    Ok(Plan { statement, places, names, key, counter, one_node, options, session_options })
+    Ok(ImportPlan {
+        statement,
+        bind_indexes,
+        names,
+        is_key: key,
+        counter,
+        single_node,
+        options,
+        session_options,
+    })
 }
 
-/// Counters are added to.
-fn counter_update(table: &Table, names: &[String], key: &[bool]) -> String {
+/// Builds the UPDATE that increments a counter table's columns.
+fn counter_update(table: &CopyTable, names: &[String], key: &[bool]) -> String {
     let parts = |keys: bool, form: &dyn Fn(&str) -> String| {
         let named = names.iter().zip(key).filter(|(_, key)| **key == keys);
         named.map(|(name, _)| form(&maybe_quote(name))).collect::<Vec<_>>()
@@ -162,50 +186,51 @@ fn counter_update(table: &Table, names: &[String], key: &[bool]) -> String {
     format!("UPDATE {} SET {set} WHERE {filter}", table.display())
 }
 
-struct Copy<'a> {
+struct Importer<'a> {
     session: &'a mut Session,
     options: &'a CopyOptions,
-    tally: &'a Tally,
+    stats: &'a ImportStats,
     progress: Progress,
-    errors: Errors,
+    errors: ErrorFile,
 }
 
-impl Copy<'_> {
-    /// Cuts the source into chunks and deals them out.
+impl Importer<'_> {
+    /// Splits the input into chunks and distributes them round-robin.
     fn feed(
         &mut self,
-        source: &mut Source,
-        cutter: &mut Cutter<'_>,
+        source: &mut InputFiles,
+        splitter: &mut RecordSplitter<'_>,
         workers: &[Sender<Chunk>],
-    ) -> Result<(), Failure> {
-        let (mut skip, mut left) = (self.options.skip_rows, self.options.rows_max);
-        let (began, mut dealt, mut turn) = (self.session.now(), 0_u64, 0_usize);
-        while left > 0 && !self.tally.stop.load(Ordering::SeqCst) {
-            let (wanted, skipping) = if skip > 0 { (skip, true) } else { (left, false) };
-            let wanted = usize::try_from(wanted).unwrap_or(usize::MAX).min(self.options.chunk_rows);
-            let Some((bytes, rows)) = cutter.next(source, wanted)? else { break };
+    ) -> Result<(), ShellError> {
+        let (mut skip, mut remaining) = (self.options.skip_rows, self.options.rows_max);
+        let (start, mut dispatched, mut next_worker) = (self.session.now(), 0_u64, 0_usize);
+        while remaining > 0 && !self.stats.stop.load(Ordering::SeqCst) {
+            let (max_records, skipping) = if skip > 0 { (skip, true) } else { (remaining, false) };
+            let max_records =
+                usize::try_from(max_records).unwrap_or(usize::MAX).min(self.options.chunk_rows);
+            let Some((bytes, rows)) = splitter.next(source, max_records)? else { break };
             if skipping {
                 skip -= rows;
                 continue;
             }
-            left -= rows;
+            remaining -= rows;
             let mut chunk = Chunk { bytes };
-            while let Some(worker) = workers.get(turn % workers.len().max(1)) {
-                turn += 1;
+            while let Some(worker) = workers.get(next_worker % workers.len().max(1)) {
+                next_worker += 1;
                 match worker.try_send(chunk) {
                     Ok(()) => break,
-                    Err(SendError::Full(back)) => chunk = back,
-                    // The worker has said why in the tally.
+                    Err(SendError::Full(rejected)) => chunk = rejected,
+                    // The worker has recorded its error in `stats`.
                     Err(SendError::Closed(_)) => return Ok(()),
                 }
-                if turn.is_multiple_of(workers.len()) {
+                if next_worker.is_multiple_of(workers.len()) {
                     self.pause(source.read)?;
                 }
             }
-            dealt += rows;
+            dispatched += rows;
             while let Some(rate) = self.options.rows_per_second {
-                let due = Duration::from_secs_f64(dealt as f64 / rate as f64);
-                if self.session.now().saturating_sub(began) >= due {
+                let due = Duration::from_secs_f64(dispatched as f64 / rate as f64);
+                if self.session.now().saturating_sub(start) >= due {
                     break;
                 }
                 self.pause(source.read)?;
@@ -214,52 +239,58 @@ impl Copy<'_> {
         Ok(())
     }
 
-    /// Waits a moment; meanwhile the line moves, and what failed is written down.
-    fn pause(&mut self, bytes: u64) -> Result<(), Failure> {
-        self.progress.show(self.session.now(), self.tally.inserted.load(Ordering::Relaxed), bytes);
-        self.errors.take(self.tally)?;
+    /// Updates the progress line, writes failed rows and sleeps for one poll interval.
+    fn pause(&mut self, bytes: u64) -> Result<(), ShellError> {
+        self.progress.update(
+            self.session.now(),
+            self.stats.inserted.load(Ordering::Relaxed),
+            bytes,
+        );
+        self.errors.write_failed(self.stats)?;
         let runtime = self.session.runtime.clone();
-        let waiting = std::future::pending::<()>();
-        let pause = attend(runtime.as_ref(), &mut self.session.interrupts, LOOK, waiting);
+        let never = std::future::pending::<()>();
+        let pause =
+            interruptible(runtime.as_ref(), &mut self.session.interrupts, POLL_INTERVAL, never);
         match runtime.block_on(pause) {
-            Ended::Interrupted => Err(Failure::Interrupted),
+            WaitOutcome::Interrupted => Err(ShellError::Interrupted),
             _ => Ok(()),
         }
     }
 
-    /// Waits for the workers to end.
-    fn finish(&mut self, done: &mut Receiver<()>, bytes: u64) -> Result<(), Failure> {
+    /// Waits for the workers to finish.
+    fn finish(&mut self, done: &mut Receiver<()>, bytes: u64) -> Result<(), ShellError> {
         let mut outcome = Ok(());
         while matches!(done.try_recv(), Poll::Pending) {
             if let Err(failure) = self.pause(bytes) {
-                self.tally.stop.store(true, Ordering::SeqCst);
+                self.stats.stop.store(true, Ordering::SeqCst);
                 outcome = Err(failure);
             }
         }
-        self.errors.take(self.tally)?;
+        self.errors.write_failed(self.stats)?;
         outcome
     }
 
-    fn sum(self) -> String {
-        let inserted = self.tally.inserted.load(Ordering::Relaxed);
-        let mut sum = self.progress.end(self.session.now(), inserted, "imported");
+    fn summary(self) -> String {
+        let inserted = self.stats.inserted.load(Ordering::Relaxed);
+        let mut summary = self.progress.finish(self.session.now(), inserted, "imported");
         if let Some((_, path)) = &self.errors.file {
             let written = self.errors.written;
-            sum.push_str(&format!("{written} rows failed and are in {}\n", path.display()));
+            summary
+                .push_str(&format!("{written} failed rows were written to {}\n", path.display()));
         }
-        sum
+        summary
     }
 }
 
-/// Gives a file that is there already another name, as cqlsh does. It may be the one that is being
-/// copied: it would grow with each row that fails again, and the copy would never end.
-fn move_aside(path: &Path) -> Result<(), Failure> {
-    // A device takes the rows as it is.
+/// Renames an existing error file, as cqlsh does. It may be the import's own input, in which case
+/// appending failed rows to it would make the import run forever.
+fn rotate_existing_file(path: &Path) -> Result<(), ShellError> {
+    // Devices are written to directly.
     if !path.is_file() {
         return Ok(());
     }
     let mut number = 1;
-    let free = loop {
+    let backup_path = loop {
         let mut name = path.as_os_str().to_owned();
         name.push(format!(".{number}"));
         let name = PathBuf::from(name);
@@ -268,35 +299,35 @@ fn move_aside(path: &Path) -> Result<(), Failure> {
         }
         number += 1;
     };
-    std::fs::rename(path, &free).map_err(|error| Failure::file(path, &error))?;
-    eprintln!("{} was there already: it is {} now", path.display(), free.display());
+    std::fs::rename(path, &backup_path).map_err(|error| ShellError::file(path, &error))?;
+    eprintln!("renamed existing file {} to {}", path.display(), backup_path.display());
     Ok(())
 }
 
-/// The file of rows that failed, made with the first of them.
-struct Errors {
+/// The file that receives failed rows. It is created on the first failure.
+struct ErrorFile {
     path: PathBuf,
     file: Option<(File, PathBuf)>,
     written: u64,
 }
 
-impl Errors {
-    fn new(table: &Table, options: &CopyOptions) -> Self {
+impl ErrorFile {
+    fn new(table: &CopyTable, options: &CopyOptions) -> Self {
         let name = || format!("import_{}_{}.err", table.keyspace, table.name);
-        let path = user_path(&options.error_file.clone().unwrap_or_else(name));
-        Errors { path, file: None, written: 0 }
+        let path = expand_home(&options.error_file.clone().unwrap_or_else(name));
+        ErrorFile { path, file: None, written: 0 }
     }
 
-    fn take(&mut self, tally: &Tally) -> Result<(), Failure> {
-        for (record, why) in tally.take_failed() {
+    fn write_failed(&mut self, stats: &ImportStats) -> Result<(), ShellError> {
+        for (record, reason) in stats.take_failed() {
             if self.file.is_none() {
-                move_aside(&self.path)?;
+                rotate_existing_file(&self.path)?;
                 let file = OpenOptions::new().create(true).append(true).open(&self.path);
-                let file = file.map_err(|error| Failure::file(&self.path, &error))?;
+                let file = file.map_err(|error| ShellError::file(&self.path, &error))?;
                 self.file = Some((file, self.path.clone()));
             }
-            if self.written < REASONS_MAX {
-                eprintln!("Failed to import a row: {why}");
+            if self.written < PRINTED_ERRORS_MAX {
+                eprintln!("Failed to import a row: {reason}");
             }
             self.written += 1;
             let Some((file, path)) = &mut self.file else { continue };
@@ -304,52 +335,52 @@ impl Errors {
             if record.last() != Some(&b'\n') {
                 record.push(b'\n');
             }
-            file.write_all(&record).map_err(|error| Failure::file(path, &error))?;
+            file.write_all(&record).map_err(|error| ShellError::file(path, &error))?;
         }
         Ok(())
     }
 }
 
-/// The files, one after the other, or standard input.
-struct Source {
-    /// Opened all at once: the names may mean other files by the time that it is their turn.
+/// The concatenated input files, or standard input.
+struct InputFiles {
+    /// All files are opened up front, because a path may refer to a different file later.
     files: std::vec::IntoIter<File>,
     current: Option<Box<dyn Read>>,
     bytes: Option<u64>,
     read: u64,
-    /// How the first line of each file is read, if it is a header.
+    /// The dialect of each file's header line, if the files have headers.
     header: Option<Dialect>,
-    /// Where reading stands in the header of a further file, which is passed over.
-    passing: Option<State>,
+    /// Scanner state while skipping the header of a file after the first.
+    header_scan: Option<ScanState>,
 }
 
-impl Source {
-    fn open(command: &CopyCommand) -> Result<Self, Failure> {
+impl InputFiles {
+    fn open(command: &CopyCommand) -> Result<Self, ShellError> {
         let options = &command.options;
-        let mut source = Source {
+        let mut source = InputFiles {
             files: Vec::new().into_iter(),
             current: None,
             bytes: None,
             read: 0,
             header: (options.header && !options.json).then_some(options.dialect),
-            passing: None,
+            header_scan: None,
         };
         let Some(names) = &command.file else {
             source.current = Some(Box::new(std::io::stdin()));
             return Ok(source);
         };
-        let whole = user_path(names);
-        let mut paths = vec![whole.clone()];
-        if File::open(&whole).is_err() {
+        let literal_path = expand_home(names);
+        let mut paths = vec![literal_path.clone()];
+        if File::open(&literal_path).is_err() {
             paths.clear();
             for name in names.split(',') {
-                paths.extend(files_like(&user_path(name.trim()))?);
+                paths.extend(files_like(&expand_home(name.trim()))?);
             }
         }
         let (mut files, mut bytes) = (Vec::new(), 0);
         for path in &paths {
             let opened = File::open(path).and_then(|file| Ok((file.metadata()?.len(), file)));
-            let (length, file) = opened.map_err(|error| Failure::file(path, &error))?;
+            let (length, file) = opened.map_err(|error| ShellError::file(path, &error))?;
             bytes += length;
             files.push(file);
         }
@@ -357,27 +388,28 @@ impl Source {
         Ok(source)
     }
 
-    /// Appends what comes next; false at the end of everything.
-    fn read(&mut self, buffer: &mut Vec<u8>) -> Result<bool, Failure> {
+    /// Appends more input to `buffer`. Returns `false` at the end of the last file.
+    fn read(&mut self, buffer: &mut Vec<u8>) -> Result<bool, ShellError> {
         loop {
             if self.current.is_none() {
                 let Some(file) = self.files.next() else { return Ok(false) };
                 self.current = Some(Box::new(file));
-                // The header of the first file that is not empty has the names of the columns.
-                self.passing = (self.read > 0).then(State::default);
+                // Only the header of the first non-empty file supplies column names.
+                self.header_scan = (self.read > 0).then(ScanState::default);
             }
             let Some(current) = &mut self.current else { return Ok(false) };
             let start = buffer.len();
             let mut limited = current.take(READ_BYTES as u64);
             let read = limited.read_to_end(buffer);
-            let read = read.map_err(|error| Failure::Failed(format!("reading rows: {error}")))?;
+            let read =
+                read.map_err(|error| ShellError::Other(format!("failed to read input: {error}")))?;
             self.read += read as u64;
             if read > 0 {
-                self.pass_header(buffer, start);
+                self.skip_header(buffer, start);
                 return Ok(true);
             }
             self.current = None;
-            // Files need not end with a line end.
+            // A file may lack a trailing newline.
             if !buffer.is_empty() && buffer.last() != Some(&b'\n') {
                 buffer.push(b'\n');
                 return Ok(true);
@@ -385,59 +417,59 @@ impl Source {
         }
     }
 
-    /// Takes away what belongs to a header that is passed over from what was read at `start`.
-    fn pass_header(&mut self, buffer: &mut Vec<u8>, start: usize) {
-        let (Some(dialect), Some(state)) = (&self.header, &mut self.passing) else { return };
+    /// Removes the header being skipped from the bytes appended at `start`.
+    fn skip_header(&mut self, buffer: &mut Vec<u8>, start: usize) {
+        let (Some(dialect), Some(state)) = (&self.header, &mut self.header_scan) else { return };
         let read = buffer.get(start..).unwrap_or_default();
         match read.iter().position(|byte| dialect.ends_record(state, *byte)) {
             Some(end) => {
                 buffer.drain(start..=start + end);
-                self.passing = None;
+                self.header_scan = None;
             }
             None => buffer.truncate(start),
         }
     }
 }
 
-/// Cuts what is read into whole records.
-struct Cutter<'a> {
+/// Splits the input at record boundaries.
+struct RecordSplitter<'a> {
     options: &'a CopyOptions,
     buffer: Vec<u8>,
-    state: State,
+    state: ScanState,
     scanned: usize,
 }
 
-impl Cutter<'_> {
-    /// At most `wanted` records, and how many they are; none at the end.
+impl RecordSplitter<'_> {
+    /// Returns up to `max_records` records and their count, or `None` at the end of the input.
     fn next(
         &mut self,
-        source: &mut Source,
-        wanted: usize,
-    ) -> Result<Option<(Vec<u8>, u64)>, Failure> {
+        source: &mut InputFiles,
+        max_records: usize,
+    ) -> Result<Option<(Vec<u8>, u64)>, ShellError> {
         let (mut end, mut rows) = (0, 0);
         loop {
-            while rows < wanted {
+            while rows < max_records {
                 let Some(byte) = self.buffer.get(self.scanned) else { break };
                 self.scanned += 1;
-                let ended = if self.options.json {
+                let record_ended = if self.options.json {
                     *byte == b'\n'
                 } else {
                     self.options.dialect.ends_record(&mut self.state, *byte)
                 };
-                if ended {
+                if record_ended {
                     (end, rows) = (self.scanned, rows + 1);
                 }
             }
-            if rows == wanted || (self.buffer.len() >= READ_BYTES && rows > 0) {
+            if rows == max_records || (self.buffer.len() >= READ_BYTES && rows > 0) {
                 break;
             }
             if self.buffer.len() > RECORD_BYTES_MAX {
-                return Err(Failure::Failed(
-                    "a record is too long: is a quote not closed?".to_owned(),
+                return Err(ShellError::Other(
+                    "record is too long; check for an unclosed quote".to_owned(),
                 ));
             }
             if !source.read(&mut self.buffer)? {
-                // What is left is a record without an end.
+                // The remainder is an unterminated record.
                 if end < self.buffer.len() {
                     (end, rows) = (self.buffer.len(), rows + 1);
                 }
@@ -452,8 +484,8 @@ impl Cutter<'_> {
         Ok(Some((std::mem::replace(&mut self.buffer, rest), rows as u64)))
     }
 
-    /// The names in the first line.
-    fn header(&mut self, source: &mut Source) -> Result<Vec<String>, Failure> {
+    /// Reads the column names from the header line.
+    fn header(&mut self, source: &mut InputFiles) -> Result<Vec<String>, ShellError> {
         let (line, _) = self.next(source, 1)?.unwrap_or_default();
         let mut fields = Vec::new();
         let (_, count) = self.options.dialect.read(&line, &mut fields);

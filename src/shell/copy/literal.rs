@@ -1,4 +1,4 @@
-//! From the text of a field to a value: the reverse of how values are printed.
+//! Parses COPY fields into serialized values; the inverse of value formatting.
 
 use cql_lite::types::frames::{CollectionBuilder, put_framed, put_vector_element};
 use cql_lite::types::{CqlType, text};
@@ -6,10 +6,10 @@ use cql_lite::types::{CqlType, text};
 use crate::shell::print::datetime;
 use crate::shell::print::value::ValueStyle;
 
-/// Values within values go at most this deep.
+/// Maximum nesting depth of a value.
 const DEPTH_MAX: usize = 64;
 
-/// The serialized value of type `ty` that the text of a field stands for.
+/// Parses `field` as a value of type `ty` and returns its serialized form.
 pub(super) fn parse(style: &ValueStyle, ty: &CqlType, field: &str) -> Result<Vec<u8>, String> {
     match ty.unfrozen() {
         CqlType::List(_)
@@ -18,14 +18,14 @@ pub(super) fn parse(style: &ValueStyle, ty: &CqlType, field: &str) -> Result<Vec
         | CqlType::Tuple(_)
         | CqlType::Udt(_)
         | CqlType::Vector(..) => {
-            let mut reader = Reader { style, rest: field };
-            let value = reader.value(ty, DEPTH_MAX)?;
-            reader.space();
-            let value = value.ok_or_else(|| format!("'{field}' is no {ty}"))?;
-            if reader.rest.is_empty() {
+            let mut parser = LiteralParser { style, rest: field };
+            let value = parser.value(ty, DEPTH_MAX)?;
+            parser.skip_whitespace();
+            let value = value.ok_or_else(|| format!("'{field}' is not a valid {ty}"))?;
+            if parser.rest.is_empty() {
                 Ok(value)
             } else {
-                Err(format!("'{}' is left over", reader.rest))
+                Err(format!("unexpected trailing input '{}'", parser.rest))
             }
         }
         ty => scalar(style, ty, field),
@@ -33,50 +33,51 @@ pub(super) fn parse(style: &ValueStyle, ty: &CqlType, field: &str) -> Result<Vec
 }
 
 fn scalar(style: &ValueStyle, ty: &CqlType, field: &str) -> Result<Vec<u8>, String> {
-    let plain = |field: &str| text::parse(ty, field).map_err(|error| error.message);
+    let parse_plain = |field: &str| text::parse(ty, field).map_err(|error| error.message);
     match ty {
-        CqlType::Text | CqlType::Ascii => plain(field),
-        _ if field.is_empty() => Err(format!("an empty text is no {ty}")),
+        CqlType::Text | CqlType::Ascii => parse_plain(field),
+        _ if field.is_empty() => Err(format!("an empty string is not a valid {ty}")),
         CqlType::Boolean => match field {
             field if field == style.booleans.0 => Ok(vec![1]),
             field if field == style.booleans.1 => Ok(vec![0]),
             field if field.eq_ignore_ascii_case("true") => Ok(vec![1]),
             field if field.eq_ignore_ascii_case("false") => Ok(vec![0]),
-            _ => Err(format!("'{field}' is no boolean")),
+            _ => Err(format!("'{field}' is not a valid boolean")),
         },
         CqlType::Blob => {
             let digits = field.strip_prefix("0x").or_else(|| field.strip_prefix("0X"));
-            let digits = digits.ok_or_else(|| format!("'{field}' is no blob: 0x is missing"))?;
-            text::parse_hex(digits).ok_or_else(|| format!("'{field}' is no blob"))
+            let digits = digits
+                .ok_or_else(|| format!("'{field}' is not a valid blob: missing 0x prefix"))?;
+            text::parse_hex(digits).ok_or_else(|| format!("'{field}' is not a valid blob"))
         }
         CqlType::Timestamp => match datetime::parse(&style.timestamp_format, field) {
             Some(millis) => Ok(millis.to_be_bytes().to_vec()),
-            None => plain(field),
+            None => parse_plain(field),
         },
         ty if ty.is_numeric() || ty.is_counter() => {
             if style.thousands_separator.is_none() && style.decimal_separator == '.' {
-                return plain(field.trim());
+                return parse_plain(field.trim());
             }
-            let kept = field.trim().chars().filter(|c| Some(*c) != style.thousands_separator);
+            let digits = field.trim().chars().filter(|c| Some(*c) != style.thousands_separator);
             let point = style.decimal_separator;
-            plain(&kept.map(|c| if c == point { '.' } else { c }).collect::<String>())
+            parse_plain(&digits.map(|c| if c == point { '.' } else { c }).collect::<String>())
         }
-        _ => plain(field.trim()),
+        _ => parse_plain(field.trim()),
     }
 }
 
-struct Reader<'a> {
+struct LiteralParser<'a> {
     style: &'a ValueStyle,
     rest: &'a str,
 }
 
-impl<'a> Reader<'a> {
-    fn space(&mut self) {
+impl<'a> LiteralParser<'a> {
+    fn skip_whitespace(&mut self) {
         self.rest = self.rest.trim_start();
     }
 
-    fn take(&mut self, token: char) -> bool {
-        self.space();
+    fn eat(&mut self, token: char) -> bool {
+        self.skip_whitespace();
         match self.rest.strip_prefix(token) {
             Some(rest) => {
                 self.rest = rest;
@@ -87,18 +88,18 @@ impl<'a> Reader<'a> {
     }
 
     fn expect(&mut self, token: char) -> Result<(), String> {
-        if self.take(token) {
+        if self.eat(token) {
             Ok(())
         } else {
-            Err(format!("'{token}' is missing before '{}'", self.rest))
+            Err(format!("expected '{token}' before '{}'", self.rest))
         }
     }
 
-    /// A value; `None` for null.
+    /// Parses a value. Returns `None` for null.
     fn value(&mut self, ty: &CqlType, depth: usize) -> Result<Option<Vec<u8>>, String> {
-        let depth = depth.checked_sub(1).ok_or("values are nested too deep")?;
-        self.space();
-        if self.take_null() {
+        let depth = depth.checked_sub(1).ok_or("value is nested too deeply")?;
+        self.skip_whitespace();
+        if self.eat_null() {
             return Ok(None);
         }
         Ok(Some(match ty.unfrozen() {
@@ -106,45 +107,49 @@ impl<'a> Reader<'a> {
             CqlType::Set(element) => self.elements('{', '}', element, depth)?,
             CqlType::Map(key, value) => {
                 let mut builder = CollectionBuilder::new();
-                self.each('{', '}', |reader| {
-                    let key = reader.needed(key, depth)?;
-                    reader.expect(':')?;
-                    builder.entry(&key, &reader.needed(value, depth)?);
+                self.delimited_list('{', '}', |parser| {
+                    let key = parser.non_null_value(key, depth)?;
+                    parser.expect(':')?;
+                    builder.entry(&key, &parser.non_null_value(value, depth)?);
                     Ok(())
                 })?;
                 builder.finish()
             }
             CqlType::Vector(element, dimension) => {
                 let (mut bytes, mut count) = (Vec::new(), 0);
-                self.each('[', ']', |reader| {
-                    put_vector_element(&mut bytes, element, &reader.needed(element, depth)?);
+                self.delimited_list('[', ']', |parser| {
+                    put_vector_element(
+                        &mut bytes,
+                        element,
+                        &parser.non_null_value(element, depth)?,
+                    );
                     count += 1;
                     Ok(())
                 })?;
                 if count != *dimension {
-                    return Err(format!("a {ty} has not {count} elements"));
+                    return Err(format!("wrong number of elements for {ty}: {count}"));
                 }
                 bytes
             }
             CqlType::Tuple(types) => {
                 let (mut bytes, mut types) = (Vec::new(), types.iter());
-                self.each('(', ')', |reader| {
+                self.delimited_list('(', ')', |parser| {
                     let ty = types.next().ok_or("the tuple has too many components")?;
-                    put_framed(&mut bytes, reader.value(ty, depth)?.as_deref());
+                    put_framed(&mut bytes, parser.value(ty, depth)?.as_deref());
                     Ok(())
                 })?;
                 bytes
             }
             CqlType::Udt(udt) => {
                 let mut values = vec![None; udt.fields.len()];
-                self.each('{', '}', |reader| {
-                    let name = reader.field_name()?;
-                    reader.expect(':')?;
+                self.delimited_list('{', '}', |parser| {
+                    let name = parser.field_name()?;
+                    parser.expect(':')?;
                     let unknown = || format!("the type {} has no field {name}", udt.name);
                     let (index, ty) = udt.field(&name).ok_or_else(unknown)?;
-                    let value = reader.value(ty, depth)?;
-                    if let Some(place) = values.get_mut(index) {
-                        *place = value;
+                    let value = parser.value(ty, depth)?;
+                    if let Some(slot) = values.get_mut(index) {
+                        *slot = value;
                     }
                     Ok(())
                 })?;
@@ -161,8 +166,8 @@ impl<'a> Reader<'a> {
         }))
     }
 
-    fn needed(&mut self, ty: &CqlType, depth: usize) -> Result<Vec<u8>, String> {
-        self.value(ty, depth)?.ok_or_else(|| "null has no place in a collection".to_owned())
+    fn non_null_value(&mut self, ty: &CqlType, depth: usize) -> Result<Vec<u8>, String> {
+        self.value(ty, depth)?.ok_or_else(|| "null is not allowed inside a collection".to_owned())
     }
 
     fn elements(
@@ -173,37 +178,37 @@ impl<'a> Reader<'a> {
         depth: usize,
     ) -> Result<Vec<u8>, String> {
         let mut builder = CollectionBuilder::new();
-        self.each(open, close, |reader| {
-            builder.element(&reader.needed(ty, depth)?);
+        self.delimited_list(open, close, |parser| {
+            builder.element(&parser.non_null_value(ty, depth)?);
             Ok(())
         })?;
         Ok(builder.finish())
     }
 
-    /// Reads items with commas between them.
-    fn each(
+    /// Parses comma-separated items between `open` and `close`.
+    fn delimited_list(
         &mut self,
         open: char,
         close: char,
         mut item: impl FnMut(&mut Self) -> Result<(), String>,
     ) -> Result<(), String> {
         self.expect(open)?;
-        if self.take(close) {
+        if self.eat(close) {
             return Ok(());
         }
         loop {
             item(self)?;
-            if self.take(close) {
+            if self.eat(close) {
                 return Ok(());
             }
             self.expect(',')?;
         }
     }
 
-    /// Takes null, if it is next: by its name, or as cqlsh writes it, which is the text of the
-    /// option NULL inside of values too, and by default nothing at all.
-    fn take_null(&mut self) -> bool {
-        let (text, rest) = self.bare();
+    /// Consumes a null if one is next. Accepts `null` and cqlsh's form, which is the NULL option's
+    /// text (empty by default) even inside nested values.
+    fn eat_null(&mut self) -> bool {
+        let (text, rest) = self.split_unquoted();
         let text = text.trim_end();
         let is_null = text.is_empty() || text == "null" || text == self.style.null;
         if is_null && !text.starts_with('\'') {
@@ -213,17 +218,17 @@ impl<'a> Reader<'a> {
         false
     }
 
-    /// What comes before the next character that ends a constant without quotes, and what from it.
-    fn bare(&self) -> (&'a str, &'a str) {
+    /// Splits the input at the first character that terminates an unquoted constant.
+    fn split_unquoted(&self) -> (&'a str, &'a str) {
         self.rest.split_at(self.rest.find([',', ']', '}', ')', ':']).unwrap_or(self.rest.len()))
     }
 
-    /// The text of a constant.
+    /// Parses a quoted or unquoted constant and returns its text.
     fn constant(&mut self) -> String {
         if let Some(rest) = self.rest.strip_prefix('\'') {
             return self.quoted(rest, '\'');
         }
-        let (text, rest) = self.bare();
+        let (text, rest) = self.split_unquoted();
         self.rest = rest;
         text.trim().to_owned()
     }
@@ -246,11 +251,11 @@ impl<'a> Reader<'a> {
     }
 
     fn field_name(&mut self) -> Result<String, String> {
-        self.space();
+        self.skip_whitespace();
         if let Some(rest) = self.rest.strip_prefix('"') {
             return Ok(self.quoted(rest, '"'));
         }
-        let end = self.rest.find(':').ok_or("':' is missing after a field's name")?;
+        let end = self.rest.find(':').ok_or("expected ':' after a field name")?;
         let (name, rest) = self.rest.split_at(end);
         self.rest = rest;
         Ok(name.trim().to_owned())
@@ -265,16 +270,16 @@ mod tests {
 
     use super::*;
 
-    fn back(ty: &CqlType, field: &str) -> String {
+    fn round_trip(ty: &CqlType, field: &str) -> String {
         let style = ValueStyle::file();
-        let bytes = parse(&style, ty, field).unwrap_or_else(|problem| panic!("{field}: {problem}"));
+        let bytes = parse(&style, ty, field).unwrap_or_else(|error| panic!("{field}: {error}"));
         let mut out = String::new();
         style.print(&mut out, ty, Some(&bytes));
         out
     }
 
     #[test]
-    fn what_is_printed_is_read() {
+    fn formatted_values_round_trip() {
         let text = || Box::new(CqlType::Text);
         let fields = vec![("a".to_owned(), CqlType::Int), ("B".to_owned(), CqlType::Text)];
         let udt = UdtType { keyspace: "k".to_owned(), name: "u".to_owned(), fields };
@@ -298,12 +303,12 @@ mod tests {
             (CqlType::Vector(Box::new(CqlType::Float), 2), "[1, -2.5]"),
         ];
         for (ty, field) in cases {
-            assert_eq!(back(&ty, field), field, "{ty}");
+            assert_eq!(round_trip(&ty, field), field, "{ty}");
         }
     }
 
     #[test]
-    fn null_within_a_value_is_read_in_every_type_and_as_cqlsh_writes_it() {
+    fn nested_nulls_parse_in_standard_and_cqlsh_form() {
         let tags = CqlType::Frozen(Box::new(CqlType::Set(Box::new(CqlType::Text))));
         let fields = vec![("street".to_owned(), CqlType::Text), ("tags".to_owned(), tags.clone())];
         let udt = UdtType { keyspace: "k".to_owned(), name: "u".to_owned(), fields };
@@ -318,7 +323,7 @@ mod tests {
             (&tuple, "(, , )", "(null, null, null)"),
             (&tuple, "({street: , tags: }, 1, {})", "({street: null, tags: null}, 1, {})"),
         ] {
-            assert_eq!(back(ty, field), expected, "{field}");
+            assert_eq!(round_trip(ty, field), expected, "{field}");
         }
         let style = ValueStyle { null: "-".to_owned(), ..ValueStyle::file() };
         let named = parse(&style, &udt, "{street: -, tags: -}").unwrap();
@@ -326,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_texts_are_refused() {
+    fn invalid_literals_are_rejected() {
         let style = ValueStyle::file();
         let list = CqlType::List(Box::new(CqlType::Int));
         for (ty, field) in [
@@ -346,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn separators_are_undone() {
+    fn custom_number_separators_are_parsed() {
         let style = ValueStyle {
             thousands_separator: Some('.'),
             decimal_separator: ',',

@@ -1,12 +1,12 @@
-//! COPY: rows of a table to a file and back.
+//! The COPY command: exports a table to a file, or imports files into a table.
 //!
 //! ```text
-//! TO     ranges of tokens -> several connections, each reads pages and prints them -> one writer
-//! FROM   one reader cuts the file into chunks of whole records -> several connections, each
-//!        parses its chunk and keeps many prepared INSERTs under way; what fails goes to a file
+//! TO     token ranges -> parallel connections that read and format pages -> one writer
+//! FROM   one reader splits the file into chunks of whole records -> parallel connections that
+//! parse chunks and pipeline prepared INSERTs; failed rows go to an error file
 //! ```
 //!
-//! All queues between them are bounded.
+//! All queues between the stages are bounded.
 
 pub(super) mod csv;
 mod export;
@@ -23,96 +23,98 @@ use cql_lite::types::names::maybe_quote;
 use helenus_platform::net::Network;
 use helenus_platform::runtime::TokioRuntime;
 
-use super::connection::{Connection, Login};
-use super::failure::Failure;
+use super::connection::{ConnectOptions, Connection};
+use super::error::ShellError;
 use super::schema::{Column, ColumnKind};
 use super::session::Session;
 use options::CopyCommand;
 
-/// A table, and the columns of it that are copied.
+/// The table and columns that a COPY operates on.
 #[derive(Debug, Clone)]
-struct Table {
+struct CopyTable {
     keyspace: String,
     name: String,
-    /// All columns, keys first.
-    all: Vec<Column>,
-    /// The names of those that are copied, in the order of the file.
-    copied: Vec<String>,
+    /// All columns, primary key first.
+    columns: Vec<Column>,
+    /// Names of the copied columns, in file order.
+    selected: Vec<String>,
 }
 
-/// How workers get connections of their own.
+/// Opens connections for workers.
 #[derive(Clone)]
-struct Door {
+struct Connector {
     runtime: Arc<TokioRuntime>,
     network: Arc<dyn Network>,
     address: std::net::SocketAddr,
-    login: Login,
+    login: ConnectOptions,
 }
 
-impl Door {
+impl Connector {
     fn new(session: &Session) -> Self {
-        Door {
+        Connector {
             runtime: session.runtime.clone(),
             network: session.target.network.clone(),
             address: session.target.address,
-            login: session.login.clone(),
+            login: session.connect_options.clone(),
         }
     }
 
-    async fn open(&self) -> Result<Connection, Failure> {
+    async fn connect(&self) -> Result<Connection, ShellError> {
         let (network, runtime) = (self.network.as_ref(), self.runtime.as_ref());
         Connection::open(network, runtime, self.address, &self.login).await
     }
 }
 
 /// Runs a COPY command.
-pub(super) fn run(session: &mut Session, text: &str) -> Result<(), Failure> {
+pub(super) fn run(session: &mut Session, text: &str) -> Result<(), ShellError> {
     let command = options::parse(text)?;
-    let table = Table::find(session, &command)?;
-    if command.to {
+    let table = CopyTable::resolve(session, &command)?;
+    if command.is_export {
         export::run(session, &command, &table)
     } else {
         import::run(session, &command, table)
     }
 }
 
-impl Table {
-    fn find(session: &mut Session, command: &CopyCommand) -> Result<Self, Failure> {
+impl CopyTable {
+    fn resolve(session: &mut Session, command: &CopyCommand) -> Result<Self, ShellError> {
         let keyspace = command.keyspace.clone().or_else(|| session.keyspace.clone());
         let keyspace = keyspace.ok_or_else(|| {
-            Failure::Usage("no keyspace is in use: COPY <keyspace>.<table>".to_owned())
+            ShellError::Usage("no keyspace specified; use COPY <keyspace>.<table>".to_owned())
         })?;
-        session.forget_schema();
+        session.invalidate_schema();
         let schema = session.schema()?;
         let name = command.table.clone();
-        let all = schema.columns(Some(&keyspace), &name).ok_or_else(|| {
-            let tables = schema.keyspaces.get(&keyspace).map(|held| held.tables.keys());
-            let near = tables.and_then(|tables| {
+        let columns = schema.columns(Some(&keyspace), &name).ok_or_else(|| {
+            let tables = schema.keyspaces.get(&keyspace).map(|metadata| metadata.tables.keys());
+            let suggestion = tables.and_then(|tables| {
                 helenus_common::suggest::nearest(&name, tables.map(String::as_str))
             });
-            let near = near.map_or(String::new(), |near| format!("; did you mean {near}?"));
-            Failure::Usage(format!("table {keyspace}.{name} does not exist{near}"))
+            let suggestion = suggestion
+                .map_or(String::new(), |suggestion| format!("; did you mean {suggestion}?"));
+            ShellError::Usage(format!("table {keyspace}.{name} does not exist{suggestion}"))
         })?;
-        let all = all.to_vec();
-        let mut table = Table { keyspace, name, all, copied: Vec::new() };
-        table.copied = if command.columns.is_empty() {
-            table.all.iter().map(|column| column.name.clone()).collect()
+        let columns = columns.to_vec();
+        let mut table = CopyTable { keyspace, name, columns, selected: Vec::new() };
+        table.selected = if command.columns.is_empty() {
+            table.columns.iter().map(|column| column.name.clone()).collect()
         } else {
             command.columns.clone()
         };
-        table.check()?;
+        table.validate_columns()?;
         Ok(table)
     }
 
-    /// Refuses columns that the table does not have.
-    fn check(&self) -> Result<(), Failure> {
-        for name in &self.copied {
-            if !self.all.iter().any(|column| column.name == *name) {
-                let known = self.all.iter().map(|column| column.name.as_str());
-                let near = helenus_common::suggest::nearest(name, known);
-                let near = near.map_or(String::new(), |near| format!("; did you mean {near}?"));
-                return Err(Failure::Usage(format!(
-                    "{} has no column {name}{near}",
+    /// Rejects selected columns that are not in the table.
+    fn validate_columns(&self) -> Result<(), ShellError> {
+        for name in &self.selected {
+            if !self.columns.iter().any(|column| column.name == *name) {
+                let known = self.columns.iter().map(|column| column.name.as_str());
+                let suggestion = helenus_common::suggest::nearest(name, known);
+                let suggestion = suggestion
+                    .map_or(String::new(), |suggestion| format!("; did you mean {suggestion}?"));
+                return Err(ShellError::Usage(format!(
+                    "{} has no column {name}{suggestion}",
                     self.display()
                 )));
             }
@@ -125,17 +127,17 @@ impl Table {
     }
 
     fn column(&self, name: &str) -> Option<&Column> {
-        self.all.iter().find(|column| column.name == name)
+        self.columns.iter().find(|column| column.name == name)
     }
 
-    /// The columns of the partition key, quoted, with commas.
+    /// Returns the partition key columns as a comma-separated CQL list.
     fn partition_key(&self) -> String {
-        let key = self.all.iter().filter(|column| column.kind == ColumnKind::PartitionKey);
+        let key = self.columns.iter().filter(|column| column.kind == ColumnKind::PartitionKey);
         key.map(|column| maybe_quote(&column.name)).collect::<Vec<_>>().join(", ")
     }
 }
 
-/// Names as they stand in a statement, with commas.
+/// Formats names as a comma-separated list, quoting them where necessary.
 fn quoted_list(names: &[String]) -> String {
     names.iter().map(|name| maybe_quote(name)).collect::<Vec<_>>().join(", ")
 }

@@ -1,4 +1,4 @@
-//! COPY as it was typed: the table, the direction, the file, and the options.
+//! Parser for the COPY command and its options.
 
 use std::path::Path;
 use std::time::Duration;
@@ -6,12 +6,12 @@ use std::time::Duration;
 use cql_lite::lexer::{Lexer, Symbol, TokenKind};
 
 use super::csv::Dialect;
-use crate::shell::failure::Failure;
+use crate::shell::error::ShellError;
 use crate::shell::print::datetime;
 use crate::shell::print::value::ValueStyle;
 use helenus_common::suggest::nearest;
 
-/// The names of the options.
+/// Names of the supported options.
 pub(in crate::shell) const OPTION_NAMES: [&str; 33] = [
     "BEGINTOKEN",
     "BOOLSTYLE",
@@ -48,20 +48,20 @@ pub(in crate::shell) const OPTION_NAMES: [&str; 33] = [
     "TTL",
 ];
 
-/// A COPY command.
+/// A parsed COPY command.
 #[derive(Debug)]
 pub(super) struct CopyCommand {
     pub(super) keyspace: Option<String>,
     pub(super) table: String,
-    /// The columns that were written; empty for all.
+    /// The listed columns; empty means all columns.
     pub(super) columns: Vec<String>,
-    pub(super) to: bool,
-    /// None for standard input or output.
+    pub(super) is_export: bool,
+    /// The file path, or `None` for STDIN or STDOUT.
     pub(super) file: Option<String>,
     pub(super) options: CopyOptions,
 }
 
-/// What WITH says, or its default.
+/// Options from the WITH clause, with defaults applied.
 #[derive(Debug, Clone)]
 pub(super) struct CopyOptions {
     pub(super) json: bool,
@@ -74,19 +74,19 @@ pub(super) struct CopyOptions {
     pub(super) begin_token: i64,
     pub(super) end_token: i64,
     pub(super) connections: usize,
-    pub(super) requests: usize,
+    pub(super) in_flight_max: usize,
     pub(super) chunk_rows: usize,
     pub(super) batch_max: usize,
     pub(super) batch_min: usize,
     pub(super) rows_per_second: Option<u64>,
-    pub(super) page_rows: i32,
+    pub(super) page_size: i32,
     pub(super) page_timeout: Duration,
-    pub(super) attempts: u32,
+    pub(super) attempts_max: u32,
     pub(super) ttl: Option<u32>,
     pub(super) error_file: Option<String>,
     pub(super) parse_errors_max: u64,
     pub(super) insert_errors_max: u64,
-    pub(super) report_every: Duration,
+    pub(super) report_interval: Duration,
 }
 
 impl Default for CopyOptions {
@@ -102,87 +102,87 @@ impl Default for CopyOptions {
             begin_token: i64::MIN,
             end_token: i64::MAX,
             connections: 4,
-            requests: 128,
+            in_flight_max: 128,
             chunk_rows: 5_000,
             batch_max: 20,
             batch_min: 10,
             rows_per_second: None,
-            page_rows: 5_000,
+            page_size: 5_000,
             page_timeout: Duration::from_secs(10),
-            attempts: 5,
+            attempts_max: 5,
             ttl: None,
             error_file: None,
             parse_errors_max: u64::MAX,
             insert_errors_max: 1_000,
-            report_every: Duration::from_millis(250),
+            report_interval: Duration::from_millis(250),
         }
     }
 }
 
-/// Reads a COPY command.
-pub(super) fn parse(text: &str) -> Result<CopyCommand, Failure> {
-    let mut words = Words { text, lexer: Lexer::new(text) };
-    words.take();
-    let first = words.name("the name of a table")?;
-    let (keyspace, table) = if words.take_symbol(Symbol::Dot) {
-        (Some(first), words.name("the name of a table")?)
+/// Parses a COPY command.
+pub(super) fn parse(text: &str) -> Result<CopyCommand, ShellError> {
+    let mut parser = CopyParser { text, lexer: Lexer::new(text) };
+    parser.next_token();
+    let first = parser.name("table name")?;
+    let (keyspace, table) = if parser.eat_symbol(Symbol::Dot) {
+        (Some(first), parser.name("table name")?)
     } else {
         (None, first)
     };
     let mut columns = Vec::new();
-    if words.take_symbol(Symbol::OpenParen) {
+    if parser.eat_symbol(Symbol::OpenParen) {
         loop {
-            columns.push(words.name("the name of a column")?);
-            if !words.take_symbol(Symbol::Comma) {
+            columns.push(parser.name("column name")?);
+            if !parser.eat_symbol(Symbol::Comma) {
                 break;
             }
         }
-        if !words.take_symbol(Symbol::CloseParen) {
-            return Err(usage("')' is missing after the columns"));
+        if !parser.eat_symbol(Symbol::CloseParen) {
+            return Err(usage("expected ')' after the column list"));
         }
     }
-    let to = match words.word().as_str() {
+    let is_export = match parser.word().as_str() {
         "TO" => true,
         "FROM" => false,
-        _ => return Err(usage("after the table comes TO or FROM")),
+        _ => return Err(usage("expected TO or FROM after the table name")),
     };
-    let (kind, file) = words.take().ok_or_else(|| usage("the name of the file is missing"))?;
+    let (kind, file) = parser.next_token().ok_or_else(|| usage("missing file name"))?;
     let file = match (kind, file.to_ascii_uppercase().as_str()) {
         (TokenKind::String | TokenKind::QuotedName, _) => Some(file),
-        (_, "STDIN") if !to => None,
-        (_, "STDOUT") if to => None,
-        _ => return Err(usage("a file's name stands in single quotes; or STDIN, STDOUT")),
+        (_, "STDIN") if !is_export => None,
+        (_, "STDOUT") if is_export => None,
+        _ => return Err(usage("expected a file name in single quotes, STDIN or STDOUT")),
     };
     let json = file.as_deref().is_some_and(|file| {
         let extension = Path::new(file).extension().and_then(|extension| extension.to_str());
         matches!(extension, Some("json" | "jsonl" | "ndjson"))
     });
     let mut options = CopyOptions { json, ..CopyOptions::default() };
-    words.options(&mut options)?;
-    Ok(CopyCommand { keyspace, table, columns, to, file, options })
+    parser.options(&mut options)?;
+    Ok(CopyCommand { keyspace, table, columns, is_export, file, options })
 }
 
-fn usage(problem: &str) -> Failure {
-    Failure::Usage(format!("Improper COPY command: {problem}; HELP COPY says more"))
+fn usage(message: &str) -> ShellError {
+    ShellError::Usage(format!("Improper COPY command: {message}; see HELP COPY"))
 }
 
-struct Words<'a> {
+struct CopyParser<'a> {
     text: &'a str,
     lexer: Lexer<'a>,
 }
 
-impl Words<'_> {
-    /// The next token's kind and text; `None` at the end.
-    fn take(&mut self) -> Option<(TokenKind, String)> {
+impl CopyParser<'_> {
+    /// Returns the next token's kind and text, or `None` at the end of input.
+    fn next_token(&mut self) -> Option<(TokenKind, String)> {
         let token = self.lexer.next_token().ok().filter(|token| token.kind != TokenKind::End)?;
         Some((token.kind, token.text(self.text)))
     }
 
     fn word(&mut self) -> String {
-        self.take().map_or_else(String::new, |(_, text)| text.to_ascii_uppercase())
+        self.next_token().map_or_else(String::new, |(_, text)| text.to_ascii_uppercase())
     }
 
-    fn take_symbol(&mut self, symbol: Symbol) -> bool {
+    fn eat_symbol(&mut self, symbol: Symbol) -> bool {
         let mut ahead = self.lexer;
         let found = ahead.next_token().is_ok_and(|token| token.kind == symbol.into());
         if found {
@@ -191,63 +191,65 @@ impl Words<'_> {
         found
     }
 
-    fn name(&mut self, what: &str) -> Result<String, Failure> {
-        match self.take() {
+    fn name(&mut self, description: &str) -> Result<String, ShellError> {
+        match self.next_token() {
             Some((TokenKind::QuotedName, text)) => Ok(text),
             Some((TokenKind::Identifier | TokenKind::Keyword(_), text)) => {
                 Ok(text.to_ascii_lowercase())
             }
-            _ => Err(usage(&format!("{what} is missing"))),
+            _ => Err(usage(&format!("missing {description}"))),
         }
     }
 
-    fn options(&mut self, options: &mut CopyOptions) -> Result<(), Failure> {
+    fn options(&mut self, options: &mut CopyOptions) -> Result<(), ShellError> {
         let mut expected = "WITH";
-        while let Some((_, word)) = self.take() {
+        while let Some((_, word)) = self.next_token() {
             if !word.eq_ignore_ascii_case(expected) {
-                return Err(usage(&format!("'{word}' stands where {expected} was expected")));
+                return Err(usage(&format!("expected {expected}, found '{word}'")));
             }
             expected = "AND";
             let name = self.word();
-            if !self.take_symbol(Symbol::Equal) {
-                return Err(usage(&format!("'=' is missing after {name}")));
+            if !self.eat_symbol(Symbol::Equal) {
+                return Err(usage(&format!("expected '=' after {name}")));
             }
-            let Some((_, value)) = self.take() else {
-                return Err(usage(&format!("the value of {name} is missing")));
+            let Some((_, value)) = self.next_token() else {
+                return Err(usage(&format!("missing value for {name}")));
             };
-            options.set(&name, &value).map_err(|problem| usage(&format!("{name}: {problem}")))?;
+            options.set(&name, &value).map_err(|message| usage(&format!("{name}: {message}")))?;
         }
-        let set = options.dialect;
-        if set.delimiter == set.quote || set.delimiter == set.escape {
+        let dialect = options.dialect;
+        if dialect.delimiter == dialect.quote || dialect.delimiter == dialect.escape {
             return Err(usage("DELIMITER must differ from QUOTE and ESCAPE"));
         }
-        if !set.can_write_null(&options.style.null) {
-            return Err(usage("a NULL with such characters needs an ESCAPE that is not QUOTE"));
+        if !dialect.can_write_null(&options.style.null) {
+            return Err(usage(
+                "a NULL marker with special characters needs an ESCAPE that differs from QUOTE",
+            ));
         }
         Ok(())
     }
 }
 
-fn number<T: std::str::FromStr>(value: &str) -> Result<T, String> {
-    value.parse().map_err(|_| format!("'{value}' is no number that fits"))
+fn parse_number<T: std::str::FromStr>(value: &str) -> Result<T, String> {
+    value.parse().map_err(|_| format!("'{value}' is not a number in the valid range"))
 }
 
-/// A number of which -1 means that there is no limit.
-fn limit(value: &str) -> Result<u64, String> {
-    if value == "-1" { Ok(u64::MAX) } else { number(value) }
+/// Parses a limit, where -1 means unlimited.
+fn parse_limit(value: &str) -> Result<u64, String> {
+    if value == "-1" { Ok(u64::MAX) } else { parse_number(value) }
 }
 
-fn byte(value: &str) -> Result<u8, String> {
+fn parse_ascii_byte(value: &str) -> Result<u8, String> {
     match value {
         "\\t" => Ok(b'\t'),
         _ => match value.as_bytes() {
             [byte] if byte.is_ascii() && *byte != b'\n' => Ok(*byte),
-            _ => Err(format!("'{value}' is not one ASCII character")),
+            _ => Err(format!("'{value}' is not a single ASCII character")),
         },
     }
 }
 
-fn boolean(value: &str) -> Result<bool, String> {
+fn parse_bool(value: &str) -> Result<bool, String> {
     match value.to_ascii_lowercase().as_str() {
         "true" => Ok(true),
         "false" => Ok(false),
@@ -255,10 +257,10 @@ fn boolean(value: &str) -> Result<bool, String> {
     }
 }
 
-fn character(value: &str) -> Result<Option<char>, String> {
+fn parse_optional_char(value: &str) -> Result<Option<char>, String> {
     let mut characters = value.chars();
     match (characters.next(), characters.next()) {
-        (one, None) => Ok(one),
+        (character, None) => Ok(character),
         _ => Err(format!("'{value}' is more than one character")),
     }
 }
@@ -273,82 +275,87 @@ impl CopyOptions {
                     _ => return Err(format!("'{value}' is neither CSV nor JSON")),
                 }
             }
-            "HEADER" => self.header = boolean(value)?,
-            "DELIMITER" => self.dialect.delimiter = byte(value)?,
-            "QUOTE" => self.dialect.quote = byte(value)?,
-            "ESCAPE" => self.dialect.escape = byte(value)?,
+            "HEADER" => self.header = parse_bool(value)?,
+            "DELIMITER" => self.dialect.delimiter = parse_ascii_byte(value)?,
+            "QUOTE" => self.dialect.quote = parse_ascii_byte(value)?,
+            "ESCAPE" => self.dialect.escape = parse_ascii_byte(value)?,
             "NULL" => value.clone_into(&mut self.style.null),
             "ENCODING" => {
                 if !["utf8", "utf-8"].contains(&value.to_ascii_lowercase().as_str()) {
-                    return Err("only utf8 is read and written".to_owned());
+                    return Err("only utf8 is supported".to_owned());
                 }
             }
             "DATETIMEFORMAT" => {
-                datetime::check(value)?;
+                datetime::validate_format(value)?;
                 value.clone_into(&mut self.style.timestamp_format);
             }
             "DECIMALSEP" => {
-                let separator = character(value)?;
-                self.style.decimal_separator = separator.ok_or("it must be one character")?;
+                let separator = parse_optional_char(value)?;
+                self.style.decimal_separator = separator.ok_or("expected exactly one character")?;
             }
-            "THOUSANDSSEP" => self.style.thousands_separator = character(value)?,
+            "THOUSANDSSEP" => self.style.thousands_separator = parse_optional_char(value)?,
             "BOOLSTYLE" => {
                 let pair =
-                    value.split_once(',').ok_or("two words with a comma between are needed")?;
+                    value.split_once(',').ok_or("expected two words separated by a comma")?;
                 self.style.booleans = (pair.0.trim().to_owned(), pair.1.trim().to_owned());
                 if self.style.booleans.0 == self.style.booleans.1 {
                     return Err("the two words must differ".to_owned());
                 }
             }
-            "FLOATPRECISION" => self.style.float_precision = Some(number(value)?),
-            "DOUBLEPRECISION" => self.style.double_precision = Some(number(value)?),
-            _ => return self.set_range(name, value),
+            "FLOATPRECISION" => self.style.float_precision = Some(parse_number(value)?),
+            "DOUBLEPRECISION" => self.style.double_precision = Some(parse_number(value)?),
+            _ => return self.set_transfer_option(name, value),
         }
         Ok(())
     }
 
-    /// Options about which rows, how fast, and how many errors.
-    fn set_range(&mut self, name: &str, value: &str) -> Result<(), String> {
+    /// Sets a row selection, throughput or error limit option.
+    fn set_transfer_option(&mut self, name: &str, value: &str) -> Result<(), String> {
         match name {
-            "MAXROWS" => self.rows_max = limit(value)?,
-            "PREPAREDSTATEMENTS" if boolean(value)? => {}
+            "MAXROWS" => self.rows_max = parse_limit(value)?,
+            "PREPAREDSTATEMENTS" if parse_bool(value)? => {}
             "PREPAREDSTATEMENTS" => return Err("statements are always prepared".to_owned()),
-            "SKIPROWS" => self.skip_rows = number(value)?,
+            "SKIPROWS" => self.skip_rows = parse_number(value)?,
             "SKIPCOLS" => {
                 self.skip_columns = value.split(',').map(|name| name.trim().to_owned()).collect();
             }
-            "BEGINTOKEN" if !value.is_empty() => self.begin_token = number(value)?,
-            "ENDTOKEN" if !value.is_empty() => self.end_token = number(value)?,
+            "BEGINTOKEN" if !value.is_empty() => self.begin_token = parse_number(value)?,
+            "ENDTOKEN" if !value.is_empty() => self.end_token = parse_number(value)?,
             "BEGINTOKEN" | "ENDTOKEN" => {}
-            "NUMPROCESSES" => self.connections = number::<usize>(value)?.clamp(1, 64),
-            "MAXREQUESTS" => self.requests = number::<usize>(value)?.clamp(1, 1_024),
-            "CHUNKSIZE" => self.chunk_rows = number::<usize>(value)?.clamp(1, 1_000_000),
-            "MAXBATCHSIZE" => self.batch_max = number::<usize>(value)?.clamp(1, 1_000),
-            "MINBATCHSIZE" => self.batch_min = number::<usize>(value)?.max(1),
+            "NUMPROCESSES" => self.connections = parse_number::<usize>(value)?.clamp(1, 64),
+            "MAXREQUESTS" => self.in_flight_max = parse_number::<usize>(value)?.clamp(1, 1_024),
+            "CHUNKSIZE" => self.chunk_rows = parse_number::<usize>(value)?.clamp(1, 1_000_000),
+            "MAXBATCHSIZE" => self.batch_max = parse_number::<usize>(value)?.clamp(1, 1_000),
+            "MINBATCHSIZE" => self.batch_min = parse_number::<usize>(value)?.max(1),
             "INGESTRATE" => {
                 self.rows_per_second =
-                    Some(limit(value)?).filter(|rate| *rate > 0 && *rate < u64::MAX)
+                    Some(parse_limit(value)?).filter(|rate| *rate > 0 && *rate < u64::MAX)
             }
             "PAGESIZE" => {
-                self.page_rows = number::<i32>(value)?.max(1);
-                let seconds = (self.page_rows / 500).max(10);
+                self.page_size = parse_number::<i32>(value)?.max(1);
+                let seconds = (self.page_size / 500).max(10);
                 self.page_timeout = Duration::from_secs(u64::try_from(seconds).unwrap_or(10));
             }
-            "PAGETIMEOUT" => self.page_timeout = Duration::from_secs(number::<u64>(value)?.max(1)),
-            "MAXATTEMPTS" => self.attempts = number::<u32>(value)?.max(1),
-            "TTL" => self.ttl = if value == "-1" { None } else { Some(number(value)?) },
-            "ERRFILE" => self.error_file = Some(value.to_owned()),
-            "MAXPARSEERRORS" => self.parse_errors_max = limit(value)?,
-            "MAXINSERTERRORS" => self.insert_errors_max = limit(value)?,
-            "REPORTFREQUENCY" => {
-                let seconds = number::<f64>(value)?.clamp(0.05, 3_600.0);
-                self.report_every = Duration::from_secs_f64(seconds);
+            "PAGETIMEOUT" => {
+                self.page_timeout = Duration::from_secs(parse_number::<u64>(value)?.max(1))
             }
-            "CONFIGFILE" => return Err("is not read here; give the options after WITH".to_owned()),
+            "MAXATTEMPTS" => self.attempts_max = parse_number::<u32>(value)?.max(1),
+            "TTL" => self.ttl = if value == "-1" { None } else { Some(parse_number(value)?) },
+            "ERRFILE" => self.error_file = Some(value.to_owned()),
+            "MAXPARSEERRORS" => self.parse_errors_max = parse_limit(value)?,
+            "MAXINSERTERRORS" => self.insert_errors_max = parse_limit(value)?,
+            "REPORTFREQUENCY" => {
+                let seconds = parse_number::<f64>(value)?.clamp(0.05, 3_600.0);
+                self.report_interval = Duration::from_secs_f64(seconds);
+            }
+            "CONFIGFILE" => {
+                return Err("not supported; specify options in the WITH clause".to_owned());
+            }
             _ => {
-                let near = nearest(name, OPTION_NAMES.into_iter());
-                let near = near.map_or(String::new(), |near| format!("; did you mean {near}?"));
-                return Err(format!("there is no such option{near}"));
+                let suggestion = nearest(name, OPTION_NAMES.into_iter());
+                let suggestion = suggestion
+                    .map_or(String::new(), |suggestion| format!("; did you mean {suggestion}?"));
+                return Err(format!("unknown option{suggestion}"));
             }
         }
         Ok(())
@@ -360,36 +367,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_is_read_whole() {
+    fn parses_full_command() {
         let text = "COPY ks.\"T\" (a, \"B\") TO '/x/y.csv' WITH HEADER = true AND delimiter='|' AND \
                     MAXROWS = -1 AND NULL = 'nil' AND DATETIMEFORMAT = '%Y' AND PAGESIZE = 100";
         let command = parse(text).unwrap();
         assert_eq!((command.keyspace.as_deref(), command.table.as_str()), (Some("ks"), "T"));
         assert_eq!(
-            (command.columns.as_slice(), command.to),
+            (command.columns.as_slice(), command.is_export),
             (&["a".to_owned(), "B".to_owned()][..], true)
         );
         assert_eq!(command.file.as_deref(), Some("/x/y.csv"));
         assert!(command.options.header && command.options.dialect.delimiter == b'|');
-        assert_eq!((command.options.style.null.as_str(), command.options.page_rows), ("nil", 100));
+        assert_eq!((command.options.style.null.as_str(), command.options.page_size), ("nil", 100));
         assert!(parse("COPY t FROM STDIN").unwrap().file.is_none());
         assert!(parse("copy t from 'a.jsonl'").unwrap().options.json);
     }
 
     #[test]
-    fn wrong_options_say_what_would_be_right() {
+    fn invalid_options_report_hints() {
         for (text, hint) in [
             ("COPY t", "TO or FROM"),
             ("COPY t TO x", "single quotes"),
             ("COPY t TO 'x' WITH HEADR = true", "did you mean HEADER?"),
             ("COPY t TO 'x' WITH HEADER = maybe", "neither true nor false"),
             ("COPY t TO 'x' WITH ENCODING = 'latin1'", "only utf8"),
-            ("COPY t TO 'x' WITH CONFIGFILE = 'y'", "not read here"),
+            ("COPY t TO 'x' WITH CONFIGFILE = 'y'", "not supported"),
             ("COPY t TO 'x' WITH QUOTE = ','", "must differ"),
             ("COPY t TO 'x' WITH NULL = 'a,b' AND ESCAPE = '\"'", "needs an ESCAPE"),
-            ("COPY t TO 'x' HEADER = true", "WITH was expected"),
+            ("COPY t TO 'x' HEADER = true", "expected WITH"),
         ] {
-            let Err(Failure::Usage(message)) = parse(text) else { panic!("{text} was taken") };
+            let Err(ShellError::Usage(message)) = parse(text) else {
+                panic!("{text} was accepted")
+            };
             assert!(message.contains(hint), "{message}");
         }
     }

@@ -3,19 +3,19 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::shell::failure::Failure;
+use crate::shell::error::ShellError;
 
 /// The files that `path` means, in the order of their names: itself, unless its last part has a `*` or `?`
 /// and there is no file of that name.
-pub(super) fn files_like(path: &Path) -> Result<Vec<PathBuf>, Failure> {
+pub(super) fn files_like(path: &Path) -> Result<Vec<PathBuf>, ShellError> {
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     if !name.contains(['*', '?']) || path.exists() {
         return Ok(vec![path.to_owned()]);
     }
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let mut found = Vec::new();
-    for entry in std::fs::read_dir(dir).map_err(|error| Failure::file(dir, &error))? {
-        let entry = entry.map_err(|error| Failure::file(dir, &error))?;
+    for entry in std::fs::read_dir(dir).map_err(|error| ShellError::file(dir, &error))? {
+        let entry = entry.map_err(|error| ShellError::file(dir, &error))?;
         let is_like = entry.file_name().to_str().is_some_and(|other| is_like(other, name));
         if is_like && entry.path().is_file() {
             found.push(entry.path());
@@ -24,7 +24,7 @@ pub(super) fn files_like(path: &Path) -> Result<Vec<PathBuf>, Failure> {
     found.sort_unstable();
     if found.is_empty() {
         let why = std::io::Error::new(std::io::ErrorKind::NotFound, "no file has such a name");
-        return Err(Failure::file(path, &why));
+        return Err(ShellError::file(path, &why));
     }
     Ok(found)
 }

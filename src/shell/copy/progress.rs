@@ -1,54 +1,59 @@
-//! How far a COPY is: a line that moves on a terminal, nothing elsewhere, a sum at the end.
+//! COPY progress reporting: a progress bar on a terminal, and a final summary.
 
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
-/// The progress of one COPY.
+/// Progress reporter for one COPY.
 pub(super) struct Progress {
     bar: ProgressBar,
-    began: Duration,
-    shown_at: Duration,
-    every: Duration,
+    started_at: Duration,
+    last_update: Duration,
+    interval: Duration,
 }
 
 impl Progress {
-    /// Begins at `now`; `size` is that of all that there is, in bytes or in parts, if it is known.
-    pub(super) fn new(visible: bool, size: Option<u64>, now: Duration, every: Duration) -> Self {
+    /// Starts reporting at `now`. `total` is the amount of work in bytes or token ranges, if known.
+    pub(super) fn new(
+        visible: bool,
+        total: Option<u64>,
+        now: Duration,
+        interval: Duration,
+    ) -> Self {
         let target =
             if visible { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };
-        let bar = ProgressBar::with_draw_target(size, target);
-        let template = match size {
+        let bar = ProgressBar::with_draw_target(total, target);
+        let template = match total {
             Some(_) => "{bar:30} {percent:>3}%  {msg}",
             None => "{spinner} {msg}",
         };
         if let Ok(style) = ProgressStyle::with_template(template) {
             bar.set_style(style.progress_chars("=> "));
         }
-        Progress { bar, began: now, shown_at: now, every }
+        Progress { bar, started_at: now, last_update: now, interval }
     }
 
-    /// Shows how far it is, if it is time to: `done` of its size.
-    pub(super) fn show(&mut self, now: Duration, rows: u64, done: u64) {
-        if now.saturating_sub(self.shown_at) < self.every {
+    /// Updates the progress bar, at most once per interval. `position` is in the units of `total`.
+    pub(super) fn update(&mut self, now: Duration, rows: u64, position: u64) {
+        if now.saturating_sub(self.last_update) < self.interval {
             return;
         }
-        self.shown_at = now;
-        self.bar.set_position(done);
+        self.last_update = now;
+        self.bar.set_position(position);
         self.bar.set_message(format!("{rows} rows, {} rows/s", self.rate(now, rows)));
         self.bar.tick();
     }
 
     fn rate(&self, now: Duration, rows: u64) -> u64 {
-        let seconds = now.saturating_sub(self.began).as_secs_f64().max(0.001);
+        let seconds = now.saturating_sub(self.started_at).as_secs_f64().max(0.001);
         (rows as f64 / seconds) as u64
     }
 
-    /// Clears the line and says the sum.
-    pub(super) fn end(self, now: Duration, rows: u64, what: &str) -> String {
+    /// Clears the progress bar and returns the summary line.
+    pub(super) fn finish(self, now: Duration, rows: u64, verb: &str) -> String {
         self.bar.finish_and_clear();
-        let seconds = now.saturating_sub(self.began).as_secs_f64();
+        let seconds = now.saturating_sub(self.started_at).as_secs_f64();
         let rate = self.rate(now, rows);
-        format!("{rows} rows {what} in {seconds:.3} seconds ({rate} rows/s).\n")
+        format!("{rows} rows {verb} in {seconds:.3} seconds ({rate} rows/s).\n")
     }
 }

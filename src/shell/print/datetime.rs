@@ -1,10 +1,10 @@
-//! Timestamps in a format of `strftime`, in both directions. All times are UTC.
+//! Formats and parses timestamps with `strftime` patterns. All times are UTC.
 
 use std::fmt::Write;
 
 use cql_lite::types::calendar::{CivilDate, DAY_MILLIS};
 
-/// What cqlsh prints.
+/// cqlsh's default timestamp format.
 pub(in crate::shell) const TABLE_FORMAT: &str = "%Y-%m-%d %H:%M:%S.%f%z";
 
 const MONTHS: [&str; 12] = [
@@ -24,18 +24,19 @@ const MONTHS: [&str; 12] = [
 const DAYS: [&str; 7] =
     ["Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday"];
 
-/// The conversions that [`print()`] knows.
-const KNOWN: &str = "YmdHMSfzZyjbBaAIpeTFs%";
+/// The conversion specifiers that [`print()`] supports.
+const CONVERSIONS: &str = "YmdHMSfzZyjbBaAIpeTFs%";
 
-/// Refuses a format with a conversion that is not known.
-pub(in crate::shell) fn check(format: &str) -> Result<(), String> {
+/// Rejects a format that contains an unsupported conversion specifier.
+pub(in crate::shell) fn validate_format(format: &str) -> Result<(), String> {
     let mut characters = format.chars();
     while let Some(character) = characters.next() {
         if character == '%' {
             let conversion = characters.next().unwrap_or(' ');
-            if !KNOWN.contains(conversion) {
+            if !CONVERSIONS.contains(conversion) {
                 return Err(format!(
-                    "the conversion %{conversion} of a time is not known; known are {KNOWN}"
+                    "unsupported time conversion %{conversion}; supported conversions are \
+                     {CONVERSIONS}"
                 ));
             }
         }
@@ -43,9 +44,9 @@ pub(in crate::shell) fn check(format: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Appends milliseconds since the epoch in `format`. `%f` is six digits, or three if
-/// `millis_only`. Years that four digits do not hold are printed as the milliseconds themselves,
-/// which reads back.
+/// Appends `millis` since the epoch, formatted with `format`. `%f` prints six digits, or three if
+/// `millis_only`. Timestamps outside the years 1 to 9999 are printed as raw milliseconds, which can
+/// be parsed back.
 pub(in crate::shell) fn print(out: &mut String, format: &str, millis: i64, millis_only: bool) {
     let date = CivilDate::from_days(millis.div_euclid(DAY_MILLIS));
     let time = millis.rem_euclid(DAY_MILLIS);
@@ -67,20 +68,28 @@ pub(in crate::shell) fn print(out: &mut String, format: &str, millis: i64, milli
     let mut characters = format.chars();
     while let Some(character) = characters.next() {
         match character {
-            '%' => conversion(out, characters.next().unwrap_or('%'), date, millis, millis_only),
+            '%' => {
+                print_conversion(out, characters.next().unwrap_or('%'), date, millis, millis_only)
+            }
             other => out.push(other),
         }
     }
 }
 
-fn conversion(out: &mut String, conversion: char, date: CivilDate, millis: i64, millis_only: bool) {
+fn print_conversion(
+    out: &mut String,
+    print_conversion: char,
+    date: CivilDate,
+    millis: i64,
+    millis_only: bool,
+) {
     let time = millis.rem_euclid(DAY_MILLIS);
     let (hour, minute, second) = (time / 3_600_000, time / 60_000 % 60, time / 1_000 % 60);
     let name = |names: &[&'static str], index: usize| names.get(index).copied().unwrap_or("");
     let month = name(&MONTHS, date.month as usize - 1);
     // 1970-01-01 was a Thursday.
     let day = name(&DAYS, (millis.div_euclid(DAY_MILLIS) + 3).rem_euclid(7) as usize);
-    let _ = match conversion {
+    let _ = match print_conversion {
         'Y' => write!(out, "{:04}", date.year),
         'y' => write!(out, "{:02}", date.year % 100),
         'm' => write!(out, "{:02}", date.month),
@@ -110,29 +119,29 @@ fn conversion(out: &mut String, conversion: char, date: CivilDate, millis: i64, 
     };
 }
 
-/// Reads what [`print()`] wrote with `format`; `None` if it is something else.
+/// Parses `text` with `format`; the inverse of [`print()`]. Returns `None` if it does not match.
 pub(in crate::shell) fn parse(format: &str, text: &str) -> Option<i64> {
-    let mut fields = Fields { rest: text, ..Fields::default() };
+    let mut parser = TimestampParser { rest: text, ..TimestampParser::default() };
     let mut characters = format.chars();
     while let Some(character) = characters.next() {
         if character == '%' {
-            fields.read(characters.next()?)?;
+            parser.read(characters.next()?)?;
         } else {
-            fields.rest = fields.rest.strip_prefix(character)?;
+            parser.rest = parser.rest.strip_prefix(character)?;
         }
     }
-    fields.rest.is_empty().then_some(())?;
-    fields.millis()
+    parser.rest.is_empty().then_some(())?;
+    parser.millis()
 }
 
 #[derive(Debug, Default)]
-struct Fields<'a> {
+struct TimestampParser<'a> {
     rest: &'a str,
     year: Option<i64>,
     month: Option<i64>,
     day: Option<i64>,
     hour: i64,
-    afternoon: Option<bool>,
+    is_pm: Option<bool>,
     minute: i64,
     second: i64,
     millis: i64,
@@ -140,7 +149,7 @@ struct Fields<'a> {
     epoch_seconds: Option<i64>,
 }
 
-impl Fields<'_> {
+impl TimestampParser<'_> {
     fn read(&mut self, conversion: char) -> Option<()> {
         match conversion {
             'Y' => self.year = Some(self.number(4)?),
@@ -185,17 +194,17 @@ impl Fields<'_> {
                 self.epoch_seconds = Some(self.number(digits)?);
             }
             'b' | 'B' => {
-                let at = MONTHS.iter().position(|month| {
+                let index = MONTHS.iter().position(|month| {
                     month.get(..3).is_some_and(|short| self.rest.starts_with(short))
                 })?;
-                let name = MONTHS.get(at)?;
+                let name = MONTHS.get(index)?;
                 let long = self.rest.strip_prefix(name).filter(|_| conversion == 'B');
                 self.rest = long.or_else(|| self.rest.get(3..))?;
-                self.month = Some(at as i64 + 1);
+                self.month = Some(index as i64 + 1);
             }
             'p' => {
                 let (half, rest) = self.rest.split_at_checked(2)?;
-                self.afternoon = Some(half.eq_ignore_ascii_case("pm"));
+                self.is_pm = Some(half.eq_ignore_ascii_case("pm"));
                 self.rest = rest;
             }
             'z' => self.offset_minutes = self.zone()?,
@@ -242,8 +251,8 @@ impl Fields<'_> {
         let month = u32::try_from(self.month.unwrap_or(1)).ok()?;
         let day = u32::try_from(self.day.unwrap_or(1)).ok()?;
         let date = CivilDate::new(self.year?, month, day)?;
-        let hour = match self.afternoon {
-            Some(afternoon) => self.hour % 12 + if afternoon { 12 } else { 0 },
+        let hour = match self.is_pm {
+            Some(is_pm) => self.hour % 12 + if is_pm { 12 } else { 0 },
             None => self.hour,
         };
         if hour > 23 || self.minute > 59 || self.second > 60 {
@@ -258,27 +267,30 @@ impl Fields<'_> {
 mod tests {
     use super::*;
 
-    fn printed(format: &str, millis: i64, millis_only: bool) -> String {
+    fn format_to_string(format: &str, millis: i64, millis_only: bool) -> String {
         let mut out = String::new();
         print(&mut out, format, millis, millis_only);
         out
     }
 
     #[test]
-    fn timestamps_print_as_cqlsh_prints_them() {
+    fn timestamps_match_cqlsh() {
         let millis = 1_709_209_800_123;
-        assert_eq!(printed(TABLE_FORMAT, millis, false), "2024-02-29 12:30:00.123000+0000");
-        assert_eq!(printed(TABLE_FORMAT, millis, true), "2024-02-29 12:30:00.123+0000");
         assert_eq!(
-            printed("%d/%m/%y %I:%M %p %b %a %j", millis, true),
+            format_to_string(TABLE_FORMAT, millis, false),
+            "2024-02-29 12:30:00.123000+0000"
+        );
+        assert_eq!(format_to_string(TABLE_FORMAT, millis, true), "2024-02-29 12:30:00.123+0000");
+        assert_eq!(
+            format_to_string("%d/%m/%y %I:%M %p %b %a %j", millis, true),
             "29/02/24 12:30 PM Feb Thu 060"
         );
-        assert_eq!(printed(TABLE_FORMAT, -1, true), "1969-12-31 23:59:59.999+0000");
-        assert_eq!(printed(TABLE_FORMAT, i64::MAX, true), i64::MAX.to_string());
+        assert_eq!(format_to_string(TABLE_FORMAT, -1, true), "1969-12-31 23:59:59.999+0000");
+        assert_eq!(format_to_string(TABLE_FORMAT, i64::MAX, true), i64::MAX.to_string());
     }
 
     #[test]
-    fn what_was_printed_reads_back() {
+    fn timestamps_round_trip() {
         let formats = [
             TABLE_FORMAT,
             "%Y-%m-%dT%H:%M:%S.%f%z",
@@ -288,13 +300,13 @@ mod tests {
         ];
         for format in formats {
             for millis in [0, 1_709_209_800_123, 1_709_251_199_999] {
-                let text = printed(format, millis, true);
+                let text = format_to_string(format, millis, true);
                 assert_eq!(parse(format, &text), Some(millis), "{text} in {format}");
             }
         }
         assert_eq!(parse("%Y-%m-%d %H:%M%z", "2024-02-29 12:30+01:30"), Some(1_709_204_400_000));
         assert_eq!(parse("%Y-%m-%d", "2024-02-30"), None);
         assert_eq!(parse("%Y-%m-%d", "2024-02-29 "), None);
-        assert!(check("%Y %Q").is_err());
+        assert!(validate_format("%Y %Q").is_err());
     }
 }

@@ -1,7 +1,7 @@
-//! How answers look: values, tables, and their colours.
+//! Result formatting: values, tables and colors.
 
+pub(super) mod color;
 pub(super) mod datetime;
 mod float;
-pub(super) mod paint;
 pub(super) mod table;
 pub(super) mod value;

@@ -1,13 +1,13 @@
-//! Rows as a table, or one below the other.
+//! Tabular and expanded row layouts.
 
-use super::paint::width;
+use super::color::width;
 
-/// The rows of one page, each cell printed.
+/// One page of formatted rows.
 #[derive(Debug, Default)]
 pub(in crate::shell) struct Page {
-    /// The names of the columns, painted.
+    /// Column names, possibly colored.
     pub(in crate::shell) names: Vec<String>,
-    /// The cells, painted.
+    /// Formatted cells, possibly colored.
     pub(in crate::shell) rows: Vec<Vec<String>>,
 }
 
@@ -15,7 +15,7 @@ fn pad(out: &mut String, spaces: usize) {
     out.extend(std::iter::repeat_n(' ', spaces));
 }
 
-fn rule(out: &mut String, widths: &[usize]) {
+fn push_separator(out: &mut String, widths: &[usize]) {
     out.push('-');
     for (index, width) in widths.iter().enumerate() {
         if index > 0 {
@@ -27,36 +27,36 @@ fn rule(out: &mut String, widths: &[usize]) {
 }
 
 impl Page {
-    /// The page as a table, with the names above it if `header`.
+    /// Renders the page as a table, with a header row if `header` is set.
     pub(in crate::shell) fn table(&self, header: bool) -> String {
         let mut widths: Vec<_> = self.names.iter().map(|name| width(name)).collect();
         for row in &self.rows {
-            for (most, cell) in widths.iter_mut().zip(row) {
-                *most = (*most).max(width(cell));
+            for (max_width, cell) in widths.iter_mut().zip(row) {
+                *max_width = (*max_width).max(width(cell));
             }
         }
         let mut out = String::new();
         if header {
             out.push(' ');
-            for (index, (name, most)) in self.names.iter().zip(&widths).enumerate() {
+            for (index, (name, max_width)) in self.names.iter().zip(&widths).enumerate() {
                 if index > 0 {
                     out.push_str(" | ");
                 }
                 out.push_str(name);
                 if index + 1 < self.names.len() {
-                    pad(&mut out, most.saturating_sub(width(name)));
+                    pad(&mut out, max_width.saturating_sub(width(name)));
                 }
             }
             out.push('\n');
-            rule(&mut out, &widths);
+            push_separator(&mut out, &widths);
         }
         for row in &self.rows {
             out.push(' ');
-            for (index, (cell, most)) in row.iter().zip(&widths).enumerate() {
+            for (index, (cell, max_width)) in row.iter().zip(&widths).enumerate() {
                 if index > 0 {
                     out.push_str(" | ");
                 }
-                pad(&mut out, most.saturating_sub(width(cell)));
+                pad(&mut out, max_width.saturating_sub(width(cell)));
                 out.push_str(cell);
             }
             out.push('\n');
@@ -64,19 +64,20 @@ impl Page {
         out
     }
 
-    /// Each row as lines of name and value; `before` rows came on earlier pages.
-    pub(in crate::shell) fn expanded(&self, before: usize) -> String {
-        let most = self.names.iter().map(|name| width(name)).max().unwrap_or(0);
+    /// Renders each row as name and value lines. `row_offset` is the number of rows on earlier
+    /// pages.
+    pub(in crate::shell) fn expanded(&self, row_offset: usize) -> String {
+        let max_width = self.names.iter().map(|name| width(name)).max().unwrap_or(0);
         let cells = self.rows.iter().flatten();
         let values = cells.map(|cell| width(cell)).max().unwrap_or(0);
         let mut out = String::new();
         for (index, row) in self.rows.iter().enumerate() {
-            out.push_str(&format!("@ Row {}\n", before + index + 1));
-            rule(&mut out, &[most, values]);
+            out.push_str(&format!("@ Row {}\n", row_offset + index + 1));
+            push_separator(&mut out, &[max_width, values]);
             for (name, cell) in self.names.iter().zip(row) {
                 out.push(' ');
                 out.push_str(name);
-                pad(&mut out, most.saturating_sub(width(name)));
+                pad(&mut out, max_width.saturating_sub(width(name)));
                 out.push_str(" | ");
                 out.push_str(cell);
                 out.push('\n');
@@ -87,15 +88,15 @@ impl Page {
     }
 }
 
-/// Names side by side, as many to a line as `columns` characters hold; read downwards.
+/// Lays out `names` in column-major order within a line width of `columns` characters.
 pub(in crate::shell) fn columnize(names: &[String], columns: usize) -> String {
     let widest = names.iter().map(|name| width(name)).max().unwrap_or(0) + 2;
-    let across = (columns / widest.max(1)).clamp(1, names.len().max(1));
-    let down = names.len().div_ceil(across);
+    let column_count = (columns / widest.max(1)).clamp(1, names.len().max(1));
+    let row_count = names.len().div_ceil(column_count);
     let mut out = String::new();
-    for line in 0..down {
+    for line in 0..row_count {
         let mut text = String::new();
-        for name in names.iter().skip(line).step_by(down.max(1)) {
+        for name in names.iter().skip(line).step_by(row_count.max(1)) {
             text.push_str(name);
             pad(&mut text, widest.saturating_sub(width(name)));
         }
@@ -118,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_is_laid_out_as_in_cqlsh() {
+    fn table_layout_matches_cqlsh() {
         let expected = " id  | name | note\n\
                         -----+------+---------------\n\
                         \x20  1 | 日本 |          null\n\
@@ -137,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn names_fill_the_line() {
+    fn columnize_fits_line_width() {
         let names = ["a", "bb", "ccc"].map(str::to_owned);
         assert_eq!(columnize(&names, 80), "a    bb   ccc\n");
         assert_eq!(columnize(&names, 10), "a    ccc\nbb\n");

@@ -1,4 +1,4 @@
-//! Values as cqlsh prints them.
+//! Formats CQL values as cqlsh does.
 
 use std::fmt::Write;
 
@@ -6,37 +6,37 @@ use cql_lite::types::duration::Duration;
 use cql_lite::types::text::{print_date, print_time, print_uuid};
 use cql_lite::types::{CqlType, Value, decode, frames};
 
+use super::color::{Highlight, push_colored};
 use super::datetime;
 use super::float::{print_float, shortest_double, shortest_float};
-use super::paint::{Paint, paint};
 
-/// How values are printed.
+/// Value formatting options.
 #[derive(Debug, Clone)]
 pub(in crate::shell) struct ValueStyle {
-    /// Whether there are colours.
+    /// Whether to use colors.
     pub(in crate::shell) colors: bool,
-    /// Whether control characters are shown by their escapes, for a screen.
+    /// Whether to escape control characters for display.
     pub(in crate::shell) escape: bool,
-    /// Digits of a `float`; none for as many as it takes.
+    /// Precision of `float` values, or `None` for the shortest form that round-trips.
     pub(in crate::shell) float_precision: Option<usize>,
-    /// Digits of a `double`; none for as many as it takes.
+    /// Precision of `double` values, or `None` for the shortest form that round-trips.
     pub(in crate::shell) double_precision: Option<usize>,
     /// The decimal point.
     pub(in crate::shell) decimal_separator: char,
-    /// What stands between thousands.
+    /// The thousands separator, if any.
     pub(in crate::shell) thousands_separator: Option<char>,
-    /// The text of true and of false.
+    /// The text for true and false.
     pub(in crate::shell) booleans: (String, String),
-    /// A format of `strftime`.
+    /// A `strftime` pattern.
     pub(in crate::shell) timestamp_format: String,
-    /// Whether fractions of a second have three digits, and not six.
+    /// Whether fractional seconds have three digits instead of six.
     pub(in crate::shell) millis_only: bool,
-    /// The text of null.
+    /// The text for null.
     pub(in crate::shell) null: String,
 }
 
 impl ValueStyle {
-    /// For tables on a screen.
+    /// Returns the style for tables on a terminal.
     pub(in crate::shell) fn table(colors: bool) -> Self {
         ValueStyle {
             colors,
@@ -52,7 +52,7 @@ impl ValueStyle {
         }
     }
 
-    /// For files that are read again: every value reads back as itself.
+    /// Returns the style for export files, in which every value round-trips.
     pub(in crate::shell) fn file() -> Self {
         ValueStyle {
             escape: false,
@@ -64,16 +64,16 @@ impl ValueStyle {
         }
     }
 
-    /// Appends a value; bytes that are no value of the type are shown as a blob.
+    /// Appends a value. Bytes that are invalid for the type are printed as a blob.
     pub(in crate::shell) fn print(&self, out: &mut String, ty: &CqlType, bytes: Option<&[u8]>) {
         match bytes {
             Some(bytes) => self.value(out, ty, bytes, false),
-            None => paint(out, self.colors, Paint::Red, &self.null),
+            None => push_colored(out, self.colors, Highlight::Red, &self.null),
         }
     }
 
-    fn paint(&self, out: &mut String, with: Paint, text: &str) {
-        paint(out, self.colors, with, text);
+    fn paint(&self, out: &mut String, highlight: Highlight, text: &str) {
+        push_colored(out, self.colors, highlight, text);
     }
 
     fn value(&self, out: &mut String, ty: &CqlType, bytes: &[u8], nested: bool) {
@@ -86,10 +86,11 @@ impl ValueStyle {
     }
 
     fn blob(&self, out: &mut String, bytes: &[u8]) {
-        self.paint(out, Paint::Blob, &format!("0x{}", cql_lite::types::text::hex(bytes)));
+        self.paint(out, Highlight::Blob, &format!("0x{}", cql_lite::types::text::hex(bytes)));
     }
 
-    /// A collection, tuple, UDT or vector; `None` for other types and for broken bytes.
+    /// Appends a collection, tuple, UDT or vector. Returns `None` for other types and malformed
+    /// bytes.
     fn composite(&self, out: &mut String, ty: &CqlType, bytes: &[u8]) -> Option<()> {
         match ty {
             CqlType::Frozen(inner) => self.value(out, inner, bytes, false),
@@ -109,7 +110,7 @@ impl ValueStyle {
                 let elements = frames::map_elements(bytes).ok()?.nullable().ok()?;
                 self.join(out, ["{", "}"], elements.as_chunks().0, |out, &[k, v]| {
                     self.nullable(out, key, k);
-                    self.paint(out, Paint::Bracket, ": ");
+                    self.paint(out, Highlight::Bracket, ": ");
                     self.nullable(out, value, v);
                 });
             }
@@ -126,8 +127,8 @@ impl ValueStyle {
                     ["{", "}"],
                     udt.fields.iter().zip(values),
                     |out, ((name, ty), value)| {
-                        self.paint(out, Paint::Text, name);
-                        self.paint(out, Paint::Bracket, ": ");
+                        self.paint(out, Highlight::Text, name);
+                        self.paint(out, Highlight::Bracket, ": ");
                         self.nullable(out, ty, value);
                     },
                 );
@@ -140,10 +141,12 @@ impl ValueStyle {
     fn nullable(&self, out: &mut String, ty: &CqlType, bytes: Option<&[u8]>) {
         match bytes {
             Some(bytes) => self.value(out, ty, bytes, true),
-            // Inside of a value, an empty text for null would be no literal.
-            None => {
-                self.paint(out, Paint::Red, if self.null.is_empty() { "null" } else { &self.null })
-            }
+            // A nested null must be spelled out: empty text is not a valid literal.
+            None => self.paint(
+                out,
+                Highlight::Red,
+                if self.null.is_empty() { "null" } else { &self.null },
+            ),
         }
     }
 
@@ -164,14 +167,14 @@ impl ValueStyle {
         items: impl IntoIterator<Item = T>,
         mut print: impl FnMut(&mut String, T),
     ) {
-        self.paint(out, Paint::Bracket, open);
+        self.paint(out, Highlight::Bracket, open);
         for (index, item) in items.into_iter().enumerate() {
             if index > 0 {
-                self.paint(out, Paint::Bracket, ", ");
+                self.paint(out, Highlight::Bracket, ", ");
             }
             print(out, item);
         }
-        self.paint(out, Paint::Bracket, close);
+        self.paint(out, Highlight::Bracket, close);
     }
 
     fn scalar(&self, out: &mut String, ty: &CqlType, bytes: &[u8], nested: bool) -> Option<()> {
@@ -185,22 +188,22 @@ impl ValueStyle {
             Value::Blob(bytes) => self.blob(out, &bytes),
             Value::Boolean(value) => {
                 let (yes, no) = &self.booleans;
-                self.paint(out, Paint::Constant, if value { yes } else { no });
+                self.paint(out, Highlight::Constant, if value { yes } else { no });
             }
             Value::Timestamp(millis) => {
                 let mut text = String::new();
                 datetime::print(&mut text, &self.timestamp_format, millis, self.millis_only);
-                self.paint(out, Paint::Constant, &quoted(text));
+                self.paint(out, Highlight::Constant, &quoted(text));
             }
-            Value::Date(value) => self.paint(out, Paint::Constant, &quoted(print_date(value))),
-            Value::Time(value) => self.paint(out, Paint::Constant, &quoted(print_time(value))),
-            Value::Inet(value) => self.paint(out, Paint::Constant, &quoted(value.to_string())),
-            value => self.paint(out, Paint::Constant, &self.number(&value)?),
+            Value::Date(value) => self.paint(out, Highlight::Constant, &quoted(print_date(value))),
+            Value::Time(value) => self.paint(out, Highlight::Constant, &quoted(print_time(value))),
+            Value::Inet(value) => self.paint(out, Highlight::Constant, &quoted(value.to_string())),
+            value => self.paint(out, Highlight::Constant, &self.number(&value)?),
         }
         Some(())
     }
 
-    /// What is a number, a UUID or a duration.
+    /// Formats a number, UUID or duration.
     fn number(&self, value: &Value) -> Option<String> {
         Some(match value {
             Value::Tinyint(value) => self.integer(value.to_string()),
@@ -258,7 +261,7 @@ impl ValueStyle {
         let mut escaped = String::with_capacity(text.len());
         for character in text.chars() {
             match character {
-                // With colours, an escape differs from the text by its colour.
+                // As in cqlsh, backslashes are doubled only when colors are off.
                 '\\' if !self.colors => escaped.push_str("\\\\"),
                 '\n' => escaped.push_str("\\n"),
                 '\r' => escaped.push_str("\\r"),
@@ -270,11 +273,11 @@ impl ValueStyle {
                 plain => escaped.push(plain),
             }
         }
-        self.paint(out, Paint::Text, &escaped);
+        self.paint(out, Highlight::Text, &escaped);
     }
 }
 
-/// A duration with all units that it has: `1y2mo3d4h5m6s7ms8us9ns`.
+/// Formats a duration with all its non-zero units: `1y2mo3d4h5m6s7ms8us9ns`.
 fn print_duration(duration: Duration) -> String {
     let text = duration.to_string();
     if text.is_empty() { "0ns".to_owned() } else { text }
@@ -301,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn scalars_look_as_in_cqlsh() {
+    fn scalars_match_cqlsh() {
         let cases = [
             (CqlType::Int, "-5", "-5"),
             (CqlType::Boolean, "true", "True"),
@@ -360,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn separators_are_the_users() {
+    fn custom_number_separators_are_applied() {
         let style = ValueStyle {
             thousands_separator: Some('.'),
             decimal_separator: ',',

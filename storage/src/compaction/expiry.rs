@@ -1,63 +1,63 @@
-//! Which SSTables can be dropped whole, because all in them has expired.
+//! Detection of fully expired SSTables that can be dropped without rewriting.
 //!
-//! What has expired is a tombstone, and may still hide older data that lies elsewhere. So a file
-//! goes only if all in it is older than anything that any file or memtable overlapping it holds;
-//! files that go together do not keep one another.
+//! Expired cells act as tombstones and may still shadow older data elsewhere. An SSTable is
+//! therefore dropped only if all its data is older than everything in the overlapping SSTables and
+//! memtables. SSTables that are dropped together do not block each other.
 
 use crate::model::{SsTableId, Token};
 use crate::sstable::SsTable;
 
-/// Where on the ring and when something was written that may be hidden.
+/// Token range and minimum timestamp of data that a tombstone could shadow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Extent {
+pub(crate) struct DataBounds {
     pub(crate) token_min: Token,
     pub(crate) token_max: Token,
     pub(crate) timestamp_min: i64,
 }
 
-/// A file all of which has expired.
+/// A fully expired SSTable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Expired {
+pub(crate) struct ExpiredSsTable {
     pub(crate) id: SsTableId,
-    pub(crate) extent: Extent,
+    pub(crate) bounds: DataBounds,
     pub(crate) timestamp_max: i64,
 }
 
-impl Extent {
-    /// That of an SSTable.
-    pub(crate) fn of(sstable: &SsTable) -> Extent {
+impl DataBounds {
+    /// Returns the bounds of `sstable`.
+    pub(crate) fn from_sstable(sstable: &SsTable) -> DataBounds {
         let stats = sstable.stats();
         let keys = stats.keys.as_ref();
-        Extent {
+        DataBounds {
             token_min: keys.map_or(Token(i64::MIN), |(first, _)| first.token),
             token_max: keys.map_or(Token(i64::MIN), |(_, last)| last.token),
             timestamp_min: stats.min_timestamp,
         }
     }
 
-    /// Whether a token may be in both.
-    pub(crate) fn overlaps(&self, other: &Extent) -> bool {
+    /// Returns whether the token ranges intersect.
+    pub(crate) fn overlaps(&self, other: &DataBounds) -> bool {
         self.token_min <= other.token_max && other.token_min <= self.token_max
     }
 }
 
-/// Those of the expired files that may be dropped together beside the others.
-pub(crate) fn droppable(mut expired: Vec<Expired>, others: &[Extent]) -> Vec<SsTableId> {
+/// Returns the expired SSTables that can be dropped together without resurrecting data in `others`.
+pub(crate) fn droppable(mut expired: Vec<ExpiredSsTable>, others: &[DataBounds]) -> Vec<SsTableId> {
     let mut others = others.to_vec();
     loop {
-        let may_go = |file: &Expired| {
+        let can_drop = |file: &ExpiredSsTable| {
             others.iter().all(|other| {
-                !other.overlaps(&file.extent) || file.timestamp_max < other.timestamp_min
+                !other.overlaps(&file.bounds) || file.timestamp_max < other.timestamp_min
             })
         };
-        let (going, staying): (Vec<Expired>, Vec<Expired>) =
-            expired.iter().partition(|file| may_go(file));
-        if staying.is_empty() {
-            return going.iter().map(|file| file.id).collect();
+        let (unblocked, blocked): (Vec<ExpiredSsTable>, Vec<ExpiredSsTable>) =
+            expired.iter().partition(|file| can_drop(file));
+        if blocked.is_empty() {
+            return unblocked.iter().map(|file| file.id).collect();
         }
-        // What stays may be hidden by what was to go.
-        others.extend(staying.iter().map(|file| file.extent));
-        expired = going;
+        // A blocked SSTable may hold data that the remaining candidates shadow, so check again.
+        others.extend(blocked.iter().map(|file| file.bounds));
+        expired = unblocked;
     }
 }
 
@@ -65,35 +65,36 @@ pub(crate) fn droppable(mut expired: Vec<Expired>, others: &[Extent]) -> Vec<SsT
 mod tests {
     use super::*;
 
-    fn extent(from: i64, to: i64, timestamp_min: i64) -> Extent {
-        Extent { token_min: Token(from), token_max: Token(to), timestamp_min }
+    fn data_bounds(from: i64, to: i64, timestamp_min: i64) -> DataBounds {
+        DataBounds { token_min: Token(from), token_max: Token(to), timestamp_min }
     }
 
-    fn expired(n: u8, from: i64, to: i64, (first, last): (i64, i64)) -> Expired {
-        let extent = extent(from, to, first);
-        Expired { id: SsTableId([n; 16]), extent, timestamp_max: last }
+    fn expired(n: u8, from: i64, to: i64, (first, last): (i64, i64)) -> ExpiredSsTable {
+        let bounds = data_bounds(from, to, first);
+        ExpiredSsTable { id: SsTableId([n; 16]), bounds, timestamp_max: last }
     }
 
-    fn numbers(expired: &[Expired], others: &[Extent]) -> Vec<u8> {
+    fn dropped_ids(expired: &[ExpiredSsTable], others: &[DataBounds]) -> Vec<u8> {
         droppable(expired.to_vec(), others).iter().map(|id| id.0[0]).collect()
     }
 
     #[test]
-    fn a_file_stays_while_something_older_overlaps_it() {
+    fn older_overlapping_data_blocks_drop() {
         let file = expired(1, 0, 10, (100, 200));
-        assert_eq!(numbers(&[file], &[]), [1]);
-        assert_eq!(numbers(&[file], &[extent(5, 20, 201)]), [1]);
-        assert_eq!(numbers(&[file], &[extent(5, 20, 200)]), [0; 0]);
-        assert_eq!(numbers(&[file], &[extent(11, 20, 0)]), [1]);
+        assert_eq!(dropped_ids(&[file], &[]), [1]);
+        assert_eq!(dropped_ids(&[file], &[data_bounds(5, 20, 201)]), [1]);
+        assert_eq!(dropped_ids(&[file], &[data_bounds(5, 20, 200)]), [0; 0]);
+        assert_eq!(dropped_ids(&[file], &[data_bounds(11, 20, 0)]), [1]);
     }
 
     #[test]
-    fn files_that_go_together_do_not_keep_one_another() {
+    fn sstables_dropped_together_do_not_block_each_other() {
         let (old, new) = (expired(1, 0, 10, (100, 200)), expired(2, 0, 10, (150, 300)));
-        assert_eq!(numbers(&[old, new], &[]), [1, 2]);
-        // The newer one has to stay, and so the older one as far as the newer holds older data.
-        assert_eq!(numbers(&[old, new], &[extent(0, 10, 250)]), [0; 0]);
+        assert_eq!(dropped_ids(&[old, new], &[]), [1, 2]);
+        // The newer SSTable is blocked, and in turn blocks the older one if their timestamps
+        // overlap.
+        assert_eq!(dropped_ids(&[old, new], &[data_bounds(0, 10, 250)]), [0; 0]);
         let newer = expired(2, 0, 10, (201, 300));
-        assert_eq!(numbers(&[old, newer], &[extent(0, 10, 250)]), [1]);
+        assert_eq!(dropped_ids(&[old, newer], &[data_bounds(0, 10, 250)]), [1]);
     }
 }

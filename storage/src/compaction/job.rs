@@ -1,96 +1,112 @@
-//! A compaction being carried out.
+//! Execution of a compaction plan.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::output::Output;
-use super::progress::Progress;
-use super::purge::{Purge, hidden_from};
-use super::rewrite::Rewrite;
+use super::output::ShardedWriter;
+use super::progress::CompactionProgress;
+use super::purge::{PurgePolicy, min_overlap_timestamp};
+use super::rewrite::Rewriter;
 use super::strategy::{Plan, Reason};
-use crate::engine::{Compactions, JobStep, PurgeTime, Shared, Table, added};
+use crate::engine::{CompactionState, EngineInner, JobStep, PurgeTime, Table, sstable_added_edits};
 use crate::error::{Error, ErrorKind, Result};
 use crate::manifest::{Edit, IntervalSet};
 use crate::model::{LogPosition, PartitionKey, SsTableId};
 use crate::read::{Budget, Source};
 use crate::sstable::{BlockingAccess, SsTable};
 
-/// A file's header names at most so many parts of the log.
-const LOG_INTERVALS_NAMED_MAX: usize = 64;
-/// Files that cannot be merged are tried again after this long: by then some of the row may have
-/// been deleted, or have expired.
-const APART_FOR: Duration = Duration::from_secs(24 * 3600);
+/// Maximum number of commit log intervals recorded in an output's header.
+const HEADER_LOG_INTERVALS_MAX: usize = 64;
+/// Retry delay for SSTables whose merge produces an oversized row. By then, part of the row may
+/// have been deleted or have expired.
+const OVERSIZED_RETRY_DELAY: Duration = Duration::from_secs(24 * 3600);
 
-/// A plan being carried out; gives its inputs back when dropped.
+/// A running compaction. Releases its inputs when dropped.
 pub(crate) struct CompactionJob {
-    shared: Arc<Shared>,
+    shared: Arc<EngineInner>,
     table: Arc<Table>,
     plan: Plan,
     inputs: Vec<Arc<SsTable>>,
-    progress: Arc<Progress>,
-    /// Why nothing is to be written.
-    no_room: Option<Error>,
-    /// None before the first step and after the last.
-    rewrite: Option<Box<Rewrite>>,
-    /// [`Table::discards`] before it was begun.
-    discards: u64,
-    /// Bytes that it has written, as far as the pace knows of them.
+    progress: Arc<CompactionProgress>,
+    /// Set if disk space is insufficient; returned by the first step.
+    space_error: Option<Error>,
+    /// Created by the first step.
+    rewrite: Option<Box<Rewriter>>,
+    /// Value of [`Table::cleanup_count`] when the rewrite started.
+    cleanup_count: u64,
+    /// Bytes already charged to the rate limiter.
     written: u64,
 }
 
 impl CompactionJob {
-    /// Marks the inputs as busy. If there is no room for it, its first step says so.
+    /// Creates a job and marks its inputs as busy. If `space_error` is set, the first step returns
+    /// it.
     pub(crate) fn new(
-        shared: &Arc<Shared>,
+        shared: &Arc<EngineInner>,
         table: &Arc<Table>,
-        compactions: &mut Compactions,
+        compactions: &mut CompactionState,
         plan: Plan,
         inputs: Vec<Arc<SsTable>>,
-        no_room: Option<Error>,
+        space_error: Option<Error>,
     ) -> CompactionJob {
         compactions.busy.extend(&plan.inputs);
         let files = inputs.iter().map(Arc::as_ref);
-        let left_of_all = shared.compacting_bytes.clone();
-        let progress = Arc::new(Progress::new(&plan, files, &*shared.clock, left_of_all));
+        let total_remaining = shared.compacting_bytes.clone();
+        let progress =
+            Arc::new(CompactionProgress::new(&plan, files, &*shared.clock, total_remaining));
         compactions.running.push(progress.clone());
         let (shared, table) = (shared.clone(), table.clone());
-        let (rewrite, discards, written) = (None, 0, 0);
-        CompactionJob { shared, table, plan, inputs, progress, no_room, rewrite, discards, written }
+        let (rewrite, cleanup_count, written) = (None, 0, 0);
+        CompactionJob {
+            shared,
+            table,
+            plan,
+            inputs,
+            progress,
+            space_error,
+            rewrite,
+            cleanup_count,
+            written,
+        }
     }
 
-    /// Does a slice of the work.
-    pub(crate) fn step(&mut self, shared: &Arc<Shared>, budget: &mut Budget) -> Result<JobStep> {
-        let stepped = self.advance(shared, budget);
-        let stepped = self.table.cancel_if_dropped(stepped);
-        if let Err(error) = &stepped {
-            shared.note_damage(error);
+    /// Performs up to `budget` of work.
+    pub(crate) fn step(
+        &mut self,
+        shared: &Arc<EngineInner>,
+        budget: &mut Budget,
+    ) -> Result<JobStep> {
+        let result = self.advance(shared, budget);
+        let result = self.table.cancel_if_dropped(result);
+        if let Err(error) = &result {
+            shared.record_corruption(error);
             shared.metrics.compaction_failures.add(1);
-            shared.put_off_compaction(self.table.id);
+            shared.postpone_compaction(self.table.id);
             let mut compactions = self.table.compactions();
-            compactions.ended_early.failed += 1;
+            compactions.aborted.failed += 1;
             if error.kind() == ErrorKind::TooLarge {
-                self.set_apart(&mut compactions);
+                self.exclude_oversized_inputs(&mut compactions);
             }
-            if self.is_asked_for(&compactions) {
+            if self.belongs_to_request(&compactions) {
                 compactions.requested.pop_front();
             }
         }
-        stepped
+        result
     }
 
-    fn advance(&mut self, shared: &Arc<Shared>, budget: &mut Budget) -> Result<JobStep> {
-        if self.is_overtaken() {
-            // Truncated or dropped meanwhile: dropping the job removes what it wrote.
+    fn advance(&mut self, shared: &Arc<EngineInner>, budget: &mut Budget) -> Result<JobStep> {
+        if self.is_stale() {
+            // The inputs were truncated or dropped. Dropping the job deletes its partial output.
             return Ok(JobStep::Done);
         }
         if self.progress.is_stopped() {
             return Ok(JobStep::Done);
         }
-        if let Some(error) = self.no_room.take() {
+        if let Some(error) = self.space_error.take() {
             return Err(error);
         }
-        if let Some(at) = shared.compaction_pace.wait_until(shared.clock.monotonic()) {
+        if let Some(at) = shared.compaction_rate_limiter.wait_until(shared.clock.monotonic()) {
             return Ok(JobStep::WaitUntil(at));
         }
         if self.plan.reason == Reason::Expired {
@@ -99,60 +115,67 @@ impl CompactionJob {
         let rewrite = self.rewrite.get_or_insert_with(|| {
             let mut options = shared.writer_options(&self.table);
             options.log_intervals = log_intervals(&self.inputs);
-            if self.plan.reason != Reason::Discarded {
+            if self.plan.reason != Reason::Cleanup {
                 options.row_bytes_max = shared.options.merged_row_bytes_max;
             }
             let (manifest, cache) = (shared.manifest.clone(), shared.cache.clone());
-            let output = Output::new(manifest, cache, options, self.plan.shards);
-            self.discards = self.table.discards.load(Ordering::SeqCst);
+            let output = ShardedWriter::new(manifest, cache, options, self.plan.shards);
+            self.cleanup_count = self.table.cleanup_count.load(Ordering::SeqCst);
             let sources = self.inputs.iter().map(Source::table).collect();
-            let discarded = self.inputs.iter().map(|file| shared.discarded_of(&self.table, file));
+            let cleanup_ranges =
+                self.inputs.iter().map(|file| shared.cleanup_ranges_for_sstable(&self.table, file));
             let dropped = self.table.options.load().dropped_columns.clone();
-            Box::new(Rewrite::new(sources, output, &dropped).without(discarded.collect()))
+            Box::new(
+                Rewriter::new(sources, output, &dropped)
+                    .with_cleanup_ranges(cleanup_ranges.collect()),
+            )
         });
         let blocks = BlockingAccess::new(Some(&shared.cache));
-        let is_rewritten = {
-            let purge_of = purge_rule(shared, &self.table, &self.plan.inputs);
-            rewrite.step(&blocks, &purge_of, budget)?
+        let is_finished = {
+            let purge_for = purge_rule(shared, &self.table, &self.plan.inputs);
+            rewrite.step(&blocks, &purge_for, budget)?
         };
-        if let Some(token) = rewrite.reached() {
-            self.progress.reach(token);
+        if let Some(token) = rewrite.last_token() {
+            self.progress.advance_to(token);
         }
         let written = rewrite.output.bytes_written();
         shared
-            .compaction_pace
-            .spend(written.saturating_sub(self.written), shared.clock.monotonic());
+            .compaction_rate_limiter
+            .consume(written.saturating_sub(self.written), shared.clock.monotonic());
         self.written = written;
-        if !is_rewritten {
+        if !is_finished {
             return Ok(JobStep::Again);
         }
         let files = rewrite.output.finish()?;
-        let dropped = rewrite.dropped;
+        let dropped = rewrite.rows_purged;
         self.finish(shared, files)?;
         shared.metrics.rows_purged.add(dropped);
         Ok(JobStep::Done)
     }
 
-    /// Notes which files cannot be merged: those with the partition that has a row too long. All
-    /// others would have to wait for them otherwise.
-    fn set_apart(&self, compactions: &mut Compactions) {
+    /// Temporarily excludes the inputs that may contain the partition with the oversized row, so
+    /// that they do not block compaction of the other SSTables.
+    fn exclude_oversized_inputs(&self, compactions: &mut CompactionState) {
         let partition = self.rewrite.as_ref().and_then(|rewrite| rewrite.partition());
-        let has_it = |file: &&Arc<SsTable>| partition.is_none_or(|key| file.may_contain(key));
-        let until = self.shared.clock.monotonic() + APART_FOR;
-        let files = self.inputs.iter().filter(has_it);
-        compactions.apart_until.extend(files.map(|file| (file.id(), until)));
+        let has_partition =
+            |file: &&Arc<SsTable>| partition.is_none_or(|key| file.may_contain(key));
+        let until = self.shared.clock.monotonic() + OVERSIZED_RETRY_DELAY;
+        let files = self.inputs.iter().filter(has_partition);
+        compactions.excluded_until.extend(files.map(|file| (file.id(), until)));
     }
 
-    /// Whether this is a part of what somebody asked for last and still wants.
-    fn is_asked_for(&self, compactions: &Compactions) -> bool {
+    /// Returns whether this job is part of the compaction request at the head of the queue.
+    fn belongs_to_request(&self, compactions: &CompactionState) -> bool {
         let requested = compactions.requested.front();
-        requested.is_some_and(|one| self.plan.inputs.iter().all(|id| one.claims(*id)))
+        requested.is_some_and(|request| self.plan.inputs.iter().all(|id| request.claims(*id)))
     }
 
-    /// Whether an input is no part of the table any more, or what was written may have something that was
-    /// given up meanwhile: then it is planned again.
-    fn is_overtaken(&self) -> bool {
-        if self.rewrite.is_some() && self.table.discards.load(Ordering::SeqCst) != self.discards {
+    /// Returns whether an input is no longer live, or a cleanup since the start may have
+    /// invalidated the output. A stale job is abandoned and planned again.
+    fn is_stale(&self) -> bool {
+        if self.rewrite.is_some()
+            && self.table.cleanup_count.load(Ordering::SeqCst) != self.cleanup_count
+        {
             return true;
         }
         let view = self.table.view.load();
@@ -160,13 +183,13 @@ impl CompactionJob {
         self.table.is_dropped() || !self.plan.inputs.iter().all(is_live)
     }
 
-    /// Drops the inputs, if that is still right.
-    fn drop_expired(&mut self, shared: &Arc<Shared>) -> Result<()> {
+    /// Drops the inputs after checking again that this is safe.
+    fn drop_expired(&mut self, shared: &Arc<EngineInner>) -> Result<()> {
         let table = &self.table;
-        let change = table.begin_change();
+        let change = table.lock_for_change();
         let is_input = |id| self.plan.inputs.contains(&id);
         let droppable = shared.droppable(table, &table.view.load(), &is_input);
-        if self.is_overtaken() || droppable.len() < self.plan.inputs.len() {
+        if self.is_stale() || droppable.len() < self.plan.inputs.len() {
             return Ok(());
         }
         shared.commit(self.removals())?;
@@ -181,14 +204,14 @@ impl CompactionJob {
         removed.map(|&id| Edit::RemoveSsTable { table: self.table.id, id }).collect()
     }
 
-    fn finish(&mut self, shared: &Arc<Shared>, files: Vec<Arc<SsTable>>) -> Result<()> {
+    fn finish(&mut self, shared: &Arc<EngineInner>, files: Vec<Arc<SsTable>>) -> Result<()> {
         let table = &self.table;
-        let change = table.begin_change();
-        if self.is_overtaken() {
+        let change = table.lock_for_change();
+        if self.is_stale() {
             return shared.remove_files(&files);
         }
         let mut edits = self.removals();
-        edits.extend(files.iter().flat_map(|file| added(table.id, file)));
+        edits.extend(files.iter().flat_map(|file| sstable_added_edits(table.id, file)));
         shared.commit_files(edits, &files)?;
         table.install_compaction(&change, &self.plan.inputs, &files);
         drop(change);
@@ -196,14 +219,14 @@ impl CompactionJob {
         let mut compactions = table.compactions();
         if self.plan.reason == Reason::Tombstones || self.plan.reason == Reason::Request {
             for file in &files {
-                let share = shared.purgeable_share(table, file);
-                compactions.tried_for_tombstones.insert(file.id(), share);
+                let ratio = shared.purgeable_ratio(table, file);
+                compactions.tombstone_attempts.insert(file.id(), ratio);
             }
         }
-        if self.is_asked_for(&compactions) {
+        if self.belongs_to_request(&compactions) {
             let outputs: Vec<SsTableId> = files.iter().map(|file| file.id()).collect();
             if let Some(requested) = compactions.requested.front_mut() {
-                requested.merged(&self.plan, &outputs);
+                requested.record_completed(&self.plan, &outputs);
             }
         }
         drop(compactions);
@@ -223,44 +246,44 @@ impl Drop for CompactionJob {
         });
         compactions.running.retain(|other| !Arc::ptr_eq(other, &self.progress));
         drop(compactions);
-        self.table.wants_compaction.store(true, Ordering::Release);
+        self.table.needs_compaction.store(true, Ordering::Release);
         self.shared.compaction_signal.notify_all();
     }
 }
 
-/// The parts of this host's log that the inputs hold. Too many to name are named as one.
+/// Returns the union of the inputs' commit log intervals, collapsed into one if there are too many.
 fn log_intervals(inputs: &[Arc<SsTable>]) -> Vec<(LogPosition, LogPosition)> {
-    let mut joined = IntervalSet::default();
+    let mut merged = IntervalSet::default();
     for (start, end) in inputs.iter().flat_map(|input| &input.header().log_intervals) {
-        joined.insert(*start, *end);
+        merged.insert(*start, *end);
     }
-    let intervals: Vec<_> = joined.iter().collect();
+    let intervals: Vec<_> = merged.iter().collect();
     match (intervals.first(), intervals.last()) {
-        (Some((start, _)), Some((_, end))) if intervals.len() > LOG_INTERVALS_NAMED_MAX => {
+        (Some((start, _)), Some((_, end))) if intervals.len() > HEADER_LOG_INTERVALS_MAX => {
             vec![(*start, *end)]
         }
         _ => intervals,
     }
 }
 
-/// What may be purged of a partition, as things stand when its turn comes.
+/// Returns a function that computes a partition's purge policy from the table's state at call time.
 fn purge_rule<'a>(
-    shared: &'a Shared,
+    shared: &'a EngineInner,
     table: &'a Table,
     inputs: &'a [SsTableId],
-) -> impl Fn(&PartitionKey) -> Purge + 'a {
-    let PurgeTime { now, is_suspended } = shared.trusted.now();
+) -> impl Fn(&PartitionKey) -> PurgePolicy + 'a {
+    let PurgeTime { now, is_suspended } = shared.trusted_clock.now();
     let options = table.options.load();
-    // Nothing is repaired yet.
-    let purges_nothing = is_suspended || options.compaction.only_purge_repaired;
-    let grace_over_before =
-        if purges_nothing { i64::MIN } else { now.saturating_sub(options.gc_grace_seconds) };
+    // Repair is not implemented, so no data counts as repaired.
+    let is_purge_disabled = is_suspended || options.compaction.only_purge_repaired;
+    let gc_before =
+        if is_purge_disabled { i64::MIN } else { now.saturating_sub(options.gc_grace_seconds) };
     let now = now.saturating_sub(shared.options.expiry_margin_seconds);
     move |key| {
-        let hidden_from = match shared.purges_too_early() {
-            false => hidden_from(&table.view.load(), inputs, key),
+        let min_overlap_timestamp = match shared.purges_too_early() {
+            false => min_overlap_timestamp(&table.view.load(), inputs, key),
             true => None,
         };
-        Purge { now, grace_over_before, hidden_from }
+        PurgePolicy { now, gc_before, min_overlap_timestamp }
     }
 }

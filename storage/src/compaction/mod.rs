@@ -1,39 +1,37 @@
-//! Compaction: fewer, larger SSTables, without what nobody can see any more.
+//! Compaction: merges SSTables and purges obsolete data.
 //!
-//! The ladder of names: a `Strategy` looks at what files there are and says what ought to be
-//! done, a [`Plan`]; a `CompactionJob` is a plan being carried out, in slices; an `Outcome` is
-//! what it has made, which the manifest puts in the place of the inputs in one step. Until then
-//! nothing has happened: a crash leaves files that the manifest does not know, and opening the
-//! directory removes them.
+//! A `Strategy` inspects a table's SSTables and produces a [`Plan`]. A `CompactionJob` executes the
+//! plan in budgeted steps, then replaces the inputs with the outputs in one atomic manifest update.
+//! A crash before that update leaves only orphan files, which are removed on the next open.
 
 mod density;
+mod disk_space;
 mod expiry;
+#[cfg(test)]
+mod fixtures;
 mod job;
 mod output;
 mod overlaps;
-mod pace;
 mod progress;
 mod purge;
+mod rate_limiter;
 mod reclaim;
 mod request;
 mod rewrite;
-mod room;
-#[cfg(test)]
-mod samples;
 mod shards;
 mod strategy;
 mod unified;
 mod window;
 
-pub(crate) use expiry::{Expired, Extent, droppable};
+pub(crate) use disk_space::fit_to_disk_space;
+pub(crate) use expiry::{DataBounds, ExpiredSsTable, droppable};
 pub(crate) use job::CompactionJob;
-pub(crate) use output::Output;
-pub(crate) use pace::Pace;
-pub(crate) use progress::Progress;
-pub(crate) use purge::Purge;
-pub(crate) use request::{Requested, Scope};
-pub(crate) use rewrite::Rewrite;
-pub(crate) use room::fit;
+pub(crate) use output::ShardedWriter;
+pub(crate) use progress::CompactionProgress;
+pub(crate) use purge::PurgePolicy;
+pub(crate) use rate_limiter::RateLimiter;
+pub(crate) use request::{CompactionRequest, CompactionScope};
+pub(crate) use rewrite::Rewriter;
 pub use strategy::{Candidate, Plan, Reason, Strategy};
-pub use unified::Unified;
-pub use window::TimeWindow;
+pub use unified::UnifiedStrategy;
+pub use window::TimeWindowStrategy;

@@ -1,40 +1,40 @@
-//! The files that a flush or a compaction writes.
+//! Sharded SSTable output of a flush or compaction.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use helenus_platform::disk::Disk;
 
-use super::shards::part_of;
+use super::shards::shard_for_token;
 use crate::error::Result;
 use crate::manifest::Manifest;
-use crate::model::{PartitionHead, PartitionKeyRef, Token, Unfiltered};
+use crate::model::{PartitionHeader, PartitionKeyRef, Token, Unfiltered};
 use crate::sstable::{BlockCache, SsTable, SsTableWriter, WriterOptions};
 
-/// New SSTables of one table. Dropped before `finish`, it removes what it has written.
-pub(crate) struct Output {
+/// Writes new SSTables for one table. Deletes them if dropped before `finish`.
+pub(crate) struct ShardedWriter {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     manifest: Arc<Manifest>,
     cache: Arc<BlockCache>,
     options: WriterOptions,
-    /// The ring is cut into this many equal parts; files end where parts do.
+    /// Number of equal token ranges; output files are split at their boundaries.
     shards: u32,
     writer: Option<(u32, SsTableWriter)>,
     finished: Vec<Arc<SsTable>>,
 }
 
-impl Output {
+impl ShardedWriter {
     pub(crate) fn new(
         manifest: Arc<Manifest>,
         cache: Arc<BlockCache>,
         mut options: WriterOptions,
         shards: u32,
-    ) -> Output {
+    ) -> ShardedWriter {
         options.shards = shards;
         let directory = manifest.directory();
         let (disk, dir) = (directory.disk.clone(), directory.table(options.table));
-        Output {
+        ShardedWriter {
             disk,
             dir,
             manifest,
@@ -46,48 +46,48 @@ impl Output {
         }
     }
 
-    /// Begins a partition, in a new file if one ends before it.
-    pub(crate) fn partition(&mut self, head: &PartitionHead) -> Result<()> {
-        self.go_to(head.key.token)?;
-        self.each(|writer| writer.partition(head))
+    /// Starts a partition, switching to a new file at a shard boundary.
+    pub(crate) fn partition(&mut self, head: &PartitionHeader) -> Result<()> {
+        self.switch_writer(head.key.token)?;
+        self.with_writer(|writer| writer.partition(head))
     }
 
-    /// Adds a partition that is one row and nothing else.
+    /// Appends a partition that consists of a single row.
     pub(crate) fn single_row(
         &mut self,
         key: PartitionKeyRef<'_>,
         position: &[u8],
         row: &[u8],
     ) -> Result<()> {
-        self.go_to(key.token)?;
-        self.each(|writer| writer.single_row(key, position, row))
+        self.switch_writer(key.token)?;
+        self.with_writer(|writer| writer.single_row(key, position, row))
     }
 
-    /// Makes sure that there is a file, and that it is the one for this token.
-    fn go_to(&mut self, token: Token) -> Result<()> {
-        let part = part_of(token, self.shards);
-        if self.writer.as_ref().is_some_and(|(current, _)| *current != part) {
+    /// Ensures that the open writer is the one for the shard of `token`.
+    fn switch_writer(&mut self, token: Token) -> Result<()> {
+        let shard = shard_for_token(token, self.shards);
+        if self.writer.as_ref().is_some_and(|(current, _)| *current != shard) {
             self.finish_file()?;
         }
         if self.writer.is_none() {
             let id = self.manifest.next_id()?;
             let options = self.options.clone();
             let writer = SsTableWriter::create(&self.disk, &self.dir, id, options)?;
-            self.writer = Some((part, writer));
+            self.writer = Some((shard, writer));
         }
         Ok(())
     }
 
     pub(crate) fn push(&mut self, item: &Unfiltered) -> Result<()> {
-        self.each(|writer| writer.push(item))
+        self.with_writer(|writer| writer.push(item))
     }
 
     pub(crate) fn end_partition(&mut self) -> Result<()> {
-        self.each(SsTableWriter::end_partition)
+        self.with_writer(SsTableWriter::end_partition)
     }
 
-    fn each(&mut self, what: impl FnOnce(&mut SsTableWriter) -> Result<()>) -> Result<()> {
-        self.writer.as_mut().map_or(Ok(()), |(_, writer)| what(writer))
+    fn with_writer(&mut self, write: impl FnOnce(&mut SsTableWriter) -> Result<()>) -> Result<()> {
+        self.writer.as_mut().map_or(Ok(()), |(_, writer)| write(writer))
     }
 
     fn finish_file(&mut self) -> Result<()> {
@@ -97,22 +97,22 @@ impl Output {
         Ok(())
     }
 
-    /// Bytes that were written so far.
+    /// Returns the total bytes written so far.
     pub(crate) fn bytes_written(&self) -> u64 {
         let finished: u64 = self.finished.iter().map(|file| file.file_bytes()).sum();
         finished + self.writer.as_ref().map_or(0, |(_, writer)| writer.bytes_written())
     }
 
-    /// Completes the last file and hands all over: from now on they are the caller's.
+    /// Finishes the last file and transfers ownership of all outputs to the caller.
     pub(crate) fn finish(&mut self) -> Result<Vec<Arc<SsTable>>> {
         self.finish_file()?;
         Ok(std::mem::take(&mut self.finished))
     }
 }
 
-impl Drop for Output {
+impl Drop for ShardedWriter {
     fn drop(&mut self) {
-        // Best effort: what stays is an orphan by its id, and goes when the directory is opened.
+        // Best effort: leftover files are orphans and are removed on the next open.
         if let Some((_, writer)) = self.writer.take() {
             let _ = writer.abandon();
         }

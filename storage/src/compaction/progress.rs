@@ -1,4 +1,4 @@
-//! How far a compaction has come.
+//! Compaction progress tracking.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -10,50 +10,49 @@ use super::strategy::{Plan, Reason};
 use crate::model::Token;
 use crate::sstable::SsTable;
 
-/// Tells compactions apart.
-static NEXT: AtomicU64 = AtomicU64::new(1);
+/// Source of compaction ids.
+static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
-/// How far a compaction has come, estimated from how far on the ring it is; and whether it is to
-/// go on.
-pub(crate) struct Progress {
-    /// Its own in this process.
-    pub(crate) number: u64,
+/// Progress of a compaction, estimated from its position on the ring, and its stop flag.
+pub(crate) struct CompactionProgress {
+    /// Unique within this process.
+    pub(crate) id: u64,
     pub(crate) reason: Reason,
-    /// How many SSTables it merges.
+    /// Number of input SSTables.
     pub(crate) sstables: usize,
-    /// When it began, on the monotonic clock.
-    pub(crate) began: Duration,
-    /// The same on the wall clock, microseconds since the epoch.
-    pub(crate) began_at: i64,
+    /// Start time on the monotonic clock.
+    pub(crate) started: Duration,
+    /// Start time in microseconds since the Unix epoch.
+    pub(crate) started_at: i64,
     token_min: i64,
     token_max: i64,
-    /// Bytes of the inputs.
+    /// Total input size.
     pub(crate) bytes: u64,
     done: AtomicU64,
     is_stopped: AtomicBool,
-    /// Bytes of inputs that all compactions of the engine have still before them.
-    left_of_all: Arc<AtomicU64>,
+    /// Input bytes remaining across all of the engine's compactions.
+    total_remaining: Arc<AtomicU64>,
 }
 
-impl Progress {
+impl CompactionProgress {
     pub(super) fn new<'a>(
         plan: &Plan,
         inputs: impl Iterator<Item = &'a SsTable>,
         clock: &dyn Clock,
-        left_of_all: Arc<AtomicU64>,
-    ) -> Progress {
-        let mut progress = Progress {
-            number: NEXT.fetch_add(1, Ordering::Relaxed),
+        total_remaining: Arc<AtomicU64>,
+    ) -> CompactionProgress {
+        let mut progress = CompactionProgress {
+            id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
             reason: plan.reason,
             sstables: plan.inputs.len(),
-            began: clock.monotonic(),
-            began_at: clock.wall_micros(),
+            started: clock.monotonic(),
+            started_at: clock.wall_micros(),
             token_min: i64::MAX,
             token_max: i64::MIN,
             bytes: 0,
             done: AtomicU64::new(0),
             is_stopped: AtomicBool::new(false),
-            left_of_all,
+            total_remaining,
         };
         for input in inputs.filter(|input| plan.inputs.contains(&input.id())) {
             progress.bytes += input.file_bytes();
@@ -62,25 +61,25 @@ impl Progress {
                 progress.token_max = progress.token_max.max(last.token.0);
             }
         }
-        progress.left_of_all.fetch_add(progress.bytes, Ordering::Relaxed);
+        progress.total_remaining.fetch_add(progress.bytes, Ordering::Relaxed);
         progress
     }
 
-    /// Everything up to this token is done.
-    pub(super) fn reach(&self, token: Token) {
+    /// Records that all tokens up to `token` have been compacted.
+    pub(super) fn advance_to(&self, token: Token) {
         let length = |to: i64| (i128::from(to) - i128::from(self.token_min) + 1).max(1) as f64;
-        let share = (length(token.0) / length(self.token_max)).clamp(0.0, 1.0);
-        let done = ((self.bytes as f64 * share) as u64).min(self.bytes);
+        let fraction = (length(token.0) / length(self.token_max)).clamp(0.0, 1.0);
+        let done = ((self.bytes as f64 * fraction) as u64).min(self.bytes);
         let before = self.done.fetch_max(done, Ordering::Relaxed);
-        self.left_of_all.fetch_sub(done.saturating_sub(before), Ordering::Relaxed);
+        self.total_remaining.fetch_sub(done.saturating_sub(before), Ordering::Relaxed);
     }
 
-    /// Bytes of the inputs that are done.
+    /// Returns the estimated number of input bytes processed.
     pub(crate) fn done(&self) -> u64 {
         self.done.load(Ordering::Relaxed)
     }
 
-    /// Ends the compaction at its next step, without an outcome.
+    /// Cancels the compaction at its next step, discarding its output.
     pub(crate) fn stop(&self) {
         self.is_stopped.store(true, Ordering::Relaxed);
     }
@@ -90,8 +89,8 @@ impl Progress {
     }
 }
 
-impl Drop for Progress {
+impl Drop for CompactionProgress {
     fn drop(&mut self) {
-        self.left_of_all.fetch_sub(self.bytes - *self.done.get_mut(), Ordering::Relaxed);
+        self.total_remaining.fetch_sub(self.bytes - *self.done.get_mut(), Ordering::Relaxed);
     }
 }

@@ -1,41 +1,40 @@
-//! What may be forgotten for good.
+//! Tombstone purging rules.
 //!
-//! A tombstone is there to hide older data wherever that may be. It may go once (a) it is older
-//! than the grace time, within which every replica has had the chance to learn of it, and (b)
-//! nothing that it could hide is anywhere else on this node: in an SSTable that takes no part in
-//! the compaction and may hold the partition, one that cannot be read included, or in a memtable.
-//! Time is the believed time (see
-//! `engine::clock`); after a jump of the clock nothing is purged.
+//! A tombstone can be purged once (a) it is older than `gc_grace_seconds`, within which every
+//! replica is expected to have received it, and (b) it cannot shadow data elsewhere on this node:
+//! in a memtable, or in an SSTable outside the compaction that may contain the partition, including
+//! unreadable ones. Time comes from the trusted clock (see `engine::clock`); purging is suspended
+//! after a clock jump.
 
-use crate::engine::View;
+use crate::engine::TableView;
 use crate::model::{Deletion, PartitionKey, SsTableId};
 
-/// What may be purged of one partition.
+/// Decides which tombstones of one partition can be purged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Purge {
-    /// Cells that expired before this are tombstones; seconds since the epoch.
+pub(crate) struct PurgePolicy {
+    /// Cells that expired before this time are tombstones. Seconds since the Unix epoch.
     pub(crate) now: i64,
-    /// Tombstones whose local deletion time is before this are past their grace.
-    pub(crate) grace_over_before: i64,
-    /// The lowest timestamp of anything elsewhere that a tombstone could hide; none if there is
-    /// nothing elsewhere.
-    pub(crate) hidden_from: Option<i64>,
+    /// Tombstones with an earlier local deletion time are past the grace period.
+    pub(crate) gc_before: i64,
+    /// Minimum timestamp of the partition's data outside the compaction, or `None` if there is no
+    /// such data.
+    pub(crate) min_overlap_timestamp: Option<i64>,
 }
 
-impl Purge {
-    /// Keeps everything that is not already hidden by what lies above it.
-    pub(crate) const NOTHING: Purge =
-        Purge { now: i64::MIN, grace_over_before: i64::MIN, hidden_from: Some(i64::MIN) };
+impl PurgePolicy {
+    /// Purges nothing. Shadowed data is still dropped.
+    pub(crate) const NOTHING: PurgePolicy =
+        PurgePolicy { now: i64::MIN, gc_before: i64::MIN, min_overlap_timestamp: Some(i64::MIN) };
 
-    /// Whether a tombstone may go.
-    pub(crate) fn purges(&self, timestamp: i64, local_deletion_time: i64) -> bool {
-        local_deletion_time < self.grace_over_before
-            && self.hidden_from.is_none_or(|hidden| timestamp < hidden)
+    /// Returns whether a tombstone can be purged.
+    pub(crate) fn can_purge(&self, timestamp: i64, local_deletion_time: i64) -> bool {
+        local_deletion_time < self.gc_before
+            && self.min_overlap_timestamp.is_none_or(|min_timestamp| timestamp < min_timestamp)
     }
 
-    /// What is left of a deletion.
-    pub(crate) fn rest(&self, deletion: Deletion) -> Deletion {
-        if self.purges(deletion.timestamp, deletion.local_deletion_time) {
+    /// Returns `deletion`, or `Deletion::NONE` if it can be purged.
+    pub(crate) fn apply(&self, deletion: Deletion) -> Deletion {
+        if self.can_purge(deletion.timestamp, deletion.local_deletion_time) {
             Deletion::NONE
         } else {
             deletion
@@ -43,14 +42,18 @@ impl Purge {
     }
 }
 
-/// The lowest timestamp of anything that this partition may hold outside of `inputs`.
-pub(crate) fn hidden_from(view: &View, inputs: &[SsTableId], key: &PartitionKey) -> Option<i64> {
+/// Returns the minimum timestamp that the partition may have outside `inputs`.
+pub(crate) fn min_overlap_timestamp(
+    view: &TableView,
+    inputs: &[SsTableId],
+    key: &PartitionKey,
+) -> Option<i64> {
     let tables = view
         .sstables()
         .iter()
         .filter(|table| !inputs.contains(&table.id()) && table.may_contain(key))
         .map(|table| table.stats().min_timestamp);
-    // Nobody knows what is in a file that cannot be read.
+    // An unreadable SSTable may contain any timestamp.
     let unreadable = view.unreadable.iter().filter(|file| file.may_contain(key.token));
     let memtables = view
         .memtables()
@@ -64,15 +67,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn grace_and_older_data_both_keep_a_tombstone() {
-        let purge = Purge { now: 100, grace_over_before: 50, hidden_from: Some(1000) };
-        assert!(purge.purges(999, 49));
-        assert!(!purge.purges(1000, 49));
-        assert!(!purge.purges(999, 50));
-        assert!(!purge.purges(i64::MAX, 49));
-        assert!(Purge { hidden_from: None, ..purge }.purges(i64::MAX, 49));
-        assert_eq!(purge.rest(Deletion::new(5, 5)), Deletion::NONE);
-        assert_eq!(purge.rest(Deletion::NONE), Deletion::NONE);
-        assert!(!Purge::NOTHING.purges(i64::MIN, 0));
+    fn grace_period_and_older_data_block_purge() {
+        let purge = PurgePolicy { now: 100, gc_before: 50, min_overlap_timestamp: Some(1000) };
+        assert!(purge.can_purge(999, 49));
+        assert!(!purge.can_purge(1000, 49));
+        assert!(!purge.can_purge(999, 50));
+        assert!(!purge.can_purge(i64::MAX, 49));
+        assert!(PurgePolicy { min_overlap_timestamp: None, ..purge }.can_purge(i64::MAX, 49));
+        assert_eq!(purge.apply(Deletion::new(5, 5)), Deletion::NONE);
+        assert_eq!(purge.apply(Deletion::NONE), Deletion::NONE);
+        assert!(!PurgePolicy::NOTHING.can_purge(i64::MIN, 0));
     }
 }

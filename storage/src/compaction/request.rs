@@ -1,177 +1,194 @@
-//! Compactions of much at once, as somebody asks for them or for the space: of which SSTables, and
-//! in which parts.
+//! Large compactions, requested by an operator or planned to reclaim space, executed one token
+//! range at a time.
 //!
-//! What is merged stays until all that it becomes is durable. So a large table is not merged at
-//! once, which would take as much room again as it has, but part by part of the ring: SSTables
-//! that overlap, be it through others, make one part, and those of a part go when it is done.
-//! What was flushed spans the whole ring and would tie all parts together. Where such files are
-//! the smaller share, they are cut first, at the bounds of the files that compactions write.
+//! Inputs remain on disk until their outputs are durable, so merging a whole table at once would
+//! double its disk usage. Instead, each group of transitively overlapping SSTables is merged and
+//! deleted separately. Flushed SSTables span the whole ring and would join all groups into one; if
+//! they are a small fraction of the data, they are first split at shard boundaries.
 
 use std::collections::BTreeSet;
 
-use super::shards::part_of;
+use super::shards::shard_for_token;
 use super::strategy::{Candidate, Plan, Reason, Strategy};
 use crate::model::{SsTableId, Token};
 
-/// Files that span several parts are cut if they have at most this share of the bytes: that much
-/// is written twice.
-const CUT_SHARE_MAX: f64 = 0.34;
+/// Maximum fraction of bytes in SSTables that span shards for splitting to pay off. Those bytes are
+/// written twice.
+const SPLIT_FRACTION_MAX: f64 = 0.34;
 
-/// Which SSTables of a table are to be merged.
+/// Selects the SSTables of a table to compact.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Scope {
+pub(crate) enum CompactionScope {
     All,
-    /// Those that may have a partition with a token after the first of these and up to the second;
-    /// if that is not larger, the range goes round the end of the ring.
+    /// SSTables that intersect the token range `(start, end]`, which wraps around the ring if `end
+    /// <= start`.
     Tokens(Token, Token),
     Files(BTreeSet<SsTableId>),
 }
 
-impl Scope {
-    fn has(&self, file: &Candidate) -> bool {
+impl CompactionScope {
+    fn includes(&self, file: &Candidate) -> bool {
         match self {
-            Scope::All => true,
-            Scope::Tokens(after, to) if after < to => {
+            CompactionScope::All => true,
+            CompactionScope::Tokens(after, to) if after < to => {
                 file.token_max > *after && file.token_min <= *to
             }
-            Scope::Tokens(after, to) => file.token_max > *after || file.token_min <= *to,
-            Scope::Files(files) => files.contains(&file.id),
+            CompactionScope::Tokens(after, to) => file.token_max > *after || file.token_min <= *to,
+            CompactionScope::Files(files) => files.contains(&file.id),
         }
     }
 }
 
-/// Such a compaction, as far as it is not done.
+/// State of an unfinished compaction request.
 #[derive(Debug)]
-pub(crate) struct Requested {
-    pub(crate) scope: Scope,
-    /// Why its parts are merged.
+pub(crate) struct CompactionRequest {
+    pub(crate) scope: CompactionScope,
+    /// Reason assigned to the request's plans.
     reason: Reason,
-    /// What is still to be merged; none until it was looked for.
-    left: Option<BTreeSet<SsTableId>>,
-    /// Those of them that were cut already.
-    cut: BTreeSet<SsTableId>,
+    /// SSTables still to be merged; `None` until the first `refresh`.
+    remaining: Option<BTreeSet<SsTableId>>,
+    /// Subset of `remaining` produced by splitting.
+    split: BTreeSet<SsTableId>,
 }
 
-impl Requested {
-    pub(crate) fn new(scope: Scope) -> Requested {
-        Requested { scope, reason: Reason::Request, left: None, cut: BTreeSet::new() }
+impl CompactionRequest {
+    pub(crate) fn new(scope: CompactionScope) -> CompactionRequest {
+        CompactionRequest {
+            scope,
+            reason: Reason::Request,
+            remaining: None,
+            split: BTreeSet::new(),
+        }
     }
 
-    /// What a strategy has planned, to be carried out part by part.
-    pub(crate) fn planned(plan: &Plan) -> Requested {
+    /// Creates a request that executes a strategy's plan one group at a time.
+    pub(crate) fn from_plan(plan: &Plan) -> CompactionRequest {
         let files: BTreeSet<SsTableId> = plan.inputs.iter().copied().collect();
-        let scope = Scope::Files(files.clone());
-        Requested { scope, reason: plan.reason, left: Some(files), cut: BTreeSet::new() }
+        let scope = CompactionScope::Files(files.clone());
+        CompactionRequest {
+            scope,
+            reason: plan.reason,
+            remaining: Some(files),
+            split: BTreeSet::new(),
+        }
     }
 
-    /// Whether it is settled which files it is about.
-    pub(crate) fn has_begun(&self) -> bool {
-        self.left.is_some()
+    /// Returns whether the set of inputs has been resolved.
+    pub(crate) fn has_started(&self) -> bool {
+        self.remaining.is_some()
     }
 
-    /// Whether a strategy has planned it, and it may be carried out in part.
+    /// Returns whether a strategy created the request, in which case partial completion is
+    /// acceptable.
     pub(crate) fn is_planned(&self) -> bool {
         self.reason != Reason::Request
     }
 
-    /// Gives up merging files.
-    pub(crate) fn leave_out(&mut self, may: impl Fn(SsTableId) -> bool) {
-        if let Some(left) = &mut self.left {
-            left.retain(|id| !may(*id));
+    /// Removes the matching SSTables from the request.
+    pub(crate) fn exclude(&mut self, is_excluded: impl Fn(SsTableId) -> bool) {
+        if let Some(remaining) = &mut self.remaining {
+            remaining.retain(|id| !is_excluded(*id));
         }
     }
 
-    /// Whether the file is still to be merged.
+    /// Returns whether the SSTable is still to be merged.
     pub(crate) fn claims(&self, id: SsTableId) -> bool {
-        self.left.as_ref().is_some_and(|left| left.contains(&id))
+        self.remaining.as_ref().is_some_and(|remaining| remaining.contains(&id))
     }
 
-    /// Settles which of the files it is about, the first time, and forgets those that are gone.
-    pub(crate) fn look(&mut self, free: &[Candidate], busy: &BTreeSet<SsTableId>) {
+    /// Resolves the inputs on the first call, and forgets inputs that no longer exist.
+    pub(crate) fn refresh(&mut self, available: &[Candidate], busy: &BTreeSet<SsTableId>) {
         let scope = &self.scope;
-        let left = self.left.get_or_insert_with(|| {
-            free.iter().filter(|file| scope.has(file)).map(|file| file.id).collect()
+        let remaining = self.remaining.get_or_insert_with(|| {
+            available.iter().filter(|file| scope.includes(file)).map(|file| file.id).collect()
         });
-        left.retain(|id| busy.contains(id) || free.iter().any(|file| file.id == *id));
+        remaining.retain(|id| busy.contains(id) || available.iter().any(|file| file.id == *id));
     }
 
-    /// What can be merged next, with nothing else of it running that cuts files.
-    pub(crate) fn plan(&mut self, free: &[Candidate], strategy: &dyn Strategy) -> Option<Plan> {
+    /// Returns the next plan. Must not be called while one of the request's splits is running.
+    pub(crate) fn plan(
+        &mut self,
+        available: &[Candidate],
+        strategy: &dyn Strategy,
+    ) -> Option<Plan> {
         loop {
-            let files = self.next_part(free);
-            match (files.as_slice(), &mut self.left) {
+            let files = self.next_group(available);
+            match (files.as_slice(), &mut self.remaining) {
                 ([], _) => return None,
-                // It was merged with all that it overlapped when it was cut, or there is nothing that it
-                // could share with others.
-                ([only], Some(left))
-                    if self.cut.contains(&only.id) || self.reason != Reason::Request =>
+                // Skip a lone SSTable if splitting already rewrote it, or if the goal is to remove
+                // duplicates across files.
+                ([only], Some(remaining))
+                    if self.split.contains(&only.id) || self.reason != Reason::Request =>
                 {
-                    left.remove(&only.id)
+                    remaining.remove(&only.id)
                 }
-                _ => return Some(self.plan_of(&files, strategy)),
+                _ => return Some(self.plan_group(&files, strategy)),
             };
         }
     }
 
-    /// The files with the lowest tokens, with all that overlap them, be it through others.
-    fn next_part<'a>(&self, free: &'a [Candidate]) -> Vec<&'a Candidate> {
-        let mut files: Vec<&Candidate> = free.iter().filter(|file| self.claims(file.id)).collect();
+    /// Returns the group of transitively overlapping SSTables with the lowest tokens.
+    fn next_group<'a>(&self, available: &'a [Candidate]) -> Vec<&'a Candidate> {
+        let mut files: Vec<&Candidate> =
+            available.iter().filter(|file| self.claims(file.id)).collect();
         files.sort_by_key(|file| file.token_min);
         let mut end = Token(i64::MIN);
-        let apart = files.iter().enumerate().position(|(index, file)| {
-            let is_apart = index > 0 && file.token_min > end;
+        let group_end = files.iter().enumerate().position(|(index, file)| {
+            let is_disjoint = index > 0 && file.token_min > end;
             end = end.max(file.token_max);
-            is_apart
+            is_disjoint
         });
-        files.truncate(apart.unwrap_or(files.len()));
+        files.truncate(group_end.unwrap_or(files.len()));
         files
     }
 
-    fn plan_of(&self, files: &[&Candidate], strategy: &dyn Strategy) -> Plan {
-        let parts = strategy.shards(files);
-        let spans =
-            |file: &&Candidate| part_of(file.token_min, parts) != part_of(file.token_max, parts);
+    fn plan_group(&self, files: &[&Candidate], strategy: &dyn Strategy) -> Plan {
+        let shard_count = strategy.shards(files);
+        let spans = |file: &&Candidate| {
+            shard_for_token(file.token_min, shard_count)
+                != shard_for_token(file.token_max, shard_count)
+        };
         let (spanning, within): (Vec<&Candidate>, Vec<&Candidate>) =
             files.iter().copied().partition(spans);
         let bytes = |files: &[&Candidate]| files.iter().map(|file| file.file_bytes).sum::<u64>();
-        let is_worth_it = !spanning.is_empty()
+        let should_split = !spanning.is_empty()
             && !within.is_empty()
-            && bytes(&spanning) as f64 <= CUT_SHARE_MAX * bytes(files) as f64
-            && !spanning.iter().any(|file| self.cut.contains(&file.id));
-        match is_worth_it {
-            true => Plan::of(&spanning, parts, Reason::Cut),
-            false => Plan::of(files, parts, self.reason),
+            && bytes(&spanning) as f64 <= SPLIT_FRACTION_MAX * bytes(files) as f64
+            && !spanning.iter().any(|file| self.split.contains(&file.id));
+        match should_split {
+            true => Plan::new(&spanning, shard_count, Reason::Split),
+            false => Plan::new(files, shard_count, self.reason),
         }
     }
 
-    /// Whether there is nothing left to merge.
+    /// Returns whether all inputs have been merged.
     pub(crate) fn is_done(&self) -> bool {
-        self.left.as_ref().is_some_and(BTreeSet::is_empty)
+        self.remaining.as_ref().is_some_and(BTreeSet::is_empty)
     }
 
-    /// Notes that a plan of its own was carried out, and what came of it.
-    pub(crate) fn merged(&mut self, plan: &Plan, outputs: &[SsTableId]) {
-        let Some(left) = &mut self.left else { return };
+    /// Records the completion and outputs of one of the request's plans.
+    pub(crate) fn record_completed(&mut self, plan: &Plan, outputs: &[SsTableId]) {
+        let Some(remaining) = &mut self.remaining else { return };
         for input in &plan.inputs {
-            left.remove(input);
-            self.cut.remove(input);
+            remaining.remove(input);
+            self.split.remove(input);
         }
-        if plan.reason == Reason::Cut {
-            left.extend(outputs);
-            self.cut.extend(outputs);
+        if plan.reason == Reason::Split {
+            remaining.extend(outputs);
+            self.split.extend(outputs);
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::samples::{file, whole};
-    use super::super::unified::Unified;
+    use super::super::fixtures::{file, full_ring};
+    use super::super::unified::UnifiedStrategy;
     use super::*;
     use crate::options::{Options, UnifiedOptions};
 
-    /// Cuts the ring into four parts.
-    fn strategy() -> Unified {
+    /// Returns a strategy with four shards.
+    fn strategy() -> UnifiedStrategy {
         let table = UnifiedOptions {
             target_bytes: Some(16 << 20),
             min_bytes: Some(0),
@@ -179,81 +196,93 @@ mod tests {
             growth: 0.0,
             ..UnifiedOptions::default()
         };
-        Unified::new(&table, &Options::new(""))
+        UnifiedStrategy::new(&table, &Options::new(""))
     }
 
     fn quarters(first: u8, mib: u64) -> Vec<Candidate> {
-        let part = |n: i64| (n - 2) << 62;
-        (0..4).map(|n| file(first + n as u8, mib, part(n), part(n) + ((1 << 62) - 1))).collect()
+        let shard_start = |n: i64| (n - 2) << 62;
+        (0..4)
+            .map(|n| file(first + n as u8, mib, shard_start(n), shard_start(n) + ((1 << 62) - 1)))
+            .collect()
     }
 
-    /// Carries out all plans; what each merged and why, and the most bytes that a plan needed.
-    fn carry_out(mut files: Vec<Candidate>, scope: Scope) -> (Vec<(usize, Reason)>, u64) {
-        let (mut requested, busy) = (Requested::new(scope), BTreeSet::new());
-        let (mut plans, mut most, mut next) = (Vec::new(), 0, 100);
-        requested.look(&files, &busy);
-        while let Some(plan) = requested.plan(&files, &strategy()) {
-            let (gone, kept): (Vec<_>, Vec<_>) =
+    /// Runs a request to completion. Returns each plan's input count and reason, and the largest
+    /// input size in MiB.
+    fn run_request(
+        mut files: Vec<Candidate>,
+        scope: CompactionScope,
+    ) -> (Vec<(usize, Reason)>, u64) {
+        let (mut request, busy) = (CompactionRequest::new(scope), BTreeSet::new());
+        let (mut plans, mut peak_bytes, mut next) = (Vec::new(), 0, 100);
+        request.refresh(&files, &busy);
+        while let Some(plan) = request.plan(&files, &strategy()) {
+            let (inputs, others): (Vec<_>, Vec<_>) =
                 files.into_iter().partition(|file| plan.inputs.contains(&file.id));
-            files = kept;
-            let bytes: u64 = gone.iter().map(|file| file.file_bytes).sum();
-            let spans =
-                gone.iter().any(|file| part_of(file.token_min, 4) != part_of(file.token_max, 4));
+            files = others;
+            let bytes: u64 = inputs.iter().map(|file| file.file_bytes).sum();
+            let spans = inputs.iter().any(|file| {
+                shard_for_token(file.token_min, 4) != shard_for_token(file.token_max, 4)
+            });
             let mut outputs = match spans {
                 true => quarters(next, (bytes >> 20) / 4),
-                false => vec![Candidate { file_bytes: bytes, ..gone[0].clone() }],
+                false => vec![Candidate { file_bytes: bytes, ..inputs[0].clone() }],
             };
             for output in &mut outputs {
                 output.id = SsTableId([next; 16]);
                 next += 1;
             }
             let ids: Vec<SsTableId> = outputs.iter().map(|file| file.id).collect();
-            requested.merged(&plan, &ids);
+            request.record_completed(&plan, &ids);
             files.extend(outputs);
             plans.push((plan.inputs.len(), plan.reason));
-            most = most.max(bytes);
+            peak_bytes = peak_bytes.max(bytes);
         }
-        assert!(requested.is_done());
-        (plans, most >> 20)
+        assert!(request.is_done());
+        (plans, peak_bytes >> 20)
     }
 
     #[test]
-    fn what_spans_the_ring_is_cut_and_then_each_part_is_merged_by_itself() {
-        let files = [quarters(0, 8), quarters(10, 8), vec![whole(20, 4), whole(21, 4)]].concat();
-        let parts = [(2, Reason::Cut), (3, Reason::Request), (3, Reason::Request)];
-        let (plans, most) = carry_out(files, Scope::All);
-        assert_eq!((&plans[..3], plans.len(), most), (&parts[..], 5, 18));
+    fn spanning_sstables_are_split_then_shards_merged_separately() {
+        let files =
+            [quarters(0, 8), quarters(10, 8), vec![full_ring(20, 4), full_ring(21, 4)]].concat();
+        let expected = [(2, Reason::Split), (3, Reason::Request), (3, Reason::Request)];
+        let (plans, peak_bytes) = run_request(files, CompactionScope::All);
+        assert_eq!((&plans[..3], plans.len(), peak_bytes), (&expected[..], 5, 18));
     }
 
     #[test]
-    fn where_cutting_would_write_most_of_it_twice_all_is_merged_at_once() {
-        let files = [quarters(0, 1), vec![whole(20, 16), whole(21, 16)]].concat();
-        assert_eq!(carry_out(files, Scope::All), (vec![(6, Reason::Request)], 36));
-        assert_eq!(carry_out(vec![whole(1, 1)], Scope::All), (vec![(1, Reason::Request)], 1));
-        assert_eq!(carry_out(Vec::new(), Scope::All), (Vec::new(), 0));
+    fn split_is_skipped_when_spanning_sstables_dominate() {
+        let files = [quarters(0, 1), vec![full_ring(20, 16), full_ring(21, 16)]].concat();
+        assert_eq!(run_request(files, CompactionScope::All), (vec![(6, Reason::Request)], 36));
+        assert_eq!(
+            run_request(vec![full_ring(1, 1)], CompactionScope::All),
+            (vec![(1, Reason::Request)], 1)
+        );
+        assert_eq!(run_request(Vec::new(), CompactionScope::All), (Vec::new(), 0));
     }
 
     #[test]
-    fn only_what_is_wanted_is_merged() {
+    fn only_sstables_in_scope_are_merged() {
         let files = [quarters(0, 8), quarters(10, 8)].concat();
-        let in_range =
-            |after, to| carry_out(files.clone(), Scope::Tokens(Token(after), Token(to))).0.len();
+        let in_range = |after, to| {
+            run_request(files.clone(), CompactionScope::Tokens(Token(after), Token(to))).0.len()
+        };
         assert_eq!((in_range(0, 5), in_range(-5, 5), in_range(-1, i64::MIN)), (1, 2, 3));
         assert_eq!((in_range(i64::MIN, i64::MAX), in_range(7, 7)), (4, 4));
-        let named = Scope::Files([SsTableId([0; 16]), SsTableId([10; 16])].into());
-        assert_eq!(carry_out(files.clone(), named).0, [(2, Reason::Request)]);
+        let named = CompactionScope::Files([SsTableId([0; 16]), SsTableId([10; 16])].into());
+        assert_eq!(run_request(files.clone(), named).0, [(2, Reason::Request)]);
     }
 
     #[test]
-    fn files_that_went_meanwhile_are_not_waited_for() {
+    fn removed_inputs_are_forgotten() {
         let mut files = [quarters(0, 8), quarters(10, 8)].concat();
-        let mut requested = Requested::new(Scope::All);
-        assert!(!requested.has_begun());
-        requested.look(&files, &BTreeSet::new());
+        let mut request = CompactionRequest::new(CompactionScope::All);
+        assert!(!request.has_started());
+        request.refresh(&files, &BTreeSet::new());
         files.clear();
-        requested.look(&files, &[SsTableId([3; 16])].into());
-        assert!(requested.has_begun() && !requested.is_done());
-        requested.look(&files, &BTreeSet::new());
-        assert!(requested.is_done());
+        request.refresh(&files, &[SsTableId([3; 16])].into());
+        assert!(request.has_started() && !request.is_done());
+        request.refresh(&files, &BTreeSet::new());
+        assert!(request.is_done());
     }
 }

@@ -1,125 +1,132 @@
-//! Merges sources into new files, in slices of work: what flush and compaction have in common.
+//! Incremental merge of sources into new SSTables, shared by flush and compaction.
 
 use std::sync::Arc;
 
-use super::output::Output;
-use super::purge::Purge;
+use super::output::ShardedWriter;
+use super::purge::PurgePolicy;
 use crate::error::{Error, Result};
 use crate::manifest::TokenRanges;
 use crate::memtable::{MemPartition, Memtable};
 use crate::model::{
-    Deletion, DroppedColumns, PartitionBound, PartitionHead, PartitionKey, PositionRange, RowRef,
-    Slice, Token, Unfiltered, UnfilteredRef, lives_for_ever, purge_row,
+    Deletion, DroppedColumns, PartitionBound, PartitionHeader, PartitionKey, PositionRange, RowRef,
+    Slice, Token, Unfiltered, UnfilteredRef, is_permanently_live, purge_row,
 };
-use crate::read::{Access, BlockList, Budget, Merge, Next, PartitionWalk, Source, Step, Walk};
+use crate::read::{
+    BlockList, Budget, MergeStep, PartitionScanner, RowMerger, ScanStatus, Source, SourceAccess,
+    SourceItem,
+};
 use crate::sstable::BlockAccess;
 
-/// A rewriting in progress.
-pub(crate) struct Rewrite {
-    /// What is flushed, if this is a flush: then nothing is merged with it and nothing purged.
-    drain: Option<Drain>,
-    walk: PartitionWalk,
-    merge: Merge,
-    pub(crate) output: Output,
-    current: Option<Current>,
-    /// Everything before this has been rewritten.
+/// State of a flush or compaction merge.
+pub(crate) struct Rewriter {
+    /// Set for a flush, which neither merges other sources nor purges.
+    drain: Option<MemtableDrain>,
+    walk: PartitionScanner,
+    merge: RowMerger,
+    pub(crate) output: ShardedWriter,
+    current: Option<CurrentPartition>,
+    /// Partitions before this bound have been written.
     bound: PartitionBound,
     scratch: Vec<u8>,
-    /// For each source the tokens of partitions that are left out; empty if nothing is.
-    discarded: Vec<TokenRanges>,
+    /// Token ranges to omit from each source; empty if there are none.
+    cleanup_ranges: Vec<TokenRanges>,
     dropped_columns: DroppedColumns,
-    /// Rows of which nothing was left.
-    pub(crate) dropped: u64,
+    /// Number of rows dropped entirely.
+    pub(crate) rows_purged: u64,
 }
 
-/// The partitions of a memtable that nobody writes to any more, taken several at a time.
-struct Drain {
+/// Iterates over the partitions of an immutable memtable in batches.
+struct MemtableDrain {
     memtable: Arc<Memtable>,
-    /// Those that come next, the first one last.
-    ahead: Vec<MemPartition>,
-    /// Behind the last one of `ahead`.
+    /// Upcoming partitions, in reverse order.
+    batch: Vec<MemPartition>,
+    /// Bound after the highest key in `batch`.
     bound: PartitionBound,
 }
 
-impl Drain {
+impl MemtableDrain {
     fn next(&mut self) -> Option<MemPartition> {
-        if self.ahead.is_empty() {
-            self.memtable.next_partitions(&self.bound, &mut self.ahead, 64);
-            self.bound = PartitionBound::AfterKey(self.ahead.first()?.key());
+        if self.batch.is_empty() {
+            self.memtable.next_partitions(&self.bound, &mut self.batch, 64);
+            self.bound = PartitionBound::AfterKey(self.batch.first()?.key());
         }
-        self.ahead.pop()
+        self.batch.pop()
     }
 }
 
-/// The partition that is being rewritten.
-struct Current {
-    head: PartitionHead,
-    /// What may be purged of it; found out when there is anything that might be.
-    purge: Option<Purge>,
-    /// The output knows of it. A partition of which nothing is left is never begun.
-    is_begun: bool,
-    /// The range deletion in force in the output.
+/// The partition being written.
+struct CurrentPartition {
+    head: PartitionHeader,
+    /// Computed lazily, when the partition first yields something purgeable.
+    purge: Option<PurgePolicy>,
+    /// Whether the header has been written. A fully purged partition is never started.
+    is_started: bool,
+    /// Range tombstone currently open in the output.
     open: Deletion,
 }
 
-impl Rewrite {
-    /// A merge of all that the sources hold.
-    pub(crate) fn new(sources: Vec<Source>, output: Output, dropped: &DroppedColumns) -> Rewrite {
-        let mut rewrite = Rewrite::over(None, output);
+impl Rewriter {
+    /// Creates a rewriter that merges all of `sources`.
+    pub(crate) fn new(
+        sources: Vec<Source>,
+        output: ShardedWriter,
+        dropped: &DroppedColumns,
+    ) -> Rewriter {
+        let mut rewrite = Rewriter::with_drain(None, output);
         rewrite.dropped_columns = dropped.purgeable();
         rewrite.walk.begin_all(sources);
         rewrite
     }
 
-    /// The same without partitions of these tokens in each source.
-    pub(crate) fn without(mut self, discarded: Vec<TokenRanges>) -> Rewrite {
-        if discarded.iter().any(|tokens| !tokens.is_empty()) {
-            self.discarded = discarded;
+    /// Omits partitions in the given token ranges, one set per source.
+    pub(crate) fn with_cleanup_ranges(mut self, cleanup_ranges: Vec<TokenRanges>) -> Rewriter {
+        if cleanup_ranges.iter().any(|tokens| !tokens.is_empty()) {
+            self.cleanup_ranges = cleanup_ranges;
         }
         self
     }
 
-    /// The flush of a memtable that nobody writes to any more.
-    pub(crate) fn flush(memtable: Arc<Memtable>, output: Output) -> Rewrite {
-        let drain = Drain { memtable, ahead: Vec::new(), bound: PartitionBound::Min };
-        Rewrite::over(Some(drain), output)
+    /// Creates a rewriter that flushes an immutable memtable.
+    pub(crate) fn flush(memtable: Arc<Memtable>, output: ShardedWriter) -> Rewriter {
+        let drain = MemtableDrain { memtable, batch: Vec::new(), bound: PartitionBound::Min };
+        Rewriter::with_drain(Some(drain), output)
     }
 
-    fn over(drain: Option<Drain>, output: Output) -> Rewrite {
-        Rewrite {
+    fn with_drain(drain: Option<MemtableDrain>, output: ShardedWriter) -> Rewriter {
+        Rewriter {
             drain,
-            walk: PartitionWalk::default(),
-            merge: Merge::default(),
+            walk: PartitionScanner::default(),
+            merge: RowMerger::default(),
             output,
             current: None,
             bound: PartitionBound::Min,
             scratch: Vec::new(),
-            discarded: Vec::new(),
+            cleanup_ranges: Vec::new(),
             dropped_columns: DroppedColumns::NONE,
-            dropped: 0,
+            rows_purged: 0,
         }
     }
 
-    /// Rewrites until the budget is spent; whether everything has been rewritten.
+    /// Writes until `budget` is spent. Returns `true` once all input has been written.
     pub(crate) fn step(
         &mut self,
         blocks: &dyn BlockAccess,
-        purge_of: &dyn Fn(&PartitionKey) -> Purge,
+        purge_for: &dyn Fn(&PartitionKey) -> PurgePolicy,
         budget: &mut Budget,
     ) -> Result<bool> {
-        while !budget.is_spent() {
-            // Blocks come from an access that waits, so none is ever missing.
+        while !budget.is_exhausted() {
+            // Block access is blocking here, so no block is ever reported missing.
             let mut missing = BlockList::default();
-            let mut access = Access { blocks, missing: &mut missing };
+            let mut access = SourceAccess { blocks, missing: &mut missing };
             if self.current.is_some() {
                 let step = self.merge.step(&mut self.walk.sources, &mut access)?;
-                self.take(step, purge_of, budget)?;
+                self.handle_step(step, purge_for, budget)?;
                 continue;
             }
             budget.spend_row(0);
             if let Some(drain) = &mut self.drain {
                 let Some(partition) = drain.next() else { return Ok(true) };
-                if is_in(&self.discarded, 0, partition.key().token) {
+                if in_cleanup_range(&self.cleanup_ranges, 0, partition.key().token) {
                     continue;
                 }
                 if let Some((key, position, row)) = partition.single_row() {
@@ -129,59 +136,65 @@ impl Rewrite {
                 }
                 let head = partition.head()?;
                 self.walk.begin_only(Source::memtable_at(drain.memtable.clone(), partition)?);
-                self.enter(head, purge_of)?;
+                self.start_partition(head, purge_for)?;
                 continue;
             }
             match self.walk.open_next(&self.bound, &PartitionBound::Max, &mut access)? {
-                Walk::At if !self.discarded.is_empty() && self.is_discarded()? => {}
-                Walk::At if self.pass_on(&mut access, budget)? => {}
-                Walk::At => self.enter(self.walk.head()?.clone(), purge_of)?,
-                Walk::End => return Ok(true),
-                Walk::Missing => return Err(block_missing()),
+                ScanStatus::Found
+                    if !self.cleanup_ranges.is_empty() && self.skip_cleaned_up()? => {}
+                ScanStatus::Found if self.try_copy_single_row(&mut access, budget)? => {}
+                ScanStatus::Found => self.start_partition(self.walk.head()?.clone(), purge_for)?,
+                ScanStatus::End => return Ok(true),
+                ScanStatus::Missing => return Err(block_missing()),
             }
         }
         Ok(false)
     }
 
-    /// The partition that is being rewritten, or at which that failed.
+    /// Returns the key of the partition being written, including after an error.
     pub(crate) fn partition(&self) -> Option<&PartitionKey> {
         self.current.as_ref().map(|current| &current.head.key)
     }
 
-    /// Everything up to here has been rewritten.
-    pub(crate) fn reached(&self) -> Option<Token> {
+    /// Returns the token of the last completed partition.
+    pub(crate) fn last_token(&self) -> Option<Token> {
         match &self.bound {
             PartitionBound::AfterKey(key) => Some(key.token),
             _ => None,
         }
     }
 
-    /// Leaves out those sources of which the partition that the walk stands on was given up; whether
-    /// nothing is left of it.
-    fn is_discarded(&mut self) -> Result<bool> {
+    /// Excludes sources in which the current partition falls in a cleanup range. Returns `true` if
+    /// no source remains.
+    fn skip_cleaned_up(&mut self) -> Result<bool> {
         let key = self.walk.head()?.key.clone();
-        let is_out = |source| is_in(&self.discarded, source, key.token);
-        let is_left = matches!(self.walk.leave_out(is_out)?, Walk::At);
-        if !is_left {
+        let is_excluded = |source| in_cleanup_range(&self.cleanup_ranges, source, key.token);
+        let has_data = matches!(self.walk.exclude_sources(is_excluded)?, ScanStatus::Found);
+        if !has_data {
             self.bound = PartitionBound::AfterKey(key);
         }
-        Ok(!is_left)
+        Ok(!has_data)
     }
 
-    /// Writes the partition that the walk stands on without a merge, if only one source has it, and it
-    /// is one row of which nothing may ever be purged; whether that was so.
-    fn pass_on(&mut self, access: &mut Access<'_>, budget: &mut Budget) -> Result<bool> {
+    /// Fast path: copies the current partition without merging if it has one source and one row
+    /// with nothing purgeable. Returns whether it did.
+    fn try_copy_single_row(
+        &mut self,
+        access: &mut SourceAccess<'_>,
+        budget: &mut Budget,
+    ) -> Result<bool> {
         if self.walk.participants.len() != 1 {
             return Ok(false);
         }
         let source = self.walk.only_participant()?;
-        let is_plain = |head: &PartitionHead| head.static_row.is_none() && head.deletion.is_none();
-        // Lent, since the row is where the source has it.
+        let is_plain =
+            |head: &PartitionHeader| head.static_row.is_none() && head.deletion.is_none();
+        // Take the header temporarily, because the row borrows from the source.
         let Some(head) = source.partition.take_if(|head| is_plain(head)) else { return Ok(false) };
-        source.start(&PositionRange::whole(), false);
+        source.start(&PositionRange::full(), false);
         let mut is_written = false;
-        if let Next::Last(UnfilteredRef::Row { position, row }) = source.next(access)?
-            && lives_for_ever(RowRef::parse(row)?, Deletion::NONE, &self.dropped_columns)?
+        if let SourceItem::Last(UnfilteredRef::Row { position, row }) = source.next(access)?
+            && is_permanently_live(RowRef::parse(row)?, Deletion::NONE, &self.dropped_columns)?
         {
             budget.spend_row(row.len());
             self.output.single_row(head.key.as_ref(), position, row)?;
@@ -190,88 +203,101 @@ impl Rewrite {
         }
         source.partition = Some(head);
         if is_written {
-            self.walk.pass();
+            self.walk.skip_partition();
         }
         Ok(is_written)
     }
 
-    fn enter(
+    fn start_partition(
         &mut self,
-        head: PartitionHead,
-        purge_of: &dyn Fn(&PartitionKey) -> Purge,
+        head: PartitionHeader,
+        purge_for: &dyn Fn(&PartitionKey) -> PurgePolicy,
     ) -> Result<()> {
         self.merge.set_partition_deletion(head.deletion);
-        self.walk.start(&PositionRange::whole(), false);
+        self.walk.start(&PositionRange::full(), false);
         self.merge.begin(&self.walk.participants, false);
-        let mut current = Current { head, purge: None, is_begun: false, open: Deletion::NONE };
+        let mut current =
+            CurrentPartition { head, purge: None, is_started: false, open: Deletion::NONE };
         if current.head.static_row.is_some() || !current.head.deletion.is_none() {
-            let (purge, deletion) = (current.purge(purge_of), current.head.deletion);
+            let (purge, deletion) = (current.purge(purge_for), current.head.deletion);
             if let Some(row) = current.head.static_row.take() {
-                current.head.static_row = self.purged(&row, deletion, &purge)?;
+                current.head.static_row = self.apply_purge(&row, deletion, &purge)?;
             }
-            current.head.deletion = purge.rest(deletion);
+            current.head.deletion = purge.apply(deletion);
             if current.head.static_row.is_some() || !current.head.deletion.is_none() {
-                let begun = current.begin(&mut self.output);
-                // Even if that has failed: whoever asks is told at which partition.
+                let result = current.begin(&mut self.output);
+                // Set this even on failure, so that `partition` identifies the failing key.
                 self.current = Some(current);
-                return begun;
+                return result;
             }
         }
         self.current = Some(current);
         Ok(())
     }
 
-    /// What is left of a row.
-    fn purged(&mut self, row: &[u8], covering: Deletion, purge: &Purge) -> Result<Option<Slice>> {
+    /// Returns the row without its purgeable and shadowed data, or `None` if nothing remains.
+    fn apply_purge(
+        &mut self,
+        row: &[u8],
+        covering: Deletion,
+        purge: &PurgePolicy,
+    ) -> Result<Option<Slice>> {
         self.scratch.clear();
-        let purges = |timestamp, time| purge.purges(timestamp, time);
+        let can_purge = |timestamp, time| purge.can_purge(timestamp, time);
         let row = RowRef::parse(row)?;
-        let is_left =
-            purge_row(row, covering, purge.now, &purges, &self.dropped_columns, &mut self.scratch)?;
-        Ok(is_left.then(|| Slice::copy(&self.scratch)))
+        let has_data = purge_row(
+            row,
+            covering,
+            purge.now,
+            &can_purge,
+            &self.dropped_columns,
+            &mut self.scratch,
+        )?;
+        Ok(has_data.then(|| Slice::copy(&self.scratch)))
     }
 
-    fn take(
+    fn handle_step(
         &mut self,
-        step: Step,
-        purge_of: &dyn Fn(&PartitionKey) -> Purge,
+        step: MergeStep,
+        purge_for: &dyn Fn(&PartitionKey) -> PurgePolicy,
         budget: &mut Budget,
     ) -> Result<()> {
         let Some(current) = &mut self.current else { return Ok(()) };
         match step {
-            Step::Row => {
+            MergeStep::Row => {
                 let row = self.merge.row();
                 budget.spend_row(row.len());
                 self.scratch.clear();
                 let (row, covering) = (RowRef::parse(row)?, self.merge.covering());
-                let is_whole = self.drain.is_some() && covering.is_none();
-                let kept = if is_whole || lives_for_ever(row, covering, &self.dropped_columns)? {
-                    Some(self.merge.shared_row())
-                } else {
-                    let purge = current.purge(purge_of);
-                    let purges = |timestamp, time| purge.purges(timestamp, time);
-                    purge_row(
-                        row,
-                        covering,
-                        purge.now,
-                        &purges,
-                        &self.dropped_columns,
-                        &mut self.scratch,
-                    )?
-                    .then(|| Slice::copy(&self.scratch))
-                };
-                if let Some(row) = kept {
+                let keep_as_is = self.drain.is_some() && covering.is_none();
+                let surviving =
+                    if keep_as_is || is_permanently_live(row, covering, &self.dropped_columns)? {
+                        Some(self.merge.shared_row())
+                    } else {
+                        let purge = current.purge(purge_for);
+                        let can_purge = |timestamp, time| purge.can_purge(timestamp, time);
+                        purge_row(
+                            row,
+                            covering,
+                            purge.now,
+                            &can_purge,
+                            &self.dropped_columns,
+                            &mut self.scratch,
+                        )?
+                        .then(|| Slice::copy(&self.scratch))
+                    };
+                if let Some(row) = surviving {
                     let position = self.merge.position().clone();
                     current.begin(&mut self.output)?;
                     self.output.push(&Unfiltered::Row { position, row })?;
                 } else {
-                    self.dropped += 1;
+                    self.rows_purged += 1;
                 }
             }
-            Step::Marker => {
+            MergeStep::Marker => {
                 budget.spend_row(0);
                 let (_, after) = self.merge.marker();
-                let (before, after) = (current.open, current.purge(purge_of).rest(after));
+                let (before, after) = (current.open, current.purge(purge_for).apply(after));
                 if before != after {
                     current.begin(&mut self.output)?;
                     current.open = after;
@@ -279,38 +305,39 @@ impl Rewrite {
                     self.output.push(&Unfiltered::Marker { position, before, after })?;
                 }
             }
-            Step::Missing => return Err(block_missing()),
-            Step::End => {
-                if current.is_begun {
+            MergeStep::Missing => return Err(block_missing()),
+            MergeStep::End => {
+                if current.is_started {
                     self.output.end_partition()?;
                 }
                 self.bound = PartitionBound::AfterKey(current.head.key.clone());
                 self.current = None;
-                self.walk.pass();
+                self.walk.skip_partition();
             }
         }
         Ok(())
     }
 }
 
-fn is_in(discarded: &[TokenRanges], source: usize, token: Token) -> bool {
-    let mut ranges = discarded.get(source).into_iter().flatten();
+fn in_cleanup_range(cleanup_ranges: &[TokenRanges], source: usize, token: Token) -> bool {
+    let mut ranges = cleanup_ranges.get(source).into_iter().flatten();
     ranges.any(|(first, last)| *first <= token && token <= *last)
 }
 
-/// Must not happen, and must above all not look like the end of the data.
+/// Should be unreachable. Reported as an error so that it cannot be mistaken for the end of the
+/// data.
 fn block_missing() -> Error {
-    Error::invalid("rewriting met a block that it did not wait for")
+    Error::invalid("unexpected missing block during flush or compaction")
 }
 
-impl Current {
-    fn purge(&mut self, purge_of: &dyn Fn(&PartitionKey) -> Purge) -> Purge {
+impl CurrentPartition {
+    fn purge(&mut self, purge_for: &dyn Fn(&PartitionKey) -> PurgePolicy) -> PurgePolicy {
         let key = &self.head.key;
-        *self.purge.get_or_insert_with(|| purge_of(key))
+        *self.purge.get_or_insert_with(|| purge_for(key))
     }
 
-    fn begin(&mut self, output: &mut Output) -> Result<()> {
-        if !std::mem::replace(&mut self.is_begun, true) {
+    fn begin(&mut self, output: &mut ShardedWriter) -> Result<()> {
+        if !std::mem::replace(&mut self.is_started, true) {
             output.partition(&self.head)?;
         }
         Ok(())

@@ -1,96 +1,97 @@
-//! What a strategy sees and says. A strategy is pure: files' figures in, plan out.
+//! The compaction strategy interface. A strategy is a pure function from SSTable stats to a plan.
 
 use std::sync::Arc;
 
 use crate::model::{SsTableId, Token};
 use crate::sstable::RowSketch;
 
-/// What a strategy may know of one SSTable.
+/// SSTable metadata visible to a strategy.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Candidate {
-    /// The SSTable.
+    /// SSTable id.
     pub id: SsTableId,
-    /// Its file's length.
+    /// File size in bytes.
     pub file_bytes: u64,
-    /// Partitions in it.
+    /// Number of partitions.
     pub partitions: u64,
-    /// Rows in it, static ones included.
+    /// Number of rows, including static rows.
     pub rows: u64,
-    /// Which rows these are.
-    pub different_rows: Arc<RowSketch>,
-    /// The token of its first partition.
+    /// Sketch of the distinct rows.
+    pub row_sketch: Arc<RowSketch>,
+    /// Token of the first partition.
     pub token_min: Token,
-    /// The token of its last partition.
+    /// Token of the last partition.
     pub token_max: Token,
-    /// It was written as one of so many equal parts of the ring; 0 if that is not known.
+    /// Shard count that the SSTable was written with; 0 if unknown.
     pub shards: u32,
-    /// The highest timestamp of anything in it.
+    /// Maximum write timestamp.
     pub timestamp_max: i64,
-    /// Share of its contents that are tombstones which may be purged now, 0 to 1, estimated; 0 if
-    /// it is not to be rewritten for them.
+    /// Estimated fraction of purgeable tombstones, from 0 to 1; 0 if the SSTable is not eligible
+    /// for tombstone compaction.
     pub purgeable: f64,
 }
 
 impl Candidate {
-    /// Whether a token may be in both.
+    /// Returns whether the token ranges intersect.
     pub fn overlaps(&self, other: &Candidate) -> bool {
         self.token_min <= other.token_max && other.token_min <= self.token_max
     }
 }
 
-/// What ought to be done.
+/// A compaction to execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// The SSTables to be merged into new ones.
+    /// SSTables to merge.
     pub inputs: Vec<SsTableId>,
-    /// The token ring is cut into this many equal parts; an output file ends where a part ends.
+    /// Number of equal token ranges; output files are split at their boundaries.
     pub shards: u32,
-    /// Why.
+    /// Trigger of the compaction.
     pub reason: Reason,
 }
 
 impl Plan {
-    /// A plan for these files.
-    pub fn of(inputs: &[&Candidate], shards: u32, reason: Reason) -> Plan {
+    /// Creates a plan that merges `inputs`.
+    pub fn new(inputs: &[&Candidate], shards: u32, reason: Reason) -> Plan {
         Plan { inputs: inputs.iter().map(|input| input.id).collect(), shards, reason }
     }
 }
 
-/// Why a compaction runs.
+/// The trigger of a compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// Too many files of a level overlap.
+    /// Too many SSTables of one level overlap.
     Overlap,
-    /// Files hold the same rows.
-    Shared,
-    /// A stretch of time that has passed is in more than one file.
+    /// SSTables contain many duplicate rows.
+    Duplicates,
+    /// A past time window has more than one SSTable.
     Window,
-    /// All in the files has expired: they are dropped, and nothing is written.
+    /// The SSTables are fully expired and are dropped without rewriting.
     Expired,
-    /// A file holds many tombstones that may be purged.
+    /// An SSTable has many purgeable tombstones.
     Tombstones,
-    /// A file has partitions that were given up.
-    Discarded,
-    /// Somebody asked.
+    /// An SSTable has partitions in token ranges marked for cleanup.
+    Cleanup,
+    /// An operator requested the compaction.
     Request,
-    /// Files span parts of the ring that are to be merged one by one.
-    Cut,
+    /// SSTables are split at shard boundaries so that shards can be merged separately.
+    Split,
 }
 
-/// Decides what to compact.
+/// Selects SSTables to compact.
 pub trait Strategy: Send + Sync {
-    /// The most urgent merging of these files, none of which is being compacted. `now` is in
-    /// seconds since the epoch.
+    /// Returns the most urgent compaction among `candidates`, none of which is being compacted.
+    /// `now` is in seconds since the Unix epoch.
     fn plan(&self, candidates: &[Candidate], now: i64) -> Option<Plan>;
 
-    /// The same without what is merged for the space alone: for when there is no room for that.
+    /// Like `plan`, but excludes compactions that only reclaim space. Used when those do not fit on
+    /// disk.
     fn plan_levels(&self, candidates: &[Candidate], now: i64) -> Option<Plan> {
         self.plan(candidates, now)
     }
 
-    /// Into how many parts of the ring the outcome of merging these files should be cut.
+    /// Returns the shard count for the output of merging `inputs`.
     fn shards(&self, inputs: &[&Candidate]) -> u32;
 
-    /// How many compactions are waiting to be done, estimated.
+    /// Returns the estimated number of pending compactions.
     fn pending(&self, candidates: &[Candidate], now: i64) -> usize;
 }

@@ -1,38 +1,38 @@
-//! The strategy of time windows: what was written in one stretch of time ends up in one file,
-//! which can be dropped whole once all in it has expired.
+//! Time-window compaction strategy (TWCS): merges each window's data into one SSTable, which can be
+//! dropped once it is fully expired.
 //!
-//! A file belongs to the window of its highest timestamp. The newest window is compacted as the
-//! unified strategy does in tiers, so that a burst is not rewritten for every flush; as soon as
-//! there is a file of a later window, all files of the earlier one are merged, and then only again
-//! if something late arrives for it. A window is never newer than the clock's: a file from the
-//! future does not make the windows before it old.
+//! An SSTable belongs to the window of its maximum timestamp. The newest window uses tiered UCS, so
+//! that a burst of writes is not rewritten on every flush. Once a later window has an SSTable, the
+//! earlier window is merged into one file, and is compacted again only if late data arrives. The
+//! newest window is capped by the clock, so an SSTable with future timestamps does not close the
+//! current window.
 
 use std::collections::BTreeMap;
 
 use super::strategy::{Candidate, Plan, Reason, Strategy};
-use super::unified::Unified;
+use super::unified::UnifiedStrategy;
 use crate::options::{Options, TimeWindowOptions, UnifiedOptions};
 
-/// The strategy of time windows with its parameters.
+/// Time-window compaction strategy (TWCS).
 #[derive(Clone, Debug)]
-pub struct TimeWindow {
+pub struct TimeWindowStrategy {
     options: TimeWindowOptions,
-    newest: Unified,
+    newest: UnifiedStrategy,
 }
 
-impl TimeWindow {
-    /// The strategy of a table.
-    pub fn new(table: &TimeWindowOptions, engine: &Options) -> TimeWindow {
+impl TimeWindowStrategy {
+    /// Creates the strategy for a table.
+    pub fn new(table: &TimeWindowOptions, engine: &Options) -> TimeWindowStrategy {
         let tier = i32::try_from(table.tier.max(2)).unwrap_or(i32::MAX);
         let tiers = UnifiedOptions {
             scaling: vec![tier - 2],
             overlap_max: table.files_max,
             ..UnifiedOptions::default()
         };
-        TimeWindow { options: table.clone(), newest: Unified::new(&tiers, engine) }
+        TimeWindowStrategy { options: table.clone(), newest: UnifiedStrategy::new(&tiers, engine) }
     }
 
-    /// The number of the window of a timestamp in the writers' units.
+    /// Returns the window index of a write timestamp, given in the table's timestamp resolution.
     fn window(&self, timestamp: i64) -> i64 {
         let seconds = u128::from(self.options.window_seconds.max(1));
         let length = seconds * u128::from(self.options.timestamps_per_second.max(1));
@@ -40,13 +40,13 @@ impl TimeWindow {
         i64::try_from(i128::from(timestamp).div_euclid(length)).unwrap_or(i64::MAX)
     }
 
-    /// The window that the clock is in.
-    fn window_of_clock(&self, now: i64) -> i64 {
+    /// Returns the index of the window that contains `now`.
+    fn current_window(&self, now: i64) -> i64 {
         let seconds = i64::try_from(self.options.window_seconds.max(1)).unwrap_or(i64::MAX);
         now.div_euclid(seconds)
     }
 
-    /// Files by window, and the first window that is not old yet.
+    /// Groups the candidates by window, and returns the index of the first active window.
     fn windows(&self, candidates: &[Candidate], now: i64) -> (BTreeMap<i64, Vec<Candidate>>, i64) {
         let mut windows: BTreeMap<i64, Vec<Candidate>> = BTreeMap::new();
         for candidate in candidates {
@@ -54,27 +54,27 @@ impl TimeWindow {
             windows.entry(window).or_default().push(candidate.clone());
         }
         let newest = windows.keys().next_back().copied().unwrap_or(i64::MIN);
-        (windows, newest.min(self.window_of_clock(now)))
+        (windows, newest.min(self.current_window(now)))
     }
 
-    fn whole_window(&self, files: &[Candidate]) -> Option<Plan> {
+    fn plan_closed_window(&self, files: &[Candidate]) -> Option<Plan> {
         if files.len() < 2 {
             return None;
         }
         let mut files: Vec<&Candidate> = files.iter().collect();
         files.sort_by_key(|file| (file.file_bytes, file.id));
         files.truncate(self.options.files_max.max(2));
-        Some(Plan::of(&files, self.shards(&files), Reason::Window))
+        Some(Plan::new(&files, self.shards(&files), Reason::Window))
     }
 }
 
-impl Strategy for TimeWindow {
+impl Strategy for TimeWindowStrategy {
     fn plan(&self, candidates: &[Candidate], now: i64) -> Option<Plan> {
-        let (windows, first_new) = self.windows(candidates, now);
-        // The newest first: that is where writes are waiting.
+        let (windows, first_active) = self.windows(candidates, now);
+        // Newest window first, because flushes accumulate there.
         windows.iter().rev().find_map(|(window, files)| {
-            if *window < first_new {
-                return self.whole_window(files);
+            if *window < first_active {
+                return self.plan_closed_window(files);
             }
             let plan = self.newest.plan(files, now)?;
             Some(Plan { shards: 1, ..plan })
@@ -86,35 +86,39 @@ impl Strategy for TimeWindow {
     }
 
     fn pending(&self, candidates: &[Candidate], now: i64) -> usize {
-        let (windows, first_new) = self.windows(candidates, now);
-        let of_window = |(window, files): (&i64, &Vec<Candidate>)| match *window < first_new {
+        let (windows, first_active) = self.windows(candidates, now);
+        let window_pending = |(window, files): (&i64, &Vec<Candidate>)| match *window < first_active
+        {
             true => usize::from(files.len() > 1),
             false => self.newest.pending(files, now),
         };
-        windows.iter().map(of_window).sum()
+        windows.iter().map(window_pending).sum()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::samples::whole;
+    use super::super::fixtures::full_ring;
     use super::*;
 
     const HOUR: i64 = 3600;
     const MICROS: i64 = 1_000_000;
 
-    fn hours(per_second: u64) -> TimeWindow {
+    fn hours(per_second: u64) -> TimeWindowStrategy {
         let table = TimeWindowOptions {
             window_seconds: 3600,
             timestamps_per_second: per_second,
             ..TimeWindowOptions::default()
         };
-        TimeWindow::new(&table, &Options { memtable_bytes_max: 4 << 20, ..Options::new("") })
+        TimeWindowStrategy::new(
+            &table,
+            &Options { memtable_bytes_max: 4 << 20, ..Options::new("") },
+        )
     }
 
-    /// A file whose last write was at this second.
+    /// Returns a candidate whose latest write is at `second`.
     fn at(n: u8, second: i64) -> Candidate {
-        Candidate { timestamp_max: second * MICROS, ..whole(n, 1) }
+        Candidate { timestamp_max: second * MICROS, ..full_ring(n, 1) }
     }
 
     fn ids(plan: Option<Plan>) -> Vec<u8> {
@@ -122,11 +126,11 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_window_is_tiered_and_older_ones_become_one_file() {
+    fn newest_window_is_tiered_and_older_windows_fully_merged() {
         let strategy = hours(1_000_000);
         let mut files: Vec<_> = (1..=3).map(|n| at(n, 10 * HOUR + i64::from(n))).collect();
         assert_eq!(strategy.plan(&files, 10 * HOUR), None);
-        // The hour is over by the clock, but nothing later has come: nothing is gained yet.
+        // The window has ended, but is not merged until a later window has data.
         assert_eq!(strategy.plan(&files, 11 * HOUR), None);
         files.push(at(4, 11 * HOUR));
         let plan = strategy.plan(&files, 11 * HOUR).unwrap();
@@ -140,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn windows_are_cut_at_their_start_before_the_epoch_too() {
+    fn window_index_rounds_down_including_negative_timestamps() {
         let strategy = hours(1_000_000);
         assert_eq!(
             [-1, 0, HOUR * MICROS - 1, HOUR * MICROS].map(|t| strategy.window(t)),
@@ -153,11 +157,11 @@ mod tests {
             timestamps_per_second: u64::MAX,
             ..TimeWindowOptions::default()
         };
-        assert_eq!(TimeWindow::new(&endless, &Options::new("")).window(i64::MIN), -1);
+        assert_eq!(TimeWindowStrategy::new(&endless, &Options::new("")).window(i64::MIN), -1);
     }
 
     #[test]
-    fn a_file_from_the_future_does_not_age_the_present() {
+    fn future_timestamp_does_not_close_current_window() {
         let strategy = hours(1_000_000);
         let mut files: Vec<_> = (1..=3).map(|n| at(n, 10 * HOUR)).collect();
         files.push(at(4, 1000 * HOUR));
@@ -167,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_window_of_very_many_files_is_merged_in_turns() {
+    fn large_window_is_merged_in_batches() {
         let files: Vec<_> =
             (0..100).map(|n| at(n, 10 * HOUR)).chain([at(200, 20 * HOUR)]).collect();
         assert_eq!(hours(1_000_000).plan(&files, 20 * HOUR).unwrap().inputs.len(), 32);

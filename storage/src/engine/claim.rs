@@ -1,55 +1,55 @@
-//! Who is doing which background work, so that nobody else does it too.
+//! Exclusive claims on background work, and its retry state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use super::Shared;
+use super::EngineInner;
 use crate::error::Error;
 use crate::model::TableId;
 
-/// Which tables are being worked on.
+/// Tracks the tables with background work in progress or backing off.
 #[derive(Default)]
 pub(crate) struct Claims {
-    state: Mutex<State>,
-    /// A writer has noticed that memory or log are filling up, and nobody has looked since.
-    pub(crate) is_nudged: AtomicBool,
+    state: Mutex<ClaimState>,
+    /// Set when a writer signals memory or log pressure; cleared when the flush worker next polls.
+    pub(crate) flush_wakeup_pending: AtomicBool,
 }
 
 #[derive(Default)]
-pub(crate) struct State {
+pub(crate) struct ClaimState {
     pub(crate) flushing: BTreeSet<TableId>,
-    /// After a failure: not before this monotonic time.
+    /// Earliest retry after a failure, on the monotonic clock.
     pub(crate) flush_not_before: BTreeMap<TableId, Duration>,
-    /// Why the last flush of a table found no room.
-    pub(crate) no_room: BTreeMap<TableId, Arc<Error>>,
+    /// The error of each table whose last flush ran out of disk space.
+    pub(crate) disk_full_errors: BTreeMap<TableId, Arc<Error>>,
     pub(crate) compaction_not_before: BTreeMap<TableId, Duration>,
-    /// When all tables were last looked at for compactions.
-    pub(crate) compaction_looked_at: Option<Duration>,
+    /// Time at which all tables were last scanned for compactions.
+    pub(crate) last_compaction_scan: Option<Duration>,
 }
 
 impl Claims {
-    pub(crate) fn lock(&self) -> MutexGuard<'_, State> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, ClaimState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// The flush of one table; given back when dropped.
-pub(crate) struct Claim {
-    shared: Arc<Shared>,
+/// The exclusive right to flush one table. Released on drop.
+pub(crate) struct FlushClaim {
+    shared: Arc<EngineInner>,
     table: TableId,
 }
 
-impl Claim {
-    /// Claims a table that nobody else has claimed.
-    pub(crate) fn flush(shared: &Arc<Shared>, table: TableId) -> Option<Claim> {
+impl FlushClaim {
+    /// Returns `None` if the table is already claimed.
+    pub(crate) fn flush(shared: &Arc<EngineInner>, table: TableId) -> Option<FlushClaim> {
         let is_new = shared.claims.lock().flushing.insert(table);
-        is_new.then(|| Claim { shared: shared.clone(), table })
+        is_new.then(|| FlushClaim { shared: shared.clone(), table })
     }
 }
 
-impl Drop for Claim {
+impl Drop for FlushClaim {
     fn drop(&mut self) {
         self.shared.claims.lock().flushing.remove(&self.table);
         self.shared.flush_signal.notify_all();

@@ -1,107 +1,105 @@
-//! The time that purging believes.
+//! A wall clock that protects tombstone purging from clock jumps.
 //!
-//! A tombstone purged too early is lost for good, so a sudden jump of the wall clock must not
-//! purge anything. The wall clock is believed while it keeps step with the monotonic clock, and
-//! at a restart if it is not too far beyond the last time that the manifest remembers. When it
-//! jumps ahead, time goes on from the last believed moment at the monotonic clock's pace, and
-//! purging is suspended until the wall clock is in step again, or has kept its own step for a
-//! day, or an operator says that it is right. A wall clock that goes back purges less by itself.
+//! Purging is irreversible, so a sudden jump must not purge anything. The wall clock is trusted
+//! while it tracks the monotonic clock and, after a restart, if it is not too far past the last
+//! time recorded in the manifest. After a forward jump, time advances from the last trusted reading
+//! at the monotonic rate, and purging is suspended until the wall clock is corrected, stays stable
+//! for a day, or is confirmed by an operator. A backward jump only delays purging.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use helenus_platform::clock::Clock;
 
-/// A jumped clock that keeps step for this long afterwards is believed.
-const STEADY_SECONDS: i64 = 24 * 3600;
+/// Time for which a clock must be stable after a jump before it is trusted again.
+const STABLE_SECONDS: i64 = 24 * 3600;
 
 /// Guards purging against jumps of the wall clock.
 pub(crate) struct TrustedClock {
     clock: Arc<dyn Clock>,
     jump_max: i64,
-    state: Mutex<State>,
+    state: Mutex<ClockState>,
 }
 
-/// What both clocks showed at one moment, in seconds.
+/// A simultaneous reading of both clocks, in seconds.
 #[derive(Clone, Copy, Debug)]
-struct Moment {
+struct ClockReading {
     wall: i64,
     monotonic: i64,
 }
 
-struct State {
-    /// The last moment at which the wall clock was believed.
-    believed: Moment,
-    /// Since when the wall clock has been somewhere else.
-    suspected: Option<Moment>,
+struct ClockState {
+    last_trusted: ClockReading,
+    /// The reading at which the current jump was first observed.
+    suspected: Option<ClockReading>,
     jumps: u64,
 }
 
-/// What purging may believe now.
+/// The time to use for purge decisions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PurgeTime {
-    /// Seconds since the epoch; never ahead of what is believed.
+    /// Seconds since the Unix epoch; never ahead of the trusted time.
     pub(crate) now: i64,
     /// Nothing may be purged.
     pub(crate) is_suspended: bool,
 }
 
-impl Moment {
-    fn now(clock: &dyn Clock) -> Moment {
-        Moment {
+impl ClockReading {
+    fn now(clock: &dyn Clock) -> ClockReading {
+        ClockReading {
             wall: clock.wall_micros().div_euclid(1_000_000),
             monotonic: i64::try_from(clock.monotonic().as_secs()).unwrap_or(i64::MAX),
         }
     }
 
-    /// What the wall clock should show when the monotonic clock shows `monotonic`.
+    /// Returns the expected wall time at the given monotonic time.
     fn wall_at(self, monotonic: i64) -> i64 {
         self.wall.saturating_add(monotonic.saturating_sub(self.monotonic))
     }
 }
 
 impl TrustedClock {
-    /// `last_seen` is the last believed time of the run before, 0 if there was none.
+    /// `last_seen` is the last trusted time of the previous run, or 0 if there was none.
     pub(crate) fn new(
         clock: Arc<dyn Clock>,
         last_seen: i64,
         gap_max: i64,
         jump_max: i64,
     ) -> TrustedClock {
-        let now = Moment::now(clock.as_ref());
+        let now = ClockReading::now(clock.as_ref());
         let is_suspect = last_seen > 0 && now.wall > last_seen.saturating_add(gap_max);
-        let state = State {
-            believed: if is_suspect { Moment { wall: last_seen, ..now } } else { now },
+        let state = ClockState {
+            last_trusted: if is_suspect { ClockReading { wall: last_seen, ..now } } else { now },
             suspected: is_suspect.then_some(now),
             jumps: u64::from(is_suspect),
         };
         TrustedClock { clock, jump_max, state: Mutex::new(state) }
     }
 
-    /// What purging may believe now.
+    /// Returns the current time for purge decisions.
     pub(crate) fn now(&self) -> PurgeTime {
         let mut state = self.lock();
-        let now = Moment::now(self.clock.as_ref());
-        let expected = state.believed.wall_at(now.monotonic);
+        let now = ClockReading::now(self.clock.as_ref());
+        let expected = state.last_trusted.wall_at(now.monotonic);
         if now.wall > expected.saturating_add(self.jump_max) {
-            if !self.has_kept_step(&mut state, now) {
+            if !self.is_stable_since_jump(&mut state, now) {
                 return PurgeTime { now: expected, is_suspended: true };
             }
-            state.believed = now;
+            state.last_trusted = now;
         } else if now.wall >= expected.saturating_sub(self.jump_max) {
-            state.believed = now;
+            state.last_trusted = now;
         }
-        // A clock far behind is no new reference: put right again, it must not look jumped.
+        // A clock that is far behind does not become the reference, or its correction would look
+        // like a jump.
         state.suspected = None;
         PurgeTime { now: now.wall, is_suspended: false }
     }
 
-    /// Whether a clock that has jumped has been steady for long enough since.
-    fn has_kept_step(&self, state: &mut State, now: Moment) -> bool {
-        let is_in_step = |since: Moment| {
+    fn is_stable_since_jump(&self, state: &mut ClockState, now: ClockReading) -> bool {
+        let is_in_sync = |since: ClockReading| {
             (now.wall.saturating_sub(since.wall_at(now.monotonic))).abs() <= self.jump_max
         };
         match state.suspected {
-            Some(since) if is_in_step(since) => now.monotonic - since.monotonic >= STEADY_SECONDS,
+            Some(since) if is_in_sync(since) => now.monotonic - since.monotonic >= STABLE_SECONDS,
             _ => {
                 state.jumps += 1;
                 state.suspected = Some(now);
@@ -110,19 +108,19 @@ impl TrustedClock {
         }
     }
 
-    /// Believes the wall clock as it stands.
+    /// Accepts the current wall clock time.
     pub(crate) fn trust(&self) {
         let mut state = self.lock();
-        state.believed = Moment::now(self.clock.as_ref());
+        state.last_trusted = ClockReading::now(self.clock.as_ref());
         state.suspected = None;
     }
 
-    /// How often the clock has jumped.
+    /// Returns the number of jumps detected.
     pub(crate) fn jumps(&self) -> u64 {
         self.lock().jumps
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, ClockState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -149,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_in_step_is_believed() {
+    fn stable_clock_is_trusted() {
         let (clock, trusted) = clocks(START - 10);
         clock.advance(Duration::from_secs(5 * HOUR));
         jump(&clock, 30);
@@ -158,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_jump_ahead_suspends_until_the_clock_is_put_right() {
+    fn forward_jump_suspends_purging_until_corrected() {
         let (clock, trusted) = clocks(0);
         jump(&clock, 1_000_000);
         clock.advance(Duration::from_secs(7));
@@ -177,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_gap_over_a_restart_suspends_until_the_clock_was_steady_for_a_day() {
+    fn long_gap_across_restart_suspends_purging_for_a_day() {
         let (clock, trusted) = clocks(START - 5000);
         assert_eq!(trusted.now(), PurgeTime { now: START - 5000, is_suspended: true });
         clock.advance(Duration::from_secs(23 * HOUR));

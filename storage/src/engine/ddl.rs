@@ -1,10 +1,10 @@
-//! Tables come, change and go.
+//! Creating, altering, dropping and truncating tables.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 
-use super::{Shared, Table, View};
+use super::{EngineInner, Table, TableView};
 use crate::error::{Error, Result};
 use crate::manifest::Edit;
 use crate::model::{KeyspaceId, LogPosition, TableId};
@@ -12,40 +12,40 @@ use crate::options::TableOptions;
 
 const REMOVE_ATTEMPTS: usize = 16;
 
-impl Shared {
+impl EngineInner {
     pub(super) fn create_table(
         &self,
         id: TableId,
         keyspace: KeyspaceId,
         options: TableOptions,
     ) -> Result<()> {
-        let _working = self.working();
+        let _close_guard = self.block_close();
         self.check_open()?;
-        let _alone = self.ddl.lock().unwrap_or_else(PoisonError::into_inner);
+        let _ddl_guard = self.ddl.lock().unwrap_or_else(PoisonError::into_inner);
         if self.tables.load().contains_key(&id) {
             return self.alter_table(id, options);
         }
         let position = self.log.with_lock(|tail| tail);
         if !self.manifest.state().tables.contains_key(&id) {
-            self.make_directory(id)?;
+            self.create_table_directory(id)?;
             self.commit(vec![Edit::CreateTable { table: id, keyspace, position }])?;
         } else {
-            let what = format!(
-                "table {} is on disk and was not named when the engine was opened: \
-                 open it again with the table, or drop it",
+            let message = format!(
+                "table {} exists on disk but was not listed when the engine was opened; \
+                 reopen the engine with the table, or drop it",
                 id.0
             );
-            return Err(Error::invalid(what));
+            return Err(Error::invalid(message));
         }
         let active = self.new_generation(id, position);
         let table = Table::new(id, keyspace, options, active, Vec::new(), Vec::new());
-        self.change_tables(|tables| {
+        self.update_tables(|tables| {
             tables.insert(id, table);
         });
         Ok(())
     }
 
-    pub(super) fn make_directory(&self, id: TableId) -> Result<()> {
+    pub(super) fn create_table_directory(&self, id: TableId) -> Result<()> {
         let directory = self.manifest.directory();
         let path = directory.table(id);
         let io = |error| Error::io("creating a table's directory", &path, error);
@@ -57,22 +57,22 @@ impl Shared {
     pub(super) fn alter_table(&self, id: TableId, options: TableOptions) -> Result<()> {
         let table = self.table(id)?;
         table.set_options(options);
-        table.compactions().expired_looked_at = None;
-        table.wants_compaction.store(true, Ordering::Release);
+        table.compactions().last_expired_check = None;
+        table.needs_compaction.store(true, Ordering::Release);
         self.compaction_signal.notify_all();
         Ok(())
     }
 
     pub(super) fn drop_table(&self, id: TableId) -> Result<()> {
-        let _working = self.working();
+        let _close_guard = self.block_close();
         self.check_open()?;
-        let _alone = self.ddl.lock().unwrap_or_else(PoisonError::into_inner);
+        let _ddl_guard = self.ddl.lock().unwrap_or_else(PoisonError::into_inner);
         let table = self.tables.load().get(&id).cloned();
         if table.is_none() && !self.manifest.state().tables.contains_key(&id) {
             return Ok(());
         }
         if let Some(table) = table {
-            let change = table.begin_change();
+            let change = table.lock_for_change();
             let position = self.log.with_lock(|tail| tail);
             self.commit(vec![Edit::DropTable { table: id, position }])?;
             table.is_dropped.store(true, Ordering::Release);
@@ -80,19 +80,19 @@ impl Shared {
             self.flush_signal.notify_all();
             let next = self.new_generation(id, position);
             let view = self.log.with_lock(|_| table.clear(&change, next));
-            view.sstables().iter().for_each(|file| self.cache.forget(file.handle()));
+            view.sstables().iter().for_each(|file| self.cache.evict_table(file.handle()));
         } else {
             let position = self.log.with_lock(|tail| tail);
             self.commit(vec![Edit::DropTable { table: id, position }])?;
         }
-        self.change_tables(|tables| {
+        self.update_tables(|tables| {
             tables.remove(&id);
         });
         self.remove_directory(id)?;
         self.recycle_log()
     }
 
-    /// Removes the directory of a table that the manifest knows to be dropped.
+    /// Removes the directory of a table that the manifest records as dropped.
     pub(super) fn remove_directory(&self, id: TableId) -> Result<()> {
         let directory = self.manifest.directory();
         let path = directory.table(id);
@@ -106,16 +106,21 @@ impl Shared {
     }
 
     pub(super) fn truncate(&self, id: TableId, at: u64) -> Result<()> {
-        let _working = self.working();
+        let _close_guard = self.block_close();
         self.check_open()?;
         let table = self.table(id)?;
-        let change = table.begin_change();
-        let truncation = |position, view: &View| {
+        let change = table.lock_for_change();
+        let truncation = |position, view: &TableView| {
             let open = view.sstables().iter().map(|file| file.id());
             let sstables = open.chain(view.unreadable.iter().map(|file| file.id)).collect();
-            self.stamped(vec![Edit::TruncateTable { table: id, position, sstables }])
+            self.with_clock_and_log_edits(vec![Edit::TruncateTable {
+                table: id,
+                position,
+                sstables,
+            }])
         };
-        // On a full disk this is refused, and nothing has changed. Later a failure would be for good.
+        // Reserve manifest space first, so that a full disk fails before anything changes. A later
+        // failure would be fatal.
         let reserved =
             self.manifest.reserve(&truncation(LogPosition(u64::MAX), &table.view.load()))?;
         let (position, view) = self.log.with_lock(|tail| {
@@ -125,10 +130,10 @@ impl Shared {
         table.abandon_pins();
         self.flush_signal.notify_all();
         reserved.commit(&truncation(position, &view)).inspect_err(|error| {
-            // Readers have been shown the empty table, and a restart may bring the data back.
+            // Readers have already seen the empty table, but a restart may bring the data back.
             self.health.fail(Arc::new(Error::invalid(format!("truncating failed: {error}"))));
         })?;
-        self.note_manifest();
+        self.propagate_manifest_failure();
         drop(change);
         self.remove_files(view.sstables())?;
         for file in view.unreadable.iter() {
@@ -141,14 +146,14 @@ impl Shared {
         self.recycle_log()
     }
 
-    pub(super) fn note_truncation(&self, id: TableId, at: u64) -> Result<()> {
+    pub(super) fn restore_truncation_time(&self, id: TableId, at: u64) -> Result<()> {
         let table = self.table(id)?;
         self.log.with_lock(|_| table.truncated_at.fetch_max(at, Ordering::SeqCst));
         Ok(())
     }
 
-    /// Replaces the map of tables; called with `ddl` held.
-    fn change_tables(&self, change: impl FnOnce(&mut BTreeMap<TableId, Arc<Table>>)) {
+    /// Replaces the table map. The caller must hold `ddl`.
+    fn update_tables(&self, change: impl FnOnce(&mut BTreeMap<TableId, Arc<Table>>)) {
         let mut tables = BTreeMap::clone(&self.tables.load());
         change(&mut tables);
         self.tables.store(Arc::new(tables));

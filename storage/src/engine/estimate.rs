@@ -1,32 +1,31 @@
-//! How a table's partitions lie on the ring, and how large they are: estimates from what is in
-//! memory, without reading any file.
+//! Estimates of partition distribution and size, computed without disk I/O.
 
-use super::{Shared, Table};
+use super::{EngineInner, Table};
 use crate::model::Token;
-use crate::sstable::{Extent, PartitionSizes, RowSketch};
+use crate::sstable::{PartitionSizes, RowSketch, SizeEstimate};
 
-impl Shared {
-    /// For each token, what of the table lies up to it.
-    pub(super) fn extents(&self, table: &Table, tokens: &[Token]) -> Vec<Extent> {
+impl EngineInner {
+    /// Estimates the cumulative partition count and size up to each token.
+    pub(super) fn extents(&self, table: &Table, tokens: &[Token]) -> Vec<SizeEstimate> {
         let view = table.view.load();
-        let mut extents = vec![Extent::default(); tokens.len()];
-        // Files share what was written again: the sketches of their rows say how much.
-        let mut together = RowSketch::default();
-        let mut apart = 0.0;
+        let mut extents = vec![SizeEstimate::default(); tokens.len()];
+        // Overwritten rows appear in several files. The row sketches estimate the overlap.
+        let mut merged_sketch = RowSketch::default();
+        let mut total_rows = 0.0;
         for sstable in view.sstables() {
             for (extent, token) in extents.iter_mut().zip(tokens) {
-                let more = sstable.extent(*token);
-                extent.partitions += more.partitions;
-                extent.bytes += more.bytes;
+                let sstable_extent = sstable.estimate_up_to(*token);
+                extent.partitions += sstable_extent.partitions;
+                extent.bytes += sstable_extent.bytes;
             }
-            apart += sstable.stats().different_rows.count();
-            together.unite(&sstable.stats().different_rows);
+            total_rows += sstable.stats().row_sketch.count();
+            merged_sketch.merge(&sstable.stats().row_sketch);
         }
-        if view.sstables().len() > 1 && apart > 0.0 {
-            let different = (together.count() / apart).min(1.0);
+        if view.sstables().len() > 1 && total_rows > 0.0 {
+            let distinct_ratio = (merged_sketch.count() / total_rows).min(1.0);
             for extent in &mut extents {
-                extent.partitions *= different;
-                extent.bytes *= different;
+                extent.partitions *= distinct_ratio;
+                extent.bytes *= distinct_ratio;
             }
         }
         for memtable in view.memtables().filter(|memtable| !memtable.is_empty()) {
@@ -40,11 +39,11 @@ impl Shared {
         extents
     }
 
-    /// How large the partitions in the table's SSTables are, each counted in every file that has
+    /// Returns the partition size distribution. A partition counts once per SSTable that contains
     /// it.
     pub(super) fn partition_sizes(&self, table: &Table) -> PartitionSizes {
         let mut sizes = PartitionSizes::default();
-        table.view.load().sstables().iter().for_each(|sstable| sizes.unite(sstable.sizes()));
+        table.view.load().sstables().iter().for_each(|sstable| sizes.merge(sstable.sizes()));
         sizes
     }
 }

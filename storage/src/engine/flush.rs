@@ -1,147 +1,161 @@
-//! The flush of one memtable: switch it, let its writers finish, write it out, tell the
-//! manifest, let go of the log.
+//! Memtable flush: switch the memtable, wait for its writers, write SSTables, commit them to the
+//! manifest and recycle the log.
 //!
-//! A crash before the manifest's edit leaves files that the manifest does not know, and the log
-//! still has everything; after it, the log's part is covered, and replay leaves it out.
+//! A crash before the manifest commit leaves orphan files, and the log still has all the data.
+//! After the commit the log interval is covered, and replay skips it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::{Claim, Generation, JobStep, Shared, Table};
-use crate::compaction::{Output, Purge, Rewrite};
+use super::{EngineInner, FlushClaim, JobStep, MemtableGeneration, Table};
+use crate::compaction::{PurgePolicy, Rewriter, ShardedWriter};
 use crate::error::{Error, ErrorKind, Result};
 use crate::manifest::Edit;
 use crate::model::{LogPosition, TableId};
 use crate::read::Budget;
 use crate::sstable::{BlockingAccess, SsTable, WriterOptions};
 
-/// Writers are in the memtable for microseconds; a signal tells when the last has left.
-const SETTLE_WAIT: Duration = Duration::from_millis(1);
-/// After a failure, such as a full disk.
+/// Poll interval while waiting for writers. They finish within microseconds, and the last one also
+/// notifies the flush signal.
+const WRITER_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// Backoff after a failure, such as a full disk.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// A flush being carried out.
+/// A flush in progress.
 pub(super) struct FlushJob {
     table: Arc<Table>,
     not_before: Option<Duration>,
-    /// Of a memtable filled by replay: the log positions whose records are in it or in SSTables.
-    replayed: Option<Vec<Interval>>,
-    stage: Stage,
-    _claim: Claim,
+    /// For a memtable filled by replay, the log intervals contained in it or in SSTables.
+    replayed: Option<Vec<LogInterval>>,
+    stage: FlushStage,
+    _claim: FlushClaim,
 }
 
-/// Log positions from the first up to the second.
-type Interval = (LogPosition, LogPosition);
+/// Start and end of a range of log positions.
+type LogInterval = (LogPosition, LogPosition);
 
-enum Stage {
+enum FlushStage {
     Switch,
-    Settle(Flushing),
-    /// With [`Table::discards`] before it was begun.
-    Write(Flushing, Box<Rewrite>, u64),
+    AwaitWriters(FlushTarget),
+    /// Includes the value of [`Table::cleanup_count`] when writing started.
+    Write(FlushTarget, Box<Rewriter>, u64),
 }
 
-/// The memtable being flushed, and the part of the log that its files cover.
+/// The memtable being flushed and the log intervals that its SSTables cover.
 #[derive(Clone)]
-struct Flushing {
-    generation: Arc<Generation>,
+struct FlushTarget {
+    generation: Arc<MemtableGeneration>,
     end: LogPosition,
-    covered: Vec<Interval>,
+    covered: Vec<LogInterval>,
 }
 
 impl FlushJob {
-    pub(super) fn new(table: Arc<Table>, claim: Claim, not_before: Option<Duration>) -> FlushJob {
-        FlushJob { table, not_before, replayed: None, stage: Stage::Switch, _claim: claim }
+    pub(super) fn new(
+        table: Arc<Table>,
+        claim: FlushClaim,
+        not_before: Option<Duration>,
+    ) -> FlushJob {
+        FlushJob { table, not_before, replayed: None, stage: FlushStage::Switch, _claim: claim }
     }
 
-    /// The flush of a memtable that was filled by replay and has been switched; `covered` tells
-    /// what of the log is in it or in SSTables.
-    pub(super) fn replayed(table: Arc<Table>, claim: Claim, covered: Vec<Interval>) -> FlushJob {
+    /// Creates the flush of a switched memtable that was filled by replay. `covered` lists the log
+    /// intervals contained in it or in SSTables.
+    pub(super) fn for_replay(
+        table: Arc<Table>,
+        claim: FlushClaim,
+        covered: Vec<LogInterval>,
+    ) -> FlushJob {
         FlushJob { replayed: Some(covered), ..FlushJob::new(table, claim, None) }
     }
 
-    pub(super) fn step(&mut self, shared: &Arc<Shared>, budget: &mut Budget) -> Result<JobStep> {
+    pub(super) fn step(
+        &mut self,
+        shared: &Arc<EngineInner>,
+        budget: &mut Budget,
+    ) -> Result<JobStep> {
         if let Some(at) = self.not_before
             && shared.clock.monotonic() < at
         {
             return Ok(JobStep::WaitUntil(at));
         }
-        let stepped = self.advance(shared, budget);
-        let stepped = self.table.cancel_if_dropped(stepped);
+        let result = self.advance(shared, budget);
+        let result = self.table.cancel_if_dropped(result);
         let mut claims = shared.claims.lock();
-        match &stepped {
+        match &result {
             Ok(JobStep::Done) => {
                 claims.flush_not_before.remove(&self.table.id);
-                claims.no_room.remove(&self.table.id);
+                claims.disk_full_errors.remove(&self.table.id);
             }
             Ok(JobStep::Again | JobStep::WaitUntil(_)) => {}
             Err(error) => {
                 let retry_at = shared.clock.monotonic() + RETRY_AFTER;
                 claims.flush_not_before.insert(self.table.id, retry_at);
                 if error.kind() == ErrorKind::DiskFull {
-                    let why = Error::new(ErrorKind::DiskFull, error.to_string());
-                    claims.no_room.insert(self.table.id, Arc::new(why));
+                    let cause = Error::new(ErrorKind::DiskFull, error.to_string());
+                    claims.disk_full_errors.insert(self.table.id, Arc::new(cause));
                 }
                 shared.metrics.flush_failures.add(1);
-                // Whoever waits for this flush may want to give up.
+                // Let waiters observe the failure.
                 shared.flush_signal.notify_all();
             }
         }
-        stepped
+        result
     }
 
-    fn advance(&mut self, shared: &Arc<Shared>, budget: &mut Budget) -> Result<JobStep> {
+    fn advance(&mut self, shared: &Arc<EngineInner>, budget: &mut Budget) -> Result<JobStep> {
         if self.table.is_dropped() {
             return Ok(JobStep::Done);
         }
         match &mut self.stage {
-            Stage::Switch => {
+            FlushStage::Switch => {
                 let Some(mut flushing) = switch(shared, &self.table) else {
                     return Ok(JobStep::Done);
                 };
                 if let Some(replayed) = self.replayed.take() {
                     flushing.covered = replayed;
                 }
-                self.stage = Stage::Settle(flushing);
+                self.stage = FlushStage::AwaitWriters(flushing);
                 Ok(JobStep::Again)
             }
-            Stage::Settle(flushing) => {
-                if !flushing.generation.is_settled() {
-                    return Ok(JobStep::WaitUntil(shared.clock.monotonic() + SETTLE_WAIT));
+            FlushStage::AwaitWriters(flushing) => {
+                if !flushing.generation.is_quiescent() {
+                    return Ok(JobStep::WaitUntil(shared.clock.monotonic() + WRITER_POLL_INTERVAL));
                 }
-                // A record may touch several tables: no file may hold a part of one that a
-                // power cut would take from the log.
+                // A record may span several tables, so no SSTable may contain part of a record that
+                // a power loss could remove from the log.
                 if shared.log.durable() < flushing.end {
                     shared.log.sync()?;
                 }
                 let flushing = flushing.clone();
-                let discards = self.table.discards.load(Ordering::SeqCst);
-                let rewrite = begin(shared, &self.table, &flushing);
-                self.stage = Stage::Write(flushing, Box::new(rewrite), discards);
+                let cleanup_count = self.table.cleanup_count.load(Ordering::SeqCst);
+                let rewrite = start_rewrite(shared, &self.table, &flushing);
+                self.stage = FlushStage::Write(flushing, Box::new(rewrite), cleanup_count);
                 Ok(JobStep::Again)
             }
-            Stage::Write(flushing, rewrite, discards) => {
+            FlushStage::Write(flushing, rewrite, cleanup_count) => {
                 let blocks = BlockingAccess::new(None);
-                if !rewrite.step(&blocks, &|_| Purge::NOTHING, budget)? {
+                if !rewrite.step(&blocks, &|_| PurgePolicy::NOTHING, budget)? {
                     return Ok(JobStep::Again);
                 }
                 let files = rewrite.output.finish()?;
-                if finish(shared, &self.table, flushing, files, *discards)? {
+                if finish(shared, &self.table, flushing, files, *cleanup_count)? {
                     return Ok(JobStep::Done);
                 }
-                self.stage = Stage::Settle(flushing.clone());
+                self.stage = FlushStage::AwaitWriters(flushing.clone());
                 Ok(JobStep::Again)
             }
         }
     }
 }
 
-/// The oldest memtable that waits for its flush, else the active one, if it holds anything.
-fn switch(shared: &Shared, table: &Table) -> Option<Flushing> {
-    let change = table.begin_change();
+/// Returns the oldest memtable awaiting a flush. If there is none, switches out the active memtable
+/// unless it is empty.
+fn switch(shared: &EngineInner, table: &Table) -> Option<FlushTarget> {
+    let change = table.lock_for_change();
     let view = table.view.load_full();
     if view.flushing.is_empty() {
-        table.wants_flush.store(false, Ordering::Release);
+        table.needs_flush.store(false, Ordering::Release);
         if view.active.is_idle() {
             return None;
         }
@@ -151,42 +165,45 @@ fn switch(shared: &Shared, table: &Table) -> Option<Flushing> {
     let generation = view.flushing.first()?.clone();
     let next = view.flushing.get(1).unwrap_or(&view.active);
     let (start, end) = (generation.start, next.start);
-    Some(Flushing { generation, end, covered: vec![(start, end)] })
+    Some(FlushTarget { generation, end, covered: vec![(start, end)] })
 }
 
-fn begin(shared: &Shared, table: &Table, flushing: &Flushing) -> Rewrite {
+fn start_rewrite(shared: &EngineInner, table: &Table, flushing: &FlushTarget) -> Rewriter {
     let mut options = shared.writer_options(table);
     options.log_intervals.clone_from(&flushing.covered);
     let (manifest, cache) = (shared.manifest.clone(), shared.cache.clone());
-    let output = Output::new(manifest, cache, options, 1);
-    // Of one that was filled by replay, and may end anywhere, replay has left it out.
+    let output = ShardedWriter::new(manifest, cache, options, 1);
+    // A memtable filled by replay may end anywhere, but replay has already omitted cleaned-up
+    // ranges.
     let end = flushing.covered.iter().map(|(_, end)| *end).max().unwrap_or(flushing.end);
-    let discarded = shared.discarded_before(table, end);
-    Rewrite::flush(flushing.generation.memtable.clone(), output).without(vec![discarded])
+    let cleanup_ranges = shared.cleanup_ranges_for_memtable(table, end);
+    Rewriter::flush(flushing.generation.memtable.clone(), output)
+        .with_cleanup_ranges(vec![cleanup_ranges])
 }
 
-/// Puts the files in the place of the memtable; or not, if they have something that was given up
-/// meanwhile: then it is to be written again.
+/// Replaces the memtable with its SSTables. Returns `false` if a cleanup started in the meantime,
+/// in which case the memtable must be written again.
 fn finish(
-    shared: &Shared,
+    shared: &EngineInner,
     table: &Table,
-    flushing: &Flushing,
+    flushing: &FlushTarget,
     files: Vec<Arc<SsTable>>,
-    discards: u64,
+    cleanup_count: u64,
 ) -> Result<bool> {
-    let change = table.begin_change();
+    let change = table.lock_for_change();
     let view = table.view.load_full();
-    let is_wanted = view.flushing.iter().any(|other| Arc::ptr_eq(other, &flushing.generation));
-    if !is_wanted || table.is_dropped() {
-        // Truncated or dropped meanwhile: the files are nobody's.
+    let is_current = view.flushing.iter().any(|other| Arc::ptr_eq(other, &flushing.generation));
+    if !is_current || table.is_dropped() {
+        // The table was truncated or dropped during the flush, so the files are orphans.
         return shared.remove_files(&files).map(|()| true);
     }
-    if table.discards.load(Ordering::SeqCst) != discards {
+    if table.cleanup_count.load(Ordering::SeqCst) != cleanup_count {
         return shared.remove_files(&files).map(|()| false);
     }
     shared.recycle_too_early(table.id, flushing.end)?;
-    let mut edits: Vec<Edit> = files.iter().flat_map(|file| added(table.id, file)).collect();
-    let covered = |&(start, end): &Interval| Edit::Covered { table: table.id, start, end };
+    let mut edits: Vec<Edit> =
+        files.iter().flat_map(|file| sstable_added_edits(table.id, file)).collect();
+    let covered = |&(start, end): &LogInterval| Edit::Covered { table: table.id, start, end };
     edits.extend(flushing.covered.iter().map(covered));
     shared.commit_files(edits, &files)?;
     table.install_flush(&change, &flushing.generation, &files);
@@ -194,13 +211,16 @@ fn finish(
     drop(change);
     shared.metrics.flushes.add(1);
     shared.metrics.flush_bytes.add(files.iter().map(|file| file.file_bytes()).sum());
-    table.wants_compaction.store(true, Ordering::Release);
+    table.needs_compaction.store(true, Ordering::Release);
     shared.compaction_signal.notify_all();
     shared.recycle_log().map(|()| true)
 }
 
-/// What the manifest is told of a new SSTable.
-pub(crate) fn added(table: TableId, file: &SsTable) -> impl Iterator<Item = Edit> + use<> {
+/// Returns the manifest edits that add an SSTable.
+pub(crate) fn sstable_added_edits(
+    table: TableId,
+    file: &SsTable,
+) -> impl Iterator<Item = Edit> + use<> {
     let (id, file_bytes) = (file.id(), file.file_bytes());
     let tokens = file.stats().keys.as_ref().map(|(first, last)| Edit::Tokens {
         table,
@@ -211,13 +231,16 @@ pub(crate) fn added(table: TableId, file: &SsTable) -> impl Iterator<Item = Edit
     std::iter::once(Edit::AddSsTable { table, id, file_bytes }).chain(tokens)
 }
 
-impl Shared {
-    /// A new memtable that owns the log from `start`.
-    pub(super) fn new_generation(&self, table: TableId, start: LogPosition) -> Arc<Generation> {
-        Generation::new(table, self.options.memtable_shards, start, self.memory.clone())
+impl EngineInner {
+    /// Creates a memtable for log records from `start` onwards.
+    pub(super) fn new_generation(
+        &self,
+        table: TableId,
+        start: LogPosition,
+    ) -> Arc<MemtableGeneration> {
+        MemtableGeneration::new(table, self.options.memtable_shards, start, self.memory.clone())
     }
 
-    /// How files of this table are written.
     pub(crate) fn writer_options(&self, table: &Table) -> WriterOptions {
         let options = table.options.load();
         WriterOptions {
@@ -227,24 +250,25 @@ impl Shared {
             bloom_fp_chance: options.bloom_fp_chance,
             block_bytes: options.block_bytes.unwrap_or(self.options.block_bytes),
             origin: self.options.host_id,
-            written_at: u32::try_from(self.trusted.now().now).unwrap_or(0),
+            written_at: u32::try_from(self.trusted_clock.now().now).unwrap_or(0),
             ..WriterOptions::new(table.id)
         }
     }
 
-    /// Commits edits that add `files`; if it is certain that they do not hold, the files go.
+    /// Commits edits that add `files`, and deletes the files if the commit definitely did not take
+    /// effect.
     pub(crate) fn commit_files(&self, edits: Vec<Edit>, files: &[Arc<SsTable>]) -> Result<()> {
         let committed = self.commit(edits);
         if committed.is_err() && self.manifest.failure().is_none() {
-            // The commit's error says more than a second one could.
+            // The commit error is more informative than a removal error.
             let _ = self.remove_files(files);
         }
         committed
     }
 
-    /// Edits, with the time as it is believed now and what is known of the log.
-    pub(super) fn stamped(&self, mut edits: Vec<Edit>) -> Vec<Edit> {
-        let time = self.trusted.now();
+    /// Appends the trusted time and the durable log position to `edits`.
+    pub(super) fn with_clock_and_log_edits(&self, mut edits: Vec<Edit>) -> Vec<Edit> {
+        let time = self.trusted_clock.now();
         if !time.is_suspended {
             edits.push(Edit::Time { seconds: time.now });
         }
@@ -252,24 +276,25 @@ impl Shared {
         edits
     }
 
-    /// Commits edits, stamped.
+    /// Commits `edits` along with the trusted time and the durable log position.
     pub(crate) fn commit(&self, edits: Vec<Edit>) -> Result<()> {
-        let committed = self.manifest.commit(&self.stamped(edits));
-        self.note_manifest();
+        let committed = self.manifest.commit(&self.with_clock_and_log_edits(edits));
+        self.propagate_manifest_failure();
         committed
     }
 
-    /// A commit that holds may yet have been the manifest's last.
-    pub(super) fn note_manifest(&self) {
+    /// Fails the engine if the manifest has failed, which can happen even after a successful
+    /// commit.
+    pub(super) fn propagate_manifest_failure(&self) {
         if let Some(cause) = self.manifest.failure() {
             self.health.fail(cause);
         }
     }
 
-    /// Removes files that nothing refers to any more, here or in the manifest.
+    /// Deletes SSTables that neither the engine nor the manifest references.
     pub(crate) fn remove_files(&self, files: &[Arc<SsTable>]) -> Result<()> {
         for file in files {
-            self.cache.forget(file.handle());
+            self.cache.evict_table(file.handle());
             let disk = &self.manifest.directory().disk;
             let removed = disk.remove(file.path());
             removed.map_err(|e| Error::io("removing an SSTable", file.path(), e))?;

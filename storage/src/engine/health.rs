@@ -1,63 +1,63 @@
-//! The latch that a failure sets for good.
+//! Latch for fatal errors.
 //!
-//! After a failed sync nobody knows what the disk holds; after a failed manifest append nobody
-//! knows what the manifest says. From then on the engine refuses writes with the first cause,
-//! and goes on serving reads, until the directory is opened again.
+//! After a failed sync or manifest append, the on-disk state is unknown. The engine then rejects
+//! writes with the original cause until it is reopened, but keeps serving reads.
 //!
-//! A full disk is no such failure: it is asked again, and writes go on when there is room.
+//! A full disk is not fatal. The operation is retried, and writes resume once space is available.
 
 use std::sync::{Arc, OnceLock};
 
-use super::Shared;
+use super::EngineInner;
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::TableId;
 
-/// Set once, by the first failure after which writing on would be unsafe.
+/// Holds the first failure that makes further writes unsafe.
 #[derive(Debug, Default)]
 pub(crate) struct Health {
     failure: OnceLock<Arc<Error>>,
 }
 
 impl Health {
-    /// Refuses if the engine has failed.
+    /// Returns an error if the engine has failed.
     #[inline]
     pub(crate) fn check(&self) -> Result<()> {
         match self.failure.get() {
             None => Ok(()),
-            Some(cause) => Err(refused(cause.clone())),
+            Some(cause) => Err(engine_failed(cause.clone())),
         }
     }
 
-    /// Records a failure; the first one stays.
+    /// Records a failure, unless one is already recorded.
     pub(crate) fn fail(&self, error: Arc<Error>) {
-        // A second failure adds nothing: the first is the cause that an operator needs.
+        // The first failure is the root cause that an operator needs.
         let _ = self.failure.set(error);
     }
 
-    /// The failure, if there was one.
     pub(crate) fn failure(&self) -> Option<Arc<Error>> {
         self.failure.get().cloned()
     }
 }
 
-impl Shared {
-    /// Why the disk had no room when the log or a flush last asked for some, if it had none. Both ask
-    /// again every second.
+impl EngineInner {
+    /// Returns the disk-full error from the latest segment allocation or flush, if any. Both retry
+    /// every second.
     pub(crate) fn disk_full(&self) -> Option<Arc<Error>> {
-        self.log.no_room().or_else(|| {
-            let no_room = self.claims.lock().no_room.clone();
+        self.log.disk_full_error().or_else(|| {
+            let disk_full_errors = self.claims.lock().disk_full_errors.clone();
             let tables = self.tables.load();
-            // What was to be flushed may have been dropped or truncated since.
-            let waits =
+            // The table may have been dropped or truncated since the flush failed.
+            let has_pending_flush =
                 |id: &TableId| tables.get(id).is_some_and(|t| !t.view.load().flushing.is_empty());
-            no_room.into_iter().find_map(|(id, why)| waits(&id).then_some(why))
+            disk_full_errors
+                .into_iter()
+                .find_map(|(id, cause)| has_pending_flush(&id).then_some(cause))
         })
     }
 }
 
-fn refused(cause: Arc<Error>) -> Error {
-    let what = format!("the engine refuses writes since it failed: {cause}");
-    Error::new(ErrorKind::Closed, what).at(cause.place().clone())
+fn engine_failed(cause: Arc<Error>) -> Error {
+    let message = format!("the engine rejects writes after a fatal error: {cause}");
+    Error::new(ErrorKind::Closed, message).at(cause.location().clone())
 }
 
 #[cfg(test)]
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_failure_stays_and_is_named() {
+    fn first_failure_is_retained_and_reported() {
         let health = Health::default();
         health.check().unwrap();
         health.fail(Arc::new(Error::invalid("sync failed")));

@@ -1,9 +1,9 @@
-//! Background work: what kinds there are, and one piece of it being carried out.
+//! Background jobs and their step-wise execution.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Shared;
+use super::EngineInner;
 use super::flush::FlushJob;
 use super::verify::VerifyJob;
 use crate::compaction::CompactionJob;
@@ -11,45 +11,44 @@ use crate::error::Result;
 use crate::log::SyncStep;
 use crate::read::Budget;
 
-/// What kind of background work.
+/// A category of background work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum JobKind {
-    /// Writes and syncs the commit log. One worker; everything waits for it.
+    /// Writes and syncs the commit log. Runs on a single worker; all acknowledgements depend on it.
     LogSync,
     /// Writes memtables out as SSTables.
     Flush,
-    /// Merges SSTables. To be asked for at least every minute, since what may be purged changes
-    /// with time alone.
+    /// Merges SSTables. Poll at least once a minute, since data becomes purgeable as time passes.
     Compaction,
-    /// Reads SSTables only to check them, when somebody has asked for it.
+    /// Verifies SSTable checksums on request.
     Verification,
 }
 
 impl JobKind {
-    /// Every kind there is.
+    /// All job kinds.
     pub const ALL: [JobKind; 4] =
         [JobKind::LogSync, JobKind::Flush, JobKind::Compaction, JobKind::Verification];
 }
 
-/// What a step of a job left to do.
+/// The outcome of one job step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JobStep {
     /// Call again.
     Again,
-    /// Call again at this time of the monotonic clock, or when `work_signal` moves.
+    /// Call again at this monotonic time, or when `work_signal` is notified.
     WaitUntil(Duration),
-    /// The job has ended; ask for the next.
+    /// The job has finished.
     Done,
 }
 
-/// Background work being carried out. Dropping it before its end abandons it without harm.
+/// A background job in progress. It is safe to drop an unfinished job.
 pub struct Job {
-    shared: Arc<Shared>,
-    work: Work,
+    shared: Arc<EngineInner>,
+    work: JobState,
 }
 
-/// What a job does.
-pub(super) enum Work {
+/// Kind-specific job state.
+pub(super) enum JobState {
     LogSync,
     Flush(Box<FlushJob>),
     Compaction(Box<CompactionJob>),
@@ -57,26 +56,25 @@ pub(super) enum Work {
 }
 
 impl Job {
-    pub(super) fn new(shared: &Arc<Shared>, work: Work) -> Job {
+    pub(super) fn new(shared: &Arc<EngineInner>, work: JobState) -> Job {
         Job { shared: shared.clone(), work }
     }
 
-    /// Does a slice of the work. After an error the job has ended; what it was to do is handed
-    /// out again later.
+    /// Runs one step of the job. An error ends the job, and its work is rescheduled later.
     pub fn step(&mut self, budget: &mut Budget) -> Result<JobStep> {
-        let _working = self.shared.working();
+        let _close_guard = self.shared.block_close();
         if self.shared.is_closed() {
             return Ok(JobStep::Done);
         }
         match &mut self.work {
-            Work::LogSync => Ok(match self.shared.log.sync_step() {
+            JobState::LogSync => Ok(match self.shared.log.sync_step() {
                 SyncStep::Idle => JobStep::Done,
                 SyncStep::Again => JobStep::Again,
                 SyncStep::WaitUntil(at) => JobStep::WaitUntil(at),
             }),
-            Work::Flush(job) => job.step(&self.shared, budget),
-            Work::Compaction(job) => job.step(&self.shared, budget),
-            Work::Verification(job) => job.step(&self.shared),
+            JobState::Flush(job) => job.step(&self.shared, budget),
+            JobState::Compaction(job) => job.step(&self.shared, budget),
+            JobState::Verification(job) => job.step(&self.shared),
         }
     }
 }

@@ -1,5 +1,4 @@
-//! Memtables with what the engine must know of them: which part of the log they own, who is
-//! still writing to them, how much memory they hold.
+//! Memtable bookkeeping: log position ownership, in-flight writers and memory accounting.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -7,23 +6,23 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use crate::memtable::Memtable;
 use crate::model::{LogPosition, TableId};
 
-/// The memory that all memtables of an engine hold together.
+/// Tracks the total memory used by an engine's memtables.
 #[derive(Debug)]
-pub(crate) struct Memory {
+pub(crate) struct MemtablePool {
     bytes_max: usize,
     bytes: AtomicUsize,
 }
 
-impl Memory {
-    pub(crate) fn new(bytes_max: usize) -> Memory {
-        Memory { bytes_max: bytes_max.max(1), bytes: AtomicUsize::new(0) }
+impl MemtablePool {
+    pub(crate) fn new(bytes_max: usize) -> MemtablePool {
+        MemtablePool { bytes_max: bytes_max.max(1), bytes: AtomicUsize::new(0) }
     }
 
     pub(crate) fn bytes(&self) -> usize {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Time to flush, whatever one memtable holds.
+    /// Returns whether a flush is due regardless of individual memtable sizes.
     pub(crate) fn is_half_full(&self) -> bool {
         self.bytes() > self.bytes_max / 2
     }
@@ -33,37 +32,38 @@ impl Memory {
     }
 }
 
-/// One memtable, from its creation until its flush is in the manifest.
-pub(crate) struct Generation {
+/// A memtable, from its creation until its flush is committed to the manifest.
+pub(crate) struct MemtableGeneration {
     pub(crate) memtable: Arc<Memtable>,
-    /// It owns the records that were appended from here on, until it was switched.
+    /// The memtable receives the records appended from this position until it is switched.
     pub(crate) start: LogPosition,
-    /// Every record that the memtable holds something of ends after this position: `start` until the
-    /// first writer enters an empty memtable, since the log goes on for other tables meanwhile.
-    holds_after: AtomicU64,
-    /// A writer has entered. Changed only under the log's append lock.
-    is_entered: AtomicBool,
-    /// Writers whose record is in the log and not yet in the memtable.
+    /// Every record in the memtable ends after this position. Starts at `start` and advances when
+    /// the first writer finds the memtable empty, since other tables may have extended the log by
+    /// then.
+    min_position: AtomicU64,
+    /// Modified only under the log's append lock.
+    has_had_writer: AtomicBool,
+    /// Writers whose record is in the log but not yet in the memtable.
     writers: AtomicUsize,
-    /// No further writer enters.
+    /// Set once the memtable accepts no new writers.
     is_switched: AtomicBool,
-    /// What `memory` believes that the memtable holds; never goes down.
+    /// Bytes charged to `memory`. Never decreases.
     accounted: AtomicUsize,
-    memory: Arc<Memory>,
+    memory: Arc<MemtablePool>,
 }
 
-impl Generation {
+impl MemtableGeneration {
     pub(crate) fn new(
         table: TableId,
         shards: usize,
         start: LogPosition,
-        memory: Arc<Memory>,
-    ) -> Arc<Generation> {
-        Arc::new(Generation {
+        memory: Arc<MemtablePool>,
+    ) -> Arc<MemtableGeneration> {
+        Arc::new(MemtableGeneration {
             memtable: Arc::new(Memtable::new(table, shards, start)),
             start,
-            holds_after: AtomicU64::new(start.0),
-            is_entered: AtomicBool::new(false),
+            min_position: AtomicU64::new(start.0),
+            has_had_writer: AtomicBool::new(false),
             writers: AtomicUsize::new(0),
             is_switched: AtomicBool::new(false),
             accounted: AtomicUsize::new(0),
@@ -71,43 +71,44 @@ impl Generation {
         })
     }
 
-    /// Enters a writer whose record ends at `end`; called under the log's append lock, so never after
-    /// the switch.
-    pub(crate) fn enter(self: &Arc<Generation>, end: LogPosition) -> WriterGuard {
-        if !self.is_entered.load(Ordering::Relaxed) {
-            self.is_entered.store(true, Ordering::Relaxed);
-            // One that was filled from the log after a crash holds older records.
+    /// Registers a writer whose record ends at `end`. Called under the log's append lock, and
+    /// therefore never after the switch.
+    pub(crate) fn register_writer(self: &Arc<MemtableGeneration>, end: LogPosition) -> WriterGuard {
+        if !self.has_had_writer.load(Ordering::Relaxed) {
+            self.has_had_writer.store(true, Ordering::Relaxed);
+            // A memtable filled by replay already holds older records.
             if self.memtable.is_empty() {
-                self.holds_after.store(end.0.saturating_sub(1), Ordering::SeqCst);
+                self.min_position.store(end.0.saturating_sub(1), Ordering::SeqCst);
             }
         }
         self.writers.fetch_add(1, Ordering::SeqCst);
         WriterGuard(self.clone())
     }
 
-    /// Lets no further writer enter; called under the log's append lock.
+    /// Closes the memtable to new writers. Called under the log's append lock.
     pub(crate) fn switch(&self) {
         self.is_switched.store(true, Ordering::SeqCst);
     }
 
-    /// Every writer that entered has applied.
-    pub(crate) fn is_settled(&self) -> bool {
+    /// Returns whether all registered writers have finished.
+    pub(crate) fn is_quiescent(&self) -> bool {
         self.writers.load(Ordering::SeqCst) == 0
     }
 
-    /// Nothing is in the memtable, nor will be of a record that is in the log already. Who has left
-    /// has applied, so the writers are looked at first.
+    /// Returns whether the memtable is empty and has no in-flight writers. Writers apply their
+    /// update before they deregister, so they must be checked first.
     pub(crate) fn is_idle(&self) -> bool {
-        self.is_settled() && self.memtable.is_empty()
+        self.is_quiescent() && self.memtable.is_empty()
     }
 
-    /// Whether it may hold anything of a record that ends at or before `position`.
-    pub(crate) fn holds(&self, position: LogPosition) -> bool {
-        !self.is_idle() && self.holds_after.load(Ordering::SeqCst) < position.0
+    /// Returns whether the memtable may contain data from a record that ends at or before
+    /// `position`.
+    pub(crate) fn may_contain_up_to(&self, position: LogPosition) -> bool {
+        !self.is_idle() && self.min_position.load(Ordering::SeqCst) < position.0
     }
 
-    /// Brings the account up to what the memtable holds now.
-    pub(crate) fn account(&self) -> usize {
+    /// Charges the memtable's growth to the pool and returns its current size.
+    pub(crate) fn update_accounting(&self) -> usize {
         let bytes = self.memtable.bytes();
         let before = self.accounted.fetch_max(bytes, Ordering::Relaxed);
         if bytes > before {
@@ -117,18 +118,18 @@ impl Generation {
     }
 }
 
-impl Drop for Generation {
+impl Drop for MemtableGeneration {
     fn drop(&mut self) {
         self.memory.bytes.fetch_sub(*self.accounted.get_mut(), Ordering::Relaxed);
     }
 }
 
-/// A writer between its place in the log and its memtable. Leaves when dropped, however the
-/// write ends: a flush never waits for a writer that failed.
-pub(crate) struct WriterGuard(Arc<Generation>);
+/// Registration of a writer between its log append and its memtable update. Deregisters on drop, so
+/// a flush never waits for a failed writer.
+pub(crate) struct WriterGuard(Arc<MemtableGeneration>);
 
 impl WriterGuard {
-    pub(crate) fn generation(&self) -> &Arc<Generation> {
+    pub(crate) fn generation(&self) -> &Arc<MemtableGeneration> {
         &self.0
     }
 

@@ -1,16 +1,15 @@
-//! Opening a data directory, step by step.
+//! Opening a data directory.
 //!
-//! 1. Lock the directory, check whose it is and its format, read the manifest (`manifest`).
-//! 2. Agree on the tables: those that the caller names and the manifest does not know are new;
-//!    those that he does not name are left alone, or dropped if the options say so.
-//! 3. Open every SSTable that the manifest names. One that is damaged or missing stays a part of
-//!    its table: a read that needs it is an error that names it (`damage`). One of a newer format
-//!    is refused, and so is a table whose whole directory is missing.
-//! 4. Open the commit log, which must be there if it ever was.
-//! 5. Remove what the manifest proves to be garbage: dropped tables' directories, files with an
-//!    id of our own that it does not name. Anything else that lies around is left alone, and so is
-//!    all that a table has of which a file is missing or damaged: there may be use for it.
-//! 6. Replay it into memtables, leaving out what SSTables cover, what was truncated or dropped
+//! 1. Lock the directory, check its identity and format, and read the manifest (`manifest`).
+//! 2. Reconcile tables. Those listed by the caller but unknown to the manifest are created.
+//!    Unlisted ones are left untouched, or dropped if the options request it.
+//! 3. Open every SSTable in the manifest. A corrupt or missing one stays in its table, and reads
+//!    that need it fail (`corruption`). A newer format or a missing table directory fails the open.
+//! 4. Open the commit log, which must exist if it was ever created.
+//! 5. Delete files that the manifest proves obsolete: directories of dropped tables, and
+//!    unreferenced files with ids issued by this directory. Unknown files are kept, as are all
+//!    files of a table with a missing or corrupt SSTable, since they may help recovery.
+//! 6. Replay the log into memtables, skipping data that was flushed, truncated or dropped
 //!    (`replay`).
 
 use std::collections::BTreeMap;
@@ -24,15 +23,15 @@ use helenus_platform::disk::{Disk, Entry};
 use helenus_platform::random::Random;
 use helenus_platform::signal::Signal;
 
-use super::damage::Unreadable;
+use super::corruption::UnreadableSsTable;
 use super::health::Health;
-use super::memory::{Generation, Memory};
+use super::memory::{MemtableGeneration, MemtablePool};
 use super::replay::replay;
-use super::{Claims, Shared, Table, TrustedClock, planted};
-use crate::compaction::Pace;
+use super::{Claims, EngineInner, Table, TrustedClock, fault_injection};
+use crate::compaction::RateLimiter;
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::{CommitLog, LogOptions, Replay};
-use crate::manifest::{Directory, Edit, Manifest, SsTableState, State};
+use crate::manifest::{Directory, Edit, Manifest, ManifestState, SsTableState};
 use crate::metrics::Metrics;
 use crate::model::{KeyspaceId, LogPosition, SsTableId, TableId};
 use crate::options::{Options, TableOptions};
@@ -45,31 +44,31 @@ pub(super) fn open(
     disk: Arc<dyn Disk>,
     clock: Arc<dyn Clock>,
     random: Arc<dyn Random>,
-    named: &[(TableId, KeyspaceId, TableOptions)],
-) -> Result<Arc<Shared>> {
+    listed: &[(TableId, KeyspaceId, TableOptions)],
+) -> Result<Arc<EngineInner>> {
     let manifest = Arc::new(Manifest::open(disk.clone(), &options.dir, random.clone())?);
-    create_new_tables(&manifest, named)?;
-    if options.drop_unnamed_tables {
-        drop_unnamed_tables(&manifest, named)?;
+    create_new_tables(&manifest, listed)?;
+    if options.drop_unlisted_tables {
+        drop_unlisted_tables(&manifest, listed)?;
     }
     let metrics = Metrics::default();
     let cache = BlockCache::new(options.block_cache_bytes as u64);
-    let memory = Arc::new(Memory::new(options.memtable_total_bytes_max));
+    let memory = Arc::new(MemtablePool::new(options.memtable_total_bytes_max));
     let mut tables = Tables::new();
-    for (id, keyspace, table_options) in named {
+    for (id, keyspace, table_options) in listed {
         let (files, unreadable) = open_files(&manifest, *id, &cache)?;
         let start = LogPosition::START;
-        let active = Generation::new(*id, options.memtable_shards, start, memory.clone());
+        let active = MemtableGeneration::new(*id, options.memtable_shards, start, memory.clone());
         let table = Table::new(*id, *keyspace, table_options.clone(), active, files, unreadable);
         tables.insert(*id, table);
     }
-    let (log, found) = open_log(&manifest, &options, disk, clock.clone(), random)?;
+    let (log, log_replay) = open_log(&manifest, &options, disk, clock.clone(), random)?;
     remove_garbage(&manifest, &metrics, &tables)?;
     let state = manifest.state();
     let (gap, jump) = (options.clock_gap_max_seconds, options.clock_jump_max_seconds);
-    let shared = Arc::new(Shared {
+    let shared = Arc::new(EngineInner {
         options,
-        trusted: TrustedClock::new(clock.clone(), state.time, gap, jump),
+        trusted_clock: TrustedClock::new(clock.clone(), state.time, gap, jump),
         clock,
         log,
         manifest,
@@ -80,47 +79,47 @@ pub(super) fn open(
         claims: Claims::default(),
         flush_signal: Signal::new(),
         compaction_signal: Signal::new(),
-        compaction_pace: Pace::default(),
+        compaction_rate_limiter: RateLimiter::default(),
         compacting_bytes: Arc::default(),
         verify_signal: Signal::new(),
         phase: AtomicU8::new(super::OPEN),
         log_start: AtomicU64::new(0),
-        log_damage: OnceLock::new(),
+        log_corruption: OnceLock::new(),
         tables: ArcSwap::from_pointee(tables),
         ddl: Mutex::new(()),
-        working: RwLock::new(()),
+        close_lock: RwLock::new(()),
     });
-    let damage = replay(&shared, found, &state)?;
-    // Nobody else has this engine yet.
-    let _ = shared.log_damage.set(damage);
+    let corruption = replay(&shared, log_replay, &state)?;
+    // Cannot fail: the engine is not shared yet.
+    let _ = shared.log_corruption.set(corruption);
     shared.recycle_log()?;
     Ok(shared)
 }
 
-/// Records the tables that the manifest does not know yet.
+/// Adds tables that are missing from the manifest.
 fn create_new_tables(
     manifest: &Manifest,
-    named: &[(TableId, KeyspaceId, TableOptions)],
+    listed: &[(TableId, KeyspaceId, TableOptions)],
 ) -> Result<()> {
     let state = manifest.state();
     let directory = manifest.directory();
-    let make = |path: &Path| {
-        let made = directory.disk.create_dir_all(path);
-        made.map_err(|error| Error::io("creating a directory", path, error))
+    let create_dir = |path: &Path| {
+        let created = directory.disk.create_dir_all(path);
+        created.map_err(|error| Error::io("creating a directory", path, error))
     };
     let sync = |path: &Path| {
         let synced = directory.disk.sync_dir(path);
         synced.map_err(|error| Error::io("syncing a directory", path, error))
     };
-    make(&directory.tables())?;
+    create_dir(&directory.tables())?;
     let position = state.last_position();
     let mut edits = Vec::new();
-    for (id, keyspace, _) in named {
+    for (id, keyspace, _) in listed {
         if state.dropped.contains_key(id) {
-            return Err(Error::invalid(format!("table {} was dropped before", id.0)));
+            return Err(Error::invalid(format!("table {} was already dropped", id.0)));
         }
         if !state.tables.contains_key(id) {
-            make(&directory.table(*id))?;
+            create_dir(&directory.table(*id))?;
             edits.push(Edit::CreateTable { table: *id, keyspace: *keyspace, position });
         }
     }
@@ -129,56 +128,60 @@ fn create_new_tables(
     if edits.is_empty() { Ok(()) } else { manifest.commit(&edits) }
 }
 
-/// Records that tables which nobody names are dropped; their files go with the garbage.
-fn drop_unnamed_tables(
+/// Marks unlisted tables as dropped. `remove_garbage` deletes their files.
+fn drop_unlisted_tables(
     manifest: &Manifest,
-    named: &[(TableId, KeyspaceId, TableOptions)],
+    listed: &[(TableId, KeyspaceId, TableOptions)],
 ) -> Result<()> {
     let state = manifest.state();
     let position = state.last_position();
-    let is_named = |id: &TableId| named.iter().any(|(named, _, _)| named == id);
-    let unnamed = state.tables.keys().filter(|id| !is_named(id));
-    let edits: Vec<Edit> = unnamed.map(|&table| Edit::DropTable { table, position }).collect();
+    let is_listed = |id: &TableId| listed.iter().any(|(listed, _, _)| listed == id);
+    let unlisted = state.tables.keys().filter(|id| !is_listed(id));
+    let edits: Vec<Edit> = unlisted.map(|&table| Edit::DropTable { table, position }).collect();
     if edits.is_empty() { Ok(()) } else { manifest.commit(&edits) }
 }
 
-/// SSTables that are open, and those that could not be opened.
-type Opened = (Vec<Arc<SsTable>>, Vec<Arc<Unreadable>>);
+/// The SSTables that were opened, and those that could not be.
+type OpenedSsTables = (Vec<Arc<SsTable>>, Vec<Arc<UnreadableSsTable>>);
 
 /// Opens all SSTables of a table.
-fn open_files(manifest: &Manifest, table: TableId, cache: &BlockCache) -> Result<Opened> {
+fn open_files(manifest: &Manifest, table: TableId, cache: &BlockCache) -> Result<OpenedSsTables> {
     let state = manifest.state();
-    let Some(known) = state.tables.get(&table) else { return Ok(Opened::default()) };
+    let Some(table_state) = state.tables.get(&table) else { return Ok(OpenedSsTables::default()) };
     let directory = manifest.directory();
-    let (mut files, mut unreadable) = Opened::default();
-    if !known.sstables.is_empty() && !directory.exists(&directory.table(table))? {
-        let what = "a table's directory is missing, and with it all its SSTables; is something \
-                    not mounted";
-        return Err(Error::corrupt(what).at_file(&directory.table(table), None));
+    let (mut files, mut unreadable) = OpenedSsTables::default();
+    if !table_state.sstables.is_empty() && !directory.exists(&directory.table(table))? {
+        let message = "table directory is missing with all of its SSTables; check that the volume is \
+            mounted";
+        return Err(Error::corrupt(message).at_file(&directory.table(table), None));
     }
-    for (id, SsTableState { file_bytes, tokens }) in &known.sstables {
+    for (id, SsTableState { file_bytes, tokens }) in &table_state.sstables {
         let path = directory.table(table).join(file_name(*id));
         let opened = SsTable::open(directory.disk.as_ref(), &path, cache).and_then(|file| {
-            let is_it = file.id() == *id
+            let matches_manifest = file.id() == *id
                 && file.header().table == table
                 && file.file_bytes() == *file_bytes;
-            let what = "an SSTable is not the one that the manifest names";
-            if is_it { Ok(file) } else { Err(Error::corrupt(what).at_file(&path, None)) }
+            let message = "SSTable does not match its manifest entry";
+            if matches_manifest {
+                Ok(file)
+            } else {
+                Err(Error::corrupt(message).at_file(&path, None))
+            }
         });
         match opened {
             Ok(file) => files.push(file),
             Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::NotFound) => {
-                unreadable.push(Unreadable::new(*id, path, *file_bytes, *tokens, &error));
+                unreadable.push(UnreadableSsTable::new(*id, path, *file_bytes, *tokens, &error));
             }
             Err(error) => {
-                return Err(error.during("opening an SSTable that the manifest names"));
+                return Err(error.context("opening an SSTable listed in the manifest"));
             }
         }
     }
     Ok((files, unreadable))
 }
 
-/// Removes what the manifest proves to be garbage.
+/// Deletes dropped tables' directories and orphan files.
 fn remove_garbage(manifest: &Manifest, metrics: &Metrics, tables: &Tables) -> Result<()> {
     let state = manifest.state();
     let directory = manifest.directory();
@@ -191,9 +194,9 @@ fn remove_garbage(manifest: &Manifest, metrics: &Metrics, tables: &Tables) -> Re
             metrics.orphans_removed.add(1);
             continue;
         }
-        let is_damaged =
+        let has_unreadable =
             tables.get(&table).is_some_and(|table| !table.view.load().unreadable.is_empty());
-        if is_damaged {
+        if has_unreadable {
             continue;
         }
         for file in list(directory, &path)? {
@@ -213,12 +216,12 @@ fn list(directory: &Directory, path: &Path) -> Result<Vec<Entry>> {
 }
 
 fn parse_table(entry: &Entry) -> Option<TableId> {
-    let is_ours = entry.is_dir && entry.name.len() == 8;
-    is_ours.then(|| u32::from_str_radix(&entry.name, 16).ok().map(TableId)).flatten()
+    let is_table_dir = entry.is_dir && entry.name.len() == 8;
+    is_table_dir.then(|| u32::from_str_radix(&entry.name, 16).ok().map(TableId)).flatten()
 }
 
-/// Whether a file was written by this directory's engine and is not part of the table.
-fn is_orphan(state: &State, table: TableId, name: &str) -> bool {
+/// Returns whether a file was written by this directory's engine but is not part of the table.
+fn is_orphan(state: &ManifestState, table: TableId, name: &str) -> bool {
     let finished = name.strip_suffix(UNFINISHED_SUFFIX).unwrap_or(name);
     let Some(id) = parse_id(finished) else { return false };
     let is_live = state.tables.get(&table).is_some_and(|t| t.sstables.contains_key(&id));
@@ -226,7 +229,7 @@ fn is_orphan(state: &State, table: TableId, name: &str) -> bool {
     state.is_own_id(&id) && (is_unfinished || !is_live)
 }
 
-/// The id in an SSTable's file name.
+/// Parses the id from an SSTable file name.
 pub(super) fn parse_id(name: &str) -> Option<SsTableId> {
     let hex = name.get(..32)?;
     let mut id = [0; 16];
@@ -252,13 +255,13 @@ fn open_log(
     }
     for name in &state.log_files {
         let path = path.join(name);
-        if !directory.exists(&path)? && !options.skip_damaged_log {
-            let what = "a file that the commit log had when it was closed is missing";
-            return Err(Error::corrupt(what).at_file(&path, None));
+        if !directory.exists(&path)? && !options.skip_corrupt_log {
+            let message = "a commit log segment that existed at shutdown is missing";
+            return Err(Error::corrupt(message).at_file(&path, None));
         }
     }
     if !state.log_files.is_empty() {
-        // From here on the log may let go of some.
+        // Clear the list, since segments may be recycled from now on.
         manifest.commit(&[Edit::LogClosed { files: Vec::new() }])?;
     }
     let io = |error| Error::io("creating the commit log's directory", &path, error);
@@ -267,26 +270,26 @@ fn open_log(
     let log_options = LogOptions {
         segment_bytes: options.segment_bytes,
         durability: options.durability,
-        skip_corrupt: options.skip_damaged_log,
+        skip_corrupt: options.skip_corrupt_log,
         min_position: state.last_position(),
         durable_position: state.log_durable,
         gaps: Some(state.log_gaps.clone()),
         ..LogOptions::default()
     };
-    let disk = planted::log_disk(options, disk);
+    let disk = fault_injection::log_disk(options, disk);
     let opened = CommitLog::open(disk, &path, &log_options, random, clock)?;
     if !state.has_log {
-        manifest.commit(&[Edit::LogFounded])?;
+        manifest.commit(&[Edit::LogCreated])?;
     }
     let positions = opened.0.gaps();
     if !positions.is_subset(&state.log_gaps) {
-        // Segments whose loss was passed over must not be missed again.
+        // Record skipped segments as gaps, so that they are not reported again.
         manifest.commit(&[Edit::LogGaps { positions }])?;
     }
     Ok(opened)
 }
 
-/// The names of the commit log's files, without those that wait to be used again.
+/// Lists the commit log's segment files, excluding spares.
 pub(super) fn log_files(directory: &Directory) -> Result<Vec<String>> {
     let entries = list(directory, &directory.log())?;
     let segments = entries.into_iter().filter(|entry| entry.name.starts_with("segment-"));

@@ -1,71 +1,68 @@
-//! How often a table is read and written, and how long that takes.
+//! Per-table operation counts and latencies.
 //!
-//! Every operation is counted. To measure one, the clock has to be asked twice, which costs as much
-//! as a tenth of a small write; so, of many, one in [`MEASURED_ONE_IN`] is measured for all.
+//! Every operation is counted. Timing one takes two clock reads, about a tenth of the cost of a
+//! small write, so latency is sampled at one in [`SAMPLE_INTERVAL`].
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use helenus_platform::clock::Clock;
-use helenus_platform::recent::{Figures, Recent};
+use helenus_platform::decaying_histogram::{DecayedSnapshot, DecayingHistogram};
 
 use super::Table;
 use crate::read::Partitions;
 
-/// So many operations are measured one by one before it is enough to measure some.
-const ALL_MEASURED: u64 = 64;
-/// Of later ones.
-const MEASURED_ONE_IN: u32 = 16;
+/// Number of initial operations that are all timed before sampling starts.
+const UNSAMPLED_OPERATIONS: u64 = 64;
+const SAMPLE_INTERVAL: u32 = 16;
 
-/// One kind of operation on one table.
+/// Stats for one kind of operation on one table.
 #[derive(Default)]
-pub(crate) struct Operations {
+pub(crate) struct OperationStats {
     count: AtomicU64,
-    /// Nanoseconds. Made with the first operation, since most tables of many are never used.
-    took: OnceLock<Box<Recent>>,
-    /// SSTables that were looked at.
-    sstables: OnceLock<Box<Recent>>,
+    /// Nanoseconds. Allocated on first use, since most tables in a large schema are idle.
+    latency: OnceLock<Box<DecayingHistogram>>,
+    /// SSTables accessed per read.
+    sstables: OnceLock<Box<DecayingHistogram>>,
 }
 
-/// An operation that is being measured.
+/// An operation being timed.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Measured {
-    since: Duration,
-    /// How many it stands for.
+pub(crate) struct LatencySample {
+    started_at: Duration,
+    /// Number of operations that this sample represents.
     weight: u32,
 }
 
-/// What a read has to remember of being counted, until it ends.
+/// Metrics state carried across the steps of a read.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Begun {
+pub struct ReadTracker {
     is_counted: bool,
-    measured: Option<Measured>,
+    sample: Option<LatencySample>,
 }
 
-impl Begun {
-    /// Whether the read has been counted.
+impl ReadTracker {
     pub(crate) fn is_counted(&self) -> bool {
         self.is_counted
     }
 }
 
-impl Operations {
-    /// The next operation, if it is to be measured.
+impl OperationStats {
+    /// Starts timing the next operation if it is selected for sampling.
     #[inline]
-    pub(crate) fn measure_next(&self, clock: &dyn Clock) -> Option<Measured> {
+    pub(crate) fn start_sample(&self, clock: &dyn Clock) -> Option<LatencySample> {
         let before = self.count.load(Ordering::Relaxed);
         let weight = match before {
-            ..ALL_MEASURED => 1,
-            _ if before.is_multiple_of(u64::from(MEASURED_ONE_IN)) => MEASURED_ONE_IN,
+            ..UNSAMPLED_OPERATIONS => 1,
+            _ if before.is_multiple_of(u64::from(SAMPLE_INTERVAL)) => SAMPLE_INTERVAL,
             _ => return None,
         };
-        Some(Measured { since: clock.monotonic(), weight })
+        Some(LatencySample { started_at: clock.monotonic(), weight })
     }
 
-    /// Counts an operation.
     #[inline]
-    pub(crate) fn add(&self) {
+    pub(crate) fn increment(&self) {
         self.count.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -73,81 +70,87 @@ impl Operations {
         self.count.load(Ordering::Relaxed)
     }
 
-    /// One that is measured has ended now.
-    pub(crate) fn ended(&self, measured: Measured, now: Duration) {
-        let recent = self.took.get_or_init(|| Box::new(Recent::new(measured.since)));
-        let took = now.saturating_sub(measured.since);
-        recent.record_duration(took, measured.weight, now);
+    pub(crate) fn finish_sample(&self, sample: LatencySample, now: Duration) {
+        let recent =
+            self.latency.get_or_init(|| Box::new(DecayingHistogram::new(sample.started_at)));
+        let latency = now.saturating_sub(sample.started_at);
+        recent.record_duration(latency, sample.weight, now);
     }
 
-    fn looked_at(&self, sstables: usize, measured: Measured, now: Duration) {
-        let recent = self.sstables.get_or_init(|| Box::new(Recent::new(measured.since)));
-        recent.record(sstables as u64, measured.weight, now);
+    fn record_sstables_read(&self, sstables: usize, sample: LatencySample, now: Duration) {
+        let recent =
+            self.sstables.get_or_init(|| Box::new(DecayingHistogram::new(sample.started_at)));
+        recent.record(sstables as u64, sample.weight, now);
     }
 }
 
 impl Table {
-    /// Where reads of this kind are counted.
-    fn reads_of(&self, partitions: &Partitions) -> &Operations {
+    fn read_stats_for(&self, partitions: &Partitions) -> &OperationStats {
         match partitions {
             Partitions::One(_) | Partitions::Many(_) => &self.reads,
             Partitions::Range { .. } => &self.scans,
         }
     }
 
-    /// Before every step of a read: counts it, if it is the first.
+    /// Counts the read on its first step. Called before every step.
     #[inline]
-    pub(crate) fn begin_read(&self, begun: &mut Begun, of: &Partitions, clock: &dyn Clock) {
-        if begun.is_counted {
+    pub(crate) fn begin_read(
+        &self,
+        tracker: &mut ReadTracker,
+        partitions: &Partitions,
+        clock: &dyn Clock,
+    ) {
+        if tracker.is_counted {
             return;
         }
-        let reads = self.reads_of(of);
-        *begun = Begun { is_counted: true, measured: reads.measure_next(clock) };
-        reads.add();
+        let reads = self.read_stats_for(partitions);
+        *tracker = ReadTracker { is_counted: true, sample: reads.start_sample(clock) };
+        reads.increment();
     }
 
-    /// After the last step of a read, which has looked at so many SSTables.
+    /// Records the latency and SSTable count after a read's last step.
     #[inline]
     pub(crate) fn end_read(
         &self,
-        begun: &mut Begun,
-        of: &Partitions,
+        tracker: &mut ReadTracker,
+        partitions: &Partitions,
         sstables: usize,
         clock: &dyn Clock,
     ) {
-        let Some(measured) = std::mem::take(begun).measured else { return };
-        let (reads, now) = (self.reads_of(of), clock.monotonic());
-        reads.ended(measured, now);
-        if matches!(of, Partitions::One(_)) {
-            reads.looked_at(sstables, measured, now);
+        let Some(sample) = std::mem::take(tracker).sample else { return };
+        let (reads, now) = (self.read_stats_for(partitions), clock.monotonic());
+        reads.finish_sample(sample, now);
+        if matches!(partitions, Partitions::One(_)) {
+            reads.record_sstables_read(sstables, sample, now);
         }
     }
 }
 
-/// How long operations on a table took of late, in nanoseconds, from the engine's point of view:
-/// without the way to it, and without waiting until a write is durable.
+/// Recent latencies of a table's operations, in nanoseconds.
+///
+/// Measured inside the engine, so they exclude request handling and the wait for durability.
 #[derive(Clone, Debug, Default)]
 pub struct TableLatencies {
-    /// Reads of named partitions, waiting for the disk included.
-    pub read: Figures,
-    /// Reads of ranges.
-    pub scan: Figures,
+    /// Point reads, including disk waits.
+    pub read: DecayedSnapshot,
+    /// Range scans.
+    pub scan: DecayedSnapshot,
     /// Writes.
-    pub write: Figures,
-    /// SSTables that a read of one partition looks at.
-    pub sstables_per_read: Figures,
+    pub write: DecayedSnapshot,
+    /// SSTables accessed per single-partition read.
+    pub sstables_per_read: DecayedSnapshot,
 }
 
 impl TableLatencies {
-    pub(super) fn of(table: &Table, now: Duration) -> TableLatencies {
-        let figures = |recent: &OnceLock<Box<Recent>>| {
-            recent.get().map(|recent| recent.figures(now)).unwrap_or_default()
+    pub(super) fn for_table(table: &Table, now: Duration) -> TableLatencies {
+        let summarize = |recent: &OnceLock<Box<DecayingHistogram>>| {
+            recent.get().map(|recent| recent.snapshot(now)).unwrap_or_default()
         };
         TableLatencies {
-            read: figures(&table.reads.took),
-            scan: figures(&table.scans.took),
-            write: figures(&table.writes.took),
-            sstables_per_read: figures(&table.reads.sstables),
+            read: summarize(&table.reads.latency),
+            scan: summarize(&table.scans.latency),
+            write: summarize(&table.writes.latency),
+            sstables_per_read: summarize(&table.reads.sstables),
         }
     }
 }

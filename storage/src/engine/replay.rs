@@ -1,117 +1,117 @@
-//! Replaying the commit log into memtables, at every start.
+//! Replay of the commit log into memtables at startup.
 //!
-//! Mutations commute, so segments are replayed side by side, each in its order: lanes take one
-//! segment after another, oldest first. What an SSTable covers, or a truncation or a drop comes
-//! after, is left out by its position alone, so the order does not matter there either; likewise
-//! partitions that were discarded.
+//! Mutations commute, so workers replay segments in parallel, oldest first and each sequentially.
+//! Flushed, truncated, dropped and cleaned-up data is skipped by log position alone, which is also
+//! independent of order.
 //!
-//! A lane holds one segment in memory. When the memtables are full, all lanes stop at the end of a
-//! record, everything is flushed, and they go on. Such a flush covers exactly what the lanes have
-//! applied: all segments read to their end, and of the others the part that was read.
+//! Each worker holds one segment in memory. When the memtables are full, all workers pause at a
+//! record boundary while everything is flushed. That flush covers exactly what has been applied:
+//! all completed segments and the replayed prefix of the others.
 //!
-//! Damage is reported as a reader of the log from its beginning would meet it: after a failure in
-//! one segment only older ones are read on, and the oldest failure is the one that counts.
+//! Corruption is reported as in a sequential replay. After a failure only older segments continue,
+//! and the oldest failure is returned.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use helenus_platform::fork::Piece;
+use helenus_platform::fork::ForkJob;
 
 use super::flush::FlushJob;
 use super::open::Tables;
-use super::{Claim, JobStep, Shared};
+use super::{EngineInner, FlushClaim, JobStep};
 use crate::error::{Error, Result};
 use crate::log::{RecordView, Records, Replay, ReplaySegment};
-use crate::manifest::{IntervalSet, State};
+use crate::manifest::{IntervalSet, ManifestState};
 use crate::model::{LogPosition, MutationRef};
 use crate::read::Budget;
 
-/// A lane looks at memory, and at what the others have met, each time it has applied so many
-/// bytes of log.
+/// Log bytes that a worker applies between checks for memory pressure and other workers' failures.
 const SLICE_BYTES: u64 = 16 << 10;
-/// All lanes together hold segments of no more than this; one lane there always is.
-const SEGMENT_BYTES_HELD_MAX: u64 = 256 << 20;
+/// Limit on the segment bytes buffered by all workers. At least one worker always runs.
+const BUFFERED_BYTES_MAX: u64 = 256 << 20;
 
-/// A segment to be replayed.
-struct Segment {
-    /// Its place in the log's order.
+struct PendingSegment {
+    /// Index in log order.
     index: usize,
-    /// Log positions that belong to no other segment: up to where the next one begins.
+    /// The log interval attributed to this segment, which extends to the start of the next.
     start: LogPosition,
     end: LogPosition,
     segment: ReplaySegment,
 }
 
-/// A segment being replayed.
-struct Reading {
+struct ActiveSegment {
     index: usize,
     start: LogPosition,
     end: LogPosition,
     records: Records,
 }
 
-/// One of several readers.
 #[derive(Default)]
-struct Lane {
-    reading: Option<Reading>,
-    /// Memory for the next segment.
+struct ReplayWorker {
+    current: Option<ActiveSegment>,
+    /// Reused for the next segment.
     buffer: Vec<u8>,
 }
 
-/// What all lanes share.
-struct Lanes<'a> {
-    shared: &'a Arc<Shared>,
+/// State shared by all replay workers.
+struct Replayer<'a> {
+    shared: &'a Arc<EngineInner>,
     tables: &'a Tables,
-    state: &'a State,
-    /// Memory is full: every lane stops until there was a flush.
+    state: &'a ManifestState,
+    /// Set when the memtables are full. All workers pause until a flush.
     is_full: AtomicBool,
-    /// Segments that no lane has begun, oldest first.
-    waiting: Mutex<VecDeque<Segment>>,
-    progress: Mutex<Progress>,
+    /// Segments not yet started, oldest first.
+    pending: Mutex<VecDeque<PendingSegment>>,
+    progress: Mutex<ReplayProgress>,
 }
 
 #[derive(Default)]
-struct Progress {
-    /// What is applied.
+struct ReplayProgress {
+    /// Log intervals already applied.
     applied: IntervalSet,
     /// The failure in the oldest segment.
     failed: Option<(usize, Error)>,
-    /// Damage that was passed over, by segment.
+    /// Skipped corruption, with its segment index.
     skipped: Vec<(usize, Error)>,
 }
 
-/// Applies what earlier runs left in the log and SSTables do not have. Answers the damage that was
-/// passed over because the options say so, in the order of the log.
-pub(super) fn replay(shared: &Arc<Shared>, replay: Replay, state: &State) -> Result<Vec<Error>> {
+/// Applies the log records that are not yet in SSTables. Returns the corruption that the options
+/// allowed it to skip, in log order.
+pub(super) fn replay(
+    shared: &Arc<EngineInner>,
+    replay: Replay,
+    state: &ManifestState,
+) -> Result<Vec<Error>> {
     let (segments, mut skipped) = replay.into_parts();
     let largest = segments.iter().map(ReplaySegment::bytes).max().unwrap_or(0);
-    let width = (SEGMENT_BYTES_HELD_MAX / largest.max(1)).max(1);
+    let workers_max = (BUFFERED_BYTES_MAX / largest.max(1)).max(1);
     let fork = shared.options.fork.clone();
-    let count = fork.width().min(segments.len()).min(usize::try_from(width).unwrap_or(1));
+    let count =
+        fork.parallelism().min(segments.len()).min(usize::try_from(workers_max).unwrap_or(1));
     let tables = shared.tables.load_full();
-    let lanes = Lanes {
+    let replayer = Replayer {
         shared,
         tables: &tables,
         state,
         is_full: AtomicBool::new(false),
-        waiting: Mutex::new(in_order(segments)),
+        pending: Mutex::new(pending_segments(segments)),
         progress: Mutex::default(),
     };
-    let mut own: Vec<Lane> = (0..count).map(|_| Lane::default()).collect();
+    let mut workers: Vec<ReplayWorker> = (0..count).map(|_| ReplayWorker::default()).collect();
     loop {
-        let piece = |lane| -> Piece<'_> {
-            let lanes = &lanes;
-            let lane: &mut Lane = lane;
-            Box::new(move || lanes.step(lane))
+        let task = |worker| -> ForkJob<'_> {
+            let replayer = &replayer;
+            let worker: &mut ReplayWorker = worker;
+            Box::new(move || replayer.step(worker))
         };
-        fork.fork_join("helenus-replay", own.iter_mut().map(piece).collect());
-        if !lanes.is_full.swap(false, Ordering::AcqRel) {
+        fork.fork_join("helenus-replay", workers.iter_mut().map(task).collect());
+        if !replayer.is_full.swap(false, Ordering::AcqRel) {
             break;
         }
-        lanes.flush()?;
+        replayer.flush()?;
     }
-    let mut progress = lanes.progress();
+    let mut progress = replayer.progress();
     if let Some((_, error)) = progress.failed.take() {
         return Err(error);
     }
@@ -120,52 +120,54 @@ pub(super) fn replay(shared: &Arc<Shared>, replay: Replay, state: &State) -> Res
     Ok(skipped)
 }
 
-/// Numbers the segments, and gives each the positions up to the next.
-fn in_order(segments: Vec<ReplaySegment>) -> VecDeque<Segment> {
+/// Numbers the segments and assigns each the log interval up to the next.
+fn pending_segments(segments: Vec<ReplaySegment>) -> VecDeque<PendingSegment> {
     let bases: Vec<LogPosition> = segments.iter().map(ReplaySegment::base).collect();
-    let number = |(index, segment): (usize, ReplaySegment)| {
+    let to_pending = |(index, segment): (usize, ReplaySegment)| {
         let end = LogPosition(segment.base().0 + segment.bytes());
-        Segment {
+        PendingSegment {
             index,
             start: if index == 0 { LogPosition::START } else { segment.base() },
             end: bases.get(index + 1).copied().unwrap_or(end),
             segment,
         }
     };
-    segments.into_iter().enumerate().map(number).collect()
+    segments.into_iter().enumerate().map(to_pending).collect()
 }
 
-impl Lanes<'_> {
-    fn progress(&self) -> MutexGuard<'_, Progress> {
+impl Replayer<'_> {
+    fn progress(&self) -> MutexGuard<'_, ReplayProgress> {
         self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Replays a slice of the log; whether the lane has more to do before memory is full.
-    fn step(&self, lane: &mut Lane) -> bool {
-        if self.is_full.load(Ordering::Acquire) || lane.reading.is_none() && !self.begin(lane) {
+    /// Replays one slice. Returns `false` when the worker is out of segments or memory is full.
+    fn step(&self, worker: &mut ReplayWorker) -> bool {
+        if self.is_full.load(Ordering::Acquire)
+            || worker.current.is_none() && !self.start_next_segment(worker)
+        {
             return false;
         }
-        let Some(mut reading) = lane.reading.take() else { return true };
-        if self.progress().failed.as_ref().is_some_and(|(index, _)| *index < reading.index) {
+        let Some(mut current) = worker.current.take() else { return true };
+        if self.progress().failed.as_ref().is_some_and(|(index, _)| *index < current.index) {
             return true;
         }
-        match self.slice(&mut reading) {
-            Ok(true) => lane.reading = Some(reading),
-            Ok(false) => lane.buffer = reading.records.into_buffer(),
-            Err(error) => self.fail(reading.index, error),
+        match self.replay_slice(&mut current) {
+            Ok(true) => worker.current = Some(current),
+            Ok(false) => worker.buffer = current.records.into_buffer(),
+            Err(error) => self.fail(current.index, error),
         }
         true
     }
 
-    /// Takes the next segment, if there is one that is worth reading.
-    fn begin(&self, lane: &mut Lane) -> bool {
+    /// Starts the next segment. Returns `false` if none is left or replay has failed.
+    fn start_next_segment(&self, worker: &mut ReplayWorker) -> bool {
         let next = {
-            let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-            if self.progress().failed.is_some() { None } else { waiting.pop_front() }
+            let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+            if self.progress().failed.is_some() { None } else { pending.pop_front() }
         };
-        let Some(Segment { index, start, end, segment }) = next else { return false };
-        match segment.read(std::mem::take(&mut lane.buffer)) {
-            Ok(records) => lane.reading = Some(Reading { index, start, end, records }),
+        let Some(PendingSegment { index, start, end, segment }) = next else { return false };
+        match segment.read(std::mem::take(&mut worker.buffer)) {
+            Ok(records) => worker.current = Some(ActiveSegment { index, start, end, records }),
             Err(error) => self.fail(index, error),
         }
         true
@@ -178,36 +180,36 @@ impl Lanes<'_> {
         }
     }
 
-    /// Applies some records; whether the segment has more.
-    fn slice(&self, reading: &mut Reading) -> Result<bool> {
-        let begin = reading.records.position();
-        let (mut applied, mut left_out) = (0, 0);
+    /// Applies about [`SLICE_BYTES`] of records and returns whether the segment has more.
+    fn replay_slice(&self, current: &mut ActiveSegment) -> Result<bool> {
+        let begin = current.records.position();
+        let (mut applied, mut skipped_records) = (0, 0);
         let has_more = loop {
-            let Some(record) = reading.records.next_with(|record| self.apply(&record)) else {
+            let Some(record) = current.records.next_with(|record| self.apply(&record)) else {
                 break false;
             };
             if record? {
                 applied += 1;
             } else {
-                left_out += 1;
+                skipped_records += 1;
             }
-            if reading.records.position().0 - begin.0 >= SLICE_BYTES {
+            if current.records.position().0 - begin.0 >= SLICE_BYTES {
                 break true;
             }
         };
         self.shared.metrics.replayed_records.add(applied);
-        self.shared.metrics.replay_skipped.add(left_out);
+        self.shared.metrics.replay_skipped.add(skipped_records);
         let mut progress = self.progress();
         if has_more {
-            progress.applied.insert(reading.start, reading.records.position());
+            progress.applied.insert(current.start, current.records.position());
         } else {
-            progress.applied.insert(reading.start, reading.end);
-            let skipped = reading.records.take_skipped();
-            progress.skipped.extend(skipped.into_iter().map(|error| (reading.index, error)));
+            progress.applied.insert(current.start, current.end);
+            let skipped = current.records.take_skipped();
+            progress.skipped.extend(skipped.into_iter().map(|error| (current.index, error)));
         }
         drop(progress);
         self.tables.values().for_each(|table| {
-            table.view.load().active.account();
+            table.view.load().active.update_accounting();
         });
         if self.shared.memory.is_full() {
             self.is_full.store(true, Ordering::Release);
@@ -215,7 +217,7 @@ impl Lanes<'_> {
         Ok(has_more)
     }
 
-    /// Applies what of a record is not covered; whether there was anything.
+    /// Applies the updates of a record that are not covered, and returns whether there were any.
     fn apply(&self, record: &RecordView<'_>) -> Result<bool> {
         let mut is_applied = false;
         for bytes in &record.mutations {
@@ -225,7 +227,7 @@ impl Lanes<'_> {
                 let Some(table) = self.tables.get(&update.table()) else { continue };
                 let token = mutation.key().token;
                 if self.state.covers(table.id, record.start, record.end)
-                    || self.state.discards(table.id, token, record.end)
+                    || self.state.is_cleaned_up(table.id, token, record.end)
                 {
                     continue;
                 }
@@ -237,23 +239,23 @@ impl Lanes<'_> {
         Ok(is_applied)
     }
 
-    /// Puts everything that is applied into SSTables.
+    /// Flushes everything applied so far.
     fn flush(&self) -> Result<()> {
         let covered: Vec<_> = self.progress().applied.iter().collect();
-        // From here on nothing is applied that lies before the first gap.
+        // All records that remain to be applied lie after the first gap.
         let start = covered.first().filter(|(start, _)| *start == LogPosition::START);
         let start = start.map_or(LogPosition::START, |(_, end)| *end);
         for table in self.tables.values() {
             if table.view.load().active.memtable.is_empty() {
                 continue;
             }
-            let Some(claim) = Claim::flush(self.shared, table.id) else { continue };
-            let change = table.begin_change();
+            let Some(claim) = FlushClaim::flush(self.shared, table.id) else { continue };
+            let change = table.lock_for_change();
             table.switch(&change, self.shared.new_generation(table.id, start));
             drop(change);
-            let mut job = FlushJob::replayed(table.clone(), claim, covered.clone());
+            let mut job = FlushJob::for_replay(table.clone(), claim, covered.clone());
             while job.step(self.shared, &mut Budget::UNLIMITED.clone())? != JobStep::Done {}
-            table.wants_flush.store(false, Ordering::Release);
+            table.needs_flush.store(false, Ordering::Release);
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! The way back from a snapshot: a new engine directory made of SSTables that another wrote.
+//! Restoring a snapshot: builds a new data directory from existing SSTables.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -6,21 +6,24 @@ use std::sync::Arc;
 use helenus_platform::disk::Disk;
 use helenus_platform::random::Random;
 
-use super::added;
+use super::sstable_added_edits;
 use crate::error::{Error, Result};
 use crate::manifest::{Directory, Edit, Manifest};
 use crate::model::{KeyspaceId, LogPosition, TableId};
 use crate::sstable::{BlockCache, SsTable, file_name};
 
-/// Bytes copied at a time where a file cannot be linked.
-const COPY_BYTES: usize = 1 << 20;
+/// Buffer size for copying a file that cannot be hard-linked.
+const COPY_BUFFER_BYTES: usize = 1 << 20;
 
-/// Founds an engine directory in `dir`, which must be empty or missing, with `tables`, each made
-/// of its SSTables. Every byte of every file is read and checked first. Files are linked where
-/// the file system can, and copied where not. Waits for the disk.
+/// Initializes a data directory in `dir`, which must be empty or absent, from the SSTables of
+/// `tables`.
+///
+/// Each file is fully verified, then hard-linked, or copied if linking fails. Blocks on disk I/O.
 ///
 /// # Errors
-/// A damaged file, or one of another table, is named. What was made so far is left behind.
+///
+/// Fails with the file's path if an SSTable is corrupt or belongs to another table. Files created
+/// so far are not removed.
 pub fn restore(
     disk: &Arc<dyn Disk>,
     random: Arc<dyn Random>,
@@ -29,12 +32,12 @@ pub fn restore(
 ) -> Result<()> {
     let manifest = Manifest::open(disk.clone(), dir, random)?;
     if !manifest.state().tables.is_empty() || manifest.state().has_log {
-        let what = "a snapshot can be restored into an empty directory only";
-        return Err(Error::invalid(what).at_file(dir, None));
+        let message = "a snapshot can only be restored into an empty directory";
+        return Err(Error::invalid(message).at_file(dir, None));
     }
     let cache = BlockCache::new(0);
     let mut edits = Vec::new();
-    // Positions of the new log must lie beyond those that the files speak of.
+    // The new log must start after every position that the SSTables refer to.
     let mut position = LogPosition::START;
     for (table, _, files) in tables {
         let to = manifest.directory().table(*table);
@@ -42,15 +45,16 @@ pub fn restore(
         for path in files {
             let file = SsTable::open(disk.as_ref(), path, &cache)?;
             if file.header().table != *table {
-                let found = file.header().table.0;
-                let what = format!("an SSTable of table {found}, not of table {}", table.0);
-                return Err(Error::corrupt(what).at_file(path, None));
+                let actual = file.header().table.0;
+                let message =
+                    format!("SSTable belongs to table {actual}, expected table {}", table.0);
+                return Err(Error::corrupt(message).at_file(path, None));
             }
-            file.verify().map_err(|error| error.during("checking a file of a snapshot"))?;
+            file.verify().map_err(|error| error.context("verifying a snapshot file"))?;
             let ends = file.header().log_intervals.iter().map(|(_, end)| *end);
             position = position.max(ends.max().unwrap_or_default());
             link_or_copy(disk.as_ref(), path, &to.join(file_name(file.id())))?;
-            edits.extend(added(*table, &file));
+            edits.extend(sstable_added_edits(*table, &file));
         }
         sync(disk.as_ref(), &to)?;
     }
@@ -78,17 +82,17 @@ fn link_or_copy(disk: &dyn Disk, from: &Path, to: &Path) -> Result<()> {
     if disk.hard_link(from, to).is_ok() {
         return Ok(());
     }
-    // Another file system, or one without links.
-    let io = |error| Error::io("copying a file of a snapshot", to, error);
+    // The target is on another file system, or hard links are unsupported.
+    let io = |error| Error::io("copying a snapshot file", to, error);
     let source = disk.open(from).map_err(io)?;
     let target = disk.create(to).map_err(io)?;
-    let mut buffer = vec![0; COPY_BYTES];
-    let mut at = 0;
+    let mut buffer = vec![0; COPY_BUFFER_BYTES];
+    let mut offset = 0;
     loop {
-        let read = source.read_at(at, &mut buffer).map_err(io)?;
+        let read = source.read_at(offset, &mut buffer).map_err(io)?;
         let Some(bytes) = buffer.get(..read).filter(|bytes| !bytes.is_empty()) else { break };
-        target.write_all_at(at, bytes).map_err(io)?;
-        at += read as u64;
+        target.write_all_at(offset, bytes).map_err(io)?;
+        offset += read as u64;
     }
     target.sync_data().map_err(io)
 }

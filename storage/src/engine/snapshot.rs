@@ -1,59 +1,58 @@
-//! Snapshots: the SSTables of some tables as they stood at one moment, under second names.
+//! Snapshots: hard links to the SSTables of a set of tables at one commit log position.
 //!
-//! The moment is a position of the commit log. All tables' memtables are switched at it, under
-//! one hold of the append lock, so a record is in the snapshot of every table that it touches or
-//! of none. A table's files are linked by whoever puts its last older memtable's SSTable in
-//! place, before anybody can put in a newer one: both need the right to change the table. Until
-//! then its files are newer than nothing that was switched away, so nothing later gets in.
-//! Compaction in the meantime changes which files there are, not what they say.
+//! All memtables are switched under a single acquisition of the append lock, so a record is in the
+//! snapshot of every table it touches or of none. The flush that installs a table's last
+//! pre-snapshot memtable also links the files. It holds the table's change lock, so no newer
+//! SSTable can be installed first. Compaction in the meantime changes the set of files but not
+//! their contents.
 //!
-//! Names are durable when a table's part is done; making the whole appear at once, or not at
-//! all, is the caller's.
+//! The links are durable once a table completes. The caller is responsible for publishing the whole
+//! snapshot atomically.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use helenus_platform::disk::Disk;
 
-use super::{Shared, Table, View};
+use super::{EngineInner, Table, TableView};
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::{LogPosition, TableId};
 
-/// An SSTable's second name in a snapshot.
+/// A hard link to an SSTable in a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotFile {
-    /// The table that it is a part of.
+    /// The table it belongs to.
     pub table: TableId,
-    /// Where the second name stands.
+    /// Path of the link.
     pub path: PathBuf,
-    /// Bytes of the file.
+    /// File size in bytes.
     pub bytes: u64,
 }
 
-/// A snapshot being taken; ask [`Snapshot::poll`] until it is whole.
+/// A snapshot in progress. Call [`Snapshot::poll`] until it completes.
 pub struct Snapshot {
-    shared: Arc<Shared>,
+    shared: Arc<EngineInner>,
     position: LogPosition,
-    pins: Vec<(Arc<Table>, Arc<Pin>)>,
+    pins: Vec<(Arc<Table>, Arc<SnapshotPin>)>,
 }
 
-/// One table's part of a snapshot, until its files are linked.
-pub(super) struct Pin {
+/// One table's part of a snapshot, pending until its files are linked.
+pub(super) struct SnapshotPin {
     position: LogPosition,
     dir: PathBuf,
     linked: Mutex<Option<Result<Vec<SnapshotFile>>>>,
 }
 
-impl Pin {
+impl SnapshotPin {
     fn linked(&self) -> MutexGuard<'_, Option<Result<Vec<SnapshotFile>>>> {
         self.linked.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Shared {
+impl EngineInner {
     /// Begins a snapshot; see [`super::Engine::begin_snapshot`].
     pub(super) fn begin_snapshot(
-        self: &Arc<Shared>,
+        self: &Arc<EngineInner>,
         targets: &[(TableId, PathBuf)],
     ) -> Result<Snapshot> {
         self.check_not_closed()?;
@@ -63,13 +62,13 @@ impl Shared {
         }
         tables.sort_by_key(|(table, _)| table.id);
         tables.dedup_by_key(|(table, _)| table.id);
-        // In the order of ids, so that two snapshots never wait for one another.
-        let changes: Vec<_> = tables.iter().map(|(table, _)| table.begin_change()).collect();
+        // Lock in id order, so that concurrent snapshots cannot deadlock.
+        let changes: Vec<_> = tables.iter().map(|(table, _)| table.lock_for_change()).collect();
         let position = self.log.with_lock(|tail| {
             for ((table, _), change) in tables.iter().zip(&changes) {
                 let view = table.view.load();
-                // One that is empty would take what comes later. That would be waited for together
-                // with the older ones, if there are any, and so get in.
+                // If older memtables are still flushing, switch even an empty one. Otherwise it
+                // would receive later writes and be included in the snapshot along with them.
                 let would_wait = !view.flushing.is_empty() && view.active.start < tail;
                 if !view.active.is_idle() || would_wait {
                     table.switch(change, self.new_generation(table.id, tail));
@@ -79,7 +78,8 @@ impl Shared {
         });
         let mut pins = Vec::with_capacity(tables.len());
         for ((table, dir), change) in tables.iter().zip(changes) {
-            let pin = Arc::new(Pin { position, dir: dir.clone(), linked: Mutex::new(None) });
+            let pin =
+                Arc::new(SnapshotPin { position, dir: dir.clone(), linked: Mutex::new(None) });
             table.pins().push(pin.clone());
             table.link_pins(&change, self.manifest.directory().disk.as_ref());
             pins.push((table.clone(), pin));
@@ -90,17 +90,18 @@ impl Shared {
 }
 
 impl Snapshot {
-    /// The position of the commit log that the snapshot is of: all before it, nothing after.
+    /// Returns the snapshot's commit log position. It contains exactly the writes before it.
     pub fn position(&self) -> LogPosition {
         self.position
     }
 
-    /// The files, once every table's are linked and durable. To be asked again when
-    /// `work_signal(JobKind::Flush)` moves; flushes are carried out by jobs, as ever.
+    /// Returns the files once all links are durable, or `None` while background flushes are
+    /// pending. Poll again when `work_signal(JobKind::Flush)` is notified.
     ///
     /// # Errors
-    /// A table was truncated or dropped meanwhile, its flush fails, or a file could not be linked.
-    /// The snapshot is of no use then.
+    ///
+    /// Fails if a table was truncated or dropped, a flush failed, or a file could not be linked.
+    /// The snapshot is then unusable.
     pub fn poll(&self) -> Option<Result<Vec<SnapshotFile>>> {
         let mut files = Vec::new();
         for (table, pin) in &self.pins {
@@ -110,9 +111,10 @@ impl Snapshot {
                     return Some(Err(Error::new(error.kind(), error.to_string())));
                 }
                 None if self.shared.claims.lock().flush_not_before.contains_key(&table.id) => {
-                    let what = "a snapshot needs a flush, and the flush fails; the log says why";
-                    let place = crate::error::Place::Table(table.id);
-                    return Some(Err(Error::new(ErrorKind::Io, what).at(place)));
+                    let message = "snapshot failed because a required flush failed; see the log for the \
+                        cause";
+                    let location = crate::error::ErrorLocation::Table(table.id);
+                    return Some(Err(Error::new(ErrorKind::Io, message).at(location)));
                 }
                 None if self.shared.is_closed() => {
                     return Some(Err(Error::new(ErrorKind::Closed, "the engine is closed")));
@@ -133,8 +135,7 @@ impl Drop for Snapshot {
 }
 
 impl Table {
-    /// Links the files for every snapshot whose memtables are all in SSTables now. Called with
-    /// the right to change.
+    /// Links the files of every snapshot whose memtables are now flushed. Requires the change lock.
     pub(super) fn link_pins(&self, _: &MutexGuard<'_, ()>, disk: &dyn Disk) {
         let mut pins = self.pins();
         if pins.is_empty() {
@@ -142,26 +143,32 @@ impl Table {
         }
         let view = self.view.load();
         pins.retain(|pin| {
-            let waits = view.flushing.iter().any(|generation| generation.start < pin.position);
-            if !waits {
+            let is_pending = view.flushing.iter().any(|generation| generation.start < pin.position);
+            if !is_pending {
                 *pin.linked() = Some(link_all(disk, self.id, &pin.dir, &view));
             }
-            waits
+            is_pending
         });
     }
 
-    /// Ends the snapshots that wait for memtables which are thrown away.
+    /// Fails the pending snapshots after the table's memtables were discarded.
     pub(super) fn abandon_pins(&self) {
         for pin in self.pins().drain(..) {
-            let what = "the table was truncated or dropped while a snapshot of it was being taken";
-            *pin.linked() = Some(Err(Error::invalid(what).at(crate::error::Place::Table(self.id))));
+            let message = "the table was truncated or dropped during the snapshot";
+            *pin.linked() =
+                Some(Err(Error::invalid(message).at(crate::error::ErrorLocation::Table(self.id))));
         }
     }
 }
 
-fn link_all(disk: &dyn Disk, table: TableId, dir: &Path, view: &View) -> Result<Vec<SnapshotFile>> {
+fn link_all(
+    disk: &dyn Disk,
+    table: TableId,
+    dir: &Path,
+    view: &TableView,
+) -> Result<Vec<SnapshotFile>> {
     let open = view.sstables().iter().map(|file| (file.id(), file.path(), file.file_bytes()));
-    // What cannot be read may still be mended, here or there.
+    // Include unreadable files, since they may still be recoverable.
     let unreadable = view.unreadable.iter();
     let unreadable = unreadable.map(|file| (file.id, file.path.as_path(), file.file_bytes));
     let mut files = Vec::with_capacity(view.sstables().len());

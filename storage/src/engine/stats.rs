@@ -1,54 +1,54 @@
-//! Figures of one table.
+//! Per-table stats.
 
-use super::choose_compaction::candidate;
-use super::{Engine, Shared, Table, TableLatencies};
+use super::compaction_picker::candidate;
+use super::{Engine, EngineInner, Table, TableLatencies};
 use crate::model::{TableId, Token};
-use crate::sstable::{Extent, PartitionSizes};
+use crate::sstable::{PartitionSizes, SizeEstimate};
 
-/// Figures of one table.
+/// Size and activity stats for one table.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct TableStats {
-    /// Heap bytes of its memtables, those being flushed included.
+    /// Heap bytes of all memtables, including those being flushed.
     pub memtable_bytes: u64,
-    /// Memtables, the active one included.
+    /// Number of memtables, including the active one.
     pub memtables: u64,
-    /// Its SSTables.
+    /// Number of SSTables.
     pub sstables: u64,
-    /// Those of them in which something is known to be damaged, or that cannot be read at all.
-    pub sstables_damaged: u64,
-    /// Bytes of their files.
+    /// Number of SSTables known to be corrupt or unreadable.
+    pub corrupt_sstables: u64,
+    /// Total SSTable size on disk.
     pub sstable_bytes: u64,
-    /// Partitions in SSTables, each counted in every file that has it.
+    /// Partitions, summed over all SSTables.
     pub partitions: u64,
-    /// Rows in SSTables, likewise.
+    /// Rows, summed over all SSTables.
     pub rows: u64,
-    /// Deletions of all kinds in SSTables, likewise.
+    /// Tombstones of all kinds, summed over all SSTables.
     pub tombstones: u64,
-    /// The share of what SSTables hold that is deleted or has expired for longer than
-    /// `gc_grace_seconds`, 0 to 1, estimated.
-    pub droppable_share: f64,
-    /// Memory of the SSTables' bloom filters.
+    /// Estimated fraction (0 to 1) of SSTable contents deleted or expired for longer than
+    /// `gc_grace_seconds`.
+    pub droppable_ratio: f64,
+    /// Memory used by Bloom filters.
     pub filter_bytes: u64,
-    /// Memory of the SSTables' indexes, cached blocks not counted.
+    /// Memory used by SSTable indexes, excluding cached blocks.
     pub index_bytes: u64,
-    /// Content of the largest partition of any SSTable.
+    /// Size of the largest partition in any SSTable.
     pub largest_partition_bytes: u64,
-    /// Compactions that wait to be done, estimated.
+    /// Estimated number of pending compactions.
     pub compactions_pending: u64,
-    /// Bytes of the SSTables that are being compacted.
+    /// Input bytes of running compactions.
     pub compacting_bytes: u64,
-    /// What of these is done, estimated.
+    /// Estimated part of `compacting_bytes` already processed.
     pub compacting_bytes_done: u64,
-    /// Reads of named partitions begun since the engine was opened.
+    /// Point reads started since the engine was opened.
     pub reads: u64,
-    /// Reads of ranges likewise.
+    /// Range scans started since the engine was opened.
     pub scans: u64,
     /// Writes since the engine was opened.
     pub writes: u64,
 }
 
 impl Engine {
-    /// Names and sizes of a table's SSTables.
+    /// Returns the file names and sizes of a table's SSTables.
     pub fn table_files(&self, table: TableId) -> Vec<(String, u64)> {
         let Ok(table) = self.shared.table(table) else { return Vec::new() };
         let view = table.view.load();
@@ -58,34 +58,36 @@ impl Engine {
         open.chain(unreadable).map(name).collect()
     }
 
-    /// Figures of one table.
+    /// Returns a table's stats, or `None` if it does not exist.
     pub fn table_stats(&self, table: TableId) -> Option<TableStats> {
-        self.shared.table(table).ok().map(|table| self.shared.stats_of(&table))
+        self.shared.table(table).ok().map(|table| self.shared.table_stats(&table))
     }
 
-    /// How long operations on a table took of late.
+    /// Returns a table's recent operation latencies.
     pub fn table_latencies(&self, table: TableId) -> Option<TableLatencies> {
         let now = self.shared.clock.monotonic();
-        self.shared.table(table).ok().map(|table| TableLatencies::of(&table, now))
+        self.shared.table(table).ok().map(|table| TableLatencies::for_table(&table, now))
     }
 
-    /// For each token, what of a table's partitions lies up to it: estimates that cost no reading.
-    pub fn extents(&self, table: TableId, tokens: &[Token]) -> Option<Vec<Extent>> {
+    /// Estimates the table's cumulative partition count and size up to each token, without disk
+    /// I/O.
+    pub fn extents(&self, table: TableId, tokens: &[Token]) -> Option<Vec<SizeEstimate>> {
         self.shared.table(table).ok().map(|table| self.shared.extents(&table, tokens))
     }
 
-    /// How large the partitions in a table's SSTables are, each counted in every file that has it.
+    /// Returns the table's partition size distribution. A partition counts once per SSTable that
+    /// contains it.
     pub fn partition_sizes(&self, table: TableId) -> Option<PartitionSizes> {
         self.shared.table(table).ok().map(|table| self.shared.partition_sizes(&table))
     }
 }
 
-impl Shared {
-    pub(super) fn stats_of(&self, table: &Table) -> TableStats {
+impl EngineInner {
+    pub(super) fn table_stats(&self, table: &Table) -> TableStats {
         let view = table.view.load();
         let mut stats = TableStats {
             sstables: (view.sstables().len() + view.unreadable.len()) as u64,
-            sstables_damaged: table.damages().len() as u64,
+            corrupt_sstables: table.corrupt_sstables().len() as u64,
             sstable_bytes: view.unreadable.iter().map(|file| file.file_bytes).sum(),
             reads: table.reads.count(),
             scans: table.scans.count(),
@@ -105,19 +107,19 @@ impl Shared {
             let largest = sstable.stats().largest_partition_bytes;
             stats.largest_partition_bytes = stats.largest_partition_bytes.max(largest);
             stats.tombstones += sstable.stats().tombstones();
-            let (all, filter) = (sstable.heap_bytes() as u64, sstable.filter_bytes() as u64);
+            let (heap_bytes, filter) = (sstable.heap_bytes() as u64, sstable.filter_bytes() as u64);
             stats.filter_bytes += filter;
-            stats.index_bytes += all - filter;
-            let share = self.purgeable_share(table, sstable);
-            droppable_bytes += share * sstable.file_bytes() as f64;
+            stats.index_bytes += heap_bytes - filter;
+            let ratio = self.purgeable_ratio(table, sstable);
+            droppable_bytes += ratio * sstable.file_bytes() as f64;
             candidates.push(candidate(sstable));
         }
-        stats.droppable_share = droppable_bytes / stats.sstable_bytes.max(1) as f64;
+        stats.droppable_ratio = droppable_bytes / stats.sstable_bytes.max(1) as f64;
         for progress in &table.compactions().running {
             stats.compacting_bytes += progress.bytes;
             stats.compacting_bytes_done += progress.done();
         }
-        let now = self.trusted.now().now;
+        let now = self.trusted_clock.now().now;
         stats.compactions_pending = self.strategy(table).pending(&candidates, now) as u64;
         stats
     }

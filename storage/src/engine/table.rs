@@ -1,4 +1,4 @@
-//! One table: what readers see of it, and who is changing that.
+//! Per-table state: the memtables and SSTables visible to readers, and the locks for changing them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -8,36 +8,36 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 
 use super::JobStep;
-use super::compactions::EndedEarly;
-use super::damage::{Blemishes, Unreadable};
-use super::memory::Generation;
-use super::operations::Operations;
-use super::snapshot::Pin;
-use super::verify::Checking;
-use crate::compaction::{Progress, Requested};
+use super::compactions::AbortedCompactions;
+use super::corruption::{CorruptionMap, UnreadableSsTable};
+use super::memory::MemtableGeneration;
+use super::operations::OperationStats;
+use super::snapshot::SnapshotPin;
+use super::verify::VerificationState;
+use crate::compaction::{CompactionProgress, CompactionRequest};
 use crate::error::Result;
 use crate::memtable::Memtable;
 use crate::model::{DroppedColumns, KeyspaceId, LogPosition, SsTableId, TableId, Token};
 use crate::options::TableOptions;
 use crate::sstable::SsTable;
 
-/// What a table consists of at one moment. Readers take it whole, and keep it as long as they
-/// need it; a change puts another in its place.
+/// An immutable snapshot of a table's memtables and SSTables. Readers hold it as long as they need;
+/// changes install a new one.
 #[derive(Clone)]
-pub(crate) struct View {
-    /// Takes the writes.
-    pub(crate) active: Arc<Generation>,
-    /// Switched and not yet in SSTables, oldest first.
-    pub(crate) flushing: Vec<Arc<Generation>>,
-    /// In order of their ids.
-    pub(crate) tables: Arc<[Arc<SsTable>]>,
-    /// Those that could not be opened.
-    pub(crate) unreadable: Arc<[Arc<Unreadable>]>,
+pub(crate) struct TableView {
+    /// The memtable that receives writes.
+    pub(crate) active: Arc<MemtableGeneration>,
+    /// Switched memtables awaiting a flush, oldest first.
+    pub(crate) flushing: Vec<Arc<MemtableGeneration>>,
+    /// Sorted by id.
+    pub(crate) sstables: Arc<[Arc<SsTable>]>,
+    /// SSTables that could not be opened.
+    pub(crate) unreadable: Arc<[Arc<UnreadableSsTable>]>,
     /// Copied from the table options, so that a read loads only one snapshot.
     pub(crate) dropped_columns: DroppedColumns,
 }
 
-impl View {
+impl TableView {
     /// All memtables.
     pub(crate) fn memtables(&self) -> impl Iterator<Item = &Arc<Memtable>> {
         let flushing = self.flushing.iter();
@@ -46,16 +46,16 @@ impl View {
 
     /// All SSTables.
     pub(crate) fn sstables(&self) -> &[Arc<SsTable>] {
-        &self.tables
+        &self.sstables
     }
 
-    /// Whether the SSTable is a part of the table, readable or not.
-    pub(crate) fn has(&self, id: SsTableId) -> bool {
-        self.tables.iter().any(|table| table.id() == id)
+    /// Returns whether the SSTable belongs to the table, even if it is unreadable.
+    pub(crate) fn contains(&self, id: SsTableId) -> bool {
+        self.sstables.iter().any(|table| table.id() == id)
             || self.unreadable.iter().any(|file| file.id == id)
     }
 
-    /// Refuses if a partition with this token may be in an SSTable that cannot be read.
+    /// Fails if an unreadable SSTable may contain this token.
     #[inline]
     pub(crate) fn check_token(&self, token: Token) -> Result<()> {
         match self.unreadable.iter().find(|file| file.may_contain(token)) {
@@ -64,7 +64,7 @@ impl View {
         }
     }
 
-    /// The first log position that no SSTable covers, if a memtable holds anything.
+    /// Returns the start position of the oldest non-empty memtable.
     pub(crate) fn oldest_unflushed(&self) -> Option<LogPosition> {
         let mut generations = self.flushing.iter().chain(std::iter::once(&self.active));
         generations.find(|generation| !generation.is_idle()).map(|generation| generation.start)
@@ -73,63 +73,61 @@ impl View {
 
 /// A table of an open engine.
 pub(crate) struct Table {
-    // Fixed after creation.
+    // Immutable.
     pub(crate) id: TableId,
     pub(crate) keyspace: KeyspaceId,
 
-    // Synchronised by themselves.
+    // Internally synchronized.
     pub(crate) options: ArcSwap<TableOptions>,
-    /// Changed only under `change`, and its memtables besides only under the log's append lock.
-    pub(crate) view: ArcSwap<View>,
+    /// Modified only under `change_lock`. Switching memtables also requires the log's append lock.
+    pub(crate) view: ArcSwap<TableView>,
     pub(crate) is_dropped: AtomicBool,
-    /// When the table was truncated last, on the scale of [`Engine::write_as_of`]; changed only
-    /// under the log's append lock, never to less.
+    /// Time of the last truncation, on the scale of [`Engine::write_as_of`]. Never decreases, and
+    /// is modified only under the log's append lock.
     ///
     /// [`Engine::write_as_of`]: super::Engine::write_as_of
     pub(crate) truncated_at: AtomicU64,
-    /// How often partitions were given up; changed only under `change`. What was written by an earlier
-    /// count may still have them.
-    pub(crate) discards: AtomicU64,
-    /// Somebody has asked for a flush, or the memtable is large.
-    pub(crate) wants_flush: AtomicBool,
-    /// Files were added or options changed since the strategy was last asked.
-    pub(crate) wants_compaction: AtomicBool,
-    /// Of named partitions.
-    pub(crate) reads: Operations,
-    /// Of ranges of partitions.
-    pub(crate) scans: Operations,
-    pub(crate) writes: Operations,
+    /// Number of cleanups started, modified only under `change_lock`. Output begun at a lower count
+    /// may still contain removed partitions.
+    pub(crate) cleanup_count: AtomicU64,
+    /// Set when a flush is requested or the memtable exceeds its size limit.
+    pub(crate) needs_flush: AtomicBool,
+    /// Set when SSTables or options have changed since the strategy last ran.
+    pub(crate) needs_compaction: AtomicBool,
+    /// Point reads.
+    pub(crate) reads: OperationStats,
+    /// Range scans.
+    pub(crate) scans: OperationStats,
+    pub(crate) writes: OperationStats,
 
-    /// Held while a change of the files goes to the manifest and then to `view`. Never taken
-    /// by reads and writes of data.
-    change: Mutex<()>,
-    compactions: Mutex<Compactions>,
-    blemishes: Mutex<Blemishes>,
-    /// Snapshots that wait for memtables of this table; locked with `change` held, or alone.
-    pins: Mutex<Vec<Arc<Pin>>>,
+    /// Held while a change is committed to the manifest and then to `view`. Never taken by reads or
+    /// writes.
+    change_lock: Mutex<()>,
+    compactions: Mutex<CompactionState>,
+    corruptions: Mutex<CorruptionMap>,
+    /// Snapshots waiting for a flush of this table. Lock either alone or after `change_lock`.
+    pins: Mutex<Vec<Arc<SnapshotPin>>>,
 }
 
-/// Who compacts what.
+/// Running and requested compactions of one table.
 #[derive(Default)]
-pub(crate) struct Compactions {
-    /// Inputs of compactions that are running.
+pub(crate) struct CompactionState {
+    /// Inputs of running compactions.
     pub(crate) busy: BTreeSet<SsTableId>,
-    /// How far these have come.
-    pub(crate) running: Vec<Arc<Progress>>,
-    /// What somebody has asked for, and is not done; the first is being carried out.
-    pub(crate) requested: VecDeque<Requested>,
-    /// Whether its files are being read only to check them.
-    pub(crate) checking: Checking,
-    /// When whole files were last looked for all of which has expired, on the monotonic clock.
-    pub(crate) expired_looked_at: Option<Duration>,
-    /// Files just written in the hope of purging tombstones, and the share of purgeable ones
-    /// that they kept all the same because of what other files hold.
-    pub(crate) tried_for_tombstones: BTreeMap<SsTableId, f64>,
-    /// Files that are not to be merged before this time of the monotonic clock: a row would become
-    /// too long.
-    pub(crate) apart_until: BTreeMap<SsTableId, Duration>,
-    /// Those that did not come to their end.
-    pub(crate) ended_early: EndedEarly,
+    /// Progress of running compactions.
+    pub(crate) running: Vec<Arc<CompactionProgress>>,
+    /// Unfinished compaction requests. The first is in progress.
+    pub(crate) requested: VecDeque<CompactionRequest>,
+    pub(crate) verification: VerificationState,
+    /// Monotonic time of the last check for fully expired SSTables.
+    pub(crate) last_expired_check: Option<Duration>,
+    /// Outputs of tombstone compactions, with the purgeable ratio they retained because of
+    /// overlapping files.
+    pub(crate) tombstone_attempts: BTreeMap<SsTableId, f64>,
+    /// SSTables excluded from compaction until this monotonic time, because merging them would
+    /// produce an oversized row.
+    pub(crate) excluded_until: BTreeMap<SsTableId, Duration>,
+    pub(crate) aborted: AbortedCompactions,
 }
 
 impl Table {
@@ -137,13 +135,14 @@ impl Table {
         id: TableId,
         keyspace: KeyspaceId,
         options: TableOptions,
-        active: Arc<Generation>,
-        tables: Vec<Arc<SsTable>>,
-        unreadable: Vec<Arc<Unreadable>>,
+        active: Arc<MemtableGeneration>,
+        sstables: Vec<Arc<SsTable>>,
+        unreadable: Vec<Arc<UnreadableSsTable>>,
     ) -> Arc<Table> {
-        let (tables, unreadable) = (tables.into(), unreadable.into());
+        let (sstables, unreadable) = (sstables.into(), unreadable.into());
         let dropped_columns = options.dropped_columns.clone();
-        let view = View { active, flushing: Vec::new(), tables, unreadable, dropped_columns };
+        let view =
+            TableView { active, flushing: Vec::new(), sstables, unreadable, dropped_columns };
         Arc::new(Table {
             id,
             keyspace,
@@ -151,34 +150,34 @@ impl Table {
             view: ArcSwap::from_pointee(view),
             is_dropped: AtomicBool::new(false),
             truncated_at: AtomicU64::new(0),
-            discards: AtomicU64::new(0),
-            wants_flush: AtomicBool::new(false),
-            wants_compaction: AtomicBool::new(true),
-            reads: Operations::default(),
-            scans: Operations::default(),
-            writes: Operations::default(),
-            change: Mutex::new(()),
-            compactions: Mutex::new(Compactions::default()),
-            blemishes: Mutex::new(Blemishes::new()),
+            cleanup_count: AtomicU64::new(0),
+            needs_flush: AtomicBool::new(false),
+            needs_compaction: AtomicBool::new(true),
+            reads: OperationStats::default(),
+            scans: OperationStats::default(),
+            writes: OperationStats::default(),
+            change_lock: Mutex::new(()),
+            compactions: Mutex::new(CompactionState::default()),
+            corruptions: Mutex::new(CorruptionMap::new()),
             pins: Mutex::new(Vec::new()),
         })
     }
 
-    /// Takes the right to change which files and memtables make up the table.
-    pub(crate) fn begin_change(&self) -> MutexGuard<'_, ()> {
-        self.change.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Acquires the lock for changing the table's set of memtables and SSTables.
+    pub(crate) fn lock_for_change(&self) -> MutexGuard<'_, ()> {
+        self.change_lock.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn compactions(&self) -> MutexGuard<'_, Compactions> {
+    pub(crate) fn compactions(&self) -> MutexGuard<'_, CompactionState> {
         self.compactions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What was found to be damaged in SSTables that are open.
-    pub(crate) fn blemishes(&self) -> MutexGuard<'_, Blemishes> {
-        self.blemishes.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Returns the corruption detected in open SSTables.
+    pub(crate) fn corruptions(&self) -> MutexGuard<'_, CorruptionMap> {
+        self.corruptions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn pins(&self) -> MutexGuard<'_, Vec<Arc<Pin>>> {
+    pub(super) fn pins(&self) -> MutexGuard<'_, Vec<Arc<SnapshotPin>>> {
         self.pins.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -194,37 +193,38 @@ impl Table {
     }
 
     pub(crate) fn set_options(&self, options: TableOptions) {
-        let _change = self.begin_change();
+        let _change = self.lock_for_change();
         let dropped_columns = options.dropped_columns.clone();
-        self.view.store(Arc::new(View { dropped_columns, ..View::clone(&self.view.load()) }));
+        self.view
+            .store(Arc::new(TableView { dropped_columns, ..TableView::clone(&self.view.load()) }));
         self.options.store(Arc::new(options));
     }
 
-    /// Puts a new active memtable in the place of the present one, which is to be flushed.
-    /// Called with the right to change, under the log's append lock.
-    pub(crate) fn switch(&self, _: &MutexGuard<'_, ()>, next: Arc<Generation>) {
+    /// Installs a new active memtable and queues the current one for flushing. Requires the change
+    /// lock and the log's append lock.
+    pub(crate) fn switch(&self, _: &MutexGuard<'_, ()>, next: Arc<MemtableGeneration>) {
         let view = self.view.load_full();
         view.active.switch();
         let mut flushing = view.flushing.clone();
         flushing.push(view.active.clone());
-        self.view.store(Arc::new(View { active: next, flushing, ..View::clone(&view) }));
+        self.view.store(Arc::new(TableView { active: next, flushing, ..TableView::clone(&view) }));
     }
 
-    /// Puts new files in the place of a flushed memtable.
+    /// Replaces a flushed memtable with its SSTables.
     pub(crate) fn install_flush(
         &self,
         _: &MutexGuard<'_, ()>,
-        flushed: &Arc<Generation>,
+        flushed: &Arc<MemtableGeneration>,
         added: &[Arc<SsTable>],
     ) {
         let view = self.view.load_full();
         let mut flushing = view.flushing.clone();
         flushing.retain(|generation| !Arc::ptr_eq(generation, flushed));
-        let tables = replaced(&view.tables, &[], added);
-        self.view.store(Arc::new(View { flushing, tables, ..View::clone(&view) }));
+        let sstables = replace_sstables(&view.sstables, &[], added);
+        self.view.store(Arc::new(TableView { flushing, sstables, ..TableView::clone(&view) }));
     }
 
-    /// Puts new files in the place of old ones, readable or not.
+    /// Replaces the `removed` SSTables, readable or not, with `added`.
     pub(crate) fn install_compaction(
         &self,
         _: &MutexGuard<'_, ()>,
@@ -232,38 +232,42 @@ impl Table {
         added: &[Arc<SsTable>],
     ) {
         let view = self.view.load_full();
-        let tables = replaced(&view.tables, removed, added);
-        self.blemishes().retain(|id, _| !removed.contains(id));
-        let left = view.unreadable.iter().filter(|file| !removed.contains(&file.id));
-        let unreadable = left.cloned().collect();
-        self.view.store(Arc::new(View { tables, unreadable, ..View::clone(&view) }));
+        let sstables = replace_sstables(&view.sstables, removed, added);
+        self.corruptions().retain(|id, _| !removed.contains(id));
+        let remaining = view.unreadable.iter().filter(|file| !removed.contains(&file.id));
+        let unreadable = remaining.cloned().collect();
+        self.view.store(Arc::new(TableView { sstables, unreadable, ..TableView::clone(&view) }));
     }
 
-    /// Forgets everything but a new, empty memtable; gives back what there was. Called with the
-    /// right to change, under the log's append lock.
-    pub(crate) fn clear(&self, _: &MutexGuard<'_, ()>, next: Arc<Generation>) -> Arc<View> {
+    /// Replaces all data with an empty memtable and returns the previous view. Requires the change
+    /// lock and the log's append lock.
+    pub(crate) fn clear(
+        &self,
+        _: &MutexGuard<'_, ()>,
+        next: Arc<MemtableGeneration>,
+    ) -> Arc<TableView> {
         let view = self.view.load_full();
         view.active.switch();
-        let (tables, unreadable) = (Arc::from([]), Arc::from([]));
-        self.view.store(Arc::new(View {
+        let (sstables, unreadable) = (Arc::from([]), Arc::from([]));
+        self.view.store(Arc::new(TableView {
             active: next,
             flushing: Vec::new(),
-            tables,
+            sstables,
             unreadable,
             dropped_columns: view.dropped_columns.clone(),
         }));
-        self.blemishes().clear();
+        self.corruptions().clear();
         view
     }
 }
 
-fn replaced(
-    tables: &[Arc<SsTable>],
+fn replace_sstables(
+    sstables: &[Arc<SsTable>],
     removed: &[SsTableId],
     added: &[Arc<SsTable>],
 ) -> Arc<[Arc<SsTable>]> {
-    let kept = tables.iter().filter(|table| !removed.contains(&table.id()));
-    let mut tables: Vec<Arc<SsTable>> = kept.chain(added).cloned().collect();
-    tables.sort_by_key(|table| table.id());
-    tables.into()
+    let retained = sstables.iter().filter(|table| !removed.contains(&table.id()));
+    let mut sstables: Vec<Arc<SsTable>> = retained.chain(added).cloned().collect();
+    sstables.sort_by_key(|table| table.id());
+    sstables.into()
 }

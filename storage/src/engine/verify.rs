@@ -1,81 +1,79 @@
-//! Reading every byte of a table's SSTables and checking it, as background work. What is found to
-//! be damaged is noted as if a read had met it.
+//! Background verification of a table's SSTables. Corruption is recorded as if a read had detected
+//! it.
 
 use std::sync::Arc;
 
-use super::{JobStep, Shared, Table};
+use super::{EngineInner, JobStep, Table};
 use crate::error::{ErrorKind, Result};
 use crate::sstable::{SsTable, Verification};
 
-/// Whether a table is being checked.
+/// Verification state of a table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Checking {
-    /// Nobody has asked for it.
+pub(crate) enum VerificationState {
     #[default]
-    No,
-    /// Somebody has asked for it, and no job has begun.
+    Idle,
+    /// Requested, but no job has started.
     Requested,
-    /// A job is at it.
     Running,
 }
 
-/// The check of a table's SSTables, as they were when it began.
+/// Verifies the SSTables that a table had when the job started.
 pub(super) struct VerifyJob {
     table: Arc<Table>,
-    left: Vec<Arc<SsTable>>,
-    so_far: Verification,
+    remaining: Vec<Arc<SsTable>>,
+    progress: Verification,
 }
 
 impl VerifyJob {
-    /// Checks the next piece of the next SSTable.
-    pub(super) fn step(&mut self, shared: &Shared) -> Result<JobStep> {
-        let Some(file) = self.left.last().filter(|_| !self.table.is_dropped()) else {
+    /// Verifies the next chunk of the current SSTable.
+    pub(super) fn step(&mut self, shared: &EngineInner) -> Result<JobStep> {
+        let Some(file) = self.remaining.last().filter(|_| !self.table.is_dropped()) else {
             return Ok(JobStep::Done);
         };
-        match file.verify_step(&mut self.so_far) {
+        match file.verify_step(&mut self.progress) {
             Ok(true) => return Ok(JobStep::Again),
             Ok(false) => {}
-            // The rest is worth knowing too.
+            // Record the corruption and continue with the remaining files.
             Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::Io) => {
-                shared.note_damage(&error);
+                shared.record_corruption(&error);
             }
             Err(error) => return Err(error),
         }
-        self.left.pop();
-        self.so_far = Verification::default();
+        self.remaining.pop();
+        self.progress = Verification::default();
         Ok(JobStep::Again)
     }
 }
 
 impl Drop for VerifyJob {
     fn drop(&mut self) {
-        self.table.compactions().checking = Checking::No;
+        self.table.compactions().verification = VerificationState::Idle;
     }
 }
 
-impl Shared {
+impl EngineInner {
     pub(super) fn request_verification(&self, table: crate::model::TableId) -> Result<()> {
         self.check_not_closed()?;
         let table = self.table(table)?;
-        let checking = &mut table.compactions().checking;
-        if *checking == Checking::No {
-            *checking = Checking::Requested;
+        let state = &mut table.compactions().verification;
+        if *state == VerificationState::Idle {
+            *state = VerificationState::Requested;
             self.verify_signal.notify_all();
         }
         Ok(())
     }
 
-    /// The check of a table that somebody has asked for.
+    /// Claims the next requested verification.
     pub(super) fn next_verification(&self) -> Option<VerifyJob> {
         let tables = self.tables.load();
         tables.values().find_map(|table| {
-            let checking = &mut table.compactions().checking;
-            if *checking != Checking::Requested {
+            let state = &mut table.compactions().verification;
+            if *state != VerificationState::Requested {
                 return None;
             }
-            *checking = Checking::Running;
-            let left = table.view.load().sstables().to_vec();
-            Some(VerifyJob { table: table.clone(), left, so_far: Verification::default() })
+            *state = VerificationState::Running;
+            let remaining = table.view.load().sstables().to_vec();
+            Some(VerifyJob { table: table.clone(), remaining, progress: Verification::default() })
         })
     }
 }

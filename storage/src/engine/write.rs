@@ -1,132 +1,141 @@
-//! The way of a write: check, memory, log, memtables.
+//! The write path: validate, check memory, append to the log, apply to memtables.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::few::Few;
 use super::memory::WriterGuard;
-use super::{Shared, Table};
+use super::{EngineInner, Table};
 use crate::error::{Error, ErrorKind, Result};
-use crate::log::Append;
-use crate::memtable::Survey;
+use crate::log::AppendOutcome;
+use crate::memtable::UpdateSummary;
 use crate::model::{LogPosition, MutationRef, PartitionKeyRef, TableId, TableUpdateRef};
 
-/// How a write ended.
+/// The outcome of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
-pub enum Write {
-    /// Every mutation is applied.
+pub enum WriteOutcome {
+    /// All mutations were applied.
     Done {
-        /// The answer may leave once `answer_position` has reached this.
+        /// The write may be acknowledged once `acknowledged_position` reaches this position.
         position: LogPosition,
     },
-    /// Nothing is applied: memory for memtables, or the log's buffer, is exhausted for now. A writer that
-    /// can wait tries again after some milliseconds.
+    /// Nothing was applied, because memtable space or the log buffer is temporarily exhausted.
+    /// Retry after a few milliseconds.
     Full,
 }
 
-/// A table's part of a mutation.
-struct Update<'a> {
+/// One table's update from a mutation.
+struct PreparedUpdate<'a> {
     key: PartitionKeyRef<'a>,
     update: TableUpdateRef<'a>,
-    survey: Survey<'a>,
-    /// Index into the tables of the write.
+    summary: UpdateSummary<'a>,
+    /// Index into the write's table list.
     table: usize,
 }
 
-impl Shared {
-    pub(super) fn write(&self, mutations: &[&[u8]], as_of: u64, deferred: bool) -> Result<Write> {
+impl EngineInner {
+    pub(super) fn write(
+        &self,
+        mutations: &[&[u8]],
+        as_of: u64,
+        deferred: bool,
+    ) -> Result<WriteOutcome> {
         self.check_open()?;
         if self.memory.is_full() {
             self.metrics.writes_full.add(1);
-            self.nudge_flush();
-            // Memory that cannot be flushed is not free again soon: that is no reason to wait.
+            self.wake_flush_worker();
+            // Fail instead of waiting if a full disk prevents flushing.
             return match self.disk_full() {
-                Some(cause) => Err(no_memory(&cause)),
-                None => Ok(Write::Full),
+                Some(cause) => Err(memtables_full_error(&cause)),
+                None => Ok(WriteOutcome::Full),
             };
         }
         let mut tables = Few::new();
-        let updates = self.updates(mutations, &mut tables)?;
-        let several: Vec<TableId>;
+        let updates = self.prepare_updates(mutations, &mut tables)?;
+        let table_ids: Vec<TableId>;
         let ids = match tables.get(0).filter(|_| tables.len() == 1) {
             Some(only) => std::slice::from_ref(&only.id),
             None => {
-                several = tables.iter().map(|table| table.id).collect();
-                several.as_slice()
+                table_ids = tables.iter().map(|table| table.id).collect();
+                table_ids.as_slice()
             }
         };
-        let measured = tables.get(0).and_then(|table| table.writes.measure_next(&*self.clock));
+        let sample = tables.get(0).and_then(|table| table.writes.start_sample(&*self.clock));
         let mut guards = Few::new();
-        // The lock order: nothing but atomics is touched under the log's append lock.
+        // Lock order: only atomics are touched under the log's append lock.
         let enter = |end| {
-            tables.iter().for_each(|table| guards.push(table.view.load().active.enter(end)));
+            tables
+                .iter()
+                .for_each(|table| guards.push(table.view.load().active.register_writer(end)));
         };
         let is_current = |table: &Arc<Table>| table.truncated_at.load(Ordering::SeqCst) <= as_of;
-        let may = || tables.iter().all(is_current);
-        let appended = match self.log.append_if(mutations, ids, may, enter, !deferred)? {
-            Append::Done(appended) => appended,
-            Append::Full => {
+        let precondition = || tables.iter().all(is_current);
+        let appended = match self.log.append_if(mutations, ids, precondition, enter, !deferred)? {
+            AppendOutcome::Done(appended) => appended,
+            AppendOutcome::Full => {
                 self.metrics.writes_full.add(1);
-                return Ok(Write::Full);
+                return Ok(WriteOutcome::Full);
             }
-            Append::Refused => return self.write_what_is_left(mutations, &tables, as_of, deferred),
+            AppendOutcome::PreconditionFailed => {
+                return self.write_without_truncated(mutations, &tables, as_of, deferred);
+            }
         };
-        for Update { key, update, survey, table } in updates.iter() {
+        for PreparedUpdate { key, update, summary, table } in updates.iter() {
             if let Some(guard) = guards.get(*table) {
                 let memtable = &guard.generation().memtable;
-                memtable.apply_surveyed(*key, update, survey, appended.end)?;
+                memtable.apply_validated(*key, update, summary, appended.end)?;
             }
         }
         for (table, guard) in tables.iter().zip(guards.into_iter()) {
-            self.applied(table, guard);
+            self.finish_write(table, guard);
         }
-        if let Some(measured) = measured {
+        if let Some(sample) = sample {
             let now = self.clock.monotonic();
-            tables.iter().for_each(|table| table.writes.ended(measured, now));
+            tables.iter().for_each(|table| table.writes.finish_sample(sample, now));
         }
         self.metrics.writes.add(1);
         self.metrics.write_bytes.add(mutations.iter().map(|bytes| bytes.len() as u64).sum());
-        if self.memory.is_half_full() || self.log_is_long(appended.end) {
-            self.nudge_flush();
+        if self.memory.is_half_full() || self.log_exceeds_limit(appended.end) {
+            self.wake_flush_worker();
         }
-        Ok(Write::Done { position: appended.end })
+        Ok(WriteOutcome::Done { position: appended.end })
     }
 
-    /// Writes the mutations without what they say of tables that were truncated after `as_of`. Ends,
-    /// because there are fewer tables each time.
+    /// Retries the write without the updates to tables truncated after `as_of`. The recursion
+    /// terminates because each retry has fewer tables.
     #[cold]
-    fn write_what_is_left(
+    fn write_without_truncated(
         &self,
         mutations: &[&[u8]],
         tables: &Few<Arc<Table>>,
         as_of: u64,
         deferred: bool,
-    ) -> Result<Write> {
+    ) -> Result<WriteOutcome> {
         let is_outdated = |id| {
-            let of_it = |table: &&Arc<Table>| table.id == id;
-            let table = tables.iter().find(of_it);
+            let has_id = |table: &&Arc<Table>| table.id == id;
+            let table = tables.iter().find(has_id);
             table.is_some_and(|table| table.truncated_at.load(Ordering::SeqCst) > as_of)
         };
-        let mut left = Vec::with_capacity(mutations.len());
+        let mut remaining = Vec::with_capacity(mutations.len());
         for bytes in mutations {
-            left.extend(MutationRef::parse(bytes)?.without(is_outdated)?);
+            remaining.extend(MutationRef::parse(bytes)?.without(is_outdated)?);
         }
-        if left.is_empty() {
-            return Ok(Write::Done { position: LogPosition::START });
+        if remaining.is_empty() {
+            return Ok(WriteOutcome::Done { position: LogPosition::START });
         }
-        let left: Vec<&[u8]> = left.iter().map(Vec::as_slice).collect();
-        self.write(&left, as_of, deferred)
+        let remaining: Vec<&[u8]> = remaining.iter().map(Vec::as_slice).collect();
+        self.write(&remaining, as_of, deferred)
     }
 
-    /// Takes the mutations apart and checks them whole: what is in the log must apply.
-    fn updates<'a>(
+    /// Parses and fully validates the mutations, since a logged record must be applicable.
+    fn prepare_updates<'a>(
         &self,
         mutations: &[&'a [u8]],
         tables: &mut Few<Arc<Table>>,
-    ) -> Result<Few<Update<'a>>> {
+    ) -> Result<Few<PreparedUpdate<'a>>> {
         if mutations.is_empty() {
-            return Err(Error::invalid("a write without mutations"));
+            return Err(Error::invalid("write contains no mutations"));
         }
         let mut updates = Few::new();
         for bytes in mutations {
@@ -135,56 +144,56 @@ impl Shared {
             let before = updates.len();
             for update in mutation.tables() {
                 let update = update?;
-                let survey = Survey::strict(&update)?;
-                let known = tables.iter().position(|table| table.id == update.table());
-                let table = match known {
+                let summary = UpdateSummary::strict(&update)?;
+                let existing = tables.iter().position(|table| table.id == update.table());
+                let table = match existing {
                     Some(index) => index,
                     None => {
                         let table = self.table(update.table())?;
                         if table.keyspace != mutation.keyspace() {
-                            let what = "a mutation for a table of another keyspace";
-                            return Err(Error::invalid(what));
+                            let message = "mutation updates a table in another keyspace";
+                            return Err(Error::invalid(message));
                         }
                         tables.push(table);
                         tables.len() - 1
                     }
                 };
-                updates.push(Update { key, update, survey, table });
+                updates.push(PreparedUpdate { key, update, summary, table });
             }
             if updates.len() == before {
-                return Err(Error::invalid("a mutation that updates no table"));
+                return Err(Error::invalid("mutation contains no table updates"));
             }
         }
         Ok(updates)
     }
 
-    /// Keeps account of a memtable after a write, and sees to its flush.
-    fn applied(&self, table: &Table, guard: WriterGuard) {
-        table.writes.add();
-        let bytes = guard.generation().account();
+    /// Updates memory accounting after a write, and wakes the flush worker if needed.
+    fn finish_write(&self, table: &Table, guard: WriterGuard) {
+        table.writes.increment();
+        let bytes = guard.generation().update_accounting();
         let is_awaited = guard.is_awaited();
         drop(guard);
         let is_large = bytes >= self.options.memtable_bytes_max && !is_awaited;
-        if is_large && !table.wants_flush.swap(true, Ordering::AcqRel) || is_awaited {
+        if is_large && !table.needs_flush.swap(true, Ordering::AcqRel) || is_awaited {
             self.flush_signal.notify_all();
         }
     }
 
-    /// Wakes whoever flushes, once until they have looked.
-    pub(super) fn nudge_flush(&self) {
-        if !self.claims.is_nudged.swap(true, Ordering::AcqRel) {
+    /// Wakes the flush worker, at most once until it next polls.
+    pub(super) fn wake_flush_worker(&self) {
+        if !self.claims.flush_wakeup_pending.swap(true, Ordering::AcqRel) {
             self.flush_signal.notify_all();
         }
     }
 
-    /// Whether the log, which ends at `tail`, is longer than it should be.
-    pub(super) fn log_is_long(&self, tail: LogPosition) -> bool {
+    /// Returns whether the log ending at `tail` exceeds `log_bytes_max`.
+    pub(super) fn log_exceeds_limit(&self, tail: LogPosition) -> bool {
         let start = self.log_start.load(Ordering::Relaxed);
         tail.0.saturating_sub(start) > self.options.log_bytes_max
     }
 }
 
-fn no_memory(cause: &Error) -> Error {
-    let what = format!("memory for writes is full and cannot be flushed: {cause}");
-    Error::new(ErrorKind::DiskFull, what)
+fn memtables_full_error(cause: &Error) -> Error {
+    let message = format!("memtables are full and cannot be flushed: {cause}");
+    Error::new(ErrorKind::DiskFull, message)
 }

@@ -1,4 +1,5 @@
-//! Reading a segment that may be damaged: from group to group, and past a hole to the next one.
+//! Scanning of possibly corrupt segments: follows the chain of groups and resynchronizes after a
+//! hole.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::sync::Arc;
@@ -13,21 +14,21 @@ use super::options::SEGMENT_BYTES_MAX;
 use super::segment::{Segment, SegmentStore, segment_name};
 use crate::error::{Error, ErrorKind, Result};
 
-/// Opens the segment that begins at `base`; its header must be intact.
+/// Opens the segment that starts at `base`. Its header must be intact.
 pub(crate) fn open_segment(store: &SegmentStore, base: u64) -> Result<Arc<Segment>> {
     let path = store.dir.join(segment_name(base));
-    let failed = |error| Error::io("opening a commit log segment", &path, error);
-    let file = store.disk.open_write(&path).map_err(failed)?;
+    let io_error = |error| Error::io("opening a commit log segment", &path, error);
+    let file = store.disk.open_write(&path).map_err(io_error)?;
     let mut head = [0; SEGMENT_HEADER_BYTES];
-    let short = file.len().map_err(failed)? < SEGMENT_HEADER_BYTES as u64;
-    if !short {
-        file.read_exact_at(0, &mut head).map_err(failed)?;
+    let is_truncated = file.len().map_err(io_error)? < SEGMENT_HEADER_BYTES as u64;
+    if !is_truncated {
+        file.read_exact_at(0, &mut head).map_err(io_error)?;
     }
-    let header = parse_header(if short { &[] } else { &head })
+    let header = parse_header(if is_truncated { &[] } else { &head })
         .map_err(|error| error.at_file(&path, Some(0)))?;
     if header.base != base {
-        let what = "the segment's header is that of another segment";
-        return Err(Error::corrupt(what).at_file(&path, Some(0)));
+        let reason = "segment header belongs to a different segment";
+        return Err(Error::corrupt(reason).at_file(&path, Some(0)));
     }
     Ok(Arc::new(Segment::new(header, path, file)))
 }
@@ -36,59 +37,64 @@ pub(crate) fn open_segment(store: &SegmentStore, base: u64) -> Result<Arc<Segmen
 pub(crate) fn parse_header(bytes: &[u8]) -> Result<SegmentHeader> {
     let header = SegmentHeader::decode(bytes).map_err(|error| match error {
         HeaderError::Newer(version) => {
-            let text = format!(
-                "a commit log segment of format version {version}; this program reads versions \
-                 up to {VERSION}"
+            let message = format!(
+                "commit log segment has format version {version}; this binary supports \
+                 versions up to {VERSION}"
             );
-            Error::new(ErrorKind::Newer, text)
+            Error::new(ErrorKind::Newer, message)
         }
-        HeaderError::Damaged(what) => Error::corrupt(what),
+        HeaderError::Corrupt(reason) => Error::corrupt(reason),
     })?;
-    let sound = header.capacity <= SEGMENT_BYTES_MAX
+    let is_valid = header.capacity <= SEGMENT_BYTES_MAX
         && header.capacity > (SEGMENT_HEADER_BYTES + GROUP_HEADER_BYTES) as u64
         && header.base.checked_add(header.capacity).is_some()
         && header.previous <= header.base;
-    if sound { Ok(header) } else { Err(Error::corrupt("the segment header contradicts itself")) }
+    if is_valid { Ok(header) } else { Err(Error::corrupt("inconsistent segment header")) }
 }
 
-/// Fills `bytes` with what the segment's file holds, as far as it can be part of the log. The same
-/// vector for one segment after another spares the system from clearing fresh memory for each.
+/// Reads the segment file, up to its capacity, into `bytes`. Reusing one buffer across segments
+/// avoids zeroing fresh pages.
 pub(crate) fn load(segment: &Segment, bytes: &mut Vec<u8>) -> Result<()> {
-    let failed = |error| Error::io("reading a commit log segment", &segment.path, error);
-    // `capacity` was checked against the largest segment.
-    let length = segment.file.len().map_err(failed)?.min(segment.header.capacity);
+    let io_error = |error| Error::io("reading a commit log segment", &segment.path, error);
+    // `capacity` was validated against the maximum segment size.
+    let length = segment.file.len().map_err(io_error)?.min(segment.header.capacity);
     bytes.resize(usize::try_from(length).unwrap_or(0), 0);
-    segment.file.read_exact_at(0, bytes).map_err(failed)
+    segment.file.read_exact_at(0, bytes).map_err(io_error)
 }
 
-/// What stands at some offset of a segment.
-pub(crate) enum Step {
-    /// A group whose header is intact, and whose records lie inside the file.
+/// The entry at an offset in a segment.
+pub(crate) enum ChainEntry {
+    /// A group with an intact header whose records lie within the file.
     Group { header: GroupHeader, records: usize, end: usize },
-    /// The end of a sealed segment, which stands behind the seal.
+    /// The seal of a segment. `end` is the offset just past it.
     Seal { header: GroupHeader, end: usize },
-    /// Neither: the end of a segment that was not sealed, or damage.
-    Nothing(&'static str),
+    /// The end of an unsealed segment, or corruption.
+    Invalid(&'static str),
 }
 
 /// Reads the group header at `offset`.
-pub(crate) fn step(segment: &SegmentHeader, salt: u32, bytes: &[u8], offset: usize) -> Step {
+pub(crate) fn read_entry(
+    segment: &SegmentHeader,
+    salt: u32,
+    bytes: &[u8],
+    offset: usize,
+) -> ChainEntry {
     let rest = bytes.get(offset..).unwrap_or_default();
     let header = match GroupHeader::decode(rest, salt, segment.base + offset as u64) {
         Ok(header) => header,
-        Err(what) => return Step::Nothing(what),
+        Err(reason) => return ChainEntry::Invalid(reason),
     };
     let records = offset + GROUP_HEADER_BYTES;
     if header.seal {
-        return Step::Seal { header, end: records };
+        return ChainEntry::Seal { header, end: records };
     }
     match records.checked_add(header.length as usize) {
-        Some(end) if end <= bytes.len() => Step::Group { header, records, end },
-        _ => Step::Nothing("the group is longer than its segment"),
+        Some(end) if end <= bytes.len() => ChainEntry::Group { header, records, end },
+        _ => ChainEntry::Invalid("group extends past the end of the segment"),
     }
 }
 
-/// The first intact group header at or behind `from`, wherever it stands.
+/// Finds the first intact group header at or after `from`, at any alignment.
 pub(crate) fn find_header(
     segment: &SegmentHeader,
     salt: u32,
@@ -98,7 +104,7 @@ pub(crate) fn find_header(
     let rest = bytes.get(from..)?;
     for (index, window) in rest.windows(GROUP_HEADER_BYTES).enumerate() {
         let position = segment.base + (from + index) as u64;
-        // Almost every place fails on this one comparison.
+        // This cheap comparison rejects almost every offset.
         let mut reader = Reader::new(window.get(8..).unwrap_or_default());
         if reader.u64_le() != Ok(position) {
             continue;
@@ -110,18 +116,18 @@ pub(crate) fn find_header(
     None
 }
 
-/// How far a segment's groups go.
+/// The result of following a segment's groups.
 #[derive(Debug)]
 pub(crate) struct Chain {
-    /// Log position behind the last group that follows from the first one.
+    /// Log position just past the last group reachable from the first.
     pub(crate) end: u64,
-    /// Whether a seal stands at the end.
+    /// Whether the chain ends with a seal.
     pub(crate) sealed: bool,
-    /// Whether the file is shorter than its header says.
-    pub(crate) short: bool,
-    /// What was found instead of a group at the end, if no seal.
-    pub(crate) what: &'static str,
-    /// The largest durable position that any intact header tells, even one behind a hole.
+    /// Whether the file is shorter than the capacity in its header.
+    pub(crate) is_truncated: bool,
+    /// Reason the chain ended, if it is not sealed.
+    pub(crate) reason: &'static str,
+    /// The highest durable position in any intact header, including those after a hole.
     pub(crate) durable: u64,
 }
 
@@ -129,19 +135,19 @@ pub(crate) struct Chain {
 pub(crate) fn walk(segment: &SegmentHeader, salt: u32, bytes: &[u8]) -> Chain {
     let mut offset = SEGMENT_HEADER_BYTES;
     let mut durable = 0;
-    let short = (bytes.len() as u64) < segment.capacity;
-    let what = loop {
-        match step(segment, salt, bytes, offset) {
-            Step::Group { header, end, .. } => {
+    let is_truncated = (bytes.len() as u64) < segment.capacity;
+    let reason = loop {
+        match read_entry(segment, salt, bytes, offset) {
+            ChainEntry::Group { header, end, .. } => {
                 durable = durable.max(header.durable);
                 offset = end;
             }
-            Step::Seal { header, end } => {
+            ChainEntry::Seal { header, end } => {
                 let durable = durable.max(header.durable);
                 let end = segment.base + end as u64;
-                return Chain { end, sealed: true, short, what: "", durable };
+                return Chain { end, sealed: true, is_truncated, reason: "", durable };
             }
-            Step::Nothing(what) => break what,
+            ChainEntry::Invalid(reason) => break reason,
         }
     };
     let mut from = offset;
@@ -149,43 +155,42 @@ pub(crate) fn walk(segment: &SegmentHeader, salt: u32, bytes: &[u8]) -> Chain {
         durable = durable.max(header.durable);
         from = at + 1;
     }
-    Chain { end: segment.base + offset as u64, sealed: false, short, what, durable }
+    Chain { end: segment.base + offset as u64, sealed: false, is_truncated, reason, durable }
 }
 
-/// Checks the records of a group; the error has the log position of the one that is damaged.
+/// Validates a group's records. The error carries the log position of the corrupt record.
 pub(crate) fn check_records(
     salt: u32,
     position: u64,
     records: &[u8],
     count: u32,
 ) -> Result<(), (u64, &'static str)> {
-    let (mut offset, mut found) = (0, 0u32);
+    let (mut offset, mut decoded_count) = (0, 0u32);
     while let Some(rest) = records.get(offset..).filter(|rest| !rest.is_empty()) {
         let at = position + offset as u64;
-        let record = RecordRef::decode(rest, salt, at).map_err(|what| (at, what))?;
+        let record = RecordRef::decode(rest, salt, at).map_err(|reason| (at, reason))?;
         offset += record.size;
-        found = found.saturating_add(1);
+        decoded_count = decoded_count.saturating_add(1);
     }
-    if found == count { Ok(()) } else { Err((position, MISCOUNTED)) }
+    if decoded_count == count { Ok(()) } else { Err((position, RECORD_COUNT_MISMATCH)) }
 }
 
-/// What is wrong with a group whose header tells another number of records than there are.
-pub(crate) const MISCOUNTED: &str = "the group does not hold the records that its header counts";
+pub(crate) const RECORD_COUNT_MISMATCH: &str = "record count does not match the group header";
 
-/// Bytes of a record in which a flipped bit is looked for. Of torn records, one in
-/// `2^32 / (8 * FLIP_BYTES_MAX)` has the checksum of one with a flipped bit: 8 in a million.
-const FLIP_BYTES_MAX: usize = 4096;
-/// What a disk writes as a whole or not at all.
+/// Maximum record prefix searched for a bit flip. A torn record is mistaken for one with
+/// probability `8 * BIT_FLIP_SEARCH_BYTES / 2^32`, or 8 in a million.
+const BIT_FLIP_SEARCH_BYTES: usize = 4096;
+/// The unit of atomic disk writes.
 const SECTOR_BYTES: usize = 512;
 
-/// Where a bit is flipped in the group at `offset`, which does not check: the log position of the
-/// header or record that does with one bit turned back.
+/// Checks whether the invalid group at `offset` has a single flipped bit, and returns the log
+/// position of the affected header or record.
 ///
-/// A write that was torn lacks whole sectors, or all from some byte on; what stands there instead,
-/// zeros or an earlier life of the file, may differ from what is missing in a single bit. So the
-/// sector of that bit must also hold a checksum of this group that is right, and behind the bit
-/// there must be something other than zeros: then that place was written.
-pub(crate) fn flipped_bit(
+/// A torn write lacks whole sectors, or everything after some byte. The zeros or stale data found
+/// there may differ from the missing bytes by a single bit. To prove that the location was written,
+/// the bit's sector must also contain a valid checksum of this group, and a non-zero byte must
+/// follow the bit.
+pub(crate) fn find_bit_flip(
     segment: &SegmentHeader,
     salt: u32,
     bytes: &[u8],
@@ -196,11 +201,11 @@ pub(crate) fn flipped_bit(
     let Ok(header) = GroupHeader::decode(rest, salt, position(offset)) else {
         let mut head = rest.get(..GROUP_HEADER_BYTES)?.to_vec();
         let mut end = 0;
-        let at = turned_bit(&mut head, |head| {
+        let at = find_correcting_flip(&mut head, |head| {
             let decoded = GroupHeader::decode(head, salt, position(offset));
             decoded.map(|header| end = GROUP_HEADER_BYTES + header.length as usize).is_ok()
         })?;
-        let is_written = is_vouched_for(offset + at, offset) && goes_on(rest.get(at + 1..end)?);
+        let is_written = shares_sector(offset + at, offset) && has_nonzero(rest.get(at + 1..end)?);
         return is_written.then_some(position(offset));
     };
     let records = offset + GROUP_HEADER_BYTES;
@@ -208,49 +213,52 @@ pub(crate) fn flipped_bit(
     let checked = check_records(salt, position(records), group.get(records..)?, header.records);
     let start = usize::try_from(checked.err()?.0 - segment.base).ok()?;
     let record = group.get(start..)?;
-    let mut part = record.get(..FLIP_BYTES_MAX).unwrap_or(record).to_vec();
+    let mut prefix = record.get(..BIT_FLIP_SEARCH_BYTES).unwrap_or(record).to_vec();
     let mut size = 0;
-    let at = turned_bit(&mut part, |part| {
-        let decoded = RecordRef::decode(part, salt, position(start));
+    let at = find_correcting_flip(&mut prefix, |prefix| {
+        let decoded = RecordRef::decode(prefix, salt, position(start));
         decoded.map(|record| size = record.size).is_ok()
     })?;
     let next = start + size;
-    let follower = group.get(next..).filter(|rest| !rest.is_empty());
-    let is_sound = |rest: &[u8]| RecordRef::decode(rest, salt, position(next)).is_ok();
-    let witnesses = [Some(offset), Some(start), follower.filter(|r| is_sound(r)).map(|_| next)];
-    let mut witnesses = witnesses.into_iter().flatten();
-    let is_written = witnesses.any(|checksum| is_vouched_for(start + at, checksum))
-        && goes_on(group.get(start + at + 1..)?);
+    let next_record = group.get(next..).filter(|rest| !rest.is_empty());
+    let is_valid = |rest: &[u8]| RecordRef::decode(rest, salt, position(next)).is_ok();
+    let checksum_offsets =
+        [Some(offset), Some(start), next_record.filter(|r| is_valid(r)).map(|_| next)];
+    let mut checksum_offsets = checksum_offsets.into_iter().flatten();
+    let is_written = checksum_offsets.any(|checksum| shares_sector(start + at, checksum))
+        && has_nonzero(group.get(start + at + 1..)?);
     is_written.then_some(position(start))
 }
 
-/// The first byte of `bytes` of which one bit can be turned so that all of them check.
-fn turned_bit(bytes: &mut [u8], mut checks: impl FnMut(&[u8]) -> bool) -> Option<usize> {
+/// Returns the offset of the first byte in which flipping one bit makes `validate` pass.
+fn find_correcting_flip(
+    bytes: &mut [u8],
+    mut validate: impl FnMut(&[u8]) -> bool,
+) -> Option<usize> {
     for bit in 0..bytes.len() * 8 {
         let (at, mask) = (bit / 8, 1 << (bit % 8));
         bytes.get_mut(at).map(|byte| *byte ^= mask)?;
-        let is_sound = checks(bytes);
+        let is_valid = validate(bytes);
         bytes.get_mut(at).map(|byte| *byte ^= mask)?;
-        if is_sound {
+        if is_valid {
             return Some(at);
         }
     }
     None
 }
 
-/// Whether anything was written to these bytes, for all that is known.
-fn goes_on(bytes: &[u8]) -> bool {
+fn has_nonzero(bytes: &[u8]) -> bool {
     bytes.iter().any(|byte| *byte != 0)
 }
 
-/// Whether the byte at `offset` of a file stands in the sector of the checksum at `checksum`.
-fn is_vouched_for(offset: usize, checksum: usize) -> bool {
+/// Returns whether the byte at `offset` is in the same sector as the whole checksum at `checksum`.
+fn shares_sector(offset: usize, checksum: usize) -> bool {
     let sector = offset / SECTOR_BYTES;
     sector == checksum / SECTOR_BYTES && sector == (checksum + 3) / SECTOR_BYTES
 }
 
-/// The log position of the first group behind `from` that does not check; the chain up to it,
-/// and the headers behind it, are known to be intact.
+/// Returns the log position of the first group after `from` with invalid records. The group headers
+/// are known to be intact.
 pub(crate) fn first_torn_group(
     segment: &SegmentHeader,
     salt: u32,
@@ -258,7 +266,8 @@ pub(crate) fn first_torn_group(
     from: u64,
 ) -> Option<u64> {
     let mut offset = SEGMENT_HEADER_BYTES;
-    while let Step::Group { header, records, end } = step(segment, salt, bytes, offset) {
+    while let ChainEntry::Group { header, records, end } = read_entry(segment, salt, bytes, offset)
+    {
         if segment.base + end as u64 > from {
             let position = segment.base + records as u64;
             let body = bytes.get(records..end).unwrap_or_default();

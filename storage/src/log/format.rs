@@ -1,7 +1,7 @@
-//! The bytes of a commit-log segment. All integers are little-endian; a varint is LEB128.
+//! On-disk format of a commit log segment. Integers are little-endian, and varints are LEB128.
 //!
-//! A segment file holds the bytes `base..base + capacity` of the endless log: the log position
-//! of a byte is `base` plus its offset in the file.
+//! A segment file holds bytes `base..base + capacity` of the logical log, so the log position of a
+//! byte is `base` plus its file offset.
 //!
 //! ```text
 //! segment header, 64 bytes, at offset 0
@@ -11,7 +11,7 @@
 //!   28   8  u64 base: log position of offset 0
 //!   36   8  u64 capacity: bytes of log that the segment may hold, this header included
 //!   44   8  i64 microseconds since the Unix epoch when the header was written
-//!   52   8  u64 base of the segment that came before in the log; its own base if there was none
+//!   52   8  u64 base of the previous segment, or this segment's base if there is none
 //!   60   4  u32 CRC-32 of bytes 0..60
 //!
 //! groups, one after another from offset 64; each is
@@ -19,7 +19,7 @@
 //!    0   4  u32 CRC-32 of the salt (big-endian) and bytes 4..32
 //!    4   4  u32 bytes of records that follow
 //!    8   8  u64 log position of this header
-//!   16   8  u64 durable position when the group was closed: all log before it is on the platter
+//!   16   8  u64 durable position when the group was closed: everything before it is synced
 //!   24   4  u32 number of records that follow
 //!   28   4  u32 flags: 1 = SEAL, the segment ends here; a seal has no records
 //! records, one after another; each is
@@ -29,8 +29,8 @@
 //!    .   .  varint number of mutations, then each as a varint length and its bytes
 //! ```
 //!
-//! The salt is the CRC-32 of the segment's id, so bytes left by an earlier life of a reused file
-//! never pass. What follows the last group is not part of the log, whatever it holds.
+//! The salt is the CRC-32 of the segment id, so stale bytes in a recycled file never validate.
+//! Bytes after the last group are not part of the log.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use helenus_platform::checksum::{Crc32, crc32, crc32_salted};
@@ -41,35 +41,33 @@ use crate::model::TableId;
 
 /// First bytes of every segment.
 pub(crate) const MAGIC: [u8; 8] = *b"HELENLOG";
-/// The one format there is.
+/// The current and only format version.
 pub(crate) const VERSION: u32 = 1;
-/// Bytes of a segment header.
 pub(crate) const SEGMENT_HEADER_BYTES: usize = 64;
-/// Bytes of a group header.
 pub(crate) const GROUP_HEADER_BYTES: usize = 32;
-/// Bytes of a record before its tables and mutations.
+/// Size of a record's checksum and length fields.
 pub(crate) const RECORD_HEADER_BYTES: usize = 8;
-/// Flag of a group header: the segment ends here.
+/// Group header flag that marks the end of the segment.
 const FLAG_SEAL: u32 = 1;
 
-/// The head of a segment file.
+/// The header of a segment file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SegmentHeader {
     pub(crate) id: [u8; 16],
     pub(crate) base: u64,
     pub(crate) capacity: u64,
     pub(crate) created_micros: i64,
-    /// Base of the segment before, `base` if there was none.
+    /// Base of the previous segment, or `base` if there is none.
     pub(crate) previous: u64,
 }
 
-/// Why the head of a segment was not read.
+/// The reason a segment header could not be decoded.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum HeaderError {
     /// Written by a newer version of the format.
     Newer(u32),
-    /// Not what a segment begins with.
-    Damaged(&'static str),
+    /// Not a valid segment header.
+    Corrupt(&'static str),
 }
 
 impl SegmentHeader {
@@ -89,32 +87,32 @@ impl SegmentHeader {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, HeaderError> {
-        let short = |_| HeaderError::Damaged("the file is shorter than a segment header");
+        let truncated = |_| HeaderError::Corrupt("the file is shorter than a segment header");
         let mut reader = Reader::new(bytes);
-        let head = reader.bytes(SEGMENT_HEADER_BYTES).map_err(short)?;
+        let head = reader.bytes(SEGMENT_HEADER_BYTES).map_err(truncated)?;
         let mut reader = Reader::new(head);
-        let checked = reader.bytes(SEGMENT_HEADER_BYTES - 4).map_err(short)?;
-        let crc = reader.u32_le().map_err(short)?;
+        let checked = reader.bytes(SEGMENT_HEADER_BYTES - 4).map_err(truncated)?;
+        let crc = reader.u32_le().map_err(truncated)?;
         let mut reader = Reader::new(checked);
-        if reader.bytes(MAGIC.len()).map_err(short)? != MAGIC {
-            return Err(HeaderError::Damaged("the file does not begin as a segment does"));
+        if reader.bytes(MAGIC.len()).map_err(truncated)? != MAGIC {
+            return Err(HeaderError::Corrupt("invalid segment magic"));
         }
-        // The version comes before the checksum: a newer format may keep its own elsewhere.
-        let version = reader.u32_le().map_err(short)?;
+        // Read the version first, since a newer format may store its checksum elsewhere.
+        let version = reader.u32_le().map_err(truncated)?;
         if crc32(checked) != crc && version <= VERSION {
-            return Err(HeaderError::Damaged("the segment header fails its checksum"));
+            return Err(HeaderError::Corrupt("segment header checksum mismatch"));
         }
         if version != VERSION {
             return Err(HeaderError::Newer(version));
         }
         let mut id = [0; 16];
-        id.copy_from_slice(reader.bytes(16).map_err(short)?);
+        id.copy_from_slice(reader.bytes(16).map_err(truncated)?);
         Ok(SegmentHeader {
             id,
-            base: reader.u64_le().map_err(short)?,
-            capacity: reader.u64_le().map_err(short)?,
-            created_micros: reader.i64_le().map_err(short)?,
-            previous: reader.u64_le().map_err(short)?,
+            base: reader.u64_le().map_err(truncated)?,
+            capacity: reader.u64_le().map_err(truncated)?,
+            created_micros: reader.i64_le().map_err(truncated)?,
+            previous: reader.u64_le().map_err(truncated)?,
         })
     }
 
@@ -123,14 +121,14 @@ impl SegmentHeader {
     }
 }
 
-/// The head of a group: records that were written together.
+/// The header of a group of records that were written together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct GroupHeader {
     /// Bytes of records that follow.
     pub(crate) length: u32,
     /// Log position of this header.
     pub(crate) position: u64,
-    /// All log before this position was on the platter when the group was closed.
+    /// The durable watermark when the group was closed.
     pub(crate) durable: u64,
     pub(crate) records: u32,
     /// Whether the segment ends here.
@@ -153,9 +151,9 @@ impl GroupHeader {
         out
     }
 
-    /// The header at the start of `bytes`, which stand at `position` of the log.
+    /// Decodes the header at the start of `bytes`, located at log position `position`.
     pub(crate) fn decode(bytes: &[u8], salt: u32, position: u64) -> Result<Self, &'static str> {
-        Self::parse(bytes, salt, position).unwrap_or(Err("the log ends inside a group header"))
+        Self::parse(bytes, salt, position).unwrap_or(Err("truncated group header"))
     }
 
     fn parse(
@@ -167,37 +165,37 @@ impl GroupHeader {
         let crc = reader.u32_le()?;
         let rest = reader.rest();
         let length = reader.u32_le()?;
-        let found = reader.u64_le()?;
+        let stored_position = reader.u64_le()?;
         let durable = reader.u64_le()?;
         let records = reader.u32_le()?;
         let flags = reader.u32_le()?;
-        // Cheap and telling: this is what a scan for intact headers fails on, byte after byte.
-        if found != position {
-            return Ok(Err("no group header stands here"));
+        // Check this first: it cheaply rejects almost every offset in a scan for intact headers.
+        if stored_position != position {
+            return Ok(Err("no group header at this position"));
         }
         if crc32_salted(salt, rest) != crc {
-            return Ok(Err("the group header fails its checksum"));
+            return Ok(Err("group header checksum mismatch"));
         }
         let seal = flags == FLAG_SEAL;
         if !seal && flags != 0 || durable > position || seal && (length, records) != (0, 0) {
-            return Ok(Err("the group header contradicts itself"));
+            return Ok(Err("inconsistent group header"));
         }
         Ok(Ok(GroupHeader { length, position, durable, records, seal }))
     }
 }
 
-/// The bytes of a record before its first mutation, built without knowing where it will stand.
+/// The position-independent prefix of a record, up to its first mutation.
 ///
-/// Everything that costs time (checksum, lengths) happens here, outside the log's lock.
-pub(crate) struct RecordHead {
+/// The checksum and lengths are computed here, outside the append lock.
+pub(crate) struct RecordPrefix {
     /// Bytes 4.. of the record up to the first mutation's length.
     bytes: Short,
     crc: u32,
-    /// Bytes of the whole record.
+    /// Total record size in bytes.
     size: usize,
 }
 
-impl RecordHead {
+impl RecordPrefix {
     pub(crate) fn new(mutations: &[&[u8]], tables: &[TableId]) -> Self {
         let varints =
             |ids: &[TableId]| ids.iter().map(|id| varint_len(u64::from(id.0))).sum::<usize>();
@@ -207,7 +205,7 @@ impl RecordHead {
             + varint_len(mutations.len() as u64)
             + mutations.iter().map(framed).sum::<usize>();
         let mut head = Short::new();
-        // The caller has checked the mutations against the largest record.
+        // The caller has checked the mutations against the maximum record size.
         head.put_u32_le(u32::try_from(length).unwrap_or(u32::MAX));
         head.put_varint(tables.len() as u64);
         for table in tables {
@@ -215,25 +213,25 @@ impl RecordHead {
         }
         head.put_varint(mutations.len() as u64);
         let mut crc = Crc32::new();
-        // The first length goes into the checksum together with what stands before it.
-        let mut before = Short::new();
-        before.put_bytes(head.as_bytes());
+        // Hash the first length in the same call as the preceding bytes.
+        let mut pending = Short::new();
+        pending.put_bytes(head.as_bytes());
         for mutation in mutations {
-            before.put_varint(mutation.len() as u64);
-            crc.update(before.as_bytes());
+            pending.put_varint(mutation.len() as u64);
+            crc.update(pending.as_bytes());
             crc.update(mutation);
-            before = Short::new();
+            pending = Short::new();
         }
-        crc.update(before.as_bytes());
-        RecordHead { bytes: head, crc: crc.finish(), size: RECORD_HEADER_BYTES + length }
+        crc.update(pending.as_bytes());
+        RecordPrefix { bytes: head, crc: crc.finish(), size: RECORD_HEADER_BYTES + length }
     }
 
-    /// Bytes of the whole record.
+    /// Returns the total record size in bytes.
     pub(crate) fn size(&self) -> usize {
         self.size
     }
 
-    /// Appends the record, which will stand at `position` of a segment with this salt.
+    /// Encodes the record for log position `position` in a segment with this salt.
     pub(crate) fn write(&self, mutations: &[&[u8]], salt: u32, position: u64, out: &mut Vec<u8>) {
         out.put_u32_le(self.crc ^ salt ^ position as u32);
         out.put_bytes(self.bytes.as_bytes());
@@ -243,41 +241,41 @@ impl RecordHead {
     }
 }
 
-/// A record as it stands in memory; checked in full.
+/// A fully validated record borrowed from a buffer.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct RecordRef<'a> {
     pub(crate) tables: Vec<TableId>,
     pub(crate) mutations: Vec<&'a [u8]>,
-    /// Bytes of the whole record.
+    /// Total record size in bytes.
     pub(crate) size: usize,
 }
 
 impl<'a> RecordRef<'a> {
-    /// The record at the start of `bytes`, which stand at `position` of the log.
+    /// Decodes the record at the start of `bytes`, located at log position `position`.
     pub(crate) fn decode(bytes: &'a [u8], salt: u32, position: u64) -> Result<Self, &'static str> {
         let mut reader = Reader::new(bytes);
-        let ends = |_| "the group ends inside a record";
-        let stored = reader.u32_le().map_err(ends)?;
+        let truncated = |_| "truncated record";
+        let stored = reader.u32_le().map_err(truncated)?;
         let checked = reader.rest();
-        let length = reader.u32_le().map_err(ends)? as usize;
-        let body = reader.bytes(length).map_err(ends)?;
+        let length = reader.u32_le().map_err(truncated)? as usize;
+        let body = reader.bytes(length).map_err(truncated)?;
         let checked = checked.get(..4 + length).unwrap_or_default();
         if crc32(checked) ^ salt ^ position as u32 != stored {
-            return Err("the record fails its checksum");
+            return Err("record checksum mismatch");
         }
-        let layout = |_: CodecError| "the record breaks its layout";
+        let malformed = |_: CodecError| "malformed record";
         let mut reader = Reader::new(body);
         let mut tables = Vec::new();
-        for _ in 0..reader.varint().map_err(layout)? {
-            let id = u32::try_from(reader.varint().map_err(layout)?);
-            tables.push(TableId(id.map_err(|_| "a table id is over 32 bits")?));
+        for _ in 0..reader.varint().map_err(malformed)? {
+            let id = u32::try_from(reader.varint().map_err(malformed)?);
+            tables.push(TableId(id.map_err(|_| "table id exceeds 32 bits")?));
         }
         let mut mutations = Vec::new();
-        for _ in 0..reader.varint().map_err(layout)? {
-            mutations.push(reader.bytes_varint(body.len()).map_err(layout)?);
+        for _ in 0..reader.varint().map_err(malformed)? {
+            mutations.push(reader.bytes_varint(body.len()).map_err(malformed)?);
         }
         if !reader.is_empty() {
-            return Err("the record is longer than its mutations");
+            return Err("trailing bytes in record");
         }
         Ok(RecordRef { tables, mutations, size: RECORD_HEADER_BYTES + length })
     }
@@ -293,13 +291,13 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_header_comes_back_and_notices_every_bit() {
+    fn segment_header_round_trips_and_detects_bit_flips() {
         let bytes = header().encode();
         assert_eq!(SegmentHeader::decode(&bytes), Ok(header()));
         for bit in 0..bytes.len() * 8 {
-            let mut wrong = bytes.clone();
-            wrong[bit / 8] ^= 1 << (bit % 8);
-            assert!(SegmentHeader::decode(&wrong).is_err(), "bit {bit}");
+            let mut corrupted = bytes.clone();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            assert!(SegmentHeader::decode(&corrupted).is_err(), "bit {bit}");
         }
         for cut in 0..bytes.len() {
             assert!(SegmentHeader::decode(&bytes[..cut]).is_err());
@@ -307,33 +305,33 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_version_is_named() {
+    fn newer_version_is_reported() {
         let mut bytes = header().encode();
         bytes[8] = 2;
         assert_eq!(SegmentHeader::decode(&bytes), Err(HeaderError::Newer(2)));
     }
 
     #[test]
-    fn a_group_header_comes_back_and_notices_every_bit() {
+    fn group_header_round_trips_and_detects_bit_flips() {
         let group = GroupHeader { length: 9, position: 700, durable: 600, records: 2, seal: false };
         let bytes = group.encode(5);
         assert_eq!(GroupHeader::decode(&bytes, 5, 700), Ok(group));
-        assert!(GroupHeader::decode(&bytes, 6, 700).is_err(), "another salt");
-        assert!(GroupHeader::decode(&bytes, 5, 701).is_err(), "another place");
+        assert!(GroupHeader::decode(&bytes, 6, 700).is_err(), "wrong salt");
+        assert!(GroupHeader::decode(&bytes, 5, 701).is_err(), "wrong position");
         for bit in 0..bytes.len() * 8 {
-            let mut wrong = bytes;
-            wrong[bit / 8] ^= 1 << (bit % 8);
-            assert!(GroupHeader::decode(&wrong, 5, 700).is_err(), "bit {bit}");
+            let mut corrupted = bytes;
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            assert!(GroupHeader::decode(&corrupted, 5, 700).is_err(), "bit {bit}");
         }
         let future = GroupHeader { durable: 701, ..group }.encode(5);
         assert!(GroupHeader::decode(&future, 5, 700).is_err());
     }
 
     #[test]
-    fn a_record_comes_back_and_notices_every_bit() {
+    fn record_round_trips_and_detects_bit_flips() {
         let mutations: [&[u8]; 3] = [b"one", b"", &[0xff; 200]];
         let tables = [TableId(3), TableId(u32::MAX)];
-        let head = RecordHead::new(&mutations, &tables);
+        let head = RecordPrefix::new(&mutations, &tables);
         let mut bytes = Vec::new();
         head.write(&mutations, 5, 1 << 33, &mut bytes);
         assert_eq!(bytes.len(), head.size());
@@ -341,12 +339,12 @@ mod tests {
         let record = RecordRef::decode(&bytes, 5, 1 << 33).unwrap();
         assert_eq!((&record.tables[..], &record.mutations[..]), (&tables[..], &mutations[..]));
         assert_eq!(record.size, head.size());
-        assert!(RecordRef::decode(&bytes, 4, 1 << 33).is_err(), "another salt");
-        assert!(RecordRef::decode(&bytes, 5, (1 << 33) + 1).is_err(), "another place");
+        assert!(RecordRef::decode(&bytes, 4, 1 << 33).is_err(), "wrong salt");
+        assert!(RecordRef::decode(&bytes, 5, (1 << 33) + 1).is_err(), "wrong position");
         for bit in 0..head.size() * 8 {
-            let mut wrong = bytes.clone();
-            wrong[bit / 8] ^= 1 << (bit % 8);
-            assert!(RecordRef::decode(&wrong, 5, 1 << 33).is_err(), "bit {bit}");
+            let mut corrupted = bytes.clone();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            assert!(RecordRef::decode(&corrupted, 5, 1 << 33).is_err(), "bit {bit}");
         }
         for cut in 0..head.size() {
             assert!(RecordRef::decode(&bytes[..cut], 5, 1 << 33).is_err());
@@ -354,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_that_the_bytes_cannot_hold_are_refused() {
+    fn oversized_count_is_rejected() {
         let mut body = Vec::new();
         body.put_varint(u64::MAX);
         let mut checked = Vec::new();
@@ -363,6 +361,6 @@ mod tests {
         let mut bytes = Vec::new();
         bytes.put_u32_le(crc32(&checked));
         bytes.put_bytes(&checked);
-        assert_eq!(RecordRef::decode(&bytes, 0, 0), Err("the record breaks its layout"));
+        assert_eq!(RecordRef::decode(&bytes, 0, 0), Err("malformed record"));
     }
 }

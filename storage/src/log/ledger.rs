@@ -1,4 +1,4 @@
-//! Which tables still need which segment: the intervals of log positions that are dirty.
+//! Segment retention: tracks each table's dirty log interval per segment.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -6,50 +6,50 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::model::{LogPosition, TableId};
 
-/// For each table the positions from its first record's start to its last record's end.
-pub(crate) type Dirty = BTreeMap<TableId, (u64, u64)>;
+/// For each table, the interval from the start of its first record to the end of its last.
+pub(crate) type DirtyIntervals = BTreeMap<TableId, (u64, u64)>;
 
-/// Notes that a record at `start..end` touches these tables.
-pub(crate) fn touch(dirty: &mut Dirty, tables: &[TableId], start: u64, end: u64) {
+/// Extends the dirty intervals of `tables` to include a record at `start..end`.
+pub(crate) fn mark_dirty(dirty: &mut DirtyIntervals, tables: &[TableId], start: u64, end: u64) {
     for table in tables {
         let interval = dirty.entry(*table).or_insert((start, end));
         *interval = (interval.0.min(start), interval.1.max(end));
     }
 }
 
-/// A segment that no more records are appended to.
+/// A segment that accepts no more records.
 #[derive(Debug, Clone)]
-pub(crate) struct Sealed {
+pub(crate) struct SealedSegment {
     pub(crate) base: u64,
-    /// Base of the segment before, if there was one.
+    /// Base of the previous segment, if any.
     pub(crate) previous: Option<u64>,
     pub(crate) path: PathBuf,
-    /// Log position behind its last byte in use.
+    /// Log position just past its last used byte.
     pub(crate) end: u64,
     /// `None` until the segment has been replayed to its end.
-    pub(crate) dirty: Option<Dirty>,
-    /// Damaged records were skipped in it: kept as evidence when it leaves the log.
-    pub(crate) damaged: bool,
+    pub(crate) dirty: Option<DirtyIntervals>,
+    /// Corrupt records were skipped, so the file is preserved for diagnosis when it is retired.
+    pub(crate) is_corrupt: bool,
 }
 
 /// All sealed segments, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct Ledger(Mutex<Vec<Sealed>>);
+pub(crate) struct SegmentLedger(Mutex<Vec<SealedSegment>>);
 
-impl Ledger {
-    fn lock(&self) -> MutexGuard<'_, Vec<Sealed>> {
+impl SegmentLedger {
+    fn lock(&self) -> MutexGuard<'_, Vec<SealedSegment>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn push(&self, sealed: Sealed) {
+    pub(crate) fn push(&self, sealed: SealedSegment) {
         self.lock().push(sealed);
     }
 
-    /// A segment of an earlier run has been replayed.
-    pub(crate) fn replayed(&self, base: u64, dirty: Dirty, damaged: bool) {
+    /// Records the result of replaying a segment from an earlier run.
+    pub(crate) fn mark_replayed(&self, base: u64, dirty: DirtyIntervals, is_corrupt: bool) {
         if let Some(sealed) = self.lock().iter_mut().find(|sealed| sealed.base == base) {
             sealed.dirty = Some(dirty);
-            sealed.damaged |= damaged;
+            sealed.is_corrupt |= is_corrupt;
         }
     }
 
@@ -57,26 +57,26 @@ impl Ledger {
         self.lock().retain(|sealed| sealed.base != base);
     }
 
-    /// Segments that are durable to their end, and of which every dirty interval is covered.
+    /// Returns the fully durable segments whose dirty intervals are all covered.
     pub(crate) fn covered(
         &self,
         durable: u64,
         covered: &dyn Fn(TableId, LogPosition, LogPosition) -> bool,
-    ) -> Vec<Sealed> {
-        // The question is asked outside the lock: whoever answers it may hold locks of its own.
+    ) -> Vec<SealedSegment> {
+        // Call `covered` outside the lock, since it may take locks of its own.
         let mut candidates = self.lock().clone();
         candidates.retain(|sealed| {
-            let all = |dirty: &Dirty| {
+            let all_covered = |dirty: &DirtyIntervals| {
                 dirty.iter().all(|(table, (start, end))| {
                     covered(*table, LogPosition(*start), LogPosition(*end))
                 })
             };
-            sealed.end <= durable && sealed.dirty.as_ref().is_some_and(all)
+            sealed.end <= durable && sealed.dirty.as_ref().is_some_and(all_covered)
         });
         candidates
     }
 
-    /// Bases of all segments, each with that of the one before.
+    /// Returns the base of each segment and of its predecessor.
     pub(crate) fn links(&self) -> Vec<(u64, Option<u64>)> {
         self.lock().iter().map(|sealed| (sealed.base, sealed.previous)).collect()
     }
@@ -85,11 +85,12 @@ impl Ledger {
         self.lock().len()
     }
 
-    /// The tables that the oldest segment holding anything is dirty with.
+    /// Returns the base and dirty tables of the oldest dirty segment.
     pub(crate) fn oldest(&self) -> Option<(LogPosition, Vec<TableId>)> {
         let sealed = self.lock();
-        let dirty =
-            |sealed: &Sealed| sealed.dirty.as_ref().filter(|dirty| !dirty.is_empty()).cloned();
+        let dirty = |sealed: &SealedSegment| {
+            sealed.dirty.as_ref().filter(|dirty| !dirty.is_empty()).cloned()
+        };
         let (base, dirty) = sealed.iter().find_map(|sealed| Some((sealed.base, dirty(sealed)?)))?;
         Some((LogPosition(base), dirty.into_keys().collect()))
     }

@@ -1,4 +1,4 @@
-//! How a commit log is configured.
+//! Commit log configuration.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -6,89 +6,95 @@ use std::time::Duration;
 use crate::error::{Error, Result};
 use crate::model::LogPosition;
 
-/// When an answer may leave, and how often the disk is made to keep its word.
+/// The commit log sync mode, which determines when writes are acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durability {
-    /// After fdatasync. A lone write is synced at once. When there are more, a sync starts once as
-    /// many wait as were in flight at the last one, or `pace` after that: so one serves many.
+    /// Acknowledges after `fdatasync`, with group commit. A lone write is synced immediately. Under
+    /// concurrency, a sync starts once as many writes are waiting as were in flight at the previous
+    /// sync, or after `interval`.
     Group {
-        /// Longest time from the start of one sync to that of the next, if anything waits and the
-        /// sync does not take longer than half of it; at most [`PACE_MAX`] is used.
-        pace: Duration,
+        /// Maximum time between the starts of two syncs while writes are waiting, provided that a
+        /// sync takes at most half of it. Capped at [`GROUP_INTERVAL_MAX`].
+        interval: Duration,
     },
-    /// When written to the system's cache; synced every `sync_every`. Survives the death of the
-    /// process, not a power cut.
+    /// Acknowledges once written to the page cache, and syncs every `sync_every`. Survives a
+    /// process crash but not a power loss.
     Periodic {
-        /// Longest time that written bytes stay unsynced.
+        /// Maximum time that written bytes remain unsynced.
         sync_every: Duration,
-        /// As for `Group`, between the starts of two writes.
-        pace: Duration,
+        /// Like the `Group` interval, but between the starts of two writes.
+        interval: Duration,
     },
-    /// After fdatasync, which starts as soon as anything waits.
+    /// Acknowledges after `fdatasync`, which starts as soon as a write is waiting.
     Batch,
 }
 
-/// No write waits longer than this for its sync to start, but for the sync before.
-pub const PACE_MAX: Duration = Duration::from_millis(1);
+/// Maximum delay before a write's sync starts, excluding the wait for the previous sync.
+pub const GROUP_INTERVAL_MAX: Duration = Duration::from_millis(1);
 
-/// One fdatasync of a preallocated segment costs about 50 µs of a core (ext4 on a virtual disk);
-/// started every 500 µs, syncing costs 10 % of a core. It starts earlier when every writer waits.
-pub const GROUP_PACE_DEFAULT: Duration = Duration::from_micros(500);
+/// Default group commit interval.
+///
+/// An `fdatasync` of a preallocated segment takes about 50 µs of CPU (ext4 on a virtual disk), so
+/// syncing every 500 µs uses 10% of a core. A sync starts earlier when all writers are waiting.
+pub const GROUP_INTERVAL_DEFAULT: Duration = Duration::from_micros(500);
 
-/// One write of a group, with the wake-ups around it, costs about 10 µs of a core.
-pub const PERIODIC_PACE_DEFAULT: Duration = Duration::from_micros(100);
+/// Default write interval in periodic mode. Writing a group takes about 10 µs of CPU, including
+/// wake-ups.
+pub const PERIODIC_WRITE_INTERVAL_DEFAULT: Duration = Duration::from_micros(100);
 
-/// As Cassandra's `commitlog_sync_period`.
+/// Default sync period, matching Cassandra's `commitlog_sync_period`.
 pub const PERIODIC_SYNC_DEFAULT: Duration = Duration::from_secs(10);
 
 impl Durability {
     /// The default mode: grouped syncs.
-    pub const GROUP: Durability = Durability::Group { pace: GROUP_PACE_DEFAULT };
+    pub const GROUP: Durability = Durability::Group { interval: GROUP_INTERVAL_DEFAULT };
     /// Cassandra's default mode, with its period.
-    pub const PERIODIC: Durability =
-        Durability::Periodic { sync_every: PERIODIC_SYNC_DEFAULT, pace: PERIODIC_PACE_DEFAULT };
+    pub const PERIODIC: Durability = Durability::Periodic {
+        sync_every: PERIODIC_SYNC_DEFAULT,
+        interval: PERIODIC_WRITE_INTERVAL_DEFAULT,
+    };
 
-    /// Whether an answer waits for the durable watermark, not only for the written one.
+    /// Returns whether responses wait for the durable watermark rather than the written one.
     #[must_use]
-    pub fn answers_when_durable(&self) -> bool {
+    pub fn acknowledges_after_sync(&self) -> bool {
         !matches!(self, Durability::Periodic { .. })
     }
 
-    pub(crate) fn pace(&self) -> Duration {
+    pub(crate) fn interval(&self) -> Duration {
         match *self {
-            Durability::Group { pace } | Durability::Periodic { pace, .. } => pace.min(PACE_MAX),
+            Durability::Group { interval } | Durability::Periodic { interval, .. } => {
+                interval.min(GROUP_INTERVAL_MAX)
+            }
             Durability::Batch => Duration::ZERO,
         }
     }
 }
 
-/// Smallest segment; only tests want one this small.
+/// Minimum segment size. Only useful in tests.
 pub const SEGMENT_BYTES_MIN: u64 = 1024;
-/// Largest segment: a segment is held in memory while it is replayed.
+/// Maximum segment size, since replay holds a whole segment in memory.
 pub const SEGMENT_BYTES_MAX: u64 = 1 << 30;
 
-/// How a commit log works.
+/// Commit log options.
 #[derive(Debug, Clone)]
 pub struct LogOptions {
-    /// Bytes of one segment file. The largest record is half of it.
+    /// Segment file size. A record may take at most half of it.
     pub segment_bytes: u64,
-    /// When answers may leave.
+    /// The sync mode.
     pub durability: Durability,
-    /// Bytes that may wait to be written before [`super::CommitLog::append`] says `Full`.
+    /// Unwritten bytes that may be buffered before [`super::CommitLog::append`] returns `Full`.
     pub buffer_bytes_max: usize,
-    /// Files of recycled segments that are kept for reuse.
+    /// Maximum number of recycled segment files kept for reuse.
     pub spares_max: usize,
-    /// Opens a damaged log all the same, without the damaged records.
+    /// Skips corrupt records instead of failing to open the log.
     pub skip_corrupt: bool,
-    /// No new record gets a position below this: the largest position that anything outside the
-    /// log remembers.
+    /// Lower bound for new record positions: the highest position referenced outside the log.
     pub min_position: LogPosition,
-    /// Something outside the log remembers that it was durable up to here: a log that ends
-    /// before has lost a segment, and damage before is no torn tail.
+    /// A durable position recorded outside the log. A log that ends before it has lost a segment,
+    /// and invalid data before it is corruption rather than a torn tail.
     pub durable_position: LogPosition,
-    /// Where segments began that are gone for good, as `CommitLog::recycle` told before they
-    /// went: every other segment that is missing between two that are there has been lost.
-    /// Without it, segments may be missing.
+    /// Base positions of recycled segments, as reported by `CommitLog::recycle`. Any other segment
+    /// missing between two live ones has been lost. `None` disables this check.
     pub gaps: Option<BTreeSet<LogPosition>>,
 }
 
@@ -108,7 +114,7 @@ impl Default for LogOptions {
 }
 
 impl LogOptions {
-    /// Most bytes of mutations that one record can hold: half a segment.
+    /// Returns the maximum total mutation size of one record: half a segment.
     #[must_use]
     pub fn record_bytes_max(&self) -> usize {
         usize::try_from(self.segment_bytes / 2).unwrap_or(usize::MAX)
@@ -120,8 +126,8 @@ impl LogOptions {
             return Ok(());
         }
         Err(Error::invalid(format!(
-            "a commit log segment of {} bytes; allowed are {SEGMENT_BYTES_MIN} to \
-             {SEGMENT_BYTES_MAX}",
+            "commit log segment size of {} bytes is outside the allowed range of \
+             {SEGMENT_BYTES_MIN} to {SEGMENT_BYTES_MAX}",
             self.segment_bytes
         )))
     }

@@ -1,75 +1,71 @@
-//! What a start makes of the segments it finds: where the log ends, and whether it is damaged.
+//! Startup recovery: finds the end of the log and distinguishes a torn tail from corruption.
 //!
-//! Every group header tells how far the log was durable when it was written. Let D be the
-//! largest such position that any intact header tells. Below D everything was synced once: what
-//! is missing or broken there is corruption. At or above D nothing was promised to survive a
-//! power cut: the first thing that is missing or broken there is where the log ends, the torn
-//! tail, and what stands behind that is dropped.
+//! Each group header records the durable position at the time it was written. Let D be the highest
+//! such position in any intact header. Everything below D was synced, so missing or invalid data
+//! there is corruption. Nothing at or above D was guaranteed to survive a power loss, so the first
+//! missing or invalid group there is the torn tail, and everything after it is dropped.
 //!
-//! The decision is then made durable, in an order that lets the next start come to the same one
-//! wherever this one is interrupted:
-//! 1. a fresh segment is created, so that its base, above every position ever given out, is kept;
-//! 2. segments behind the torn tail are retired, the last one first, so that none is left whose
-//!    predecessor is gone;
-//! 3. what is kept above D is written once more and synced: it may so far be in the system's cache
-//!    only, and after a sync that failed the system takes it for written, so that a sync alone
-//!    would succeed without it;
-//! 4. the torn segment is sealed there, and what stood behind is cut off.
+//! The decision is persisted in an order that lets an interrupted recovery reach the same result:
+//! 1. Create a new segment, which records a base above every position ever issued.
+//! 2. Retire the segments after the torn tail, newest first, so that none loses its predecessor.
+//! 3. Rewrite and sync the retained data above D. It may exist only in the page cache, and after a
+//!    failed sync the kernel marks such pages clean, so a sync alone would not persist them.
+//! 4. Seal the torn segment and truncate it after the seal.
 //!
-//! Two things are told from a torn tail although they stand above D: a group in which one bit is
-//! turned, which no torn write looks like (`chain::flipped_bit`); and a segment that another one
-//! names as the one before it, and that is not there although nobody has recycled it.
+//! Two cases count as corruption even above D: a group with a single flipped bit, which a torn
+//! write cannot produce (`chain::find_bit_flip`), and a missing predecessor segment that was not
+//! recycled.
 //!
-//! A segment has its full length before it has its name, so one that is shorter and not sealed
-//! was cut short by something else: that is corruption wherever D is.
+//! Segments are preallocated before they are renamed into place, so a short unsealed segment was
+//! truncated externally. That is corruption regardless of D.
 //!
-//! No record of an earlier run is touched, and none is added to an old segment.
+//! Recovery never changes existing records or appends records to an old segment.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::chain::{Chain, first_torn_group, flipped_bit, load, open_segment, walk};
+use super::chain::{Chain, find_bit_flip, first_torn_group, load, open_segment, walk};
 use super::format::GroupHeader;
 use super::options::LogOptions;
 use super::segment::{Segment, SegmentStore, segment_name};
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::LogPosition;
 
-/// A segment that is part of the log, up to `end`.
-pub(crate) struct Kept {
+/// A segment that belongs to the log, up to `end`.
+pub(crate) struct RetainedSegment {
     pub(crate) segment: Arc<Segment>,
-    /// Log position behind its last byte in use.
+    /// Log position just past its last used byte.
     pub(crate) end: u64,
 }
 
-/// A log ready to go on.
-pub(crate) struct Recovered {
+/// The result of recovery.
+pub(crate) struct RecoveredLog {
     /// A fresh, empty segment.
     pub(crate) active: Arc<Segment>,
     /// Segments to be replayed, in order.
-    pub(crate) kept: Vec<Kept>,
-    /// Damage that was passed over because the options said so.
+    pub(crate) retained: Vec<RetainedSegment>,
+    /// Corruption that the options allowed recovery to skip.
     pub(crate) skipped: Vec<Error>,
 }
 
-struct Found {
+struct ScannedSegment {
     segment: Arc<Segment>,
     chain: Chain,
 }
 
-/// What belongs to the log and what does not.
-struct Verdict {
-    kept: Vec<Kept>,
+/// The segments to retain, drop and seal.
+struct RecoveryPlan {
+    retained: Vec<RetainedSegment>,
     dropped: Vec<Arc<Segment>>,
-    /// The segment that ends without a seal, and where.
+    /// The unsealed segment and its end position.
     torn: Option<(Arc<Segment>, u64)>,
 }
 
-/// Finds the log's end, and begins a fresh segment behind it.
-pub(crate) fn recover(store: &SegmentStore, options: &LogOptions) -> Result<Recovered> {
+/// Finds the end of the log and creates a new segment after it.
+pub(crate) fn recover(store: &SegmentStore, options: &LogOptions) -> Result<RecoveredLog> {
     let mut skipped = Vec::new();
-    let mut found = Vec::new();
+    let mut scanned = Vec::new();
     let (mut bytes, mut unreadable) = (Vec::new(), BTreeSet::new());
     let mut next_base = options.min_position.0;
     for base in store.scan()? {
@@ -78,7 +74,7 @@ pub(crate) fn recover(store: &SegmentStore, options: &LogOptions) -> Result<Reco
                 next_base = next_base.max(segment.limit());
                 load(&segment, &mut bytes)?;
                 let chain = walk(&segment.header, segment.salt, &bytes);
-                found.push(Found { segment, chain });
+                scanned.push(ScannedSegment { segment, chain });
             }
             Err(error) => {
                 if !options.skip_corrupt || error.kind() != ErrorKind::Corrupt {
@@ -91,81 +87,80 @@ pub(crate) fn recover(store: &SegmentStore, options: &LogOptions) -> Result<Reco
             }
         }
     }
-    for error in lost(store, options, &found, &unreadable) {
+    for error in find_lost_segments(store, options, &scanned, &unreadable) {
         if !options.skip_corrupt {
             return Err(error);
         }
         skipped.push(error);
     }
-    let told = found.iter().map(|found| found.chain.durable).max().unwrap_or(0);
-    let end = found.iter().map(|found| found.chain.end).max().unwrap_or(0);
-    let durable = told.max(options.durable_position.0);
+    let recorded_durable = scanned.iter().map(|scanned| scanned.chain.durable).max().unwrap_or(0);
+    let end = scanned.iter().map(|scanned| scanned.chain.end).max().unwrap_or(0);
+    let durable = recorded_durable.max(options.durable_position.0);
     if end < options.durable_position.0 && !options.skip_corrupt {
-        let what = format!(
-            "the commit log ends at position {end} and was durable up to {durable}: a segment \
-             is missing or damaged"
+        let message = format!(
+            "the commit log ends at position {end} but was durable up to {durable}: a \
+             segment is missing or corrupt"
         );
-        let last = found.last().map_or(store.dir.as_path(), |last| &last.segment.path);
-        return Err(Error::corrupt(what).at_file(last, None));
+        let last = scanned.last().map_or(store.dir.as_path(), |last| &last.segment.path);
+        return Err(Error::corrupt(message).at_file(last, None));
     }
-    let verdict = judge(found, durable, options.skip_corrupt, &mut skipped)?;
-    let last = verdict.kept.last().map(|kept| kept.segment.base());
+    let plan = plan_recovery(scanned, durable, options.skip_corrupt, &mut skipped)?;
+    let last = plan.retained.last().map(|retained| retained.segment.base());
     let active = store.create(next_base, options.segment_bytes, last)?;
-    for segment in verdict.dropped.iter().rev() {
+    for segment in plan.dropped.iter().rev() {
         store.retire(&segment.path, segment.base(), false)?;
     }
-    for kept in verdict.kept.iter().filter(|kept| kept.end > durable) {
-        rewrite(kept, durable, &mut bytes)?;
+    for retained in plan.retained.iter().filter(|retained| retained.end > durable) {
+        rewrite(retained, durable, &mut bytes)?;
     }
-    if let Some((segment, end)) = &verdict.torn {
+    if let Some((segment, end)) = &plan.torn {
         seal(segment, *end)?;
     }
-    Ok(Recovered { active, kept: verdict.kept, skipped })
+    Ok(RecoveredLog { active, retained: plan.retained, skipped })
 }
 
-/// The segments that others name as the ones before them, and that are not there without having
-/// been recycled.
-fn lost(
+/// Returns an error for each predecessor segment that is missing but was not recycled.
+fn find_lost_segments(
     store: &SegmentStore,
     options: &LogOptions,
-    found: &[Found],
+    scanned: &[ScannedSegment],
     unreadable: &BTreeSet<u64>,
 ) -> Vec<Error> {
     let Some(gaps) = &options.gaps else { return Vec::new() };
-    let there: BTreeSet<u64> = found.iter().map(|found| found.segment.base()).collect();
-    let named = found.iter().filter_map(|found| found.segment.previous());
+    let present: BTreeSet<u64> = scanned.iter().map(|scanned| scanned.segment.base()).collect();
+    let predecessors = scanned.iter().filter_map(|scanned| scanned.segment.previous());
     let is_lost = |base: &u64| {
-        !there.contains(base) && !unreadable.contains(base) && !gaps.contains(&LogPosition(*base))
+        !present.contains(base) && !unreadable.contains(base) && !gaps.contains(&LogPosition(*base))
     };
     let missing = |base| {
-        let what = "a commit log segment is missing: the one behind it is there";
-        Error::corrupt(what).at_file(&store.dir.join(segment_name(base)), None)
+        let message = "a commit log segment is missing but its successor exists";
+        Error::corrupt(message).at_file(&store.dir.join(segment_name(base)), None)
     };
-    named.filter(is_lost).map(missing).collect()
+    predecessors.filter(is_lost).map(missing).collect()
 }
 
-fn judge(
-    found: Vec<Found>,
+fn plan_recovery(
+    scanned: Vec<ScannedSegment>,
     durable: u64,
     skip_corrupt: bool,
     skipped: &mut Vec<Error>,
-) -> Result<Verdict> {
-    let mut verdict = Verdict { kept: Vec::new(), dropped: Vec::new(), torn: None };
+) -> Result<RecoveryPlan> {
+    let mut plan = RecoveryPlan { retained: Vec::new(), dropped: Vec::new(), torn: None };
     let mut ended = false;
     let mut bytes = Vec::new();
-    for Found { segment, chain } in found {
+    for ScannedSegment { segment, chain } in scanned {
         if ended {
-            verdict.dropped.push(segment);
+            plan.dropped.push(segment);
             continue;
         }
-        if !chain.sealed && (chain.end < durable || chain.short) {
-            let error = segment.corrupt(chain.what, chain.end);
+        if !chain.sealed && (chain.end < durable || chain.is_truncated) {
+            let error = segment.corrupt(chain.reason, chain.end);
             if !skip_corrupt {
                 return Err(error);
             }
-            // Replay finds its own way from one intact group to the next.
+            // Replay resynchronizes at the next intact group.
             skipped.push(error);
-            verdict.kept.push(Kept { end: segment.limit(), segment });
+            plan.retained.push(RetainedSegment { end: segment.limit(), segment });
             continue;
         }
         let mut end = chain.end;
@@ -181,47 +176,48 @@ fn judge(
             ended = true;
             load(&segment, &mut bytes)?;
             let offset = usize::try_from(end - segment.base()).unwrap_or(usize::MAX);
-            if let Some(at) = flipped_bit(&segment.header, segment.salt, &bytes, offset) {
-                let what =
-                    "a bit is flipped in what was written last; what stands behind it is lost";
-                let error = segment.corrupt(what, at);
+            if let Some(at) = find_bit_flip(&segment.header, segment.salt, &bytes, offset) {
+                let message = "bit flip in the last written group; subsequent records are lost";
+                let error = segment.corrupt(message, at);
                 if !skip_corrupt {
                     return Err(error);
                 }
                 skipped.push(error);
             }
-            if end == segment.first() {
-                verdict.dropped.push(segment);
+            if end == segment.data_start() {
+                plan.dropped.push(segment);
                 continue;
             }
-            verdict.torn = Some((segment.clone(), end));
+            plan.torn = Some((segment.clone(), end));
         }
-        verdict.kept.push(Kept { segment, end });
+        plan.retained.push(RetainedSegment { segment, end });
     }
-    Ok(verdict)
+    Ok(plan)
 }
 
-/// Makes what a segment keeps above `durable` durable, whatever became of it before.
-fn rewrite(kept: &Kept, durable: u64, bytes: &mut Vec<u8>) -> Result<()> {
-    let segment = &kept.segment;
+/// Rewrites and syncs the retained data above `durable`, regardless of earlier sync failures.
+fn rewrite(unsynced: &RetainedSegment, durable: u64, bytes: &mut Vec<u8>) -> Result<()> {
+    let segment = &unsynced.segment;
     load(segment, bytes)?;
-    let from = durable.max(segment.first()) - segment.base();
-    let to = (kept.end - segment.base()).min(bytes.len() as u64);
-    let kept = bytes.get(from as usize..to as usize).unwrap_or_default();
-    let rewritten = segment.file.write_all_at(from, kept).and_then(|()| segment.file.sync_data());
+    let from = durable.max(segment.data_start()) - segment.base();
+    let to = (unsynced.end - segment.base()).min(bytes.len() as u64);
+    let unsynced = bytes.get(from as usize..to as usize).unwrap_or_default();
+    let rewritten =
+        segment.file.write_all_at(from, unsynced).and_then(|()| segment.file.sync_data());
     rewritten.map_err(|error| Error::io("rewriting a commit log segment", &segment.path, error))
 }
 
-/// Ends a segment at `end`. Everything before must be durable: the seal says so.
+/// Seals a segment at `end`. The seal declares all earlier data durable, so it must be synced
+/// already.
 fn seal(segment: &Segment, end: u64) -> Result<()> {
     let header = GroupHeader { length: 0, position: end, durable: end, records: 0, seal: true };
     let offset = end - segment.base();
     let encoded = header.encode(segment.salt);
-    // Only a file with a durable seal is ever shorter than its header says.
+    // Sync before truncating: only a durably sealed file may be shorter than its capacity.
     let sealed = segment
         .file
         .write_all_at(offset, &encoded)
         .and_then(|()| segment.file.sync_data())
         .and_then(|()| segment.file.set_len(offset + encoded.len() as u64));
-    sealed.map_err(|error| Error::io("ending a torn commit log segment", &segment.path, error))
+    sealed.map_err(|error| Error::io("sealing a torn commit log segment", &segment.path, error))
 }

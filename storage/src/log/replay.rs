@@ -1,25 +1,25 @@
-//! Reading back what earlier runs wrote. Segments are independent of one another: they can be
-//! replayed in parallel, and each in order.
+//! Reading the records of earlier runs. Segments are independent and can be replayed in parallel,
+//! each sequentially.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::path::Path;
 use std::sync::Arc;
 
-use super::chain::{MISCOUNTED, Step, find_header, load, step};
+use super::chain::{ChainEntry, RECORD_COUNT_MISMATCH, find_header, load, read_entry};
 use super::format::{RecordRef, SEGMENT_HEADER_BYTES};
-use super::ledger::{Dirty, Ledger, Sealed, touch};
+use super::ledger::{DirtyIntervals, SealedSegment, SegmentLedger, mark_dirty};
 use super::options::LogOptions;
-use super::recovery::Kept;
+use super::recovery::RetainedSegment;
 use super::segment::Segment;
-use crate::error::{Error, Place, Result};
+use crate::error::{Error, ErrorLocation, Result};
 use crate::model::{LogPosition, Slice, TableId};
 
-/// One record, read back.
+/// An owned commit log record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogRecord {
     /// Log position of the record's first byte.
     pub start: LogPosition,
-    /// Log position behind its last byte.
+    /// Log position just past the record.
     pub end: LogPosition,
     /// The tables it touches.
     pub tables: Vec<TableId>,
@@ -27,12 +27,12 @@ pub struct LogRecord {
     pub mutations: Vec<Slice>,
 }
 
-/// One record where it stands in its segment.
+/// A commit log record borrowed from its segment buffer.
 #[derive(Debug)]
 pub struct RecordView<'a> {
     /// Log position of the record's first byte.
     pub start: LogPosition,
-    /// Log position behind its last byte.
+    /// Log position just past the record.
     pub end: LogPosition,
     /// The tables it touches.
     pub tables: Vec<TableId>,
@@ -40,7 +40,7 @@ pub struct RecordView<'a> {
     pub mutations: Vec<&'a [u8]>,
 }
 
-/// What earlier runs left in the log.
+/// The segments left in the log by earlier runs.
 pub struct Replay {
     segments: Vec<ReplaySegment>,
     skipped: Vec<Error>,
@@ -48,35 +48,35 @@ pub struct Replay {
 
 impl Replay {
     pub(crate) fn new(
-        kept: Vec<Kept>,
+        retained: Vec<RetainedSegment>,
         skipped: Vec<Error>,
         options: &LogOptions,
-        ledger: &Arc<Ledger>,
+        ledger: &Arc<SegmentLedger>,
     ) -> Self {
-        let register = |Kept { segment, end }| {
-            ledger.push(Sealed {
+        let register = |RetainedSegment { segment, end }| {
+            ledger.push(SealedSegment {
                 base: segment.base(),
                 previous: segment.previous(),
                 path: segment.path.clone(),
                 end,
                 dirty: None,
-                damaged: false,
+                is_corrupt: false,
             });
             let ledger = ledger.clone();
             ReplaySegment { segment, end, skip_corrupt: options.skip_corrupt, ledger }
         };
-        Replay { segments: kept.into_iter().map(register).collect(), skipped }
+        Replay { segments: retained.into_iter().map(register).collect(), skipped }
     }
 
-    /// The segments, oldest first, to be read in any order. One that is not read to its end
-    /// stays in the log until a later start does.
+    /// Returns the segments, oldest first. They may be read in any order. A segment stays in the
+    /// log until some run reads it completely.
     #[must_use]
     pub fn into_segments(self) -> Vec<ReplaySegment> {
         self.segments
     }
 
-    /// The segments as [`Replay::into_segments`] gives them, and the damage that was passed over
-    /// when the log was opened.
+    /// Returns the segments, like [`Replay::into_segments`], and the corruption skipped while
+    /// opening the log.
     pub(crate) fn into_parts(self) -> (Vec<ReplaySegment>, Vec<Error>) {
         (self.segments, self.skipped)
     }
@@ -87,13 +87,13 @@ impl Replay {
         self.segments.is_empty()
     }
 
-    /// Damage that was passed over when the log was opened; more may be met while reading.
+    /// Returns the corruption skipped while opening the log. Reading may find more.
     #[must_use]
     pub fn skipped(&self) -> &[Error] {
         &self.skipped
     }
 
-    /// Hands every record to `apply`, in order; returns how many there were.
+    /// Calls `apply` for every record in order, and returns the number of records.
     pub fn for_each(self, mut apply: impl FnMut(LogRecord) -> Result<()>) -> Result<u64> {
         let mut count = 0;
         for segment in self.segments {
@@ -111,34 +111,34 @@ pub struct ReplaySegment {
     segment: Arc<Segment>,
     end: u64,
     skip_corrupt: bool,
-    ledger: Arc<Ledger>,
+    ledger: Arc<SegmentLedger>,
 }
 
 impl ReplaySegment {
-    /// Log position at which the segment begins.
+    /// Returns the segment's base position.
     #[must_use]
     pub fn base(&self) -> LogPosition {
         LogPosition(self.segment.base())
     }
 
-    /// Bytes of log in it.
+    /// Returns the number of log bytes in the segment.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.end - self.segment.base()
     }
 
-    /// The segment's file.
+    /// Returns the path of the segment file.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.segment.path
     }
 
-    /// Reads the segment into memory. Its records are checked one by one as they are asked for.
+    /// Reads the segment into memory. Records are validated lazily during iteration.
     pub fn records(self) -> Result<Records> {
         self.read(Vec::new())
     }
 
-    /// As [`ReplaySegment::records`], into memory that was used before.
+    /// Like [`ReplaySegment::records`], but reuses `buffer`.
     pub(crate) fn read(self, buffer: Vec<u8>) -> Result<Records> {
         let mut block = buffer;
         load(&self.segment, &mut block)?;
@@ -151,36 +151,35 @@ impl ReplaySegment {
             block,
             offset,
             group_end: offset,
-            group_left: 0,
-            dirty: Dirty::new(),
+            group_remaining: 0,
+            dirty: DirtyIntervals::new(),
             skipped: Vec::new(),
             done: false,
         })
     }
 }
 
-/// The records of one segment, in order.
+/// An iterator over the records of one segment.
 ///
-/// After an error there are no more, unless the log was opened to skip damage: then there are no
-/// errors, and [`Records::skipped`] tells of them.
+/// Iteration ends after the first error, unless the log was opened to skip corruption. In that case
+/// errors are collected in [`Records::skipped`] instead.
 pub struct Records {
     segment: Arc<Segment>,
     end: u64,
     skip_corrupt: bool,
-    ledger: Arc<Ledger>,
+    ledger: Arc<SegmentLedger>,
     block: Vec<u8>,
-    /// Where the next record or group header stands.
+    /// Offset of the next record or group header.
     offset: usize,
     group_end: usize,
-    /// Records of the current group that are still to come.
-    group_left: u32,
-    dirty: Dirty,
+    group_remaining: u32,
+    dirty: DirtyIntervals,
     skipped: Vec<Error>,
     done: bool,
 }
 
 impl Records {
-    /// Damage that was passed over so far.
+    /// Returns the corruption skipped so far.
     #[must_use]
     pub fn skipped(&self) -> &[Error] {
         &self.skipped
@@ -190,32 +189,31 @@ impl Records {
         std::mem::take(&mut self.skipped)
     }
 
-    /// The memory in which the segment stood.
+    /// Returns the segment buffer for reuse.
     pub(crate) fn into_buffer(self) -> Vec<u8> {
         self.block
     }
 
-    /// Every record before this log position has been handed out.
+    /// Returns the log position before which all records have been yielded.
     pub(crate) fn position(&self) -> LogPosition {
         LogPosition(self.log_position(self.offset))
     }
 
-    /// Lets `visit` look at the next record. An error that it returns is placed at the record, if
-    /// it has no place in a file of its own.
+    /// Calls `visit` with the next record. An error without a file location is given the record's.
     pub(crate) fn next_with<T>(
         &mut self,
         mut visit: impl FnMut(RecordView<'_>) -> Result<T>,
     ) -> Option<Result<T>> {
         while !self.done {
-            let moved = if self.offset < self.group_end {
+            let result = if self.offset < self.group_end {
                 self.next_record(&mut visit)
-            } else if self.group_left > 0 {
-                self.group_left = 0;
-                self.damaged(MISCOUNTED).map(|()| None)
+            } else if self.group_remaining > 0 {
+                self.group_remaining = 0;
+                self.handle_corruption(RECORD_COUNT_MISMATCH).map(|()| None)
             } else {
                 self.next_group().map(|()| None)
             };
-            match moved {
+            match result {
                 Ok(Some(record)) => return Some(Ok(record)),
                 Ok(None) => {}
                 Err(error) => return Some(Err(error)),
@@ -228,28 +226,28 @@ impl Records {
         self.segment.base() + offset as u64
     }
 
-    /// The segment has been read to its end: from now on it may be recycled.
+    /// Marks the segment as fully replayed, which makes it eligible for recycling.
     fn finish(&mut self) {
         self.done = true;
         let dirty = std::mem::take(&mut self.dirty);
-        self.ledger.replayed(self.segment.base(), dirty, !self.skipped.is_empty());
+        self.ledger.mark_replayed(self.segment.base(), dirty, !self.skipped.is_empty());
     }
 
-    /// Moves into the next group, or ends.
+    /// Advances to the next group, or finishes.
     fn next_group(&mut self) -> Result<()> {
         if self.log_position(self.offset) >= self.end {
             self.finish();
             return Ok(());
         }
-        match step(&self.segment.header, self.segment.salt, &self.block, self.offset) {
-            Step::Group { header, records, end } => {
+        match read_entry(&self.segment.header, self.segment.salt, &self.block, self.offset) {
+            ChainEntry::Group { header, records, end } => {
                 self.offset = records;
                 self.group_end = end;
-                self.group_left = header.records;
+                self.group_remaining = header.records;
             }
-            Step::Seal { .. } => self.finish(),
-            Step::Nothing(what) => {
-                self.damaged(what)?;
+            ChainEntry::Seal { .. } => self.finish(),
+            ChainEntry::Invalid(reason) => {
+                self.handle_corruption(reason)?;
                 let (header, salt) = (&self.segment.header, self.segment.salt);
                 match find_header(header, salt, &self.block, self.offset + 1) {
                     Some((at, _)) => {
@@ -263,9 +261,9 @@ impl Records {
         Ok(())
     }
 
-    /// Notes damage at the current offset, or ends with it.
-    fn damaged(&mut self, what: &'static str) -> Result<()> {
-        let error = self.segment.corrupt(what, self.log_position(self.offset));
+    /// Records corruption at the current offset if skipping is enabled, and fails otherwise.
+    fn handle_corruption(&mut self, reason: &'static str) -> Result<()> {
+        let error = self.segment.corrupt(reason, self.log_position(self.offset));
         if self.skip_corrupt {
             self.skipped.push(error);
             return Ok(());
@@ -281,30 +279,30 @@ impl Records {
         let start = self.log_position(self.offset);
         let group = self.block.get(self.offset..self.group_end).unwrap_or_default();
         let decoded = match RecordRef::decode(group, self.segment.salt, start) {
-            Ok(_) if self.group_left == 0 => Err(MISCOUNTED),
+            Ok(_) if self.group_remaining == 0 => Err(RECORD_COUNT_MISMATCH),
             decoded => decoded,
         };
         let record = match decoded {
             Ok(record) => record,
-            Err(what) => {
-                self.damaged(what)?;
-                // Its length cannot be trusted; the group's can.
+            Err(reason) => {
+                self.handle_corruption(reason)?;
+                // The record's length cannot be trusted, so skip to the end of the group.
                 self.offset = self.group_end;
-                self.group_left = 0;
+                self.group_remaining = 0;
                 return Ok(None);
             }
         };
         let RecordRef { tables, mutations, size } = record;
         let end = start + size as u64;
-        touch(&mut self.dirty, &tables, start, end);
+        mark_dirty(&mut self.dirty, &tables, start, end);
         let (start, end) = (LogPosition(start), LogPosition(end));
         let visited = visit(RecordView { start, end, tables, mutations });
-        let visited = visited.map_err(|error| match error.place() {
-            Place::File { .. } => error,
+        let visited = visited.map_err(|error| match error.location() {
+            ErrorLocation::File { .. } => error,
             _ => error.at_file(&self.segment.path, Some(self.offset as u64)),
         });
         self.offset += size;
-        self.group_left -= 1;
+        self.group_remaining -= 1;
         visited.map(Some)
     }
 }

@@ -1,11 +1,11 @@
-//! Segment files: their names, how one is born, and how one is recycled.
+//! Segment file naming, creation and recycling.
 //!
-//! `segment-<base in hex>.log` is part of the log; `spare-<base in hex>.log` is a file kept for
-//! its room; `damaged-<base in hex>.log` was part of the log, and is left to whoever wants to
-//! know why it had to be skipped. A segment is born as a spare: its header is written and synced,
-//! then it is renamed and the directory synced, so a segment's name never stands over another
-//! one's header. It ends the other way round: renamed to a spare and the directory synced, before
-//! anything in it is overwritten.
+//! `segment-<hex base>.log` is a live segment. `spare-<hex base>.log` is a preallocated file kept
+//! for reuse. `damaged-<hex base>.log` is a corrupt segment preserved for diagnosis.
+//!
+//! A segment starts as a spare. Its header is written and synced before the file is renamed and the
+//! directory synced, so a segment name never refers to another segment's header. Recycling reverses
+//! this: the file is renamed to a spare and the directory synced before anything is overwritten.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::collections::BTreeSet;
@@ -22,10 +22,10 @@ use crate::error::{Error, Result};
 
 const SEGMENT_PREFIX: &str = "segment-";
 const SPARE_PREFIX: &str = "spare-";
-const DAMAGED_PREFIX: &str = "damaged-";
+const CORRUPT_PREFIX: &str = "damaged-";
 const SUFFIX: &str = ".log";
 
-/// The file name of the segment that begins at `base`.
+/// Returns the file name of the segment that starts at `base`.
 pub(crate) fn segment_name(base: u64) -> String {
     format!("{SEGMENT_PREFIX}{base:016x}{SUFFIX}")
 }
@@ -34,14 +34,14 @@ fn spare_name(base: u64) -> String {
     format!("{SPARE_PREFIX}{base:016x}{SUFFIX}")
 }
 
-/// The base in the name of a segment file.
-pub(crate) fn base_in_name(name: &str) -> Option<u64> {
+/// Parses the base position from a segment file name.
+pub(crate) fn parse_segment_name(name: &str) -> Option<u64> {
     let digits = name.strip_prefix(SEGMENT_PREFIX)?.strip_suffix(SUFFIX)?;
     let base = u64::from_str_radix(digits, 16).ok()?;
     (segment_name(base) == name).then_some(base)
 }
 
-/// A segment whose header is on the platter.
+/// An open segment with a durable header.
 pub(crate) struct Segment {
     pub(crate) header: SegmentHeader,
     pub(crate) salt: u32,
@@ -58,37 +58,36 @@ impl Segment {
         self.header.base
     }
 
-    /// Log position behind the last byte that the segment may hold.
+    /// Returns the log position just past the segment's capacity.
     pub(crate) fn limit(&self) -> u64 {
         self.header.base.saturating_add(self.header.capacity)
     }
 
-    /// Log position of the first group.
-    pub(crate) fn first(&self) -> u64 {
+    /// Returns the log position of the first group.
+    pub(crate) fn data_start(&self) -> u64 {
         self.header.base + SEGMENT_HEADER_BYTES as u64
     }
 
-    /// Base of the segment before this one, if there was one.
+    /// Returns the base of the previous segment, if any.
     pub(crate) fn previous(&self) -> Option<u64> {
         (self.header.previous != self.header.base).then_some(self.header.previous)
     }
 
-    /// An error at a log position inside this segment.
-    pub(crate) fn corrupt(&self, what: &'static str, position: u64) -> Error {
+    /// Returns a corruption error for a log position in this segment.
+    pub(crate) fn corrupt(&self, message: &'static str, position: u64) -> Error {
         let offset = position.saturating_sub(self.base());
-        Error::corrupt(format!("the commit log is damaged: {what}"))
-            .at_file(&self.path, Some(offset))
+        Error::corrupt(format!("corrupt commit log: {message}")).at_file(&self.path, Some(offset))
     }
 }
 
-/// Makes segments and takes them back.
+/// Creates and recycles segment files.
 pub(crate) struct SegmentStore {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) dir: PathBuf,
     random: Arc<dyn Random>,
     clock: Arc<dyn Clock>,
     spares_max: usize,
-    /// File names of spares that nobody is turning into a segment.
+    /// File names of the spares available for reuse.
     spares: Mutex<BTreeSet<String>>,
 }
 
@@ -108,43 +107,42 @@ impl SegmentStore {
         self.spares.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn failed(&self, what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error {
+    fn io_error(&self, message: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error {
         let path = path.to_path_buf();
-        move |error| Error::io(what, &path, error)
+        move |error| Error::io(message, &path, error)
     }
 
-    /// The bases of the segments found, in order. Spares are noted, or removed if there are too
-    /// many. A file that is neither is left alone.
+    /// Returns the bases of all segments in order. Registers spares and deletes those over the
+    /// limit. Other files are ignored.
     pub(crate) fn scan(&self) -> Result<Vec<u64>> {
-        let failed = self.failed("listing the commit log", &self.dir);
-        let entries = self.disk.list(&self.dir).map_err(failed)?;
+        let io_error = self.io_error("listing the commit log", &self.dir);
+        let entries = self.disk.list(&self.dir).map_err(io_error)?;
         let mut bases = Vec::new();
         for entry in entries.into_iter().filter(|entry| !entry.is_dir) {
-            if let Some(base) = base_in_name(&entry.name) {
+            if let Some(base) = parse_segment_name(&entry.name) {
                 bases.push(base);
             } else if entry.name.starts_with(SPARE_PREFIX) && entry.name.ends_with(SUFFIX) {
-                let known = self.spares().len();
-                if known < self.spares_max {
+                let spare_count = self.spares().len();
+                if spare_count < self.spares_max {
                     self.spares().insert(entry.name);
                 } else {
                     let path = self.dir.join(&entry.name);
-                    let failed = self.failed("removing a spare commit log file", &path);
-                    self.disk.remove(&path).map_err(failed)?;
+                    let io_error = self.io_error("removing a spare commit log file", &path);
+                    self.disk.remove(&path).map_err(io_error)?;
                 }
             }
         }
         if !self.spares().is_empty() {
-            // A process that was killed may have renamed them and not synced that: a power cut
-            // would bring the old names back, over what is written to them now.
-            let failed = self.failed("syncing the commit log's directory", &self.dir);
-            self.disk.sync_dir(&self.dir).map_err(failed)?;
+            // A killed process may have renamed spares without syncing the directory. A power loss
+            // would then restore the old names over newly written data.
+            let io_error = self.io_error("syncing the commit log's directory", &self.dir);
+            self.disk.sync_dir(&self.dir).map_err(io_error)?;
         }
         bases.sort_unstable();
         Ok(bases)
     }
 
-    /// Makes the segment that begins at `base`, after the one that begins at `previous`, if there
-    /// is one. When this returns, it survives a power cut.
+    /// Durably creates the segment that starts at `base`, following the one at `previous`, if any.
     pub(crate) fn create(
         &self,
         base: u64,
@@ -159,25 +157,26 @@ impl SegmentStore {
         let created_micros = self.clock.wall_micros();
         let previous = previous.unwrap_or(base);
         let header = SegmentHeader { id, base, capacity, created_micros, previous };
-        let made = self.make(&name, fresh, header);
-        if made.is_err() {
-            // The file may exist half-made: the next attempt, or the next start, takes it up.
+        let result = self.initialize(&name, fresh, header);
+        if result.is_err() {
+            // The file may be partially initialized. Keep it as a spare for the next attempt or the
+            // next start.
             let exists = self.disk.exists(&self.dir.join(&name)).unwrap_or(true);
             if exists {
                 self.spares().insert(name);
             }
         }
-        made
+        result
     }
 
-    fn make(&self, name: &str, fresh: bool, header: SegmentHeader) -> Result<Arc<Segment>> {
+    fn initialize(&self, name: &str, fresh: bool, header: SegmentHeader) -> Result<Arc<Segment>> {
         let SegmentHeader { base, capacity, .. } = header;
         let spare = self.dir.join(name);
         let path = self.dir.join(segment_name(base));
         let opened = if fresh { self.disk.create(&spare) } else { self.disk.open_write(&spare) };
-        let file = opened.map_err(self.failed("creating a commit log segment", &spare))?;
-        // The last byte is written for the length: of a spare whose sync failed, reads show a length
-        // that the platter may not have, and that reserving the same room would not bring there.
+        let file = opened.map_err(self.io_error("creating a commit log segment", &spare))?;
+        // Write the last byte to persist the length. After a failed sync, a spare may report a
+        // length that is not on disk, and allocating the same size again would not fix that.
         let prepared = file
             .len()
             .and_then(|len| if len > capacity { file.set_len(capacity) } else { Ok(()) })
@@ -185,30 +184,31 @@ impl SegmentStore {
             .and_then(|()| file.write_all_at(capacity.saturating_sub(1), &[0]))
             .and_then(|()| file.write_all_at(0, &header.encode()))
             .and_then(|()| file.sync_data());
-        prepared.map_err(self.failed("preparing a commit log segment", &spare))?;
+        prepared.map_err(self.io_error("preparing a commit log segment", &spare))?;
         self.disk
             .rename(&spare, &path)
             .and_then(|()| self.disk.sync_dir(&self.dir))
-            .map_err(self.failed("naming a commit log segment", &path))?;
+            .map_err(self.io_error("renaming a commit log segment", &path))?;
         Ok(Arc::new(Segment::new(header, path, file)))
     }
 
-    /// Takes a segment out of the log for good: kept as a spare, or removed; or, as `evidence`,
-    /// kept under a name that is not looked at again.
-    pub(crate) fn retire(&self, path: &Path, base: u64, evidence: bool) -> Result<()> {
-        let known = self.spares().len();
-        let spare = (!evidence && known < self.spares_max).then(|| spare_name(base));
-        let gone = match &spare {
+    /// Permanently removes a segment from the log by turning it into a spare or deleting it. With
+    /// `preserve`, the file is kept under a name that scans ignore.
+    pub(crate) fn retire(&self, path: &Path, base: u64, preserve: bool) -> Result<()> {
+        let spare_count = self.spares().len();
+        let spare = (!preserve && spare_count < self.spares_max).then(|| spare_name(base));
+        let removed = match &spare {
             Some(name) => self.disk.rename(path, &self.dir.join(name)),
-            None if evidence => {
-                let name = format!("{DAMAGED_PREFIX}{base:016x}{SUFFIX}");
+            None if preserve => {
+                let name = format!("{CORRUPT_PREFIX}{base:016x}{SUFFIX}");
                 self.disk.rename(path, &self.dir.join(name))
             }
             None => self.disk.remove(path),
         };
-        gone.and_then(|()| self.disk.sync_dir(&self.dir))
-            .map_err(self.failed("recycling a commit log segment", path))?;
-        // Only now may it be written to.
+        removed
+            .and_then(|()| self.disk.sync_dir(&self.dir))
+            .map_err(self.io_error("recycling a commit log segment", path))?;
+        // The spare may be reused only after the rename is durable.
         self.spares().extend(spare);
         Ok(())
     }
@@ -219,12 +219,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_order_as_positions_do_and_only_exact_ones_count() {
+    fn names_sort_by_position_and_parse_strictly() {
         assert_eq!(segment_name(0x1f), "segment-000000000000001f.log");
-        assert_eq!(base_in_name(&segment_name(u64::MAX)), Some(u64::MAX));
-        assert_eq!(base_in_name("segment-1f.log"), None);
-        assert_eq!(base_in_name("segment-000000000000001F.log"), None);
-        assert_eq!(base_in_name("segment-+00000000000001f.log"), None);
-        assert_eq!(base_in_name("spare-000000000000001f.log"), None);
+        assert_eq!(parse_segment_name(&segment_name(u64::MAX)), Some(u64::MAX));
+        assert_eq!(parse_segment_name("segment-1f.log"), None);
+        assert_eq!(parse_segment_name("segment-000000000000001F.log"), None);
+        assert_eq!(parse_segment_name("segment-+00000000000001f.log"), None);
+        assert_eq!(parse_segment_name("spare-000000000000001f.log"), None);
     }
 }

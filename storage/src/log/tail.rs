@@ -1,18 +1,18 @@
-//! The end of the log where records are added: a buffer under a lock, and nothing that waits.
+//! The append buffer at the tail of the log. Nothing here blocks.
 
 use std::sync::Arc;
 
-use super::format::{GROUP_HEADER_BYTES, GroupHeader, RecordHead};
-use super::ledger::{Dirty, Ledger, Sealed, touch};
+use super::format::{GROUP_HEADER_BYTES, GroupHeader, RecordPrefix};
+use super::ledger::{DirtyIntervals, SealedSegment, SegmentLedger, mark_dirty};
 use super::segment::Segment;
 use crate::error::Error;
 use crate::model::TableId;
 
 const GROUP_HEADER: u64 = GROUP_HEADER_BYTES as u64;
-/// What the system reads and keeps as one.
+/// Page cache granularity.
 const PAGE_BYTES: u64 = 4096;
 
-/// Records that will be written together, their headers not filled in yet.
+/// Records that will be written together. The headers are filled in by `finish`.
 pub(crate) struct Group {
     pub(crate) segment: Arc<Segment>,
     /// Log position of the first byte.
@@ -29,22 +29,22 @@ impl Group {
         Group { segment: segment.clone(), start, bytes, records: 0, seal: None }
     }
 
-    /// Log position behind the last byte.
+    /// Returns the log position just past the group.
     pub(crate) fn end(&self) -> u64 {
         self.start + self.bytes.len() as u64
     }
 
-    /// Offset of the first byte in the segment's file.
+    /// Returns the group's offset in the segment file.
     pub(crate) fn offset(&self) -> u64 {
         self.start - self.segment.base()
     }
 
-    /// Fills the headers in. `durable` is the durable watermark of this moment.
+    /// Fills in the headers. `durable` is the current durable watermark.
     pub(crate) fn finish(&mut self, durable: u64) {
         let records_end = self.seal.unwrap_or(self.bytes.len());
         if let Some(length) = records_end.checked_sub(GROUP_HEADER_BYTES) {
             let header = GroupHeader {
-                // A segment is at most a gibibyte.
+                // Segments are at most 1 GiB.
                 length: length as u32,
                 position: self.start,
                 durable,
@@ -60,10 +60,12 @@ impl Group {
         }
     }
 
-    /// Adds zeros up to the end of the last page, if the group is the first to write to that page.
-    /// Of a page that is written in part, the system must know the rest: where a recycled segment is
-    /// not in its cache any more, it would read each page from the disk, and the writer would wait.
-    pub(crate) fn fill_page(&mut self) {
+    /// Pads the group with zeros to the end of its last page, if it is the first write to that
+    /// page.
+    ///
+    /// A partial write to an uncached page of a recycled segment would make the kernel read the
+    /// page from disk and block the writer.
+    pub(crate) fn pad_to_page(&mut self) {
         let end = self.offset() + self.bytes.len() as u64;
         let page = end - end % PAGE_BYTES;
         if self.offset() <= page && page < end {
@@ -74,94 +76,95 @@ impl Group {
 
     fn put_header(&mut self, at: usize, header: &GroupHeader) {
         let encoded = header.encode(self.segment.salt);
-        if let Some(place) = self.bytes.get_mut(at..at + GROUP_HEADER_BYTES) {
-            place.copy_from_slice(&encoded);
+        if let Some(header_bytes) = self.bytes.get_mut(at..at + GROUP_HEADER_BYTES) {
+            header_bytes.copy_from_slice(&encoded);
         }
     }
 }
 
-/// Whether records are taken.
-pub(crate) enum State {
+/// Whether the log accepts records.
+pub(crate) enum LogState {
     Open,
     Closed,
     Failed(Arc<Error>),
 }
 
-/// Why a record was not taken.
-pub(crate) enum Refusal {
-    /// Too much is waiting to be written.
+/// The reason an append was rejected.
+pub(crate) enum AppendRejection {
+    /// The write buffer is full.
     Full,
-    /// The segment is full and there is no next one, for this reason.
+    /// The segment is full, and creating the next one failed with this error.
     NoSegment(Arc<Error>),
     Closed,
     Failed(Arc<Error>),
 }
 
-/// Where a record stands.
-pub(crate) struct Placed {
+/// The log positions of an appended record.
+pub(crate) struct RecordExtent {
     pub(crate) start: u64,
     pub(crate) end: u64,
 }
 
-/// What the worker decides by.
-pub(crate) struct Glance {
+/// A snapshot of the tail for the worker's scheduling decisions.
+pub(crate) struct TailStatus {
     pub(crate) open: bool,
-    /// Records not taken by the worker yet.
+    /// Records not yet taken by the worker.
     pub(crate) waiting: usize,
-    /// Whether there are bytes to write: records, or the seal of a segment.
-    pub(crate) anything: bool,
+    /// Whether there are records or a seal to write.
+    pub(crate) has_data: bool,
     pub(crate) bytes: usize,
     pub(crate) needs_next: bool,
 }
 
-/// Everything that the append lock guards.
+/// State protected by the append lock.
 pub(crate) struct Tail {
-    pub(crate) state: State,
-    /// The segment that records go to.
+    pub(crate) state: LogState,
+    /// The segment being appended to.
     active: Arc<Segment>,
-    /// The segment after it. Its name and header are on the platter before any position in it is
-    /// given out: so after a power cut the segments found tell which positions were ever used.
+    /// The next segment. Its name and header are durable before any position in it is issued, so
+    /// after a power loss the files on disk bound the positions ever used.
     next: Option<Arc<Segment>>,
-    /// Why making the next segment failed the last time.
-    no_next: Option<Arc<Error>>,
+    /// Error from the last attempt to create the next segment.
+    next_segment_error: Option<Arc<Error>>,
     /// Log position of the next byte.
     position: u64,
     open: Group,
-    /// Groups of segments that are full, to be written before `open`.
+    /// Groups of full segments, written before `open`.
     closed: Vec<Group>,
     waiting: usize,
-    /// The worker was woken for what is waiting.
-    announced: bool,
-    /// When so many wait, it is woken once more: there is nobody left to wait for.
-    all_at: usize,
-    /// Bytes in `open`, in `closed`, and in the worker's hands.
+    /// Whether the worker has been woken for the waiting records.
+    is_worker_notified: bool,
+    /// Number of waiting records that completes the expected batch and wakes the worker again.
+    batch_target: usize,
+    /// Bytes in `open`, in `closed`, and being written by the worker.
     unwritten: usize,
     unwritten_max: usize,
-    /// What is dirty in the active segment.
-    dirty: Dirty,
+    /// Dirty intervals of the active segment.
+    dirty: DirtyIntervals,
 }
 
 impl Tail {
     pub(crate) fn new(active: Arc<Segment>, unwritten_max: usize) -> Self {
-        let position = active.first();
+        let position = active.data_start();
         Tail {
-            state: State::Open,
+            state: LogState::Open,
             open: Group::new(&active, position, Vec::new()),
             active,
             next: None,
-            no_next: None,
+            next_segment_error: None,
             position,
             closed: Vec::new(),
             waiting: 0,
-            announced: false,
-            all_at: usize::MAX,
+            is_worker_notified: false,
+            batch_target: usize::MAX,
             unwritten: 0,
             unwritten_max,
-            dirty: Dirty::new(),
+            dirty: DirtyIntervals::new(),
         }
     }
 
-    /// Position of the next byte: records so far end at or before it, later ones start behind.
+    /// Returns the tail position. Existing records end at or before it, and later ones start at or
+    /// after it.
     pub(crate) fn position(&self) -> u64 {
         self.position
     }
@@ -170,29 +173,28 @@ impl Tail {
         &self.active
     }
 
-    /// The active segment, and the next one if there is one.
+    /// Iterates over the active segment and the next one, if any.
     pub(crate) fn segments(&self) -> impl Iterator<Item = &Segment> {
         std::iter::once(&*self.active).chain(self.next.as_deref())
     }
 
-    /// Adds a record.
     pub(crate) fn append(
         &mut self,
-        head: &RecordHead,
+        head: &RecordPrefix,
         mutations: &[&[u8]],
         tables: &[TableId],
-        ledger: &Ledger,
-    ) -> Result<Placed, Refusal> {
+        ledger: &SegmentLedger,
+    ) -> Result<RecordExtent, AppendRejection> {
         match &self.state {
-            State::Open => {}
-            State::Closed => return Err(Refusal::Closed),
-            State::Failed(error) => return Err(Refusal::Failed(error.clone())),
+            LogState::Open => {}
+            LogState::Closed => return Err(AppendRejection::Closed),
+            LogState::Failed(error) => return Err(AppendRejection::Failed(error.clone())),
         }
         let size = head.size();
         if self.unwritten > 0 && self.unwritten + size > self.unwritten_max {
-            return Err(Refusal::Full);
+            return Err(AppendRejection::Full);
         }
-        // Behind the record there must be room for the seal.
+        // Leave space for the seal after the record.
         let group = if self.open.bytes.is_empty() { GROUP_HEADER } else { 0 };
         let needed = group + size as u64 + GROUP_HEADER;
         if self.position + needed > self.active.limit() {
@@ -207,38 +209,38 @@ impl Tail {
         self.advance(size);
         debug_assert_eq!(self.position, self.open.end());
         self.open.records += 1;
-        touch(&mut self.dirty, tables, start, self.position);
+        mark_dirty(&mut self.dirty, tables, start, self.position);
         self.waiting += 1;
-        Ok(Placed { start, end: self.position })
+        Ok(RecordExtent { start, end: self.position })
     }
 
-    /// Whether the worker is to be woken for what is waiting: once for each time that it takes
-    /// something, and once when all wait that it expects.
-    pub(crate) fn announce(&mut self) -> bool {
-        let are_all = self.waiting >= self.all_at;
-        if are_all {
-            self.all_at = usize::MAX;
+    /// Returns whether to wake the worker: once after each `take`, and once when the expected batch
+    /// is complete.
+    pub(crate) fn should_wake_worker(&mut self) -> bool {
+        let is_batch_full = self.waiting >= self.batch_target;
+        if is_batch_full {
+            self.batch_target = usize::MAX;
         }
-        self.waiting > 0 && !std::mem::replace(&mut self.announced, true) || are_all
+        self.waiting > 0 && !std::mem::replace(&mut self.is_worker_notified, true) || is_batch_full
     }
 
-    /// So many records have become durable, and who wrote them will be told and come back. Gives how many
-    /// are in flight with those that came meanwhile; when all of them wait, the worker is woken.
-    pub(crate) fn released(&mut self, records: usize) -> usize {
+    /// Sets the next batch target after `records` became durable, since their writers are likely to
+    /// append again. Returns the number in flight, including records that arrived in the meantime.
+    pub(crate) fn on_records_durable(&mut self, records: usize) -> usize {
         let in_flight = records + self.waiting;
-        self.all_at = if in_flight > 1 { in_flight } else { usize::MAX };
+        self.batch_target = if in_flight > 1 { in_flight } else { usize::MAX };
         in_flight
     }
 
-    /// The worker comes back by itself: nobody needs to wake it. Not if something waits already.
-    pub(crate) fn expect(&mut self) {
-        self.announced |= self.waiting == 0;
+    /// Suppresses wake-ups while the worker is polling, unless records are already waiting.
+    pub(crate) fn suppress_wakeup(&mut self) {
+        self.is_worker_notified |= self.waiting == 0;
     }
 
-    /// The worker rests until it is woken. What waits, it sees to before.
-    pub(crate) fn expect_no_more(&mut self) {
-        self.announced &= self.waiting > 0;
-        self.all_at = usize::MAX;
+    /// Re-enables wake-ups before the worker goes idle. It handles any waiting records first.
+    pub(crate) fn enable_wakeup(&mut self) {
+        self.is_worker_notified &= self.waiting > 0;
+        self.batch_target = usize::MAX;
     }
 
     fn advance(&mut self, bytes: usize) {
@@ -246,54 +248,57 @@ impl Tail {
         self.unwritten += bytes;
     }
 
-    /// Seals the active segment and goes on in the next one.
-    fn switch(&mut self, ledger: &Ledger) -> Result<(), Refusal> {
+    /// Seals the active segment and switches to the next.
+    fn switch(&mut self, ledger: &SegmentLedger) -> Result<(), AppendRejection> {
         let Some(next) = self.next.take() else {
-            return Err(self.no_next.clone().map_or(Refusal::Full, Refusal::NoSegment));
+            return Err(self
+                .next_segment_error
+                .clone()
+                .map_or(AppendRejection::Full, AppendRejection::NoSegment));
         };
         self.seal(ledger);
-        self.position = next.first();
+        self.position = next.data_start();
         let group = Group::new(&next, self.position, Vec::new());
         self.closed.push(std::mem::replace(&mut self.open, group));
         self.active = next;
         Ok(())
     }
 
-    fn seal(&mut self, ledger: &Ledger) {
+    fn seal(&mut self, ledger: &SegmentLedger) {
         let at = self.open.bytes.len();
         self.open.seal = Some(at);
         self.open.bytes.resize(at + GROUP_HEADER_BYTES, 0);
         self.advance(GROUP_HEADER_BYTES);
-        ledger.push(Sealed {
+        ledger.push(SealedSegment {
             base: self.active.base(),
             previous: self.active.previous(),
             path: self.active.path.clone(),
             end: self.position,
             dirty: Some(std::mem::take(&mut self.dirty)),
-            damaged: false,
+            is_corrupt: false,
         });
     }
 
-    /// Ends the log: seals the active segment; no record is taken afterwards.
-    pub(crate) fn close(&mut self, ledger: &Ledger) {
-        if matches!(self.state, State::Open) {
+    /// Seals the active segment and rejects further records.
+    pub(crate) fn close(&mut self, ledger: &SegmentLedger) {
+        if matches!(self.state, LogState::Open) {
             self.seal(ledger);
-            self.state = State::Closed;
+            self.state = LogState::Closed;
         }
     }
 
-    pub(crate) fn glance(&self) -> Glance {
-        Glance {
-            open: matches!(self.state, State::Open),
+    pub(crate) fn status(&self) -> TailStatus {
+        TailStatus {
+            open: matches!(self.state, LogState::Open),
             waiting: self.waiting,
-            anything: !self.open.bytes.is_empty() || !self.closed.is_empty(),
+            has_data: !self.open.bytes.is_empty() || !self.closed.is_empty(),
             bytes: self.unwritten,
             needs_next: self.next.is_none(),
         }
     }
 
-    /// Hands over what is to be written: groups of full segments, in order, and then that of the
-    /// active one, if there is any. `buffer` collects what comes next.
+    /// Takes the groups to write: those of full segments in order, then the active segment's, if
+    /// any. `buffer` becomes the new append buffer.
     pub(crate) fn take(&mut self, buffer: Vec<u8>) -> (Vec<Group>, Option<Group>) {
         let closed = std::mem::take(&mut self.closed);
         let open = (!self.open.bytes.is_empty()).then(|| {
@@ -301,22 +306,22 @@ impl Tail {
             std::mem::replace(&mut self.open, group)
         });
         self.waiting = 0;
-        self.announced = false;
-        self.all_at = usize::MAX;
+        self.is_worker_notified = false;
+        self.batch_target = usize::MAX;
         (closed, open)
     }
 
-    /// Bytes handed over by `take` have been written.
+    /// Records that bytes returned by `take` have been written.
     pub(crate) fn written(&mut self, bytes: usize) {
         debug_assert!(bytes <= self.unwritten);
         self.unwritten = self.unwritten.saturating_sub(bytes);
     }
 
-    /// A group without records, to be written at once, if there is room and nothing waits.
-    pub(crate) fn note(&mut self) -> Option<Group> {
-        let room = self.position + 2 * GROUP_HEADER <= self.active.limit();
-        let glance = self.glance();
-        if !room || glance.anything || !glance.open {
+    /// Allocates an empty group to be written immediately, if it fits and nothing is waiting.
+    pub(crate) fn take_sync_marker(&mut self) -> Option<Group> {
+        let has_space = self.position + 2 * GROUP_HEADER <= self.active.limit();
+        let status = self.status();
+        if !has_space || status.has_data || !status.open {
             return None;
         }
         let mut group = Group::new(&self.active, self.position, Vec::new());
@@ -326,20 +331,20 @@ impl Tail {
         Some(group)
     }
 
-    /// Why there is no next segment, if making it has failed.
-    pub(crate) fn no_room(&self) -> Option<Arc<Error>> {
-        self.no_next.clone().filter(|_| self.next.is_none())
+    /// Returns the error if the next segment could not be created.
+    pub(crate) fn disk_full_error(&self) -> Option<Arc<Error>> {
+        self.next_segment_error.clone().filter(|_| self.next.is_none())
     }
 
-    /// The next segment, or why there is none.
+    /// Stores the next segment, or the error from creating it.
     pub(crate) fn set_next(&mut self, next: Result<Arc<Segment>, Arc<Error>>) {
         match next {
             Ok(segment) => {
                 debug_assert_eq!(segment.base(), self.active.limit());
                 self.next = Some(segment);
-                self.no_next = None;
+                self.next_segment_error = None;
             }
-            Err(error) => self.no_next = Some(error),
+            Err(error) => self.next_segment_error = Some(error),
         }
     }
 }

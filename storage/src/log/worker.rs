@@ -1,11 +1,11 @@
-//! The one job that writes and syncs the log, a step at a time.
+//! The log worker, which writes and syncs the log in steps.
 //!
 //! ```text
 //! durable <= written <= tail
 //!    |          |         |
 //!    |          |         position of the next byte; guarded by the append lock
-//!    |          all before it is in the system's cache: survives kill -9
-//!    all before it is on the platter: survives a power cut
+//!    |          everything before it is in the page cache: survives kill -9
+//!    everything before it is synced: survives a power loss
 //! ```
 
 use std::sync::{Arc, MutexGuard};
@@ -13,76 +13,72 @@ use std::time::Duration;
 
 use super::options::Durability;
 use super::segment::Segment;
-use super::{CommitLog, State, lock};
+use super::{CommitLog, LogState, lock};
 use crate::error::{Error, ErrorKind, Result};
 
-/// What to do after a step.
+/// The next action after [`CommitLog::sync_step`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SyncStep {
-    /// Nothing to do until [`CommitLog::work_signal`] moves.
+    /// No work until [`CommitLog::work_signal`] is notified.
     Idle,
-    /// More to do at once.
+    /// Call again immediately.
     Again,
-    /// Nothing to do before this monotonic time of the log's clock, unless
-    /// [`CommitLog::work_signal`] moves earlier: wait for whichever comes first.
+    /// Call again at this monotonic time, or earlier if [`CommitLog::work_signal`] is notified.
     WaitUntil(Duration),
 }
 
-/// This much waiting is written without regard to pacing, in bytes.
+/// Buffered bytes at which a write starts regardless of the group interval.
 const URGENT_BYTES: usize = 1 << 20;
 
-/// How long the log must rest before a header is written that says how far it is durable, so
-/// that damage of its last groups is not taken for a torn tail.
-const NOTE_AFTER: Duration = Duration::from_secs(1);
+/// Idle time before a sync marker is written. The marker records the durable position, so that
+/// corruption of the last groups is not mistaken for a torn tail.
+const SYNC_MARKER_DELAY: Duration = Duration::from_secs(1);
 
-/// How long after a full disk refused a new segment it is asked again.
+/// Delay before retrying segment creation on a full disk.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// Largest buffer that is kept for the next group, in bytes.
-const BUFFER_KEPT_MAX: usize = 4 << 20;
+const RETAINED_BUFFER_BYTES_MAX: usize = 4 << 20;
 
-/// What only the worker needs. Taken before the append lock where both are held.
+/// The writer's state. Lock it before the append lock.
 #[derive(Default)]
 pub(crate) struct Worker {
-    /// Records of the last round of writing; where answers wait for a sync, also those that came
-    /// while it ran. Whoever has got an answer is back at once if there is more to write: so when
-    /// as many wait again, nobody is left to share the next sync with.
+    /// Records in the last write round, plus those that arrived during its sync if responses wait
+    /// for syncs. Acknowledged writers return promptly, so the batch is complete once this many are
+    /// waiting again.
     in_flight: usize,
-    /// More than one record was in flight the last time, so more are expected: the worker looks
-    /// again at this time, and who adds a record until then need not wake it.
-    expects: Option<Duration>,
-    /// When what waits is written, however many it is.
+    /// Time of the worker's next poll, set when the last round had several records in flight.
+    /// Appends need not wake the worker until then.
+    poll_at: Option<Duration>,
+    /// Deadline for writing waiting records, however few.
     due: Duration,
-    /// When the last round of writing ended.
-    pub(crate) rested: Duration,
-    /// Segments with bytes that were written and not synced, in order.
+    /// Time at which the last write round ended.
+    pub(crate) idle_since: Duration,
+    /// Segments with written but unsynced bytes, in order.
     unsynced: Vec<Arc<Segment>>,
-    /// Since when `unsynced` is not empty.
+    /// Time at which `unsynced` became non-empty.
     unsynced_since: Duration,
-    /// Log position behind the last byte written, notes left out.
+    /// Log position just past the last written byte, excluding sync markers.
     pub(crate) written: u64,
-    /// The durable position that the last header written tells.
-    noted: u64,
-    /// When making a segment may be tried again.
+    /// The durable position in the last header written.
+    recorded_durable: u64,
+    /// Earliest time to retry segment creation.
     retry_at: Duration,
-    /// Writes by others than the worker that were slow, one after the other, until now.
+    /// Consecutive slow inline writes.
     pub(crate) slow_writes: u32,
-    /// Until then nobody but the worker writes: the disk was slow.
+    /// Inline writes are disabled until this time because the disk was slow.
     pub(crate) slow_until: Duration,
     /// An empty buffer for the next group.
     buffer: Vec<u8>,
-    /// A write failed, so what was to be there is missing. Set under the worker's lock: before
-    /// the log's state tells it, somebody else may have taken the lock, and must not write, and
-    /// so acknowledge, what comes after a hole.
+    /// A write failed and left a hole. Set under the worker lock, because another writer may take
+    /// the lock before the log is marked as failed and must not acknowledge records after the hole.
     torn: bool,
 }
 
 impl Worker {
     pub(crate) fn new(position: u64) -> Self {
-        Worker { written: position, noted: position, ..Worker::default() }
+        Worker { written: position, recorded_durable: position, ..Worker::default() }
     }
 
-    /// Whether nothing was written since the last sync.
     pub(crate) fn has_synced_all(&self) -> bool {
         self.unsynced.is_empty()
     }
@@ -92,96 +88,97 @@ impl Worker {
     }
 }
 
-/// What one step came to.
-enum Step {
-    /// To be synced, without holding the worker's lock.
+/// The outcome of one step under the worker lock.
+enum WorkerAction {
+    /// Sync these segments after releasing the worker lock.
     Sync(Unsynced),
-    /// There is something to write, at this time.
-    Paced(Duration),
+    /// A write is due at this time.
+    Delay(Duration),
     Next(SyncStep),
 }
 
-/// What one round of syncing makes durable.
+/// The data covered by one sync round.
 struct Unsynced {
     segments: Vec<Arc<Segment>>,
-    /// Log position behind the last byte written to them.
+    /// Log position just past the last byte written to them.
     end: u64,
 }
 
-/// The right to sync, which one caller has at a time.
+/// State guarded by the lock that serializes syncs.
 #[derive(Default)]
-pub(crate) struct Syncing {
+pub(crate) struct SyncState {
     failed: bool,
 }
 
 impl CommitLog {
-    /// Writes and syncs what is due. One worker calls this, or two: then one goes on writing
-    /// while the other is in a periodic sync, which can take long.
+    /// Writes and syncs whatever is due.
+    ///
+    /// One or two workers may call this. With two, writing continues during a slow periodic sync.
     pub fn sync_step(&self) -> SyncStep {
         let mut worker = lock(&self.worker);
-        let stepped = self.step(&mut worker).and_then(|step| match step {
-            // The right to sync is taken before the right to write is given back, so syncs end
-            // in the order in which their bytes were written.
-            Step::Sync(unsynced) => {
-                let right = lock(&self.syncing);
-                // The sync can take long: what was left to this worker meanwhile goes to the other.
+        let result = self.step(&mut worker).and_then(|step| match step {
+            // Take the sync lock before releasing the worker lock, so that syncs complete in write
+            // order.
+            WorkerAction::Sync(unsynced) => {
+                let sync_guard = lock(&self.syncing);
+                // The sync may be slow, so hand any newly appended records to the other worker.
                 self.release(worker);
-                self.sync_segments(right, &unsynced, || ())?;
+                self.sync_segments(sync_guard, &unsynced, || ())?;
                 Ok(SyncStep::Again)
             }
-            // Comes back for all that waits, whenever it was added.
-            Step::Paced(until) => Ok(SyncStep::WaitUntil(until)),
-            Step::Next(next) => {
+            // The next step handles all waiting records, whenever they were appended.
+            WorkerAction::Delay(until) => Ok(SyncStep::WaitUntil(until)),
+            WorkerAction::Next(next) => {
                 drop(worker);
-                // Not before: see `write_out`.
-                Ok(if self.is_left() { SyncStep::Again } else { next })
+                // Check only after releasing the lock; see `write_out`.
+                Ok(if self.has_waiting_records() { SyncStep::Again } else { next })
             }
         });
-        stepped.unwrap_or_else(|error| {
+        result.unwrap_or_else(|error| {
             self.fail(error);
             SyncStep::Idle
         })
     }
 
-    fn step(&self, worker: &mut Worker) -> Result<Step> {
+    fn step(&self, worker: &mut Worker) -> Result<WorkerAction> {
         let now = self.clock.monotonic();
-        let glance = lock(&self.tail).glance();
-        if !glance.open {
-            return Ok(Step::Next(SyncStep::Idle));
+        let status = lock(&self.tail).status();
+        if !status.open {
+            return Ok(WorkerAction::Next(SyncStep::Idle));
         }
-        if glance.anything {
-            // Several writers, each with one write in flight, come one after the other: the first
-            // of them is alone only if there were no others the last time.
-            let alone = glance.waiting <= 1 && worker.in_flight <= 1;
-            let are_all = self.durability.answers_when_durable()
+        if status.has_data {
+            // Concurrent writers arrive one by one, so a write counts as lone only if the last
+            // round had no others.
+            let is_lone_write = status.waiting <= 1 && worker.in_flight <= 1;
+            let is_batch_full = self.durability.acknowledges_after_sync()
                 && worker.in_flight > 1
-                && glance.waiting >= worker.in_flight;
-            if !alone && !are_all && glance.bytes < URGENT_BYTES && now < worker.due {
-                return Ok(Step::Paced(worker.due));
+                && status.waiting >= worker.in_flight;
+            if !is_lone_write && !is_batch_full && status.bytes < URGENT_BYTES && now < worker.due {
+                return Ok(WorkerAction::Delay(worker.due));
             }
-            let pace = self.durability.pace();
-            worker.due = now + pace;
+            let interval = self.durability.interval();
+            worker.due = now + interval;
             self.write(worker)?;
-            if self.durability.answers_when_durable() {
+            if self.durability.acknowledges_after_sync() {
                 self.sync_written(worker)?;
-                // However long the sync took: those that it served need a moment to come back. The
-                // first of them would else be synced alone, and all others wait for that.
-                worker.due = worker.due.max(worker.rested + pace / 2);
-                worker.expects = None;
-                if worker.in_flight > 1 && !pace.is_zero() {
-                    lock(&self.tail).expect();
-                    worker.expects = Some(worker.due);
+                // Even after a slow sync, give the acknowledged writers time to return. Otherwise
+                // the first would be synced alone while the others wait.
+                worker.due = worker.due.max(worker.idle_since + interval / 2);
+                worker.poll_at = None;
+                if worker.in_flight > 1 && !interval.is_zero() {
+                    lock(&self.tail).suppress_wakeup();
+                    worker.poll_at = Some(worker.due);
                 }
             }
         }
         let mut next_at = None;
-        if let Some(due) = worker.expects {
+        if let Some(due) = worker.poll_at {
             if now < due {
                 next_at = Some(due);
             } else {
-                worker.expects = None;
+                worker.poll_at = None;
                 worker.in_flight = 0;
-                lock(&self.tail).expect_no_more();
+                lock(&self.tail).enable_wakeup();
             }
         }
         if let Durability::Periodic { sync_every, .. } = self.durability
@@ -189,47 +186,47 @@ impl CommitLog {
         {
             let due = worker.unsynced_since + sync_every;
             if now >= due {
-                return Ok(Step::Sync(worker.take_unsynced()));
+                return Ok(WorkerAction::Sync(worker.take_unsynced()));
             }
             next_at = Some(next_at.map_or(due, |at| at.min(due)));
         }
         self.prepare_next(worker, now)?;
-        let glance = lock(&self.tail).glance();
-        if glance.anything {
-            return Ok(Step::Next(SyncStep::Again));
+        let status = lock(&self.tail).status();
+        if status.has_data {
+            return Ok(WorkerAction::Next(SyncStep::Again));
         }
-        if glance.needs_next {
+        if status.needs_next {
             next_at = Some(next_at.map_or(worker.retry_at, |at| at.min(worker.retry_at)));
         }
-        if next_at.is_none() && worker.noted < self.durable().0 {
-            let due = worker.rested + NOTE_AFTER;
+        if next_at.is_none() && worker.recorded_durable < self.durable().0 {
+            let due = worker.idle_since + SYNC_MARKER_DELAY;
             if now < due {
                 next_at = Some(due);
             } else {
-                self.write_note(worker)?;
+                self.write_sync_marker(worker)?;
             }
         }
-        Ok(Step::Next(next_at.map_or(SyncStep::Idle, SyncStep::WaitUntil)))
+        Ok(WorkerAction::Next(next_at.map_or(SyncStep::Idle, SyncStep::WaitUntil)))
     }
 
-    /// Writes and syncs everything appended so far, whatever the mode.
+    /// Writes and syncs everything appended so far, regardless of the durability mode.
     pub fn sync(&self) -> Result<()> {
         let mut worker = lock(&self.worker);
         self.check_open()?;
-        let done = self.write(&mut worker).and_then(|()| self.sync_written(&mut worker));
+        let result = self.write(&mut worker).and_then(|()| self.sync_written(&mut worker));
         self.release(worker);
-        done.map_err(|error| self.fail(error))
+        result.map_err(|error| self.fail(error))
     }
 
-    /// Takes no more records, and makes those taken durable. The next start finds nothing torn.
+    /// Rejects further records and syncs the log, so that the next start finds no torn tail.
     pub fn close(&self) -> Result<()> {
         let worker = &mut *lock(&self.worker);
         match &lock(&self.tail).state {
-            State::Open => {}
-            State::Closed => return Ok(()),
-            State::Failed(error) => return Err(failed_before(error)),
+            LogState::Open => {}
+            LogState::Closed => return Ok(()),
+            LogState::Failed(error) => return Err(log_failed(error)),
         }
-        // Twice, so that the seal tells that everything before it is durable.
+        // Sync twice, so that the seal records everything before it as durable.
         let written = self.write(worker).and_then(|()| self.sync_written(worker));
         let closed = written.and_then(|()| {
             lock(&self.tail).close(&self.ledger);
@@ -239,10 +236,10 @@ impl CommitLog {
         closed.map_err(|error| self.fail(error))
     }
 
-    /// Writes what is waiting, and moves the written watermark.
+    /// Writes the waiting records and advances the written watermark.
     pub(super) fn write(&self, worker: &mut Worker) -> Result<()> {
         if std::mem::replace(&mut worker.torn, true) {
-            return Err(Error::new(ErrorKind::Closed, "an earlier write of the commit log failed"));
+            return Err(Error::new(ErrorKind::Closed, "an earlier commit log write failed"));
         }
         let buffer = std::mem::take(&mut worker.buffer);
         let (mut closed, mut open) = lock(&self.tail).take(buffer);
@@ -251,7 +248,7 @@ impl CommitLog {
         for group in closed.iter_mut().chain(&mut open) {
             group.finish(durable);
             let (length, end) = (group.bytes.len(), group.end());
-            group.fill_page();
+            group.pad_to_page();
             let (segment, offset) = (&group.segment, group.offset());
             segment.file.write_all_at(offset, &group.bytes).map_err(|error| {
                 Error::io("writing the commit log", &segment.path, error)
@@ -270,60 +267,60 @@ impl CommitLog {
         worker.torn = false;
         let Some(last) = open.or_else(|| closed.pop()) else { return Ok(()) };
         worker.in_flight = records;
-        worker.noted = durable;
-        worker.rested = self.clock.monotonic();
+        worker.recorded_durable = durable;
+        worker.idle_since = self.clock.monotonic();
         worker.buffer = last.bytes;
         worker.buffer.clear();
-        worker.buffer.shrink_to(BUFFER_KEPT_MAX);
+        worker.buffer.shrink_to(RETAINED_BUFFER_BYTES_MAX);
         lock(&self.tail).written(bytes);
-        self.counters.wrote(bytes);
+        self.counters.record_write(bytes);
         self.publish_written(worker.written);
         Ok(())
     }
 
-    /// Syncs what was written, and moves the durable watermark.
+    /// Syncs the written data and advances the durable watermark.
     fn sync_written(&self, worker: &mut Worker) -> Result<()> {
         let unsynced = worker.take_unsynced();
-        // Who is woken may be back at once, and is not to be counted twice.
-        let count = || {
-            if self.durability.answers_when_durable() {
-                worker.in_flight = lock(&self.tail).released(worker.in_flight);
+        // Count before publishing, or a writer that returns immediately would be counted twice.
+        let update_in_flight = || {
+            if self.durability.acknowledges_after_sync() {
+                worker.in_flight = lock(&self.tail).on_records_durable(worker.in_flight);
             }
         };
-        self.sync_segments(lock(&self.syncing), &unsynced, count)?;
-        worker.rested = self.clock.monotonic();
+        self.sync_segments(lock(&self.syncing), &unsynced, update_in_flight)?;
+        worker.idle_since = self.clock.monotonic();
         Ok(())
     }
 
-    /// Syncs these bytes; calls `then` when that is done and nobody has been told yet.
+    /// Syncs the segments, then calls `before_publish` before advancing the durable watermark.
     fn sync_segments(
         &self,
-        mut right: MutexGuard<'_, Syncing>,
-        list: &Unsynced,
-        then: impl FnOnce(),
+        mut sync_guard: MutexGuard<'_, SyncState>,
+        unsynced: &Unsynced,
+        before_publish: impl FnOnce(),
     ) -> Result<()> {
-        if right.failed {
-            // What that sync lost lies before what this one would make durable.
-            return Err(Error::new(ErrorKind::Closed, "an earlier sync of the commit log failed"));
+        if sync_guard.failed {
+            // The failed sync may have lost data that precedes this one.
+            return Err(Error::new(ErrorKind::Closed, "an earlier commit log sync failed"));
         }
-        // In order: a segment's bytes count as durable only when all before them are.
-        for segment in &list.segments {
+        // Sync in order: data is durable only once everything before it is.
+        for segment in &unsynced.segments {
             let synced = segment.file.sync_data();
-            right.failed |= synced.is_err();
+            sync_guard.failed |= synced.is_err();
             synced.map_err(|error| Error::io("syncing the commit log", &segment.path, error))?;
-            self.counters.synced();
+            self.counters.record_sync();
         }
-        then();
-        self.publish_durable(list.end);
+        before_publish();
+        self.publish_durable(unsynced.end);
         Ok(())
     }
 
-    /// Makes the segment after the active one, if there is none yet. A full disk is not the end:
-    /// appending goes on while the active segment has room.
+    /// Creates the next segment if there is none. A full disk is not fatal, and appends continue
+    /// while the active segment has space.
     fn prepare_next(&self, worker: &mut Worker, now: Duration) -> Result<()> {
         let (base, previous) = {
             let tail = lock(&self.tail);
-            if !tail.glance().needs_next || now < worker.retry_at {
+            if !tail.status().needs_next || now < worker.retry_at {
                 return Ok(());
             }
             (tail.active().limit(), tail.active().base())
@@ -339,13 +336,14 @@ impl CommitLog {
         Ok(())
     }
 
-    /// Writes a group without records. It is not worth a sync: it only tells what is so already. So
-    /// `written` stays before it, and the next sync, which may find nothing to do, does not call it
-    /// durable; what is written next stands behind it, and takes it along.
-    fn write_note(&self, worker: &mut Worker) -> Result<()> {
+    /// Writes an empty group that records the durable position.
+    ///
+    /// The marker is not worth a sync of its own. `written` does not advance past it, so a sync
+    /// with nothing to do cannot report it as durable. It is synced along with the next write.
+    fn write_sync_marker(&self, worker: &mut Worker) -> Result<()> {
         let durable = self.durable().0;
-        worker.noted = durable;
-        let Some(mut group) = lock(&self.tail).note() else { return Ok(()) };
+        worker.recorded_durable = durable;
+        let Some(mut group) = lock(&self.tail).take_sync_marker() else { return Ok(()) };
         group.finish(durable);
         let segment = &group.segment;
         worker.torn = true;
@@ -358,9 +356,9 @@ impl CommitLog {
     }
 }
 
-pub(crate) fn failed_before(cause: &Error) -> Error {
-    let text = format!("the commit log failed and takes no writes until a restart: {cause}");
-    Error::new(ErrorKind::Closed, text)
+pub(crate) fn log_failed(cause: &Error) -> Error {
+    let message = format!("the commit log failed and rejects writes until restart: {cause}");
+    Error::new(ErrorKind::Closed, message)
 }
 
 #[cfg(test)]
@@ -371,11 +369,11 @@ mod tests {
     use helenus_platform::disk::{Disk, FaultyDisk};
     use helenus_platform::random::SeededRandom;
 
-    use super::super::{Append, Durability, LogOptions};
+    use super::super::{AppendOutcome, Durability, LogOptions};
     use super::*;
 
     #[test]
-    fn nothing_is_acknowledged_behind_a_hole_before_the_failure_is_known() {
+    fn records_after_a_hole_are_never_acknowledged() {
         let disk = FaultyDisk::new(1);
         disk.create_dir_all(Path::new("/log")).unwrap();
         let options = LogOptions { durability: Durability::PERIODIC, ..LogOptions::default() };
@@ -386,7 +384,7 @@ mod tests {
                 .unwrap();
         let append = || {
             let appended = log.append_deferred(&[b"record"], &[], |_| ()).unwrap();
-            let Append::Done(appended) = appended else { panic!("the log is full") };
+            let AppendOutcome::Done(appended) = appended else { panic!("the log is full") };
             appended.end
         };
         let first = append();
@@ -394,12 +392,13 @@ mod tests {
         log.write_out(first);
         assert!(log.failed().is_some());
         assert!(log.written() < first);
-        // As another writer may find it between the failed write and the failure's announcement.
-        lock(&log.tail).state = State::Open;
+        // Simulate a writer that arrives after the failed write but before the log is marked as
+        // failed.
+        lock(&log.tail).state = LogState::Open;
         let second = append();
         log.write_out(second);
         assert!(log.written() < first);
-        lock(&log.tail).state = State::Open;
+        lock(&log.tail).state = LogState::Open;
         assert!(log.sync().is_err());
         assert!(log.durable() < first);
     }

@@ -1,123 +1,122 @@
-//! Writing without the worker: in periodic mode an answer needs no sync, only a write to the
-//! system's cache, and waking a thread for that costs several times as much as the write.
+//! Inline writes that bypass the worker. In periodic mode a response only needs a write to the page
+//! cache, and waking a thread costs several times as much as that write.
 //!
-//! Who writes is who holds the worker's lock; a record may be left to another writer. That none is
-//! forgotten rests on one rule: **whoever lets the worker's lock go looks at the tail
-//! afterwards**, and sees to what is there. For a writer whose try for the lock has failed, there
-//! are two cases, told apart by the tail's lock, which both take:
-//! - Its record was added before the holder looked: the holder sees it.
-//! - Its record was added after the holder looked. Then the holder had let the lock go before the
-//!   record was added, and the writer tried after it was: so it was not this holder that it failed
-//!   at but a later one, for which the same holds.
+//! The holder of the worker lock does the writing, possibly on behalf of other writers. One rule
+//! ensures that no record is left unwritten: **after releasing the worker lock, check the tail**
+//! and handle any waiting records. When a writer's `try_lock` fails, the append lock, which both
+//! threads take, orders the events in one of two ways:
+//! - The record was appended before the holder's check, so the holder sees it.
+//! - The record was appended after the check. The holder had then already released the lock, so the
+//!   `try_lock` failed against a later holder, to which the same argument applies.
 //!
-//! To look while still holding the lock would not do: a record added in between, whose writer
-//! then fails at the lock, would be nobody's.
+//! Checking while still holding the lock would miss a record appended between the check and the
+//! release.
 
 use std::sync::{MutexGuard, TryLockError};
 use std::time::Duration;
 
 use super::worker::Worker;
-use super::{CommitLog, State, lock};
+use super::{CommitLog, LogState, lock};
 use crate::model::LogPosition;
 
-/// More than this is left to the worker: copying it takes longer than waking a thread, and the
-/// caller has others to serve.
+/// Larger writes are left to the worker, since copying them takes longer than waking a thread and
+/// delays the caller's other requests.
 const WRITE_OUT_BYTES_MAX: usize = 256 << 10;
-/// A write to the system's cache that takes longer than this has waited for the disk, or for a
-/// core: the two cannot be told apart here.
-const SLOW_WRITE: Duration = Duration::from_millis(2);
-/// So many slow writes in a row have waited for the disk. A thread that loses its core in a write
-/// of 10 µs does so in one of some hundred writes, not in three after one another.
-const SLOW_WRITES: u32 = 3;
-/// How long the worker writes alone after them.
-const SLOW_REST: Duration = Duration::from_secs(1);
-/// Times that one caller writes what others have left to it, before the worker goes on with it.
-/// Waking the worker costs more than a round does.
+/// A page cache write slower than this was blocked on the disk or preempted. The two are
+/// indistinguishable here.
+const SLOW_WRITE_THRESHOLD: Duration = Duration::from_millis(2);
+/// Consecutive slow writes that indicate a slow disk. Preemption hits about one 10 µs write in a
+/// few hundred, not three in a row.
+const SLOW_WRITES_MAX: u32 = 3;
+/// Time for which inline writes are disabled after that.
+const SLOW_DISK_BACKOFF: Duration = Duration::from_secs(1);
+/// Maximum rounds in which one caller writes other writers' records before handing over to the
+/// worker. A round is cheaper than a wake-up.
 const ROUNDS_MAX: usize = 8;
 
 impl Worker {
-    /// Notes how long a write took that ended at `now`.
-    fn wrote_in(&mut self, time: Duration, now: Duration) {
-        self.slow_writes = if time > SLOW_WRITE { self.slow_writes + 1 } else { 0 };
-        if self.slow_writes >= SLOW_WRITES {
+    fn record_write_latency(&mut self, latency: Duration, now: Duration) {
+        self.slow_writes = if latency > SLOW_WRITE_THRESHOLD { self.slow_writes + 1 } else { 0 };
+        if self.slow_writes >= SLOW_WRITES_MAX {
             self.slow_writes = 0;
-            self.slow_until = now + SLOW_REST;
+            self.slow_until = now + SLOW_DISK_BACKOFF;
         }
     }
 }
 
 impl CommitLog {
-    /// Sees to it that records up to `position` that [`CommitLog::append_deferred`] took are on
-    /// their way: in periodic mode they are written now, if nobody else is writing; otherwise the
-    /// worker is told. Never waits for a lock that is held across a sync, and not for the disk,
-    /// except where the system makes a write to its cache wait.
+    /// Submits the records up to `position` that were appended with [`CommitLog::append_deferred`].
+    ///
+    /// In periodic mode they are written inline unless another thread is writing. Otherwise the
+    /// worker is woken. Never waits for a lock held across a sync, and blocks on the disk only if a
+    /// page cache write does.
     pub fn write_out(&self, position: LogPosition) {
         if self.written() >= position {
             return;
         }
-        if self.durability.answers_when_durable() {
-            return self.announce();
+        if self.durability.acknowledges_after_sync() {
+            return self.wake_worker();
         }
-        let mut glance = lock(&self.tail).glance();
+        let mut status = lock(&self.tail).status();
         for _ in 0..ROUNDS_MAX {
-            if !glance.anything || !glance.open {
+            if !status.has_data || !status.open {
                 return;
             }
-            if glance.bytes > WRITE_OUT_BYTES_MAX {
+            if status.bytes > WRITE_OUT_BYTES_MAX {
                 break;
             }
             let mut worker = match self.worker.try_lock() {
                 Ok(worker) => worker,
                 Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
-                // The holder looks at the tail when it has let go.
+                // The holder checks the tail after releasing the lock.
                 Err(TryLockError::WouldBlock) => return,
             };
-            let began = self.clock.monotonic();
-            if began < worker.slow_until {
+            let started_at = self.clock.monotonic();
+            if started_at < worker.slow_until {
                 self.release(worker);
                 break;
             }
-            if !matches!(lock(&self.tail).state, State::Open) {
+            if !matches!(lock(&self.tail).state, LogState::Open) {
                 return self.release(worker);
             }
             let was_synced = worker.has_synced_all();
             let written = self.write(&mut worker);
-            let ended = worker.rested.max(began);
-            worker.wrote_in(ended - began, ended);
+            let ended_at = worker.idle_since.max(started_at);
+            worker.record_write_latency(ended_at - started_at, ended_at);
             drop(worker);
             if let Err(error) = written {
                 self.fail(error);
                 return;
             }
-            // Only now that the lock is let go: see above.
-            glance = lock(&self.tail).glance();
-            // The worker plans the sync, and makes the next segment.
-            if was_synced || glance.needs_next {
-                self.work.notify_all();
+            // Check only after releasing the lock; see the module documentation.
+            status = lock(&self.tail).status();
+            // The worker schedules the sync and creates the next segment.
+            if was_synced || status.needs_next {
+                self.work_signal.notify_all();
             }
         }
-        // What is left by now, by others perhaps, is the worker's.
-        self.announce();
+        // Hand any remaining records to the worker.
+        self.wake_worker();
     }
 
-    /// Wakes the worker if there is something that it was not woken for.
-    fn announce(&self) {
-        let wake = lock(&self.tail).announce();
+    /// Wakes the worker if it has not been notified of the waiting records.
+    fn wake_worker(&self) {
+        let wake = lock(&self.tail).should_wake_worker();
         if wake {
-            self.work.notify_all();
+            self.work_signal.notify_all();
         }
     }
 
-    /// Lets the right to write go, and wakes the worker for what was left to this caller
-    /// meanwhile. Whoever does not go on writing itself must let it go so.
+    /// Releases the worker lock and wakes the worker for records appended in the meantime. A caller
+    /// that stops writing must release the lock this way.
     pub(super) fn release(&self, worker: MutexGuard<'_, Worker>) {
         drop(worker);
-        self.announce();
+        self.wake_worker();
     }
 
-    /// Whether something waits that nobody may have been told of.
-    pub(super) fn is_left(&self) -> bool {
-        let glance = lock(&self.tail).glance();
-        glance.open && glance.waiting > 0
+    /// Returns whether records are waiting that the worker may not have been woken for.
+    pub(super) fn has_waiting_records(&self) -> bool {
+        let status = lock(&self.tail).status();
+        status.open && status.waiting > 0
     }
 }

@@ -1,29 +1,30 @@
-//! One change of the manifest, and its bytes.
+//! Manifest edits and their encoding.
 //!
-//! An edit is `u8 kind` and a body (integers LEB128 unless said otherwise; an id is 16 bytes):
+//! An edit is a `u8` kind followed by a body. Integers are LEB128 unless noted, and ids are 16
+//! bytes.
 //!
 //! | kind | name | body |
 //! | --- | --- | --- |
-//! | 1 | instance | 8 bytes: random, born with the directory, first half of its SSTables' ids |
+//! | 1 | instance | 8 random bytes chosen at initialization; the first half of every SSTable id |
 //! | 2 | create table | table, keyspace, log position |
 //! | 3 | drop table | table, log position |
-//! | 4 | truncate table | table, log position, count, that many SSTable ids that go |
+//! | 4 | truncate table | table, log position, count, ids of the removed SSTables |
 //! | 5 | add SSTable | table, id, file length |
 //! | 6 | remove SSTable | table, id |
 //! | 7 | covered | table, start position, end position: the log interval is in SSTables |
 //! | 8 | reserve ids | first SSTable sequence number not yet reserved |
 //! | 9 | time | zigzag: the latest trusted wall clock, seconds since the epoch |
-//! | 10 | log founded | nothing: the commit log has been begun, so it must be there |
-//! | 11 | log durable | position up to which the commit log was durable, so must still be |
-//! | 12 | log closed | count, then each: length, name: files that the log must find when opened |
-//! | 13 | log gaps | count, then each: position at which a recycled segment of the log began |
+//! | 10 | log created | empty: the commit log was created, so it must exist |
+//! | 11 | log durable | position up to which the commit log is known to be durable |
+//! | 12 | log closed | count, then each: length, name: files that must exist at the next open |
+//! | 13 | log gaps | count, then each: base position of a recycled segment |
 //! | 14 | tokens | table, id, zigzag, zigzag: tokens of the SSTable's first and last partition |
-//! | 15 | set aside | table, id: the SSTable was damaged, and is no part of the table any more |
-//! | 16 | discard | table, log position, count, tokens, count, SSTable ids; see below |
-//! | 17 | discarded | table, log position: nothing is left of what was discarded up to it |
+//! | 15 | quarantine | table, id: the corrupt SSTable was removed from the table |
+//! | 16 | cleanup | table, log position, count, tokens, count, SSTable ids; see below |
+//! | 17 | cleanup complete | table, log position: all cleanups up to it have finished |
 //!
-//! A discard has that many times zigzag, zigzag, then that many ids: partitions with tokens from
-//! the first to the second are gone from the log before the position, and from these SSTables.
+//! In a cleanup, each token range is a pair of zigzags. Partitions in those inclusive ranges are
+//! removed from the log before the position and from the listed SSTables.
 //!
 //! Worked example, kind 7 for table 3 and positions 0 to 300: `07 03 00 ac 02`.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
@@ -35,10 +36,10 @@ use helenus_platform::codec::{CodecError, Put, Reader};
 
 use crate::model::{KeyspaceId, LogPosition, SsTableId, TableId, Token};
 
-/// First and last token of each range.
+/// Inclusive token ranges.
 pub(crate) type TokenRanges = Vec<(Token, Token)>;
 
-/// One change of the manifest.
+/// One change to the manifest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Edit {
     Instance([u8; 8]),
@@ -76,7 +77,7 @@ pub(crate) enum Edit {
     Time {
         seconds: i64,
     },
-    LogFounded,
+    LogCreated,
     LogDurable {
         position: LogPosition,
     },
@@ -92,18 +93,18 @@ pub(crate) enum Edit {
         first: Token,
         last: Token,
     },
-    SetAside {
+    Quarantine {
         table: TableId,
         id: SsTableId,
     },
-    Discard {
+    Cleanup {
         table: TableId,
         position: LogPosition,
         tokens: TokenRanges,
-        /// Those that had any of them.
+        /// The SSTables that contain any of the tokens.
         sstables: Vec<SsTableId>,
     },
-    Discarded {
+    CleanupComplete {
         table: TableId,
         position: LogPosition,
     },
@@ -118,19 +119,18 @@ const REMOVE_SSTABLE: u8 = 6;
 const COVERED: u8 = 7;
 const RESERVE_IDS: u8 = 8;
 const TIME: u8 = 9;
-const LOG_FOUNDED: u8 = 10;
+const LOG_CREATED: u8 = 10;
 const LOG_DURABLE: u8 = 11;
 const LOG_CLOSED: u8 = 12;
 const LOG_GAPS: u8 = 13;
 const TOKENS: u8 = 14;
-const SET_ASIDE: u8 = 15;
-const DISCARD: u8 = 16;
-const DISCARDED: u8 = 17;
-/// No file name of the log is longer.
+const QUARANTINE: u8 = 15;
+const CLEANUP: u8 = 16;
+const CLEANUP_COMPLETE: u8 = 17;
+/// Maximum length of a commit log file name.
 const NAME_BYTES_MAX: usize = 255;
 
 impl Edit {
-    /// Appends the edit's bytes.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Edit::Instance(instance) => {
@@ -138,55 +138,55 @@ impl Edit {
                 out.put_bytes(instance);
             }
             Edit::CreateTable { table, keyspace, position } => {
-                put(out, CREATE_TABLE, &[table.0.into(), keyspace.0.into(), position.0]);
+                put_varints(out, CREATE_TABLE, &[table.0.into(), keyspace.0.into(), position.0]);
             }
             Edit::DropTable { table, position } => {
-                put(out, DROP_TABLE, &[table.0.into(), position.0]);
+                put_varints(out, DROP_TABLE, &[table.0.into(), position.0]);
             }
             Edit::TruncateTable { table, position, sstables } => {
                 let count = sstables.len() as u64;
-                put(out, TRUNCATE_TABLE, &[table.0.into(), position.0, count]);
+                put_varints(out, TRUNCATE_TABLE, &[table.0.into(), position.0, count]);
                 sstables.iter().for_each(|id| out.put_bytes(&id.0));
             }
             Edit::AddSsTable { table, id, file_bytes } => {
-                put(out, ADD_SSTABLE, &[table.0.into()]);
+                put_varints(out, ADD_SSTABLE, &[table.0.into()]);
                 out.put_bytes(&id.0);
                 out.put_varint(*file_bytes);
             }
             Edit::RemoveSsTable { table, id } => {
-                put(out, REMOVE_SSTABLE, &[table.0.into()]);
+                put_varints(out, REMOVE_SSTABLE, &[table.0.into()]);
                 out.put_bytes(&id.0);
             }
             Edit::Covered { table, start, end } => {
-                put(out, COVERED, &[table.0.into(), start.0, end.0]);
+                put_varints(out, COVERED, &[table.0.into(), start.0, end.0]);
             }
-            Edit::ReserveIds { next } => put(out, RESERVE_IDS, &[*next]),
+            Edit::ReserveIds { next } => put_varints(out, RESERVE_IDS, &[*next]),
             Edit::Time { seconds } => {
                 out.put_u8(TIME);
                 out.put_zigzag(*seconds);
             }
-            Edit::LogFounded => out.put_u8(LOG_FOUNDED),
-            Edit::LogDurable { position } => put(out, LOG_DURABLE, &[position.0]),
+            Edit::LogCreated => out.put_u8(LOG_CREATED),
+            Edit::LogDurable { position } => put_varints(out, LOG_DURABLE, &[position.0]),
             Edit::LogClosed { files } => {
-                put(out, LOG_CLOSED, &[files.len() as u64]);
+                put_varints(out, LOG_CLOSED, &[files.len() as u64]);
                 files.iter().for_each(|name| out.put_bytes_varint(name.as_bytes()));
             }
             Edit::LogGaps { positions } => {
-                put(out, LOG_GAPS, &[positions.len() as u64]);
+                put_varints(out, LOG_GAPS, &[positions.len() as u64]);
                 positions.iter().for_each(|position| out.put_varint(position.0));
             }
             Edit::Tokens { table, id, first, last } => {
-                put(out, TOKENS, &[table.0.into()]);
+                put_varints(out, TOKENS, &[table.0.into()]);
                 out.put_bytes(&id.0);
                 out.put_zigzag(first.0);
                 out.put_zigzag(last.0);
             }
-            Edit::SetAside { table, id } => {
-                put(out, SET_ASIDE, &[table.0.into()]);
+            Edit::Quarantine { table, id } => {
+                put_varints(out, QUARANTINE, &[table.0.into()]);
                 out.put_bytes(&id.0);
             }
-            Edit::Discard { table, position, tokens, sstables } => {
-                put(out, DISCARD, &[table.0.into(), position.0, tokens.len() as u64]);
+            Edit::Cleanup { table, position, tokens, sstables } => {
+                put_varints(out, CLEANUP, &[table.0.into(), position.0, tokens.len() as u64]);
                 for (first, last) in tokens {
                     out.put_zigzag(first.0);
                     out.put_zigzag(last.0);
@@ -194,77 +194,88 @@ impl Edit {
                 out.put_varint(sstables.len() as u64);
                 sstables.iter().for_each(|id| out.put_bytes(&id.0));
             }
-            Edit::Discarded { table, position } => {
-                put(out, DISCARDED, &[table.0.into(), position.0]);
+            Edit::CleanupComplete { table, position } => {
+                put_varints(out, CLEANUP_COMPLETE, &[table.0.into(), position.0]);
             }
         }
     }
 
-    /// Reads one edit.
-    pub(crate) fn decode(from: &mut Reader<'_>) -> Result<Edit, CodecError> {
-        let kind = from.u8()?;
+    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Edit, CodecError> {
+        let kind = reader.u8()?;
         Ok(match kind {
-            INSTANCE => Edit::Instance(array(from)?),
+            INSTANCE => Edit::Instance(read_array(reader)?),
             CREATE_TABLE => Edit::CreateTable {
-                table: table(from)?,
-                keyspace: KeyspaceId(small(from)?),
-                position: position(from)?,
+                table: read_table_id(reader)?,
+                keyspace: KeyspaceId(read_u32(reader)?),
+                position: read_position(reader)?,
             },
-            DROP_TABLE => Edit::DropTable { table: table(from)?, position: position(from)? },
+            DROP_TABLE => {
+                Edit::DropTable { table: read_table_id(reader)?, position: read_position(reader)? }
+            }
             TRUNCATE_TABLE => {
-                let (table, position) = (table(from)?, position(from)?);
-                Edit::TruncateTable { table, position, sstables: ids(from)? }
+                let (table, position) = (read_table_id(reader)?, read_position(reader)?);
+                Edit::TruncateTable { table, position, sstables: read_sstable_ids(reader)? }
             }
             ADD_SSTABLE => Edit::AddSsTable {
-                table: table(from)?,
-                id: SsTableId(array(from)?),
-                file_bytes: from.varint()?,
+                table: read_table_id(reader)?,
+                id: SsTableId(read_array(reader)?),
+                file_bytes: reader.varint()?,
             },
-            REMOVE_SSTABLE => {
-                Edit::RemoveSsTable { table: table(from)?, id: SsTableId(array(from)?) }
-            }
-            COVERED => {
-                Edit::Covered { table: table(from)?, start: position(from)?, end: position(from)? }
-            }
-            RESERVE_IDS => Edit::ReserveIds { next: from.varint()? },
-            TIME => Edit::Time { seconds: from.zigzag()? },
-            LOG_FOUNDED => Edit::LogFounded,
-            LOG_DURABLE => Edit::LogDurable { position: position(from)? },
+            REMOVE_SSTABLE => Edit::RemoveSsTable {
+                table: read_table_id(reader)?,
+                id: SsTableId(read_array(reader)?),
+            },
+            COVERED => Edit::Covered {
+                table: read_table_id(reader)?,
+                start: read_position(reader)?,
+                end: read_position(reader)?,
+            },
+            RESERVE_IDS => Edit::ReserveIds { next: reader.varint()? },
+            TIME => Edit::Time { seconds: reader.zigzag()? },
+            LOG_CREATED => Edit::LogCreated,
+            LOG_DURABLE => Edit::LogDurable { position: read_position(reader)? },
             LOG_CLOSED => {
-                let count = from.varint()?;
-                if count > from.remaining() as u64 {
-                    return Err(from.error("more file names than bytes"));
+                let count = reader.varint()?;
+                if count > reader.remaining() as u64 {
+                    return Err(reader.error("file name count exceeds the remaining bytes"));
                 }
-                let names = (0..count).map(|_| name(from));
+                let names = (0..count).map(|_| read_file_name(reader));
                 Edit::LogClosed { files: names.collect::<Result<_, _>>()? }
             }
             LOG_GAPS => {
-                let count = from.varint()?;
-                if count > from.remaining() as u64 {
-                    return Err(from.error("more log positions than bytes"));
+                let count = reader.varint()?;
+                if count > reader.remaining() as u64 {
+                    return Err(reader.error("log position count exceeds the remaining bytes"));
                 }
-                let positions = (0..count).map(|_| position(from));
+                let positions = (0..count).map(|_| read_position(reader));
                 Edit::LogGaps { positions: positions.collect::<Result<_, _>>()? }
             }
             TOKENS => Edit::Tokens {
-                table: table(from)?,
-                id: SsTableId(array(from)?),
-                first: Token(from.zigzag()?),
-                last: Token(from.zigzag()?),
+                table: read_table_id(reader)?,
+                id: SsTableId(read_array(reader)?),
+                first: Token(reader.zigzag()?),
+                last: Token(reader.zigzag()?),
             },
-            SET_ASIDE => Edit::SetAside { table: table(from)?, id: SsTableId(array(from)?) },
-            DISCARD => {
-                let (table, position) = (table(from)?, position(from)?);
-                let count = from.varint()?;
-                if count > from.remaining() as u64 / 2 {
-                    return Err(from.error("more tokens than bytes"));
+            QUARANTINE => Edit::Quarantine {
+                table: read_table_id(reader)?,
+                id: SsTableId(read_array(reader)?),
+            },
+            CLEANUP => {
+                let (table, position) = (read_table_id(reader)?, read_position(reader)?);
+                let count = reader.varint()?;
+                if count > reader.remaining() as u64 / 2 {
+                    return Err(reader.error("token range count exceeds the remaining bytes"));
                 }
-                let tokens = (0..count).map(|_| Ok((Token(from.zigzag()?), Token(from.zigzag()?))));
+                let tokens =
+                    (0..count).map(|_| Ok((Token(reader.zigzag()?), Token(reader.zigzag()?))));
                 let tokens = tokens.collect::<Result<_, _>>()?;
-                Edit::Discard { table, position, tokens, sstables: ids(from)? }
+                Edit::Cleanup { table, position, tokens, sstables: read_sstable_ids(reader)? }
             }
-            DISCARDED => Edit::Discarded { table: table(from)?, position: position(from)? },
-            _ => return Err(from.error("unknown kind of manifest edit")),
+            CLEANUP_COMPLETE => Edit::CleanupComplete {
+                table: read_table_id(reader)?,
+                position: read_position(reader)?,
+            },
+            _ => return Err(reader.error("unknown kind of manifest edit")),
         })
     }
 }
@@ -283,81 +294,81 @@ impl fmt::Display for Edit {
             }
             Edit::TruncateTable { table, position, sstables } => {
                 write!(f, "truncate table {} at position {}", table.0, position.0)?;
-                write!(f, ", without SSTables {sstables:?}")
+                write!(f, ", removing SSTables {sstables:?}")
             }
             Edit::AddSsTable { table, id, file_bytes } => {
-                write!(f, "add to table {} SSTable {id} of {file_bytes} bytes", table.0)
+                write!(f, "table {}: add SSTable {id}, {file_bytes} bytes", table.0)
             }
             Edit::RemoveSsTable { table, id } => {
-                write!(f, "remove from table {} SSTable {id}", table.0)
+                write!(f, "table {}: remove SSTable {id}", table.0)
             }
             Edit::Covered { table, start, end } => {
-                write!(f, "covered in table {}: positions {} to {}", table.0, start.0, end.0)
+                write!(f, "table {}: log positions {} to {} covered", table.0, start.0, end.0)
             }
-            Edit::ReserveIds { next } => write!(f, "SSTable numbers below {next} are reserved"),
+            Edit::ReserveIds { next } => write!(f, "reserve SSTable ids below {next}"),
             Edit::Time { seconds } => write!(f, "time {seconds} s"),
-            Edit::LogFounded => write!(f, "the commit log is founded"),
+            Edit::LogCreated => write!(f, "commit log created"),
             Edit::LogDurable { position } => {
-                write!(f, "the commit log is durable up to {}", position.0)
+                write!(f, "commit log durable up to {}", position.0)
             }
-            Edit::LogClosed { files } => write!(f, "the commit log is closed with {files:?}"),
+            Edit::LogClosed { files } => write!(f, "commit log closed with files {files:?}"),
             Edit::LogGaps { positions } => {
                 let positions: Vec<u64> = positions.iter().map(|position| position.0).collect();
-                write!(f, "the commit log has let go of its segments at {positions:?}")
+                write!(f, "commit log segments recycled at {positions:?}")
             }
             Edit::Tokens { table, id, first, last } => {
-                write!(f, "in table {} SSTable {id} has tokens", table.0)?;
+                write!(f, "table {}: SSTable {id} has tokens", table.0)?;
                 write!(f, " {} to {}", first.0, last.0)
             }
-            Edit::SetAside { table, id } => {
-                write!(f, "set aside from table {} SSTable {id}, which was damaged", table.0)
+            Edit::Quarantine { table, id } => {
+                write!(f, "quarantine corrupt SSTable {id} of table {}", table.0)
             }
-            Edit::Discard { table, position, tokens, sstables } => {
-                write!(f, "discard from table {} before position {}", table.0, position.0)?;
-                write!(f, " and from SSTables {sstables:?}")?;
+            Edit::Cleanup { table, position, tokens, sstables } => {
+                write!(f, "clean up table {} before position {}", table.0, position.0)?;
+                write!(f, " and in SSTables {sstables:?}")?;
                 let tokens: Vec<(i64, i64)> = tokens.iter().map(|(a, b)| (a.0, b.0)).collect();
-                write!(f, " the tokens {tokens:?}")
+                write!(f, ", token ranges {tokens:?}")
             }
-            Edit::Discarded { table, position } => {
-                write!(f, "discarded from table {} before position {}", table.0, position.0)
+            Edit::CleanupComplete { table, position } => {
+                write!(f, "cleanup of table {} complete up to position {}", table.0, position.0)
             }
         }
     }
 }
 
-fn put(out: &mut Vec<u8>, kind: u8, numbers: &[u64]) {
+fn put_varints(out: &mut Vec<u8>, kind: u8, numbers: &[u64]) {
     out.put_u8(kind);
     numbers.iter().for_each(|number| out.put_varint(*number));
 }
 
-fn ids(from: &mut Reader<'_>) -> Result<Vec<SsTableId>, CodecError> {
-    let count = from.varint()?;
-    if count > from.remaining() as u64 / 16 {
-        return Err(from.error("more SSTables than bytes"));
+fn read_sstable_ids(reader: &mut Reader<'_>) -> Result<Vec<SsTableId>, CodecError> {
+    let count = reader.varint()?;
+    if count > reader.remaining() as u64 / 16 {
+        return Err(reader.error("SSTable count exceeds the remaining bytes"));
     }
-    (0..count).map(|_| Ok(SsTableId(array(from)?))).collect()
+    (0..count).map(|_| Ok(SsTableId(read_array(reader)?))).collect()
 }
 
-fn small(from: &mut Reader<'_>) -> Result<u32, CodecError> {
-    u32::try_from(from.varint()?).map_err(|_| from.error("id over 32 bits"))
+fn read_u32(reader: &mut Reader<'_>) -> Result<u32, CodecError> {
+    u32::try_from(reader.varint()?).map_err(|_| reader.error("id exceeds 32 bits"))
 }
 
-fn table(from: &mut Reader<'_>) -> Result<TableId, CodecError> {
-    small(from).map(TableId)
+fn read_table_id(reader: &mut Reader<'_>) -> Result<TableId, CodecError> {
+    read_u32(reader).map(TableId)
 }
 
-fn position(from: &mut Reader<'_>) -> Result<LogPosition, CodecError> {
-    from.varint().map(LogPosition)
+fn read_position(reader: &mut Reader<'_>) -> Result<LogPosition, CodecError> {
+    reader.varint().map(LogPosition)
 }
 
-fn name(from: &mut Reader<'_>) -> Result<String, CodecError> {
-    let bytes = from.bytes_varint(NAME_BYTES_MAX)?;
-    String::from_utf8(bytes.to_vec()).map_err(|_| from.error("file name that is not UTF-8"))
+fn read_file_name(reader: &mut Reader<'_>) -> Result<String, CodecError> {
+    let bytes = reader.bytes_varint(NAME_BYTES_MAX)?;
+    String::from_utf8(bytes.to_vec()).map_err(|_| reader.error("file name is not valid UTF-8"))
 }
 
-fn array<const N: usize>(from: &mut Reader<'_>) -> Result<[u8; N], CodecError> {
-    let bytes = from.bytes(N)?;
-    bytes.try_into().map_err(|_| from.error("id too short"))
+fn read_array<const N: usize>(reader: &mut Reader<'_>) -> Result<[u8; N], CodecError> {
+    let bytes = reader.bytes(N)?;
+    bytes.try_into().map_err(|_| reader.error("id too short"))
 }
 
 #[cfg(test)]
@@ -378,24 +389,24 @@ mod tests {
             Edit::Covered { table, start: LogPosition(0), end: LogPosition(300) },
             Edit::ReserveIds { next: 1025 },
             Edit::Time { seconds: -5 },
-            Edit::LogFounded,
+            Edit::LogCreated,
             Edit::LogDurable { position },
             Edit::LogClosed { files: vec!["segment-1.log".to_owned(), String::new()] },
             Edit::LogGaps { positions: BTreeSet::from([LogPosition(0), position]) },
             Edit::Tokens { table, id, first: Token(i64::MIN), last: Token(7) },
-            Edit::SetAside { table, id },
-            Edit::Discard {
+            Edit::Quarantine { table, id },
+            Edit::Cleanup {
                 table,
                 position,
                 tokens: vec![(Token(-9), Token(i64::MAX)); 2],
                 sstables: vec![id],
             },
-            Edit::Discarded { table, position },
+            Edit::CleanupComplete { table, position },
         ]
     }
 
     #[test]
-    fn every_edit_survives_its_bytes() {
+    fn every_edit_round_trips() {
         for edit in examples() {
             let mut bytes = Vec::new();
             edit.encode(&mut bytes);
@@ -409,13 +420,13 @@ mod tests {
     }
 
     #[test]
-    fn the_worked_example_decodes() {
+    fn documented_example_decodes() {
         let edit = Edit::decode(&mut Reader::new(&[0x07, 0x03, 0x00, 0xac, 0x02])).unwrap();
         assert_eq!(edit, examples()[6]);
     }
 
     #[test]
-    fn a_huge_count_is_refused_before_memory_is_taken() {
+    fn huge_count_is_rejected_before_allocating() {
         let bytes = [TRUNCATE_TABLE, 3, 0, 0xff, 0xff, 0xff, 0xff, 0x0f];
         let _ = Edit::decode(&mut Reader::new(&bytes)).unwrap_err();
     }

@@ -1,19 +1,19 @@
-//! Sets of log positions: which part of the commit log a table no longer needs.
+//! Sets of commit log intervals that a table no longer needs.
 //!
-//! An interval `(start, end)` means the records that begin at or after `start` and end at or
-//! before `end`. A memtable owns the records appended between its creation and its switch, so
-//! the intervals of one table tile the log and almost always join into a single one.
+//! An interval `(start, end)` contains the records that start at or after `start` and end at or
+//! before `end`. A memtable owns the records appended between its creation and its switch, so a
+//! table's intervals tile the log and almost always coalesce into one.
 
 use std::collections::BTreeMap;
 
 use crate::model::LogPosition;
 
-/// Disjoint intervals, touching ones joined.
+/// Disjoint intervals. Adjacent ones are coalesced.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct IntervalSet(BTreeMap<LogPosition, LogPosition>);
 
 impl IntervalSet {
-    /// Adds an interval; an empty one changes nothing.
+    /// Adds an interval. Empty intervals are ignored.
     pub(crate) fn insert(&mut self, start: LogPosition, end: LogPosition) {
         if start >= end {
             return;
@@ -32,12 +32,12 @@ impl IntervalSet {
         self.0.insert(start, end);
     }
 
-    /// Whether the whole of `(start, end)` is in the set.
+    /// Returns whether the set contains all of `(start, end)`.
     pub(crate) fn covers(&self, start: LogPosition, end: LogPosition) -> bool {
         self.0.range(..=start).next_back().is_some_and(|(_, &covered)| end <= covered)
     }
 
-    /// The intervals in ascending order.
+    /// Iterates over the intervals in ascending order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (LogPosition, LogPosition)> + '_ {
         self.0.iter().map(|(&start, &end)| (start, end))
     }
@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn touching_and_overlapping_intervals_join_in_any_order() {
+    fn adjacent_and_overlapping_intervals_coalesce() {
         assert_eq!(set(&[(10, 20), (0, 10), (15, 30)]), set(&[(0, 30)]));
         assert_eq!(set(&[(0, 5), (10, 15), (4, 11)]), set(&[(0, 15)]));
         assert_eq!(set(&[(5, 5), (7, 6)]), IntervalSet::default());
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_is_not_covered() {
+    fn gap_is_not_covered() {
         let set = set(&[(0, 5), (6, 9)]);
         let covers = |start, end| set.covers(LogPosition(start), LogPosition(end));
         assert!(covers(0, 5) && covers(6, 9) && covers(7, 8));

@@ -1,8 +1,8 @@
-//! The manifest: which files make up the data, which part of the log they replace.
+//! The manifest: the live SSTables and the log intervals they cover.
 //!
-//! Nothing on disk is believed because it is there: an SSTable exists if and only if the manifest
-//! says so. `directory` says whose directory it is, `file` how edits are stored, `edit` what an
-//! edit is, `state` what all edits together mean.
+//! An SSTable is live if and only if the manifest lists it, regardless of the files on disk.
+//! `directory` defines the directory layout, `file` the storage of edits, `edit` their encoding,
+//! and `state` the result of applying them.
 
 mod directory;
 mod edit;
@@ -23,56 +23,56 @@ pub(crate) use directory::Directory;
 pub(crate) use edit::{Edit, TokenRanges};
 pub use inspect::{inspect, inspect_current, inspect_format};
 pub(crate) use intervals::IntervalSet;
-pub(crate) use state::{SsTableState, State, TableState};
+pub(crate) use state::{ManifestState, SsTableState, TableState};
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::SsTableId;
-use file::{Append, ManifestFile};
+use file::{AppendError, ManifestFile};
 
-/// SSTable sequence numbers are reserved this many at a time, one synced edit each time.
-const IDS_RESERVED_AT_ONCE: u64 = 1024;
+/// SSTable sequence numbers reserved per synced edit.
+const ID_RESERVATION_BATCH: u64 = 1024;
 
 /// The manifest of an open data directory.
 pub(crate) struct Manifest {
     directory: Directory,
     random: Arc<dyn Random>,
-    /// Held over the disk's work of a commit; never taken by reads or writes of data.
-    writer: Mutex<Writer>,
-    /// What the durable edits say; the lock is held only to clone or replace the pointer.
-    state: Mutex<Arc<State>>,
+    /// Held during a commit's disk I/O. Never taken by reads or writes.
+    writer: Mutex<ManifestWriter>,
+    /// The result of all durable edits. The lock is held only to clone or replace the pointer.
+    state: Mutex<Arc<ManifestState>>,
 }
 
-struct Writer {
+struct ManifestWriter {
     file: ManifestFile,
     /// Sequence number of the next SSTable.
     next_id: u64,
-    /// Nobody knows whether the last edit holds: no further one is accepted.
+    /// Set when the outcome of the last edit is unknown. No further edits are accepted.
     failed: Option<Arc<Error>>,
 }
 
-impl Writer {
+impl ManifestWriter {
     fn check(&self) -> Result<()> {
         let Some(cause) = &self.failed else { return Ok(()) };
-        let what = format!("the manifest has failed before: {cause}");
-        Err(Error::new(ErrorKind::Closed, what).at_file(&self.file.path, None))
+        let message = format!("the manifest is unusable after an earlier failure: {cause}");
+        Err(Error::new(ErrorKind::Closed, message).at_file(&self.file.path, None))
     }
 }
 
-/// Room for one commit. Whoever must not be cut off between a change in memory and its edits has it
-/// beforehand.
-pub(crate) struct Reserved<'a> {
+/// Disk space reserved for one commit, for callers that must not fail between an in-memory change
+/// and its edits.
+pub(crate) struct Reservation<'a> {
     manifest: &'a Manifest,
-    writer: MutexGuard<'a, Writer>,
+    writer: MutexGuard<'a, ManifestWriter>,
 }
 
-impl Reserved<'_> {
-    /// As `Manifest::commit`, of edits as long as those that the room was made for.
+impl Reservation<'_> {
+    /// Like `Manifest::commit`. The edits must be about the size of those reserved for.
     pub(crate) fn commit(mut self, edits: &[Edit]) -> Result<()> {
         self.manifest.commit_locked(&mut self.writer, edits)
     }
 }
 
-impl Drop for Reserved<'_> {
+impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         if self.writer.failed.is_none() {
             self.writer.file.release();
@@ -81,96 +81,95 @@ impl Drop for Reserved<'_> {
 }
 
 impl Manifest {
-    /// Opens the directory's manifest, or founds it.
+    /// Opens the directory's manifest, creating it if needed.
     pub(crate) fn open(
         disk: Arc<dyn Disk>,
         path: &Path,
         random: Arc<dyn Random>,
     ) -> Result<Manifest> {
         let directory = Directory::open(disk, path)?;
-        let (number, state) = if directory.is_unfounded()? {
-            (0, found(random.as_ref()))
+        let (number, state) = if directory.is_uninitialized()? {
+            (0, initial_state(random.as_ref()))
         } else {
             file::read_current(&directory)?
         };
         let salt = random.next_u64() as u32;
-        let file = ManifestFile::begin(&directory, number + 1, salt, &state)?;
+        let file = ManifestFile::create(&directory, number + 1, salt, &state)?;
         remove_other_manifests(&directory, file.number)?;
         let next_id = state.reserved;
-        let writer = Mutex::new(Writer { file, next_id, failed: None });
+        let writer = Mutex::new(ManifestWriter { file, next_id, failed: None });
         Ok(Manifest { directory, random, writer, state: Mutex::new(Arc::new(state)) })
     }
 
-    /// What the manifest says now.
-    pub(crate) fn state(&self) -> Arc<State> {
+    /// Returns the current state.
+    pub(crate) fn state(&self) -> Arc<ManifestState> {
         lock(&self.state).clone()
     }
 
-    /// The directory that the manifest describes.
     pub(crate) fn directory(&self) -> &Directory {
         &self.directory
     }
 
-    /// Makes all of `edits` hold, or none. Durable when this returns.
+    /// Commits `edits` atomically and durably.
     pub(crate) fn commit(&self, edits: &[Edit]) -> Result<()> {
         self.commit_locked(&mut lock(&self.writer), edits)
     }
 
-    /// Makes sure that `edits`, or some of the same length, have room on the disk. Nobody else commits
-    /// anything before they are committed, or dropped.
-    pub(crate) fn reserve(&self, edits: &[Edit]) -> Result<Reserved<'_>> {
+    /// Reserves disk space for `edits`, or others of the same size. Other commits block until the
+    /// reservation is committed or dropped.
+    pub(crate) fn reserve(&self, edits: &[Edit]) -> Result<Reservation<'_>> {
         let writer = lock(&self.writer);
         writer.check()?;
         writer.file.reserve(edits)?;
-        Ok(Reserved { manifest: self, writer })
+        Ok(Reservation { manifest: self, writer })
     }
 
-    fn commit_locked(&self, writer: &mut Writer, edits: &[Edit]) -> Result<()> {
+    fn commit_locked(&self, writer: &mut ManifestWriter, edits: &[Edit]) -> Result<()> {
         writer.check()?;
-        let mut state = State::clone(&self.state());
+        let mut state = ManifestState::clone(&self.state());
         for edit in edits {
             state.apply(edit).map_err(Error::invalid)?;
         }
         match writer.file.append(&self.directory, edits) {
             Ok(()) => {}
-            Err(Append::Refused(error)) => return Err(error),
-            Err(Append::Failed(error)) => {
-                let what = error.to_string();
-                let (kind, place) = (error.kind(), error.place().clone());
+            Err(AppendError::Aborted(error)) => return Err(error),
+            Err(AppendError::Indeterminate(error)) => {
+                let message = error.to_string();
+                let (kind, location) = (error.kind(), error.location().clone());
                 writer.failed = Some(Arc::new(error));
-                return Err(Error::new(kind, what).at(place));
+                return Err(Error::new(kind, message).at(location));
             }
         }
         *lock(&self.state) = Arc::new(state.clone());
-        if writer.file.is_long() {
+        if writer.file.needs_rollover() {
             // The edits are durable in the old file, so this commit has not failed.
             match self.roll(writer, &state) {
                 Ok(()) => {}
-                Err(Append::Refused(_)) => writer.file.go_on(),
-                Err(Append::Failed(error)) => writer.failed = Some(Arc::new(error)),
+                Err(AppendError::Aborted(_)) => writer.file.postpone_rollover(),
+                Err(AppendError::Indeterminate(error)) => writer.failed = Some(Arc::new(error)),
             }
         }
         Ok(())
     }
 
-    /// The failure after which no edit is accepted, if there was one.
+    /// Returns the fatal error after which edits are rejected, if any.
     pub(crate) fn failure(&self) -> Option<Arc<Error>> {
         lock(&self.writer).failed.clone()
     }
 
-    fn roll(&self, writer: &mut Writer, state: &State) -> Result<(), Append> {
+    fn roll(&self, writer: &mut ManifestWriter, state: &ManifestState) -> Result<(), AppendError> {
         let number = writer.file.number + 1;
         let salt = self.random.next_u64() as u32;
-        writer.file = ManifestFile::begin(&self.directory, number, salt, state)?;
-        remove_other_manifests(&self.directory, number).map_err(Append::Failed)
+        writer.file = ManifestFile::create(&self.directory, number, salt, state)?;
+        remove_other_manifests(&self.directory, number).map_err(AppendError::Indeterminate)
     }
 
-    /// A new SSTable id, never used before nor after: 8 bytes that are this directory's alone,
-    /// then a sequence number (big-endian).
+    /// Allocates a unique SSTable id: the directory's 8-byte instance id, then a big-endian
+    /// sequence number.
     pub(crate) fn next_id(&self) -> Result<SsTableId> {
         let mut writer = lock(&self.writer);
         if writer.next_id >= self.state().reserved {
-            let next = writer.next_id + IDS_RESERVED_AT_ONCE;
+            let next = writer.next_id + ID_RESERVATION_BATCH;
             self.commit_locked(&mut writer, &[Edit::ReserveIds { next }])?;
         }
         let sequence = writer.next_id;
@@ -183,9 +182,9 @@ impl Manifest {
     }
 }
 
-impl State {
-    /// Whether an SSTable with this id was written by this directory's engine: if it is not in
-    /// the manifest either, it is an orphan and may be removed.
+impl ManifestState {
+    /// Returns whether this directory issued the id. If the manifest does not list such an SSTable,
+    /// it is an orphan and may be deleted.
     pub(crate) fn is_own_id(&self, id: &SsTableId) -> bool {
         let (instance, sequence) = id.0.split_at(8);
         let sequence = sequence.iter().fold(0u64, |number, &byte| number << 8 | u64::from(byte));
@@ -193,12 +192,11 @@ impl State {
     }
 }
 
-/// The state of a directory just born.
-fn found(random: &dyn Random) -> State {
-    State { instance: random.next_u64().to_be_bytes(), ..State::default() }
+fn initial_state(random: &dyn Random) -> ManifestState {
+    ManifestState { instance: random.next_u64().to_be_bytes(), ..ManifestState::default() }
 }
 
-/// Removes manifests that are not in force; by now CURRENT names `number`, durably.
+/// Deletes obsolete manifest files. CURRENT must already durably name `number`.
 fn remove_other_manifests(directory: &Directory, number: u64) -> Result<()> {
     let path = &directory.path;
     let entries = directory.disk.list(path).map_err(|e| Error::io("listing", path, e))?;

@@ -1,4 +1,4 @@
-//! What the manifest says: the fold over all its edits.
+//! The manifest's state: the result of applying all edits.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,98 +6,97 @@ use super::edit::{Edit, TokenRanges};
 use super::intervals::IntervalSet;
 use crate::model::{KeyspaceId, LogPosition, SsTableId, TableId, Token};
 
-/// Everything that must be known of a data directory apart from its files' contents.
+/// The persistent metadata of a data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct State {
+pub(crate) struct ManifestState {
     /// First half of the ids of all SSTables written here.
     pub(crate) instance: [u8; 8],
-    /// Sequence numbers of SSTables below this may have been used.
+    /// SSTable sequence numbers below this may be in use.
     pub(crate) reserved: u64,
     /// Latest trusted wall clock, seconds since the epoch; 0 if none was recorded.
     pub(crate) time: i64,
-    /// The commit log has been begun.
+    /// Whether the commit log has been created.
     pub(crate) has_log: bool,
-    /// Up to here the commit log has been durable.
+    /// Position up to which the commit log is known to be durable.
     pub(crate) log_durable: LogPosition,
-    /// Files that the commit log had when it was closed; empty since it was opened.
+    /// The commit log's files at the last clean shutdown. Cleared on open.
     pub(crate) log_files: Vec<String>,
-    /// Where segments of the commit log began that were recycled, and may still be named by others.
+    /// Base positions of recycled segments that live segments may still name as their predecessor.
     pub(crate) log_gaps: BTreeSet<LogPosition>,
-    /// Tables that exist.
+    /// Live tables.
     pub(crate) tables: BTreeMap<TableId, TableState>,
-    /// Tables that existed, and where in the log they ended.
+    /// Dropped tables, with the log position of the drop.
     pub(crate) dropped: BTreeMap<TableId, LogPosition>,
 }
 
-/// One table that exists.
+/// The metadata of a live table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TableState {
     pub(crate) keyspace: KeyspaceId,
     pub(crate) created: LogPosition,
-    /// Records that end here or before were truncated away.
+    /// Records that end at or before this position were truncated.
     pub(crate) truncated: LogPosition,
     /// Log intervals that replay must not apply again.
     pub(crate) covered: IntervalSet,
     /// Live SSTables.
     pub(crate) sstables: BTreeMap<SsTableId, SsTableState>,
-    /// SSTables that were damaged and given up.
-    pub(crate) set_aside: BTreeSet<SsTableId>,
-    /// Partitions that are gone, and may still be in files and in the log; oldest first.
-    pub(crate) discards: Vec<Discard>,
+    /// Corrupt SSTables that were removed from the table.
+    pub(crate) quarantined: BTreeSet<SsTableId>,
+    /// Cleanups whose data may still be in SSTables or the log, oldest first.
+    pub(crate) cleanups: Vec<PendingCleanup>,
 }
 
-/// Partitions that are gone.
+/// Token ranges whose data is being removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Discard {
-    /// From records of the log that end here or before.
+pub(crate) struct PendingCleanup {
+    /// Applies to log records that end at or before this position.
     pub(crate) position: LogPosition,
     pub(crate) tokens: TokenRanges,
-    /// From these SSTables: no others had any of them.
+    /// Applies to these SSTables. No others contained the ranges.
     pub(crate) sstables: Vec<SsTableId>,
 }
 
 impl TableState {
-    /// The tokens of partitions that are gone from records that end at `end` or before.
-    pub(crate) fn discarded_from_log(
+    /// Returns the token ranges to remove from records that end at or before `end`.
+    pub(crate) fn cleanup_ranges_in_log(
         &self,
         end: LogPosition,
     ) -> impl Iterator<Item = (Token, Token)> + '_ {
-        let later = self.discards.iter().filter(move |discard| end <= discard.position);
-        later.flat_map(|discard| discard.tokens.iter().copied())
+        let later = self.cleanups.iter().filter(move |cleanup| end <= cleanup.position);
+        later.flat_map(|cleanup| cleanup.tokens.iter().copied())
     }
 
-    /// The tokens of partitions that are gone from an SSTable; none if it had none of them.
-    pub(crate) fn discarded_from(
+    /// Returns the token ranges to remove from an SSTable.
+    pub(crate) fn cleanup_ranges_in_sstable(
         &self,
         file: SsTableId,
     ) -> impl Iterator<Item = (Token, Token)> + '_ {
-        let of_it = self.discards.iter().filter(move |discard| discard.sstables.contains(&file));
-        of_it.flat_map(|discard| discard.tokens.iter().copied())
+        let matching = self.cleanups.iter().filter(move |cleanup| cleanup.sstables.contains(&file));
+        matching.flat_map(|cleanup| cleanup.tokens.iter().copied())
     }
 
-    /// Where the newest discard was.
-    pub(crate) fn discarded_at(&self) -> LogPosition {
-        self.discards.last().map_or(LogPosition::START, |discard| discard.position)
+    /// Returns the log position of the newest pending cleanup.
+    pub(crate) fn last_cleanup_position(&self) -> LogPosition {
+        self.cleanups.last().map_or(LogPosition::START, |cleanup| cleanup.position)
     }
 }
 
-/// What is known of a live SSTable without its file.
+/// The manifest's metadata for a live SSTable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SsTableState {
-    /// The length of its file.
     pub(crate) file_bytes: u64,
-    /// The tokens of its first and last partition, if they were noted.
+    /// Tokens of the first and last partition, if recorded.
     pub(crate) tokens: Option<(Token, Token)>,
 }
 
-impl State {
-    /// Applies one edit; an edit that contradicts the state is an error that says how.
+impl ManifestState {
+    /// Applies one edit. Fails with a description if it conflicts with the state.
     pub(crate) fn apply(&mut self, edit: &Edit) -> Result<(), &'static str> {
         match edit {
             Edit::Instance(instance) => self.instance = *instance,
             Edit::CreateTable { table, keyspace, position } => {
                 if self.tables.contains_key(table) || self.dropped.contains_key(table) {
-                    return Err("a table is created twice");
+                    return Err("table created twice");
                 }
                 let state = TableState {
                     keyspace: *keyspace,
@@ -105,8 +104,8 @@ impl State {
                     truncated: LogPosition(0),
                     covered: IntervalSet::default(),
                     sstables: BTreeMap::new(),
-                    set_aside: BTreeSet::new(),
-                    discards: Vec::new(),
+                    quarantined: BTreeSet::new(),
+                    cleanups: Vec::new(),
                 };
                 self.tables.insert(*table, state);
             }
@@ -119,45 +118,44 @@ impl State {
                 state.truncated = state.truncated.max(*position);
                 state.covered.insert(LogPosition(0), *position);
                 for id in sstables {
-                    state.sstables.remove(id).ok_or("an unknown SSTable is truncated")?;
+                    state.sstables.remove(id).ok_or("truncation of an unknown SSTable")?;
                 }
             }
-            Edit::Discard { table, position, tokens, sstables } => {
+            Edit::Cleanup { table, position, tokens, sstables } => {
                 let (tokens, sstables) = (tokens.clone(), sstables.clone());
-                let discard = Discard { position: *position, tokens, sstables };
-                self.table(table)?.discards.push(discard);
+                let cleanup = PendingCleanup { position: *position, tokens, sstables };
+                self.table(table)?.cleanups.push(cleanup);
             }
-            Edit::Discarded { table, position } => {
-                self.table(table)?.discards.retain(|discard| discard.position > *position);
+            Edit::CleanupComplete { table, position } => {
+                self.table(table)?.cleanups.retain(|cleanup| cleanup.position > *position);
             }
             Edit::AddSsTable { table, id, file_bytes } => {
                 let sstable = SsTableState { file_bytes: *file_bytes, tokens: None };
                 let added = self.table(table)?.sstables.insert(*id, sstable);
                 if added.is_some() {
-                    return Err("an SSTable is added twice");
+                    return Err("SSTable added twice");
                 }
             }
             Edit::RemoveSsTable { table, id } => {
                 let removed = self.table(table)?.sstables.remove(id);
-                removed.ok_or("an unknown SSTable is removed")?;
+                removed.ok_or("removal of an unknown SSTable")?;
             }
             Edit::Tokens { table, id, first, last } => {
                 let sstable = self.table(table)?.sstables.get_mut(id);
-                sstable.ok_or("the tokens of an unknown SSTable are noted")?.tokens =
-                    Some((*first, *last));
+                sstable.ok_or("token range for an unknown SSTable")?.tokens = Some((*first, *last));
             }
-            // A snapshot has only the outcome: then it is not there to be removed.
-            Edit::SetAside { table, id } => {
+            // A snapshot records only the outcome, so the SSTable may be absent.
+            Edit::Quarantine { table, id } => {
                 let table = self.table(table)?;
                 table.sstables.remove(id);
-                table.set_aside.insert(*id);
+                table.quarantined.insert(*id);
             }
             Edit::Covered { table, start, end } => {
                 self.table(table)?.covered.insert(*start, *end);
             }
             Edit::ReserveIds { next } => self.reserved = self.reserved.max(*next),
             Edit::Time { seconds } => self.time = self.time.max(*seconds),
-            Edit::LogFounded => self.has_log = true,
+            Edit::LogCreated => self.has_log = true,
             Edit::LogClosed { files } => self.log_files.clone_from(files),
             Edit::LogGaps { positions } => self.log_gaps.clone_from(positions),
             Edit::LogDurable { position } => self.log_durable = self.log_durable.max(*position),
@@ -166,10 +164,10 @@ impl State {
     }
 
     fn table(&mut self, table: &TableId) -> Result<&mut TableState, &'static str> {
-        self.tables.get_mut(table).ok_or("an unknown table is changed")
+        self.tables.get_mut(table).ok_or("edit for an unknown table")
     }
 
-    /// Edits that build this state from nothing.
+    /// Returns the edits that rebuild this state from scratch.
     pub(crate) fn snapshot(&self) -> Vec<Edit> {
         let mut edits = vec![
             Edit::Instance(self.instance),
@@ -177,7 +175,7 @@ impl State {
             Edit::Time { seconds: self.time },
         ];
         if self.has_log {
-            edits.push(Edit::LogFounded);
+            edits.push(Edit::LogCreated);
             edits.push(Edit::LogDurable { position: self.log_durable });
             edits.push(Edit::LogClosed { files: self.log_files.clone() });
             edits.push(Edit::LogGaps { positions: self.log_gaps.clone() });
@@ -194,13 +192,14 @@ impl State {
             }
             for (&id, &SsTableState { file_bytes, tokens }) in &state.sstables {
                 edits.push(Edit::AddSsTable { table, id, file_bytes });
-                let noted = tokens.map(|(first, last)| Edit::Tokens { table, id, first, last });
-                edits.extend(noted);
+                let tokens_edit =
+                    tokens.map(|(first, last)| Edit::Tokens { table, id, first, last });
+                edits.extend(tokens_edit);
             }
-            edits.extend(state.set_aside.iter().map(|&id| Edit::SetAside { table, id }));
-            edits.extend(state.discards.iter().cloned().map(|discard| {
-                let Discard { position, tokens, sstables } = discard;
-                Edit::Discard { table, position, tokens, sstables }
+            edits.extend(state.quarantined.iter().map(|&id| Edit::Quarantine { table, id }));
+            edits.extend(state.cleanups.iter().cloned().map(|cleanup| {
+                let PendingCleanup { position, tokens, sstables } = cleanup;
+                Edit::Cleanup { table, position, tokens, sstables }
             }));
         }
         for (&table, &position) in &self.dropped {
@@ -209,17 +208,17 @@ impl State {
         edits
     }
 
-    /// The largest log position that anything here remembers.
+    /// Returns the highest log position referenced by the manifest.
     pub(crate) fn last_position(&self) -> LogPosition {
         let tables = self.tables.values().map(|table| {
             let covered = table.covered.iter().map(|(_, end)| end).max().unwrap_or_default();
-            covered.max(table.truncated).max(table.created).max(table.discarded_at())
+            covered.max(table.truncated).max(table.created).max(table.last_cleanup_position())
         });
-        let all = tables.chain(self.dropped.values().copied()).chain([self.log_durable]);
-        all.max().unwrap_or_default()
+        let positions = tables.chain(self.dropped.values().copied()).chain([self.log_durable]);
+        positions.max().unwrap_or_default()
     }
 
-    /// Whether replay must leave out the part for `table` of records within `(start, end)`.
+    /// Returns whether replay must skip the updates to `table` in records within `(start, end)`.
     pub(crate) fn covers(&self, table: TableId, start: LogPosition, end: LogPosition) -> bool {
         match self.tables.get(&table) {
             Some(state) => state.covered.covers(start, end),
@@ -227,11 +226,11 @@ impl State {
         }
     }
 
-    /// Whether replay must leave out a partition of a record that ends at `end`.
-    pub(crate) fn discards(&self, table: TableId, token: Token, end: LogPosition) -> bool {
-        let state = self.tables.get(&table).filter(|state| !state.discards.is_empty());
+    /// Returns whether replay must skip a partition of a record that ends at `end`.
+    pub(crate) fn is_cleaned_up(&self, table: TableId, token: Token, end: LogPosition) -> bool {
+        let state = self.tables.get(&table).filter(|state| !state.cleanups.is_empty());
         state.is_some_and(|state| {
-            state.discarded_from_log(end).any(|(first, last)| first <= token && token <= last)
+            state.cleanup_ranges_in_log(end).any(|(first, last)| first <= token && token <= last)
         })
     }
 }
@@ -242,8 +241,8 @@ mod tests {
 
     const TABLE: TableId = TableId(1);
 
-    fn state(edits: &[Edit]) -> State {
-        let mut state = State::default();
+    fn state(edits: &[Edit]) -> ManifestState {
+        let mut state = ManifestState::default();
         edits.iter().for_each(|edit| state.apply(edit).unwrap());
         state
     }
@@ -257,12 +256,12 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_rebuilds_the_state() {
-        let whole = state(&[
+    fn snapshot_rebuilds_state() {
+        let original = state(&[
             Edit::Instance([3; 8]),
             Edit::ReserveIds { next: 7 },
             Edit::Time { seconds: 99 },
-            Edit::LogFounded,
+            Edit::LogCreated,
             Edit::LogDurable { position: LogPosition(4711) },
             Edit::LogClosed { files: vec!["segment".to_owned()] },
             Edit::LogGaps { positions: BTreeSet::from([LogPosition(3)]) },
@@ -276,23 +275,23 @@ mod tests {
                 first: Token(-4),
                 last: Token(i64::MAX),
             },
-            Edit::SetAside { table: TABLE, id: SsTableId([3; 16]) },
+            Edit::Quarantine { table: TABLE, id: SsTableId([3; 16]) },
             Edit::TruncateTable {
                 table: TABLE,
                 position: LogPosition(50),
                 sstables: vec![SsTableId([1; 16])],
             },
             Edit::Covered { table: TABLE, start: LogPosition(60), end: LogPosition(70) },
-            discard(61, &[]),
-            discard(65, &[(5, 9)]),
-            Edit::Discarded { table: TABLE, position: LogPosition(61) },
+            cleanup_edit(61, &[]),
+            cleanup_edit(65, &[(5, 9)]),
+            Edit::CleanupComplete { table: TABLE, position: LogPosition(61) },
             Edit::DropTable { table: TableId(2), position: LogPosition(3) },
         ]);
-        assert_eq!(state(&whole.snapshot()), whole);
+        assert_eq!(state(&original.snapshot()), original);
     }
 
     #[test]
-    fn contradictions_are_refused() {
+    fn conflicting_edits_are_rejected() {
         let mut state = state(&[create(), add(1)]);
         assert!(state.apply(&create()).is_err());
         assert!(state.apply(&add(1)).is_err());
@@ -303,30 +302,33 @@ mod tests {
         assert!(state.apply(&create()).is_err());
     }
 
-    /// From the SSTable 5.
-    fn discard(position: u64, tokens: &[(i64, i64)]) -> Edit {
+    /// Returns a cleanup that affects SSTable 5.
+    fn cleanup_edit(position: u64, tokens: &[(i64, i64)]) -> Edit {
         let tokens = tokens.iter().map(|(first, last)| (Token(*first), Token(*last))).collect();
         let sstables = vec![SsTableId([5; 16])];
-        Edit::Discard { table: TABLE, position: LogPosition(position), tokens, sstables }
+        Edit::Cleanup { table: TABLE, position: LogPosition(position), tokens, sstables }
     }
 
     #[test]
-    fn a_discard_is_of_what_came_before_it() {
-        let mut state = state(&[create(), discard(50, &[(5, 9), (20, 20)])]);
-        // Positions after a power cut lie behind it, or new records would be taken for old ones.
+    fn cleanup_applies_only_to_earlier_data() {
+        let mut state = state(&[create(), cleanup_edit(50, &[(5, 9), (20, 20)])]);
+        // After a power loss, new positions must follow the cleanup, or it would apply to new
+        // records.
         assert_eq!(state.last_position(), LogPosition(50));
-        let is_gone =
-            |state: &State, token, end| state.discards(TABLE, Token(token), LogPosition(end));
-        assert!(is_gone(&state, 5, 50) && is_gone(&state, 20, 1));
-        assert!(!is_gone(&state, 5, 51) && !is_gone(&state, 10, 50));
-        let of_file = |id| state.tables[&TABLE].discarded_from(SsTableId([id; 16])).count();
-        assert_eq!([4, 5, 6].map(of_file), [0, 2, 0]);
-        state.apply(&Edit::Discarded { table: TABLE, position: LogPosition(50) }).unwrap();
-        assert!(!is_gone(&state, 5, 50));
+        let is_removed = |state: &ManifestState, token, end| {
+            state.is_cleaned_up(TABLE, Token(token), LogPosition(end))
+        };
+        assert!(is_removed(&state, 5, 50) && is_removed(&state, 20, 1));
+        assert!(!is_removed(&state, 5, 51) && !is_removed(&state, 10, 50));
+        let range_count =
+            |id| state.tables[&TABLE].cleanup_ranges_in_sstable(SsTableId([id; 16])).count();
+        assert_eq!([4, 5, 6].map(range_count), [0, 2, 0]);
+        state.apply(&Edit::CleanupComplete { table: TABLE, position: LogPosition(50) }).unwrap();
+        assert!(!is_removed(&state, 5, 50));
     }
 
     #[test]
-    fn truncation_covers_all_that_came_before() {
+    fn truncation_covers_earlier_records() {
         let mut state = state(&[create()]);
         let position = LogPosition(50);
         state.apply(&Edit::TruncateTable { table: TABLE, position, sstables: Vec::new() }).unwrap();

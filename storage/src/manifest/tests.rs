@@ -1,4 +1,4 @@
-//! The manifest on a disk in memory: founding, edits, damage, strangers.
+//! Manifest tests on an in-memory disk: initialization, edits, corruption and foreign directories.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ fn file_names(disk: &MemoryDisk) -> Vec<String> {
     entries.into_iter().map(|entry| entry.name).collect()
 }
 
-/// A disk with the same small files.
+/// Copies the top-level files to a new disk.
 fn copy(disk: &MemoryDisk) -> MemoryDisk {
     let copy = MemoryDisk::new();
     copy.create_dir_all(Path::new(DIR)).unwrap();
@@ -40,7 +40,7 @@ fn copy(disk: &MemoryDisk) -> MemoryDisk {
 }
 
 #[test]
-fn edits_survive_reopening_and_old_files_go() {
+fn edits_survive_reopen_and_old_manifests_are_deleted() {
     let disk = MemoryDisk::new();
     for table in 1..=5 {
         let manifest = open(&disk).unwrap();
@@ -51,12 +51,12 @@ fn edits_survive_reopening_and_old_files_go() {
 }
 
 #[test]
-fn ids_are_never_given_twice() {
+fn sstable_ids_are_never_reused() {
     let disk = MemoryDisk::new();
     let mut seen = std::collections::BTreeSet::new();
     for _ in 0..3 {
         let manifest = open(&disk).unwrap();
-        for _ in 0..IDS_RESERVED_AT_ONCE + 3 {
+        for _ in 0..ID_RESERVATION_BATCH + 3 {
             let id = manifest.next_id().unwrap();
             assert!(manifest.state().is_own_id(&id));
             assert!(seen.insert(id));
@@ -67,7 +67,7 @@ fn ids_are_never_given_twice() {
 }
 
 #[test]
-fn a_long_manifest_rolls_over() {
+fn long_manifest_rolls_over() {
     let disk = MemoryDisk::new();
     let manifest = open(&disk).unwrap();
     manifest.commit(&[create(1)]).unwrap();
@@ -84,28 +84,28 @@ fn a_long_manifest_rolls_over() {
     assert_eq!(open(&disk).unwrap().state().tables.len(), 1);
 }
 
-/// The edits have room where the file ends, and the next file has none.
+/// Edits fit in the current file's last block, but a new file does not fit.
 #[test]
-fn a_long_manifest_goes_on_while_the_disk_is_full() {
+fn rollover_is_postponed_while_disk_is_full() {
     let disk = FaultyDisk::new(1);
     disk.create_dir_all(Path::new(DIR)).unwrap();
     let open = || {
         let random = Arc::new(SeededRandom::new(7));
         Manifest::open(Arc::new(disk.for_process()), Path::new(DIR), random).unwrap()
     };
-    // So that the file is long in the middle of a block, where an edit finds room.
+    // Make the rollover threshold fall in the middle of a block, where an edit still fits.
     open().commit(&(1..=100).map(create).collect::<Vec<_>>()).unwrap();
     let manifest = open();
     let number = || lock(&manifest.writer).file.number;
     let edits = |next| vec![Edit::ReserveIds { next: 1 << 50 | next }; 50];
-    // Each has 450 bytes.
+    // Each commit is 450 bytes.
     let (first, rounds) = (number(), 3000);
     for next in 0..rounds {
         disk.set_full(true);
-        let done = manifest.commit(&edits(next));
+        let result = manifest.commit(&edits(next));
         disk.set_full(false);
         assert!(manifest.failure().is_none(), "{:?}", manifest.failure());
-        done.or_else(|_| manifest.commit(&edits(next))).unwrap();
+        result.or_else(|_| manifest.commit(&edits(next))).unwrap();
     }
     assert_eq!(number(), first);
     for next in rounds..rounds * 2 {
@@ -117,7 +117,7 @@ fn a_long_manifest_goes_on_while_the_disk_is_full() {
 }
 
 #[test]
-fn a_contradictory_commit_changes_nothing() {
+fn conflicting_commit_changes_nothing() {
     let disk = MemoryDisk::new();
     let manifest = open(&disk).unwrap();
     assert!(manifest.commit(&[create(1), create(1)]).is_err());
@@ -126,7 +126,7 @@ fn a_contradictory_commit_changes_nothing() {
 }
 
 #[test]
-fn a_strange_directory_is_refused() {
+fn foreign_directory_is_rejected() {
     let disk = MemoryDisk::new();
     disk.create_dir_all(Path::new(DIR)).unwrap();
     disk.create(&Path::new(DIR).join("photo.jpg")).unwrap();
@@ -136,7 +136,7 @@ fn a_strange_directory_is_refused() {
 }
 
 #[test]
-fn a_newer_format_and_a_second_opener_are_refused_by_name() {
+fn newer_format_and_second_open_are_rejected() {
     let disk = MemoryDisk::new();
     let manifest = open(&disk).unwrap();
     assert_eq!(open(&disk).err().unwrap().kind(), ErrorKind::Locked);
@@ -150,7 +150,7 @@ fn a_newer_format_and_a_second_opener_are_refused_by_name() {
 }
 
 #[test]
-fn a_torn_tail_is_dropped_and_a_vouched_frame_is_not() {
+fn torn_tail_is_dropped_and_confirmed_frames_are_kept() {
     let disk = MemoryDisk::new();
     let manifest = open(&disk).unwrap();
     manifest.commit(&[create(1)]).unwrap();
@@ -159,25 +159,27 @@ fn a_torn_tail_is_dropped_and_a_vouched_frame_is_not() {
     let path = Path::new(DIR).join("manifest-0000000001");
     let file = disk.open_write(&path).unwrap();
     let len = file.len().unwrap();
-    // The last confirmation is 17 bytes; cutting into it loses nothing.
+    // The last confirmation is 17 bytes. Truncating it loses no edits.
     file.set_len(len - 5).unwrap();
     drop(file);
     assert_eq!(open(&disk).unwrap().state().tables.len(), 2);
 }
 
 #[test]
-fn a_manifest_that_has_lost_its_end_is_refused_by_name() {
+fn truncated_manifest_is_rejected_with_file_name() {
     let disk = MemoryDisk::new();
     let manifest = open(&disk).unwrap();
     (1..=3).for_each(|table| manifest.commit(&[create(table)]).unwrap());
     drop(manifest);
     let path = Path::new(DIR).join("manifest-0000000001");
-    // What comes behind the last edits only vouches for them.
+    // Exclude the final confirmation frame.
     let len = disk.open(&path).unwrap().len().unwrap() - 17;
     for cut in 0..len {
         let copy = copy(&disk);
         copy.open_write(&path).unwrap().set_len(cut).unwrap();
-        let error = open(&copy).err().unwrap_or_else(|| panic!("{cut} of {len} bytes do"));
+        let error = open(&copy)
+            .err()
+            .unwrap_or_else(|| panic!("opened a manifest truncated to {cut} of {len} bytes"));
         assert!(error.to_string().contains("manifest-0000000001"), "{cut}: {error}");
     }
     disk.open_write(&path).unwrap().set_len(len).unwrap();
@@ -185,13 +187,13 @@ fn a_manifest_that_has_lost_its_end_is_refused_by_name() {
 }
 
 #[test]
-fn every_flipped_bit_is_named_or_harmless() {
+fn every_bit_flip_is_reported_or_harmless() {
     let disk = MemoryDisk::new();
     let manifest = open(&disk).unwrap();
     (1..=4).for_each(|table| manifest.commit(&[create(table)]).unwrap());
     let state = manifest.state();
     drop(manifest);
-    let mut refused = 0;
+    let mut rejected = 0;
     for name in ["CURRENT", "FORMAT", "manifest-0000000001"] {
         let path = Path::new(DIR).join(name);
         let len = disk.open(&path).unwrap().len().unwrap();
@@ -204,31 +206,31 @@ fn every_flipped_bit_is_named_or_harmless() {
             match open(&copy) {
                 Ok(manifest) => assert_eq!(manifest.state(), state, "{name} bit {bit}"),
                 Err(error) => {
-                    refused += 1;
+                    rejected += 1;
                     assert!(error.to_string().contains(DIR), "{error}");
                 }
             }
         }
     }
-    assert!(refused > 1000, "only {refused} flips were noticed");
+    assert!(rejected > 1000, "only {rejected} bit flips were detected");
 }
 
 const DOCUMENT: &str = include_str!("../../../docs/format/manifest.md");
 
-/// The lines of the document's code block of this kind.
-fn block(kind: &str) -> Vec<&'static str> {
+/// Returns the lines of the document's code block with this info string.
+fn code_block(kind: &str) -> Vec<&'static str> {
     let opening = format!("```{kind}");
     let lines = DOCUMENT.lines().skip_while(|line| *line != opening).skip(1);
     lines.take_while(|line| *line != "```").collect()
 }
 
 #[test]
-fn the_document_shows_what_is_written_and_read() {
+fn format_document_matches_implementation() {
     let disk = MemoryDisk::new();
     let directory = Directory::open(Arc::new(disk.clone()), Path::new(DIR)).unwrap();
-    let mut state = State { instance: *b"INSTANCE", ..State::default() };
+    let mut state = ManifestState { instance: *b"INSTANCE", ..ManifestState::default() };
     state.apply(&create(3)).unwrap();
-    let mut file = ManifestFile::begin(&directory, 7, 0x0102_0304, &state).unwrap();
+    let mut file = ManifestFile::create(&directory, 7, 0x0102_0304, &state).unwrap();
     let table = TableId(3);
     let added = Edit::AddSsTable { table, id: SsTableId([0xAB; 16]), file_bytes: 300 };
     let covered = Edit::Covered { table, start: LogPosition(0), end: LogPosition(300) };
@@ -243,12 +245,14 @@ fn the_document_shows_what_is_written_and_read() {
             format!("{:04x}  {}", row * 16, hex.join(" "))
         })
         .collect();
-    let shown: Vec<&str> =
-        block("hex").iter().map(|line| line.split('|').next().unwrap_or("").trim_end()).collect();
-    assert_eq!(shown, dump);
+    let documented: Vec<&str> = code_block("hex")
+        .iter()
+        .map(|line| line.split('|').next().unwrap_or("").trim_end())
+        .collect();
+    assert_eq!(documented, dump);
     let mut text = Vec::new();
     inspect(&disk, &file.path, &mut |line| text.push(line.to_owned())).unwrap();
-    assert_eq!(block("text"), text);
+    assert_eq!(code_block("text"), text);
     let current = directory::read_small(&disk, &Path::new(DIR).join("CURRENT")).unwrap();
-    assert_eq!(block("current").join("\n") + "\n", String::from_utf8(current).unwrap());
+    assert_eq!(code_block("current").join("\n") + "\n", String::from_utf8(current).unwrap());
 }

@@ -1,17 +1,17 @@
-//! A snapshot of a partition, and iteration over it.
+//! Snapshots of memtable partitions and their iterators.
 
 use std::iter::Peekable;
 
 use crate::error::Result;
 use crate::memtable::row::RowEntry;
-use crate::memtable::slot::{Packed, Slot};
+use crate::memtable::slot::{PackedPartition, Slot};
 use crate::model::tree::TreeIter;
 use crate::model::{
-    Deletion, LogPosition, Markers, PartitionHead, PartitionKey, PartitionKeyRef, PositionRange,
+    Deletion, LogPosition, Markers, PartitionHeader, PartitionKey, PartitionKeyRef, PositionRange,
     Token, Unfiltered,
 };
 
-/// A partition as it was at one moment; later writes do not show.
+/// A snapshot of a memtable partition, unaffected by later writes.
 #[derive(Clone, Debug)]
 pub struct MemPartition {
     token: Token,
@@ -23,7 +23,7 @@ impl MemPartition {
         MemPartition { token, slot }
     }
 
-    /// Its key.
+    /// Returns the partition key.
     pub fn key(&self) -> PartitionKey {
         let key = match &self.slot {
             Slot::Packed(packed) => packed.key_slice(),
@@ -32,15 +32,15 @@ impl MemPartition {
         PartitionKey { token: self.token, key }
     }
 
-    /// Key, position and row, if the partition is one row and nothing else.
+    /// Returns the key, position and row if the partition is packed.
     pub(crate) fn single_row(&self) -> Option<(PartitionKeyRef<'_>, &[u8], &[u8])> {
         let Slot::Packed(packed) = &self.slot else { return None };
         let key = PartitionKeyRef { token: self.token, key: packed.key() };
         Some((key, packed.position(), packed.row()))
     }
 
-    /// Key, partition deletion and static row.
-    pub fn head(&self) -> Result<PartitionHead> {
+    /// Returns the key, partition deletion and static row.
+    pub fn head(&self) -> Result<PartitionHeader> {
         let (deletion, static_row) = match &self.slot {
             Slot::Packed(_) => (Deletion::NONE, None),
             Slot::Wide(wide) => {
@@ -48,10 +48,10 @@ impl MemPartition {
                 (wide.deletion, row)
             }
         };
-        Ok(PartitionHead { key: self.key(), deletion, static_row })
+        Ok(PartitionHeader { key: self.key(), deletion, static_row })
     }
 
-    /// The log position of its newest write.
+    /// Returns the log position of the newest write.
     pub fn newest(&self) -> LogPosition {
         match &self.slot {
             Slot::Packed(packed) => packed.newest(),
@@ -59,8 +59,8 @@ impl MemPartition {
         }
     }
 
-    /// The rows and range deletions inside `range`, in either direction; see [`Unfiltered`] for
-    /// how range deletions are clipped.
+    /// Iterates over the rows and range tombstone markers in `range`, in either direction. See
+    /// [`Unfiltered`] for how range tombstones are clipped.
     pub fn iter(&self, range: &PositionRange, reversed: bool) -> MemIter {
         MemIter(match &self.slot {
             Slot::Packed(packed) => {
@@ -69,8 +69,9 @@ impl MemPartition {
             Slot::Wide(wide) => {
                 let rows = wide.rows.range(range.start.clone(), range.end.clone(), reversed);
                 let markers = wide.ranges.markers(range, reversed);
-                let both = Both { reversed, rows: rows.peekable(), markers: markers.peekable() };
-                Inner::Wide(Box::new(both))
+                let iter =
+                    WideIter { reversed, rows: rows.peekable(), markers: markers.peekable() };
+                Inner::Wide(Box::new(iter))
             }
         })
     }
@@ -82,19 +83,19 @@ pub struct MemIter(Inner);
 
 #[derive(Debug)]
 enum Inner {
-    Packed(Option<Packed>),
-    Wide(Box<Both>),
+    Packed(Option<PackedPartition>),
+    Wide(Box<WideIter>),
 }
 
 #[derive(Debug)]
-struct Both {
+struct WideIter {
     reversed: bool,
     rows: Peekable<TreeIter<RowEntry>>,
     markers: Peekable<Markers>,
 }
 
 impl MemIter {
-    /// Whether nothing follows, as far as that is known without looking.
+    /// Returns whether the iterator is known to be exhausted without advancing it.
     pub(crate) fn is_at_end(&self) -> bool {
         matches!(self.0, Inner::Packed(None))
     }
@@ -109,12 +110,12 @@ impl Iterator for MemIter {
                 let (position, row) = only.take()?.into_slices();
                 Some(Ok(Unfiltered::Row { position, row }))
             }
-            Inner::Wide(both) => both.next(),
+            Inner::Wide(iter) => iter.next(),
         }
     }
 }
 
-impl Both {
+impl WideIter {
     fn next(&mut self) -> Option<Result<Unfiltered>> {
         let marker_first = match (self.rows.peek(), self.markers.peek()) {
             (_, None) => false,

@@ -1,10 +1,10 @@
-//! A row in a wide partition: usually one version, merged with every write.
+//! Rows of wide partitions. A row is usually one version into which every write is merged.
 //!
-//! A large row that grows by many small writes (elements added to a collection) would be copied
-//! again and again. So a write is merged with a version only if that is small, or at most twice as
-//! large as what is merged into it; otherwise it starts a new version. Each version is then more
-//! than twice as large as the next newer one: there are few, and every byte is copied a
-//! logarithmic number of times.
+//! That would repeatedly copy a large row that grows by small writes, such as collection appends. A
+//! write is therefore merged into a version only if the version is small or at most twice the size
+//! of the write; otherwise it starts a new version. Each version is then more than twice as large
+//! as the next newer one, so there are few versions and each byte is copied a logarithmic number of
+//! times.
 
 use std::sync::Arc;
 
@@ -12,71 +12,70 @@ use helenus_platform::codec::{Put, Reader};
 
 use crate::error::Result;
 use crate::model::merge::{merge_rows, merge_slices};
-use crate::model::tree::Item;
+use crate::model::tree::TreeItem;
 use crate::model::{Deletion, RowRef, Slice, memory};
 
-/// A version up to this many bytes is merged with any write.
+/// Versions up to this size are always merged with a write.
 const MERGE_ALWAYS_BYTES: usize = 2048;
 
-/// Of a position's length, which stands before it.
+/// Size of the position's length prefix.
 const LENGTH_BYTES: usize = 4;
 
-/// A row with its position; of a static row the position is empty.
+/// A row and its position. The position of a static row is empty.
 #[derive(Clone, Debug)]
 pub(super) struct RowEntry {
-    /// `u32` little-endian length of the position, position, row: the newest version.
+    /// The newest version: `u32` little-endian position length, position, row.
     block: Arc<[u8]>,
-    /// The other versions, the oldest and largest first.
+    /// Older versions, oldest and largest first.
     older: Option<Arc<Vec<Slice>>>,
 }
 
-impl Item for RowEntry {
+impl TreeItem for RowEntry {
     #[inline]
     fn key(&self) -> &[u8] {
         self.position()
     }
 
     #[inline]
-    fn touch(&self) {
-        memory::touch(&self.block);
+    fn prefetch(&self) {
+        memory::prefetch(&self.block);
     }
 }
 
 impl RowEntry {
-    /// A row of one version. `scratch` is used to put it together.
+    /// Creates a row with a single version, using `scratch` as a temporary buffer.
     pub(super) fn new(position: &[u8], row: &[u8], scratch: &mut Vec<u8>) -> RowEntry {
         begin_block(position, scratch);
         scratch.put_bytes(row);
         RowEntry { block: Arc::from(scratch.as_slice()), older: None }
     }
 
-    /// Where the row stands.
     #[inline]
     pub(super) fn position(&self) -> &[u8] {
-        self.block.get(LENGTH_BYTES..self.row_at()).unwrap_or_default()
+        self.block.get(LENGTH_BYTES..self.row_offset()).unwrap_or_default()
     }
 
-    /// The row's position as a slice of its own block.
+    /// Returns the position as a slice that shares the block.
     pub(super) fn position_slice(&self) -> Slice {
-        Slice::from(self.block.clone()).sub(LENGTH_BYTES..self.row_at())
+        Slice::from(self.block.clone()).sub(LENGTH_BYTES..self.row_offset())
     }
 
-    /// The whole row, all versions merged.
+    /// Returns the row with all versions merged.
     pub(super) fn row(&self) -> Result<Slice> {
-        let newest = Slice::from(self.block.clone()).sub(self.row_at()..self.block.len());
+        let newest = Slice::from(self.block.clone()).sub(self.row_offset()..self.block.len());
         let Some(older) = &self.older else { return Ok(newest) };
         let mut versions = older.to_vec();
         versions.push(newest.clone());
         let merged = merge_slices(&versions, Deletion::NONE, &mut Vec::new())?;
-        debug_assert!(merged.is_some(), "a row in a memtable says something");
+        debug_assert!(merged.is_some(), "memtable rows are never empty");
         Ok(merged.unwrap_or(newest))
     }
 
-    /// Merges a write into the row. On an error nothing has changed.
+    /// Merges a write into the row. The row is unchanged on error.
     pub(super) fn add(&mut self, row: RowRef<'_>, scratch: &mut Vec<u8>) -> Result<()> {
-        let newest = self.block.get(self.row_at()..).unwrap_or_default();
+        let newest = self.block.get(self.row_offset()..).unwrap_or_default();
         if newest.len() > MERGE_ALWAYS_BYTES.max(2 * row.bytes().len()) {
-            let newest = Slice::from(self.block.clone()).sub(self.row_at()..self.block.len());
+            let newest = Slice::from(self.block.clone()).sub(self.row_offset()..self.block.len());
             let added = RowEntry::new(self.position(), row.bytes(), scratch);
             self.block = added.block;
             Arc::make_mut(self.older.get_or_insert_default()).push(newest);
@@ -99,44 +98,43 @@ impl RowEntry {
         }
         begin_block(self.position(), scratch);
         merge_rows(&versions, Deletion::NONE, scratch)?;
-        let left = older.len() - (versions.len() - 2);
+        let remaining = older.len() - (versions.len() - 2);
         put_block(&mut self.block, scratch);
-        if left == 0 {
+        if remaining == 0 {
             self.older = None;
         } else if let Some(older) = &mut self.older {
-            Arc::make_mut(older).truncate(left);
+            Arc::make_mut(older).truncate(remaining);
         }
         Ok(())
     }
 
-    /// Number of versions.
     #[cfg(test)]
     pub(super) fn versions(&self) -> usize {
         1 + self.older.as_ref().map_or(0, |older| older.len())
     }
 
-    /// Heap that the row takes, without the entry itself.
-    pub(super) fn heap(&self) -> usize {
+    /// Returns the heap usage, excluding the entry itself.
+    pub(super) fn heap_bytes(&self) -> usize {
         let older = self.older.as_ref().map_or(0, |older| {
-            let blocks: usize = older.iter().map(|row| memory::shared(row.block_len())).sum();
-            let list = memory::allocation(older.capacity() * size_of::<Slice>());
-            blocks + list + memory::shared(size_of::<Vec<Slice>>())
+            let blocks: usize = older.iter().map(|row| memory::arc_size(row.block_len())).sum();
+            let list = memory::allocation_size(older.capacity() * size_of::<Slice>());
+            blocks + list + memory::arc_size(size_of::<Vec<Slice>>())
         });
-        memory::shared(self.block.len()) + older
+        memory::arc_size(self.block.len()) + older
     }
 
     #[inline]
-    fn row_at(&self) -> usize {
-        // A block is only ever made by `begin_block`.
+    fn row_offset(&self) -> usize {
+        // Blocks are always built by `begin_block`.
         let length = Reader::new(&self.block).u32_le().unwrap_or_default();
         LENGTH_BYTES + length as usize
     }
 }
 
-/// Replaces a block, in its own memory if it fits there exactly and no reader holds it.
+/// Replaces a block, in place if the size matches and no reader holds it.
 pub(super) fn put_block(block: &mut Arc<[u8]>, bytes: &[u8]) {
-    match Arc::get_mut(block).filter(|own| own.len() == bytes.len()) {
-        Some(own) => own.copy_from_slice(bytes),
+    match Arc::get_mut(block).filter(|bytes_mut| bytes_mut.len() == bytes.len()) {
+        Some(bytes_mut) => bytes_mut.copy_from_slice(bytes),
         None => *block = Arc::from(bytes),
     }
 }

@@ -1,4 +1,4 @@
-//! The memtable beside plain maps that merge only when they are asked.
+//! Memtable tests against a reference model that merges lazily.
 
 use std::collections::BTreeMap;
 
@@ -14,9 +14,9 @@ use crate::model::{
 
 const TABLE: TableId = TableId(7);
 
-/// One thing an update says; keys, positions and timestamps collide on purpose.
+/// One operation in an update. Keys, positions and timestamps collide on purpose.
 #[derive(Clone, Debug)]
-enum Part {
+enum Operation {
     Row { position: u8, column: u32, timestamp: i64, bytes: usize },
     Element { position: u8, path: u16, timestamp: i64 },
     Static { timestamp: i64 },
@@ -25,26 +25,26 @@ enum Part {
     DeletePartition { timestamp: i64 },
 }
 
-fn part() -> impl Strategy<Value = Part> {
+fn operation() -> impl Strategy<Value = Operation> {
     let (position, timestamp) = (0..12u8, 0..50i64);
     let bytes = prop_oneof![8 => 0..40usize, 1 => 1000..5000usize];
     prop_oneof![
         6 => (position.clone(), 1..4u32, timestamp.clone(), bytes).prop_map(
-            |(position, column, timestamp, bytes)| Part::Row { position, column, timestamp, bytes }
+            |(position, column, timestamp, bytes)| Operation::Row { position, column, timestamp, bytes }
         ),
         3 => (0..2u8, any::<u16>(), timestamp.clone())
-            .prop_map(|(position, path, timestamp)| Part::Element { position, path, timestamp }),
-        1 => timestamp.clone().prop_map(|timestamp| Part::Static { timestamp }),
+            .prop_map(|(position, path, timestamp)| Operation::Element { position, path, timestamp }),
+        1 => timestamp.clone().prop_map(|timestamp| Operation::Static { timestamp }),
         1 => (position.clone(), timestamp.clone())
-            .prop_map(|(position, timestamp)| Part::DeleteRow { position, timestamp }),
+            .prop_map(|(position, timestamp)| Operation::DeleteRow { position, timestamp }),
         1 => (position, 1..9u8, timestamp.clone()).prop_map(|(start, length, timestamp)| {
-            Part::DeleteRange { start, end: start + length, timestamp }
+            Operation::DeleteRange { start, end: start + length, timestamp }
         }),
-        1 => timestamp.prop_map(|timestamp| Part::DeletePartition { timestamp }),
+        1 => timestamp.prop_map(|timestamp| Operation::DeletePartition { timestamp }),
     ]
 }
 
-fn at(position: u8) -> Slice {
+fn row_position(position: u8) -> Slice {
     Slice::copy(&[0x30, position, ROW])
 }
 
@@ -60,7 +60,7 @@ fn row(build: impl FnOnce(&mut RowBuilder) -> &mut RowBuilder) -> Vec<u8> {
     row.finish().unwrap()
 }
 
-/// A partition, nothing merged.
+/// A partition with all row versions kept unmerged.
 #[derive(Clone, Default)]
 struct Model {
     deletion: Deletion,
@@ -72,14 +72,14 @@ struct Model {
 
 impl Model {
     fn row(&mut self, mutation: &mut MutationBuilder, position: u8, row: Vec<u8>) {
-        mutation.table(TABLE).row(&at(position), &row);
-        self.rows.entry(at(position)).or_default().push(row);
+        mutation.table(TABLE).row(&row_position(position), &row);
+        self.rows.entry(row_position(position)).or_default().push(row);
     }
 
-    /// Adds the part to the mutation and to the model.
-    fn add(&mut self, part: &Part, mutation: &mut MutationBuilder) {
-        match *part {
-            Part::Row { position, column, timestamp, bytes } => {
+    /// Adds the operation to the mutation and to the model.
+    fn add(&mut self, operation: &Operation, mutation: &mut MutationBuilder) {
+        match *operation {
+            Operation::Row { position, column, timestamp, bytes } => {
                 let value = vec![timestamp as u8; bytes];
                 let row = row(|row| {
                     row.liveness(Liveness::new(timestamp));
@@ -87,28 +87,28 @@ impl Model {
                 });
                 self.row(mutation, position, row);
             }
-            Part::Element { position, path, timestamp } => {
+            Operation::Element { position, path, timestamp } => {
                 let path = path.to_be_bytes();
                 let cell = Cell::live(ColumnId(9), timestamp, b"element").with_path(&path);
                 self.row(mutation, position, row(|row| row.cell(cell)));
             }
-            Part::Static { timestamp } => {
+            Operation::Static { timestamp } => {
                 let cell = Cell::live(ColumnId(5), timestamp, b"static");
                 let row = row(|row| row.cell(cell));
                 mutation.table(TABLE).static_row(&row).unwrap();
                 self.static_rows.push(row);
             }
-            Part::DeleteRow { position, timestamp } => {
+            Operation::DeleteRow { position, timestamp } => {
                 let deletion = Deletion::new(timestamp, 1);
                 self.row(mutation, position, row(|row| row.deletion(deletion)));
             }
-            Part::DeleteRange { start, end, timestamp } => {
-                let range = PositionRange::new(at(start), at(end));
+            Operation::DeleteRange { start, end, timestamp } => {
+                let range = PositionRange::new(row_position(start), row_position(end));
                 let deletion = Deletion::new(timestamp, 1);
                 mutation.table(TABLE).range_tombstone(&range, deletion);
                 self.ranges.add(&range, deletion);
             }
-            Part::DeletePartition { timestamp } => {
+            Operation::DeletePartition { timestamp } => {
                 let deletion = Deletion::new(timestamp, 1);
                 mutation.table(TABLE).partition_deletion(deletion);
                 self.deletion = self.deletion.newer(deletion);
@@ -146,7 +146,7 @@ fn check(partition: &MemPartition, model: &Model, range: &PositionRange) {
     assert_eq!((head.deletion, partition.newest()), (model.deletion, model.newest));
     let static_row = (!model.static_rows.is_empty()).then(|| merged(&model.static_rows));
     assert_eq!(head.static_row, static_row);
-    for range in [range, &PositionRange::whole()] {
+    for range in [range, &PositionRange::full()] {
         for reversed in [false, true] {
             let items = partition.iter(range, reversed).collect::<Result<Vec<_>>>().unwrap();
             assert_eq!(items, model.items(range, reversed), "{range:?} reversed: {reversed}");
@@ -165,25 +165,25 @@ fn apply(memtable: &Memtable, mutation: MutationBuilder, position: u64) {
 fn scan(memtable: &Memtable) -> Vec<(PartitionKey, MemPartition)> {
     let mut after = PartitionBound::Min;
     std::iter::from_fn(|| {
-        let found = memtable.next_partition(&after)?;
-        after = PartitionBound::AfterKey(found.0.clone());
-        Some(found)
+        let scanned = memtable.next_partition(&after)?;
+        after = PartitionBound::AfterKey(scanned.0.clone());
+        Some(scanned)
     })
     .collect()
 }
 
-/// Keys in the order in which scans and flushes meet them.
-fn scan_ahead(memtable: &Memtable) -> Vec<PartitionKey> {
+/// Returns the keys in the order that batched scans and flushes visit them.
+fn scan_batched(memtable: &Memtable) -> Vec<PartitionKey> {
     let mut keys = Vec::new();
-    let mut ahead = Vec::new();
+    let mut batch = Vec::new();
     loop {
         let after = keys.last().cloned().map_or(PartitionBound::Min, PartitionBound::AfterKey);
-        memtable.next_partitions(&after, &mut ahead, keys.len() % 5 + 1);
-        assert!(ahead.len() <= keys.len() % 5 + 1);
-        if ahead.is_empty() {
+        memtable.next_partitions(&after, &mut batch, keys.len() % 5 + 1);
+        assert!(batch.len() <= keys.len() % 5 + 1);
+        if batch.is_empty() {
             return keys;
         }
-        keys.extend(std::iter::from_fn(|| ahead.pop()).map(|partition| partition.key()));
+        keys.extend(std::iter::from_fn(|| batch.pop()).map(|partition| partition.key()));
     }
 }
 
@@ -191,20 +191,20 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn it_gives_back_what_was_written(
-        updates in vec((0..9u8, vec(part(), 1..4)), 1..120),
+    fn matches_reference_model(
+        updates in vec((0..9u8, vec(operation(), 1..4)), 1..120),
         shards in 1..9usize, start in 0..12u8, end in 0..12u8
     ) {
         let memtable = Memtable::new(TABLE, shards, LogPosition::START);
         let mut models: BTreeMap<PartitionKey, Model> = BTreeMap::new();
-        let range = PositionRange::new(at(start), at(end));
+        let range = PositionRange::new(row_position(start), row_position(end));
         let mut snapshot = None;
-        for (index, (number, parts)) in updates.iter().enumerate() {
+        for (index, (number, operations)) in updates.iter().enumerate() {
             let key = key(*number);
             let mut mutation = MutationBuilder::new(KeyspaceId(1), key.as_ref());
             mutation.table(TABLE);
             let mut model = models.get(&key).cloned().unwrap_or_default();
-            parts.iter().for_each(|part| model.add(part, &mut mutation));
+            operations.iter().for_each(|operation| model.add(operation, &mut mutation));
             model.newest = LogPosition(index as u64 + 1);
             models.insert(key.clone(), model.clone());
             apply(&memtable, mutation, index as u64 + 1);
@@ -215,12 +215,12 @@ proptest! {
         if let Some((partition, model)) = &snapshot {
             check(partition, model, &range);
         }
-        let found = scan(&memtable);
-        let keys: Vec<_> = found.iter().map(|(key, _)| key.clone()).collect();
+        let scanned = scan(&memtable);
+        let keys: Vec<_> = scanned.iter().map(|(key, _)| key.clone()).collect();
         prop_assert_eq!(&keys, &models.keys().cloned().collect::<Vec<_>>());
-        prop_assert_eq!(keys, scan_ahead(&memtable));
+        prop_assert_eq!(keys, scan_batched(&memtable));
         prop_assert_eq!(memtable.partitions(), models.len());
-        for (key, partition) in &found {
+        for (key, partition) in &scanned {
             check(partition, &models[key], &range);
             check(&memtable.partition(key).unwrap(), &models[key], &range);
         }
@@ -228,43 +228,44 @@ proptest! {
 }
 
 #[test]
-fn partitions_taken_ahead_are_all_and_in_order() {
+fn batched_scan_returns_all_partitions_in_order() {
     let memtable = Memtable::new(TABLE, 2, LogPosition::START);
     let count = 320;
     for number in 0..count {
-        // Spread over both shards, in no order.
+        // Spread the keys over both shards, out of order.
         let token = Token((number * 7 % count - count / 2) << 48);
         let key = PartitionKey { token, key: Slice::copy(&number.to_string().into_bytes()) };
         let mut mutation = MutationBuilder::new(KeyspaceId(1), key.as_ref());
         mutation.table(TABLE).partition_deletion(Deletion::new(1, 1));
         apply(&memtable, mutation, number as u64 + 1);
     }
-    let keys = scan_ahead(&memtable);
+    let keys = scan_batched(&memtable);
     assert_eq!(keys.len() as i64, count);
     assert!(keys.is_sorted());
 }
 
 #[test]
-fn a_row_that_grows_by_elements_is_not_copied_at_each() {
+fn growing_collection_is_not_copied_on_every_write() {
     let memtable = Memtable::new(TABLE, 1, LogPosition::START);
     let key = key(1);
     let mut model = Model::default();
     for path in 0..20_000u16 {
         let mut mutation = MutationBuilder::new(KeyspaceId(1), key.as_ref());
-        let part = Part::Element { position: 0, path: path.wrapping_mul(40_503), timestamp: 1 };
-        model.add(&part, &mut mutation);
+        let operation =
+            Operation::Element { position: 0, path: path.wrapping_mul(40_503), timestamp: 1 };
+        model.add(&operation, &mut mutation);
         apply(&memtable, mutation, 1);
     }
     model.newest = LogPosition(1);
     let partition = memtable.partition(&key).unwrap();
-    let Slot::Wide(wide) = &partition.slot else { panic!("a large partition is wide") };
-    let row = wide.rows.get(&at(0)).unwrap();
+    let Slot::Wide(wide) = &partition.slot else { panic!("expected a wide partition") };
+    let row = wide.rows.get(&row_position(0)).unwrap();
     assert!((2..12).contains(&row.versions()), "{} versions", row.versions());
-    check(&partition, &model, &PositionRange::whole());
+    check(&partition, &model, &PositionRange::full());
 }
 
 #[test]
-fn readers_see_an_update_whole_or_not_at_all() {
+fn updates_are_atomic_for_readers() {
     let memtable = Memtable::new(TABLE, 4, LogPosition::START);
     let key = key(2);
     let write = |number: i64| {
@@ -273,7 +274,7 @@ fn readers_see_an_update_whole_or_not_at_all() {
         let mut mutation = MutationBuilder::new(KeyspaceId(1), key.as_ref());
         let update = mutation.table(TABLE);
         for position in 0..40 {
-            update.row(&at(position), &row);
+            update.row(&row_position(position), &row);
         }
         apply(&memtable, mutation, number as u64);
     };
@@ -281,14 +282,14 @@ fn readers_see_an_update_whole_or_not_at_all() {
     let all_rows = || {
         let partition = memtable.partition(&key).unwrap();
         let rows: Vec<_> = partition
-            .iter(&PositionRange::whole(), false)
+            .iter(&PositionRange::full(), false)
             .map(|item| match item.unwrap() {
                 Unfiltered::Row { row, .. } => row,
-                marker => panic!("no range was deleted: {marker:?}"),
+                marker => panic!("unexpected range tombstone marker: {marker:?}"),
             })
             .collect();
         assert_eq!(rows.len(), 40);
-        assert!(rows.iter().all(|row| *row == rows[0]), "half an update shows");
+        assert!(rows.iter().all(|row| *row == rows[0]), "observed a partial update");
         partition.newest()
     };
     std::thread::scope(|scope| {
@@ -298,15 +299,15 @@ fn readers_see_an_update_whole_or_not_at_all() {
 }
 
 #[test]
-fn a_malformed_update_changes_nothing() {
+fn malformed_update_changes_nothing() {
     let memtable = Memtable::new(TABLE, 1, LogPosition::START);
     let key = key(0);
     let good = row(|row| row.liveness(Liveness::new(1)));
     let mut bad = row(|row| row.cell(Cell::live(ColumnId(1), 1, b"value")));
     bad.truncate(bad.len() - 1);
-    for (position, row) in [(at(2), &bad), (Slice::copy(&[0x30, 2, 0xFF]), &good)] {
+    for (position, row) in [(row_position(2), &bad), (Slice::copy(&[0x30, 2, 0xFF]), &good)] {
         let mut mutation = MutationBuilder::new(KeyspaceId(1), key.as_ref());
-        mutation.table(TABLE).row(&at(1), &good).row(&position, row);
+        mutation.table(TABLE).row(&row_position(1), &good).row(&position, row);
         let bytes = mutation.finish().unwrap();
         let mutation = MutationRef::parse(&bytes).unwrap();
         let update = mutation.tables().next().unwrap().unwrap();
@@ -317,7 +318,7 @@ fn a_malformed_update_changes_nothing() {
 }
 
 #[test]
-fn shards_ascend_with_tokens() {
+fn shard_order_matches_token_order() {
     let memtable = Memtable::new(TABLE, 6, LogPosition::START);
     assert_eq!(memtable.shards.len(), 8);
     let index = |token| memtable.shard_index(Token(token));
@@ -327,7 +328,8 @@ fn shards_ascend_with_tokens() {
     assert_eq!((single.min_timestamp(), single.max_timestamp()), (i64::MAX, i64::MIN));
 }
 
-/// Heap per byte of values, of `partitions` times `rows` rows of `columns` values of `bytes`.
+/// Returns heap bytes per value byte for `partitions` x `rows` rows with `columns` values of
+/// `bytes` each.
 fn overhead(partitions: u32, rows: u32, columns: u32, bytes: usize) -> f64 {
     let memtable = Memtable::new(TABLE, 16, LogPosition::START);
     let value = vec![b'v'; bytes];
@@ -357,13 +359,13 @@ fn overhead(partitions: u32, rows: u32, columns: u32, bytes: usize) -> f64 {
 }
 
 #[test]
-fn memory_stays_near_the_raw_bytes() {
+fn memory_overhead_is_bounded() {
     let cases = [(20_000, 1, 1, 200, 1.6), (20_000, 1, 5, 34, 2.2)];
     let wide = [(20, 1000, 1, 200, 1.6), (20, 1000, 5, 34, 2.2)];
-    for (partitions, rows, columns, bytes, most) in cases.into_iter().chain(wide) {
-        let times = overhead(partitions, rows, columns, bytes);
-        let what = format!("{partitions} x {rows} rows of {columns} x {bytes} bytes");
-        println!("{what}: {times:.2} times the raw bytes");
-        assert!(times > 1.0 && times <= most, "{what}: {times:.2} times the raw bytes");
+    for (partitions, rows, columns, bytes, ratio_max) in cases.into_iter().chain(wide) {
+        let ratio = overhead(partitions, rows, columns, bytes);
+        let description = format!("{partitions} x {rows} rows of {columns} x {bytes} bytes");
+        println!("{description}: {ratio:.2} times the raw bytes");
+        assert!(ratio > 1.0 && ratio <= ratio_max, "{description}: {ratio:.2} times the raw bytes");
     }
 }

@@ -1,9 +1,9 @@
-//! An ordered map by token whose trees stay shallow.
+//! An ordered map keyed by token, built from shallow B-trees.
 //!
-//! Tokens are hashes, so a few of their bits say about where one stands. The map is cut by them into
-//! stretches with a B-tree each, and into more of them as it fills. A memtable is far larger than a
-//! core's own caches: each level of a tree that a write need not walk is a wait for memory less.
-//! Where tokens are no hashes, one tree has them all, and nothing is gained or lost.
+//! Tokens are hashes, so their high bits distribute entries evenly. The map uses those bits to
+//! select a B-tree, and adds trees as it grows. A memtable is far larger than the CPU caches, so
+//! every tree level saved avoids a cache miss. If tokens are not uniformly distributed, the map
+//! degrades to a single tree.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -11,45 +11,44 @@ use std::collections::btree_map::Entry;
 
 use crate::model::Token;
 
-/// Entries of a tree, on average, before there are more trees.
-const FULL: usize = 64;
-/// By so many bits more the map is cut then.
+/// Average entries per tree at which the map grows.
+const TREE_ENTRIES_MAX: usize = 64;
+/// Index bits added each time the map grows.
 const BITS_STEP: u32 = 2;
-/// Bits at most: so the last time that entries move, they are a few thousand.
+/// Maximum index bits, which limits the last redistribution to a few thousand entries.
 const BITS_MAX: u32 = 8;
 
-/// A map from the tokens of one shard.
+/// An ordered map for the tokens of one shard.
 #[derive(Debug)]
 pub(super) struct TokenMap<V> {
-    /// Of the shards, this one's number, and how many bits of a token choose among them.
+    /// The shard's index, selected by the top `shard_bits` bits of a token.
     shard: u64,
     shard_bits: u32,
-    /// The bits behind them that choose the tree.
+    /// Number of following bits that select the tree.
     bits: u32,
-    /// Vacant places that were asked for count as entries.
+    /// Vacant entries count from the time they are requested.
     len: usize,
-    /// 2 to the power of `bits`, ascending with the tokens.
+    /// `2^bits` trees in token order.
     trees: Vec<BTreeMap<Token, V>>,
 }
 
 impl<V> TokenMap<V> {
-    /// An empty map for the tokens of a shard: those whose topmost bits, so many, are its number,
-    /// counted from the lowest token.
+    /// Creates an empty map for the tokens whose top `shard_bits` bits, counted from the minimum
+    /// token, equal `shard`.
     pub(super) fn new(shard: u64, shard_bits: u32) -> TokenMap<V> {
         TokenMap { shard, shard_bits, bits: 0, len: 0, trees: vec![BTreeMap::new()] }
     }
 
     pub(super) fn get(&self, token: Token) -> Option<&V> {
-        // Reads ask the memtable first, and most find it empty: that must not cost a look at a tree.
+        // Reads check the memtable first and usually find it empty, so avoid touching a tree.
         if self.len == 0 {
             return None;
         }
         self.trees.get(self.index(token))?.get(&token)
     }
 
-    /// The place of this token.
     pub(super) fn entry(&mut self, token: Token) -> Entry<'_, Token, V> {
-        if self.len >= FULL << self.bits && self.bits < BITS_MAX {
+        if self.len >= TREE_ENTRIES_MAX << self.bits && self.bits < BITS_MAX {
             self.grow();
         }
         let index = self.index(token);
@@ -58,31 +57,31 @@ impl<V> TokenMap<V> {
         entry
     }
 
-    /// The entries from `token` on, in order; it may be any token, not only one of the shard's.
-    pub(super) fn from(&self, token: Token) -> impl Iterator<Item = (Token, &V)> + Clone {
+    /// Iterates in order from `token`, which may lie outside the shard.
+    pub(super) fn iter_from(&self, token: Token) -> impl Iterator<Item = (Token, &V)> + Clone {
         let trees = self.trees.iter().skip(self.index(token));
         trees.flat_map(move |tree| tree.range(token..)).map(|(token, value)| (*token, value))
     }
 
-    /// What the tokens map to, in order.
+    /// Returns the values in token order.
     pub(super) fn into_values(self) -> impl Iterator<Item = V> {
         self.trees.into_iter().flat_map(BTreeMap::into_values)
     }
 
-    /// How many tokens there are up to this one, which may be any.
+    /// Counts the entries up to `token`, which may lie outside the shard.
     pub(super) fn count_until(&self, token: Token) -> usize {
         let trees = self.trees.iter().take(self.index(token) + 1);
         trees.map(|tree| tree.range(..=token).count()).sum()
     }
 
-    /// The tree of a token; the first or last one for tokens below or above the shard's.
+    /// Returns the index of a token's tree, clamped for tokens outside the shard.
     fn index(&self, token: Token) -> usize {
-        let topmost = |value: u64, bits| value.checked_shr(u64::BITS - bits).unwrap_or(0);
-        // So that negative tokens come first.
+        let high_bits = |value: u64, bits| value.checked_shr(u64::BITS - bits).unwrap_or(0);
+        // Flip the sign bit, so that negative tokens sort first.
         let ascending = token.0 as u64 ^ 1 << 63;
-        match topmost(ascending, self.shard_bits).cmp(&self.shard) {
+        match high_bits(ascending, self.shard_bits).cmp(&self.shard) {
             Ordering::Less => 0,
-            Ordering::Equal => topmost(ascending << self.shard_bits, self.bits) as usize,
+            Ordering::Equal => high_bits(ascending << self.shard_bits, self.bits) as usize,
             Ordering::Greater => self.trees.len() - 1,
         }
     }
@@ -104,43 +103,44 @@ mod tests {
 
     use super::*;
 
-    /// Compares with a plain map while both fill, with tokens that `token` makes of random numbers.
+    /// Fills the map and a reference `BTreeMap` with tokens derived by `token`, comparing them
+    /// along the way.
     fn fill(shard: u64, shard_bits: u32, token: impl Fn(u64) -> i64) -> TokenMap<u64> {
         let random = SeededRandom::new(1);
-        let (mut map, mut plain) = (TokenMap::new(shard, shard_bits), BTreeMap::new());
+        let (mut map, mut reference) = (TokenMap::new(shard, shard_bits), BTreeMap::new());
         for number in 0..30_000 {
-            let at = Token(token(random.next_u64()));
-            *map.entry(at).or_default() = number;
-            plain.insert(at, number);
+            let key = Token(token(random.next_u64()));
+            *map.entry(key).or_default() = number;
+            reference.insert(key, number);
             if number % 997 != 0 {
                 continue;
             }
-            // Also from tokens of other shards.
-            for from in [token(random.next_u64()), random.next_u64() as i64].map(Token) {
-                let found: Vec<_> = map.from(from).take(300).collect();
-                let expected = plain.range(from..).take(300);
-                assert_eq!(found, expected.map(|(at, value)| (*at, value)).collect::<Vec<_>>());
-                assert_eq!(map.count_until(from), plain.range(..=from).count());
-                assert_eq!(map.get(from), plain.get(&from));
+            // Include tokens from other shards.
+            for start in [token(random.next_u64()), random.next_u64() as i64].map(Token) {
+                let actual: Vec<_> = map.iter_from(start).take(300).collect();
+                let expected = reference.range(start..).take(300);
+                assert_eq!(actual, expected.map(|(key, value)| (*key, value)).collect::<Vec<_>>());
+                assert_eq!(map.count_until(start), reference.range(..=start).count());
+                assert_eq!(map.get(start), reference.get(&start));
             }
         }
-        assert_eq!(map.len, plain.len());
-        assert!(plain.iter().all(|(at, value)| map.get(*at) == Some(value)));
-        assert!(map.from(Token(i64::MIN)).map(|(at, _)| at).eq(plain.into_keys()));
+        assert_eq!(map.len, reference.len());
+        assert!(reference.iter().all(|(key, value)| map.get(*key) == Some(value)));
+        assert!(map.iter_from(Token(i64::MIN)).map(|(key, _)| key).eq(reference.into_keys()));
         map
     }
 
     #[test]
-    fn it_is_in_order_however_many_trees_there_are() {
+    fn stays_ordered_as_it_grows() {
         assert_eq!(fill(0, 0, |random| random as i64).trees.len(), 1 << BITS_MAX);
         let inner = fill(11, 4, |random| (random >> 4 | 3 << 60) as i64);
-        assert!(inner.trees.iter().all(|tree| tree.len() < 4 * FULL));
+        assert!(inner.trees.iter().all(|tree| tree.len() < 4 * TREE_ENTRIES_MAX));
         let first = fill(0, 10, |random| (random >> 10) as i64 | i64::MIN);
         assert_eq!(first.trees.len(), 1 << BITS_MAX);
     }
 
     #[test]
-    fn tokens_that_are_no_hashes_share_a_tree() {
+    fn clustered_tokens_share_one_tree() {
         let map = fill(8, 4, |random| (random % 20_000) as i64);
         assert_eq!(map.trees.iter().filter(|tree| !tree.is_empty()).count(), 1);
     }

@@ -1,39 +1,39 @@
-//! Cells and row liveness, and which of two writes wins.
+//! Cells, row liveness and their reconciliation order.
 
 use std::cmp::{Ordering, Reverse};
 
 use crate::model::ColumnId;
 
-/// What a cell is besides its value.
+/// The state of a cell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum CellKind {
-    /// A value that stays.
+    /// A value without a TTL.
     Live,
-    /// A value that is dead from `expiry` on.
+    /// A value that expires at `expiry`.
     Expiring {
-        /// Seconds it was given to live; not zero.
+        /// TTL in seconds. Never zero.
         ttl: u32,
-        /// Seconds since the epoch.
+        /// Expiry time in seconds since the Unix epoch.
         expiry: i64,
     },
     /// A deleted cell.
     Tombstone {
-        /// Seconds since the epoch.
+        /// Deletion time in seconds since the Unix epoch.
         local_deletion_time: i64,
     },
-    /// An expired cell whose value compaction has dropped. It still merges as the expiring cell
-    /// that it was, so what wins does not depend on when compaction ran.
+    /// An expired cell whose value was dropped by compaction. It reconciles like the original
+    /// expiring cell, so results do not depend on when compaction ran.
     Expired {
-        /// Seconds it was given to live; not zero.
+        /// TTL in seconds. Never zero.
         ttl: u32,
-        /// Seconds since the epoch.
+        /// Expiry time in seconds since the Unix epoch.
         expiry: i64,
     },
     /// A counter: the value is a list of shards, see [`crate::model::counter`].
     Counter,
-    /// A deleted counter: wins over every shard, whatever the timestamps, until it is purged.
+    /// A deleted counter. Shadows every shard, regardless of timestamp, until it is purged.
     CounterTombstone {
-        /// Seconds since the epoch.
+        /// Deletion time in seconds since the Unix epoch.
         local_deletion_time: i64,
     },
 }
@@ -43,27 +43,27 @@ pub enum CellKind {
 pub struct Cell<'a> {
     /// The column.
     pub column: ColumnId,
-    /// Microseconds; of a counter, its newest shard's clock.
+    /// Write time in microseconds. For a counter, the clock of its newest shard.
     pub timestamp: i64,
     /// Live, expiring, deleted or a counter.
     pub kind: CellKind,
-    /// The element of a multi-cell column: canonical comparable bytes.
+    /// The element of a multi-cell column, in canonical byte-comparable form.
     pub path: Option<&'a [u8]>,
-    /// The element as the client spelled it, where `path` would not give that back.
-    pub path_spelling: Option<&'a [u8]>,
-    /// The value, opaque; empty if the cell has none.
+    /// The client's encoding of the path, if it cannot be recovered from `path`.
+    pub original_path: Option<&'a [u8]>,
+    /// The opaque value. Empty if the cell has none.
     pub value: &'a [u8],
 }
 
 impl<'a> Cell<'a> {
-    /// A value that stays.
+    /// Creates a cell without a TTL.
     pub fn live(column: ColumnId, timestamp: i64, value: &'a [u8]) -> Cell<'a> {
         let kind = CellKind::Live;
-        Cell { column, timestamp, kind, path: None, path_spelling: None, value }
+        Cell { column, timestamp, kind, path: None, original_path: None, value }
     }
 
-    /// A value that is dead from `expiry` (seconds since the epoch) on. A `ttl` of zero makes it
-    /// one that stays.
+    /// Creates a cell that expires at `expiry` (seconds since the Unix epoch). A `ttl` of zero
+    /// means no expiry.
     pub fn expiring(
         column: ColumnId,
         timestamp: i64,
@@ -75,36 +75,36 @@ impl<'a> Cell<'a> {
         Cell { kind, ..Cell::live(column, timestamp, value) }
     }
 
-    /// A deleted cell.
+    /// Creates a cell tombstone.
     pub fn tombstone(column: ColumnId, timestamp: i64, local_deletion_time: i64) -> Cell<'a> {
         let kind = CellKind::Tombstone { local_deletion_time };
         Cell { kind, ..Cell::live(column, timestamp, &[]) }
     }
 
-    /// A counter with these encoded shards; `timestamp` is the newest shard's clock.
+    /// Creates a counter cell from encoded shards. `timestamp` is the newest shard's clock.
     pub fn counter(column: ColumnId, timestamp: i64, shards: &'a [u8]) -> Cell<'a> {
         Cell { kind: CellKind::Counter, ..Cell::live(column, timestamp, shards) }
     }
 
-    /// A deleted counter.
+    /// Creates a counter tombstone.
     pub fn counter_tombstone(column: ColumnId, timestamp: i64, deleted_at: i64) -> Cell<'a> {
         let kind = CellKind::CounterTombstone { local_deletion_time: deleted_at };
         Cell { kind, ..Cell::live(column, timestamp, &[]) }
     }
 
-    /// The same cell as an element of a multi-cell column.
+    /// Sets the cell path, making this an element of a multi-cell column.
     #[must_use]
     pub fn with_path(self, path: &'a [u8]) -> Cell<'a> {
         Cell { path: Some(path), ..self }
     }
 
-    /// The same element with the client's spelling of its path.
+    /// Sets the client's original encoding of the path.
     #[must_use]
-    pub fn with_path_spelling(self, spelling: &'a [u8]) -> Cell<'a> {
-        Cell { path_spelling: Some(spelling), ..self }
+    pub fn with_original_path(self, original_path: &'a [u8]) -> Cell<'a> {
+        Cell { original_path: Some(original_path), ..self }
     }
 
-    /// Seconds the cell was given to live; 0 if it was given no end.
+    /// Returns the TTL in seconds, or 0 if there is none.
     pub fn ttl(&self) -> u32 {
         match self.kind {
             CellKind::Expiring { ttl, .. } | CellKind::Expired { ttl, .. } => ttl,
@@ -112,7 +112,7 @@ impl<'a> Cell<'a> {
         }
     }
 
-    /// When the cell is dead, in seconds since the epoch; `i64::MAX` if it was given no end.
+    /// Returns the expiry time in seconds since the Unix epoch, or `i64::MAX` if there is no TTL.
     pub fn expiry(&self) -> i64 {
         match self.kind {
             CellKind::Expiring { expiry, .. } | CellKind::Expired { expiry, .. } => expiry,
@@ -120,7 +120,7 @@ impl<'a> Cell<'a> {
         }
     }
 
-    /// Whether a reader at `now` (seconds since the epoch) sees a value.
+    /// Returns whether the cell has a value at `now` (seconds since the Unix epoch).
     #[inline]
     pub fn is_live(&self, now: i64) -> bool {
         match self.kind {
@@ -130,19 +130,20 @@ impl<'a> Cell<'a> {
         }
     }
 
-    /// Whether the cell has no value at any time: deleted, or expired with its value dropped.
+    /// Returns whether the cell is deleted, or expired with its value dropped.
     pub fn is_tombstone(&self) -> bool {
         use CellKind::{CounterTombstone, Expired, Tombstone};
         matches!(self.kind, Tombstone { .. } | Expired { .. } | CounterTombstone { .. })
     }
 
-    /// Whether the cell belongs to a counter column.
+    /// Returns whether the cell belongs to a counter column.
     pub fn is_counter(&self) -> bool {
         matches!(self.kind, CellKind::Counter | CellKind::CounterTombstone { .. })
     }
 
-    /// The second since the epoch from which the cell's death counts towards gc grace: when it was
-    /// deleted, or when a cell that expires was written. `None` for a value that stays.
+    /// Returns the start of the cell's gc grace period in seconds since the Unix epoch: its
+    /// deletion time, or its write time if it has a TTL. Returns `None` for a cell that never
+    /// expires.
     pub fn local_deletion_time(&self) -> Option<i64> {
         match self.kind {
             CellKind::Live | CellKind::Counter => None,
@@ -154,28 +155,28 @@ impl<'a> Cell<'a> {
         }
     }
 
-    /// `Greater` if this cell wins over `other`, a cell of the same column and path.
+    /// Returns `Greater` if this cell supersedes `other`, a cell with the same column and path.
     ///
-    /// Higher timestamp; then tombstone over expiring over live; then later expiry (of tombstones:
-    /// later deletion); then shorter TTL; then the larger value, unsigned; then the larger
-    /// spelling. A total order, so it does not matter who is asked first. Two counters do not
-    /// compete: [`crate::model::merge`] unites their shards.
+    /// Compares, in order: higher timestamp; tombstone over expiring over live; later expiry or
+    /// deletion time; shorter TTL; larger value as unsigned bytes; larger original path. The order
+    /// is total, so the result does not depend on argument order. Two counter cells do not compete:
+    /// [`crate::model::merge`] merges their shards.
     #[inline]
     pub fn reconcile(&self, other: &Cell<'_>) -> Ordering {
-        self.is_dead_counter()
-            .cmp(&other.is_dead_counter())
+        self.is_counter_tombstone()
+            .cmp(&other.is_counter_tombstone())
             .then_with(|| self.timestamp.cmp(&other.timestamp))
-            .then_with(|| self.class().cmp(&other.class()))
+            .then_with(|| self.precedence().cmp(&other.precedence()))
             .then_with(|| self.value.cmp(other.value))
-            .then_with(|| self.path_spelling.cmp(&other.path_spelling))
+            .then_with(|| self.original_path.cmp(&other.original_path))
     }
 
-    fn is_dead_counter(&self) -> bool {
+    fn is_counter_tombstone(&self) -> bool {
         matches!(self.kind, CellKind::CounterTombstone { .. })
     }
 
-    /// Class, end, TTL, and whether the value was dropped.
-    fn class(&self) -> (u8, i64, Reverse<u32>, bool) {
+    /// Returns the kind's rank, expiry or deletion time, TTL, and whether the value was dropped.
+    fn precedence(&self) -> (u8, i64, Reverse<u32>, bool) {
         match self.kind {
             CellKind::Live | CellKind::Counter => (0, 0, Reverse(0), false),
             CellKind::Expiring { ttl, expiry } => (1, expiry, Reverse(ttl), false),
@@ -188,39 +189,40 @@ impl<'a> Cell<'a> {
     }
 }
 
-/// That a row was inserted: it exists while this lives, even if all its cells are null.
+/// Primary key liveness, set by an insert. The row exists while it is live, even if all cells are
+/// null.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Liveness {
-    /// Microseconds.
+    /// Write time in microseconds.
     pub timestamp: i64,
-    /// Seconds it was given to live; 0 if it was given no end.
+    /// TTL in seconds, or 0 if there is none.
     pub ttl: u32,
-    /// When it is dead, in seconds since the epoch; `i64::MAX` if it was given no end.
+    /// Expiry time in seconds since the Unix epoch, or `i64::MAX` if there is no TTL.
     pub expiry: i64,
 }
 
 impl Liveness {
-    /// A liveness without end.
+    /// Creates a liveness without a TTL.
     pub fn new(timestamp: i64) -> Liveness {
         Liveness { timestamp, ttl: 0, expiry: i64::MAX }
     }
 
-    /// A liveness that is dead from `expiry` on. A `ttl` of zero makes it one without end.
+    /// Creates a liveness that expires at `expiry`. A `ttl` of zero means no expiry.
     pub fn expiring(timestamp: i64, ttl: u32, expiry: i64) -> Liveness {
         if ttl == 0 { Liveness::new(timestamp) } else { Liveness { timestamp, ttl, expiry } }
     }
 
-    /// Whether it was given an end.
+    /// Returns whether it has a TTL.
     pub fn is_expiring(&self) -> bool {
         self.ttl != 0
     }
 
-    /// Whether a reader at `now` (seconds since the epoch) sees it.
+    /// Returns whether it is live at `now` (seconds since the Unix epoch).
     pub fn is_live(&self, now: i64) -> bool {
         !self.is_expiring() || now < self.expiry
     }
 
-    /// `Greater` if this liveness wins over `other`; the same order as of cells.
+    /// Returns `Greater` if this liveness supersedes `other`, using the same order as cells.
     pub fn reconcile(&self, other: &Liveness) -> Ordering {
         let rank = |l: &Liveness| (l.timestamp, l.is_expiring(), l.expiry, Reverse(l.ttl));
         rank(self).cmp(&rank(other))
@@ -233,48 +235,48 @@ mod tests {
 
     const C: ColumnId = ColumnId(1);
 
-    fn wins(strong: Cell<'_>, weak: Cell<'_>) {
-        assert_eq!(strong.reconcile(&weak), Ordering::Greater, "{strong:?} over {weak:?}");
-        assert_eq!(weak.reconcile(&strong), Ordering::Less, "{weak:?} under {strong:?}");
+    fn assert_wins(winner: Cell<'_>, loser: Cell<'_>) {
+        assert_eq!(winner.reconcile(&loser), Ordering::Greater, "{winner:?} over {loser:?}");
+        assert_eq!(loser.reconcile(&winner), Ordering::Less, "{loser:?} under {winner:?}");
     }
 
     #[test]
-    fn each_rule_decides_where_those_before_it_tie() {
-        wins(Cell::live(C, 2, b"a"), Cell::tombstone(C, 1, 9));
-        wins(Cell::tombstone(C, 2, 0), Cell::expiring(C, 2, 5, 900, b"z"));
-        wins(Cell::expiring(C, 2, 5, 1, b"a"), Cell::live(C, 2, b"z"));
-        wins(Cell::expiring(C, 2, 5, 9, b"a"), Cell::expiring(C, 2, 5, 8, b"z"));
-        wins(Cell::expiring(C, 2, 4, 9, b"a"), Cell::expiring(C, 2, 5, 9, b"z"));
-        wins(Cell::expiring(C, 2, 5, 9, b"b"), Cell::expiring(C, 2, 5, 9, b"a"));
-        wins(Cell::tombstone(C, 2, 9), Cell::tombstone(C, 2, 8));
-        wins(Cell::live(C, 2, &[0x80]), Cell::live(C, 2, &[0x7F, 1]));
-        let (short, long) = (Cell::live(C, 2, b""), Cell::live(C, 2, b"").with_path_spelling(b"1"));
-        wins(long, short);
+    fn tie_breakers_apply_in_order() {
+        assert_wins(Cell::live(C, 2, b"a"), Cell::tombstone(C, 1, 9));
+        assert_wins(Cell::tombstone(C, 2, 0), Cell::expiring(C, 2, 5, 900, b"z"));
+        assert_wins(Cell::expiring(C, 2, 5, 1, b"a"), Cell::live(C, 2, b"z"));
+        assert_wins(Cell::expiring(C, 2, 5, 9, b"a"), Cell::expiring(C, 2, 5, 8, b"z"));
+        assert_wins(Cell::expiring(C, 2, 4, 9, b"a"), Cell::expiring(C, 2, 5, 9, b"z"));
+        assert_wins(Cell::expiring(C, 2, 5, 9, b"b"), Cell::expiring(C, 2, 5, 9, b"a"));
+        assert_wins(Cell::tombstone(C, 2, 9), Cell::tombstone(C, 2, 8));
+        assert_wins(Cell::live(C, 2, &[0x80]), Cell::live(C, 2, &[0x7F, 1]));
+        let (short, long) = (Cell::live(C, 2, b""), Cell::live(C, 2, b"").with_original_path(b"1"));
+        assert_wins(long, short);
     }
 
     #[test]
-    fn dropping_the_value_of_an_expired_cell_changes_no_outcome() {
+    fn expired_cell_reconciles_like_expiring_cell() {
         let kind = CellKind::Expired { ttl: 5, expiry: 9 };
         let expired = Cell { kind, ..Cell::live(C, 2, b"") };
-        wins(expired, Cell::expiring(C, 2, 5, 9, b"z"));
-        wins(expired, Cell::expiring(C, 2, 5, 8, b"z"));
-        wins(Cell::expiring(C, 2, 5, 10, b"z"), expired);
-        wins(Cell::tombstone(C, 2, 0), expired);
-        wins(expired, Cell::live(C, 2, b"z"));
+        assert_wins(expired, Cell::expiring(C, 2, 5, 9, b"z"));
+        assert_wins(expired, Cell::expiring(C, 2, 5, 8, b"z"));
+        assert_wins(Cell::expiring(C, 2, 5, 10, b"z"), expired);
+        assert_wins(Cell::tombstone(C, 2, 0), expired);
+        assert_wins(expired, Cell::live(C, 2, b"z"));
     }
 
     #[test]
-    fn a_deleted_counter_wins_over_newer_shards() {
-        wins(Cell::counter_tombstone(C, 1, 1), Cell::counter(C, 9, b"shards"));
-        wins(Cell::counter_tombstone(C, 2, 1), Cell::counter_tombstone(C, 1, 1));
+    fn counter_tombstone_supersedes_newer_shards() {
+        assert_wins(Cell::counter_tombstone(C, 1, 1), Cell::counter(C, 9, b"shards"));
+        assert_wins(Cell::counter_tombstone(C, 2, 1), Cell::counter_tombstone(C, 1, 1));
     }
 
     #[test]
-    fn an_expiring_liveness_wins_over_one_without_end_of_the_same_time() {
-        let stays = Liveness::new(3);
-        let ends = Liveness::expiring(3, 10, 50);
-        assert_eq!(ends.reconcile(&stays), Ordering::Greater);
-        assert_eq!(Liveness::new(4).reconcile(&ends), Ordering::Greater);
-        assert!(ends.is_live(49) && !ends.is_live(50) && stays.is_live(i64::MAX));
+    fn expiring_liveness_wins_timestamp_tie() {
+        let permanent = Liveness::new(3);
+        let expiring = Liveness::expiring(3, 10, 50);
+        assert_eq!(expiring.reconcile(&permanent), Ordering::Greater);
+        assert_eq!(Liveness::new(4).reconcile(&expiring), Ordering::Greater);
+        assert!(expiring.is_live(49) && !expiring.is_live(50) && permanent.is_live(i64::MAX));
     }
 }

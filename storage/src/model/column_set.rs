@@ -1,29 +1,29 @@
-//! Which columns a reader wants.
+//! Column selections for reads.
 
 use std::sync::Arc;
 
 use crate::model::ColumnId;
 
-/// All columns, or these.
+/// The columns selected by a read.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub enum ColumnSet {
     /// Every column.
     #[default]
     All,
-    /// These columns: ascending, each once. [`ColumnSet::of`] makes it so.
+    /// The listed columns, sorted and deduplicated as by [`ColumnSet::new`].
     Some(Arc<[ColumnId]>),
 }
 
 impl ColumnSet {
-    /// The set of these columns, given in any order.
-    pub fn of(columns: impl IntoIterator<Item = ColumnId>) -> ColumnSet {
+    /// Creates a set from columns in any order.
+    pub fn new(columns: impl IntoIterator<Item = ColumnId>) -> ColumnSet {
         let mut columns: Vec<ColumnId> = columns.into_iter().collect();
         columns.sort_unstable();
         columns.dedup();
         ColumnSet::Some(columns.into())
     }
 
-    /// Whether the column is wanted.
+    /// Returns whether the column is selected.
     #[inline]
     pub fn contains(&self, column: ColumnId) -> bool {
         match self {
@@ -38,8 +38,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_set_holds_what_it_was_given() {
-        let set = ColumnSet::of([ColumnId(9), ColumnId(2), ColumnId(9)]);
+    fn contains_only_given_columns() {
+        let set = ColumnSet::new([ColumnId(9), ColumnId(2), ColumnId(9)]);
         assert!(set.contains(ColumnId(2)) && set.contains(ColumnId(9)));
         assert!(!set.contains(ColumnId(3)));
         assert!(ColumnSet::All.contains(ColumnId(3)));

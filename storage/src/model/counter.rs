@@ -1,4 +1,4 @@
-//! Counters: a cell whose value is a list of shards, one per replica that led increments.
+//! Counter cells. The value is a list of shards, one for each replica that has led increments.
 //!
 //! ```text
 //! value = shards, ascending by id, each 36 bytes:
@@ -8,12 +8,12 @@
 //!   i64 little-endian  count: the sum of all increments of this shard
 //! ```
 //!
-//! A shard only ever grows, so of two versions of it the one with the higher clock includes the
-//! other, and merging lists is taking the newer of each shard. The clock is a timestamp in
-//! microseconds, so a row, range or partition deletion hides exactly the shards at or below its
-//! timestamp, in whatever order things are merged; the cell's timestamp is its newest clock. The
-//! deletion of the counter column itself wins over every shard, as in Cassandra: a deleted counter
-//! cannot be used again until its tombstone is purged.
+//! A shard's clock only increases, so the version with the higher clock includes the other, and
+//! merging keeps the newer version of each shard. The clock is a timestamp in microseconds, so a
+//! row, range or partition deletion shadows exactly the shards at or below its timestamp, in any
+//! merge order. The cell's timestamp is its newest clock. As in Cassandra, deleting the counter
+//! column itself shadows every shard, so the counter cannot be reused until the tombstone is
+//! purged.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::cmp::Ordering;
@@ -25,37 +25,42 @@ use crate::error::{Error, Result};
 /// Bytes of one encoded shard.
 pub const SHARD_BYTES: usize = 36;
 
-/// Who leads a shard: a host, and the generation of its counter id. A host takes a new generation
-/// after any stop that may have lost increments it had already counted.
+/// The owner of a shard: a host and the generation of its counter id. A host starts a new
+/// generation after any shutdown that may have lost increments it had already applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CounterId {
-    /// The host.
+    /// The host id.
     pub host: [u8; 16],
-    /// Its generation.
+    /// The generation of the host's counter id.
     pub generation: u32,
 }
 
-/// What one replica has counted.
+/// One replica's contribution to a counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shard {
-    /// Who counted.
+    /// The shard's owner.
     pub id: CounterId,
-    /// Microseconds; the higher clock includes the lower.
+    /// Logical clock in microseconds. A higher clock includes all increments of a lower one.
     pub clock: i64,
     /// The sum of its increments.
     pub count: i64,
 }
 
 impl Shard {
-    /// The shard that follows `before` (what the leader last wrote, if anything) when `delta` is
-    /// added at `timestamp` (microseconds). Sums wrap around at 64 bits, as Cassandra's do.
-    pub fn after(before: Option<Shard>, id: CounterId, delta: i64, timestamp: i64) -> Shard {
-        match before {
+    /// Returns the shard that results from adding `delta` at `timestamp` (microseconds) to
+    /// `previous`, the leader's last version. Sums wrap at 64 bits, as in Cassandra.
+    pub fn incremented(
+        previous: Option<Shard>,
+        id: CounterId,
+        delta: i64,
+        timestamp: i64,
+    ) -> Shard {
+        match previous {
             None => Shard { id, clock: timestamp, count: delta },
-            Some(before) => Shard {
+            Some(previous) => Shard {
                 id,
-                clock: timestamp.max(before.clock.saturating_add(1)),
-                count: before.count.wrapping_add(delta),
+                clock: timestamp.max(previous.clock.saturating_add(1)),
+                count: previous.count.wrapping_add(delta),
             },
         }
     }
@@ -77,28 +82,28 @@ impl Shard {
         Ok(Shard { id: CounterId { host, generation }, clock, count })
     }
 
-    /// Of two versions of one shard, the one that includes the other.
+    /// Returns the newer of two versions of the same shard.
     fn newer(self, other: Shard) -> Shard {
         debug_assert_eq!(self.id, other.id);
         if (self.clock, self.count) >= (other.clock, other.count) { self } else { other }
     }
 }
 
-/// The shards of a counter's value, checked for length and order.
+/// Validates the length and order of a counter value, and iterates over its shards.
 pub fn shards(value: &[u8]) -> Result<Shards<'_>> {
-    let mut all = Shards { chunks: value.chunks_exact(SHARD_BYTES) };
-    let check = all.clone();
+    let mut iter = Shards { chunks: value.chunks_exact(SHARD_BYTES) };
+    let check = iter.clone();
     let mut previous = None;
     for shard in check {
         if previous.is_some_and(|previous| previous >= shard.id) {
-            return Err(Error::corrupt("the shards of a counter are out of order"));
+            return Err(Error::corrupt("counter shards are out of order"));
         }
         previous = Some(shard.id);
     }
-    if !all.chunks.by_ref().remainder().is_empty() {
-        return Err(Error::corrupt("a counter ends inside a shard"));
+    if !iter.chunks.by_ref().remainder().is_empty() {
+        return Err(Error::corrupt("truncated counter shard"));
     }
-    Ok(all)
+    Ok(iter)
 }
 
 /// Iterates over the shards of a counter's value; see [`shards`].
@@ -111,33 +116,33 @@ impl Iterator for Shards<'_> {
     type Item = Shard;
 
     fn next(&mut self) -> Option<Shard> {
-        // A chunk has the length of a shard, and every such byte string decodes.
+        // Cannot fail: any byte string of shard length decodes.
         self.chunks.next().and_then(|chunk| Shard::decode(chunk).ok())
     }
 }
 
-/// What a client reads: the sum of the shards, wrapping around at 64 bits.
+/// Returns the counter's total: the sum of its shards, wrapping at 64 bits.
 pub fn total(value: &[u8]) -> Result<i64> {
     Ok(shards(value)?.fold(0, |sum, shard| i64::wrapping_add(sum, shard.count)))
 }
 
-/// The shard of `id` in a counter's value.
+/// Returns the shard owned by `id`, if any.
 pub fn find(value: &[u8], id: CounterId) -> Result<Option<Shard>> {
     Ok(shards(value)?.find(|shard| shard.id == id))
 }
 
-/// The newest clock of a counter's value, which is its cell's timestamp; `None` without shards.
+/// Returns the newest shard clock, which is the cell's timestamp, or `None` if there are no shards.
 pub fn newest_clock(value: &[u8]) -> Result<Option<i64>> {
     Ok(clocks(value)?.map(|(_, newest)| newest))
 }
 
-/// The oldest and the newest clock of a counter's value; `None` without shards.
+/// Returns the oldest and newest shard clocks, or `None` if there are no shards.
 pub(crate) fn clocks(value: &[u8]) -> Result<Option<(i64, i64)>> {
     let clocks = shards(value)?.map(|shard| (shard.clock, shard.clock));
     Ok(clocks.reduce(|(oldest, newest), (clock, _)| (oldest.min(clock), newest.max(clock))))
 }
 
-/// Appends the union of two values to `out`: of each shard the newer version.
+/// Appends the union of two counter values to `out`, keeping the newer version of each shard.
 pub fn merge(left: &[u8], right: &[u8], out: &mut Vec<u8>) -> Result<()> {
     let (mut lefts, mut rights) = (shards(left)?, shards(right)?);
     let (mut left, mut right) = (lefts.next(), rights.next());
@@ -151,8 +156,8 @@ pub fn merge(left: &[u8], right: &[u8], out: &mut Vec<u8>) -> Result<()> {
         let from_left = if order.is_le() { left.take() } else { None };
         let from_right = if order.is_ge() { right.take() } else { None };
         match (from_left, from_right) {
-            (Some(one), Some(other)) => one.newer(other).encode(out),
-            (Some(one), None) | (None, Some(one)) => one.encode(out),
+            (Some(first), Some(other)) => first.newer(other).encode(out),
+            (Some(first), None) | (None, Some(first)) => first.encode(out),
             (None, None) => {}
         }
         if order.is_le() {
@@ -187,29 +192,29 @@ mod tests {
     }
 
     #[test]
-    fn the_newer_version_of_each_shard_stays() {
+    fn merge_keeps_newer_version_of_each_shard() {
         let left = value(&[shard(1, 10, 5), shard(2, 7, 1)]);
         let right = value(&[shard(1, 9, 50), shard(2, 8, 2), shard(3, 1, -4)]);
-        let (mut out, mut back) = (Vec::new(), Vec::new());
+        let (mut out, mut reversed) = (Vec::new(), Vec::new());
         merge(&left, &right, &mut out).unwrap();
-        merge(&right, &left, &mut back).unwrap();
+        merge(&right, &left, &mut reversed).unwrap();
         assert_eq!(out, value(&[shard(1, 10, 5), shard(2, 8, 2), shard(3, 1, -4)]));
-        assert_eq!(out, back);
+        assert_eq!(out, reversed);
         assert_eq!(total(&out).unwrap(), 3);
         assert_eq!(newest_clock(&out).unwrap(), Some(10));
     }
 
     #[test]
-    fn increments_raise_the_clock_even_if_time_stands_still() {
+    fn increment_advances_clock_at_equal_timestamps() {
         let id = shard(1, 0, 0).id;
-        let first = Shard::after(None, id, 5, 100);
-        let second = Shard::after(Some(first), id, -2, 100);
+        let first = Shard::incremented(None, id, 5, 100);
+        let second = Shard::incremented(Some(first), id, -2, 100);
         assert_eq!((second.clock, second.count), (101, 3));
         assert_eq!(find(&value(&[second]), id).unwrap(), Some(second));
     }
 
     #[test]
-    fn a_deletion_hides_the_shards_up_to_its_timestamp() {
+    fn deletion_shadows_shards_up_to_its_timestamp() {
         let all = value(&[shard(1, 10, 5), shard(2, 7, 1)]);
         let mut out = Vec::new();
         retain_newer(&all, 7, &mut out).unwrap();
@@ -217,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn odd_lengths_and_orders_are_refused() {
+    fn invalid_length_or_order_is_rejected() {
         let two = value(&[shard(1, 10, 5), shard(2, 7, 1)]);
         assert!(total(&two[..SHARD_BYTES + 1]).is_err());
         assert!(total(&value(&[shard(2, 1, 1), shard(1, 1, 1)])).is_err());

@@ -1,36 +1,36 @@
-//! A deletion that covers more than one cell: of a column, a row, a range or a partition.
+//! Deletions of a multi-cell column, row, range or partition.
 
-/// Hides everything at or below its timestamp; remembers when it was made, for purging.
+/// A tombstone that shadows all data at or below its timestamp.
 ///
-/// Ordered by which is newer: timestamp first, then the later local deletion time.
+/// Ordered by timestamp, then by local deletion time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Deletion {
-    /// Microseconds, as the client or the coordinator gave them.
+    /// Timestamp in microseconds, assigned by the client or the coordinator.
     pub timestamp: i64,
-    /// Seconds since the epoch on the coordinator's clock; never negative.
+    /// Seconds since the Unix epoch on the coordinator's clock, used for purging. Never negative.
     pub local_deletion_time: i64,
 }
 
 impl Deletion {
-    /// No deletion at all: older than everything, hides nothing.
+    /// The absence of a deletion. Sorts before all others and shadows nothing.
     pub const NONE: Deletion = Deletion { timestamp: i64::MIN, local_deletion_time: i64::MAX };
 
-    /// A deletion at `timestamp` (microseconds), made at `local_deletion_time` (seconds).
+    /// Creates a deletion from a `timestamp` (microseconds) and a `local_deletion_time` (seconds).
     pub fn new(timestamp: i64, local_deletion_time: i64) -> Deletion {
         Deletion { timestamp, local_deletion_time }
     }
 
-    /// Whether this is [`Deletion::NONE`].
+    /// Returns whether this is [`Deletion::NONE`].
     pub fn is_none(&self) -> bool {
         *self == Deletion::NONE
     }
 
-    /// Whether data of this timestamp is hidden.
+    /// Returns whether data with this timestamp is shadowed.
     pub fn deletes(&self, timestamp: i64) -> bool {
         timestamp <= self.timestamp && !self.is_none()
     }
 
-    /// The newer of the two.
+    /// Returns the newer of the two deletions.
     #[must_use]
     pub fn newer(self, other: Deletion) -> Deletion {
         self.max(other)
@@ -45,7 +45,7 @@ impl PartialOrd for Deletion {
 
 impl Ord for Deletion {
     fn cmp(&self, other: &Deletion) -> std::cmp::Ordering {
-        // NONE has the greatest local deletion time, and must still be the oldest of all.
+        // NONE has the maximum local deletion time but must still sort first.
         let rank = |d: &Deletion| (!d.is_none(), d.timestamp, d.local_deletion_time);
         rank(self).cmp(&rank(other))
     }
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn none_is_oldest_and_hides_nothing() {
+    fn none_sorts_first_and_shadows_nothing() {
         let least = Deletion::new(i64::MIN, 0);
         assert!(Deletion::NONE < least);
         assert!(!Deletion::NONE.deletes(i64::MIN));
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn newer_is_by_timestamp_then_by_time_of_deletion() {
+    fn orders_by_timestamp_then_local_deletion_time() {
         assert!(Deletion::new(2, 1) > Deletion::new(1, 9));
         assert!(Deletion::new(2, 3) > Deletion::new(2, 1));
         assert!(Deletion::new(5, 0).deletes(5) && !Deletion::new(5, 0).deletes(6));

@@ -1,35 +1,35 @@
-//! Numbers that name things: keyspaces, tables, columns, tokens, log positions, SSTables.
+//! Identifier newtypes: keyspaces, tables, columns, tokens, log positions and SSTables.
 //!
 //! Keyspace, table and column ids come from the metadata log and are never reused.
 
 use std::fmt;
 
-/// A keyspace.
+/// Identifies a keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyspaceId(pub u32);
 
-/// A table; dropped and created again under the same name it has another id.
+/// Identifies a table. A table that is dropped and recreated gets a new id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TableId(pub u32);
 
-/// A column of a table. It keeps its id when it is dropped and added again.
+/// Identifies a column within a table. A column keeps its id when it is dropped and added again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ColumnId(pub u32);
 
-/// The place of a partition key on the ring.
+/// A partition's position on the ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token(pub i64);
 
-/// A byte position in the endless commit log.
+/// A byte offset in the logical commit log, across all segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct LogPosition(pub u64);
 
 impl LogPosition {
-    /// Before the first record that was ever written.
+    /// The position before the first record.
     pub const START: LogPosition = LogPosition(0);
 }
 
-/// The globally unique name of an SSTable.
+/// The globally unique id of an SSTable.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SsTableId(pub [u8; 16]);
 

@@ -1,25 +1,25 @@
-//! Partition keys, and bounds between them.
+//! Partition keys and the bounds between them.
 //!
-//! A partition sorts by its token, then by its key bytes as the client sent them.
+//! Partitions sort by token, then by the key bytes as sent by the client.
 
 use std::cmp::Ordering;
 
 use crate::model::{Slice, Token};
 
-/// The longest partition key, as in Cassandra.
+/// Maximum partition key length, as in Cassandra.
 pub const MAX_KEY_BYTES: usize = 65_535;
 
 /// A partition key with its token.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PartitionKey {
-    /// Where the key lies on the ring.
+    /// The key's position on the ring.
     pub token: Token,
     /// The key as the client sent it.
     pub key: Slice,
 }
 
 impl PartitionKey {
-    /// The key, borrowed.
+    /// Borrows the key.
     pub fn as_ref(&self) -> PartitionKeyRef<'_> {
         PartitionKeyRef { token: self.token, key: &self.key }
     }
@@ -31,7 +31,7 @@ impl Clone for PartitionKey {
         PartitionKey { token: self.token, key: self.key.clone() }
     }
 
-    /// Cheaper than a clone where both are parts of one block.
+    /// Cheaper than `clone` when both keys share a block.
     #[inline]
     fn clone_from(&mut self, other: &PartitionKey) {
         self.token = other.token;
@@ -42,23 +42,23 @@ impl Clone for PartitionKey {
 /// A borrowed [`PartitionKey`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PartitionKeyRef<'a> {
-    /// Where the key lies on the ring.
+    /// The key's position on the ring.
     pub token: Token,
     /// The key as the client sent it.
     pub key: &'a [u8],
 }
 
 impl PartitionKeyRef<'_> {
-    /// A key of its own, copied.
+    /// Copies into an owned key.
     pub fn to_key(&self) -> PartitionKey {
         PartitionKey { token: self.token, key: Slice::copy(self.key) }
     }
 }
 
-/// A point between partitions: never equal to a key, always before or after it.
+/// A position between partitions. It always sorts before or after a key, never equal to it.
 ///
-/// A range of partitions is what lies after its start and before its end. So a start of
-/// `AtKey(k)` includes `k`, a start of `AfterKey(k)` does not; an end of `AfterKey(k)` does.
+/// A range contains the partitions between its bounds. A start of `AtKey(k)` includes `k` and a
+/// start of `AfterKey(k)` excludes it, while an end of `AfterKey(k)` includes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PartitionBound {
     /// Before every partition.
@@ -76,25 +76,26 @@ pub enum PartitionBound {
 }
 
 impl PartitionBound {
-    /// `Less` if the bound lies before the partition, `Greater` if after it; never `Equal`.
+    /// Returns `Less` if the bound is before the partition and `Greater` otherwise; never `Equal`.
     pub fn cmp_key(&self, key: PartitionKeyRef<'_>) -> Ordering {
         let before_if = |before: bool| if before { Ordering::Less } else { Ordering::Greater };
         match self {
             PartitionBound::Min => Ordering::Less,
             PartitionBound::Before(token) => before_if(*token <= key.token),
-            PartitionBound::AtKey(own) => before_if(own.as_ref() <= key),
-            PartitionBound::AfterKey(own) => before_if(own.as_ref() < key),
+            PartitionBound::AtKey(bound_key) => before_if(bound_key.as_ref() <= key),
+            PartitionBound::AfterKey(bound_key) => before_if(bound_key.as_ref() < key),
             PartitionBound::After(token) => before_if(*token < key.token),
             PartitionBound::Max => Ordering::Greater,
         }
     }
 
-    /// Whether the bound lies before the partition.
+    /// Returns whether the bound is before the partition.
     pub fn is_before(&self, key: PartitionKeyRef<'_>) -> bool {
         self.cmp_key(key) == Ordering::Less
     }
 
-    /// The lowest token that a partition after this bound can have; `None` after `Max`.
+    /// Returns the lowest token that a partition after this bound can have, or `None` if there is
+    /// none.
     pub fn first_token(&self) -> Option<Token> {
         match self {
             PartitionBound::Min => Some(Token(i64::MIN)),
@@ -105,7 +106,7 @@ impl PartitionBound {
         }
     }
 
-    /// Sorts as: outermost class, token, class within the token, key, side of the key.
+    /// Returns the sort key: min or max class, token, class within the token, key, side of the key.
     fn rank(&self) -> (u8, i64, u8, &[u8], u8) {
         match self {
             PartitionBound::Min => (0, 0, 0, &[], 0),
@@ -139,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_stand_in_order_and_the_keys_stand_between_them() {
+    fn bound_order_is_consistent_with_key_order() {
         let keys = [key(-5, b"z"), key(3, b"a"), key(3, b"b"), key(4, b"")];
         let mut bounds = vec![PartitionBound::Min];
         for key in &keys {
@@ -151,7 +152,7 @@ mod tests {
         bounds.push(PartitionBound::Max);
         bounds.sort();
         for pair in bounds.windows(2) {
-            // Wherever the lower bound is after a key, so is the higher one.
+            // If the lower bound is after a key, so is the higher one.
             for key in &keys {
                 let [low, high] = pair else { panic!("windows of two") };
                 assert!(low.is_before(key.as_ref()) || !high.is_before(key.as_ref()));
@@ -165,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_follows_the_last_token() {
+    fn no_token_follows_the_maximum() {
         assert_eq!(PartitionBound::After(Token(i64::MAX)).first_token(), None);
         assert_eq!(PartitionBound::After(Token(7)).first_token(), Some(Token(8)));
     }

@@ -1,26 +1,24 @@
-//! What things cost on the heap: not the bytes asked for, but what an allocator takes for them; and
-//! what it costs to reach them there.
+//! Heap usage estimates that account for allocator size classes, and cache prefetching.
 
 use std::sync::Arc;
 
-/// So many blocks are touched before the first of them is used.
-pub(crate) const TOUCHED: usize = 64;
+/// Number of blocks to prefetch before using the first.
+pub(crate) const PREFETCH_BATCH: usize = 64;
 
-/// Has the beginning of a block brought into the processor's cache.
+/// Loads the start of a block into the CPU cache.
 ///
-/// Taking a reference to a block, or giving one back, waits for its memory before anything else is
-/// begun. Touching only reads, and reads wait together: whoever goes through many blocks that were
-/// not used of late touches some, and then uses them.
+/// An atomic reference count update stalls on a cache miss, whereas plain loads overlap. When
+/// iterating over many cold blocks, prefetch a batch before cloning or dropping them.
 #[inline]
-pub(crate) fn touch<T: ?Sized>(block: &Arc<T>) {
+pub(crate) fn prefetch<T: ?Sized>(block: &Arc<T>) {
     std::hint::black_box(Arc::strong_count(block));
 }
 
-/// Bytes that an allocation of `bytes` takes.
+/// Returns the heap bytes consumed by an allocation of `bytes`.
 ///
-/// Allocators round up to size classes. mimalloc's are multiples of 16 up to 128 bytes and then
-/// four to each power of two; others come close.
-pub(crate) fn allocation(bytes: usize) -> usize {
+/// Allocators round up to size classes. mimalloc uses multiples of 16 up to 128 bytes, then four
+/// classes per power of two. Other allocators are similar.
+pub(crate) fn allocation_size(bytes: usize) -> usize {
     match bytes {
         0 => 0,
         1..=128 => bytes.next_multiple_of(16),
@@ -28,9 +26,9 @@ pub(crate) fn allocation(bytes: usize) -> usize {
     }
 }
 
-/// Bytes that a reference-counted block of `bytes` takes: two counters stand before it.
-pub(crate) fn shared(bytes: usize) -> usize {
-    allocation(2 * size_of::<usize>() + bytes)
+/// Returns the heap bytes consumed by an `Arc` of `bytes`, including its two reference counts.
+pub(crate) fn arc_size(bytes: usize) -> usize {
+    allocation_size(2 * size_of::<usize>() + bytes)
 }
 
 #[cfg(test)]
@@ -39,8 +37,8 @@ mod tests {
 
     #[test]
     fn sizes_round_up_to_their_class() {
-        let taken = [0, 1, 16, 17, 129, 160, 161, 250, 257, 1024, 1025].map(allocation);
-        assert_eq!(taken, [0, 16, 16, 32, 160, 160, 192, 256, 320, 1024, 1280]);
-        assert_eq!(shared(10), 32);
+        let sizes = [0, 1, 16, 17, 129, 160, 161, 250, 257, 1024, 1025].map(allocation_size);
+        assert_eq!(sizes, [0, 16, 16, 32, 160, 160, 192, 256, 320, 1024, 1280]);
+        assert_eq!(arc_size(10), 32);
     }
 }

@@ -1,13 +1,13 @@
-//! Makes one row of several versions of it: the merge rule, the same on every replica.
+//! Row reconciliation: merges versions of a row identically on every replica.
 //!
-//! Between two cells of one place the order is [`Cell::reconcile`]'s. A deletion (of a multi-cell
-//! column, the row, or one above the row that is passed in as `covering`) hides what is at or
-//! below its timestamp. Of a row's liveness the strongest counts, of its deletions the newest; the
-//! clustering spelling is that of the version with the newest timestamp, at a tie the larger.
-//! Counters unite their shards, see [`counter`].
+//! Cells with the same column and path are ordered by [`Cell::reconcile`]. A deletion of a
+//! multi-cell column, of the row, or of an enclosing range or partition (`covering`) shadows
+//! everything at or below its timestamp. The winning liveness and the newest row deletion are kept.
+//! The original key comes from the version with the newest timestamp, and the larger one wins a
+//! tie. Counters merge their shards; see [`counter`].
 //!
-//! So merging is associative, commutative and idempotent, its output is canonical, and what a
-//! reader sees at some `now` does not depend on which versions were merged first.
+//! Merging is therefore associative, commutative and idempotent, and its output is canonical. The
+//! result of a read at a given `now` does not depend on the merge order.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::cmp::Ordering;
@@ -17,20 +17,22 @@ use crate::model::cell::{Cell, CellKind, Liveness};
 use crate::model::row::{Entries, Entry, RowRef, RowWriter};
 use crate::model::{ColumnId, Deletion, Slice, counter};
 
+mod filter;
 #[cfg(test)]
 mod tests;
-mod view;
 
-pub(crate) use view::lives_for_ever;
-pub use view::{Canonical, Liveliness, canonical_row, live_row, purge_row, see_row};
+pub(crate) use filter::is_permanently_live;
+pub use filter::{
+    CanonicalRowStats, LiveRowStats, canonical_row, live_row, live_row_ref, purge_row,
+};
 
-/// Rows up to this many are merged without allocating.
+/// Number of versions that can be merged without allocating.
 const INLINE_ROWS: usize = 4;
 
-/// Appends to `out` the merge of `rows`, versions of one row, under the deletion `covering` of
-/// their range or partition. Says whether anything is left; if not, nothing is appended.
+/// Merges versions of one row under the range or partition deletion `covering`, and appends the
+/// result to `out`. Returns `false`, appending nothing, if the result is empty.
 ///
-/// A single row without a covering deletion is taken as it is.
+/// A single row without a covering deletion is copied unchanged.
 pub fn merge_rows(rows: &[RowRef<'_>], covering: Deletion, out: &mut Vec<u8>) -> Result<bool> {
     if let [row] = rows
         && covering.is_none()
@@ -40,24 +42,25 @@ pub fn merge_rows(rows: &[RowRef<'_>], covering: Deletion, out: &mut Vec<u8>) ->
         }
         return Ok(!row.is_empty());
     }
-    if let [one, other] = rows
+    if let [first, other] = rows
         && covering.is_none()
     {
-        let (new, old) = if one.base() < other.base() { (other, one) } else { (one, other) };
-        if replaces(new, old)? {
+        let (new, old) = if first.base() < other.base() { (other, first) } else { (first, other) };
+        if supersedes(new, old)? {
             out.extend_from_slice(new.bytes());
             return Ok(true);
         }
     }
-    let begin = out.len();
+    let start = out.len();
     let merged = merge_into(rows, covering, out);
     if !matches!(merged, Ok(true)) {
-        out.truncate(begin);
+        out.truncate(start);
     }
     merged
 }
 
-/// [`merge_rows`] of slices, sharing the bytes of a version that is the result as it stands.
+/// Like [`merge_rows`] for slices. A single version without a covering deletion is shared instead
+/// of copied.
 pub fn merge_slices(
     rows: &[Slice],
     covering: Deletion,
@@ -71,29 +74,28 @@ pub fn merge_slices(
     }
     let parsed = rows.iter().map(|row| RowRef::parse(row)).collect::<Result<Vec<_>>>()?;
     scratch.clear();
-    let left = merge_rows(&parsed, covering, scratch)?;
-    Ok(left.then(|| Slice::copy(scratch)))
+    let is_non_empty = merge_rows(&parsed, covering, scratch)?;
+    Ok(is_non_empty.then(|| Slice::copy(scratch)))
 }
 
-/// Whether merging `old` into `new` gives `new` as it is, because everything in `old` is deleted or
-/// written again in `new`: what most overwrites and deletions are. It may say no of others where
-/// that is so.
-fn replaces(new: &RowRef<'_>, old: &RowRef<'_>) -> Result<bool> {
+/// Returns whether `new` deletes or overwrites everything in `old`, so that their merge equals
+/// `new`. This holds for most overwrites and deletions. May return false negatives.
+fn supersedes(new: &RowRef<'_>, old: &RowRef<'_>) -> Result<bool> {
     let deletion = new.deletion();
-    let outlives = |own: Liveness| {
-        !deletion.deletes(own.timestamp)
-            && new.liveness().is_none_or(|new| new.reconcile(&own) == Ordering::Less)
+    let survives = |current: Liveness| {
+        !deletion.deletes(current.timestamp)
+            && new.liveness().is_none_or(|new| new.reconcile(&current) == Ordering::Less)
     };
     if new.is_empty()
         || old.deletion() > deletion
-        || old.spelling() != new.spelling()
-        || old.liveness().is_some_and(outlives)
+        || old.original_key() != new.original_key()
+        || old.liveness().is_some_and(survives)
     {
         return Ok(false);
     }
     let mut entries = new.entries();
     for old in old.entries() {
-        // A column's deletion hides other entries, and counters have rules of their own.
+        // Column deletions shadow other entries, and counters have their own merge rules.
         let Entry::Cell(old) = old? else { return Ok(false) };
         if old.is_counter() {
             return Ok(false);
@@ -103,11 +105,11 @@ fn replaces(new: &RowRef<'_>, old: &RowRef<'_>) -> Result<bool> {
         }
         let is_before = |entry: &Result<Entry<'_>>| {
             let old = Entry::Cell(old);
-            entry.as_ref().is_ok_and(|entry| entry.cmp_place(&old) == Ordering::Less)
+            entry.as_ref().is_ok_and(|entry| entry.cmp_sort_key(&old) == Ordering::Less)
         };
         match entries.find(|entry| !is_before(entry)).transpose()? {
             Some(Entry::Cell(new))
-                if Entry::Cell(new).cmp_place(&Entry::Cell(old)) == Ordering::Equal
+                if Entry::Cell(new).cmp_sort_key(&Entry::Cell(old)) == Ordering::Equal
                     && !new.is_counter()
                     && new.reconcile(&old) != Ordering::Less => {}
             _ => return Ok(false),
@@ -125,17 +127,17 @@ fn merge_into(rows: &[RowRef<'_>], covering: Deletion, out: &mut Vec<u8>) -> Res
         .filter_map(RowRef::liveness)
         .filter(|liveness| !shadow.deletes(liveness.timestamp))
         .max_by(Liveness::reconcile);
-    let spelling = newest_spelling(rows, covering)?;
+    let original_key = newest_original_key(rows, covering)?;
     out.reserve(rows.iter().map(|row| row.bytes().len()).max().unwrap_or_default());
-    let writer = RowWriter::new(out, liveness, deletion, spelling);
+    let writer = RowWriter::new(out, liveness, deletion, original_key);
     let reconciler = Reconciler::new(writer, shadow);
 
-    let mut inline = [const { Source::EMPTY }; INLINE_ROWS];
+    let mut inline = [const { RowCursor::EMPTY }; INLINE_ROWS];
     let mut spilled = Vec::new();
     let sources = match inline.get_mut(..rows.len()) {
         Some(sources) => sources,
         None => {
-            spilled.resize_with(rows.len(), || Source::EMPTY);
+            spilled.resize_with(rows.len(), || RowCursor::EMPTY);
             spilled.as_mut_slice()
         }
     };
@@ -147,29 +149,31 @@ fn merge_into(rows: &[RowRef<'_>], covering: Deletion, out: &mut Vec<u8>) -> Res
 }
 
 fn merge_sources<'o, 'a>(
-    sources: &mut [Source<'a>],
+    sources: &mut [RowCursor<'a>],
     mut reconciler: Reconciler<'o, 'a>,
 ) -> Result<RowWriter<'o, 'a>> {
     loop {
-        let mut least: Option<(&mut Source<'a>, Entry<'a>)> = None;
+        let mut smallest: Option<(&mut RowCursor<'a>, Entry<'a>)> = None;
         for source in sources.iter_mut() {
             let Some(entry) = source.current else { continue };
-            let before = |(_, least): &(_, Entry<'_>)| entry.cmp_place(least) == Ordering::Less;
-            if least.as_ref().is_none_or(before) {
-                least = Some((source, entry));
+            let before =
+                |(_, smallest): &(_, Entry<'_>)| entry.cmp_sort_key(smallest) == Ordering::Less;
+            if smallest.as_ref().is_none_or(before) {
+                smallest = Some((source, entry));
             }
         }
-        let Some((source, entry)) = least else { return reconciler.finish() };
+        let Some((source, entry)) = smallest else { return reconciler.finish() };
         source.advance()?;
         reconciler.push(entry)?;
     }
 }
 
-/// The spelling that belongs to the newest of the versions, at a tie the larger one. None if even
-/// the newest is as old as the covering deletion: of such a row at most deletions are left, and
-/// which of the versions they came from can no longer be told.
-fn newest_spelling<'a>(rows: &[RowRef<'a>], covering: Deletion) -> Result<Option<&'a [u8]>> {
-    if rows.iter().all(|row| row.spelling().is_none()) {
+/// Returns the original key of the newest version, preferring the larger one on a tie.
+///
+/// Returns `None` if `covering` shadows even the newest version. At most tombstones remain of such
+/// a row, and their source version can no longer be determined.
+fn newest_original_key<'a>(rows: &[RowRef<'a>], covering: Deletion) -> Result<Option<&'a [u8]>> {
+    if rows.iter().all(|row| row.original_key().is_none()) {
         return Ok(None);
     }
     let mut newest = (None, None);
@@ -181,51 +185,51 @@ fn newest_spelling<'a>(rows: &[RowRef<'a>], covering: Deletion) -> Result<Option
         for entry in row.entries() {
             timestamp = timestamp.max(Some(entry?.timestamp()));
         }
-        newest = newest.max((timestamp, row.spelling()));
+        newest = newest.max((timestamp, row.original_key()));
     }
     Ok(newest.1.filter(|_| newest.0.is_some_and(|newest| !covering.deletes(newest))))
 }
 
-/// One version of the row, and its entry that is next.
-struct Source<'a> {
+/// A cursor over the entries of one row version.
+struct RowCursor<'a> {
     current: Option<Entry<'a>>,
     rest: Option<Entries<'a>>,
 }
 
-impl Source<'_> {
-    const EMPTY: Self = Source { current: None, rest: None };
+impl RowCursor<'_> {
+    const EMPTY: Self = RowCursor { current: None, rest: None };
 
     #[inline]
     fn advance(&mut self) -> Result<()> {
         let next = self.rest.as_mut().and_then(Iterator::next).transpose()?;
         if let (Some(before), Some(next)) = (&self.current, &next)
-            && before.cmp_place(next) != Ordering::Less
+            && before.cmp_sort_key(next) != Ordering::Less
         {
-            return Err(Error::corrupt("the entries of a row are out of order"));
+            return Err(Error::corrupt("row entries are out of order"));
         }
         self.current = next;
         Ok(())
     }
 }
 
-/// Takes entries in order of their places, several of one place one after the other, and writes
-/// what is left of them.
+/// Consumes sorted entries, reconciles those with the same column and path, and writes the
+/// survivors.
 pub(crate) struct Reconciler<'o, 'a> {
     writer: RowWriter<'o, 'a>,
-    shadow: Shadow,
+    shadow: ShadowFilter,
     pending: Option<Entry<'a>>,
-    /// The united shards of `pending`, if it is a counter of which more than one came.
+    /// Merged shards of `pending`, if it is a counter with several versions.
     shards: Vec<u8>,
-    united: bool,
+    has_merged_shards: bool,
     scratch: Vec<u8>,
 }
 
 impl<'o, 'a> Reconciler<'o, 'a> {
-    /// A reconciler under the deletion `shadow` of the row and of what is above it.
+    /// Creates a reconciler. `shadow` is the newest of the row, range and partition deletions.
     pub(crate) fn new(writer: RowWriter<'o, 'a>, shadow: Deletion) -> Reconciler<'o, 'a> {
-        let shadow = Shadow::new(shadow);
+        let shadow = ShadowFilter::new(shadow);
         let (shards, scratch) = (Vec::new(), Vec::new());
-        Reconciler { writer, shadow, pending: None, shards, united: false, scratch }
+        Reconciler { writer, shadow, pending: None, shards, has_merged_shards: false, scratch }
     }
 
     #[inline]
@@ -234,7 +238,7 @@ impl<'o, 'a> Reconciler<'o, 'a> {
             self.pending = Some(entry);
             return Ok(());
         };
-        match pending.cmp_place(&entry) {
+        match pending.cmp_sort_key(&entry) {
             Ordering::Equal => {}
             Ordering::Less => {
                 self.flush()?;
@@ -242,40 +246,40 @@ impl<'o, 'a> Reconciler<'o, 'a> {
                 return Ok(());
             }
             Ordering::Greater => {
-                return Err(Error::corrupt("the entries of a row are out of order"));
+                return Err(Error::corrupt("row entries are out of order"));
             }
         }
         match (pending, entry) {
-            (Entry::Cell(own), Entry::Cell(cell)) => match (own.kind, cell.kind) {
-                (CellKind::Counter, CellKind::Counter) => self.unite(cell)?,
-                // A counter is hidden by any tombstone of its cell, whatever the timestamps.
-                (CellKind::Counter, _) if cell.is_tombstone() => *own = cell,
-                (_, CellKind::Counter) if own.is_tombstone() => {}
-                _ if own.reconcile(&cell) == Ordering::Less => *own = cell,
+            (Entry::Cell(current), Entry::Cell(cell)) => match (current.kind, cell.kind) {
+                (CellKind::Counter, CellKind::Counter) => self.merge_counter(cell)?,
+                // Any tombstone of the cell shadows a counter, regardless of timestamps.
+                (CellKind::Counter, _) if cell.is_tombstone() => *current = cell,
+                (_, CellKind::Counter) if current.is_tombstone() => {}
+                _ if current.reconcile(&cell) == Ordering::Less => *current = cell,
                 _ => {}
             },
-            (Entry::ColumnDeletion(_, own), Entry::ColumnDeletion(_, other)) => {
-                *own = own.newer(other);
+            (Entry::ColumnDeletion(_, current), Entry::ColumnDeletion(_, other)) => {
+                *current = current.newer(other);
             }
-            // Of equal place, so of equal kind.
+            // Entries with equal sort keys have the same variant.
             _ => {}
         }
         Ok(())
     }
 
     /// Adds a counter's shards to the pending counter.
-    fn unite(&mut self, cell: Cell<'a>) -> Result<()> {
-        let Some(Entry::Cell(own)) = &mut self.pending else { return Ok(()) };
-        if own.value == cell.value && !self.united {
+    fn merge_counter(&mut self, cell: Cell<'a>) -> Result<()> {
+        let Some(Entry::Cell(current)) = &mut self.pending else { return Ok(()) };
+        if current.value == cell.value && !self.has_merged_shards {
             return Ok(());
         }
         self.scratch.clear();
-        let value = if self.united { &self.shards } else { own.value };
+        let value = if self.has_merged_shards { &self.shards } else { current.value };
         counter::merge(value, cell.value, &mut self.scratch)?;
         std::mem::swap(&mut self.shards, &mut self.scratch);
-        self.united = true;
-        own.timestamp = own.timestamp.max(cell.timestamp);
-        own.path_spelling = own.path_spelling.max(cell.path_spelling);
+        self.has_merged_shards = true;
+        current.timestamp = current.timestamp.max(cell.timestamp);
+        current.original_path = current.original_path.max(cell.original_path);
         Ok(())
     }
 
@@ -284,43 +288,43 @@ impl<'o, 'a> Reconciler<'o, 'a> {
         let Some(mut entry) = self.pending.take() else { return Ok(()) };
         if let Entry::Cell(cell) = &mut entry
             && cell.kind == CellKind::Counter
-            && std::mem::take(&mut self.united)
+            && std::mem::take(&mut self.has_merged_shards)
         {
-            let united = Entry::Cell(Cell { value: &self.shards, ..*cell });
-            if let Some(left) = self.shadow.apply(united, &mut self.scratch)? {
-                self.writer.push(&left);
+            let merged_counter = Entry::Cell(Cell { value: &self.shards, ..*cell });
+            if let Some(surviving) = self.shadow.apply(merged_counter, &mut self.scratch)? {
+                self.writer.push(&surviving);
             }
             return Ok(());
         }
-        self.united = false;
-        if let Some(left) = self.shadow.apply(entry, &mut self.scratch)? {
-            self.writer.push(&left);
+        self.has_merged_shards = false;
+        if let Some(surviving) = self.shadow.apply(entry, &mut self.scratch)? {
+            self.writer.push(&surviving);
         }
         Ok(())
     }
 
-    /// Writes the last entry and gives the writer back.
+    /// Writes the last entry and returns the writer.
     pub(crate) fn finish(mut self) -> Result<RowWriter<'o, 'a>> {
         self.flush()?;
         Ok(self.writer)
     }
 }
 
-/// The deletions in force at the entry that is looked at.
+/// Filters a row's entries by the deletions that cover them.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Shadow {
-    /// Of the row, and of the range and partition above it.
+pub(crate) struct ShadowFilter {
+    /// The newest of the row, range and partition deletions.
     row: Deletion,
-    /// Of the column that is being walked through, if newer than `row`.
+    /// The current column's deletion, if newer than `row`.
     column: (ColumnId, Deletion),
 }
 
-impl Shadow {
-    pub(crate) fn new(row: Deletion) -> Shadow {
-        Shadow { row, column: (ColumnId(0), Deletion::NONE) }
+impl ShadowFilter {
+    pub(crate) fn new(row: Deletion) -> ShadowFilter {
+        ShadowFilter { row, column: (ColumnId(0), Deletion::NONE) }
     }
 
-    /// What is left of the entry. Must be asked in the entries' order.
+    /// Returns the part of the entry that is not shadowed. Entries must be passed in order.
     #[inline]
     pub(crate) fn apply<'s>(
         &mut self,
@@ -339,17 +343,17 @@ impl Shadow {
             (column, deletion) if column == cell.column => deletion,
             _ => Deletion::NONE,
         };
-        let hidden = |timestamp| self.row.deletes(timestamp) || column.deletes(timestamp);
+        let is_shadowed = |timestamp| self.row.deletes(timestamp) || column.deletes(timestamp);
         match cell.kind {
             CellKind::CounterTombstone { .. } => Ok(Some(entry)),
-            CellKind::Counter if hidden(i64::MIN) => {
+            CellKind::Counter if is_shadowed(i64::MIN) => {
                 scratch.clear();
                 let deleted = self.row.newer(column).timestamp;
                 counter::retain_newer(cell.value, deleted, scratch)?;
                 Ok(counter::newest_clock(scratch)?
                     .map(|timestamp| Entry::Cell(Cell { timestamp, value: scratch, ..cell })))
             }
-            _ => Ok((!hidden(cell.timestamp)).then_some(entry)),
+            _ => Ok((!is_shadowed(cell.timestamp)).then_some(entry)),
         }
     }
 }

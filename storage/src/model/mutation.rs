@@ -1,8 +1,9 @@
-//! A mutation: updates to one or more tables of one partition key of one keyspace.
+//! Mutations: updates to one partition key in one or more tables of a keyspace.
 //!
-//! The coordinator encodes it once; these bytes are the commit log's record, the message to other
-//! replicas, the hint and the batch-log entry. Columns and tables are named by ids that are never
-//! reused and values carry their lengths, so a mutation is stored and forwarded without the schema.
+//! The coordinator encodes a mutation once, and the same bytes serve as commit log record,
+//! internode message, hint and batchlog entry. Tables and columns are identified by ids that are
+//! never reused, and values are length-prefixed, so a mutation can be stored and forwarded without
+//! the schema.
 //!
 //! ```text
 //! u8      version: 1
@@ -22,8 +23,8 @@
 //!       zigzag timestamp, varint local deletion time
 //! ```
 //!
-//! Rows may stand in any order and may repeat a position; what one mutation says is the merge of
-//! its parts. A varint is LEB128, a zigzag a varint of `(n << 1) ^ (n >> 63)`.
+//! Rows may appear in any order and may repeat a position; the mutation is the merge of its parts.
+//! A varint is LEB128, and a zigzag is the varint of `(n << 1) ^ (n >> 63)`.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use helenus_platform::codec::{CodecError, Put, Reader, VARINT_BYTES_MAX, varint_len, zigzag_len};
@@ -37,11 +38,11 @@ use crate::model::{
 #[cfg(test)]
 mod tests;
 
-/// The format version that is written.
+/// The current format version.
 pub const VERSION: u8 = 1;
 
-/// The largest mutation: half of a commit-log segment of the default size, 32 MiB, so that any
-/// mutation fits into a segment beside its headers.
+/// Maximum mutation size: half of a default 32 MiB commit log segment, so that any mutation fits in
+/// a segment along with its headers.
 pub const MAX_MUTATION_BYTES: usize = 16 * 1024 * 1024;
 
 const PARTITION_DELETION: u8 = 0x01;
@@ -51,26 +52,26 @@ const UPDATE_FLAGS: u8 = PARTITION_DELETION | STATIC_ROW;
 /// Builds a mutation.
 #[derive(Clone, Debug)]
 pub struct MutationBuilder {
-    head: Vec<u8>,
+    header: Vec<u8>,
     tables: Vec<TableUpdateBuilder>,
 }
 
 impl MutationBuilder {
-    /// A mutation of this partition key.
+    /// Starts a mutation for a partition key.
     pub fn new(keyspace: KeyspaceId, key: PartitionKeyRef<'_>) -> MutationBuilder {
         debug_assert!(key.key.len() <= MAX_KEY_BYTES);
-        let mut head = Vec::with_capacity(24 + key.key.len());
-        head.put_u8(VERSION);
-        head.put_varint(u64::from(keyspace.0));
-        head.put_i64_be(key.token.0);
-        head.put_bytes_varint(key.key);
-        MutationBuilder { head, tables: Vec::new() }
+        let mut header = Vec::with_capacity(24 + key.key.len());
+        header.put_u8(VERSION);
+        header.put_varint(u64::from(keyspace.0));
+        header.put_i64_be(key.token.0);
+        header.put_bytes_varint(key.key);
+        MutationBuilder { header, tables: Vec::new() }
     }
 
-    /// The update of this table; the same one when asked again.
+    /// Returns the update builder for a table, creating it on first use.
     pub fn table(&mut self, table: TableId) -> &mut TableUpdateBuilder {
-        let known = self.tables.iter().position(|update| update.table == table);
-        let index = known.unwrap_or_else(|| {
+        let existing = self.tables.iter().position(|update| update.table == table);
+        let index = existing.unwrap_or_else(|| {
             self.tables.push(TableUpdateBuilder::new(table));
             self.tables.len() - 1
         });
@@ -78,32 +79,36 @@ impl MutationBuilder {
         &mut self.tables[index]
     }
 
-    /// Whether no table is updated.
+    /// Returns whether no table is updated.
     pub fn is_empty(&self) -> bool {
         self.tables.is_empty()
     }
 
-    /// The mutation's bytes; an error of kind `TooLarge` if they are over `MAX_MUTATION_BYTES`, or
-    /// if a position in them is longer than any SSTable takes.
+    /// Returns the encoded mutation.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::TooLarge`] if it exceeds `MAX_MUTATION_BYTES` or a position exceeds the SSTable
+    /// limit.
     pub fn finish(self) -> Result<Vec<u8>> {
         for table in &self.tables {
             position::check_row_length(table.longest_position)?;
             position::check_bound_length(table.longest_bound)?;
         }
-        let mut out = self.head;
+        let mut out = self.header;
         let lengths: Vec<usize> = self.tables.iter().map(TableUpdateBuilder::encoded_len).collect();
-        let heads = self.tables.len() * 2 * VARINT_BYTES_MAX;
-        let total = out.len() + heads + lengths.iter().sum::<usize>();
-        if total > MAX_MUTATION_BYTES + heads {
+        let table_header_bytes = self.tables.len() * 2 * VARINT_BYTES_MAX;
+        let total = out.len() + table_header_bytes + lengths.iter().sum::<usize>();
+        if total > MAX_MUTATION_BYTES + table_header_bytes {
             check_size(total)?;
         }
         out.reserve(total);
         for (table, length) in self.tables.iter().zip(lengths) {
             out.put_varint(u64::from(table.table.0));
             out.put_varint(length as u64);
-            let begin = out.len();
+            let start = out.len();
             table.encode(&mut out);
-            debug_assert_eq!(out.len() - begin, length);
+            debug_assert_eq!(out.len() - start, length);
         }
         check_size(out.len())?;
         Ok(out)
@@ -139,21 +144,21 @@ impl TableUpdateBuilder {
         }
     }
 
-    /// Deletes the whole partition in this table. Of several the newest counts.
+    /// Deletes the whole partition in this table. The newest deletion wins.
     pub fn partition_deletion(&mut self, deletion: Deletion) -> &mut TableUpdateBuilder {
         self.partition_deletion = self.partition_deletion.newer(deletion);
         self
     }
 
-    /// Writes to the static row; several are merged. Fails on bytes that are not a row.
+    /// Merges `row` into the static row. Fails if it is malformed.
     pub fn static_row(&mut self, row: &[u8]) -> Result<&mut TableUpdateBuilder> {
         let new = RowRef::parse(row)?;
         if self.static_row.is_empty() {
             self.static_row.extend_from_slice(row);
         } else {
             let mut merged = Vec::with_capacity(self.static_row.len() + row.len());
-            let own = RowRef::parse(&self.static_row)?;
-            if merge_rows(&[own, new], Deletion::NONE, &mut merged)? {
+            let current = RowRef::parse(&self.static_row)?;
+            if merge_rows(&[current, new], Deletion::NONE, &mut merged)? {
                 self.static_row = merged;
             }
         }
@@ -170,7 +175,7 @@ impl TableUpdateBuilder {
         self
     }
 
-    /// Deletes the rows of a range; an empty range deletes nothing and is not written.
+    /// Deletes the rows in `range`. Empty ranges are ignored.
     pub fn range_tombstone(
         &mut self,
         range: &PositionRange,
@@ -187,12 +192,11 @@ impl TableUpdateBuilder {
         self
     }
 
-    /// Bytes that `encode` writes.
     fn encoded_len(&self) -> usize {
         let mut length = 1;
         if !self.partition_deletion.is_none() {
             let Deletion { timestamp, local_deletion_time } = self.partition_deletion;
-            length += zigzag_len(timestamp) + varint_len(seconds(local_deletion_time));
+            length += zigzag_len(timestamp) + varint_len(clamp_seconds(local_deletion_time));
         }
         if !self.static_row.is_empty() {
             length += varint_len(self.static_row.len() as u64) + self.static_row.len();
@@ -221,7 +225,7 @@ impl TableUpdateBuilder {
     }
 }
 
-/// A mutation's bytes, with the head decoded.
+/// A borrowed mutation with its header decoded.
 #[derive(Clone, Copy, Debug)]
 pub struct MutationRef<'a> {
     keyspace: KeyspaceId,
@@ -230,7 +234,7 @@ pub struct MutationRef<'a> {
 }
 
 impl<'a> MutationRef<'a> {
-    /// The mutation that these bytes are; checks the head and the size, not the updates.
+    /// Parses the header and checks the size. The updates are not validated.
     pub fn parse(bytes: &'a [u8]) -> Result<MutationRef<'a>> {
         check_size(bytes.len())?;
         let mut reader = Reader::new(bytes);
@@ -238,7 +242,7 @@ impl<'a> MutationRef<'a> {
         if version != VERSION {
             return Err(Error::new(
                 if version > VERSION { ErrorKind::Newer } else { ErrorKind::Corrupt },
-                format!("a mutation has format version {version}, this is version {VERSION}"),
+                format!("mutation has format version {version}, expected {VERSION}"),
             ));
         }
         let keyspace = KeyspaceId(read_u32(&mut reader)?);
@@ -248,17 +252,17 @@ impl<'a> MutationRef<'a> {
         Ok(MutationRef { keyspace, key, updates: reader.rest() })
     }
 
-    /// The keyspace.
+    /// Returns the keyspace id.
     pub fn keyspace(&self) -> KeyspaceId {
         self.keyspace
     }
 
-    /// The partition key.
+    /// Returns the partition key.
     pub fn key(&self) -> PartitionKeyRef<'a> {
         self.key
     }
 
-    /// The updates, one per table; ends after the first error.
+    /// Iterates over the per-table updates, stopping after the first error.
     pub fn tables(&self) -> impl Iterator<Item = Result<TableUpdateRef<'a>>> + use<'a> {
         let mut reader = Reader::new(self.updates);
         until_error(move || {
@@ -269,23 +273,23 @@ impl<'a> MutationRef<'a> {
         })
     }
 
-    /// The bytes of this mutation without the updates of some tables; none if no update is left.
-    pub fn without(&self, is_left_out: impl Fn(TableId) -> bool) -> Result<Option<Vec<u8>>> {
-        let mut out = MutationBuilder::new(self.keyspace, self.key).head;
-        let head_bytes = out.len();
+    /// Re-encodes the mutation without the excluded tables. Returns `None` if no update remains.
+    pub fn without(&self, is_excluded: impl Fn(TableId) -> bool) -> Result<Option<Vec<u8>>> {
+        let mut out = MutationBuilder::new(self.keyspace, self.key).header;
+        let header_bytes = out.len();
         let mut reader = Reader::new(self.updates);
         while !reader.is_empty() {
             let table = TableId(read_u32(&mut reader)?);
             let update = reader.bytes_varint(MAX_MUTATION_BYTES)?;
-            if !is_left_out(table) {
+            if !is_excluded(table) {
                 out.put_varint(u64::from(table.0));
                 out.put_bytes_varint(update);
             }
         }
-        Ok((out.len() > head_bytes).then_some(out))
+        Ok((out.len() > header_bytes).then_some(out))
     }
 
-    /// Checks everything: all updates, and that every row is canonical.
+    /// Validates all updates and checks that every row is canonical.
     pub fn validate(&self) -> Result<()> {
         for update in self.tables() {
             let update = update?;
@@ -298,7 +302,7 @@ impl<'a> MutationRef<'a> {
     }
 }
 
-/// The update of one table in a mutation, its head decoded.
+/// One table's update in a mutation, with its header decoded.
 #[derive(Clone, Copy, Debug)]
 pub struct TableUpdateRef<'a> {
     table: TableId,
@@ -314,7 +318,7 @@ impl<'a> TableUpdateRef<'a> {
         let mut reader = Reader::new(bytes);
         let flags = reader.u8()?;
         if flags & !UPDATE_FLAGS != 0 {
-            return Err(Error::corrupt(format!("an update has the unknown flags {flags:#04x}")));
+            return Err(Error::corrupt(format!("unknown update flags {flags:#04x}")));
         }
         let mut partition_deletion = Deletion::NONE;
         if flags & PARTITION_DELETION != 0 {
@@ -329,32 +333,32 @@ impl<'a> TableUpdateRef<'a> {
         Ok(TableUpdateRef { table, partition_deletion, static_row, row_count, rest })
     }
 
-    /// The table.
+    /// Returns the table id.
     pub fn table(&self) -> TableId {
         self.table
     }
 
-    /// The deletion of the whole partition, or `Deletion::NONE`.
+    /// Returns the partition deletion, or `Deletion::NONE`.
     pub fn partition_deletion(&self) -> Deletion {
         self.partition_deletion
     }
 
-    /// The bytes of the static row, if it is written.
+    /// Returns the encoded static row, if any.
     pub fn static_row(&self) -> Option<&'a [u8]> {
         self.static_row
     }
 
-    /// The number of rows the update claims to hold.
+    /// Returns the row count declared in the header.
     pub fn row_count(&self) -> u64 {
         self.row_count
     }
 
-    /// The rows with their positions, in the order written; ends after the first error.
+    /// Iterates over the positions and rows in encoded order, stopping after the first error.
     pub fn rows(&self) -> impl Iterator<Item = Result<(&'a [u8], RowRef<'a>)>> + use<'a> {
         let mut reader = Reader::new(self.rest);
-        let mut left = self.row_count;
+        let mut remaining = self.row_count;
         until_error(move || {
-            left = left.checked_sub(1)?;
+            remaining = remaining.checked_sub(1)?;
             Some(
                 read_row(&mut reader)
                     .map_err(Error::from)
@@ -363,22 +367,22 @@ impl<'a> TableUpdateRef<'a> {
         })
     }
 
-    /// The range tombstones, in the order written; ends after the first error.
+    /// Iterates over the range tombstones in encoded order, stopping after the first error.
     pub fn range_tombstones(
         &self,
     ) -> impl Iterator<Item = Result<(&'a [u8], &'a [u8], Deletion)>> + use<'a> {
         let mut start = self.ranges();
         until_error(move || match &mut start {
             Ok((0, _)) => None,
-            Ok((left, reader)) => {
-                *left -= 1;
+            Ok((remaining, reader)) => {
+                *remaining -= 1;
                 Some(read_range(reader).map_err(Error::from))
             }
             Err(error) => Some(Err(Error::from(*error))),
         })
     }
 
-    /// The number of range tombstones, and a reader at the first.
+    /// Returns the number of range tombstones and a reader positioned at the first.
     fn ranges(&self) -> Result<(u64, Reader<'a>), CodecError> {
         let mut reader = Reader::new(self.rest);
         for _ in 0..self.row_count {
@@ -387,7 +391,7 @@ impl<'a> TableUpdateRef<'a> {
         Ok((reader.varint()?, reader))
     }
 
-    /// Goes once over all rows and range tombstones, and checks that nothing stands behind them.
+    /// Visits all rows and range tombstones in one pass, and rejects trailing bytes.
     pub(crate) fn walk(
         &self,
         row: &mut impl FnMut(&'a [u8], RowRef<'a>) -> Result<()>,
@@ -402,11 +406,15 @@ impl<'a> TableUpdateRef<'a> {
             let (start, end, deletion) = read_range(&mut reader)?;
             range(start, end, deletion)?;
         }
-        if reader.is_empty() { Ok(()) } else { Err(reader.error("the end of an update").into()) }
+        if reader.is_empty() {
+            Ok(())
+        } else {
+            Err(reader.error("trailing bytes in table update").into())
+        }
     }
 }
 
-/// Yields what `next` gives, up to and including the first error.
+/// Yields the results of `next` up to and including the first error.
 fn until_error<T>(mut next: impl FnMut() -> Option<Result<T>>) -> impl Iterator<Item = Result<T>> {
     let mut failed = false;
     std::iter::from_fn(move || {
@@ -425,25 +433,25 @@ fn check_size(bytes: usize) -> Result<()> {
     }
     Err(Error::new(
         ErrorKind::TooLarge,
-        format!("a mutation of {bytes} bytes is over the maximum of {MAX_MUTATION_BYTES} bytes"),
+        format!("mutation of {bytes} bytes exceeds the maximum of {MAX_MUTATION_BYTES} bytes"),
     ))
 }
 
 pub(crate) fn put_deletion(out: &mut Vec<u8>, deletion: Deletion) {
     out.put_zigzag(deletion.timestamp);
-    out.put_varint(seconds(deletion.local_deletion_time));
+    out.put_varint(clamp_seconds(deletion.local_deletion_time));
 }
 
-/// Seconds since the epoch; a time before it is written as the epoch.
-fn seconds(seconds: i64) -> u64 {
-    u64::try_from(seconds).unwrap_or(0)
+/// Clamps times before the Unix epoch to zero.
+fn clamp_seconds(clamp_seconds: i64) -> u64 {
+    u64::try_from(clamp_seconds).unwrap_or(0)
 }
 
 pub(crate) fn read_deletion(reader: &mut Reader<'_>) -> Result<Deletion, CodecError> {
     let timestamp = reader.zigzag()?;
     let local_deletion_time = i64::try_from(reader.varint()?);
     let local_deletion_time =
-        local_deletion_time.map_err(|_| reader.error("a local deletion time"))?;
+        local_deletion_time.map_err(|_| reader.error("invalid local deletion time"))?;
     Ok(Deletion { timestamp, local_deletion_time })
 }
 
@@ -456,11 +464,11 @@ fn read_range<'a>(reader: &mut Reader<'a>) -> Result<(&'a [u8], &'a [u8], Deleti
     let start = reader.bytes_varint(MAX_MUTATION_BYTES)?;
     let end = reader.bytes_varint(MAX_MUTATION_BYTES)?;
     if start >= end {
-        return Err(reader.error("a range tombstone's end behind its start"));
+        return Err(reader.error("range tombstone does not end after its start"));
     }
     Ok((start, end, read_deletion(reader)?))
 }
 
 fn read_u32(reader: &mut Reader<'_>) -> Result<u32, CodecError> {
-    u32::try_from(reader.varint()?).map_err(|_| reader.error("an id"))
+    u32::try_from(reader.varint()?).map_err(|_| reader.error("id exceeds 32 bits"))
 }

@@ -1,138 +1,139 @@
-//! The range deletions of a partition, normalised: disjoint ranges in order, each with the newest
-//! deletion that covers it, neighbours of one deletion joined.
+//! A partition's normalized range tombstones: sorted, disjoint fragments that each carry the newest
+//! covering deletion. Adjacent fragments with equal deletions are coalesced.
 
-use crate::model::tree::{Item, Tree, TreeIter};
+use crate::model::tree::{Tree, TreeItem, TreeIter};
 use crate::model::{Deletion, PositionRange, Slice, Unfiltered, memory};
 
 #[cfg(test)]
 mod tests;
 
-/// A normalised set of range deletions; a clone is a snapshot and costs nothing.
+/// A normalized set of range tombstones. Cloning takes a cheap snapshot.
 #[derive(Clone, Debug, Default)]
 pub struct RangeTombstones {
-    tree: Tree<Piece>,
-    /// Of the positions that the pieces point to.
-    heap: usize,
+    tree: Tree<Fragment>,
+    /// Heap bytes of the fragments' positions.
+    position_bytes: usize,
 }
 
-/// One range with its deletion; ordered by where it starts.
+/// A range and its deletion, ordered by start position.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Piece {
+struct Fragment {
     start: Slice,
     end: Slice,
     deletion: Deletion,
 }
 
-impl Item for Piece {
+impl TreeItem for Fragment {
     fn key(&self) -> &[u8] {
         &self.start
     }
 }
 
 impl RangeTombstones {
-    /// A set without ranges.
+    /// Creates an empty set.
     pub fn new() -> RangeTombstones {
         RangeTombstones::default()
     }
 
-    /// Number of disjoint ranges.
+    /// Returns the number of disjoint ranges.
     pub fn len(&self) -> usize {
         self.tree.len()
     }
 
-    /// Whether there are no ranges.
+    /// Returns whether the set is empty.
     pub fn is_empty(&self) -> bool {
         self.tree.is_empty()
     }
 
-    /// Bytes of heap that the set takes.
-    pub fn heap(&self) -> usize {
-        self.tree.heap() + self.heap
+    /// Returns the set's heap usage.
+    pub fn heap_bytes(&self) -> usize {
+        self.tree.heap_bytes() + self.position_bytes
     }
 
-    /// The deletion in force at this position, or `Deletion::NONE`.
+    /// Returns the deletion that covers `position`, or `Deletion::NONE`.
     pub fn covering(&self, position: &[u8]) -> Deletion {
         match self.tree.floor(position) {
-            Some(piece) if position < piece.end.as_bytes() => piece.deletion,
+            Some(fragment) if position < fragment.end.as_bytes() => fragment.deletion,
             _ => Deletion::NONE,
         }
     }
 
-    /// Adds a range; where ranges overlap the newest deletion counts.
+    /// Adds a range tombstone. The newest deletion wins where ranges overlap.
     pub fn add(&mut self, range: &PositionRange, deletion: Deletion) {
         if range.is_empty() || deletion.is_none() {
             return;
         }
-        let touching = self.touching(range);
-        let mut pieces = Joined::default();
-        // Everything before `done` is in `pieces`.
-        let mut done = range.start.clone();
-        for piece in &touching {
-            let (start, end) = (&piece.start, &piece.end);
-            pieces.push(start, end.min(&range.start), piece.deletion);
+        let overlapping = self.overlapping(range);
+        let mut fragments = CoalescedFragments::default();
+        // Everything before `covered_to` is already in `fragments`.
+        let mut covered_to = range.start.clone();
+        for fragment in &overlapping {
+            let (start, end) = (&fragment.start, &fragment.end);
+            fragments.push(start, end.min(&range.start), fragment.deletion);
             let gap_end = start.min(&range.end);
-            if done < *gap_end {
-                pieces.push(&done, gap_end, deletion);
-                done = gap_end.clone();
+            if covered_to < *gap_end {
+                fragments.push(&covered_to, gap_end, deletion);
+                covered_to = gap_end.clone();
             }
             let shared_end = end.min(&range.end);
-            if done < *shared_end {
-                pieces.push(&done, shared_end, piece.deletion.newer(deletion));
-                done = shared_end.clone();
+            if covered_to < *shared_end {
+                fragments.push(&covered_to, shared_end, fragment.deletion.newer(deletion));
+                covered_to = shared_end.clone();
             }
-            pieces.push(start.max(&range.end), end, piece.deletion);
+            fragments.push(start.max(&range.end), end, fragment.deletion);
         }
-        pieces.push(&done, &range.end, deletion);
-        self.replace(&touching, pieces.0);
+        fragments.push(&covered_to, &range.end, deletion);
+        self.replace(&overlapping, fragments.0);
     }
 
-    /// The ranges that overlap this one or adjoin it.
-    fn touching(&self, range: &PositionRange) -> Vec<Piece> {
-        // Not the one that starts at `range.start`: there may be one that ends there.
+    /// Returns the fragments that overlap or adjoin `range`.
+    fn overlapping(&self, range: &PositionRange) -> Vec<Fragment> {
+        // Search strictly below `range.start`, since a fragment may end exactly there.
         let first = match self.tree.below(&range.start) {
-            Some(piece) if piece.end >= range.start => piece.start.clone(),
+            Some(fragment) if fragment.end >= range.start => fragment.start.clone(),
             _ => range.start.clone(),
         };
-        let mut behind = range.end.to_vec();
-        behind.push(0);
-        self.tree.range(first, Slice::from(behind), false).collect()
+        let mut past_end = range.end.to_vec();
+        past_end.push(0);
+        self.tree.range(first, Slice::from(past_end), false).collect()
     }
 
-    fn replace(&mut self, old: &[Piece], new: Vec<Piece>) {
-        let heap =
-            |piece: &Piece| memory::shared(piece.start.len()) + memory::shared(piece.end.len());
-        for piece in old {
-            self.tree.remove(&piece.start);
-            self.heap -= heap(piece);
+    fn replace(&mut self, old: &[Fragment], new: Vec<Fragment>) {
+        let heap_bytes = |fragment: &Fragment| {
+            memory::arc_size(fragment.start.len()) + memory::arc_size(fragment.end.len())
+        };
+        for fragment in old {
+            self.tree.remove(&fragment.start);
+            self.position_bytes -= heap_bytes(fragment);
         }
-        for piece in new {
-            self.heap += heap(&piece);
-            self.tree.insert(piece);
+        for fragment in new {
+            self.position_bytes += heap_bytes(&fragment);
+            self.tree.insert(fragment);
         }
     }
 
-    /// The changes of the deletion in force inside `range`, in either direction, clipped to it;
-    /// see [`Unfiltered`].
+    /// Iterates over the range tombstone markers clipped to `range`, in either direction. See
+    /// [`Unfiltered`].
     pub fn markers(&self, range: &PositionRange, reversed: bool) -> Markers {
         let start = match self.tree.floor(&range.start) {
-            Some(piece) if piece.end > range.start => piece.start.clone(),
+            Some(fragment) if fragment.end > range.start => fragment.start.clone(),
             _ => range.start.clone(),
         };
-        let pieces = self.tree.range(start, range.end.clone(), reversed);
+        let fragments = self.tree.range(start, range.end.clone(), reversed);
         let mut markers =
-            Markers { range: range.clone(), reversed, pieces, open: None, next: None };
+            Markers { range: range.clone(), reversed, fragments, open: None, next: None };
         if !range.is_empty() {
-            markers.next = markers.next_piece();
+            markers.next = markers.next_fragment();
         }
         markers
     }
 }
 
-/// Pieces in order, neighbours of one deletion joined.
+/// Sorted fragments, coalescing neighbors with equal deletions.
 #[derive(Default)]
-struct Joined(Vec<Piece>);
+struct CoalescedFragments(Vec<Fragment>);
 
-impl Joined {
+impl CoalescedFragments {
     fn push(&mut self, start: &Slice, end: &Slice, deletion: Deletion) {
         if start >= end {
             return;
@@ -144,7 +145,7 @@ impl Joined {
             last.end = end.clone();
             return;
         }
-        self.0.push(Piece { start: start.clone(), end: end.clone(), deletion });
+        self.0.push(Fragment { start: start.clone(), end: end.clone(), deletion });
     }
 }
 
@@ -153,37 +154,37 @@ impl Joined {
 pub struct Markers {
     range: PositionRange,
     reversed: bool,
-    pieces: TreeIter<Piece>,
-    /// The range that iteration is in: where it will be left, and its deletion.
+    fragments: TreeIter<Fragment>,
+    /// The currently open fragment: the position at which iteration exits it, and its deletion.
     open: Option<(Slice, Deletion)>,
-    next: Option<Piece>,
+    next: Option<Fragment>,
 }
 
 impl Markers {
-    /// The next range, clipped.
-    fn next_piece(&mut self) -> Option<Piece> {
-        let mut piece = self.pieces.next()?;
-        if piece.start < self.range.start {
-            piece.start = self.range.start.clone();
+    /// Returns the next fragment, clipped to the range.
+    fn next_fragment(&mut self) -> Option<Fragment> {
+        let mut fragment = self.fragments.next()?;
+        if fragment.start < self.range.start {
+            fragment.start = self.range.start.clone();
         }
-        if piece.end > self.range.end {
-            piece.end = self.range.end.clone();
+        if fragment.end > self.range.end {
+            fragment.end = self.range.end.clone();
         }
-        (piece.start < piece.end).then_some(piece)
+        (fragment.start < fragment.end).then_some(fragment)
     }
 
-    /// Takes the next range if iteration enters it at `left`, where it leaves the one before, or
-    /// anywhere if it is in none.
-    fn enter(&mut self, left: Option<&Slice>) -> Option<(Slice, Deletion)> {
+    /// Opens the next fragment if it starts at `exit_position`, or unconditionally if that is
+    /// `None`.
+    fn enter(&mut self, exit_position: Option<&Slice>) -> Option<(Slice, Deletion)> {
         let next = self.next.as_ref()?;
         let (enter, leave) =
             if self.reversed { (&next.end, &next.start) } else { (&next.start, &next.end) };
-        if left.is_some_and(|left| left != enter) {
+        if exit_position.is_some_and(|exit_position| exit_position != enter) {
             return None;
         }
         let (enter, deletion) = (enter.clone(), next.deletion);
         self.open = Some((leave.clone(), deletion));
-        self.next = self.next_piece();
+        self.next = self.next_fragment();
         Some((enter, deletion))
     }
 }
@@ -197,9 +198,11 @@ impl Iterator for Markers {
                 let (entered, deletion) = self.enter(None)?;
                 (entered, Deletion::NONE, deletion)
             }
-            Some((left, deletion)) => {
-                let to = self.enter(Some(&left)).map_or(Deletion::NONE, |(_, deletion)| deletion);
-                (left, deletion, to)
+            Some((exit_position, deletion)) => {
+                let to = self
+                    .enter(Some(&exit_position))
+                    .map_or(Deletion::NONE, |(_, deletion)| deletion);
+                (exit_position, deletion, to)
             }
         };
         let (before, after) = if self.reversed { (to, from) } else { (from, to) };

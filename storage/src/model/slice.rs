@@ -1,4 +1,4 @@
-//! Cheap shared bytes: a reference-counted block and a range of it.
+//! Cheaply cloneable byte slices backed by reference-counted blocks.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -7,10 +7,10 @@ use std::hash::{Hash, Hasher};
 use std::ops::{Deref, Range};
 use std::sync::Arc;
 
-/// A range of a shared block of bytes; a clone counts a reference and copies nothing.
+/// A range of a shared byte block. Cloning increments a reference count and copies nothing.
 ///
-/// Compares, orders and hashes as the bytes it shows. Blocks are far below 4 GiB: everything that
-/// becomes one is bounded by `MAX_MUTATION_BYTES` or by a block size.
+/// Comparison and hashing use the bytes in the range. Blocks are far below 4 GiB, since they are
+/// bounded by `MAX_MUTATION_BYTES` or an SSTable block size.
 #[derive(Default)]
 pub struct Slice {
     block: Arc<[u8]>,
@@ -20,28 +20,28 @@ pub struct Slice {
 }
 
 impl Slice {
-    /// A slice of its own block with these bytes.
+    /// Copies `bytes` into a new block.
     pub fn copy(bytes: &[u8]) -> Slice {
         Slice::from(Arc::<[u8]>::from(bytes))
     }
 
-    /// The bytes shown.
+    /// Returns the bytes of the slice.
     pub fn as_bytes(&self) -> &[u8] {
         self.block.get(self.start as usize..self.end as usize).unwrap_or_default()
     }
 
-    /// The part of this slice at `range`, cut down to what there is.
+    /// Returns the subslice at `range`, clamped to this slice.
     #[must_use]
     pub fn sub(&self, range: Range<usize>) -> Slice {
         debug_assert!(range.start <= range.end && range.end <= self.len());
         let end = range.end.min(self.len());
         let start = range.start.min(end);
-        // Both fit: they are at most `self.end - self.start`, which is a u32.
+        // The casts are lossless: both values are at most `self.end - self.start`.
         let block = self.block.clone();
         Slice { block, start: self.start + start as u32, end: self.start + end as u32 }
     }
 
-    /// As [`Slice::sub`], but takes over the reference to the block.
+    /// Like [`Slice::sub`], but reuses this slice's reference to the block.
     #[must_use]
     pub fn into_sub(mut self, range: Range<usize>) -> Slice {
         debug_assert!(range.start <= range.end && range.end <= self.len());
@@ -51,13 +51,13 @@ impl Slice {
         self
     }
 
-    /// Length of the whole block that this slice keeps alive.
+    /// Returns the length of the whole block that this slice keeps alive.
     pub fn block_len(&self) -> usize {
         self.block.len()
     }
 
-    /// `part` as a slice that shares this one's block, if it lies inside this slice; otherwise a
-    /// copy.
+    /// Returns `part` as a slice that shares this block if it lies within this slice, and copies it
+    /// otherwise.
     #[must_use]
     pub fn share(&self, part: &[u8]) -> Slice {
         let base = self.as_bytes().as_ptr() as usize;
@@ -76,7 +76,8 @@ impl Clone for Slice {
         Slice { block: self.block.clone(), start: self.start, end: self.end }
     }
 
-    /// Counts no reference if both show the same block already, as neighbours in a file do.
+    /// Skips the reference count update if both slices share a block, as adjacent SSTable entries
+    /// do.
     #[inline]
     fn clone_from(&mut self, other: &Slice) {
         if !Arc::ptr_eq(&self.block, &other.block) {
@@ -88,7 +89,7 @@ impl Clone for Slice {
 
 impl From<Arc<[u8]>> for Slice {
     fn from(block: Arc<[u8]>) -> Slice {
-        debug_assert!(u32::try_from(block.len()).is_ok(), "a block over 4 GiB");
+        debug_assert!(u32::try_from(block.len()).is_ok(), "block exceeds 4 GiB");
         let end = u32::try_from(block.len()).unwrap_or(u32::MAX);
         Slice { block, start: 0, end }
     }
@@ -164,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_share_the_block_and_compare_by_bytes() {
+    fn subslices_share_block_and_compare_by_bytes() {
         let whole = Slice::copy(b"abcdef");
         let part = whole.sub(2..4);
         assert_eq!(part, Slice::copy(b"cd"));
@@ -178,20 +179,20 @@ mod tests {
     }
 
     #[test]
-    fn a_slice_takes_over_another_whatever_it_showed_before() {
-        let (one, other) = (Slice::copy(b"abcdef"), Slice::copy(b"ghi"));
-        let mut slice = one.sub(0..2);
-        for next in [one.sub(3..6), other.sub(1..2), other.clone(), one.clone()] {
+    fn clone_from_replaces_block_and_range() {
+        let (first, other) = (Slice::copy(b"abcdef"), Slice::copy(b"ghi"));
+        let mut slice = first.sub(0..2);
+        for next in [first.sub(3..6), other.sub(1..2), other.clone(), first.clone()] {
             slice.clone_from(&next);
             assert_eq!(slice, next);
             assert!(Arc::ptr_eq(&slice.block, &next.block));
         }
-        // The two names, and `slice`.
-        assert_eq!((Arc::strong_count(&one.block), Arc::strong_count(&other.block)), (2, 1));
+        // Only the two bindings and `slice` hold references.
+        assert_eq!((Arc::strong_count(&first.block), Arc::strong_count(&other.block)), (2, 1));
     }
 
     #[test]
-    fn a_part_of_a_neighbouring_slice_is_copied_or_shared_but_always_right() {
+    fn share_handles_parts_outside_the_slice() {
         let whole = Slice::copy(b"abcdef");
         let tail = whole.sub(3..6);
         assert_eq!(&*tail.share(&whole[0..2]), b"ab");

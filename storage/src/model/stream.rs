@@ -1,40 +1,39 @@
-//! What every source of rows yields inside a partition: memtable, SSTable and their merge.
+//! The items that memtables, SSTables and merges yield within a partition.
 
 use crate::model::{Deletion, PartitionKey, Slice};
 
-/// The next thing of a partition, in position order, forwards or backwards.
+/// A row or range tombstone marker, yielded in ascending or descending position order.
 ///
-/// A row may be covered by the range deletion around it: sources do not apply their own
-/// deletions. Markers never overlap. Asked for a range of positions, a source clips its range
-/// deletions to it: one that is open where iteration begins comes first, as a marker there
-/// (at `range.start` going forwards, at `range.end` going backwards), and one that is open where
-/// it ends is closed by a last marker there.
+/// Sources do not apply their own deletions, so a row may be covered by the enclosing range
+/// tombstone. Markers never overlap. A source clips range tombstones to the requested range: one
+/// that is open where iteration starts produces a marker there (`range.start` forwards, `range.end`
+/// in reverse), and one that is open where iteration ends is closed by a final marker.
 ///
-/// Whatever the direction, `before` is in force just below the position and `after` from the
-/// position on, so a row at a marker's own position is under `after`: going forwards the marker
-/// comes before the row, going backwards behind it.
+/// In both directions, `before` applies just below the position and `after` from the position
+/// onwards. A row at a marker's position is thus covered by `after`, so the marker precedes the row
+/// going forwards and follows it in reverse.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unfiltered {
     /// A row.
     Row {
-        /// Where it stands.
+        /// The clustering position.
         position: Slice,
-        /// Its bytes, see [`crate::model::RowRef`].
+        /// The encoded row; see [`crate::model::RowRef`].
         row: Slice,
     },
-    /// The range deletion in force changes here.
+    /// A range tombstone marker: the open range deletion changes at this position.
     Marker {
-        /// Where it changes.
+        /// The clustering position.
         position: Slice,
-        /// In force below; `Deletion::NONE` if none is.
+        /// The deletion below the position, or `Deletion::NONE`.
         before: Deletion,
-        /// In force from here on; `Deletion::NONE` if none is.
+        /// The deletion from the position onwards, or `Deletion::NONE`.
         after: Deletion,
     },
 }
 
 impl Unfiltered {
-    /// Where it stands.
+    /// Returns the clustering position.
     pub fn position(&self) -> &Slice {
         match self {
             Unfiltered::Row { position, .. } | Unfiltered::Marker { position, .. } => position,
@@ -51,20 +50,20 @@ impl Unfiltered {
     }
 }
 
-/// An [`Unfiltered`] in the memory of its source.
+/// An [`Unfiltered`] borrowed from its source.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum UnfilteredRef<'a> {
     Row { position: &'a [u8], row: &'a [u8] },
     Marker { before: Deletion, after: Deletion },
 }
 
-/// What stands before the rows of a partition.
+/// The partition-level data that precedes the rows.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PartitionHead {
-    /// Its key.
+pub struct PartitionHeader {
+    /// The partition key.
     pub key: PartitionKey,
-    /// The deletion of the whole partition, or `Deletion::NONE`.
+    /// The partition deletion, or `Deletion::NONE`.
     pub deletion: Deletion,
-    /// The static row, if there is one; it too may be covered by `deletion`.
+    /// The static row, if any. It may be shadowed by `deletion`.
     pub static_row: Option<Slice>,
 }

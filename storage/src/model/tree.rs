@@ -1,9 +1,8 @@
-//! A persistent ordered tree: a clone of the root is a snapshot that later changes do not touch.
+//! A persistent B+tree ordered by key bytes. Cloning it takes a snapshot.
 //!
-//! A B+tree of items ordered by their key bytes. A change copies the nodes on its path that some
-//! snapshot still holds and works in place on the others. Items that arrive in ascending or
-//! descending order fill nodes completely. The tree knows how much heap its nodes take; what the
-//! items point to is their owner's to count.
+//! Updates copy the nodes on their path that a snapshot shares, and modify the others in place.
+//! Ascending or descending inserts fill nodes completely. The tree tracks the heap usage of its
+//! nodes; memory referenced by items is the caller's to account for.
 
 use std::sync::Arc;
 
@@ -16,16 +15,16 @@ mod tests;
 
 pub(crate) use iter::TreeIter;
 
-/// Items of a leaf, and children of an inner node, at most.
-const WIDTH: usize = 32;
+/// Maximum number of items in a leaf or children of an inner node.
+const FANOUT: usize = 32;
 
-/// What a tree can hold.
-pub(crate) trait Item: Clone {
-    /// What orders the items; must not change while the item is in a tree.
+/// An item that can be stored in a [`Tree`].
+pub(crate) trait TreeItem: Clone {
+    /// Returns the sort key, which must not change while the item is in a tree.
     fn key(&self) -> &[u8];
 
-    /// See [`memory::touch`]; nothing to do for items that point to nothing.
-    fn touch(&self) {}
+    /// Prefetches the memory that the item references, if any. See [`memory::prefetch`].
+    fn prefetch(&self) {}
 }
 
 /// A persistent ordered tree of items with distinct keys.
@@ -33,93 +32,93 @@ pub(crate) trait Item: Clone {
 pub(crate) struct Tree<T> {
     root: Option<Arc<Node<T>>>,
     len: usize,
-    heap: usize,
+    heap_bytes: usize,
 }
 
 #[derive(Clone, Debug)]
 enum Node<T> {
     /// Never empty.
     Leaf(Vec<T>),
-    /// `lows[i]` is a lower bound of `children[i + 1]`, and above everything in `children[i]`.
-    Inner { lows: Vec<Slice>, children: Vec<Arc<Node<T>>> },
+    /// `separators[i]` is a lower bound of `children[i + 1]` and greater than all keys in
+    /// `children[i]`.
+    Inner { separators: Vec<Slice>, children: Vec<Arc<Node<T>>> },
 }
 
 impl<T> Default for Tree<T> {
     fn default() -> Tree<T> {
-        Tree { root: None, len: 0, heap: 0 }
+        Tree { root: None, len: 0, heap_bytes: 0 }
     }
 }
 
-impl<T: Item> Tree<T> {
-    /// Number of items.
+impl<T: TreeItem> Tree<T> {
     pub(crate) fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether there are no items.
     pub(crate) fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Bytes of heap that the nodes take, counted as if nothing were shared with snapshots.
-    pub(crate) fn heap(&self) -> usize {
-        self.heap
+    /// Returns the heap usage of the nodes, ignoring any sharing with snapshots.
+    pub(crate) fn heap_bytes(&self) -> usize {
+        self.heap_bytes
     }
 
-    /// The item with this key.
     pub(crate) fn get(&self, key: &[u8]) -> Option<&T> {
         let mut node = self.root.as_deref()?;
         loop {
             match node {
                 Node::Leaf(items) => return items.get(find(items, key).ok()?),
-                Node::Inner { lows, children } => node = &children[child_of(lows, key)],
+                Node::Inner { separators, children } => {
+                    node = &children[child_index(separators, key)]
+                }
             }
         }
     }
 
-    /// The last item with a key at or below `key`.
+    /// Returns the last item with a key at or below `key`.
     pub(crate) fn floor(&self, key: &[u8]) -> Option<&T> {
         let (items, index) = self.seek_back(key, true)?;
         items.get(index)
     }
 
-    /// The last item with a key below `key`.
+    /// Returns the last item with a key below `key`.
     pub(crate) fn below(&self, key: &[u8]) -> Option<&T> {
         let (items, index) = self.seek_back(key, false)?;
         items.get(index)
     }
 
-    /// Calls `change` with the item of this key, to change all but its key; or with `None`, and
-    /// then inserts what it returns, which must have this key.
+    /// Calls `change` with the item for `key`, whose key it must not modify. If there is none,
+    /// calls it with `None` and inserts the returned item, which must have this key.
     pub(crate) fn update(&mut self, key: &[u8], change: impl FnOnce(Option<&mut T>) -> Option<T>) {
         let Some(root) = &mut self.root else {
             if let Some(item) = change(None) {
                 debug_assert_eq!(item.key(), key);
                 let root = Node::Leaf(vec![item]);
-                self.heap += root.heap();
+                self.heap_bytes += root.heap_bytes();
                 self.root = Some(Arc::new(root));
                 self.len = 1;
             }
             return;
         };
-        let mut edit = Edit { heap: self.heap, added: false, edge: Edge::BOTH };
+        let mut edit = TreeUpdate { heap_bytes: self.heap_bytes, added: false, edge: Edge::BOTH };
         let split = edit.update(root, key, change);
-        if let Some((low, right)) = split {
+        if let Some((separator, right)) = split {
             let children = vec![root.clone(), right];
-            let grown = Node::Inner { lows: vec![low], children };
-            edit.heap += grown.heap();
-            *root = Arc::new(grown);
+            let new_root = Node::Inner { separators: vec![separator], children };
+            edit.heap_bytes += new_root.heap_bytes();
+            *root = Arc::new(new_root);
         }
-        self.heap = edit.heap;
+        self.heap_bytes = edit.heap_bytes;
         self.len += usize::from(edit.added);
     }
 
-    /// Inserts the item, replacing one of the same key.
+    /// Inserts the item, replacing any with the same key.
     pub(crate) fn insert(&mut self, item: T) {
         let key = Slice::copy(item.key());
-        self.update(&key, |own| match own {
-            Some(own) => {
-                *own = item;
+        self.update(&key, |existing| match existing {
+            Some(existing) => {
+                *existing = item;
                 None
             }
             None => Some(item),
@@ -130,30 +129,30 @@ impl<T: Item> Tree<T> {
     pub(crate) fn remove(&mut self, key: &[u8]) -> Option<T> {
         self.get(key)?;
         let root = self.root.as_mut()?;
-        let removed = remove(root, key, &mut self.heap);
+        let removed = remove(root, key, &mut self.heap_bytes);
         if removed.is_some() {
             self.len -= 1;
         }
         if self.len == 0 {
             self.root = None;
-            self.heap = 0;
+            self.heap_bytes = 0;
         }
         removed
     }
 
-    /// Drops the tree; faster than by itself if it is large and was not used of late.
+    /// Drops the tree with prefetching, which is faster for a large, cold tree.
     pub(crate) fn free(self) {
         self.root.into_iter().for_each(free);
     }
 
-    /// The leaf and index of the first item at or above `key`, or above it if not `inclusive`.
+    /// Returns the leaf and index of the first item above `key`, or at it if `inclusive`.
     fn seek(&self, key: &[u8], inclusive: bool) -> Option<(&Arc<Node<T>>, usize)> {
         let mut node = self.root.as_ref()?;
         let mut right = None;
         loop {
             match &**node {
-                Node::Inner { lows, children } => {
-                    let index = child_of(lows, key);
+                Node::Inner { separators, children } => {
+                    let index = child_index(separators, key);
                     right = children.get(index + 1).or(right);
                     node = &children[index];
                 }
@@ -176,23 +175,23 @@ impl<T: Item> Tree<T> {
         }
     }
 
-    /// The leaf and index of the last item below `key`, or at or below it if `inclusive`.
+    /// Returns the leaf and index of the last item below `key`, or at it if `inclusive`.
     fn seek_back_leaf(&self, key: &[u8], inclusive: bool) -> Option<(&Arc<Node<T>>, usize)> {
         let mut node = self.root.as_ref()?;
         let mut left = None;
         loop {
             match &**node {
-                Node::Inner { lows, children } => {
-                    let index = child_of(lows, key);
+                Node::Inner { separators, children } => {
+                    let index = child_index(separators, key);
                     left = index.checked_sub(1).and_then(|index| children.get(index)).or(left);
                     node = &children[index];
                 }
                 Node::Leaf(items) => {
-                    let behind = match find(items, key) {
+                    let upper = match find(items, key) {
                         Ok(index) if inclusive => index + 1,
                         Ok(index) | Err(index) => index,
                     };
-                    if let Some(index) = behind.checked_sub(1) {
+                    if let Some(index) = upper.checked_sub(1) {
                         return Some((node, index));
                     }
                     node = left?;
@@ -211,20 +210,21 @@ impl<T: Item> Tree<T> {
 }
 
 impl<T> Node<T> {
-    /// Bytes of heap that this node takes, without its children and the bytes of its low keys,
-    /// which are counted as they come and go.
-    fn heap(&self) -> usize {
-        let own = memory::shared(size_of::<Node<T>>());
-        own + match self {
-            Node::Leaf(items) => memory::allocation(items.capacity() * size_of::<T>()),
-            Node::Inner { lows, children } => {
-                memory::allocation(lows.capacity() * size_of::<Slice>())
-                    + memory::allocation(children.capacity() * size_of::<Arc<Node<T>>>())
+    /// Returns this node's heap usage, excluding children and separator bytes, which are accounted
+    /// for separately.
+    fn heap_bytes(&self) -> usize {
+        let node_bytes = memory::arc_size(size_of::<Node<T>>());
+        node_bytes
+            + match self {
+                Node::Leaf(items) => memory::allocation_size(items.capacity() * size_of::<T>()),
+                Node::Inner { separators, children } => {
+                    memory::allocation_size(separators.capacity() * size_of::<Slice>())
+                        + memory::allocation_size(children.capacity() * size_of::<Arc<Node<T>>>())
+                }
             }
-        }
     }
 
-    /// The items of a leaf.
+    /// Returns the items of a leaf, or nothing for an inner node.
     fn items(&self) -> &[T] {
         match self {
             Node::Leaf(items) => items,
@@ -233,24 +233,24 @@ impl<T> Node<T> {
     }
 }
 
-fn free<T: Item>(node: Arc<Node<T>>) {
+fn free<T: TreeItem>(node: Arc<Node<T>>) {
     match Arc::into_inner(node) {
-        Some(Node::Leaf(items)) => items.iter().for_each(T::touch),
+        Some(Node::Leaf(items)) => items.iter().for_each(T::prefetch),
         Some(Node::Inner { children, .. }) => children.into_iter().for_each(free),
-        // A snapshot still holds it.
+        // Still shared with a snapshot.
         None => {}
     }
 }
 
-fn find<T: Item>(items: &[T], key: &[u8]) -> Result<usize, usize> {
+fn find<T: TreeItem>(items: &[T], key: &[u8]) -> Result<usize, usize> {
     items.binary_search_by(|item| item.key().cmp(key))
 }
 
-fn child_of(lows: &[Slice], key: &[u8]) -> usize {
-    lows.partition_point(|low| low.as_bytes() <= key)
+fn child_index(separators: &[Slice], key: &[u8]) -> usize {
+    separators.partition_point(|separator| separator.as_bytes() <= key)
 }
 
-/// On which edges of the tree a node lies.
+/// Whether a node lies on the leftmost or rightmost path of the tree.
 #[derive(Clone, Copy)]
 struct Edge {
     left: bool,
@@ -260,10 +260,9 @@ struct Edge {
 impl Edge {
     const BOTH: Edge = Edge { left: true, right: true };
 
-    /// As [`find`], for an item that may be new. Items that arrive in order, ascending or descending,
-    /// belong beyond the outermost one. Its key was written a moment ago, and is at hand; those that a
-    /// search would ask first are not, and each would be a wait for memory.
-    fn find<T: Item>(self, items: &[T], key: &[u8]) -> Result<usize, usize> {
+    /// Like [`find`], but checks the outermost item first. Sequential inserts land beyond it, and
+    /// its key is still cached, whereas each binary search probe would be a cache miss.
+    fn find<T: TreeItem>(self, items: &[T], key: &[u8]) -> Result<usize, usize> {
         if self.right && items.last().is_some_and(|last| last.key() < key) {
             return Err(items.len());
         }
@@ -273,37 +272,37 @@ impl Edge {
         find(items, key)
     }
 
-    /// As [`child_of`], likewise.
-    fn child_of(self, lows: &[Slice], key: &[u8]) -> usize {
-        if self.right && lows.last().is_some_and(|last| last.as_bytes() <= key) {
-            return lows.len();
+    /// Like [`child_index`], with the same fast path.
+    fn child_index(self, separators: &[Slice], key: &[u8]) -> usize {
+        if self.right && separators.last().is_some_and(|last| last.as_bytes() <= key) {
+            return separators.len();
         }
-        if self.left && lows.first().is_some_and(|first| key < first.as_bytes()) {
+        if self.left && separators.first().is_some_and(|first| key < first.as_bytes()) {
             return 0;
         }
-        child_of(lows, key)
+        child_index(separators, key)
     }
 }
 
-/// A change on its way down the tree.
-struct Edit {
-    heap: usize,
+/// The state of an update as it descends the tree.
+struct TreeUpdate {
+    heap_bytes: usize,
     added: bool,
     edge: Edge,
 }
 
-impl Edit {
-    /// Changes the subtree; gives the right half and its low key if the node had to be split.
-    fn update<T: Item>(
+impl TreeUpdate {
+    /// Updates the subtree. If the node splits, returns the separator and the right half.
+    fn update<T: TreeItem>(
         &mut self,
         node: &mut Arc<Node<T>>,
         key: &[u8],
         change: impl FnOnce(Option<&mut T>) -> Option<T>,
     ) -> Option<(Slice, Arc<Node<T>>)> {
-        let before = node.heap();
-        let own = Arc::make_mut(node);
+        let before = node.heap_bytes();
+        let node_mut = Arc::make_mut(node);
         let edge = self.edge;
-        let split = match own {
+        let split = match node_mut {
             Node::Leaf(items) => match edge.find(items, key) {
                 Ok(index) => {
                     change(items.get_mut(index));
@@ -315,31 +314,33 @@ impl Edit {
                     item.and_then(|item| {
                         debug_assert_eq!(item.key(), key);
                         let right = insert_splitting(items, index, item, edge)?;
-                        let low = Slice::copy(right.first()?.key());
-                        self.heap += memory::shared(low.len());
-                        Some((low, Node::Leaf(right)))
+                        let separator = Slice::copy(right.first()?.key());
+                        self.heap_bytes += memory::arc_size(separator.len());
+                        Some((separator, Node::Leaf(right)))
                     })
                 }
             },
-            Node::Inner { lows, children } => {
-                let index = edge.child_of(lows, key);
+            Node::Inner { separators, children } => {
+                let index = edge.child_index(separators, key);
                 self.edge.left &= index == 0;
                 self.edge.right &= index + 1 == children.len();
                 let child = self.update(&mut children[index], key, change);
-                child.and_then(|(low, right)| insert_child(lows, children, index, low, right, edge))
+                child.and_then(|(separator, right)| {
+                    insert_child(separators, children, index, separator, right, edge)
+                })
             }
         };
-        let right = split.map(|(low, right)| {
-            self.heap += right.heap();
-            (low, Arc::new(right))
+        let right = split.map(|(separator, right)| {
+            self.heap_bytes += right.heap_bytes();
+            (separator, Arc::new(right))
         });
-        self.heap = self.heap + own.heap() - before;
+        self.heap_bytes = self.heap_bytes + node_mut.heap_bytes() - before;
         right
     }
 }
 
-/// Where to split a full node that gets a new element at `index`: in the middle, but at the end
-/// for elements that arrive in order, so that the nodes they leave behind stay full.
+/// Chooses where to split a full node for an insert at `index`: normally in the middle, but at the
+/// edge for sequential inserts, so that nodes stay full.
 fn split_point(len: usize, index: usize, edge: Edge) -> usize {
     if edge.right && index == len {
         len
@@ -351,7 +352,7 @@ fn split_point(len: usize, index: usize, edge: Edge) -> usize {
 }
 
 fn insert_splitting<T>(items: &mut Vec<T>, index: usize, item: T, edge: Edge) -> Option<Vec<T>> {
-    if items.len() < WIDTH {
+    if items.len() < FANOUT {
         items.insert(index, item);
         return None;
     }
@@ -366,48 +367,49 @@ fn insert_splitting<T>(items: &mut Vec<T>, index: usize, item: T, edge: Edge) ->
 }
 
 fn insert_child<T>(
-    lows: &mut Vec<Slice>,
+    separators: &mut Vec<Slice>,
     children: &mut Vec<Arc<Node<T>>>,
     index: usize,
-    low: Slice,
+    separator: Slice,
     child: Arc<Node<T>>,
     edge: Edge,
 ) -> Option<(Slice, Node<T>)> {
-    lows.insert(index, low);
+    separators.insert(index, separator);
     children.insert(index + 1, child);
-    if children.len() <= WIDTH {
+    if children.len() <= FANOUT {
         return None;
     }
-    // The child that was split is the first of the tree, or the new one is its last: then items
-    // arrive in order, and all but that one child stay together.
+    // If the first child of the tree split or the new child is its last, inserts are sequential, so
+    // keep all other children together.
     let index = if index == 0 { 0 } else { index + 1 };
     let at = split_point(children.len() - 1, index, edge).max(1);
     let right = children.split_off(at);
-    let right_lows = lows.split_off(at);
-    let low = lows.pop()?;
-    Some((low, Node::Inner { lows: right_lows, children: right }))
+    let right_separators = separators.split_off(at);
+    let separator = separators.pop()?;
+    Some((separator, Node::Inner { separators: right_separators, children: right }))
 }
 
-/// Removes the item; nodes that become empty go, others are not joined.
-fn remove<T: Item>(node: &mut Arc<Node<T>>, key: &[u8], heap: &mut usize) -> Option<T> {
-    let before = node.heap();
-    let own = Arc::make_mut(node);
-    let removed = match own {
+/// Removes the item. Empty nodes are dropped, but underfull ones are not merged.
+fn remove<T: TreeItem>(node: &mut Arc<Node<T>>, key: &[u8], heap_bytes: &mut usize) -> Option<T> {
+    let before = node.heap_bytes();
+    let node_mut = Arc::make_mut(node);
+    let removed = match node_mut {
         Node::Leaf(items) => find(items, key).ok().map(|index| items.remove(index)),
-        Node::Inner { lows, children } => {
-            let index = child_of(lows, key);
-            let removed = remove(&mut children[index], key, heap);
+        Node::Inner { separators, children } => {
+            let index = child_index(separators, key);
+            let removed = remove(&mut children[index], key, heap_bytes);
             if children[index].is_empty() {
-                *heap -= children[index].heap();
+                *heap_bytes -= children[index].heap_bytes();
                 children.remove(index);
-                if !lows.is_empty() {
-                    *heap -= memory::shared(lows.remove(index.saturating_sub(1)).len());
+                if !separators.is_empty() {
+                    *heap_bytes -=
+                        memory::arc_size(separators.remove(index.saturating_sub(1)).len());
                 }
             }
             removed
         }
     };
-    *heap = *heap + own.heap() - before;
+    *heap_bytes = *heap_bytes + node_mut.heap_bytes() - before;
     removed
 }
 

@@ -1,30 +1,29 @@
-//! How a table's SSTables are compacted.
+//! Compaction options.
 //!
-//! There are two strategies. The unified one levels files by density; tiered and levelled
-//! compaction are settings of it. The one of time windows keeps what was written in one stretch
-//! of time together, for data that expires.
+//! The unified strategy assigns SSTables to levels by density; tiered and leveled compaction are
+//! configurations of it. The time window strategy groups data by write time and suits expiring
+//! data.
 
-/// How a table's SSTables are compacted; changed by `alter_table` while the engine runs.
+/// A table's compaction options. Can be changed at run time with `alter_table`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CompactionOptions {
-    /// Background compaction runs at all; `compact()` on request always does.
+    /// Enables automatic compaction. Requested compactions always run.
     pub enabled: bool,
-    /// Which SSTables are merged, and when.
+    /// The compaction strategy.
     pub strategy: StrategyOptions,
-    /// A lone SSTable is rewritten when this share of its contents are tombstones that may be
-    /// purged; `None` for never.
+    /// Fraction of purgeable tombstones above which an SSTable is compacted on its own. `None`
+    /// disables tombstone compactions.
     pub tombstone_ratio_max: Option<f64>,
-    /// An SSTable is not rewritten for its tombstones before it is this old.
+    /// Minimum age of an SSTable before a tombstone compaction.
     pub tombstone_interval_seconds: i64,
-    /// An SSTable is rewritten for its tombstones even if other files overlap it that are so old
-    /// that its tombstones may have to stay.
+    /// Runs tombstone compactions even if older overlapping SSTables may prevent purging.
     pub tombstone_unchecked: bool,
-    /// Only what is repaired is purged. There is no repair yet: nothing is purged.
+    /// Purges only repaired data. Repair is not implemented yet, so this disables purging.
     pub only_purge_repaired: bool,
-    /// Whether whole SSTables have expired is looked at this often.
+    /// Interval between checks for fully expired SSTables.
     pub expired_check_seconds: i64,
-    /// Expired SSTables are dropped even if what they delete is still in others, where it comes
-    /// back to life.
+    /// Drops fully expired SSTables even if they shadow data in other SSTables, which is then
+    /// resurrected.
     pub expired_ignores_overlaps: bool,
 }
 
@@ -44,45 +43,48 @@ impl Default for CompactionOptions {
 }
 
 impl CompactionOptions {
-    /// The unified strategy with one scaling parameter for all levels, all else by default.
-    pub fn scaled(scaling: i32) -> CompactionOptions {
+    /// Returns the default options with one unified scaling parameter for all levels.
+    pub fn with_scaling(scaling: i32) -> CompactionOptions {
         let unified = UnifiedOptions { scaling: vec![scaling], ..UnifiedOptions::default() };
         let strategy = StrategyOptions::Unified(unified);
         CompactionOptions { strategy, ..CompactionOptions::default() }
     }
 }
 
-/// A strategy and what it understands.
+/// A compaction strategy and its options.
 #[derive(Clone, Debug, PartialEq)]
 pub enum StrategyOptions {
-    /// Levels by density.
+    /// Unified compaction: levels by density.
     Unified(UnifiedOptions),
-    /// One SSTable per stretch of time.
+    /// Time window compaction: one SSTable per window.
     TimeWindow(TimeWindowOptions),
 }
 
 /// Options of the unified strategy.
 #[derive(Clone, Debug, PartialEq)]
 pub struct UnifiedOptions {
-    /// The scaling parameter W of each level from the lowest; the last goes for all above it.
-    /// T4 = 2 (tiered, four files overlap before they are merged), N = 0, L4 = -2 (levelled, two
-    /// files overlap, each level is four times as dense). Empty is T4.
+    /// The scaling parameter W of each level, lowest first. The last one applies to all higher
+    /// levels, and an empty list means T4.
+    ///
+    /// T4 = 2 (tiered: merges four overlapping files), N = 0, L4 = -2 (leveled: merges two
+    /// overlapping files, and each level is four times as dense).
     pub scaling: Vec<i32>,
-    /// About the length that a file should have; the engine's if none.
+    /// Target SSTable size. Defaults to the engine's.
     pub target_bytes: Option<u64>,
-    /// The ring is cut into fewer than `base_shards` shards rather than into files shorter than
-    /// this; the engine's if none.
+    /// Minimum SSTable size: fewer than `base_shards` shards are used rather than producing smaller
+    /// files. Defaults to the engine's.
     pub min_bytes: Option<u64>,
-    /// About the length of a flush, from which levels are counted; the engine's guess if none.
+    /// Expected flush size, which is the base of the level hierarchy. Defaults to the engine's
+    /// estimate.
     pub flush_bytes: Option<u64>,
-    /// What is dense enough is cut into at least so many shards; at least 1.
+    /// Minimum shard count for sufficiently dense data. At least 1.
     pub base_shards: u32,
-    /// How much of growing density makes files longer instead of more shards, 0 to 1: at 0 files
-    /// keep the target length, at 1 there are never more than `base_shards`.
+    /// Fraction (0 to 1) of density growth that goes into larger files rather than more shards. At
+    /// 0 files keep the target size, and at 1 there are never more than `base_shards` shards.
     pub growth: f64,
-    /// At most so many files that overlap at one point are merged at once.
+    /// Maximum number of overlapping files merged at once.
     pub overlap_max: usize,
-    /// Which files are merged beside those that overlap at one point.
+    /// Selects which additional overlapping files are included.
     pub overlaps: OverlapInclusion,
 }
 
@@ -101,28 +103,28 @@ impl Default for UnifiedOptions {
     }
 }
 
-/// Which files of a level are merged when too many overlap at one point.
+/// The files of a level to merge when too many overlap at one token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OverlapInclusion {
-    /// Those alone.
+    /// Only the files that overlap at that token.
     None,
-    /// And those that overlap any of them.
+    /// Also the files that overlap any of those.
     Single,
-    /// And those that overlap these, and so on.
+    /// All transitively overlapping files.
     Transitive,
 }
 
-/// Options of the strategy of time windows.
+/// Options of the time window strategy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TimeWindowOptions {
-    /// Length of a window; at least 1.
+    /// Window length. At least 1.
     pub window_seconds: u64,
-    /// Writers count timestamps in so many units a second.
+    /// Resolution of write timestamps, in units per second.
     pub timestamps_per_second: u64,
-    /// So many files of one level overlap in the newest window before they are merged; at
+    /// Number of overlapping files in one level of the newest window that triggers a merge. At
     /// least 2.
     pub tier: u32,
-    /// At most so many files are merged at once; at least 2.
+    /// Maximum number of files merged at once. At least 2.
     pub files_max: usize,
 }
 

@@ -1,23 +1,23 @@
-//! Blocks that a read waits for, and blocks that were fetched for it.
+//! Blocks that a read is waiting for, and blocks pinned on its behalf.
 
 use std::sync::Arc;
 
 use crate::error::Result;
 use crate::sstable::{Block, BlockAccess, BlockCache, BlockRef, CacheAccess, ReadStop, SsTable};
 
-/// Blocks that must be fetched before a read can go on.
+/// Blocks that must be fetched before a read can resume.
 #[derive(Default)]
 pub struct BlockList {
     blocks: Vec<(Arc<SsTable>, BlockRef)>,
 }
 
 impl BlockList {
-    /// How many blocks are wanted.
+    /// Returns the number of blocks.
     pub fn len(&self) -> usize {
         self.blocks.len()
     }
 
-    /// Whether none is.
+    /// Returns whether the list is empty.
     pub fn is_empty(&self) -> bool {
         self.blocks.is_empty()
     }
@@ -34,20 +34,20 @@ impl std::fmt::Debug for BlockList {
     }
 }
 
-/// Blocks fetched for one read. They are kept until the read has got past the point where it
-/// missed them, so that it makes progress however small the cache is.
+/// Blocks fetched for one read. They stay pinned until the read advances past the miss, which
+/// guarantees progress however small the cache is.
 #[derive(Default)]
-pub(crate) struct Pinned {
+pub(crate) struct PinnedBlocks {
     blocks: Vec<(BlockRef, Arc<Block>)>,
 }
 
-impl Pinned {
-    /// Reads the listed blocks, waiting for the disk.
+impl PinnedBlocks {
+    /// Reads and pins the listed blocks. Blocks on disk I/O.
     pub(crate) fn fetch(&mut self, list: BlockList, cache: &BlockCache) -> Result<()> {
         for (table, block) in list.blocks {
-            let read = table.read_block(block)?;
-            cache.insert(block, read.clone());
-            self.blocks.push((block, read));
+            let data = table.read_block(block)?;
+            cache.insert(block, data.clone());
+            self.blocks.push((block, data));
         }
         Ok(())
     }
@@ -57,14 +57,14 @@ impl Pinned {
     }
 }
 
-/// Reaches pinned blocks, then whatever can be had without waiting.
+/// Non-blocking block access that checks the pinned blocks before the cache.
 pub(crate) struct PinnedAccess<'a> {
-    pinned: &'a Pinned,
+    pinned: &'a PinnedBlocks,
     cache: CacheAccess<'a>,
 }
 
 impl<'a> PinnedAccess<'a> {
-    pub(crate) fn new(pinned: &'a Pinned, cache: &'a BlockCache) -> PinnedAccess<'a> {
+    pub(crate) fn new(pinned: &'a PinnedBlocks, cache: &'a BlockCache) -> PinnedAccess<'a> {
         PinnedAccess { pinned, cache: CacheAccess::new(cache) }
     }
 }
@@ -72,8 +72,8 @@ impl<'a> PinnedAccess<'a> {
 impl BlockAccess for PinnedAccess<'_> {
     fn block(&self, table: &SsTable, block: BlockRef) -> Result<Arc<Block>, ReadStop> {
         let mut pinned = self.pinned.blocks.iter();
-        if let Some((_, found)) = pinned.find(|(name, _)| *name == block) {
-            return Ok(found.clone());
+        if let Some((_, data)) = pinned.find(|(block_ref, _)| *block_ref == block) {
+            return Ok(data.clone());
         }
         self.cache.block(table, block)
     }

@@ -1,40 +1,40 @@
-//! What a reader asks for, and how it is told.
+//! Read commands, sinks and work budgets.
 
 use super::blocks::BlockList;
 use crate::error::{Error, Result};
 use crate::model::{ColumnSet, PartitionBound, PartitionKey, PositionRange, RowRef, TableId};
 
-/// One read of one table.
+/// A read of one table.
 #[derive(Clone, Debug)]
 pub struct ReadCommand {
-    /// The table.
+    /// The table to read.
     pub table: TableId,
-    /// Which partitions, in which order.
+    /// The partitions to read.
     pub partitions: Partitions,
-    /// Clustering positions wanted in every partition: ascending and disjoint. Also ascending
-    /// when `reversed`. Empty: no rows, only partitions with a live static row.
+    /// Clustering slices to read in every partition, disjoint and ascending even if `reversed`. If
+    /// empty, only partitions with a live static row are returned.
     pub slices: Vec<PositionRange>,
-    /// Rows of a partition come in descending position order. Partitions are never reversed.
+    /// Returns each partition's rows in descending order. Partition order is never reversed.
     pub reversed: bool,
-    /// Which columns' cells are handed over; a row's existence is judged on all of them.
+    /// The columns to return. Row existence is determined from all columns.
     pub columns: ColumnSet,
-    /// The request's one idea of the time: seconds since the epoch.
+    /// The request's time for TTL evaluation, in seconds since the Unix epoch.
     pub now: i64,
-    /// At most this many rows of each partition; `u32::MAX` for no limit.
+    /// Per-partition row limit, or `u32::MAX` for none.
     pub rows_per_partition_max: u32,
-    /// Only tell which partitions exist, with their static rows: no rows are handed over.
+    /// Returns only the partitions and their static rows, without clustered rows.
     pub distinct: bool,
-    /// The read stops with `Read::TombstoneLimit` after stepping over more tombstones than this.
+    /// The read fails with `ReadStatus::TombstoneLimit` after scanning more tombstones than this.
     pub tombstones_max: u64,
 }
 
 impl ReadCommand {
-    /// A read of whole partitions: every row, every column, forwards, no limits.
+    /// Creates a forward read of all rows and columns, without limits.
     pub fn new(table: TableId, partitions: Partitions, now: i64) -> ReadCommand {
         ReadCommand {
             table,
             partitions,
-            slices: vec![PositionRange::whole()],
+            slices: vec![PositionRange::full()],
             reversed: false,
             columns: ColumnSet::All,
             now,
@@ -44,36 +44,36 @@ impl ReadCommand {
         }
     }
 
-    /// Refuses what no reader could answer rightly.
+    /// Validates the command.
     pub(crate) fn check(&self) -> Result<()> {
         let is_ordered = |pair: &[PositionRange]| matches!(pair, [a, b] if a.end <= b.start);
         let slices = &self.slices;
         if !slices.windows(2).all(is_ordered) || slices.iter().any(|s| s.start > s.end) {
-            return Err(Error::invalid("slices that are not ascending and disjoint"));
+            return Err(Error::invalid("slices must be ascending and disjoint"));
         }
         Ok(())
     }
 }
 
-/// Which partitions a command reads.
+/// The partitions selected by a read.
 #[derive(Clone, Debug)]
 pub enum Partitions {
     /// One partition.
     One(PartitionKey),
-    /// Several, read in the given order; keys must differ.
+    /// Distinct partitions, read in the given order.
     Many(Vec<PartitionKey>),
     /// All partitions between two bounds, in (token, key) order.
     Range {
-        /// Before the first.
+        /// The start bound.
         start: PartitionBound,
-        /// After the last.
+        /// The end bound.
         end: PartitionBound,
     },
 }
 
 impl Partitions {
-    /// The keys that are listed one by one.
-    pub(crate) fn listed(&self) -> &[PartitionKey] {
+    /// Returns the explicitly listed keys. Empty for a range.
+    pub(crate) fn keys(&self) -> &[PartitionKey] {
         match self {
             Partitions::One(key) => std::slice::from_ref(key),
             Partitions::Many(keys) => keys,
@@ -82,20 +82,20 @@ impl Partitions {
     }
 }
 
-/// Takes what a read finds, in order.
+/// Receives the results of a read, in order.
 pub trait Sink {
-    /// A partition with a live static row or a live row begins. When a resumed read enters a
-    /// partition in its middle, this is called only if another row follows.
+    /// Starts a partition that has a live static row or a live row. If a read resumes in the middle
+    /// of a partition, this is called only if another row follows.
     fn partition(&mut self, key: &PartitionKey, static_row: Option<RowRef<'_>>) -> Flow;
 
-    /// A live row: only live cells of the wanted columns.
+    /// Receives a live row, containing only the live cells of the selected columns.
     fn row(&mut self, position: &[u8], row: RowRef<'_>) -> Flow;
 
-    /// The partition that `partition` began has ended; not called after `Flow::Stop`.
+    /// Ends the current partition. Not called after `Flow::Stop`.
     fn end_partition(&mut self) -> Flow;
 }
 
-/// A closure takes rows by position, for whoever does not mind which partition they are of.
+/// A closure is a sink that receives rows and ignores partition boundaries.
 impl<F: FnMut(&[u8], RowRef<'_>) -> Flow> Sink for F {
     fn partition(&mut self, _: &PartitionKey, _: Option<RowRef<'_>>) -> Flow {
         Flow::Continue
@@ -110,21 +110,21 @@ impl<F: FnMut(&[u8], RowRef<'_>) -> Flow> Sink for F {
     }
 }
 
-/// What a sink wants next.
+/// A sink's instruction to the read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flow {
-    /// Go on.
+    /// Continue reading.
     Continue,
-    /// Skip what is left of this partition.
+    /// Skip the rest of this partition.
     NextPartition,
-    /// End the read: it returns `Read::Stopped`.
+    /// End the read with `ReadStatus::Stopped`.
     Stop,
 }
 
-/// How much work a call may do before it must yield.
+/// The work that a call may do before it must yield.
 #[derive(Clone, Copy, Debug)]
 pub struct Budget {
-    /// Units left: a row or a cell visited costs one, and so do 64 bytes.
+    /// Remaining units. Visiting a row or cell costs one, as do each 64 bytes.
     pub units: u64,
 }
 
@@ -132,34 +132,34 @@ impl Budget {
     /// A budget that never runs out.
     pub const UNLIMITED: Budget = Budget { units: u64::MAX };
 
-    /// A budget of `units`.
+    /// Creates a budget of `units`.
     pub fn new(units: u64) -> Budget {
         Budget { units }
     }
 
-    /// Takes the cost of visiting one row of `bytes` bytes.
+    /// Charges for visiting one row of `bytes` bytes.
     pub fn spend_row(&mut self, bytes: usize) {
         self.units = self.units.saturating_sub(1 + bytes as u64 / 64);
     }
 
-    /// Nothing is left.
-    pub fn is_spent(&self) -> bool {
+    /// Returns whether the budget is used up.
+    pub fn is_exhausted(&self) -> bool {
         self.units == 0
     }
 }
 
-/// How a call of `read` ended.
+/// The outcome of one call to `read`.
 #[derive(Debug)]
 #[must_use]
-pub enum Read {
-    /// Everything that the command names has been handed over.
+pub enum ReadStatus {
+    /// All selected data has been passed to the sink.
     Done,
-    /// The sink said `Flow::Stop`.
+    /// The sink returned `Flow::Stop`.
     Stopped,
-    /// These blocks must be fetched (`Engine::fetch`) before the read can go on.
+    /// These blocks must be fetched with `Engine::fetch` before the read can resume.
     NeedsBlocks(BlockList),
-    /// The budget is spent: call again with the same cursor.
+    /// The budget is exhausted. Call again with the same cursor.
     Yield,
-    /// The read stepped over more tombstones than the command allows.
+    /// The read scanned more tombstones than the command allows.
     TombstoneLimit,
 }

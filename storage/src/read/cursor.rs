@@ -1,230 +1,241 @@
-//! A read's place, and what it has built to go on from there.
+//! The resumable state of a read.
 //!
-//! What has been told to the sink is recorded in `Told`; everything else can be thrown away and
-//! built again from it, which is what resuming a paged read does. Between the calls of one read
-//! the built parts are kept: an atomic snapshot of the table, its sources, pinned blocks.
+//! `SinkProgress` records what the sink has received. All other state can be rebuilt from it, which
+//! is how a paged read resumes. Between the calls of one read, the cursor also retains the table
+//! snapshot, the sources and the pinned blocks.
 
 use std::sync::Arc;
 
 use arc_swap::{ArcSwap, Guard};
 
-use super::blocks::{BlockList, Pinned};
-use super::command::{Budget, Read, ReadCommand, Sink};
-use super::merge::Merge;
-use super::partitions::PartitionWalk;
-use super::run::Run;
-use super::single::{Buffers, Place, Tried, try_single};
+use super::blocks::{BlockList, PinnedBlocks};
+use super::command::{Budget, ReadCommand, ReadStatus, Sink};
+use super::merge::RowMerger;
+use super::partitions::PartitionScanner;
+use super::run::ReadDriver;
+use super::single::{FastPathOutcome, RowBuffers, SingleSourceState, try_single};
 use super::source::Source;
-use crate::engine::{Begun, View};
+use crate::engine::{ReadTracker, TableView};
 use crate::error::Result;
 use crate::metrics::Metrics;
 use crate::model::{LogPosition, PartitionBound, PartitionKey, Slice};
 use crate::sstable::BlockCache;
 
-/// A read's place, kept by the caller between calls of `Engine::read`.
+/// The state of a read, held by the caller between calls to `Engine::read`.
 #[derive(Default)]
 pub struct Cursor {
-    pub(super) told: Told,
-    /// Newest log position that the answer depends on.
-    pub(super) newest: LogPosition,
+    pub(super) progress: SinkProgress,
+    /// Newest log position that the response depends on.
+    pub(super) newest_log_position: LogPosition,
     pub(super) tombstones: u64,
-    /// Live rows told in this call.
-    pub(super) rows_told: u64,
-    pub(super) pinned: Pinned,
-    /// How the table counts the read.
-    pub(crate) begun: Begun,
-    /// SSTables that it has looked at.
+    /// Live rows emitted in this call.
+    pub(super) rows_emitted: u64,
+    pub(super) pinned: PinnedBlocks,
+    /// Per-table metrics state.
+    pub(crate) tracker: ReadTracker,
+    /// Number of SSTables accessed.
     pub(crate) sstables: usize,
-    work: Option<Box<Work>>,
+    state: Option<Box<ScanState>>,
 }
 
-/// How far the sink has been told.
+/// The position up to which results have been passed to the sink.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Told {
-    /// The partition to go on with; none before the first.
+pub(super) struct SinkProgress {
+    /// The current partition, or `None` before the first.
     pub(super) key: Option<PartitionKey>,
-    /// That partition is done with.
-    pub(super) is_past: bool,
-    /// The last row told of it.
+    pub(super) is_partition_done: bool,
+    /// The last row emitted from the partition.
     pub(super) position: Option<Slice>,
-    /// Rows told of it.
+    /// Rows emitted from the partition.
     pub(super) rows: u32,
-    /// The sink has seen its beginning in this read.
-    pub(super) is_announced: bool,
+    /// Whether `Sink::partition` has been called for it in this read.
+    pub(super) is_partition_started: bool,
 }
 
-/// What a read has built.
-pub(super) struct Work {
-    pub(super) view: Arc<View>,
-    pub(super) walk: PartitionWalk,
-    pub(super) merge: Merge,
-    pub(super) stage: Stage,
-    /// Index into the command's list of the key to look for next, once known.
+/// Iteration state that is retained between calls and can be rebuilt.
+pub(super) struct ScanState {
+    pub(super) view: Arc<TableView>,
+    pub(super) walk: PartitionScanner,
+    pub(super) merge: RowMerger,
+    pub(super) stage: ScanStage,
+    /// Index of the next key in the command's list, once known.
     pub(super) next_key: Option<usize>,
-    /// The sources of `Partitions::Range` have been collected.
+    /// Whether the sources for `Partitions::Range` have been collected.
     pub(super) has_range: bool,
-    /// Of a range: everything before this had been told when it was begun.
+    /// For a range, the bound at which this scan started.
     pub(super) start: PartitionBound,
-    /// Live bytes of the current static row; empty if there is none.
+    /// Live part of the current static row. Empty if there is none.
     pub(super) static_row: Vec<u8>,
-    /// Live bytes of the current row.
+    /// Live part of the current row.
     pub(super) live: Vec<u8>,
-    pub(super) buffers: Buffers,
+    pub(super) buffers: RowBuffers,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stage {
-    /// Nothing is open.
-    Between,
-    /// A partition is being looked for.
+pub(super) enum ScanStage {
+    /// No partition is open.
+    BetweenPartitions,
+    /// Seeking to a partition.
     Opening,
-    /// In a partition that only one source has.
-    Alone(Place),
-    /// In a partition of several sources, in the slice of this index, counted in reading order.
+    /// In a partition that has a single source.
+    SingleSource(SingleSourceState),
+    /// Merging the slice with this index, in read order, of a multi-source partition.
     Slice(usize),
-    /// Everything has been told.
+    /// The read is complete.
     End,
 }
 
-/// What the surroundings of a call give it.
+/// Engine resources used by a read.
 pub(crate) struct ReadContext<'a> {
     pub(crate) cache: &'a BlockCache,
     pub(crate) metrics: &'a Metrics,
 }
 
 impl Cursor {
-    /// A cursor before everything that `command` names.
+    /// Creates a cursor at the start of `command`.
     pub fn new(_command: &ReadCommand) -> Cursor {
         Cursor::default()
     }
 
-    /// A cursor that goes on after a page: with `Some(position)`, after that row of `key` in
-    /// reading order; with `None`, after the whole of `key`.
+    /// Creates a cursor that resumes after a page: after the row at `position` in `key`, in read
+    /// order, or after the whole partition if `position` is `None`.
     pub fn resume(key: PartitionKey, position: Option<Slice>) -> Cursor {
-        let is_past = position.is_none();
-        let told = Told { key: Some(key), is_past, position, ..Told::default() };
-        Cursor { told, ..Cursor::default() }
+        let is_partition_done = position.is_none();
+        let progress =
+            SinkProgress { key: Some(key), is_partition_done, position, ..SinkProgress::default() };
+        Cursor { progress, ..Cursor::default() }
     }
 
-    /// Counts rows of the resumed partition, told by earlier pages, against
+    /// Counts the rows that earlier pages returned from the resumed partition towards
     /// `rows_per_partition_max`.
     #[must_use]
-    pub fn with_rows_told(mut self, rows: u32) -> Cursor {
-        self.told.rows = rows;
+    pub fn with_rows_emitted(mut self, rows: u32) -> Cursor {
+        self.progress.rows = rows;
         self
     }
 
-    /// The newest log position of any memtable partition that the read has looked at. The answer
-    /// must be held until the engine's answer position has reached it.
-    pub fn newest(&self) -> LogPosition {
-        self.newest
+    /// Returns the newest log position of any memtable partition read. The response must be held
+    /// until the engine's acknowledged position reaches it.
+    pub fn newest_log_position(&self) -> LogPosition {
+        self.newest_log_position
     }
 
-    /// Tombstones stepped over so far.
+    /// Returns the number of tombstones scanned so far.
     pub fn tombstones(&self) -> u64 {
         self.tombstones
     }
 
-    /// How the read has been counted, for whoever goes on with it in another way.
-    pub fn begun(&self) -> Begun {
-        self.begun
+    /// Returns the read's metrics state, for continuing it as a replica read.
+    pub fn tracker(&self) -> ReadTracker {
+        self.tracker
     }
 
-    /// Counts tombstones from here on, as if a new page began.
-    pub fn forget_tombstones(&mut self) {
+    /// Resets the tombstone count, as at the start of a new page.
+    pub fn reset_tombstone_count(&mut self) {
         self.tombstones = 0;
     }
 
-    /// The partition that the read is in, or has last been in.
+    /// Returns the current or most recent partition.
     pub fn partition(&self) -> Option<&PartitionKey> {
-        self.told.key.as_ref()
+        self.progress.key.as_ref()
     }
 
     pub(crate) fn fetch(&mut self, list: BlockList, cache: &BlockCache) -> Result<()> {
         self.pinned.fetch(list, cache)
     }
 
-    /// Nothing has been read with this cursor yet, or nothing is left of what was built.
+    /// Returns whether the cursor holds no iteration state.
     pub(crate) fn is_fresh(&self) -> bool {
-        self.work.is_none()
+        self.state.is_none()
     }
 
-    /// Goes on until the budget is spent, blocks are missing, or the read has ended.
+    /// Runs until the budget is exhausted, blocks are missing, or the read ends.
     pub(crate) fn run(
         &mut self,
-        view: &ArcSwap<View>,
+        view: &ArcSwap<TableView>,
         command: &ReadCommand,
         sink: &mut dyn Sink,
         budget: &mut Budget,
         context: &ReadContext<'_>,
-    ) -> Result<Read> {
+    ) -> Result<ReadStatus> {
         let tombstones = self.tombstones;
-        let outcome = self.run_either(view, command, sink, budget, context);
+        let outcome = self.run_inner(view, command, sink, budget, context);
         context.metrics.read_tombstones.add(self.tombstones.saturating_sub(tombstones));
-        context.metrics.read_rows.add(std::mem::take(&mut self.rows_told));
-        if !matches!(outcome, Ok(Read::NeedsBlocks(_) | Read::Yield)) {
-            // A later call with this cursor would be a new page to its sink.
-            self.told.is_announced = false;
+        context.metrics.read_rows.add(std::mem::take(&mut self.rows_emitted));
+        if !matches!(outcome, Ok(ReadStatus::NeedsBlocks(_) | ReadStatus::Yield)) {
+            // A later call with this cursor starts a new page for its sink.
+            self.progress.is_partition_started = false;
         }
         outcome
     }
 
-    fn run_either(
+    fn run_inner(
         &mut self,
-        view: &ArcSwap<View>,
+        view: &ArcSwap<TableView>,
         command: &ReadCommand,
         sink: &mut dyn Sink,
         budget: &mut Budget,
         context: &ReadContext<'_>,
-    ) -> Result<Read> {
-        let mut work = match self.work.take() {
-            Some(work) => work,
+    ) -> Result<ReadStatus> {
+        let mut state = match self.state.take() {
+            Some(state) => state,
             None => {
-                // Only borrowed for a read that needs no more of it: every core counts the same
-                // references.
+                // Borrow the view unless the read must retain it, since all cores contend on its
+                // reference count.
                 let view = view.load();
                 match try_single(self, &view, command, sink, budget, context)? {
-                    Tried::Ended(read) => return Ok(read),
-                    Tried::Begun(read, source, place) => {
-                        let work = Work::alone(Guard::into_inner(view), source, place);
-                        self.work = Some(Box::new(work));
-                        return Ok(read);
+                    FastPathOutcome::Finished(status) => return Ok(status),
+                    FastPathOutcome::Suspended(status, source, partition_state) => {
+                        let state = ScanState::for_single_source(
+                            Guard::into_inner(view),
+                            source,
+                            partition_state,
+                        );
+                        self.state = Some(Box::new(state));
+                        return Ok(status);
                     }
-                    Tried::Other => Box::new(Work::new(Guard::into_inner(view))),
+                    FastPathOutcome::NotApplicable => {
+                        Box::new(ScanState::new(Guard::into_inner(view)))
+                    }
                 }
             }
         };
-        let mut run = Run { cursor: self, work: &mut work, command, sink, context };
-        let outcome = run.go_on(budget);
-        self.newest = self.newest.max(work.walk.newest);
-        self.sstables = work.walk.sstables();
-        if matches!(outcome, Ok(Read::NeedsBlocks(_) | Read::Yield)) {
-            self.work = Some(work);
+        let mut run = ReadDriver { cursor: self, state: &mut state, command, sink, context };
+        let outcome = run.resume(budget);
+        self.newest_log_position = self.newest_log_position.max(state.walk.newest_log_position);
+        self.sstables = state.walk.sstables();
+        if matches!(outcome, Ok(ReadStatus::NeedsBlocks(_) | ReadStatus::Yield)) {
+            self.state = Some(state);
         }
         outcome
     }
 }
 
-impl Work {
-    fn new(view: Arc<View>) -> Work {
-        Work {
+impl ScanState {
+    fn new(view: Arc<TableView>) -> ScanState {
+        ScanState {
             view,
-            walk: PartitionWalk::default(),
-            merge: Merge::default(),
-            stage: Stage::Between,
+            walk: PartitionScanner::default(),
+            merge: RowMerger::default(),
+            stage: ScanStage::BetweenPartitions,
             next_key: None,
             has_range: false,
             start: PartitionBound::Min,
             static_row: Vec::new(),
             live: Vec::new(),
-            buffers: Buffers::default(),
+            buffers: RowBuffers::default(),
         }
     }
 
-    /// A read that has begun to tell a partition which only this source has.
-    fn alone(view: Arc<View>, source: Source, place: Place) -> Work {
-        let mut work = Work { stage: Stage::Alone(place), ..Work::new(view) };
-        work.walk.begin_only(source);
-        work
+    /// Creates the state for a single-source read that was suspended mid-partition.
+    fn for_single_source(
+        view: Arc<TableView>,
+        source: Source,
+        partition_state: SingleSourceState,
+    ) -> ScanState {
+        let mut state =
+            ScanState { stage: ScanStage::SingleSource(partition_state), ..ScanState::new(view) };
+        state.walk.begin_only(source);
+        state
     }
 }

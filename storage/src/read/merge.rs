@@ -1,62 +1,61 @@
-//! Merges what several sources hold of one partition into one canonical sequence.
+//! Merges one partition's contents from several sources into a canonical sequence.
 //!
-//! Sources yield rows and range-deletion markers in position order, ascending or descending. Out
-//! come rows, each once, with the newest deletion above it, and markers wherever the newest range
-//! deletion in force changes. What a partition deletion hides of range deletions is left out;
-//! what deletions hide of a row is left to the row's consumer, who walks its cells anyway.
+//! Sources yield rows and range tombstone markers in ascending or descending position order. The
+//! merge yields each row once, with its newest covering deletion, and a marker wherever the newest
+//! open range deletion changes. Range tombstones shadowed by the partition deletion are omitted.
+//! Filtering shadowed cells is left to the consumer, which visits them anyway.
 //!
-//! `order` holds the sources that have a head, sorted so that the next one stands last. A source
-//! that advanced is put back by insertion from that end: one comparison while a source keeps
-//! being the next, which is how runs of an LSM tree mostly look.
+//! `order` holds the sources that have a head, sorted with the next one last. A source that
+//! advanced is reinserted from that end, which takes one comparison while it stays in the lead.
+//! That is the common case for the runs of an LSM tree.
 
 use std::cmp::Ordering;
 
-use super::source::{Access, Fill, Source};
+use super::source::{FillStatus, Source, SourceAccess};
 use crate::error::Result;
 use crate::model::{Deletion, RowRef, Slice, Unfiltered, merge_rows};
 
-/// What a step of a merge found; `Row` and `Marker` are looked at through the merge's accessors.
+/// The result of a merge step. Use the merge's accessors to read a `Row` or `Marker`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum MergeStep {
     Row,
     Marker,
-    /// Nothing is left in the range.
+    /// The range is exhausted.
     End,
-    /// Blocks are missing: see the `Missing` that was passed in.
+    /// Blocks are missing and were added to the access's block list.
     Missing,
 }
 
-/// The merge of several sources inside one partition and one range.
+/// Merges several sources within one partition and slice.
 #[derive(Default)]
-pub(crate) struct Merge {
+pub(crate) struct RowMerger {
     reversed: bool,
-    /// The partition's deletion.
-    partition: Deletion,
-    /// Newest range deletion in force after the last marker, as far as `partition` shows it.
+    partition_deletion: Deletion,
+    /// Newest open range deletion after the last marker, unless shadowed by the partition deletion.
     open: Deletion,
-    /// The same before the last marker.
+    /// The value of `open` before the last marker.
     before: Deletion,
-    /// The sources that take part.
+    /// Indexes of the sources being merged.
     participants: Vec<usize>,
-    /// Those without a known head.
+    /// Sources whose head must be loaded.
     unfilled: Vec<usize>,
     order: Vec<usize>,
     /// Sources whose head is the current row.
     group: Vec<usize>,
     position: Slice,
     row: Slice,
-    /// The merged row, if more than one source had it.
+    /// The merged row, if more than one source contained it.
     merged: Vec<u8>,
     is_merged: bool,
 }
 
-impl Merge {
-    /// Says under which partition deletion the ranges to come stand.
+impl RowMerger {
+    /// Sets the partition deletion for subsequent slices.
     pub(crate) fn set_partition_deletion(&mut self, deletion: Deletion) {
-        self.partition = deletion;
+        self.partition_deletion = deletion;
     }
 
-    /// Begins a range over `participants`, each of which has just been told the range.
+    /// Starts a slice over `participants`, which must already be positioned on it.
     pub(crate) fn begin(&mut self, participants: &[usize], reversed: bool) {
         self.reversed = reversed;
         self.open = Deletion::NONE;
@@ -66,68 +65,72 @@ impl Merge {
         self.unfilled.clone_from(&self.participants);
     }
 
-    /// The position of the current row or marker.
+    /// Returns the position of the current row or marker.
     pub(crate) fn position(&self) -> &Slice {
         &self.position
     }
 
-    /// The current row, which [`Merge::covering`] may still hide.
+    /// Returns the current row, which [`RowMerger::covering`] may still shadow.
     pub(crate) fn row(&self) -> &[u8] {
         if self.is_merged { &self.merged } else { &self.row }
     }
 
-    /// The current row, shared if only one source has it.
+    /// Returns the current row, without copying if it has a single source.
     pub(crate) fn shared_row(&self) -> Slice {
         if self.is_merged { Slice::copy(&self.merged) } else { self.row.clone() }
     }
 
-    /// The newest deletion above the current row.
+    /// Returns the newest deletion that covers the current row.
     pub(crate) fn covering(&self) -> Deletion {
-        self.partition.newer(self.open)
+        self.partition_deletion.newer(self.open)
     }
 
-    /// The current marker: range deletions in force below and above its position.
+    /// Returns the range deletions below and above the current marker.
     pub(crate) fn marker(&self) -> (Deletion, Deletion) {
         if self.reversed { (self.open, self.before) } else { (self.before, self.open) }
     }
 
-    /// Goes to the next row or marker.
-    pub(crate) fn step(&mut self, sources: &mut [Source], access: &mut Access<'_>) -> Result<Step> {
+    /// Advances to the next row or marker.
+    pub(crate) fn step(
+        &mut self,
+        sources: &mut [Source],
+        access: &mut SourceAccess<'_>,
+    ) -> Result<MergeStep> {
         loop {
             if !self.fill(sources, access)? {
-                return Ok(Step::Missing);
+                return Ok(MergeStep::Missing);
             }
             let Some(first) = self.order.pop() else {
-                return Ok(Step::End);
+                return Ok(MergeStep::End);
             };
             let Some(head) = sources[first].head.take() else { continue };
             self.unfilled.push(first);
             match head {
                 Unfiltered::Marker { position, before, after } => {
-                    if self.marker_at(sources, first, position, before, after) {
-                        return Ok(Step::Marker);
+                    if self.merge_markers(sources, first, position, before, after) {
+                        return Ok(MergeStep::Marker);
                     }
                 }
                 Unfiltered::Row { position, row } => {
-                    if self.row_at(sources, position, row)? {
-                        return Ok(Step::Row);
+                    if self.merge_row_versions(sources, position, row)? {
+                        return Ok(MergeStep::Row);
                     }
                 }
             }
         }
     }
 
-    /// Gives every source a head, or knows that it has ended. False if blocks are missing.
-    fn fill(&mut self, sources: &mut [Source], access: &mut Access<'_>) -> Result<bool> {
+    /// Loads a head for every source that is not exhausted. Returns `false` if blocks are missing.
+    fn fill(&mut self, sources: &mut [Source], access: &mut SourceAccess<'_>) -> Result<bool> {
         let mut index = 0;
         while index < self.unfilled.len() {
             let source = self.unfilled[index];
             match sources[source].fill(access)? {
-                Fill::Missing => index += 1,
-                Fill::End => {
+                FillStatus::Missing => index += 1,
+                FillStatus::End => {
                     self.unfilled.swap_remove(index);
                 }
-                Fill::Head => {
+                FillStatus::Head => {
                     self.unfilled.swap_remove(index);
                     self.insert(sources, source);
                 }
@@ -144,12 +147,12 @@ impl Merge {
         self.order.insert(at, source);
     }
 
-    /// Whether the head of `a` comes after the head of `b`.
+    /// Returns whether the head of `a` comes after the head of `b`.
     fn is_later(&self, sources: &[Source], a: usize, b: usize) -> bool {
         let (Some(a), Some(b)) = (&sources[a].head, &sources[b].head) else { return false };
         let is_marker = |unfiltered: &Unfiltered| matches!(unfiltered, Unfiltered::Marker { .. });
-        // A row at a marker's own position is under the deletion above the marker: forwards the
-        // marker must be known first, backwards afterwards.
+        // A row at a marker's position is covered by the marker's `after` deletion, so the marker
+        // comes first going forwards and last in reverse.
         let (positions, markers_first) = if self.reversed {
             (b.position().cmp(a.position()), is_marker(a).cmp(&is_marker(b)))
         } else {
@@ -158,8 +161,8 @@ impl Merge {
         positions.then(markers_first) == Ordering::Greater
     }
 
-    /// Takes in all markers at `position`; whether the newest range deletion changed.
-    fn marker_at(
+    /// Consumes all markers at `position` and returns whether the newest range deletion changed.
+    fn merge_markers(
         &mut self,
         sources: &mut [Source],
         first: usize,
@@ -184,13 +187,19 @@ impl Merge {
         self.before = self.open;
         let opens = self.participants.iter().map(|&source| sources[source].open);
         let newest = opens.fold(Deletion::NONE, Deletion::newer);
-        self.open = if self.partition.deletes(newest.timestamp) { Deletion::NONE } else { newest };
+        self.open =
+            if self.partition_deletion.deletes(newest.timestamp) { Deletion::NONE } else { newest };
         self.position = position;
         self.open != self.before
     }
 
-    /// Takes in the versions of the row at `position`; whether anything of it is left.
-    fn row_at(&mut self, sources: &mut [Source], position: Slice, row: Slice) -> Result<bool> {
+    /// Consumes and merges all versions of the row at `position`. Returns whether anything remains.
+    fn merge_row_versions(
+        &mut self,
+        sources: &mut [Source],
+        position: Slice,
+        row: Slice,
+    ) -> Result<bool> {
         self.group.clear();
         while let Some(&next) = self.order.last() {
             match &sources[next].head {
@@ -201,7 +210,7 @@ impl Merge {
             self.group.push(next);
         }
         self.is_merged = !self.group.is_empty();
-        let mut is_left = true;
+        let mut is_non_empty = true;
         if self.is_merged {
             let covering = self.covering();
             self.merged.clear();
@@ -209,7 +218,7 @@ impl Merge {
                 Some(Unfiltered::Row { row, .. }) => Some(row),
                 _ => None,
             });
-            is_left = merge_versions(&row, others, covering, &mut self.merged)?;
+            is_non_empty = merge_versions(&row, others, covering, &mut self.merged)?;
         }
         for &source in &self.group {
             sources[source].head = None;
@@ -217,11 +226,11 @@ impl Merge {
         }
         self.position = position;
         self.row = row;
-        Ok(is_left)
+        Ok(is_non_empty)
     }
 }
 
-/// Merges a row with other versions of it; two are the common case, and need no list.
+/// Merges a row with its other versions. The common case of two does not allocate.
 fn merge_versions<'a>(
     row: &'a Slice,
     mut others: impl Iterator<Item = &'a Slice>,

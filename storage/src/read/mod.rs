@@ -1,30 +1,31 @@
-//! Reading: merges all sources of a table into rows for a sink, in slices of work.
+//! The read path: merges a table's memtables and SSTables into live rows for a sink, in resumable
+//! steps.
 //!
-//! `command` says what is asked and how it is told; `cursor` and `run` are one read's place and
-//! its steps; `partitions` walks from partition to partition over all sources. A partition that
-//! one source has is told by `single`, one of several is merged by `merge` from position to
-//! position. A `source` is a memtable or an SSTable; `survey` tells which of them a read would
-//! look at; `blocks` are those that a read has to wait for.
+//! `command` defines requests and sinks. `cursor` holds a read's state, and `run` advances it.
+//! `partitions` iterates over partitions across all sources. `single` reads a partition that has
+//! one source, and `merge` combines several. `source` abstracts over memtables and SSTables,
+//! `explain` reports which of them a read would use, and `blocks` tracks the blocks that a read is
+//! waiting for.
 
 mod blocks;
 mod command;
 mod cursor;
+mod explain;
 mod merge;
 mod partitions;
 mod run;
 mod single;
 mod source;
-mod survey;
 
 pub use blocks::BlockList;
-pub use command::{Budget, Flow, Partitions, Read, ReadCommand, Sink};
+pub use command::{Budget, Flow, Partitions, ReadCommand, ReadStatus, Sink};
 pub use cursor::Cursor;
-pub use survey::{SourceFate, Survey};
+pub use explain::{ReadExplanation, SourceDecision};
 
-pub(crate) use blocks::{Pinned, PinnedAccess};
+pub(crate) use blocks::{PinnedAccess, PinnedBlocks};
 pub(crate) use cursor::ReadContext;
-pub(crate) use merge::{Merge, Step};
-pub(crate) use partitions::{PartitionWalk, Walk};
-pub(crate) use run::{first_key, range_bound};
-pub(crate) use single::{Found, only_source};
-pub(crate) use source::{Access, Fill, Next, Source, after};
+pub(crate) use merge::{MergeStep, RowMerger};
+pub(crate) use partitions::{PartitionScanner, ScanStatus};
+pub(crate) use run::{resume_bound, resume_key_index};
+pub(crate) use single::{SourceLookup, only_source};
+pub(crate) use source::{FillStatus, Source, SourceAccess, SourceItem, position_after};

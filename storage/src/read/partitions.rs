@@ -1,52 +1,52 @@
-//! Walks the partitions of a read over all sources: opens one by key, or the next of a range.
+//! Iteration over partitions across all sources, by key or by range.
 
 use std::sync::Arc;
 
 use super::command::ReadCommand;
-use super::source::{Access, Sought, Source};
-use crate::engine::{Unreadable, View};
+use super::source::{SeekStatus, Source, SourceAccess};
+use crate::engine::{TableView, UnreadableSsTable};
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
 use crate::model::{
-    Deletion, LogPosition, PartitionBound, PartitionHead, PartitionKey, PositionRange, RowRef,
+    Deletion, LogPosition, PartitionBound, PartitionHeader, PartitionKey, PositionRange, RowRef,
     Slice, merge_rows,
 };
 use crate::sstable::SsTable;
 
-/// The sources of a read, and which of them hold the partition that it stands on.
+/// The sources of a read, and the subset that contains the current partition.
 #[derive(Default)]
-pub(crate) struct PartitionWalk {
+pub(crate) struct PartitionScanner {
     pub(crate) sources: Vec<Source>,
-    /// Sources that hold the current partition.
+    /// Sources that contain the current partition.
     pub(crate) participants: Vec<usize>,
-    /// Of a range: sources that stand on later partitions, sorted so that the next one stands last.
+    /// For a range, the sources positioned on later partitions, sorted with the next one last.
     order: Vec<usize>,
-    /// The head of the current partition, if more than one source has it.
-    merged: Option<PartitionHead>,
-    /// SSTables of a range whose first key has not been reached, in descending order of it.
-    waiting: Vec<Arc<SsTable>>,
-    /// Files with something in the range that cannot be read.
-    unreadable: Vec<Arc<Unreadable>>,
-    /// Sources that must be moved before the next partition is known.
-    unsought: Vec<usize>,
-    /// Newest log position of any memtable partition that took part.
-    pub(crate) newest: LogPosition,
+    /// The merged header of the current partition, if it has several sources.
+    merged: Option<PartitionHeader>,
+    /// For a range, the SSTables whose first key has not been reached, in descending key order.
+    pending_sstables: Vec<Arc<SsTable>>,
+    /// Unreadable SSTables that overlap the range.
+    unreadable: Vec<Arc<UnreadableSsTable>>,
+    /// Sources that must seek before the next partition is known.
+    to_seek: Vec<usize>,
+    /// Newest log position of any memtable partition visited.
+    pub(crate) newest_log_position: LogPosition,
 }
 
-/// Where a walk stands.
-pub(crate) enum Walk {
-    /// On a partition: see [`PartitionWalk::head`].
-    At,
-    /// There is no (further) partition.
+/// The result of seeking to a partition.
+pub(crate) enum ScanStatus {
+    /// Positioned on a partition; see [`PartitionScanner::head`].
+    Found,
+    /// No more partitions.
     End,
     Missing,
 }
 
-impl PartitionWalk {
-    /// Begins to look for one partition.
+impl PartitionScanner {
+    /// Selects the sources for one partition.
     pub(crate) fn begin_one(
         &mut self,
-        view: &View,
+        view: &TableView,
         key: &PartitionKey,
         command: &ReadCommand,
         metrics: &Metrics,
@@ -55,76 +55,77 @@ impl PartitionWalk {
         self.sources.clear();
         self.sources.extend(view.memtables().map(|memtable| Source::memtable(memtable.clone())));
         for table in view.sstables() {
-            if !has_in_range(table, key) {
+            if !is_in_key_range(table, key) {
                 metrics.skipped_by_key.add(1);
             } else if !table.may_contain(key) {
                 metrics.skipped_by_filter.add(1);
-            } else if !meets_slices(table, command) {
+            } else if !may_overlap_slices(table, command) {
                 metrics.skipped_by_position.add(1);
             } else {
                 self.sources.push(Source::table(table));
             }
         }
-        // Newest first, so that a partition deletion is met before what it hides.
+        // Newest first, so that a partition deletion is found before the data it shadows.
         self.sources.sort_by_key(|source| {
             std::cmp::Reverse(source.sstable().map_or(i64::MAX, |t| t.stats().max_timestamp))
         });
         self.participants.clear();
-        self.unsought = (0..self.sources.len()).collect();
+        self.to_seek = (0..self.sources.len()).collect();
         Ok(())
     }
 
-    /// Begins to look for a partition that only this source may have.
+    /// Starts a lookup of a partition that only `source` can contain.
     pub(crate) fn begin_only(&mut self, source: Source) {
         self.sources.clear();
         self.participants.clear();
-        self.unsought.clear();
+        self.to_seek.clear();
         if source.partition.is_some() {
-            self.newest = self.newest.max(source.newest());
+            self.newest_log_position = self.newest_log_position.max(source.newest_log_position());
             self.participants.push(0);
         } else {
-            self.unsought.push(0);
+            self.to_seek.push(0);
         }
         self.sources.push(source);
     }
 
-    /// Opens the partition that `begin_one` or `begin_only` named.
+    /// Opens the partition selected by `begin_one` or `begin_only`.
     pub(crate) fn open_one(
         &mut self,
         key: &PartitionKey,
-        access: &mut Access<'_>,
+        access: &mut SourceAccess<'_>,
         metrics: &Metrics,
-    ) -> Result<Walk> {
+    ) -> Result<ScanStatus> {
         let mut deletion = self.newest_deletion();
         let mut at = 0;
-        while let Some(&index) = self.unsought.get(at) {
+        while let Some(&index) = self.to_seek.get(at) {
             let source = &mut self.sources[index];
-            if source.sstable().is_some_and(|table| is_hidden(table, deletion)) {
+            if source.sstable().is_some_and(|table| is_fully_shadowed(table, deletion)) {
                 metrics.skipped_by_timestamp.add(1);
-                self.unsought.remove(at);
+                self.to_seek.remove(at);
                 continue;
             }
             match source.seek(key, access)? {
-                Sought::Missing => {
+                SeekStatus::Missing => {
                     at += 1;
                     continue;
                 }
-                Sought::Absent => {}
-                Sought::Found => {
-                    self.newest = self.newest.max(source.newest());
+                SeekStatus::Absent => {}
+                SeekStatus::Found => {
+                    self.newest_log_position =
+                        self.newest_log_position.max(source.newest_log_position());
                     self.participants.push(index);
                     deletion = deletion.newer(source.deletion());
                 }
             }
-            self.unsought.remove(at);
+            self.to_seek.remove(at);
         }
-        if !self.unsought.is_empty() {
-            return Ok(Walk::Missing);
+        if !self.to_seek.is_empty() {
+            return Ok(ScanStatus::Missing);
         }
-        self.stand()
+        self.finish_positioning()
     }
 
-    /// How many of its sources are SSTables.
+    /// Returns the number of SSTable sources.
     pub(crate) fn sstables(&self) -> usize {
         self.sources.iter().filter(|source| source.sstable().is_some()).count()
     }
@@ -134,10 +135,10 @@ impl PartitionWalk {
         deletions.fold(Deletion::NONE, Deletion::newer)
     }
 
-    /// Begins to walk the partitions between two bounds.
+    /// Starts a scan of the partitions between two bounds.
     pub(crate) fn begin_range(
         &mut self,
-        view: &View,
+        view: &TableView,
         start: &PartitionBound,
         end: &PartitionBound,
         command: &ReadCommand,
@@ -145,70 +146,71 @@ impl PartitionWalk {
     ) {
         self.sources.clear();
         self.sources.extend(view.memtables().map(|memtable| Source::memtable(memtable.clone())));
-        self.waiting.clear();
+        self.pending_sstables.clear();
         for table in view.sstables() {
             let Some((first, last)) = &table.stats().keys else { continue };
             if !start.is_before(last.as_ref()) || end.is_before(first.as_ref()) {
                 metrics.skipped_by_key.add(1);
-            } else if !meets_slices(table, command) {
+            } else if !may_overlap_slices(table, command) {
                 metrics.skipped_by_position.add(1);
             } else {
-                self.waiting.push(table.clone());
+                self.pending_sstables.push(table.clone());
             }
         }
-        let unreadable = view.unreadable.iter().filter(|file| file.meets(start, end));
+        let unreadable = view.unreadable.iter().filter(|file| file.overlaps(start, end));
         self.unreadable = unreadable.cloned().collect();
-        self.waiting.sort_by(|a, b| first_key(b).cmp(&first_key(a)));
+        self.pending_sstables.sort_by(|a, b| first_key(b).cmp(&first_key(a)));
         self.participants.clear();
         self.order.clear();
-        self.unsought = (0..self.sources.len()).collect();
+        self.to_seek = (0..self.sources.len()).collect();
     }
 
-    /// Begins to walk all partitions of these sources.
+    /// Starts a scan of all partitions in `sources`.
     pub(crate) fn begin_all(&mut self, sources: Vec<Source>) {
-        self.unsought = (0..sources.len()).collect();
+        self.to_seek = (0..sources.len()).collect();
         self.sources = sources;
     }
 
-    /// Goes to the next partition; to the first one after `start` if the walk has been on none. Any
-    /// bound up to where the walk stands does as well as `start`.
+    /// Advances to the next partition, or to the first after `start` on the first call. Later calls
+    /// may pass any `start` up to the current position.
     pub(crate) fn open_next(
         &mut self,
         start: &PartitionBound,
         end: &PartitionBound,
-        access: &mut Access<'_>,
-    ) -> Result<Walk> {
+        access: &mut SourceAccess<'_>,
+    ) -> Result<ScanStatus> {
         loop {
-            if !self.seek_unsought(start, access)? {
-                return Ok(Walk::Missing);
+            if !self.seek_pending(start, access)? {
+                return Ok(ScanStatus::Missing);
             }
             let first = self.order.last().and_then(|next| self.sources[*next].key());
-            // A file joins the walk only once the walk reaches its first key.
-            let joins = self
-                .waiting
+            // Open an SSTable only when the scan reaches its first key.
+            let is_due = self
+                .pending_sstables
                 .last()
                 .is_some_and(|table| first.is_none_or(|first| first_key(table) <= Some(first)));
-            if joins && let Some(table) = self.waiting.pop() {
-                self.unsought.push(self.sources.len());
+            if is_due && let Some(table) = self.pending_sstables.pop() {
+                self.to_seek.push(self.sources.len());
                 self.sources.push(Source::table(&table));
                 continue;
             }
-            // The walk may not step over where a file that cannot be read begins.
-            let is_reached =
-                |file: &&Arc<Unreadable>| first.is_none_or(|first| file.tokens().0 <= first.token);
+            // The scan must not pass the start of an unreadable SSTable.
+            let is_reached = |file: &&Arc<UnreadableSsTable>| {
+                first.is_none_or(|first| file.tokens().0 <= first.token)
+            };
             if let Some(file) = self.unreadable.iter().find(is_reached) {
                 return Err(file.error());
             }
             if first.is_none_or(|first| !end.cmp_key(first.as_ref()).is_gt()) {
-                return Ok(Walk::End);
+                return Ok(ScanStatus::End);
             }
-            self.take_next();
-            return self.stand();
+            self.select_next_partition();
+            return self.finish_positioning();
         }
     }
 
-    /// Makes those participants that stand on the next partition.
-    fn take_next(&mut self) {
+    /// Makes the sources positioned on the next partition the participants.
+    fn select_next_partition(&mut self) {
         self.participants.clear();
         while let Some(&next) = self.order.last() {
             if let Some(&first) = self.participants.first()
@@ -218,43 +220,52 @@ impl PartitionWalk {
             }
             self.order.pop();
             self.participants.push(next);
-            self.newest = self.newest.max(self.sources[next].newest());
+            self.newest_log_position =
+                self.newest_log_position.max(self.sources[next].newest_log_position());
         }
-        // Their places in `order` have been chance where keys are equal.
+        // Sources with equal keys are in arbitrary order in `order`.
         self.participants.sort_unstable();
     }
 
     /// Moves past the current partition of a range.
-    pub(crate) fn pass(&mut self) {
-        self.unsought.append(&mut self.participants);
+    pub(crate) fn skip_partition(&mut self) {
+        self.to_seek.append(&mut self.participants);
     }
 
-    /// Goes on without those participants that `is_out` names, by their numbers among the sources.
-    pub(crate) fn leave_out(&mut self, is_out: impl Fn(usize) -> bool) -> Result<Walk> {
-        let (out, left) = self.participants.iter().partition(|index| is_out(**index));
-        self.participants = left;
-        let mut out: Vec<usize> = out;
-        self.unsought.append(&mut out);
-        self.stand()
+    /// Drops the participants whose source index matches `is_excluded` from the current partition.
+    pub(crate) fn exclude_sources(
+        &mut self,
+        is_excluded: impl Fn(usize) -> bool,
+    ) -> Result<ScanStatus> {
+        let (excluded, remaining) =
+            self.participants.iter().partition(|index| is_excluded(**index));
+        self.participants = remaining;
+        let mut excluded: Vec<usize> = excluded;
+        self.to_seek.append(&mut excluded);
+        self.finish_positioning()
     }
 
-    fn seek_unsought(&mut self, start: &PartitionBound, access: &mut Access<'_>) -> Result<bool> {
+    fn seek_pending(
+        &mut self,
+        start: &PartitionBound,
+        access: &mut SourceAccess<'_>,
+    ) -> Result<bool> {
         let mut at = 0;
-        while let Some(&index) = self.unsought.get(at) {
+        while let Some(&index) = self.to_seek.get(at) {
             match self.sources[index].seek_next(start, access)? {
-                Sought::Missing => {
+                SeekStatus::Missing => {
                     at += 1;
                     continue;
                 }
-                Sought::Absent => {}
-                Sought::Found => self.put_in_order(index),
+                SeekStatus::Absent => {}
+                SeekStatus::Found => self.insert_ordered(index),
             }
-            self.unsought.swap_remove(at);
+            self.to_seek.swap_remove(at);
         }
-        Ok(self.unsought.is_empty())
+        Ok(self.to_seek.is_empty())
     }
 
-    fn put_in_order(&mut self, index: usize) {
+    fn insert_ordered(&mut self, index: usize) {
         let key = self.sources[index].key();
         let is_later = |other: &usize| self.sources[*other].key() > key;
         let at = match self.order.last() {
@@ -264,55 +275,49 @@ impl PartitionWalk {
         self.order.insert(at, index);
     }
 
-    /// Begins a range of positions in all participants.
+    /// Starts a slice in all participants.
     pub(crate) fn start(&mut self, range: &PositionRange, reversed: bool) {
         for &index in &self.participants {
             self.sources[index].start(range, reversed);
         }
     }
 
-    /// Says where the participants stand, and merges their heads if there are several.
-    fn stand(&mut self) -> Result<Walk> {
+    /// Merges the participants' partition headers if there are several, and returns the status.
+    fn finish_positioning(&mut self) -> Result<ScanStatus> {
         if self.participants.len() > 1 {
             let heads = self.participants.iter();
             let heads = heads.filter_map(|&index| self.sources[index].partition.as_ref());
             let first = heads.clone().next();
-            let merged = first.map(|first| merge_heads(&first.key, heads));
+            let merged = first.map(|first| merge_headers(&first.key, heads));
             self.merged = merged.transpose()?;
         }
-        Ok(if self.participants.is_empty() { Walk::End } else { Walk::At })
+        Ok(if self.participants.is_empty() { ScanStatus::End } else { ScanStatus::Found })
     }
 
-    /// The source of the partition that the walk stands on, which no other has.
-    ///
-    /// # Errors
-    /// It stands on none, or several have it.
+    /// Returns the only source of the current partition. Fails unless there is exactly one.
     pub(crate) fn only_participant(&mut self) -> Result<&mut Source> {
         let only = match self.participants.as_slice() {
             [only] => self.sources.get_mut(*only),
             _ => None,
         };
-        only.ok_or_else(|| Error::invalid("a partition was taken for one of a single source"))
+        only.ok_or_else(|| Error::invalid("partition does not have exactly one source"))
     }
 
-    /// The head of the partition that the walk stands on, merged.
-    ///
-    /// # Errors
-    /// It stands on none.
-    pub(crate) fn head(&self) -> Result<&PartitionHead> {
+    /// Returns the merged header of the current partition. Fails if there is none.
+    pub(crate) fn head(&self) -> Result<&PartitionHeader> {
         let head = match self.participants.as_slice() {
             [only] => self.sources[*only].partition.as_ref(),
             _ => self.merged.as_ref(),
         };
-        head.ok_or_else(|| Error::invalid("a walk was asked for a partition that it is not on"))
+        head.ok_or_else(|| Error::invalid("scanner is not positioned on a partition"))
     }
 }
 
-/// What several sources say before the rows of one partition, as one.
-fn merge_heads<'a>(
+/// Merges the partition deletions and static rows of several sources.
+fn merge_headers<'a>(
     key: &PartitionKey,
-    heads: impl Iterator<Item = &'a PartitionHead> + Clone,
-) -> Result<PartitionHead> {
+    heads: impl Iterator<Item = &'a PartitionHeader> + Clone,
+) -> Result<PartitionHeader> {
     let deletions = heads.clone().map(|head| head.deletion);
     let deletion = deletions.fold(Deletion::NONE, Deletion::newer);
     let mut rows = Vec::new();
@@ -320,15 +325,14 @@ fn merge_heads<'a>(
         rows.push(RowRef::parse(row)?);
     }
     let mut merged = Vec::new();
-    let is_left = !rows.is_empty() && merge_rows(&rows, deletion, &mut merged)?;
-    let static_row = is_left.then(|| Slice::from(merged));
-    Ok(PartitionHead { key: key.clone(), deletion, static_row })
+    let is_non_empty = !rows.is_empty() && merge_rows(&rows, deletion, &mut merged)?;
+    let static_row = is_non_empty.then(|| Slice::from(merged));
+    Ok(PartitionHeader { key: key.clone(), deletion, static_row })
 }
 
-/// Whether anything that the command wants of a partition can be in the file, judged by the
-/// clustering positions that the file has. What stands before the rows of a partition is always
-/// wanted.
-pub(super) fn meets_slices(table: &SsTable, command: &ReadCommand) -> bool {
+/// Returns whether the SSTable may contain data for the command, based on its clustering range.
+/// Partition deletions and static rows are always relevant.
+pub(super) fn may_overlap_slices(table: &SsTable, command: &ReadCommand) -> bool {
     let stats = table.stats();
     if stats.partition_deletions > 0 || stats.static_rows > 0 {
         return true;
@@ -337,18 +341,18 @@ pub(super) fn meets_slices(table: &SsTable, command: &ReadCommand) -> bool {
     command.slices.iter().any(|slice| slice.start <= *highest && *lowest < slice.end)
 }
 
-/// Whether a partition deletion hides all that the file can have of the partition. A deleted
-/// counter outlives every deletion.
-fn is_hidden(table: &SsTable, deletion: Deletion) -> bool {
+/// Returns whether a partition deletion shadows everything that the SSTable could contain for the
+/// partition. Counter tombstones are never shadowed.
+fn is_fully_shadowed(table: &SsTable, deletion: Deletion) -> bool {
     let stats = table.stats();
-    stats.max_timestamp < deletion.timestamp && !stats.may_be_dead_counters()
+    stats.max_timestamp < deletion.timestamp && !stats.may_have_counter_tombstones()
 }
 
 fn first_key(table: &SsTable) -> Option<&PartitionKey> {
     table.stats().keys.as_ref().map(|(first, _)| first)
 }
 
-/// Whether the key lies between the file's first and last.
-pub(super) fn has_in_range(table: &SsTable, key: &PartitionKey) -> bool {
+/// Returns whether `key` lies within the SSTable's key range.
+pub(super) fn is_in_key_range(table: &SsTable, key: &PartitionKey) -> bool {
     table.stats().keys.as_ref().is_some_and(|(first, last)| first <= key && key <= last)
 }

@@ -1,71 +1,72 @@
-//! The commonest case: a partition that only one memtable or one SSTable has.
+//! Fast path for the common case of a partition with a single memtable or SSTable source.
 //!
-//! No merge, no copy of what is live as it stands, no reference counted and no memory taken for a
-//! row. [`Single`] tells such a partition, whether a read asks for it by its key or a scan comes
-//! to it; [`try_single`] answers a read of one key without building what a scan needs. Where it
-//! stops for want of budget or of a block, the source keeps its place in the partition.
+//! It needs no merge, and fully live rows are emitted without copying, reference counting or
+//! allocation. [`SingleSourceReader`] emits such a partition for both point reads and scans.
+//! [`try_single`] serves a single-key read without building scan state. If the budget runs out or a
+//! block is missing, the source keeps its position in the partition.
 
 use super::blocks::{BlockList, PinnedAccess};
-use super::command::{Budget, Flow, Partitions, Read, ReadCommand, Sink};
+use super::command::{Budget, Flow, Partitions, ReadCommand, ReadStatus, Sink};
 use super::cursor::{Cursor, ReadContext};
-use super::partitions::meets_slices;
-use super::run::rest;
-use super::source::{Access, Next, Sought, Source};
-use crate::engine::View;
+use super::partitions::may_overlap_slices;
+use super::run::remaining_slice;
+use super::source::{SeekStatus, Source, SourceAccess, SourceItem};
+use crate::engine::TableView;
 use crate::error::Result;
 use crate::model::{
-    Deletion, DroppedColumns, PartitionHead, PartitionKey, RowRef, Slice, UnfilteredRef, see_row,
+    Deletion, DroppedColumns, PartitionHeader, PartitionKey, RowRef, Slice, UnfilteredRef,
+    live_row_ref,
 };
 
-/// What the read found out about its sources before touching any block.
+/// The sources that may contain a partition, determined without reading any block.
 #[expect(clippy::large_enum_variant, reason = "moved once; a box is what this path avoids")]
-pub(crate) enum Found {
-    /// No source has the partition.
-    Nothing,
-    /// Exactly one has it, or may have it.
+pub(crate) enum SourceLookup {
+    /// No source contains the partition.
+    Absent,
+    /// Exactly one source may contain it.
     One(Source),
-    /// Not a case for this path.
-    General,
+    /// Several sources may contain it, so a merge is needed.
+    Multiple,
 }
 
-/// The one source of a partition, if there is only one.
+/// Looks up the partition's source, if it has only one.
 pub(crate) fn only_source(
-    view: &View,
+    view: &TableView,
     key: &PartitionKey,
     command: &ReadCommand,
     context: &ReadContext<'_>,
-) -> Result<Found> {
+) -> Result<SourceLookup> {
     view.check_token(key.token)?;
-    let mut found = None;
+    let mut source = None;
     for memtable in view.memtables() {
         let Some(partition) = memtable.partition(key) else { continue };
-        if found.is_some() {
-            return Ok(Found::General);
+        if source.is_some() {
+            return Ok(SourceLookup::Multiple);
         }
-        found = Some(Source::memtable_at(memtable.clone(), partition)?);
+        source = Some(Source::memtable_at(memtable.clone(), partition)?);
     }
     let mut skipped = 0;
     for table in view.sstables() {
-        if !table.may_contain(key) || !meets_slices(table, command) {
+        if !table.may_contain(key) || !may_overlap_slices(table, command) {
             skipped += 1;
             continue;
         }
-        if found.is_some() {
-            return Ok(Found::General);
+        if source.is_some() {
+            return Ok(SourceLookup::Multiple);
         }
-        found = Some(Source::table(table));
+        source = Some(Source::table(table));
     }
     context.metrics.skipped_by_filter.add(skipped);
-    Ok(found.map_or(Found::Nothing, Found::One))
+    Ok(source.map_or(SourceLookup::Absent, SourceLookup::One))
 }
 
 impl Cursor {
-    /// Whether a read with this cursor may try the path of this module.
-    pub(super) fn is_single<'c>(&self, command: &'c ReadCommand) -> Option<&'c PartitionKey> {
+    /// Returns the partition key if this read is eligible for the fast path.
+    pub(super) fn fast_path_key<'c>(&self, command: &'c ReadCommand) -> Option<&'c PartitionKey> {
         match &command.partitions {
             Partitions::One(key) => {
                 let is_plain = !command.distinct && command.rows_per_partition_max > 0;
-                (self.is_fresh() && self.told.key.is_none() && is_plain).then_some(key)
+                (self.is_fresh() && self.progress.key.is_none() && is_plain).then_some(key)
             }
             Partitions::Many(_) | Partitions::Range { .. } => None,
         }
@@ -75,141 +76,151 @@ impl Cursor {
     #[expect(clippy::too_many_arguments, reason = "forwards the arguments of `try_single`")]
     fn run_single(
         &mut self,
-        view: &View,
+        view: &TableView,
         mut source: Source,
         key: &PartitionKey,
         command: &ReadCommand,
         sink: &mut dyn Sink,
         budget: &mut Budget,
         context: &ReadContext<'_>,
-    ) -> Result<Tried> {
+    ) -> Result<FastPathOutcome> {
         let mut missing = BlockList::default();
         let pinned = std::mem::take(&mut self.pinned);
         let blocks = PinnedAccess::new(&pinned, context.cache);
-        let mut access = Access { blocks: &blocks, missing: &mut missing };
-        let sought = match source.partition {
-            Some(_) => Sought::Found,
+        let mut access = SourceAccess { blocks: &blocks, missing: &mut missing };
+        let seek_result = match source.partition {
+            Some(_) => SeekStatus::Found,
             None => source.seek(key, &mut access)?,
         };
-        match sought {
-            Sought::Missing => {
-                // What was fetched stays until the read has got past the place where it stopped.
+        match seek_result {
+            SeekStatus::Missing => {
+                // Keep the blocks pinned until the read advances past the miss.
                 self.pinned = pinned;
-                return Ok(Tried::Ended(Read::NeedsBlocks(missing)));
+                return Ok(FastPathOutcome::Finished(ReadStatus::NeedsBlocks(missing)));
             }
-            Sought::Absent => return Ok(Tried::Ended(Read::Done)),
-            Sought::Found => {}
+            SeekStatus::Absent => return Ok(FastPathOutcome::Finished(ReadStatus::Done)),
+            SeekStatus::Found => {}
         }
-        self.newest = self.newest.max(source.newest());
-        self.told.enter(key);
+        self.newest_log_position = self.newest_log_position.max(source.newest_log_position());
+        self.progress.enter(key);
         budget.spend_row(0);
-        let (mut place, mut buffers) = (Place::default(), Buffers::default());
-        let mut single = Single::new(self, command, &view.dropped_columns, sink, &mut buffers);
-        Ok(match single.tell(&mut place, &mut source, &mut access, budget)? {
-            Outcome::Left => Tried::Ended(Read::Done),
-            Outcome::Return(read) => Tried::Ended(read),
-            Outcome::Yield => Tried::Begun(Read::Yield, source, place),
-            Outcome::Missing => {
-                if !place.has_moved {
+        let (mut partition_state, mut buffers) =
+            (SingleSourceState::default(), RowBuffers::default());
+        let mut single =
+            SingleSourceReader::new(self, command, &view.dropped_columns, sink, &mut buffers);
+        Ok(match single.emit(&mut partition_state, &mut source, &mut access, budget)? {
+            EmitOutcome::PartitionDone => FastPathOutcome::Finished(ReadStatus::Done),
+            EmitOutcome::Return(status) => FastPathOutcome::Finished(status),
+            EmitOutcome::Yield => {
+                FastPathOutcome::Suspended(ReadStatus::Yield, source, partition_state)
+            }
+            EmitOutcome::Missing => {
+                if !partition_state.made_progress {
                     self.pinned = pinned;
                 }
-                Tried::Begun(Read::NeedsBlocks(missing), source, place)
+                FastPathOutcome::Suspended(
+                    ReadStatus::NeedsBlocks(missing),
+                    source,
+                    partition_state,
+                )
             }
         })
     }
 }
 
-/// What became of a read that might be one of this module.
+/// The result of attempting the fast path.
 #[expect(clippy::large_enum_variant, reason = "moved once; a box is what this path avoids")]
-pub(super) enum Tried {
-    /// It is none.
-    Other,
-    /// It has ended, or nothing was found yet.
-    Ended(Read),
-    /// It returns this, and goes on from here.
-    Begun(Read, Source, Place),
+pub(super) enum FastPathOutcome {
+    /// The read needs the general path.
+    NotApplicable,
+    /// The read finished, or needs blocks before it has any state to retain.
+    Finished(ReadStatus),
+    /// The read was suspended with this status and resumes from this source and state.
+    Suspended(ReadStatus, Source, SingleSourceState),
 }
 
-/// Tells one partition that only one source has.
-pub(super) struct Single<'a> {
+/// Emits a partition that has a single source.
+pub(super) struct SingleSourceReader<'a> {
     cursor: &'a mut Cursor,
     command: &'a ReadCommand,
     dropped: &'a DroppedColumns,
     sink: &'a mut dyn Sink,
-    buffers: &'a mut Buffers,
+    buffers: &'a mut RowBuffers,
 }
 
-/// Memory that is used again from partition to partition.
+/// Buffers reused across partitions.
 #[derive(Default)]
-pub(super) struct Buffers {
+pub(super) struct RowBuffers {
     static_row: Vec<u8>,
     live: Vec<u8>,
-    /// Where the last row told stands, if the cursor has not been told.
+    /// Position of the last emitted row, if not yet stored in the cursor.
     position: Vec<u8>,
 }
 
-/// How far a partition has been told. Where it is in a slice the source knows.
+/// Progress through a single-source partition. The source tracks the position within a slice.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Place {
-    /// What stands before the rows has been told.
-    is_begun: bool,
-    /// The slice, counted in reading order, and whether the source has been told of it.
+pub(super) struct SingleSourceState {
+    is_header_emitted: bool,
+    /// The current slice in read order, and whether the source has started it.
     slice: usize,
     in_slice: bool,
-    /// The range deletion in force there.
+    /// The open range deletion.
     open: Deletion,
-    /// The last call has got past a row or a marker.
-    pub(super) has_moved: bool,
+    /// Whether the last call advanced past a row or marker.
+    pub(super) made_progress: bool,
 }
 
-/// How a call of [`Single::tell`] ended.
-pub(super) enum Outcome {
-    /// All that is wanted of the partition has been told.
-    Left,
-    /// The read returns this, and does not go on.
-    Return(Read),
-    /// The budget is spent: to be called again.
+/// The outcome of [`SingleSourceReader::emit`].
+pub(super) enum EmitOutcome {
+    /// All selected rows of the partition were emitted.
+    PartitionDone,
+    /// The read ends with this status.
+    Return(ReadStatus),
+    /// The budget is exhausted. Call again.
     Yield,
-    /// A block is missing: to be called again once it is there.
+    /// A block is missing. Call again after fetching it.
     Missing,
 }
 
-/// What stands before the rows of a partition.
-struct Before<'h> {
-    head: &'h PartitionHead,
+/// A partition header and its live static row.
+struct LiveHeader<'h> {
+    head: &'h PartitionHeader,
     static_row: Option<RowRef<'h>>,
 }
 
-impl<'a> Single<'a> {
+impl<'a> SingleSourceReader<'a> {
     /// The cursor must have entered the partition.
     pub(super) fn new(
         cursor: &'a mut Cursor,
         command: &'a ReadCommand,
         dropped: &'a DroppedColumns,
         sink: &'a mut dyn Sink,
-        buffers: &'a mut Buffers,
-    ) -> Single<'a> {
-        Single { cursor, command, dropped, sink, buffers }
+        buffers: &'a mut RowBuffers,
+    ) -> SingleSourceReader<'a> {
+        SingleSourceReader { cursor, command, dropped, sink, buffers }
     }
 
-    /// Tells on from `place` in the partition that the source stands on, and leaves it there.
-    pub(super) fn tell(
+    /// Emits the source's current partition from `partition_state` onwards, without advancing to
+    /// the next.
+    pub(super) fn emit(
         &mut self,
-        place: &mut Place,
+        partition_state: &mut SingleSourceState,
         source: &mut Source,
-        access: &mut Access<'_>,
+        access: &mut SourceAccess<'_>,
         budget: &mut Budget,
-    ) -> Result<Outcome> {
-        // Both are lent to the telling, and come back for the next one.
-        let Some(head) = source.partition.take() else { return Ok(Outcome::Left) };
+    ) -> Result<EmitOutcome> {
+        // Take both temporarily, and restore them for the next call.
+        let Some(head) = source.partition.take() else { return Ok(EmitOutcome::PartitionDone) };
         let mut scratch = std::mem::take(&mut self.buffers.static_row);
         self.buffers.position.clear();
-        place.has_moved = false;
-        let before =
-            Before { head: &head, static_row: self.static_row(&head, place, &mut scratch)? };
-        let outcome = self.tell_from(&before, place, source, access, budget);
-        if !matches!(outcome, Ok(Outcome::Left)) && !self.buffers.position.is_empty() {
-            self.cursor.told.position = Some(Slice::copy(&self.buffers.position));
+        partition_state.made_progress = false;
+        let header = LiveHeader {
+            head: &head,
+            static_row: self.static_row(&head, partition_state, &mut scratch)?,
+        };
+        let outcome = self.emit_rows(&header, partition_state, source, access, budget);
+        if !matches!(outcome, Ok(EmitOutcome::PartitionDone)) && !self.buffers.position.is_empty() {
+            self.cursor.progress.position = Some(Slice::copy(&self.buffers.position));
         }
         self.buffers.static_row = scratch;
         source.partition = Some(head);
@@ -218,192 +229,210 @@ impl<'a> Single<'a> {
 
     fn static_row<'s>(
         &mut self,
-        head: &'s PartitionHead,
-        place: &Place,
+        head: &'s PartitionHeader,
+        partition_state: &SingleSourceState,
         scratch: &'s mut Vec<u8>,
     ) -> Result<Option<RowRef<'s>>> {
         let mut tombstones = u64::from(!head.deletion.is_none());
-        let mut found = None;
+        let mut live_row = None;
         if let Some(row) = &head.static_row {
             let ReadCommand { now, columns, .. } = self.command;
-            let (seen, row) =
-                see_row(RowRef::parse(row)?, head.deletion, *now, columns, self.dropped, scratch)?;
-            tombstones += u64::from(seen.tombstones);
-            found = row;
+            let (stats, row) = live_row_ref(
+                RowRef::parse(row)?,
+                head.deletion,
+                *now,
+                columns,
+                self.dropped,
+                scratch,
+            )?;
+            tombstones += u64::from(stats.tombstones);
+            live_row = row;
         }
-        if !place.is_begun {
+        if !partition_state.is_header_emitted {
             self.cursor.tombstones += tombstones;
         }
-        Ok(found)
+        Ok(live_row)
     }
 
-    fn tell_from(
+    fn emit_rows(
         &mut self,
-        before: &Before<'_>,
-        place: &mut Place,
+        below: &LiveHeader<'_>,
+        partition_state: &mut SingleSourceState,
         source: &mut Source,
-        access: &mut Access<'_>,
+        access: &mut SourceAccess<'_>,
         budget: &mut Budget,
-    ) -> Result<Outcome> {
-        if !std::mem::replace(&mut place.is_begun, true)
-            && let Some(ended) = self.begin(before)
+    ) -> Result<EmitOutcome> {
+        if !std::mem::replace(&mut partition_state.is_header_emitted, true)
+            && let Some(outcome) = self.begin(below)
         {
-            return Ok(ended);
+            return Ok(outcome);
         }
         let slices = self.command.slices.len();
-        while place.slice < slices {
-            if !place.in_slice && !self.begin_slice(place, source) {
-                place.slice += 1;
+        while partition_state.slice < slices {
+            if !partition_state.in_slice && !self.begin_slice(partition_state, source) {
+                partition_state.slice += 1;
                 continue;
             }
             let (item, is_last) = match source.next(access)? {
-                Next::Item(item) => (item, false),
-                Next::Last(item) => (item, place.slice + 1 == slices),
-                Next::End => {
-                    place.slice += 1;
-                    place.in_slice = false;
-                    // Else slices without a row would keep every block that was fetched for them.
-                    place.has_moved = true;
+                SourceItem::Item(item) => (item, false),
+                SourceItem::Last(item) => (item, partition_state.slice + 1 == slices),
+                SourceItem::End => {
+                    partition_state.slice += 1;
+                    partition_state.in_slice = false;
+                    // Otherwise a run of empty slices would keep all their blocks pinned.
+                    partition_state.made_progress = true;
                     continue;
                 }
-                Next::Missing => return Ok(Outcome::Missing),
+                SourceItem::Missing => return Ok(EmitOutcome::Missing),
             };
-            place.has_moved = true;
+            partition_state.made_progress = true;
             match item {
                 UnfilteredRef::Row { position, row } => {
                     budget.spend_row(row.len());
-                    let covering = before.head.deletion.newer(place.open);
-                    if let Some(ended) = self.row(before, covering, position, row, is_last)? {
-                        return Ok(ended);
+                    let covering = below.head.deletion.newer(partition_state.open);
+                    if let Some(outcome) = self.row(below, covering, position, row, is_last)? {
+                        return Ok(outcome);
                     }
                 }
-                UnfilteredRef::Marker { before, after } => {
+                UnfilteredRef::Marker { before: below, after: above } => {
                     budget.spend_row(0);
                     self.cursor.tombstones += 1;
-                    place.open = if self.command.reversed { before } else { after };
+                    partition_state.open = if self.command.reversed { below } else { above };
                 }
             }
             if self.cursor.tombstones > self.command.tombstones_max {
-                return Ok(Outcome::Return(Read::TombstoneLimit));
+                return Ok(EmitOutcome::Return(ReadStatus::TombstoneLimit));
             }
             if is_last {
                 break;
             }
-            if budget.is_spent() {
-                return Ok(Outcome::Yield);
+            if budget.is_exhausted() {
+                return Ok(EmitOutcome::Yield);
             }
         }
-        Ok(self.leave())
+        Ok(self.finish_partition())
     }
 
-    /// Tells what stands before the rows; says how the partition has ended with it, if it has.
-    fn begin(&mut self, before: &Before<'_>) -> Option<Outcome> {
-        let told = &self.cursor.told;
-        if before.static_row.is_some() && !told.is_announced && told.position.is_none() {
-            match before.announce(self.cursor, self.sink) {
+    /// Emits the partition header if it has a live static row. Returns an outcome if that ends the
+    /// partition.
+    fn begin(&mut self, header: &LiveHeader<'_>) -> Option<EmitOutcome> {
+        let progress = &self.cursor.progress;
+        if header.static_row.is_some()
+            && !progress.is_partition_started
+            && progress.position.is_none()
+        {
+            match header.start_partition(self.cursor, self.sink) {
                 Flow::Continue => {}
-                Flow::NextPartition => return Some(self.leave()),
-                Flow::Stop => return Some(Outcome::Return(Read::Stopped)),
+                Flow::NextPartition => return Some(self.finish_partition()),
+                Flow::Stop => return Some(EmitOutcome::Return(ReadStatus::Stopped)),
             }
         }
-        let is_enough = self.cursor.told.rows >= self.command.rows_per_partition_max;
-        is_enough.then(|| self.leave())
+        let is_limit_reached = self.cursor.progress.rows >= self.command.rows_per_partition_max;
+        is_limit_reached.then(|| self.finish_partition())
     }
 
-    /// Tells the source what is left of the slice; false if nothing is.
-    fn begin_slice(&self, place: &mut Place, source: &mut Source) -> bool {
+    /// Starts the rest of the current slice in the source. Returns `false` if nothing remains.
+    fn begin_slice(&self, partition_state: &mut SingleSourceState, source: &mut Source) -> bool {
         let ReadCommand { slices, reversed, .. } = self.command;
-        let at = if *reversed { slices.len() - 1 - place.slice } else { place.slice };
-        if self.cursor.told.position.is_none() {
+        let at = if *reversed {
+            slices.len() - 1 - partition_state.slice
+        } else {
+            partition_state.slice
+        };
+        if self.cursor.progress.position.is_none() {
             source.start(&slices[at], *reversed);
         } else {
-            let rest = rest(&slices[at], &self.cursor.told, *reversed);
-            if rest.is_empty() {
+            let remaining = remaining_slice(&slices[at], &self.cursor.progress, *reversed);
+            if remaining.is_empty() {
                 return false;
             }
-            source.start(&rest, *reversed);
+            source.start(&remaining, *reversed);
         }
-        (place.in_slice, place.open) = (true, Deletion::NONE);
+        (partition_state.in_slice, partition_state.open) = (true, Deletion::NONE);
         true
     }
 
-    /// Tells a row, if it lives; says how the partition has ended with it, if it has.
+    /// Emits a row if it is live. Returns an outcome if that ends the partition.
     fn row(
         &mut self,
-        before: &Before<'_>,
+        header: &LiveHeader<'_>,
         covering: Deletion,
         position: &[u8],
         row: &[u8],
         is_last: bool,
-    ) -> Result<Option<Outcome>> {
+    ) -> Result<Option<EmitOutcome>> {
         let ReadCommand { now, columns, .. } = self.command;
         let (row, live) = (RowRef::parse(row)?, &mut self.buffers.live);
-        let (seen, row) = see_row(row, covering, *now, columns, self.dropped, live)?;
-        self.cursor.tombstones += u64::from(seen.tombstones);
+        let (stats, row) = live_row_ref(row, covering, *now, columns, self.dropped, live)?;
+        self.cursor.tombstones += u64::from(stats.tombstones);
         let Some(row) = row else { return Ok(None) };
-        if !self.cursor.told.is_announced {
-            match before.announce(self.cursor, self.sink) {
+        if !self.cursor.progress.is_partition_started {
+            match header.start_partition(self.cursor, self.sink) {
                 Flow::Continue => {}
-                Flow::NextPartition => return Ok(Some(self.leave())),
-                Flow::Stop => return Ok(Some(Outcome::Return(Read::Stopped))),
+                Flow::NextPartition => return Ok(Some(self.finish_partition())),
+                Flow::Stop => return Ok(Some(EmitOutcome::Return(ReadStatus::Stopped))),
             }
         }
-        self.cursor.rows_told += 1;
-        self.cursor.told.rows += 1;
+        self.cursor.rows_emitted += 1;
+        self.cursor.progress.rows += 1;
         match self.sink.row(position, row) {
-            Flow::Continue if self.cursor.told.rows < self.command.rows_per_partition_max => {
-                // Nobody asks behind the last row, unless the read ends with it.
+            Flow::Continue if self.cursor.progress.rows < self.command.rows_per_partition_max => {
+                // The last row's position is needed only if the read stops on it.
                 if !is_last || self.cursor.tombstones > self.command.tombstones_max {
                     self.buffers.position.clear();
                     self.buffers.position.extend_from_slice(position);
                 }
                 Ok(None)
             }
-            Flow::Continue | Flow::NextPartition => Ok(Some(self.leave())),
+            Flow::Continue | Flow::NextPartition => Ok(Some(self.finish_partition())),
             Flow::Stop => {
                 self.buffers.position.clear();
-                self.cursor.told.position = Some(Slice::copy(position));
-                Ok(Some(Outcome::Return(Read::Stopped)))
+                self.cursor.progress.position = Some(Slice::copy(position));
+                Ok(Some(EmitOutcome::Return(ReadStatus::Stopped)))
             }
         }
     }
 
-    fn leave(&mut self) -> Outcome {
-        let told = &mut self.cursor.told;
-        told.is_past = true;
-        if std::mem::take(&mut told.is_announced) && self.sink.end_partition() == Flow::Stop {
-            return Outcome::Return(Read::Stopped);
+    fn finish_partition(&mut self) -> EmitOutcome {
+        let progress = &mut self.cursor.progress;
+        progress.is_partition_done = true;
+        if std::mem::take(&mut progress.is_partition_started)
+            && self.sink.end_partition() == Flow::Stop
+        {
+            return EmitOutcome::Return(ReadStatus::Stopped);
         }
-        Outcome::Left
+        EmitOutcome::PartitionDone
     }
 }
 
-impl Before<'_> {
-    /// Tells the sink that the partition begins.
-    fn announce(&self, cursor: &mut Cursor, sink: &mut dyn Sink) -> Flow {
-        cursor.told.is_announced = true;
+impl LiveHeader<'_> {
+    /// Starts the partition in the sink.
+    fn start_partition(&self, cursor: &mut Cursor, sink: &mut dyn Sink) -> Flow {
+        cursor.progress.is_partition_started = true;
         sink.partition(&self.head.key, self.static_row)
     }
 }
 
-/// Reads a partition that only one source has, if it is such a read.
+/// Runs the read on the single-source fast path, if it is eligible.
 pub(super) fn try_single(
     cursor: &mut Cursor,
-    view: &View,
+    view: &TableView,
     command: &ReadCommand,
     sink: &mut dyn Sink,
     budget: &mut Budget,
     context: &ReadContext<'_>,
-) -> Result<Tried> {
-    let Some(key) = cursor.is_single(command) else { return Ok(Tried::Other) };
-    let tried = match only_source(view, key, command, context)? {
-        Found::General => return Ok(Tried::Other),
-        Found::Nothing => Tried::Ended(Read::Done),
-        Found::One(source) => {
+) -> Result<FastPathOutcome> {
+    let Some(key) = cursor.fast_path_key(command) else {
+        return Ok(FastPathOutcome::NotApplicable);
+    };
+    let outcome = match only_source(view, key, command, context)? {
+        SourceLookup::Multiple => return Ok(FastPathOutcome::NotApplicable),
+        SourceLookup::Absent => FastPathOutcome::Finished(ReadStatus::Done),
+        SourceLookup::One(source) => {
             cursor.sstables = usize::from(source.sstable().is_some());
             cursor.run_single(view, source, key, command, sink, budget, context)?
         }
     };
     context.metrics.reads_fast.add(1);
-    Ok(tried)
+    Ok(outcome)
 }

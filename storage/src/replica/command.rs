@@ -1,21 +1,21 @@
-//! What a replica is asked, and how far an answer reaches.
+//! Replica read commands and paging positions.
 
 use crate::model::{PartitionKey, PositionRange, Slice};
-use crate::read::{ReadCommand, after};
+use crate::read::{ReadCommand, position_after};
 
-/// One read of one replica.
+/// A read sent to one replica.
 #[derive(Clone, Debug)]
 pub struct ReplicaCommand {
-    /// What is read. Columns that are not wanted come without their values, so that the
-    /// coordinator can still tell whether a row exists.
+    /// The underlying read. Unselected columns are returned without values, so that the coordinator
+    /// can still determine whether a row exists.
     pub read: ReadCommand,
-    /// Where an earlier page of the same read ended; none for the first.
-    pub from: Option<Place>,
-    /// The page ends with this many live rows. A partition whose static row alone lives counts
-    /// as one; tombstones do not count.
+    /// The position at which the previous page ended, or `None` for the first page.
+    pub from: Option<PagingPosition>,
+    /// Maximum live rows per page. A partition with only a live static row counts as one, and
+    /// tombstones do not count.
     pub rows_max: u64,
-    /// The page ends once it has this many bytes, so it is longer by at most one row or range
-    /// tombstone, with the head of its partition if that is the first of it.
+    /// Size at which the page ends. It may be exceeded by one row or range tombstone, plus the
+    /// partition header if that item is the partition's first.
     pub bytes_max: usize,
     /// For streaming: keeps tombstones past their grace period, and cells that are newer than the
     /// drop of their column.
@@ -23,58 +23,66 @@ pub struct ReplicaCommand {
 }
 
 impl ReplicaCommand {
-    /// The whole of `read` in one page, without limits of its own.
+    /// Creates a command that returns all of `read` in one page.
     pub fn new(read: ReadCommand) -> ReplicaCommand {
         let (rows_max, bytes_max) = (u64::MAX, usize::MAX);
         ReplicaCommand { read, from: None, rows_max, bytes_max, keeps_purgeable: false }
     }
 }
 
-/// Where in a read something ends, so that it can go on there.
+/// The position at which a paged read resumes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
-    /// The partition.
+pub struct PagingPosition {
+    /// The partition key.
     pub key: PartitionKey,
-    /// How much of it lies behind.
-    pub reach: Reach,
-    /// Live rows of it that lie behind, for `rows_per_partition_max`.
+    /// The part of the partition already read.
+    pub progress: PartitionProgress,
+    /// Live rows already read from the partition, for `rows_per_partition_max`.
     pub rows: u32,
 }
 
-impl Place {
-    /// Behind the row at `position`, of which with it `rows` have been told; without a position,
-    /// behind the whole partition.
-    pub fn behind(key: PartitionKey, position: Option<&Slice>, reversed: bool, rows: u32) -> Place {
-        let reach = match position {
-            None => Reach::Whole,
-            Some(position) if reversed => Reach::Upto(position.clone()),
-            Some(position) => Reach::Upto(after(position)),
+impl PagingPosition {
+    /// Creates the position after the row at `position`, or after the whole partition if that is
+    /// `None`. `rows` includes that row.
+    pub fn after_row(
+        key: PartitionKey,
+        position: Option<&Slice>,
+        reversed: bool,
+        rows: u32,
+    ) -> PagingPosition {
+        let progress = match position {
+            None => PartitionProgress::Complete,
+            Some(position) if reversed => PartitionProgress::UpTo(position.clone()),
+            Some(position) => PartitionProgress::UpTo(position_after(position)),
         };
-        Place { key, reach, rows }
+        PagingPosition { key, progress, rows }
     }
 }
 
-/// How much of a partition has been read.
+/// The part of a partition that has been read.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Reach {
-    /// Its deletion and static row only.
+pub enum PartitionProgress {
+    /// Only the partition deletion and static row.
     BeforeRows,
-    /// Going forwards, what lies before this position; going backwards, this position and what
-    /// lies behind it.
-    Upto(Slice),
-    /// All of it that the command names.
-    Whole,
+    /// Everything before this position or, in a reversed read, everything at or after it.
+    UpTo(Slice),
+    /// Everything that the command selects.
+    Complete,
 }
 
-impl Reach {
-    /// What is left of a slice.
-    pub(super) fn rest(&self, slice: &PositionRange, reversed: bool) -> PositionRange {
+impl PartitionProgress {
+    /// Returns the unread part of a slice.
+    pub(super) fn remaining_slice(&self, slice: &PositionRange, reversed: bool) -> PositionRange {
         let PositionRange { start, end } = slice.clone();
         match self {
-            Reach::BeforeRows => PositionRange { start, end },
-            Reach::Upto(bound) if reversed => PositionRange { start, end: end.min(bound.clone()) },
-            Reach::Upto(bound) => PositionRange { start: start.max(bound.clone()), end },
-            Reach::Whole => PositionRange { end: start.clone(), start },
+            PartitionProgress::BeforeRows => PositionRange { start, end },
+            PartitionProgress::UpTo(bound) if reversed => {
+                PositionRange { start, end: end.min(bound.clone()) }
+            }
+            PartitionProgress::UpTo(bound) => {
+                PositionRange { start: start.max(bound.clone()), end }
+            }
+            PartitionProgress::Complete => PositionRange { end: start.clone(), start },
         }
     }
 }

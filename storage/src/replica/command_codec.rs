@@ -1,4 +1,4 @@
-//! A command as bytes, for a replica on another node, which trusts nothing in it.
+//! Wire format of replica commands. The decoder treats its input as untrusted.
 //!
 //! ```text
 //! u8      version: 1
@@ -7,24 +7,24 @@
 //!         (others: 0)
 //! zigzag  now
 //! varint  rows_per_partition_max; varint tombstones_max; varint rows_max; varint bytes_max
-//! u8      partitions: 1 ONE, a key; 2 MANY, varint count, so many keys;
+//! u8      partitions: 1 ONE, a key; 2 MANY, varint count, keys;
 //!         3 RANGE, a bound, a bound
-//! varint  count, so many slices: each varint length, bytes of its start, and of its end
-//! if SOME_COLUMNS: varint count, so many varint column ids, ascending strictly
-//! if FROM: a key, varint rows, u8 reach: 0 BEFORE_ROWS; 1 UPTO, varint length, bytes: a position;
-//!         2 WHOLE
+//! varint  count, slices: each varint length, bytes of its start, and of its end
+//! if SOME_COLUMNS: varint count, varint column ids, strictly ascending
+//! if FROM: a key, varint rows, u8 progress: 0 BEFORE_ROWS; 1 UP_TO, varint length, position;
+//!         2 COMPLETE
 //!
 //! key:    i64 token, big-endian; varint length, bytes
 //! bound:  u8: 0 MIN; 1 BEFORE, i64 token, big-endian; 2 AT_KEY, key; 3 AFTER_KEY, key;
 //!         4 AFTER, i64 token, big-endian; 5 MAX
 //! ```
 //!
-//! Nothing follows. A count is at most [`COMMAND_ITEMS_MAX`].
+//! Trailing bytes are rejected. Counts are at most [`COMMAND_ITEMS_MAX`].
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use helenus_platform::codec::{Put, Reader};
 
-use super::command::{Place, Reach, ReplicaCommand};
+use super::command::{PagingPosition, PartitionProgress, ReplicaCommand};
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::{
     ColumnId, ColumnSet, MAX_KEY_BYTES, PartitionBound, PartitionKey, PositionRange, Slice,
@@ -32,10 +32,10 @@ use crate::model::{
 };
 use crate::read::{Partitions, ReadCommand};
 
-/// The format version of commands that is written.
+/// The current command format version.
 pub const COMMAND_VERSION: u8 = 1;
 
-/// Partitions, slices or columns that a command may list: more are refused.
+/// Maximum number of partitions, slices or columns in a command.
 pub const COMMAND_ITEMS_MAX: usize = 1 << 20;
 
 const REVERSED: u8 = 0x01;
@@ -56,11 +56,11 @@ const AFTER: u8 = 4;
 const MAX: u8 = 5;
 
 const BEFORE_ROWS: u8 = 0;
-const UPTO: u8 = 1;
-const WHOLE: u8 = 2;
+const UP_TO: u8 = 1;
+const COMPLETE: u8 = 2;
 
 impl ReplicaCommand {
-    /// Appends the command's bytes.
+    /// Appends the encoded command to `out`.
     pub fn encode(&self, out: &mut impl Put) {
         let read = &self.read;
         let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
@@ -92,24 +92,24 @@ impl ReplicaCommand {
             out.put_varint(columns.len() as u64);
             columns.iter().for_each(|column| out.put_varint(u64::from(column.0)));
         }
-        if let Some(place) = &self.from {
-            put_place(out, place);
+        if let Some(paging_position) = &self.from {
+            put_paging_position(out, paging_position);
         }
     }
 
-    /// A command of these bytes, which hold nothing else. It is one that a replica can carry out,
-    /// as far as the command itself says.
+    /// Decodes and validates a command that occupies all of `bytes`.
     ///
     /// # Errors
-    /// The bytes are of a newer version, or break the layout.
+    ///
+    /// Fails if the command has a newer version or is malformed.
     pub fn decode(bytes: &[u8]) -> Result<ReplicaCommand> {
-        // What the command lists is shared, not copied one by one.
+        // Copy once, and let keys and positions share the block.
         let block = Slice::copy(bytes);
         let mut decoder = Decoder { block: &block, reader: Reader::new(&block) };
         let command = decoder.command()?;
         command.read.check()?;
         if !decoder.reader.is_empty() {
-            return Err(decoder.reader.error("the end of a command").into());
+            return Err(decoder.reader.error("trailing bytes in replica command").into());
         }
         Ok(command)
     }
@@ -156,21 +156,21 @@ fn put_bound(out: &mut impl Put, bound: &PartitionBound) {
     }
 }
 
-fn put_place(out: &mut impl Put, place: &Place) {
-    put_key(out, &place.key);
-    out.put_varint(u64::from(place.rows));
-    match &place.reach {
-        Reach::BeforeRows => out.put_u8(BEFORE_ROWS),
-        Reach::Upto(position) => {
-            out.put_u8(UPTO);
+fn put_paging_position(out: &mut impl Put, paging_position: &PagingPosition) {
+    put_key(out, &paging_position.key);
+    out.put_varint(u64::from(paging_position.rows));
+    match &paging_position.progress {
+        PartitionProgress::BeforeRows => out.put_u8(BEFORE_ROWS),
+        PartitionProgress::UpTo(position) => {
+            out.put_u8(UP_TO);
             out.put_bytes_varint(position);
         }
-        Reach::Whole => out.put_u8(WHOLE),
+        PartitionProgress::Complete => out.put_u8(COMPLETE),
     }
 }
 
 struct Decoder<'a> {
-    /// All of the command.
+    /// The whole encoded command.
     block: &'a Slice,
     reader: Reader<'a>,
 }
@@ -181,18 +181,16 @@ impl Decoder<'_> {
         if version != COMMAND_VERSION {
             return Err(Error::new(
                 if version > COMMAND_VERSION { ErrorKind::Newer } else { ErrorKind::Corrupt },
-                format!(
-                    "a command has format version {version}, this is version {COMMAND_VERSION}"
-                ),
+                format!("replica command has format version {version}, expected {COMMAND_VERSION}"),
             ));
         }
-        let table = TableId(self.u32("a table id")?);
+        let table = TableId(self.u32("invalid table id")?);
         let flags = self.reader.u8()?;
         if flags & !(REVERSED | DISTINCT | KEEPS_PURGEABLE | SOME_COLUMNS | FROM) != 0 {
-            return Err(self.reader.error("flags of a command").into());
+            return Err(self.reader.error("unknown replica command flags").into());
         }
         let now = self.reader.zigzag()?;
-        let rows_per_partition_max = self.u32("rows of a partition")?;
+        let rows_per_partition_max = self.u32("invalid per-partition row limit")?;
         let tombstones_max = self.reader.varint()?;
         let rows_max = self.reader.varint()?;
         let bytes_max = usize::try_from(self.reader.varint()?).unwrap_or(usize::MAX);
@@ -207,7 +205,8 @@ impl Decoder<'_> {
             distinct: flags & DISTINCT != 0,
             tombstones_max,
         };
-        let from = if flags & FROM != 0 { Some(self.place(&read.partitions)?) } else { None };
+        let from =
+            if flags & FROM != 0 { Some(self.paging_position(&read.partitions)?) } else { None };
         let keeps_purgeable = flags & KEEPS_PURGEABLE != 0;
         Ok(ReplicaCommand { read, from, rows_max, bytes_max, keeps_purgeable })
     }
@@ -216,8 +215,8 @@ impl Decoder<'_> {
         Ok(match self.reader.u8()? {
             ONE => Partitions::One(self.key()?),
             MANY => {
-                // A token and a length at least.
-                let count = self.count(9, "a count of partitions")?;
+                // Each key takes at least a token and a length.
+                let count = self.count(9, "invalid partition count")?;
                 let mut keys = Vec::with_capacity(count);
                 for _ in 0..count {
                     keys.push(self.key()?);
@@ -225,12 +224,12 @@ impl Decoder<'_> {
                 Partitions::Many(keys)
             }
             RANGE => Partitions::Range { start: self.bound()?, end: self.bound()? },
-            _ => return Err(self.reader.error("a kind of partitions").into()),
+            _ => return Err(self.reader.error("unknown partition selection kind").into()),
         })
     }
 
     fn slices(&mut self) -> Result<Vec<PositionRange>> {
-        let count = self.count(2, "a count of slices")?;
+        let count = self.count(2, "invalid slice count")?;
         let mut slices = Vec::with_capacity(count);
         for _ in 0..count {
             slices.push(PositionRange { start: self.position()?, end: self.position()? });
@@ -239,38 +238,41 @@ impl Decoder<'_> {
     }
 
     fn columns(&mut self) -> Result<ColumnSet> {
-        let count = self.count(1, "a count of columns")?;
+        let count = self.count(1, "invalid column count")?;
         let mut columns: Vec<ColumnId> = Vec::with_capacity(count);
         for _ in 0..count {
-            let column = ColumnId(self.u32("a column id")?);
+            let column = ColumnId(self.u32("invalid column id")?);
             if columns.last().is_some_and(|last| *last >= column) {
-                return Err(self.reader.error("columns that ascend").into());
+                return Err(self.reader.error("column ids are out of order").into());
             }
             columns.push(column);
         }
         Ok(ColumnSet::Some(columns.into()))
     }
 
-    /// A place that lies in one of `partitions`.
-    fn place(&mut self, partitions: &Partitions) -> Result<Place> {
+    /// Decodes a paging position, which must lie within `partitions`.
+    fn paging_position(&mut self, partitions: &Partitions) -> Result<PagingPosition> {
         let key = self.key()?;
         let is_inside = match partitions {
             Partitions::Range { start, end } => {
                 start.is_before(key.as_ref()) && !end.is_before(key.as_ref())
             }
-            partitions => partitions.listed().contains(&key),
+            partitions => partitions.keys().contains(&key),
         };
         if !is_inside {
-            return Err(self.reader.error("a place in what is to be read").into());
+            return Err(self
+                .reader
+                .error("paging position is outside the selected partitions")
+                .into());
         }
-        let rows = self.u32("rows before a place")?;
-        let reach = match self.reader.u8()? {
-            BEFORE_ROWS => Reach::BeforeRows,
-            UPTO => Reach::Upto(self.position()?),
-            WHOLE => Reach::Whole,
-            _ => return Err(self.reader.error("how far a partition was read").into()),
+        let rows = self.u32("invalid row count in paging position")?;
+        let progress = match self.reader.u8()? {
+            BEFORE_ROWS => PartitionProgress::BeforeRows,
+            UP_TO => PartitionProgress::UpTo(self.position()?),
+            COMPLETE => PartitionProgress::Complete,
+            _ => return Err(self.reader.error("unknown partition progress kind").into()),
         };
-        Ok(Place { key, reach, rows })
+        Ok(PagingPosition { key, progress, rows })
     }
 
     fn bound(&mut self) -> Result<PartitionBound> {
@@ -281,7 +283,7 @@ impl Decoder<'_> {
             AFTER_KEY => PartitionBound::AfterKey(self.key()?),
             AFTER => PartitionBound::After(Token(self.reader.i64_be()?)),
             MAX => PartitionBound::Max,
-            _ => return Err(self.reader.error("a kind of bound").into()),
+            _ => return Err(self.reader.error("unknown partition bound kind").into()),
         })
     }
 
@@ -295,16 +297,16 @@ impl Decoder<'_> {
         Ok(self.block.share(self.reader.bytes_varint(usize::MAX)?))
     }
 
-    fn u32(&mut self, what: &'static str) -> Result<u32> {
+    fn u32(&mut self, message: &'static str) -> Result<u32> {
         let value = self.reader.varint()?;
-        u32::try_from(value).map_err(|_| self.reader.error(what).into())
+        u32::try_from(value).map_err(|_| self.reader.error(message).into())
     }
 
-    /// A count of items, for which there are bytes enough if each takes `bytes_min` at least.
-    fn count(&mut self, bytes_min: usize, what: &'static str) -> Result<usize> {
+    /// Decodes an item count, and checks that the remaining bytes can hold `bytes_min` per item.
+    fn count(&mut self, bytes_min: usize, message: &'static str) -> Result<usize> {
         let count = usize::try_from(self.reader.varint()?).unwrap_or(usize::MAX);
         if count > COMMAND_ITEMS_MAX || count > self.reader.remaining() / bytes_min {
-            return Err(self.reader.error(what).into());
+            return Err(self.reader.error(message).into());
         }
         Ok(count)
     }

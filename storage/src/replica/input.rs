@@ -1,186 +1,196 @@
-//! One replica's pages as one stream of partitions, rows and changes of the range deletion, which
-//! runs dry where a page ends by a limit and goes on with the next page.
+//! Presents one replica's pages as a single stream of partitions, rows and range tombstone markers.
+//! The stream stalls at the end of a limited page and resumes when the next is added.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
-use super::command::{Place, Reach};
+use super::command::{PagingPosition, PartitionProgress};
 use super::reader::{PageEnd, PageItem, PageReader};
 use crate::error::{Error, Result};
-use crate::model::{Deletion, PartitionHead, PartitionKey, Slice};
+use crate::model::{Deletion, PartitionHeader, PartitionKey, Slice};
 use crate::read::{Partitions, ReadCommand};
 
-/// One replica's answer, as far as it has come.
+/// The response stream of one replica.
 #[derive(Clone)]
-pub(super) struct Input {
-    pages: Pages,
-    /// What follows of the current partition, where the pages leave it out because of
-    /// `rows_per_partition_max` or `distinct`.
-    rest: Option<Box<Rest>>,
-    /// The first partition that has not been entered, with its index in the command's list.
-    next: Option<(usize, PartitionHead)>,
-    standing: Standing,
-    /// The next row or marker of the current partition, if known.
-    head: Option<Item>,
-    /// What follows it, if known.
-    pending: Option<Item>,
-    /// Range deletion in force in the current partition.
+pub(super) struct ReplicaStream {
+    pages: PageState,
+    /// An extra page for the current partition, when the regular pages omit its remaining rows
+    /// because of `rows_per_partition_max` or `distinct`.
+    partition_page: Option<Box<PartitionPage>>,
+    /// The next partition to enter, with its index in the command's list.
+    next: Option<(usize, PartitionHeader)>,
+    partition_state: PartitionState,
+    /// The next row or marker of the current partition, if loaded.
+    head: Option<StreamItem>,
+    /// The item after `head`, if loaded.
+    pending: Option<StreamItem>,
+    /// The open range deletion in the current partition.
     pub(super) open: Deletion,
 }
 
-/// The pages of the whole read, of which one at a time is held.
+/// State of the regular pages, of which one is held at a time.
 #[derive(Clone)]
-enum Pages {
-    /// The next one is to begin here; at the first partition if it is none.
-    Wanted(Option<Place>),
+enum PageState {
+    /// Waiting for the page that starts here, or at the beginning if `None`.
+    Needed(Option<PagingPosition>),
     Reading(PageReader),
-    /// The last one has been read to its end.
+    /// The last page has been consumed.
     Complete,
 }
 
-/// A page of one partition.
+/// A page restricted to one partition.
 #[derive(Clone)]
-struct Rest {
+struct PartitionPage {
     page: PageReader,
     command: ReadCommand,
 }
 
-/// How the replica stands to the current partition.
+/// The replica's state with respect to the current partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Standing {
-    /// It does not have it, or that is behind.
+enum PartitionState {
+    /// The replica does not have the partition, or has moved past it.
     Outside,
     Inside,
-    /// All that has come of it has been read; `is_page` says that the page ends with it.
+    /// All received data for the partition is consumed. `is_page_end` is set if the page ends there
+    /// too.
     Ended {
-        reach: Reach,
-        is_page: bool,
+        progress: PartitionProgress,
+        is_page_end: bool,
     },
 }
 
 /// A row or marker of the current partition.
 #[derive(Clone, Debug)]
-pub(super) enum Item {
+pub(super) enum StreamItem {
     Row { position: Slice, row: Slice },
     Marker { position: Slice, open: Deletion },
 }
 
-impl Item {
+impl StreamItem {
     pub(super) fn position(&self) -> &Slice {
         match self {
-            Item::Row { position, .. } | Item::Marker { position, .. } => position,
+            StreamItem::Row { position, .. } | StreamItem::Marker { position, .. } => position,
         }
     }
 }
 
-/// What an input has next.
+/// The result of peeking at a stream.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Peek<T> {
     Next(T),
-    Nothing,
-    /// A page is missing.
-    Dry,
+    Exhausted,
+    /// Another page is required.
+    NeedsPage,
 }
 
-/// The page that a dry input needs to go on.
-pub(super) struct Want {
-    pub(super) from: Option<Place>,
-    /// Of this partition only.
-    pub(super) only: Option<PartitionKey>,
+/// The page that a stalled stream needs.
+pub(super) struct NeededPage {
+    pub(super) from: Option<PagingPosition>,
+    /// Restricts the page to this partition.
+    pub(super) only_partition: Option<PartitionKey>,
 }
 
-impl Input {
-    pub(super) fn new(from: Option<Place>) -> Input {
-        Input {
-            pages: Pages::Wanted(from),
-            rest: None,
+impl ReplicaStream {
+    pub(super) fn new(from: Option<PagingPosition>) -> ReplicaStream {
+        ReplicaStream {
+            pages: PageState::Needed(from),
+            partition_page: None,
             next: None,
-            standing: Standing::Outside,
+            partition_state: PartitionState::Outside,
             head: None,
             pending: None,
             open: Deletion::NONE,
         }
     }
 
-    /// What the input needs; `current` is the partition that is being merged, and how many rows of
-    /// it have been told. None if it is not dry.
-    pub(super) fn want(&self, current: Option<(&PartitionKey, u32)>) -> Option<Want> {
-        if let (Standing::Ended { reach, is_page }, Some((key, rows))) = (&self.standing, current)
-            && *reach != Reach::Whole
+    /// Returns the page needed if the stream is stalled. `current` is the partition being merged
+    /// and the number of rows emitted from it.
+    pub(super) fn needed_page(&self, current: Option<(&PartitionKey, u32)>) -> Option<NeededPage> {
+        if let (PartitionState::Ended { progress, is_page_end }, Some((key, rows))) =
+            (&self.partition_state, current)
+            && *progress != PartitionProgress::Complete
         {
-            let from = Some(Place { key: key.clone(), reach: reach.clone(), rows });
-            return Some(Want { from, only: (!is_page).then(|| key.clone()) });
+            let from = Some(PagingPosition { key: key.clone(), progress: progress.clone(), rows });
+            return Some(NeededPage { from, only_partition: (!is_page_end).then(|| key.clone()) });
         }
         match &self.pages {
-            Pages::Wanted(from) if self.next.is_none() => {
-                Some(Want { from: from.clone(), only: None })
+            PageState::Needed(from) if self.next.is_none() => {
+                Some(NeededPage { from: from.clone(), only_partition: None })
             }
             _ => None,
         }
     }
 
-    /// Takes the page that was wanted.
+    /// Adds the page described by `needed_page`.
     pub(super) fn add(
         &mut self,
         page: Slice,
         command: &ReadCommand,
         current: Option<(&PartitionKey, u32)>,
     ) -> Result<()> {
-        let Some(Want { from, only }) = self.want(current) else {
-            return Err(Error::invalid("a page that was not asked for"));
+        let Some(NeededPage { from, only_partition }) = self.needed_page(current) else {
+            return Err(Error::invalid("received a page that was not requested"));
         };
-        let is_inside = matches!(self.standing, Standing::Ended { .. });
-        if let Some(key) = only {
+        let is_inside = matches!(self.partition_state, PartitionState::Ended { .. });
+        if let Some(key) = only_partition {
             let command = ReadCommand { partitions: Partitions::One(key), ..command.clone() };
             let mut page = PageReader::new(page, &command, from.as_ref())?;
             if !matches!(page.next(&command)?, PageItem::Partition(_)) {
                 self.close();
                 return Ok(());
             }
-            self.rest = Some(Box::new(Rest { page, command: command.clone() }));
-            return self.go_on(&command);
+            self.partition_page = Some(Box::new(PartitionPage { page, command: command.clone() }));
+            return self.resume(&command);
         }
-        self.pages = Pages::Reading(PageReader::new(page, command, from.as_ref())?);
+        self.pages = PageState::Reading(PageReader::new(page, command, from.as_ref())?);
         let (Some((key, _)), true) = (current, is_inside) else { return Ok(()) };
         self.fill_next(command)?;
-        // Its head is known; what has become of it since is as if it came a little later.
+        // The header was already merged. Treat any newer version as a write that arrived after the
+        // read.
         if self.next.take_if(|(_, head)| head.key == *key).is_none() {
             self.close();
             return Ok(());
         }
-        self.go_on(command)
+        self.resume(command)
     }
 
-    /// Goes on inside the current partition, at the place where it ended.
-    fn go_on(&mut self, command: &ReadCommand) -> Result<()> {
-        let standing = std::mem::replace(&mut self.standing, Standing::Inside);
-        let Standing::Ended { reach: Reach::Upto(bound), .. } = standing else { return Ok(()) };
+    /// Resumes the current partition where the previous page ended.
+    fn resume(&mut self, command: &ReadCommand) -> Result<()> {
+        let partition_state = std::mem::replace(&mut self.partition_state, PartitionState::Inside);
+        let PartitionState::Ended { progress: PartitionProgress::UpTo(bound), .. } =
+            partition_state
+        else {
+            return Ok(());
+        };
         self.fill(command)?;
         match &self.head {
-            // What the page before had to cut goes on, or something else begins there.
-            Some(Item::Marker { position, .. }) if *position == bound => {}
+            // The new page continues the clipped range tombstone, or opens another at the same
+            // bound.
+            Some(StreamItem::Marker { position, .. }) if *position == bound => {}
             _ if !self.open.is_none() => self.close_range(bound),
             _ => {}
         }
         Ok(())
     }
 
-    /// There is no more of the current partition.
+    /// Marks the current partition as complete.
     fn close(&mut self) {
-        let standing = Standing::Ended { reach: Reach::Whole, is_page: false };
-        let standing = std::mem::replace(&mut self.standing, standing);
-        if let Standing::Ended { reach: Reach::Upto(bound), .. } = standing
+        let partition_state =
+            PartitionState::Ended { progress: PartitionProgress::Complete, is_page_end: false };
+        let partition_state = std::mem::replace(&mut self.partition_state, partition_state);
+        if let PartitionState::Ended { progress: PartitionProgress::UpTo(bound), .. } =
+            partition_state
             && !self.open.is_none()
         {
             self.close_range(bound);
         }
     }
 
-    /// The range deletion in force ends here, before what is next.
+    /// Inserts a marker that closes the open range deletion before the next item.
     fn close_range(&mut self, position: Slice) {
         self.pending = self.head.take();
-        self.head = Some(Item::Marker { position, open: Deletion::NONE });
+        self.head = Some(StreamItem::Marker { position, open: Deletion::NONE });
     }
 
-    /// The next partition: its index in the command's list and its key.
+    /// Returns the next partition's index in the command's list and its key.
     pub(super) fn peek_partition(
         &mut self,
         command: &ReadCommand,
@@ -190,112 +200,118 @@ impl Input {
         }
         Ok(match (&self.next, &self.pages) {
             (Some((index, head)), _) => Peek::Next((*index, head.key.clone())),
-            (None, Pages::Complete) => Peek::Nothing,
-            (None, _) => Peek::Dry,
+            (None, PageState::Complete) => Peek::Exhausted,
+            (None, _) => Peek::NeedsPage,
         })
     }
 
-    /// Enters the partition if it is the next one: its head.
-    pub(super) fn enter(&mut self, key: &PartitionKey) -> Option<PartitionHead> {
-        debug_assert_eq!(self.standing, Standing::Outside);
+    /// Enters the next partition if it has this key, and returns its header.
+    pub(super) fn enter(&mut self, key: &PartitionKey) -> Option<PartitionHeader> {
+        debug_assert_eq!(self.partition_state, PartitionState::Outside);
         self.open = Deletion::NONE;
         let (_, head) = self.next.take_if(|(_, head)| head.key == *key)?;
-        self.standing = Standing::Inside;
+        self.partition_state = PartitionState::Inside;
         Some(head)
     }
 
-    /// The next row or marker of the current partition.
-    pub(super) fn peek(&mut self, command: &ReadCommand) -> Result<Peek<&Item>> {
+    /// Returns the next row or marker of the current partition.
+    pub(super) fn peek(&mut self, command: &ReadCommand) -> Result<Peek<&StreamItem>> {
         self.fill(command)?;
-        Ok(match (&self.head, &self.standing) {
+        Ok(match (&self.head, &self.partition_state) {
             (Some(item), _) => Peek::Next(item),
-            (None, Standing::Ended { reach, .. }) if *reach != Reach::Whole => Peek::Dry,
-            (None, _) => Peek::Nothing,
+            (None, PartitionState::Ended { progress, .. })
+                if *progress != PartitionProgress::Complete =>
+            {
+                Peek::NeedsPage
+            }
+            (None, _) => Peek::Exhausted,
         })
     }
 
-    /// The next row or marker, if `peek` has found one.
-    pub(super) fn head(&self) -> Option<&Item> {
+    /// Returns the item loaded by `peek`, if any.
+    pub(super) fn head(&self) -> Option<&StreamItem> {
         self.head.as_ref()
     }
 
-    /// Takes it.
-    pub(super) fn take(&mut self) -> Option<Item> {
+    /// Consumes the loaded item.
+    pub(super) fn take(&mut self) -> Option<StreamItem> {
         std::mem::replace(&mut self.head, self.pending.take())
     }
 
-    /// How far the input reaches in the current partition, if it has no head.
-    pub(super) fn reach(&self) -> Option<&Reach> {
-        match &self.standing {
-            Standing::Ended { reach, .. } => Some(reach),
-            Standing::Inside | Standing::Outside => None,
+    /// Returns the progress through the current partition, once its received data is consumed.
+    pub(super) fn progress(&self) -> Option<&PartitionProgress> {
+        match &self.partition_state {
+            PartitionState::Ended { progress, .. } => Some(progress),
+            PartitionState::Inside | PartitionState::Outside => None,
         }
     }
 
-    /// Passes over what is left of the current partition.
-    pub(super) fn leave(&mut self, command: &ReadCommand) -> Result<()> {
-        if self.rest.take().is_some() {
-            // What the pages themselves have of the partition is behind.
-            self.standing = Standing::Outside;
+    /// Skips the rest of the current partition.
+    pub(super) fn skip_partition(&mut self, command: &ReadCommand) -> Result<()> {
+        if self.partition_page.take().is_some() {
+            // The regular pages are already past this partition.
+            self.partition_state = PartitionState::Outside;
         }
-        while self.standing == Standing::Inside {
+        while self.partition_state == PartitionState::Inside {
             (self.head, self.pending) = (None, None);
             self.fill(command)?;
         }
         (self.head, self.pending) = (None, None);
-        if let (Standing::Ended { is_page: true, .. }, Pages::Wanted(Some(place))) =
-            (&self.standing, &mut self.pages)
+        if let (
+            PartitionState::Ended { is_page_end: true, .. },
+            PageState::Needed(Some(paging_position)),
+        ) = (&self.partition_state, &mut self.pages)
         {
-            place.reach = Reach::Whole;
+            paging_position.progress = PartitionProgress::Complete;
         }
-        self.standing = Standing::Outside;
+        self.partition_state = PartitionState::Outside;
         Ok(())
     }
 
-    /// Makes the next row or marker of the current partition known.
+    /// Loads the next row or marker of the current partition.
     fn fill(&mut self, command: &ReadCommand) -> Result<()> {
-        if self.head.is_some() || self.standing != Standing::Inside {
+        if self.head.is_some() || self.partition_state != PartitionState::Inside {
             return Ok(());
         }
-        let item = match (&mut self.rest, &mut self.pages) {
-            (Some(rest), _) => rest.page.next(&rest.command)?,
-            (None, Pages::Reading(page)) => page.next(command)?,
+        let item = match (&mut self.partition_page, &mut self.pages) {
+            (Some(partition_page), _) => partition_page.page.next(&partition_page.command)?,
+            (None, PageState::Reading(page)) => page.next(command)?,
             (None, _) => return Ok(()),
         };
         match item {
-            PageItem::Row { position, row } => self.head = Some(Item::Row { position, row }),
+            PageItem::Row { position, row } => self.head = Some(StreamItem::Row { position, row }),
             PageItem::Marker { position, open } => {
-                self.head = Some(Item::Marker { position, open });
+                self.head = Some(StreamItem::Marker { position, open });
             }
-            PageItem::PartitionEnd(reach) => {
-                let mut is_page = false;
-                match self.rest.take() {
-                    Some(mut rest) => {
-                        rest.page.next(&rest.command)?;
+            PageItem::PartitionEnd(progress) => {
+                let mut is_page_end = false;
+                match self.partition_page.take() {
+                    Some(mut partition_page) => {
+                        partition_page.page.next(&partition_page.command)?;
                     }
                     None => {
                         self.fill_next(command)?;
-                        is_page = matches!(self.pages, Pages::Wanted(_));
+                        is_page_end = matches!(self.pages, PageState::Needed(_));
                     }
                 }
-                self.standing = Standing::Ended { reach, is_page };
+                self.partition_state = PartitionState::Ended { progress, is_page_end };
             }
-            // The reader gives neither inside a partition.
+            // The reader never yields these inside a partition.
             PageItem::Partition(_) | PageItem::End(_) => {
-                return Err(Error::corrupt("a page ends inside a partition"));
+                return Err(Error::corrupt("page ends inside a partition"));
             }
         }
         Ok(())
     }
 
-    /// Reads up to the next partition, or to the end of the page.
+    /// Advances to the next partition or the end of the page.
     fn fill_next(&mut self, command: &ReadCommand) -> Result<()> {
-        let Pages::Reading(page) = &mut self.pages else { return Ok(()) };
+        let PageState::Reading(page) = &mut self.pages else { return Ok(()) };
         match page.next(command)? {
             PageItem::Partition(head) => self.next = Some((page.index(), head)),
-            PageItem::End(PageEnd::Complete) => self.pages = Pages::Complete,
-            PageItem::End(PageEnd::Stopped) => self.pages = Pages::Wanted(page.stopped_at()),
-            _ => return Err(Error::corrupt("a page has a row outside of a partition")),
+            PageItem::End(PageEnd::Complete) => self.pages = PageState::Complete,
+            PageItem::End(PageEnd::Stopped) => self.pages = PageState::Needed(page.stopped_at()),
+            _ => return Err(Error::corrupt("page has a row outside a partition")),
         }
         Ok(())
     }

@@ -1,28 +1,29 @@
-//! What the coordinator of a cluster needs of a replica, and what it does with several answers.
+//! Replica reads and their reconciliation on the coordinator.
 //!
-//! A replica reads a [`ReplicaCommand`] into a page ([`ReplicaRead`]): the merged content with its
-//! tombstones, in the one form that does not show how it lies in memtables and files (`page`).
-//! Equal content gives equal bytes, so a [`digest`] of them stands for it. The coordinator merges
-//! the pages of several replicas ([`Reconciliation`]): live rows for a [`crate::Sink`], for every
-//! replica the mutations that it lacks, and whom to ask for more. A page also turns into mutations
-//! as it stands ([`page_mutations`]), for a node that is to hold what another one holds.
+//! A replica executes a [`ReplicaCommand`] into a page ([`ReplicaRead`]). A page holds the merged
+//! data, including tombstones, in a canonical form that is independent of the memtable and SSTable
+//! layout (`page`). Equal data produces equal bytes, so pages can be compared by [`digest`].
+//!
+//! The coordinator merges the pages of several replicas ([`Reconciliation`]) into live rows for a
+//! [`crate::Sink`], read repair mutations for stale replicas, and requests for further pages. For
+//! streaming, [`page_mutations`] converts a page directly into mutations.
 
 mod command;
 mod command_codec;
 mod input;
 mod page;
+mod read_repair;
 mod reader;
 mod reconcile;
-mod repair;
 mod run;
 mod stream;
 mod writer;
 
-pub use command::{Place, Reach, ReplicaCommand};
+pub use command::{PagingPosition, PartitionProgress, ReplicaCommand};
 pub use command_codec::{COMMAND_ITEMS_MAX, COMMAND_VERSION};
 pub use page::{PAGE_BYTES_MAX, PAGE_VERSION, digest};
+pub use read_repair::ReadRepair;
 pub use reader::{PageEnd, PageItem, PageReader};
-pub use reconcile::{Reconciled, Reconciliation, Wanted};
-pub use repair::Repair;
+pub use reconcile::{PageRequest, ReconcileStatus, Reconciliation};
 pub use run::ReplicaRead;
 pub use stream::page_mutations;

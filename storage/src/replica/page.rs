@@ -1,4 +1,4 @@
-//! The page: what a replica has of a read, as bytes.
+//! Wire format of a page, a replica's response to a read.
 //!
 //! ```text
 //! u8      version: 1
@@ -11,38 +11,36 @@
 //!                   if STATIC_ROW: varint length, bytes: a row, see `model/row.rs`
 //!   02 ROW          varint length, bytes: its position; varint length, bytes: the row
 //!   03 RANGE        varint length, bytes: a position; zigzag timestamp, varint local deletion
-//!                   time: from here on, in reading order, this range deletion is in force
-//!   04 RANGE_END    varint length, bytes: a position: from here on none is
-//!   05 PARTITION_END           all of the partition that the command names has been read
-//!   06 PARTITION_STOPPED       varint length, bytes: a position: the partition has been read up
-//!                              to here: forwards what lies before it, backwards it and what lies
-//!                              behind it. A range deletion in force has its end here
-//!   07 PARTITION_BEFORE_ROWS   nothing but deletion and static row has been read
-//!   08 COMPLETE     all that the command names has been read; ends the page
-//!   09 STOPPED      the page stops behind its last partition, at the end of that; ends the page
+//!                   time: opens this range deletion, in read order
+//!   04 RANGE_END    varint length, bytes: a position: closes the open range deletion
+//!   05 PARTITION_END           the selected part of the partition is complete
+//!   06 PARTITION_STOPPED       varint length, bytes: a position: the partition was read up
+//!                              to here: everything before it or, if reversed, everything at or
+//!                              after it. Closes any open range deletion
+//!   07 PARTITION_BEFORE_ROWS   only the deletion and static row were read
+//!   08 COMPLETE     the read is complete; ends the page
+//!   09 STOPPED      a limit was reached where the last partition ends; ends the page
 //! ```
 //!
-//! ROW, RANGE and RANGE_END stand between PARTITION and one of 05 to 07, in reading order. Rows
-//! ascend strictly, or descend if REVERSED. At a position of both, the change of the range
-//! deletion comes first if the page is not reversed, else the row. At the end of a slice of the
-//! command no range deletion is in force.
+//! ROW, RANGE and RANGE_END appear between PARTITION and one of 05 to 07, in read order. Rows are
+//! strictly ascending, or descending if REVERSED. At equal positions the marker comes first, or the
+//! row if REVERSED. No range deletion is open at the end of a slice.
 //!
-//! A page is *canonical*: equal content gives equal bytes.
-//! - Rows are as `model::canonical_row` leaves them, under all deletions above them.
-//! - A range deletion that the partition's deletion hides is absent, and so is the change from
-//!   one range deletion to an equal one, except where a slice ends and another begins.
-//! - No deletion's local deletion time is before `now - gc_grace_seconds`, unless the command
-//!   says to keep those.
-//! - Cells of dropped columns are absent, so the coordinator need not filter them.
-//! - A partition of which nothing is left is absent.
+//! Pages are *canonical*, so equal data produces equal bytes:
+//! - Rows are the output of `model::canonical_row` under all covering deletions.
+//! - Range tombstones shadowed by the partition deletion are omitted, as are markers between equal
+//!   deletions, except at slice boundaries.
+//! - Tombstones with a local deletion time before `now - gc_grace_seconds` are omitted, unless the
+//!   command keeps purgeable data.
+//! - Cells of dropped columns are omitted, so the coordinator need not filter them.
+//! - Empty partitions are omitted.
 
 use twox_hash::XxHash3_128;
 
-/// The format version that is written.
+/// The current page format version.
 pub const PAGE_VERSION: u8 = 1;
 
-/// The largest page that is taken: far above any limit that a command names, and what one row may
-/// add to it.
+/// Maximum accepted page size, far above any command's limit plus one row.
 pub const PAGE_BYTES_MAX: usize = 1 << 30;
 
 pub(super) const REVERSED: u8 = 0x01;
@@ -60,9 +58,10 @@ pub(super) const STOPPED: u8 = 9;
 pub(super) const PARTITION_DELETION: u8 = 0x01;
 pub(super) const STATIC_ROW: u8 = 0x02;
 
-/// What stands for a page where only equality matters: XXH3-128 of its bytes. Pages of one
-/// command from replicas with equal content are equal, limits included, since where a page ends
-/// follows from what is in it.
+/// Returns the XXH3-128 digest of a page.
+///
+/// Replicas with equal data produce equal pages for the same command, even with limits, because a
+/// page's end is determined by its contents.
 pub fn digest(page: &[u8]) -> u128 {
     XxHash3_128::oneshot(page)
 }

@@ -1,11 +1,11 @@
-//! Reads a page item by item, trusting nothing in it; the layout is drawn in `replica/page.rs`.
+//! A validating page decoder for untrusted input. The layout is documented in `replica/page.rs`.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::cmp::Ordering;
 
 use helenus_platform::codec::Reader;
 
-use super::command::{Place, Reach};
+use super::command::{PagingPosition, PartitionProgress};
 use super::page::{
     COMPLETE, PAGE_BYTES_MAX, PAGE_VERSION, PARTITION, PARTITION_BEFORE_ROWS, PARTITION_DELETION,
     PARTITION_END, PARTITION_STOPPED, RANGE, RANGE_END, REVERSED, ROW, STATIC_ROW, STOPPED,
@@ -13,144 +13,148 @@ use super::page::{
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::mutation::read_deletion;
 use crate::model::{
-    Deletion, MAX_KEY_BYTES, PartitionHead, PartitionKey, PartitionKeyRef, PositionRange, RowRef,
+    Deletion, MAX_KEY_BYTES, PartitionHeader, PartitionKey, PartitionKeyRef, PositionRange, RowRef,
     Slice, Token,
 };
 use crate::read::{Partitions, ReadCommand};
 
-/// The next thing in a page.
+/// An item of a page.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PageItem {
-    /// A partition begins.
-    Partition(PartitionHead),
-    /// A row of it.
+    /// The start of a partition.
+    Partition(PartitionHeader),
+    /// A row of the current partition.
     Row {
-        /// Where it stands.
+        /// The clustering position.
         position: Slice,
-        /// Its bytes, checked; see [`crate::model::RowRef`].
+        /// The validated row; see [`crate::model::RowRef`].
         row: Slice,
     },
-    /// The range deletion in force changes.
+    /// A range tombstone marker.
     Marker {
-        /// Where, in reading order.
+        /// The clustering position.
         position: Slice,
-        /// In force behind it; `Deletion::NONE` if none is.
+        /// The deletion open after the marker in read order, or `Deletion::NONE`.
         open: Deletion,
     },
-    /// The partition ends, having been read so far.
-    PartitionEnd(Reach),
-    /// The page ends; the same when asked again.
+    /// The end of the partition, with the part of it that was read.
+    PartitionEnd(PartitionProgress),
+    /// The end of the page. Repeated on further calls.
     End(PageEnd),
 }
 
-/// How a page ends.
+/// The reason a page ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PageEnd {
-    /// All that the command names has been read.
+    /// The read is complete.
     Complete,
-    /// By a limit, where its last partition ends.
+    /// A limit was reached at the end of the last partition.
     Stopped,
 }
 
-/// Walks through a page of one command. Whatever the bytes are, the items come in the order that
-/// the layout promises, or there is an error.
+/// Decodes a page for one command. For any input, it yields items in the order the format
+/// guarantees or fails.
 #[derive(Clone, Debug)]
 pub struct PageReader {
     page: Slice,
-    at: usize,
+    offset: usize,
     reversed: bool,
-    /// The partition that is open.
-    open: Option<Inside>,
-    /// The last partition, with its index in the command's list; before the first, the one that
-    /// the page was to go on with.
+    /// The current partition, if one is open.
+    open: Option<OpenPartition>,
+    /// The last partition and its index in the command's list. Initially the partition at which the
+    /// page resumes.
     last: Option<(usize, PartitionKey)>,
-    /// How far the last partition was read.
-    reach: Reach,
-    /// Where the page was to begin.
-    from: Option<Place>,
+    /// Progress through the last partition.
+    progress: PartitionProgress,
+    /// The position at which the page was requested.
+    from: Option<PagingPosition>,
     has_partition: bool,
     end: Option<PageEnd>,
 }
 
-/// Where the reader is inside a partition.
+/// Ordering state within a partition.
 #[derive(Clone, Debug, Default)]
-struct Inside {
-    /// The last position, and whether a row stands there.
+struct OpenPartition {
+    /// The last position, and whether it was a row.
     last: Option<(Slice, bool)>,
     range: Deletion,
 }
 
 impl PageReader {
-    /// A reader at the beginning of a page that answers `command` from `from` on.
+    /// Creates a reader for a page returned for `command`, starting at `from`.
     pub fn new(
         page: impl Into<Slice>,
         command: &ReadCommand,
-        from: Option<&Place>,
+        from: Option<&PagingPosition>,
     ) -> Result<PageReader> {
         let page = page.into();
         if page.len() > PAGE_BYTES_MAX {
-            let what = format!("a page of {} bytes, over {PAGE_BYTES_MAX}", page.len());
-            return Err(Error::new(ErrorKind::TooLarge, what));
+            let message =
+                format!("page of {} bytes exceeds the maximum of {PAGE_BYTES_MAX}", page.len());
+            return Err(Error::new(ErrorKind::TooLarge, message));
         }
         let mut reader = Reader::new(&page);
         let version = reader.u8()?;
         if version != PAGE_VERSION {
             return Err(Error::new(
                 if version > PAGE_VERSION { ErrorKind::Newer } else { ErrorKind::Corrupt },
-                format!("a page has format version {version}, this is version {PAGE_VERSION}"),
+                format!("page has format version {version}, expected {PAGE_VERSION}"),
             ));
         }
         let table = reader.varint()?;
         if table != u64::from(command.table.0) {
             return Err(Error::corrupt(format!(
-                "a page of table {table} answers a read of table {}",
+                "page is for table {table}, expected table {}",
                 command.table.0
             )));
         }
         let flags = reader.u8()?;
         if flags != if command.reversed { REVERSED } else { 0 } {
-            return Err(Error::corrupt(format!(
-                "a page has the flags {flags:#04x}, which the read does not ask for"
-            )));
+            return Err(Error::corrupt(format!("page flags {flags:#04x} do not match the read")));
         }
-        let at = reader.position();
-        let index_of = |place: &Place| {
-            let keys = command.partitions.listed();
-            (keys.iter().position(|key| *key == place.key).unwrap_or(keys.len()), place.key.clone())
+        let offset = reader.position();
+        let index_of = |start_position: &PagingPosition| {
+            let keys = command.partitions.keys();
+            (
+                keys.iter().position(|key| *key == start_position.key).unwrap_or(keys.len()),
+                start_position.key.clone(),
+            )
         };
         Ok(PageReader {
             page,
-            at,
+            offset,
             reversed: command.reversed,
             open: None,
             last: from.map(index_of),
-            reach: from.map_or(Reach::Whole, |place| place.reach.clone()),
+            progress: from.map_or(PartitionProgress::Complete, |start_position| {
+                start_position.progress.clone()
+            }),
             from: from.cloned(),
             has_partition: false,
             end: None,
         })
     }
 
-    /// Where a page that stops does so, once its end has been read.
-    pub fn stopped_at(&self) -> Option<Place> {
+    /// Returns the position at which a limited page stopped, once its end has been read.
+    pub fn stopped_at(&self) -> Option<PagingPosition> {
         let (_, key) = self.last.as_ref().filter(|_| self.end == Some(PageEnd::Stopped))?;
-        Some(Place { key: key.clone(), reach: self.reach.clone(), rows: 0 })
+        Some(PagingPosition { key: key.clone(), progress: self.progress.clone(), rows: 0 })
     }
 
-    /// The index of the last partition in the command's list; 0 in a range.
+    /// Returns the last partition's index in the command's list, or 0 for a range.
     pub(super) fn index(&self) -> usize {
         self.last.as_ref().map_or(0, |(index, _)| *index)
     }
 
-    /// The next item. `command` must be the one that the reader was made for. After an error the
-    /// reader must not be asked again.
+    /// Returns the next item. `command` must be the one passed to `new`. The reader must not be
+    /// used after an error.
     pub fn next(&mut self, command: &ReadCommand) -> Result<PageItem> {
         if let Some(end) = self.end {
             return Ok(PageItem::End(end));
         }
         let page = self.page.clone();
         let mut reader = Reader::new(&page);
-        reader.skip(self.at)?;
+        reader.skip(self.offset)?;
         let tag = reader.u8()?;
         let item = match (&self.open, tag) {
             (None, PARTITION) => self.partition(&mut reader, command)?,
@@ -160,9 +164,9 @@ impl PageReader {
             (Some(_), PARTITION_END | PARTITION_STOPPED | PARTITION_BEFORE_ROWS) => {
                 self.partition_end(tag, &mut reader)?
             }
-            _ => return Err(reader.error("a tag of an item that may stand here").into()),
+            _ => return Err(reader.error("unexpected page item tag").into()),
         };
-        self.at = reader.position();
+        self.offset = reader.position();
         Ok(item)
     }
 
@@ -170,40 +174,43 @@ impl PageReader {
         let token = Token(reader.i64_be()?);
         let key = self.page.share(reader.bytes_varint(MAX_KEY_BYTES)?);
         let key = PartitionKey { token, key };
-        let index = self.place_of(key.as_ref(), command).ok_or_else(|| {
-            reader.error("a partition that the read asks for, behind the one before")
-        })?;
+        let index = self
+            .key_index(key.as_ref(), command)
+            .ok_or_else(|| reader.error("partition is out of order or was not requested"))?;
         let flags = reader.u8()?;
         if flags & !(PARTITION_DELETION | STATIC_ROW) != 0 {
-            return Err(reader.error("flags of a partition").into());
+            return Err(reader.error("unknown partition flags").into());
         }
-        let mut head = PartitionHead { key, deletion: Deletion::NONE, static_row: None };
+        let mut head = PartitionHeader { key, deletion: Deletion::NONE, static_row: None };
         if flags & PARTITION_DELETION != 0 {
             head.deletion = read_deletion(reader)?;
         }
         if flags & STATIC_ROW != 0 {
             head.static_row = Some(self.checked_row(reader)?);
         }
-        self.open = Some(Inside { last: self.floor(&head.key), range: Deletion::NONE });
+        self.open =
+            Some(OpenPartition { last: self.resume_bound(&head.key), range: Deletion::NONE });
         self.last = Some((index, head.key.clone()));
         self.has_partition = true;
         Ok(PageItem::Partition(head))
     }
 
-    /// What the rows of a partition must lie behind, if the page goes on with it.
-    fn floor(&self, key: &PartitionKey) -> Option<(Slice, bool)> {
+    /// Returns the bound that rows must follow if the page resumes this partition.
+    fn resume_bound(&self, key: &PartitionKey) -> Option<(Slice, bool)> {
         match &self.from {
-            Some(Place { key: began, reach: Reach::Upto(bound), .. }) if began == key => {
-                Some((bound.clone(), false))
-            }
+            Some(PagingPosition {
+                key: start_key,
+                progress: PartitionProgress::UpTo(bound),
+                ..
+            }) if start_key == key => Some((bound.clone(), false)),
             _ => None,
         }
     }
 
-    /// The key's index in the command's list; none if it is not asked for, or not behind the
-    /// last partition.
-    fn place_of(&self, key: PartitionKeyRef<'_>, command: &ReadCommand) -> Option<usize> {
-        let may_repeat = !self.has_partition && self.reach != Reach::Whole;
+    /// Returns the key's index in the command's list, or `None` if it was not requested or is out
+    /// of order.
+    fn key_index(&self, key: PartitionKeyRef<'_>, command: &ReadCommand) -> Option<usize> {
+        let may_repeat = !self.has_partition && self.progress != PartitionProgress::Complete;
         match &command.partitions {
             Partitions::Range { start, end } => {
                 let is_next = self.last.as_ref().is_none_or(|(_, last)| {
@@ -214,7 +221,7 @@ impl PageReader {
             partitions => {
                 let step = usize::from(!may_repeat);
                 let first = self.last.as_ref().map_or(0, |(index, _)| index + step);
-                let keys = partitions.listed().get(first..)?;
+                let keys = partitions.keys().get(first..)?;
                 keys.iter().position(|other| other.as_ref() == key).map(|index| first + index)
             }
         }
@@ -222,13 +229,13 @@ impl PageReader {
 
     fn row(&mut self, reader: &mut Reader<'_>, command: &ReadCommand) -> Result<PageItem> {
         let position = self.page.share(reader.bytes_varint(usize::MAX)?);
-        let slice = slice_of(&position, command, true);
+        let slice = containing_slice(&position, command, true);
         if slice.is_none() || !self.follows(&position, true) {
-            return Err(reader.error("a row of the slices, behind what stands before it").into());
+            return Err(reader.error("row is out of order or outside the slices").into());
         }
         let row = self.checked_row(reader)?;
-        if let Some(inside) = &mut self.open {
-            inside.last = Some((position.clone(), true));
+        if let Some(open_partition) = &mut self.open {
+            open_partition.last = Some((position.clone(), true));
         }
         Ok(PageItem::Row { position, row })
     }
@@ -238,7 +245,7 @@ impl PageReader {
         let row = RowRef::parse(bytes)?;
         row.validate()?;
         if row.is_empty() {
-            return Err(reader.error("a row that says something").into());
+            return Err(reader.error("empty row in page").into());
         }
         Ok(self.page.share(bytes))
     }
@@ -250,24 +257,24 @@ impl PageReader {
         command: &ReadCommand,
     ) -> Result<PageItem> {
         let position = self.page.share(reader.bytes_varint(usize::MAX)?);
-        let slice = slice_of(&position, command, false);
+        let slice = containing_slice(&position, command, false);
         if slice.is_none() || !self.follows(&position, false) {
-            return Err(reader.error("a change of range deletions, behind what is before").into());
+            return Err(reader.error("marker is out of order or outside the slices").into());
         }
         let open = if tag == RANGE { read_deletion(reader)? } else { Deletion::NONE };
-        if let Some(inside) = &mut self.open {
-            if inside.range == open {
-                return Err(reader.error("a change of range deletions").into());
+        if let Some(open_partition) = &mut self.open {
+            if open_partition.range == open {
+                return Err(reader.error("marker does not change the range deletion").into());
             }
-            inside.range = open;
-            inside.last = Some((position.clone(), false));
+            open_partition.range = open;
+            open_partition.last = Some((position.clone(), false));
         }
         Ok(PageItem::Marker { position, open })
     }
 
-    /// Whether a row or marker at `position` may follow the last one.
+    /// Returns whether a row or marker at `position` may follow the last item.
     fn follows(&self, position: &Slice, is_row: bool) -> bool {
-        let Some((last, is_behind_row)) = self.open.as_ref().and_then(|open| open.last.as_ref())
+        let Some((last, last_is_row)) = self.open.as_ref().and_then(|open| open.last.as_ref())
         else {
             return true;
         };
@@ -275,56 +282,57 @@ impl PageReader {
         match order {
             Ordering::Less => false,
             Ordering::Greater => true,
-            Ordering::Equal if is_row => !is_behind_row && !self.reversed,
-            Ordering::Equal => !is_behind_row || self.reversed,
+            Ordering::Equal if is_row => !last_is_row && !self.reversed,
+            Ordering::Equal => !last_is_row || self.reversed,
         }
     }
 
     fn partition_end(&mut self, tag: u8, reader: &mut Reader<'_>) -> Result<PageItem> {
-        let inside = self.open.take().unwrap_or_default();
-        let reach = match tag {
-            PARTITION_END if inside.range.is_none() => Reach::Whole,
-            PARTITION_BEFORE_ROWS if inside.last.is_none() => Reach::BeforeRows,
+        let open_partition = self.open.take().unwrap_or_default();
+        let progress = match tag {
+            PARTITION_END if open_partition.range.is_none() => PartitionProgress::Complete,
+            PARTITION_BEFORE_ROWS if open_partition.last.is_none() => PartitionProgress::BeforeRows,
             PARTITION_STOPPED => {
                 let bound = self.page.share(reader.bytes_varint(usize::MAX)?);
-                let is_behind = inside.last.as_ref().is_none_or(|(last, is_row)| {
-                    match (self.reversed, is_row) {
-                        (false, true) => bound > *last,
-                        (false, false) => bound >= *last,
-                        (true, _) => bound <= *last,
-                    }
-                });
-                if !is_behind {
-                    return Err(reader.error("the end of a partition behind its rows").into());
+                let is_after_last =
+                    open_partition.last.as_ref().is_none_or(|(last, is_row)| {
+                        match (self.reversed, is_row) {
+                            (false, true) => bound > *last,
+                            (false, false) => bound >= *last,
+                            (true, _) => bound <= *last,
+                        }
+                    });
+                if !is_after_last {
+                    return Err(reader.error("partition ends before its last item").into());
                 }
-                Reach::Upto(bound)
+                PartitionProgress::UpTo(bound)
             }
-            _ => return Err(reader.error("the end that the partition has").into()),
+            _ => return Err(reader.error("partition end does not match its contents").into()),
         };
-        self.reach = reach.clone();
-        Ok(PageItem::PartitionEnd(reach))
+        self.progress = progress.clone();
+        Ok(PageItem::PartitionEnd(progress))
     }
 
     fn finish(&mut self, tag: u8, reader: &Reader<'_>) -> Result<PageItem> {
         if !reader.is_empty() {
-            return Err(reader.error("the end of the page").into());
+            return Err(reader.error("trailing bytes in page").into());
         }
         let end = if tag == COMPLETE { PageEnd::Complete } else { PageEnd::Stopped };
-        let is_further = self.has_partition
+        let made_progress = self.has_partition
             && self.from.as_ref().is_none_or(|from| {
-                from.reach != self.reach
+                from.progress != self.progress
                     || self.last.as_ref().map(|(_, key)| key) != Some(&from.key)
             });
-        if end == PageEnd::Stopped && !is_further {
-            return Err(reader.error("a partition at which the page stops").into());
+        if end == PageEnd::Stopped && !made_progress {
+            return Err(reader.error("page stopped without making progress").into());
         }
         self.end = Some(end);
         Ok(PageItem::End(end))
     }
 }
 
-/// The slice that a row, or else a marker, at this position can belong to.
-fn slice_of<'c>(
+/// Returns the slice that can contain a row or marker at `position`.
+fn containing_slice<'c>(
     position: &[u8],
     command: &'c ReadCommand,
     is_row: bool,

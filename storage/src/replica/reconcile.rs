@@ -1,204 +1,209 @@
-//! Several replicas' answers to one read, as one.
+//! Reconciliation of several replicas' responses to one read.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::cmp::Ordering;
 
-use super::command::{Place, Reach, ReplicaCommand};
-use super::input::{Input, Item, Peek, Want};
-use super::repair::{Mutations, Repair};
+use super::command::{PagingPosition, PartitionProgress, ReplicaCommand};
+use super::input::{NeededPage, Peek, ReplicaStream, StreamItem};
+use super::read_repair::{MutationBatcher, ReadRepair};
 use crate::error::{Error, Result};
 use crate::model::{
-    ColumnSet, Deletion, DroppedColumns, KeyspaceId, PartitionHead, PartitionKey, RowRef, Slice,
+    ColumnSet, Deletion, DroppedColumns, KeyspaceId, PartitionHeader, PartitionKey, RowRef, Slice,
     live_row, merge_rows,
 };
-use crate::read::{Flow, Partitions, ReadCommand, Sink, after};
+use crate::read::{Flow, Partitions, ReadCommand, Sink, position_after};
 
-/// How a call of [`Reconciliation::run`] ended.
+/// The outcome of [`Reconciliation::run`].
 #[derive(Clone, Debug, PartialEq)]
-pub enum Reconciled {
-    /// Everything that the command names has been told.
+pub enum ReconcileStatus {
+    /// All selected rows have been emitted.
     Done,
-    /// The sink said `Flow::Stop`.
+    /// The sink returned `Flow::Stop`.
     Stopped,
-    /// These pages must be added before more can be told: what a replica has behind the end of
-    /// its page may change every row there.
-    NeedsPages(Vec<Wanted>),
+    /// These pages must be added before the read can continue, since data beyond the end of a
+    /// replica's page may change any row there.
+    NeedsPages(Vec<PageRequest>),
 }
 
-/// A page that a reconciliation needs.
+/// A page that a reconciliation needs from a replica.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Wanted {
-    /// Of which replica.
+pub struct PageRequest {
+    /// Index of the replica.
     pub replica: usize,
-    /// Where it is to begin; at the start of the read if it is none.
-    pub from: Option<Place>,
-    /// Only this partition is to be read: what the replica's pages leave out of it because of
-    /// `rows_per_partition_max` or `distinct`.
-    pub only: Option<PartitionKey>,
+    /// The position at which the page starts, or `None` for the start of the read.
+    pub from: Option<PagingPosition>,
+    /// Restricts the page to this partition, to fetch rows that the regular pages omitted because
+    /// of `rows_per_partition_max` or `distinct`.
+    pub only_partition: Option<PartitionKey>,
 }
 
-impl Wanted {
-    /// The command for the replica, with the limits of `base`.
+impl PageRequest {
+    /// Builds the command for the replica, with the limits of `base`.
     pub fn command(&self, base: &ReplicaCommand) -> ReplicaCommand {
         let mut command = ReplicaCommand { from: self.from.clone(), ..base.clone() };
-        if let Some(key) = &self.only {
+        if let Some(key) = &self.only_partition {
             command.read.partitions = Partitions::One(key.clone());
         }
         command
     }
 }
 
-/// Merges the pages of several replicas by the merge rule, and tells a sink the live rows as
-/// [`crate::Engine::read`] would tell those of an engine that has what all replicas have.
+/// Merges the pages of several replicas and emits the live rows that [`crate::Engine::read`] would
+/// return for the union of their data.
 ///
-/// It is fed as it goes: at first every replica's page is wanted, and more of those whose pages
-/// end, by their limits, before the sink has had enough. One page of each is held at a time.
+/// Pages are supplied incrementally: first one from every replica, then more from replicas whose
+/// page ends before the sink is satisfied (short read protection). One page per replica is held at
+/// a time.
 pub struct Reconciliation {
     command: ReadCommand,
-    /// The columns that the sink is told, which may be fewer than the pages have.
-    told: ColumnSet,
-    /// One for each replica; a single one as long as all of them have had the same pages.
-    inputs: Vec<Input>,
+    /// The columns passed to the sink, which may be fewer than the pages contain.
+    output_columns: ColumnSet,
+    /// One stream per replica, or a single shared one while all pages have been identical.
+    streams: Vec<ReplicaStream>,
     replicas: usize,
-    repairs: Vec<Mutations>,
-    current: Option<Current>,
-    /// The partition in which the read goes on, and the rows told of it.
-    from: Option<Place>,
-    has_unknown: bool,
-    is_ended: bool,
+    repairs: Vec<MutationBatcher>,
+    current: Option<CurrentPartition>,
+    /// The partition at which the read resumes, with the rows already emitted from it.
+    from: Option<PagingPosition>,
+    has_unfetched_differences: bool,
+    is_finished: bool,
     merged: Vec<u8>,
     live: Vec<u8>,
 }
 
-/// The partition that is being merged.
-struct Current {
+/// The partition being merged.
+struct CurrentPartition {
     key: PartitionKey,
     deletion: Deletion,
-    /// Newest range deletion in force, as far as `deletion` shows it.
+    /// Newest open range deletion, unless shadowed by `deletion`.
     open: Deletion,
-    /// Live bytes of the static row; empty if there is none.
+    /// Live part of the static row. Empty if there is none.
     static_row: Vec<u8>,
-    is_announced: bool,
+    is_started: bool,
     rows: u32,
 }
 
-/// What comes next in a partition.
-enum Next {
+/// The next item in the current partition, across all replicas.
+enum NextItem {
     Row(Slice),
     Marker(Slice),
     End,
-    Dry(Vec<usize>),
+    NeedsPage(Vec<usize>),
 }
 
 impl Reconciliation {
-    /// A read of `replicas` replicas from `from` on, or from its start. Mutations for them will be
-    /// of about `mutation_bytes_max` bytes at most.
+    /// Creates a reconciliation of `replicas` replicas that starts at `from`, or at the beginning.
+    /// Read repair mutations are limited to about `mutation_bytes_max` bytes.
     pub fn new(
         command: ReadCommand,
-        from: Option<Place>,
+        from: Option<PagingPosition>,
         keyspace: KeyspaceId,
         replicas: usize,
         mutation_bytes_max: usize,
     ) -> Reconciliation {
         let table = command.table;
-        let mutations = |_| Mutations::new(keyspace, table, mutation_bytes_max);
+        let mutations = |_| MutationBatcher::new(keyspace, table, mutation_bytes_max);
         Reconciliation {
-            inputs: (0..replicas.min(1)).map(|_| Input::new(from.clone())).collect(),
+            streams: (0..replicas.min(1)).map(|_| ReplicaStream::new(from.clone())).collect(),
             replicas,
             repairs: (0..replicas).map(mutations).collect(),
-            told: command.columns.clone(),
+            output_columns: command.columns.clone(),
             command,
             current: None,
             from,
-            has_unknown: false,
-            is_ended: false,
+            has_unfetched_differences: false,
+            is_finished: false,
             merged: Vec::new(),
             live: Vec::new(),
         }
     }
 
-    /// Takes a page that was wanted of a replica, in answer to [`Wanted::command`]. An error says
-    /// which replica's page it is about, and so does one of `run`.
+    /// Adds a replica's response to [`PageRequest::command`]. Errors from this method and from
+    /// `run` identify the replica.
     pub fn add(&mut self, replica: usize, page: impl Into<Slice>) -> Result<()> {
         let page = page.into();
-        if let [same] = self.inputs.as_slice() {
-            let same = same.clone();
-            self.inputs.resize(self.replicas, same);
+        if let [shared] = self.streams.as_slice() {
+            let shared = shared.clone();
+            self.streams.resize(self.replicas, shared);
         }
         let current = self.current.as_ref().map(|current| (&current.key, current.rows));
-        let Some(input) = self.inputs.get_mut(replica) else {
-            return Err(Error::invalid(format!("there is no replica {replica} in this read")));
+        let Some(stream) = self.streams.get_mut(replica) else {
+            return Err(Error::invalid(format!("replica {replica} is not part of this read")));
         };
-        input.add(page, &self.command, current).map_err(|error| of_replica(replica, error))
+        stream
+            .add(page, &self.command, current)
+            .map_err(|error| with_replica_context(replica, error))
     }
 
-    /// Takes one page for all replicas, which all want the same one and are known to have the
-    /// same. As long as there are no other pages, that costs what one replica's would.
-    pub fn add_same(&mut self, page: &Slice) -> Result<()> {
+    /// Adds one page for all replicas, which must all need the same page and be known to agree on
+    /// it. Until a differing page is added, this costs the same as a single replica.
+    pub fn add_for_all(&mut self, page: &Slice) -> Result<()> {
         let current = self.current.as_ref().map(|current| (&current.key, current.rows));
-        for (replica, input) in self.inputs.iter_mut().enumerate() {
-            let added = input.add(page.clone(), &self.command, current);
-            added.map_err(|error| of_replica(replica, error))?;
+        for (replica, stream) in self.streams.iter_mut().enumerate() {
+            let added = stream.add(page.clone(), &self.command, current);
+            added.map_err(|error| with_replica_context(replica, error))?;
         }
         Ok(())
     }
 
-    /// From now on, pages are to have the values of all columns, so that repairs lack none; the
-    /// sink is told those that it was. To be called when every replica wants a page.
-    pub fn want_all_columns(&mut self) {
+    /// Expects the values of all columns in subsequent pages, so that read repairs are complete.
+    /// The sink still receives the original selection. Call only when every replica needs a page.
+    pub fn request_all_columns(&mut self) {
         self.command.columns = ColumnSet::All;
     }
 
-    /// Goes on until pages are missing, the sink stops, or everything has been told.
-    pub fn run(&mut self, sink: &mut dyn Sink) -> Result<Reconciled> {
-        if self.is_ended {
-            return Err(Error::invalid("a reconciliation goes on behind its end"));
+    /// Runs until a page is needed, the sink stops, or the read is complete.
+    pub fn run(&mut self, sink: &mut dyn Sink) -> Result<ReconcileStatus> {
+        if self.is_finished {
+            return Err(Error::invalid("reconciliation resumed after it finished"));
         }
         loop {
-            let ended = match self.current.take() {
+            let status = match self.current.take() {
                 None => self.next_partition(sink)?,
                 Some(current) => self.step(current, sink)?,
             };
-            match ended {
+            match status {
                 None => {}
-                Some(Reconciled::NeedsPages(wanted)) => return Ok(Reconciled::NeedsPages(wanted)),
-                Some(ended) => {
-                    self.is_ended = true;
-                    return Ok(ended);
+                Some(ReconcileStatus::NeedsPages(requests)) => {
+                    return Ok(ReconcileStatus::NeedsPages(requests));
+                }
+                Some(status) => {
+                    self.is_finished = true;
+                    return Ok(status);
                 }
             }
         }
     }
 
-    /// What the replicas lack of what has been told so far. A replica that has everything is not
-    /// named.
-    pub fn take_repairs(&mut self) -> Result<Vec<Repair>> {
+    /// Takes the read repair mutations for the data emitted so far. Up-to-date replicas have none.
+    pub fn take_read_repairs(&mut self) -> Result<Vec<ReadRepair>> {
         let mut repairs = Vec::new();
         for (replica, mutations) in self.repairs.iter_mut().enumerate() {
             if self.current.is_none() {
                 mutations.end_partition()?;
             }
-            let taken = mutations.take();
-            repairs.extend(taken.into_iter().map(|mutation| Repair { replica, mutation }));
+            let finished = mutations.take();
+            repairs.extend(finished.into_iter().map(|mutation| ReadRepair { replica, mutation }));
         }
         Ok(repairs)
     }
 
-    /// Replicas differ in something that the repairs leave out: columns that the command does not
-    /// want, or a cell too large. Reading all columns repairs the former.
-    pub fn is_repair_short(&self) -> bool {
-        self.has_unknown || self.repairs.iter().any(|mutations| mutations.is_short)
+    /// Returns whether replicas differ in data that the read repairs omit: unselected columns, or
+    /// an oversized cell. Reading all columns fixes the former.
+    pub fn is_read_repair_incomplete(&self) -> bool {
+        self.has_unfetched_differences
+            || self.repairs.iter().any(|mutations| mutations.is_incomplete)
     }
 
-    /// Enters the first partition that any replica has.
-    fn next_partition(&mut self, sink: &mut dyn Sink) -> Result<Option<Reconciled>> {
+    /// Enters the first partition found on any replica.
+    fn next_partition(&mut self, sink: &mut dyn Sink) -> Result<Option<ReconcileStatus>> {
         let mut first: Option<(usize, PartitionKey)> = None;
-        let mut dry = Vec::new();
-        for (replica, input) in self.inputs.iter_mut().enumerate() {
-            let peeked = input.peek_partition(&self.command);
-            match peeked.map_err(|error| of_replica(replica, error))? {
-                Peek::Nothing => {}
-                Peek::Dry => dry.push(replica),
+        let mut stalled = Vec::new();
+        for (replica, stream) in self.streams.iter_mut().enumerate() {
+            let peeked = stream.peek_partition(&self.command);
+            match peeked.map_err(|error| with_replica_context(replica, error))? {
+                Peek::Exhausted => {}
+                Peek::NeedsPage => stalled.push(replica),
                 Peek::Next(next) => {
                     if first.as_ref().is_none_or(|first| next < *first) {
                         first = Some(next);
@@ -206,26 +211,26 @@ impl Reconciliation {
                 }
             }
         }
-        if !dry.is_empty() {
-            return Ok(Some(self.wanted(&dry, None)));
+        if !stalled.is_empty() {
+            return Ok(Some(self.page_requests(&stalled, None)));
         }
-        let Some((_, key)) = first else { return Ok(Some(Reconciled::Done)) };
-        let heads: Vec<Option<PartitionHead>> =
-            self.inputs.iter_mut().map(|input| input.enter(&key)).collect();
+        let Some((_, key)) = first else { return Ok(Some(ReconcileStatus::Done)) };
+        let heads: Vec<Option<PartitionHeader>> =
+            self.streams.iter_mut().map(|stream| stream.enter(&key)).collect();
         self.enter(key, &heads, sink)
     }
 
     fn enter(
         &mut self,
         key: PartitionKey,
-        heads: &[Option<PartitionHead>],
+        heads: &[Option<PartitionHeader>],
         sink: &mut dyn Sink,
-    ) -> Result<Option<Reconciled>> {
-        let own =
-            |head: &Option<PartitionHead>| head.as_ref().map_or(Deletion::NONE, |h| h.deletion);
-        let deletion = heads.iter().map(own).fold(Deletion::NONE, Deletion::newer);
+    ) -> Result<Option<ReconcileStatus>> {
+        let deletion_of =
+            |head: &Option<PartitionHeader>| head.as_ref().map_or(Deletion::NONE, |h| h.deletion);
+        let deletion = heads.iter().map(deletion_of).fold(Deletion::NONE, Deletion::newer);
         for (head, repairs) in heads.iter().zip(&mut self.repairs) {
-            if own(head) != deletion {
+            if deletion_of(head) != deletion {
                 repairs.partition_deletion(&key, deletion);
             }
         }
@@ -234,29 +239,37 @@ impl Reconciliation {
         let rows = from.map_or(0, |from| from.rows);
         let static_row = self.static_row(&key, deletion, heads)?;
         let has_static = !static_row.is_empty();
-        let mut current =
-            Current { key, deletion, open: Deletion::NONE, static_row, is_announced: false, rows };
+        let mut current = CurrentPartition {
+            key,
+            deletion,
+            open: Deletion::NONE,
+            static_row,
+            is_started: false,
+            rows,
+        };
         if has_static && !is_resumed {
-            match announce(&mut current, sink)? {
-                Flow::Continue if self.command.distinct => return self.leave(current, None, sink),
+            match start_partition(&mut current, sink)? {
+                Flow::Continue if self.command.distinct => {
+                    return self.finish_partition(current, None, sink);
+                }
                 Flow::Continue => {}
-                Flow::NextPartition => return self.leave(current, None, sink),
+                Flow::NextPartition => return self.finish_partition(current, None, sink),
                 Flow::Stop => return self.stop(current, None),
             }
         }
         if current.rows >= self.command.rows_per_partition_max {
-            return self.leave(current, None, sink);
+            return self.finish_partition(current, None, sink);
         }
         self.current = Some(current);
         Ok(None)
     }
 
-    /// Merges the static row: its live bytes, empty if it does not live.
+    /// Merges the static row and returns its live part, which is empty if it is not live.
     fn static_row(
         &mut self,
         key: &PartitionKey,
         covering: Deletion,
-        heads: &[Option<PartitionHead>],
+        heads: &[Option<PartitionHeader>],
     ) -> Result<Vec<u8>> {
         let mut versions = Vec::with_capacity(heads.len());
         for head in heads {
@@ -271,52 +284,57 @@ impl Reconciliation {
         let merged = RowRef::parse(&self.merged)?;
         let columns = &self.command.columns;
         for (version, repairs) in versions.iter().zip(&mut self.repairs) {
-            self.has_unknown |= repairs.static_row(key, merged, *version, columns)?;
+            self.has_unfetched_differences |= repairs.static_row(key, merged, *version, columns)?;
         }
-        let seen = live_row(
+        let stats = live_row(
             merged,
             covering,
             self.command.now,
-            &self.told,
+            &self.output_columns,
             &DroppedColumns::NONE,
             &mut live,
         )?;
-        if !seen.exists {
+        if !stats.exists {
             live.clear();
         }
         Ok(live)
     }
 
-    fn step(&mut self, mut current: Current, sink: &mut dyn Sink) -> Result<Option<Reconciled>> {
+    fn step(
+        &mut self,
+        mut current: CurrentPartition,
+        sink: &mut dyn Sink,
+    ) -> Result<Option<ReconcileStatus>> {
         match self.peek()? {
-            Next::End => self.leave(current, None, sink),
-            Next::Dry(replicas) => {
-                let wanted = self.wanted(&replicas, Some(&current));
+            NextItem::End => self.finish_partition(current, None, sink),
+            NextItem::NeedsPage(replicas) => {
+                let requests = self.page_requests(&replicas, Some(&current));
                 self.current = Some(current);
-                Ok(Some(wanted))
+                Ok(Some(requests))
             }
-            Next::Marker(position) => {
+            NextItem::Marker(position) => {
                 self.marker(&mut current, &position)?;
                 self.current = Some(current);
                 Ok(None)
             }
-            Next::Row(position) => self.row(current, &position, sink),
+            NextItem::Row(position) => self.row(current, &position, sink),
         }
     }
 
-    /// What the replicas have next in the current partition.
-    fn peek(&mut self) -> Result<Next> {
+    /// Returns the next item of the current partition across all replicas.
+    fn peek(&mut self) -> Result<NextItem> {
         let reversed = self.command.reversed;
-        let mut first: Option<(Option<Slice>, Class)> = None;
-        let mut dry = Vec::new();
-        for (replica, input) in self.inputs.iter_mut().enumerate() {
-            let peeked = input.peek(&self.command).map_err(|error| of_replica(replica, error))?;
+        let mut first: Option<(Option<Slice>, ItemKind)> = None;
+        let mut stalled = Vec::new();
+        for (replica, stream) in self.streams.iter_mut().enumerate() {
+            let peeked =
+                stream.peek(&self.command).map_err(|error| with_replica_context(replica, error))?;
             let next = match peeked {
-                Peek::Nothing => continue,
-                Peek::Next(item) => (Some(item.position()), Class::of(item)),
-                Peek::Dry => match input.reach() {
-                    Some(Reach::Upto(bound)) => (Some(bound), Class::Dry),
-                    _ => (None, Class::Dry),
+                Peek::Exhausted => continue,
+                Peek::Next(item) => (Some(item.position()), ItemKind::from_item(item)),
+                Peek::NeedsPage => match stream.progress() {
+                    Some(PartitionProgress::UpTo(bound)) => (Some(bound), ItemKind::NeedsPage),
+                    _ => (None, ItemKind::NeedsPage),
                 },
             };
             let order = match &first {
@@ -325,64 +343,73 @@ impl Reconciliation {
             };
             if order.is_lt() {
                 first = Some((next.0.cloned(), next.1));
-                dry.clear();
+                stalled.clear();
             }
-            if order.is_le() && next.1 == Class::Dry {
-                dry.push(replica);
+            if order.is_le() && next.1 == ItemKind::NeedsPage {
+                stalled.push(replica);
             }
         }
         Ok(match first {
-            None => Next::End,
-            Some((Some(position), Class::Row)) => Next::Row(position),
-            Some((Some(position), Class::Marker)) => Next::Marker(position),
-            Some(_) => Next::Dry(dry),
+            None => NextItem::End,
+            Some((Some(position), ItemKind::Row)) => NextItem::Row(position),
+            Some((Some(position), ItemKind::Marker)) => NextItem::Marker(position),
+            Some(_) => NextItem::NeedsPage(stalled),
         })
     }
 
-    fn wanted(&self, replicas: &[usize], current: Option<&Current>) -> Reconciled {
+    fn page_requests(
+        &self,
+        replicas: &[usize],
+        current: Option<&CurrentPartition>,
+    ) -> ReconcileStatus {
         let current = current.map(|current| (&current.key, current.rows));
-        let want = |&input: &usize| {
-            let Want { from, only } = self.inputs.get(input)?.want(current)?;
-            let all = if self.inputs.len() == 1 { 0..self.replicas } else { input..input + 1 };
-            Some(all.map(move |replica| Wanted { replica, from: from.clone(), only: only.clone() }))
+        let requests_for = |&stream: &usize| {
+            let NeededPage { from, only_partition } =
+                self.streams.get(stream)?.needed_page(current)?;
+            let replica_range =
+                if self.streams.len() == 1 { 0..self.replicas } else { stream..stream + 1 };
+            Some(replica_range.map(move |replica| PageRequest {
+                replica,
+                from: from.clone(),
+                only_partition: only_partition.clone(),
+            }))
         };
-        Reconciled::NeedsPages(replicas.iter().filter_map(want).flatten().collect())
+        ReconcileStatus::NeedsPages(replicas.iter().filter_map(requests_for).flatten().collect())
     }
 
-    /// Takes in all changes of range deletions at `position`.
-    fn marker(&mut self, current: &mut Current, position: &Slice) -> Result<()> {
-        for (replica, input) in self.inputs.iter_mut().enumerate() {
-            while let Some(Item::Marker { position: at, open }) = input.head()
+    /// Consumes all range tombstone markers at `position`.
+    fn marker(&mut self, current: &mut CurrentPartition, position: &Slice) -> Result<()> {
+        for (replica, stream) in self.streams.iter_mut().enumerate() {
+            while let Some(StreamItem::Marker { position: at, open }) = stream.head()
                 && at == position
             {
-                input.open = *open;
-                input.take();
-                input.peek(&self.command).map_err(|error| of_replica(replica, error))?;
+                stream.open = *open;
+                stream.take();
+                stream.peek(&self.command).map_err(|error| with_replica_context(replica, error))?;
             }
         }
-        let newest = self.inputs.iter().map(|input| input.open);
+        let newest = self.streams.iter().map(|stream| stream.open);
         let newest = newest.fold(Deletion::NONE, Deletion::newer);
-        let is_hidden = current.deletion.deletes(newest.timestamp);
-        current.open = if is_hidden { Deletion::NONE } else { newest };
-        for (input, repairs) in self.inputs.iter().zip(&mut self.repairs) {
-            let lacks = if input.open == current.open { Deletion::NONE } else { current.open };
-            repairs.range(&current.key, position, lacks, self.command.reversed);
+        let is_shadowed = current.deletion.deletes(newest.timestamp);
+        current.open = if is_shadowed { Deletion::NONE } else { newest };
+        for (stream, repairs) in self.streams.iter().zip(&mut self.repairs) {
+            let missing = if stream.open == current.open { Deletion::NONE } else { current.open };
+            repairs.range(&current.key, position, missing, self.command.reversed);
         }
         Ok(())
     }
 
     fn row(
         &mut self,
-        mut current: Current,
+        mut current: CurrentPartition,
         position: &Slice,
         sink: &mut dyn Sink,
-    ) -> Result<Option<Reconciled>> {
-        let mut rows: Vec<Option<Slice>> = Vec::with_capacity(self.inputs.len());
-        for input in &mut self.inputs {
-            let is_here =
-                matches!(input.head(), Some(Item::Row { position: at, .. }) if at == position);
-            rows.push(match is_here.then(|| input.take()).flatten() {
-                Some(Item::Row { row, .. }) => Some(row),
+    ) -> Result<Option<ReconcileStatus>> {
+        let mut rows: Vec<Option<Slice>> = Vec::with_capacity(self.streams.len());
+        for stream in &mut self.streams {
+            let is_here = matches!(stream.head(), Some(StreamItem::Row { position: at, .. }) if at == position);
+            rows.push(match is_here.then(|| stream.take()).flatten() {
+                Some(StreamItem::Row { row, .. }) => Some(row),
                 _ => None,
             });
         }
@@ -400,75 +427,89 @@ impl Reconciliation {
         let merged = RowRef::parse(&self.merged)?;
         let columns = &self.command.columns;
         for (version, repairs) in versions.iter().zip(&mut self.repairs) {
-            if version.is_none_or(|own| own.bytes() != merged.bytes()) {
+            if version.is_none_or(|local| local.bytes() != merged.bytes()) {
                 let row = repairs.row(&current.key, position, merged, *version, columns)?;
-                self.has_unknown |= row;
+                self.has_unfetched_differences |= row;
             }
         }
-        let seen = live_row(
+        let stats = live_row(
             merged,
             covering,
             self.command.now,
-            &self.told,
+            &self.output_columns,
             &DroppedColumns::NONE,
             &mut self.live,
         )?;
-        if !seen.exists {
+        if !stats.exists {
             self.current = Some(current);
             return Ok(None);
         }
-        let told = match self.command.reversed {
+        let emitted_to = match self.command.reversed {
             true => position.clone(),
-            false => after(position),
+            false => position_after(position),
         };
-        if !current.is_announced {
-            match announce(&mut current, sink)? {
+        if !current.is_started {
+            match start_partition(&mut current, sink)? {
                 Flow::Continue => {}
-                Flow::NextPartition => return self.leave(current, Some(&told), sink),
-                Flow::Stop => return self.stop(current, Some(&told)),
+                Flow::NextPartition => {
+                    return self.finish_partition(current, Some(&emitted_to), sink);
+                }
+                Flow::Stop => return self.stop(current, Some(&emitted_to)),
             }
         }
         if self.command.distinct {
-            return self.leave(current, Some(&told), sink);
+            return self.finish_partition(current, Some(&emitted_to), sink);
         }
         current.rows = current.rows.saturating_add(1);
-        let is_enough = current.rows >= self.command.rows_per_partition_max;
+        let is_limit_reached = current.rows >= self.command.rows_per_partition_max;
         match sink.row(position, RowRef::parse(&self.live)?) {
-            Flow::Continue if !is_enough => {
+            Flow::Continue if !is_limit_reached => {
                 self.current = Some(current);
                 Ok(None)
             }
-            Flow::Continue | Flow::NextPartition => self.leave(current, Some(&told), sink),
-            Flow::Stop => self.stop(current, Some(&told)),
+            Flow::Continue | Flow::NextPartition => {
+                self.finish_partition(current, Some(&emitted_to), sink)
+            }
+            Flow::Stop => self.stop(current, Some(&emitted_to)),
         }
     }
 
-    /// Leaves the partition, of which everything up to `told` has been merged, if not all.
-    fn leave(
+    /// Finishes the partition, which has been merged up to `emitted_to`, or entirely.
+    fn finish_partition(
         &mut self,
-        current: Current,
-        told: Option<&Slice>,
+        current: CurrentPartition,
+        emitted_to: Option<&Slice>,
         sink: &mut dyn Sink,
-    ) -> Result<Option<Reconciled>> {
-        self.end_repairs(&current, told)?;
-        for (replica, input) in self.inputs.iter_mut().enumerate() {
-            input.leave(&self.command).map_err(|error| of_replica(replica, error))?;
+    ) -> Result<Option<ReconcileStatus>> {
+        self.end_repairs(&current, emitted_to)?;
+        for (replica, stream) in self.streams.iter_mut().enumerate() {
+            stream
+                .skip_partition(&self.command)
+                .map_err(|error| with_replica_context(replica, error))?;
         }
-        if current.is_announced && sink.end_partition() == Flow::Stop {
-            return Ok(Some(Reconciled::Stopped));
+        if current.is_started && sink.end_partition() == Flow::Stop {
+            return Ok(Some(ReconcileStatus::Stopped));
         }
         Ok(None)
     }
 
-    fn stop(&mut self, current: Current, told: Option<&Slice>) -> Result<Option<Reconciled>> {
-        self.end_repairs(&current, told)?;
-        Ok(Some(Reconciled::Stopped))
+    fn stop(
+        &mut self,
+        current: CurrentPartition,
+        emitted_to: Option<&Slice>,
+    ) -> Result<Option<ReconcileStatus>> {
+        self.end_repairs(&current, emitted_to)?;
+        Ok(Some(ReconcileStatus::Stopped))
     }
 
-    fn end_repairs(&mut self, current: &Current, told: Option<&Slice>) -> Result<()> {
+    fn end_repairs(
+        &mut self,
+        current: &CurrentPartition,
+        emitted_to: Option<&Slice>,
+    ) -> Result<()> {
         for repairs in &mut self.repairs {
-            if let Some(told) = told {
-                repairs.range(&current.key, told, Deletion::NONE, self.command.reversed);
+            if let Some(emitted_to) = emitted_to {
+                repairs.range(&current.key, emitted_to, Deletion::NONE, self.command.reversed);
             }
             repairs.end_partition()?;
         }
@@ -476,9 +517,9 @@ impl Reconciliation {
     }
 }
 
-/// Tells the sink that the partition begins.
-fn announce(current: &mut Current, sink: &mut dyn Sink) -> Result<Flow> {
-    current.is_announced = true;
+/// Starts the partition in the sink.
+fn start_partition(current: &mut CurrentPartition, sink: &mut dyn Sink) -> Result<Flow> {
+    current.is_started = true;
     let static_row = match current.static_row.as_slice() {
         [] => None,
         bytes => Some(RowRef::parse(bytes)?),
@@ -486,7 +527,7 @@ fn announce(current: &mut Current, sink: &mut dyn Sink) -> Result<Flow> {
     Ok(sink.partition(&current.key, static_row))
 }
 
-/// Appends the merge of the versions that there are; whether anything is left.
+/// Appends the merge of the present versions and returns whether anything remains.
 fn merge_versions(
     versions: &[Option<RowRef<'_>>],
     covering: Deletion,
@@ -494,7 +535,7 @@ fn merge_versions(
 ) -> Result<bool> {
     let mut rows: Vec<RowRef<'_>> = Vec::with_capacity(versions.len());
     for row in versions.iter().flatten() {
-        // What replicas agree on is merged with nothing.
+        // Identical versions need no merging.
         if rows.iter().all(|other| other.bytes() != row.bytes()) {
             rows.push(*row);
         }
@@ -502,38 +543,38 @@ fn merge_versions(
     if rows.is_empty() { Ok(false) } else { merge_rows(&rows, covering, out) }
 }
 
-/// What stands at a position.
+/// The kind of item at a position.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Class {
+enum ItemKind {
     Row,
     Marker,
-    /// What follows is not known.
-    Dry,
+    /// The end of a page.
+    NeedsPage,
 }
 
-impl Class {
-    fn of(item: &Item) -> Class {
+impl ItemKind {
+    fn from_item(item: &StreamItem) -> ItemKind {
         match item {
-            Item::Row { .. } => Class::Row,
-            Item::Marker { .. } => Class::Marker,
+            StreamItem::Row { .. } => ItemKind::Row,
+            StreamItem::Marker { .. } => ItemKind::Marker,
         }
     }
 
-    /// Which comes first at one position. Forwards a page that was read up to a position has
-    /// nothing that stands there; backwards it has the row.
+    /// Orders items at the same position. A forward page that stops at a position excludes
+    /// everything there, while a reversed one includes the row.
     fn rank(self, reversed: bool) -> u8 {
         match (self, reversed) {
-            (Class::Dry, false) | (Class::Row, true) => 0,
-            (Class::Marker, false) | (Class::Dry, true) => 1,
-            (Class::Row, false) | (Class::Marker, true) => 2,
+            (ItemKind::NeedsPage, false) | (ItemKind::Row, true) => 0,
+            (ItemKind::Marker, false) | (ItemKind::NeedsPage, true) => 1,
+            (ItemKind::Row, false) | (ItemKind::Marker, true) => 2,
         }
     }
 }
 
-/// Which of two places comes first; a place without position comes before all.
+/// Compares two items in read order. An item without a position comes first.
 fn order(
-    (a, a_class): (Option<&Slice>, Class),
-    (b, b_class): (Option<&Slice>, Class),
+    (a, a_class): (Option<&Slice>, ItemKind),
+    (b, b_class): (Option<&Slice>, ItemKind),
     reversed: bool,
 ) -> Ordering {
     let positions = match (a, b) {
@@ -543,6 +584,6 @@ fn order(
     positions.then_with(|| a_class.rank(reversed).cmp(&b_class.rank(reversed)))
 }
 
-fn of_replica(replica: usize, error: Error) -> Error {
-    error.during(format!("reading the page of replica {replica}"))
+fn with_replica_context(replica: usize, error: Error) -> Error {
+    error.context(format!("reading the page of replica {replica}"))
 }

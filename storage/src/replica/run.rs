@@ -1,141 +1,150 @@
-//! A replica's read: walks the sources of a table as `read::run` does, and writes what it finds
-//! into a page, with its tombstones.
+//! Execution of a replica read. Iterates over a table's sources like `read::run`, and writes the
+//! data, including tombstones, into a page.
 
 use std::sync::Arc;
 
-use super::command::{Place, Reach, ReplicaCommand};
+use super::command::{PagingPosition, PartitionProgress, ReplicaCommand};
 use super::page::digest;
 use super::writer::PageWriter;
-use crate::engine::{Begun, View};
+use crate::engine::{ReadTracker, TableView};
 use crate::error::{Error, Result};
 use crate::model::{LogPosition, PartitionBound, PartitionKey, RowRef, Slice, Unfiltered};
 use crate::read::{
-    Access, BlockList, Budget, Fill, Found as Sources, Merge, PartitionWalk, Partitions, Pinned,
-    PinnedAccess, Read, ReadContext, Step, Walk, after, first_key, only_source, range_bound,
+    BlockList, Budget, FillStatus, MergeStep, PartitionScanner, Partitions, PinnedAccess,
+    PinnedBlocks, ReadContext, ReadStatus, RowMerger, ScanStatus, SourceAccess, SourceLookup,
+    only_source, position_after, resume_bound, resume_key_index,
 };
 use crate::sstable::BlockCache;
 
-/// A read of a replica in progress, and in the end its page.
+/// A replica read in progress and, once it finishes, its page.
 pub struct ReplicaRead {
     command: ReplicaCommand,
-    place: At,
-    newest: LogPosition,
+    progress: ReadProgress,
+    newest_log_position: LogPosition,
     tombstones: u64,
-    pinned: Pinned,
-    /// None before the first step.
-    work: Option<Box<Work>>,
+    pinned: PinnedBlocks,
+    /// `None` before the first step.
+    state: Option<Box<ScanState>>,
     page: Option<Vec<u8>>,
-    stopped_at: Option<Place>,
-    /// How the table counts the read.
-    pub(crate) begun: Begun,
-    /// SSTables that it has looked at.
+    stopped_at: Option<PagingPosition>,
+    /// Per-table metrics state.
+    pub(crate) tracker: ReadTracker,
+    /// Number of SSTables accessed.
     pub(crate) sstables: usize,
 }
 
-/// Where the read is.
+/// The read's current position.
 #[derive(Default)]
-struct At {
-    /// The partition that it is in or was in last; none before the first.
+struct ReadProgress {
+    /// The current or most recent partition, or `None` before the first.
     key: Option<PartitionKey>,
-    /// That partition is done with.
-    is_past: bool,
-    /// How much of it an earlier page has; none if none has been in it.
-    before: Option<Reach>,
-    /// Live rows of it that were counted.
+    is_partition_done: bool,
+    /// The part of the partition returned by an earlier page, if any.
+    resumed_from: Option<PartitionProgress>,
+    /// Live rows counted in the partition.
     rows: u32,
 }
 
-/// What the read has built.
-struct Work {
-    view: Arc<View>,
-    walk: PartitionWalk,
-    merge: Merge,
+/// Iteration state retained between calls.
+struct ScanState {
+    view: Arc<TableView>,
+    walk: PartitionScanner,
+    merge: RowMerger,
     writer: PageWriter,
-    stage: Stage,
+    stage: ScanStage,
     next_key: Option<usize>,
     has_range: bool,
-    /// Of a range: everything before this had been read when it was begun.
+    /// For a range, the bound at which this scan started.
     start: PartitionBound,
-    /// The partition's static row lives and no row of it was found to.
+    /// Whether the partition has a live static row and no live row so far.
     is_static_only: bool,
-    /// The current row of a partition that only one source has.
-    alone: Option<(Slice, Slice)>,
+    /// The current position and row of a single-source partition.
+    single_source_item: Option<(Slice, Slice)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
-    Between,
+enum ScanStage {
+    BetweenPartitions,
     Opening,
-    /// In the slice of this index, counted in reading order.
+    /// In the slice with this index, in read order.
     Slice(usize),
     End,
 }
 
-enum Next {
-    GoOn,
+enum StepOutcome {
+    Continue,
     Missing,
-    Return(Read),
+    Return(ReadStatus),
 }
 
 impl ReplicaRead {
-    /// A read before its first step.
+    /// Creates a read for `command`.
     pub fn new(mut command: ReplicaCommand) -> ReplicaRead {
-        let mut place = At::default();
-        if let Some(Place { key, reach, rows }) = command.from.take() {
-            let is_past = reach == Reach::Whole || rows >= command.read.rows_per_partition_max;
-            place = At { key: Some(key), is_past, before: Some(reach), rows };
+        let mut progress = ReadProgress::default();
+        if let Some(PagingPosition { key, progress: partition_progress, rows }) =
+            command.from.take()
+        {
+            let is_partition_done = partition_progress == PartitionProgress::Complete
+                || rows >= command.read.rows_per_partition_max;
+            progress = ReadProgress {
+                key: Some(key),
+                is_partition_done,
+                resumed_from: Some(partition_progress),
+                rows,
+            };
         }
         ReplicaRead {
             command,
-            place,
-            newest: LogPosition::START,
+            progress,
+            newest_log_position: LogPosition::START,
             tombstones: 0,
-            pinned: Pinned::default(),
-            work: None,
+            pinned: PinnedBlocks::default(),
+            state: None,
             page: None,
             stopped_at: None,
-            begun: Begun::default(),
+            tracker: ReadTracker::default(),
             sstables: 0,
         }
     }
 
-    /// Goes on with a read that a cursor has begun, so that both are counted as one.
-    pub fn counted_as(self, begun: Begun) -> ReplicaRead {
-        ReplicaRead { begun, ..self }
+    /// Adopts the metrics state of a read started with a cursor, so that both count as one.
+    pub fn with_tracker(self, tracker: ReadTracker) -> ReplicaRead {
+        ReplicaRead { tracker, ..self }
     }
 
-    /// What is being read.
+    /// Returns the command being executed.
     pub fn command(&self) -> &ReplicaCommand {
         &self.command
     }
 
-    /// The newest log position of any memtable partition that the read has looked at. The answer
-    /// must be held until the engine's answer position has reached it.
-    pub fn newest(&self) -> LogPosition {
-        self.newest
+    /// Returns the newest log position of any memtable partition read. The response must be held
+    /// until the engine's acknowledged position reaches it.
+    pub fn newest_log_position(&self) -> LogPosition {
+        self.newest_log_position
     }
 
-    /// Tombstones stepped over so far.
+    /// Returns the number of tombstones scanned so far.
     pub fn tombstones(&self) -> u64 {
         self.tombstones
     }
 
-    /// Where the page ended by one of its limits; none while it is read and when it is complete.
-    pub fn stopped_at(&self) -> Option<&Place> {
+    /// Returns the position at which a limit ended the page, or `None` if the read is in progress
+    /// or complete.
+    pub fn stopped_at(&self) -> Option<&PagingPosition> {
         self.stopped_at.as_ref()
     }
 
-    /// The page; none before the read has returned `Read::Done` or `Read::Stopped`.
+    /// Returns the page once the read has returned `ReadStatus::Done` or `ReadStatus::Stopped`.
     pub fn page(&self) -> Option<&[u8]> {
         self.page.as_deref()
     }
 
-    /// The page's digest; none before it is there.
+    /// Returns the page's digest once the page is finished.
     pub fn digest(&self) -> Option<u128> {
         self.page().map(digest)
     }
 
-    /// The page, taken.
+    /// Consumes the read and returns its page.
     pub fn into_page(self) -> Option<Vec<u8>> {
         self.page
     }
@@ -145,327 +154,345 @@ impl ReplicaRead {
     }
 
     pub(crate) fn is_fresh(&self) -> bool {
-        self.work.is_none()
+        self.state.is_none()
     }
 
-    /// Goes on until the budget is spent, blocks are missing, or the page has its end.
+    /// Runs until the budget is exhausted, blocks are missing, or the page is finished.
     pub(crate) fn run(
         &mut self,
-        view: impl FnOnce() -> Arc<View>,
+        view: impl FnOnce() -> Arc<TableView>,
         gc_grace_seconds: i64,
         budget: &mut Budget,
         context: &ReadContext<'_>,
-    ) -> Result<Read> {
+    ) -> Result<ReadStatus> {
         if self.page.is_some() {
-            return Err(Error::invalid("a replica's read goes on behind the end of its page"));
+            return Err(Error::invalid("replica read resumed after its page was finished"));
         }
-        let mut work = match self.work.take() {
-            Some(work) => work,
-            None => Box::new(Work::new(view(), &self.command, gc_grace_seconds)),
+        let mut state = match self.state.take() {
+            Some(state) => state,
+            None => Box::new(ScanState::new(view(), &self.command, gc_grace_seconds)),
         };
         let tombstones = self.tombstones;
-        let outcome = Run { read: self, work: &mut work, context }.go_on(budget);
-        self.newest = self.newest.max(work.walk.newest);
-        self.sstables = work.walk.sstables();
+        let outcome = ReadDriver { read: self, state: &mut state, context }.resume(budget);
+        self.newest_log_position = self.newest_log_position.max(state.walk.newest_log_position);
+        self.sstables = state.walk.sstables();
         context.metrics.read_tombstones.add(self.tombstones.saturating_sub(tombstones));
         match outcome? {
-            read @ (Read::Done | Read::Stopped) => {
-                self.page = Some(work.writer.finish(matches!(read, Read::Done)));
+            read @ (ReadStatus::Done | ReadStatus::Stopped) => {
+                self.page = Some(state.writer.finish(matches!(read, ReadStatus::Done)));
                 Ok(read)
             }
             read => {
-                self.work = Some(work);
+                self.state = Some(state);
                 Ok(read)
             }
         }
     }
 }
 
-impl Work {
-    fn new(view: Arc<View>, command: &ReplicaCommand, gc_grace_seconds: i64) -> Work {
-        Work {
+impl ScanState {
+    fn new(view: Arc<TableView>, command: &ReplicaCommand, gc_grace_seconds: i64) -> ScanState {
+        ScanState {
             writer: PageWriter::new(command, gc_grace_seconds, &view.dropped_columns),
             view,
-            walk: PartitionWalk::default(),
-            merge: Merge::default(),
-            stage: Stage::Between,
+            walk: PartitionScanner::default(),
+            merge: RowMerger::default(),
+            stage: ScanStage::BetweenPartitions,
             next_key: None,
             has_range: false,
             start: PartitionBound::Min,
             is_static_only: false,
-            alone: None,
+            single_source_item: None,
         }
     }
 
-    /// Goes to the next row or marker of the slice.
-    fn step(&mut self, reversed: bool, access: &mut Access<'_>) -> Result<Found> {
+    /// Advances to the next row or marker of the slice.
+    fn step(&mut self, reversed: bool, access: &mut SourceAccess<'_>) -> Result<SliceItem> {
         let &[only] = self.walk.participants.as_slice() else {
             return Ok(match self.merge.step(&mut self.walk.sources, access)? {
-                Step::Row => Found::Row,
-                Step::Marker => Found::Marker,
-                Step::End => Found::End,
-                Step::Missing => Found::Missing,
+                MergeStep::Row => SliceItem::Row,
+                MergeStep::Marker => SliceItem::Marker,
+                MergeStep::End => SliceItem::End,
+                MergeStep::Missing => SliceItem::Missing,
             });
         };
         let source = &mut self.walk.sources[only];
         match source.fill(access)? {
-            Fill::Missing => return Ok(Found::Missing),
-            Fill::End => return Ok(Found::End),
-            Fill::Head => {}
+            FillStatus::Missing => return Ok(SliceItem::Missing),
+            FillStatus::End => return Ok(SliceItem::End),
+            FillStatus::Head => {}
         }
         Ok(match source.head.take() {
             Some(Unfiltered::Row { position, row }) => {
-                self.alone = Some((position, row));
-                Found::Row
+                self.single_source_item = Some((position, row));
+                SliceItem::Row
             }
-            Some(Unfiltered::Marker { position, before, after }) => {
-                source.open = if reversed { before } else { after };
-                self.alone = Some((position, Slice::default()));
-                Found::Marker
+            Some(Unfiltered::Marker { position, before: below, after }) => {
+                source.open = if reversed { below } else { after };
+                self.single_source_item = Some((position, Slice::default()));
+                SliceItem::Marker
             }
-            None => Found::End,
+            None => SliceItem::End,
         })
     }
 }
 
-/// What a step inside a slice found.
-enum Found {
+/// The result of one step within a slice.
+enum SliceItem {
     Row,
     Marker,
     End,
     Missing,
 }
 
-/// One call of a read.
-struct Run<'a, 'b> {
+/// The borrowed state for one call of a read.
+struct ReadDriver<'a, 'b> {
     read: &'a mut ReplicaRead,
-    work: &'a mut Work,
+    state: &'a mut ScanState,
     context: &'a ReadContext<'b>,
 }
 
-impl Run<'_, '_> {
-    fn go_on(&mut self, budget: &mut Budget) -> Result<Read> {
+impl ReadDriver<'_, '_> {
+    fn resume(&mut self, budget: &mut Budget) -> Result<ReadStatus> {
         loop {
             let mut missing = BlockList::default();
             match self.step(&mut missing, budget)? {
-                Next::Missing => return Ok(Read::NeedsBlocks(missing)),
-                Next::Return(read) => return Ok(read),
-                Next::GoOn => self.read.pinned.clear(),
+                StepOutcome::Missing => return Ok(ReadStatus::NeedsBlocks(missing)),
+                StepOutcome::Return(read) => return Ok(read),
+                StepOutcome::Continue => self.read.pinned.clear(),
             }
             if self.read.tombstones > self.read.command.read.tombstones_max {
-                return Ok(Read::TombstoneLimit);
+                return Ok(ReadStatus::TombstoneLimit);
             }
-            if budget.is_spent() {
-                return Ok(Read::Yield);
+            if budget.is_exhausted() {
+                return Ok(ReadStatus::Yield);
             }
         }
     }
 
-    fn step(&mut self, missing: &mut BlockList, budget: &mut Budget) -> Result<Next> {
-        match self.work.stage {
-            Stage::Between => {
-                self.work.stage = self.next_partition()?;
-                Ok(Next::GoOn)
+    fn step(&mut self, missing: &mut BlockList, budget: &mut Budget) -> Result<StepOutcome> {
+        match self.state.stage {
+            ScanStage::BetweenPartitions => {
+                self.state.stage = self.next_partition()?;
+                Ok(StepOutcome::Continue)
             }
-            Stage::Opening => {
+            ScanStage::Opening => {
                 budget.spend_row(0);
                 match self.open(missing)? {
-                    Walk::Missing => Ok(Next::Missing),
-                    Walk::At => self.enter(),
-                    Walk::End => {
-                        self.read.place.is_past = true;
-                        self.work.stage = match self.read.command.read.partitions {
-                            Partitions::Range { .. } => Stage::End,
-                            Partitions::One(_) | Partitions::Many(_) => Stage::Between,
+                    ScanStatus::Missing => Ok(StepOutcome::Missing),
+                    ScanStatus::Found => self.enter(),
+                    ScanStatus::End => {
+                        self.read.progress.is_partition_done = true;
+                        self.state.stage = match self.read.command.read.partitions {
+                            Partitions::Range { .. } => ScanStage::End,
+                            Partitions::One(_) | Partitions::Many(_) => {
+                                ScanStage::BetweenPartitions
+                            }
                         };
-                        Ok(Next::GoOn)
+                        Ok(StepOutcome::Continue)
                     }
                 }
             }
-            Stage::Slice(slice) => {
+            ScanStage::Slice(slice) => {
                 let blocks = PinnedAccess::new(&self.read.pinned, self.context.cache);
-                let mut access = Access { blocks: &blocks, missing };
-                match self.work.step(self.read.command.read.reversed, &mut access)? {
-                    Found::Missing => Ok(Next::Missing),
-                    Found::End => self.begin_slice(slice + 1),
-                    Found::Marker => {
+                let mut access = SourceAccess { blocks: &blocks, missing };
+                match self.state.step(self.read.command.read.reversed, &mut access)? {
+                    SliceItem::Missing => Ok(StepOutcome::Missing),
+                    SliceItem::End => self.begin_slice(slice + 1),
+                    SliceItem::Marker => {
                         budget.spend_row(0);
                         self.marker()
                     }
-                    Found::Row => self.row(budget),
+                    SliceItem::Row => self.row(budget),
                 }
             }
-            Stage::End => Ok(Next::Return(Read::Done)),
+            ScanStage::End => Ok(StepOutcome::Return(ReadStatus::Done)),
         }
     }
 
-    /// Chooses the next partition to look for.
-    fn next_partition(&mut self) -> Result<Stage> {
-        let Run { read, work, context } = self;
-        let (at, command) = (&mut read.place, &read.command.read);
+    /// Selects the next partition to seek.
+    fn next_partition(&mut self) -> Result<ScanStage> {
+        let ReadDriver { read, state, context } = self;
+        let (progress, command) = (&mut read.progress, &read.command.read);
         match &command.partitions {
             Partitions::Range { start, end } => {
-                if !work.has_range {
-                    work.start = range_bound(start, &at.key, at.is_past);
-                    work.walk.begin_range(&work.view, &work.start, end, command, context.metrics);
-                    work.has_range = true;
+                if !state.has_range {
+                    state.start = resume_bound(start, &progress.key, progress.is_partition_done);
+                    state.walk.begin_range(
+                        &state.view,
+                        &state.start,
+                        end,
+                        command,
+                        context.metrics,
+                    );
+                    state.has_range = true;
                 }
-                Ok(Stage::Opening)
+                Ok(ScanStage::Opening)
             }
             partitions => {
-                let keys = partitions.listed();
-                let next = work.next_key.or_else(|| first_key(keys, &at.key, at.is_past));
+                let keys = partitions.keys();
+                let next = state
+                    .next_key
+                    .or_else(|| resume_key_index(keys, &progress.key, progress.is_partition_done));
                 let Some((index, key)) =
                     next.and_then(|next| Some((next, keys.get(next)?.clone())))
                 else {
-                    return Ok(Stage::End);
+                    return Ok(ScanStage::End);
                 };
-                work.next_key = Some(index + 1);
-                at.enter(&key);
-                match only_source(&work.view, &key, command, context)? {
-                    Sources::General => {
-                        work.walk.begin_one(&work.view, &key, command, context.metrics)?;
+                state.next_key = Some(index + 1);
+                progress.enter(&key);
+                match only_source(&state.view, &key, command, context)? {
+                    SourceLookup::Multiple => {
+                        state.walk.begin_one(&state.view, &key, command, context.metrics)?;
                     }
-                    Sources::One(source) => work.walk.begin_only(source),
-                    Sources::Nothing => {
-                        at.is_past = true;
-                        return Ok(Stage::Between);
+                    SourceLookup::One(source) => state.walk.begin_only(source),
+                    SourceLookup::Absent => {
+                        progress.is_partition_done = true;
+                        return Ok(ScanStage::BetweenPartitions);
                     }
                 }
-                Ok(Stage::Opening)
+                Ok(ScanStage::Opening)
             }
         }
     }
 
-    fn open(&mut self, missing: &mut BlockList) -> Result<Walk> {
+    fn open(&mut self, missing: &mut BlockList) -> Result<ScanStatus> {
         let blocks = PinnedAccess::new(&self.read.pinned, self.context.cache);
-        let mut access = Access { blocks: &blocks, missing };
-        match (&self.read.command.read.partitions, &self.read.place.key) {
+        let mut access = SourceAccess { blocks: &blocks, missing };
+        match (&self.read.command.read.partitions, &self.read.progress.key) {
             (Partitions::Range { end, .. }, _) => {
-                let Work { walk, start, .. } = &mut *self.work;
+                let ScanState { walk, start, .. } = &mut *self.state;
                 walk.open_next(start, end, &mut access)
             }
-            (_, Some(key)) => self.work.walk.open_one(key, &mut access, self.context.metrics),
-            (_, None) => Ok(Walk::End),
+            (_, Some(key)) => self.state.walk.open_one(key, &mut access, self.context.metrics),
+            (_, None) => Ok(ScanStatus::End),
         }
     }
 
-    fn enter(&mut self) -> Result<Next> {
-        let Run { read, work, .. } = self;
-        let head = work.walk.head()?;
-        read.place.enter(&head.key);
-        work.merge.set_partition_deletion(head.deletion);
+    fn enter(&mut self) -> Result<StepOutcome> {
+        let ReadDriver { read, state, .. } = self;
+        let head = state.walk.head()?;
+        read.progress.enter(&head.key);
+        state.merge.set_partition_deletion(head.deletion);
         read.tombstones += u64::from(!head.deletion.is_none());
-        let found = work.writer.partition(head, &read.command)?;
-        read.tombstones += u64::from(found.tombstones);
-        work.is_static_only = found.exists && read.place.before.is_none();
-        if work.is_static_only && read.command.read.distinct {
-            let is_all = read.command.read.slices.is_empty();
-            return Ok(self.leave(if is_all { Reach::Whole } else { Reach::BeforeRows }));
+        let stats = state.writer.partition(head, &read.command)?;
+        read.tombstones += u64::from(stats.tombstones);
+        state.is_static_only = stats.exists && read.progress.resumed_from.is_none();
+        if state.is_static_only && read.command.read.distinct {
+            let is_complete = read.command.read.slices.is_empty();
+            return Ok(self.finish_partition(if is_complete {
+                PartitionProgress::Complete
+            } else {
+                PartitionProgress::BeforeRows
+            }));
         }
         self.begin_slice(0)
     }
 
-    /// Begins the slice of this index in reading order, or leaves the partition after the last.
-    fn begin_slice(&mut self, mut index: usize) -> Result<Next> {
-        let Run { read, work, .. } = self;
+    /// Starts the slice with this index in read order, or finishes the partition after the last.
+    fn begin_slice(&mut self, mut index: usize) -> Result<StepOutcome> {
+        let ReadDriver { read, state, .. } = self;
         let command = &read.command.read;
         let count = command.slices.len();
         while index < count {
             let at = if command.reversed { count - 1 - index } else { index };
             let slice = &command.slices[at];
-            let range = match &read.place.before {
-                Some(reach) => reach.rest(slice, command.reversed),
+            let range = match &read.progress.resumed_from {
+                Some(partition_progress) => {
+                    partition_progress.remaining_slice(slice, command.reversed)
+                }
                 None => slice.clone(),
             };
             if !range.is_empty() {
-                work.walk.start(&range, command.reversed);
-                if work.walk.participants.len() > 1 {
-                    work.merge.begin(&work.walk.participants, command.reversed);
+                state.walk.start(&range, command.reversed);
+                if state.walk.participants.len() > 1 {
+                    state.merge.begin(&state.walk.participants, command.reversed);
                 }
-                work.stage = Stage::Slice(index);
-                return Ok(Next::GoOn);
+                state.stage = ScanStage::Slice(index);
+                return Ok(StepOutcome::Continue);
             }
             index += 1;
         }
-        Ok(self.leave(Reach::Whole))
+        Ok(self.finish_partition(PartitionProgress::Complete))
     }
 
-    fn marker(&mut self) -> Result<Next> {
-        let Run { read, work, .. } = self;
+    fn marker(&mut self) -> Result<StepOutcome> {
+        let ReadDriver { read, state, .. } = self;
         read.tombstones += 1;
-        let Some(key) = &read.place.key else { return Ok(Next::GoOn) };
+        let Some(key) = &read.progress.key else { return Ok(StepOutcome::Continue) };
         let reversed = read.command.read.reversed;
-        let (position, open) = match (&work.alone, work.walk.participants.as_slice()) {
-            (Some((position, _)), [only]) => (position, work.walk.sources[*only].open),
+        let (position, open) = match (&state.single_source_item, state.walk.participants.as_slice())
+        {
+            (Some((position, _)), [only]) => (position, state.walk.sources[*only].open),
             _ => {
-                let (below, above) = work.merge.marker();
-                (work.merge.position(), if reversed { below } else { above })
+                let (below, above) = state.merge.marker();
+                (state.merge.position(), if reversed { below } else { above })
             }
         };
-        if work.writer.marker(key, position, open, &read.command) {
+        if state.writer.marker(key, position, open, &read.command) {
             let bound = position.clone();
-            return Ok(self.leave(Reach::Upto(bound)));
+            return Ok(self.finish_partition(PartitionProgress::UpTo(bound)));
         }
-        Ok(Next::GoOn)
+        Ok(StepOutcome::Continue)
     }
 
-    fn row(&mut self, budget: &mut Budget) -> Result<Next> {
-        let Run { read, work, context } = self;
-        let Some(key) = &read.place.key else { return Ok(Next::GoOn) };
-        let (position, row): (&Slice, &[u8]) = match &work.alone {
-            Some((position, row)) if work.walk.participants.len() == 1 => (position, row),
-            _ => (work.merge.position(), work.merge.row()),
+    fn row(&mut self, budget: &mut Budget) -> Result<StepOutcome> {
+        let ReadDriver { read, state, context } = self;
+        let Some(key) = &read.progress.key else { return Ok(StepOutcome::Continue) };
+        let (position, row): (&Slice, &[u8]) = match &state.single_source_item {
+            Some((position, row)) if state.walk.participants.len() == 1 => (position, row),
+            _ => (state.merge.position(), state.merge.row()),
         };
         budget.spend_row(row.len());
-        let found = work.writer.row(key, position, RowRef::parse(row)?, &read.command)?;
-        read.tombstones += u64::from(found.tombstones);
-        if found.exists {
+        let stats = state.writer.row(key, position, RowRef::parse(row)?, &read.command)?;
+        read.tombstones += u64::from(stats.tombstones);
+        if stats.exists {
             context.metrics.read_rows.add(1);
-            read.place.rows = read.place.rows.saturating_add(1);
-            work.is_static_only = false;
-            work.writer.rows += 1;
+            read.progress.rows = read.progress.rows.saturating_add(1);
+            state.is_static_only = false;
+            state.writer.rows += 1;
         }
         let command = &read.command.read;
-        let is_enough =
-            found.exists && (command.distinct || read.place.rows >= command.rows_per_partition_max);
-        let is_full = found.is_left && work.writer.is_full(&read.command);
-        if !is_enough && !is_full {
-            return Ok(Next::GoOn);
+        let is_limit_reached = stats.exists
+            && (command.distinct || read.progress.rows >= command.rows_per_partition_max);
+        let is_full = stats.is_non_empty && state.writer.is_full(&read.command);
+        if !is_limit_reached && !is_full {
+            return Ok(StepOutcome::Continue);
         }
-        let bound = if command.reversed { position.clone() } else { after(position) };
-        Ok(self.leave(Reach::Upto(bound)))
+        let bound = if command.reversed { position.clone() } else { position_after(position) };
+        Ok(self.finish_partition(PartitionProgress::UpTo(bound)))
     }
 
-    /// Leaves the current partition, and the page if it is full.
-    fn leave(&mut self, reach: Reach) -> Next {
-        let Run { read, work, .. } = self;
-        let is_begun = work.writer.is_begun();
-        work.writer.end_partition(&reach);
-        work.writer.rows += u64::from(std::mem::take(&mut work.is_static_only));
-        let is_only = matches!(read.command.read.partitions, Partitions::One(_));
-        let is_last = is_only && reach == Reach::Whole;
-        if is_begun && !is_last && work.writer.is_full(&read.command) {
-            read.stopped_at = read.place.key.clone().map(|key| {
-                let rows = read.place.rows;
-                Place { key, reach, rows }
+    /// Finishes the current partition, and the page if it is full.
+    fn finish_partition(&mut self, partition_progress: PartitionProgress) -> StepOutcome {
+        let ReadDriver { read, state, .. } = self;
+        let is_written = state.writer.is_partition_started();
+        state.writer.end_partition(&partition_progress);
+        state.writer.rows += u64::from(std::mem::take(&mut state.is_static_only));
+        let is_single_partition = matches!(read.command.read.partitions, Partitions::One(_));
+        let is_last = is_single_partition && partition_progress == PartitionProgress::Complete;
+        if is_written && !is_last && state.writer.is_full(&read.command) {
+            read.stopped_at = read.progress.key.clone().map(|key| {
+                let rows = read.progress.rows;
+                PagingPosition { key, progress: partition_progress, rows }
             });
-            work.stage = Stage::End;
-            return Next::Return(Read::Stopped);
+            state.stage = ScanStage::End;
+            return StepOutcome::Return(ReadStatus::Stopped);
         }
-        read.place.is_past = true;
-        work.walk.pass();
-        work.stage = if is_only { Stage::End } else { Stage::Between };
-        Next::GoOn
+        read.progress.is_partition_done = true;
+        state.walk.skip_partition();
+        state.stage =
+            if is_single_partition { ScanStage::End } else { ScanStage::BetweenPartitions };
+        StepOutcome::Continue
     }
 }
 
-impl At {
-    /// Goes to `key`, which may be the partition that an earlier page ended in.
+impl ReadProgress {
+    /// Moves to `key`, preserving the progress if an earlier page ended in that partition.
     fn enter(&mut self, key: &PartitionKey) {
         if self.key.as_ref() != Some(key) {
-            *self = At { key: Some(key.clone()), ..At::default() };
+            *self = ReadProgress { key: Some(key.clone()), ..ReadProgress::default() };
         }
-        self.is_past = false;
+        self.is_partition_done = false;
     }
 }

@@ -1,30 +1,35 @@
-//! A page as mutations, for a node that is to hold what the replica holds.
+//! Conversion of a page into mutations, for streaming.
 
-use super::command::{Place, Reach};
+use super::command::{PagingPosition, PartitionProgress};
+use super::read_repair::MutationBatcher;
 use super::reader::{PageItem, PageReader};
-use super::repair::Mutations;
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::{ColumnSet, Deletion, KeyspaceId, PartitionKey, RowRef};
 use crate::read::ReadCommand;
 
-/// All that the page of a whole read says, as mutations of one partition each and of about
-/// `bytes_max` bytes at most, and where the next page begins, unless this one is the last. `command`
-/// and `from` are what the replica was asked; the command must want all columns.
+/// Converts a page into single-partition mutations of at most about `bytes_max` bytes each.
+///
+/// Also returns the start of the next page, unless this one is the last. `command` and `from` must
+/// match the request sent to the replica.
 ///
 /// # Errors
-/// The page is damaged or answers something else, or the command leaves columns out.
+///
+/// Fails if the page is corrupt or does not match the request, or if the command does not select
+/// all columns.
 pub fn page_mutations(
     page: Vec<u8>,
     command: &ReadCommand,
-    from: Option<&Place>,
+    from: Option<&PagingPosition>,
     keyspace: KeyspaceId,
     bytes_max: usize,
-) -> Result<(Vec<Vec<u8>>, Option<Place>)> {
+) -> Result<(Vec<Vec<u8>>, Option<PagingPosition>)> {
     if command.columns != ColumnSet::All {
-        return Err(Error::invalid("mutations of a page that leaves columns out"));
+        return Err(Error::invalid(
+            "cannot convert a page to mutations unless all columns are selected",
+        ));
     }
     let mut reader = PageReader::new(page, command, from)?;
-    let mut out = Mutations::new(keyspace, command.table, bytes_max);
+    let mut out = MutationBatcher::new(keyspace, command.table, bytes_max);
     let mut partition: Option<PartitionKey> = None;
     loop {
         let item = reader.next(command)?;
@@ -44,21 +49,21 @@ pub fn page_mutations(
             (PageItem::Marker { position, open }, Some(key)) => {
                 out.range(key, &position, open, command.reversed);
             }
-            (PageItem::PartitionEnd(reach), Some(key)) => {
-                if let Reach::Upto(bound) = reach {
+            (PageItem::PartitionEnd(progress), Some(key)) => {
+                if let PartitionProgress::UpTo(bound) = progress {
                     out.range(key, &bound, Deletion::NONE, command.reversed);
                 }
                 out.end_partition()?;
                 partition = None;
             }
             (PageItem::End(_), None) => {
-                if out.is_short {
-                    let what = "a cell of a page is too large for a mutation of its own";
-                    return Err(Error::new(ErrorKind::TooLarge, what));
+                if out.is_incomplete {
+                    let message = "a cell in the page exceeds the maximum mutation size";
+                    return Err(Error::new(ErrorKind::TooLarge, message));
                 }
                 return Ok((out.take(), reader.stopped_at()));
             }
-            _ => return Err(Error::corrupt("a page has an item outside of its partition")),
+            _ => return Err(Error::corrupt("page has an item outside a partition")),
         }
     }
 }

@@ -1,8 +1,8 @@
-//! Writes a page, item by item; the layout is drawn in `replica/page.rs`.
+//! The page encoder. The layout is documented in `replica/page.rs`.
 
 use helenus_platform::codec::Put;
 
-use super::command::{Reach, ReplicaCommand};
+use super::command::{PartitionProgress, ReplicaCommand};
 use super::page::{
     COMPLETE, PAGE_VERSION, PARTITION, PARTITION_BEFORE_ROWS, PARTITION_DELETION, PARTITION_END,
     PARTITION_STOPPED, RANGE, RANGE_END, REVERSED, ROW, STATIC_ROW, STOPPED,
@@ -10,26 +10,27 @@ use super::page::{
 use crate::error::Result;
 use crate::model::mutation::put_deletion;
 use crate::model::{
-    Canonical, Deletion, DroppedColumns, PartitionHead, PartitionKey, RowRef, canonical_row,
+    CanonicalRowStats, Deletion, DroppedColumns, PartitionHeader, PartitionKey, RowRef,
+    canonical_row,
 };
 
-/// A page being written.
+/// Builds a page item by item.
 pub(super) struct PageWriter {
     out: Vec<u8>,
-    /// Deletions made before this are past their grace.
-    grace_over_before: i64,
+    /// Tombstones with an earlier local deletion time are past their grace period.
+    gc_before: i64,
     dropped: DroppedColumns,
-    /// The partition that has been begun, if anything of it has been written.
-    is_begun: bool,
-    /// As the sources have it, purgeable or not.
+    /// Whether the current partition's header has been written.
+    is_partition_started: bool,
+    /// The partition deletion in the sources, even if it is purgeable.
     partition_deletion: Deletion,
-    /// Range deletion in force, as the sources have it, as far as the partition's shows it.
+    /// The open range deletion in the sources, unless shadowed by the partition deletion.
     open: Deletion,
-    /// The same as it stands in the page.
+    /// The open range deletion as written to the page.
     written: Deletion,
-    /// Rows and range deletions of this partition that have been written.
+    /// Rows and markers written for this partition.
     items: u64,
-    /// Live rows, and partitions with nothing but a live static row.
+    /// Live rows, plus partitions with only a live static row.
     pub(super) rows: u64,
     scratch: Vec<u8>,
 }
@@ -44,15 +45,15 @@ impl PageWriter {
         out.put_u8(PAGE_VERSION);
         out.put_varint(u64::from(command.read.table.0));
         out.put_u8(if command.read.reversed { REVERSED } else { 0 });
-        let (grace_over_before, dropped) = match command.keeps_purgeable {
+        let (gc_before, dropped) = match command.keeps_purgeable {
             true => (i64::MIN, dropped.purgeable()),
             false => (command.read.now.saturating_sub(gc_grace_seconds), dropped.clone()),
         };
         PageWriter {
             out,
-            grace_over_before,
+            gc_before,
             dropped,
-            is_begun: false,
+            is_partition_started: false,
             partition_deletion: Deletion::NONE,
             open: Deletion::NONE,
             written: Deletion::NONE,
@@ -62,68 +63,68 @@ impl PageWriter {
         }
     }
 
-    /// Whether the page has all the bytes or rows that it may have. To be asked only when
-    /// something has been written just before, so that every page has something, and that what is
-    /// left out of pages does not show in where they end.
+    /// Returns whether the page has reached its byte or row limit.
+    ///
+    /// Call only right after writing an item, so that no page is empty and omitted data does not
+    /// affect page boundaries.
     pub(super) fn is_full(&self, command: &ReplicaCommand) -> bool {
         self.out.len() >= command.bytes_max || self.rows >= command.rows_max
     }
 
-    /// Something of the partition has been written.
-    pub(super) fn is_begun(&self) -> bool {
-        self.is_begun
+    pub(super) fn is_partition_started(&self) -> bool {
+        self.is_partition_started
     }
 
-    /// A partition begins; what there is of its static row. Nothing is written before anything is
-    /// left of it.
+    /// Starts a partition and returns the stats of its static row. The header is deferred until
+    /// there is something to write.
     pub(super) fn partition(
         &mut self,
-        head: &PartitionHead,
+        head: &PartitionHeader,
         command: &ReplicaCommand,
-    ) -> Result<Canonical> {
-        self.is_begun = false;
+    ) -> Result<CanonicalRowStats> {
+        self.is_partition_started = false;
         self.items = 0;
         self.partition_deletion = head.deletion;
         self.open = Deletion::NONE;
         self.written = Deletion::NONE;
-        let mut found = Canonical::default();
+        let mut stats = CanonicalRowStats::default();
         let mut row = std::mem::take(&mut self.scratch);
         row.clear();
         if let Some(static_row) = &head.static_row {
-            found = self.canonical(RowRef::parse(static_row)?, head.deletion, command, &mut row)?;
+            stats = self.canonical(RowRef::parse(static_row)?, head.deletion, command, &mut row)?;
         }
-        let deletion = self.rest(head.deletion);
-        if found.is_left || !deletion.is_none() {
-            self.begin(&head.key, deletion, found.is_left.then_some(&row));
+        let deletion = self.unless_purgeable(head.deletion);
+        if stats.is_non_empty || !deletion.is_none() {
+            self.start_partition(&head.key, deletion, stats.is_non_empty.then_some(&row));
         }
         self.scratch = row;
-        Ok(found)
+        Ok(stats)
     }
 
-    /// The row at `position`.
+    /// Writes the canonical form of the row at `position`, unless it is empty.
     pub(super) fn row(
         &mut self,
         key: &PartitionKey,
         position: &[u8],
         row: RowRef<'_>,
         command: &ReplicaCommand,
-    ) -> Result<Canonical> {
+    ) -> Result<CanonicalRowStats> {
         let mut canonical = std::mem::take(&mut self.scratch);
         canonical.clear();
         let covering = self.partition_deletion.newer(self.open);
-        let found = self.canonical(row, covering, command, &mut canonical)?;
-        if found.is_left {
-            self.begin_with_item(key);
+        let stats = self.canonical(row, covering, command, &mut canonical)?;
+        if stats.is_non_empty {
+            self.start_item(key);
             self.out.put_u8(ROW);
             self.out.put_bytes_varint(position);
             self.out.put_bytes_varint(&canonical);
         }
         self.scratch = canonical;
-        Ok(found)
+        Ok(stats)
     }
 
-    /// From `position` on, in reading order, `open` is the newest range deletion. If that shows
-    /// in a page that is full, nothing is done, and the page has to end before it: true.
+    /// Sets the open range deletion from `position` onwards, in read order. Returns `true`,
+    /// changing nothing, if that needs a marker but the page is full and must end here.
     pub(super) fn marker(
         &mut self,
         key: &PartitionKey,
@@ -131,42 +132,42 @@ impl PageWriter {
         open: Deletion,
         command: &ReplicaCommand,
     ) -> bool {
-        let is_hidden = self.partition_deletion.deletes(open.timestamp);
-        let open = if is_hidden { Deletion::NONE } else { open };
-        let shown = self.rest(open);
-        let is_change = shown != self.written;
+        let is_shadowed = self.partition_deletion.deletes(open.timestamp);
+        let open = if is_shadowed { Deletion::NONE } else { open };
+        let retained = self.unless_purgeable(open);
+        let is_change = retained != self.written;
         if is_change && self.items > 0 && self.is_full(command) {
             return true;
         }
         self.open = open;
         if is_change {
-            self.written = shown;
-            self.begin_with_item(key);
-            self.out.put_u8(if shown.is_none() { RANGE_END } else { RANGE });
+            self.written = retained;
+            self.start_item(key);
+            self.out.put_u8(if retained.is_none() { RANGE_END } else { RANGE });
             self.out.put_bytes_varint(position);
-            if !shown.is_none() {
-                put_deletion(&mut self.out, shown);
+            if !retained.is_none() {
+                put_deletion(&mut self.out, retained);
             }
         }
         false
     }
 
-    /// The partition ends.
-    pub(super) fn end_partition(&mut self, reach: &Reach) {
-        if !std::mem::take(&mut self.is_begun) {
+    /// Ends the partition, if it was started.
+    pub(super) fn end_partition(&mut self, progress: &PartitionProgress) {
+        if !std::mem::take(&mut self.is_partition_started) {
             return;
         }
-        match reach {
-            Reach::Whole => self.out.put_u8(PARTITION_END),
-            Reach::BeforeRows => self.out.put_u8(PARTITION_BEFORE_ROWS),
-            Reach::Upto(bound) => {
+        match progress {
+            PartitionProgress::Complete => self.out.put_u8(PARTITION_END),
+            PartitionProgress::BeforeRows => self.out.put_u8(PARTITION_BEFORE_ROWS),
+            PartitionProgress::UpTo(bound) => {
                 self.out.put_u8(PARTITION_STOPPED);
                 self.out.put_bytes_varint(bound);
             }
         }
     }
 
-    /// The page, ended.
+    /// Terminates and returns the page.
     pub(super) fn finish(&mut self, is_complete: bool) -> Vec<u8> {
         self.out.put_u8(if is_complete { COMPLETE } else { STOPPED });
         std::mem::take(&mut self.out)
@@ -178,25 +179,30 @@ impl PageWriter {
         covering: Deletion,
         command: &ReplicaCommand,
         out: &mut Vec<u8>,
-    ) -> Result<Canonical> {
+    ) -> Result<CanonicalRowStats> {
         let (now, columns) = (command.read.now, &command.read.columns);
-        canonical_row(row, covering, now, self.grace_over_before, columns, &self.dropped, out)
+        canonical_row(row, covering, now, self.gc_before, columns, &self.dropped, out)
     }
 
-    fn rest(&self, deletion: Deletion) -> Deletion {
-        let is_over = deletion.local_deletion_time < self.grace_over_before;
-        if is_over { Deletion::NONE } else { deletion }
+    fn unless_purgeable(&self, deletion: Deletion) -> Deletion {
+        let is_past_grace = deletion.local_deletion_time < self.gc_before;
+        if is_past_grace { Deletion::NONE } else { deletion }
     }
 
-    fn begin_with_item(&mut self, key: &PartitionKey) {
+    fn start_item(&mut self, key: &PartitionKey) {
         self.items += 1;
-        if !self.is_begun {
-            self.begin(key, Deletion::NONE, None);
+        if !self.is_partition_started {
+            self.start_partition(key, Deletion::NONE, None);
         }
     }
 
-    fn begin(&mut self, key: &PartitionKey, deletion: Deletion, static_row: Option<&Vec<u8>>) {
-        self.is_begun = true;
+    fn start_partition(
+        &mut self,
+        key: &PartitionKey,
+        deletion: Deletion,
+        static_row: Option<&Vec<u8>>,
+    ) {
+        self.is_partition_started = true;
         let mut flags = 0;
         if !deletion.is_none() {
             flags |= PARTITION_DELETION;
@@ -217,5 +223,5 @@ impl PageWriter {
     }
 }
 
-/// Room made at once for a page.
+/// Initial page buffer capacity.
 const PAGE_BYTES_TYPICAL: usize = 512;

@@ -1,4 +1,4 @@
-//! How a cursor gets its blocks: without waiting, or by waiting.
+//! Blocking and non-blocking block access for cursors.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -8,22 +8,22 @@ use super::cache::BlockCache;
 use super::table::SsTable;
 use crate::error::Error;
 
-/// Why a read stopped.
+/// The reason a read could not complete.
 #[derive(Debug)]
 pub enum ReadStop {
-    /// This block is neither in memory nor readable without waiting. Once it has been fetched,
-    /// the same call continues where it stopped; nothing is lost or repeated.
+    /// The block is not cached and reading it would block. Repeating the call after fetching the
+    /// block resumes the read without skipping or duplicating data.
     Missing(BlockRef),
     /// The read failed.
     Error(Error),
 }
 
 impl ReadStop {
-    /// The failure, where every block can be waited for and a missing one is a failure too.
+    /// Converts to an error, for blocking callers, to which a missing block is also a failure.
     pub fn into_error(self, table: &SsTable) -> Error {
         match self {
             ReadStop::Error(error) => error,
-            ReadStop::Missing(block) => Error::invalid("a block of an SSTable was not fetched")
+            ReadStop::Missing(block) => Error::invalid("SSTable block was not fetched")
                 .at_file(table.path(), Some(block.offset)),
         }
     }
@@ -35,36 +35,36 @@ impl From<Error> for ReadStop {
     }
 }
 
-/// Where a cursor gets its blocks from.
+/// A source of blocks for a cursor.
 pub trait BlockAccess {
-    /// A block of this table, or why there is none yet.
+    /// Returns a block of `table`, or the reason it is unavailable.
     fn block(&self, table: &SsTable, block: BlockRef) -> Result<Arc<Block>, ReadStop>;
 }
 
-/// Never waits: pinned blocks, then the cache, then a read that the system can serve at once.
+/// Non-blocking access: tries pinned blocks, the block cache, then a non-blocking file read.
 pub struct CacheAccess<'a> {
     cache: &'a BlockCache,
-    /// Blocks that were fetched for this read: found even if the cache has let go of them.
+    /// Blocks fetched for this read. They remain available after eviction from the cache.
     pinned: RefCell<Vec<(BlockRef, Arc<Block>)>>,
 }
 
-/// Blocks kept for a read: a merge of many tables needs one of each at the same time.
+/// Maximum pinned blocks per read. A merge needs one block of each SSTable at a time.
 const PINNED_BLOCKS_MAX: usize = 64;
 
 impl<'a> CacheAccess<'a> {
-    /// Access through this cache, with nothing pinned.
+    /// Creates an accessor with no pinned blocks.
     pub fn new(cache: &'a BlockCache) -> CacheAccess<'a> {
         CacheAccess { cache, pinned: RefCell::new(Vec::new()) }
     }
 
-    /// Keeps a block that was fetched, here and in the cache.
-    pub fn pin(&self, name: BlockRef, block: Arc<Block>) {
-        self.cache.insert(name, block.clone());
+    /// Pins a fetched block and inserts it into the cache.
+    pub fn pin(&self, block_ref: BlockRef, block: Arc<Block>) {
+        self.cache.insert(block_ref, block.clone());
         let mut pinned = self.pinned.borrow_mut();
         if pinned.len() >= PINNED_BLOCKS_MAX {
             pinned.remove(0);
         }
-        pinned.push((name, block));
+        pinned.push((block_ref, block));
     }
 
     /// Reads a missing block, waiting for the disk, and pins it.
@@ -77,11 +77,11 @@ impl<'a> CacheAccess<'a> {
 impl BlockAccess for CacheAccess<'_> {
     fn block(&self, table: &SsTable, block: BlockRef) -> Result<Arc<Block>, ReadStop> {
         let pinned = self.pinned.borrow();
-        if let Some((_, found)) = pinned.iter().find(|(name, _)| *name == block) {
-            return Ok(found.clone());
+        if let Some((_, cached)) = pinned.iter().find(|(block_ref, _)| *block_ref == block) {
+            return Ok(cached.clone());
         }
-        if let Some(found) = self.cache.get(block) {
-            return Ok(found);
+        if let Some(cached) = self.cache.get(block) {
+            return Ok(cached);
         }
         let read = table.try_read_block(block)?.ok_or(ReadStop::Missing(block))?;
         self.cache.insert(block, read.clone());
@@ -89,14 +89,14 @@ impl BlockAccess for CacheAccess<'_> {
     }
 }
 
-/// Waits for the disk; for compaction and verification. Uses what is cached, but neither adds to
-/// the cache nor counts as a use there.
+/// Blocking access for compaction and verification. Uses cached blocks, but does not populate the
+/// cache or affect eviction order.
 pub struct BlockingAccess<'a> {
     cache: Option<&'a BlockCache>,
 }
 
 impl<'a> BlockingAccess<'a> {
-    /// Access that looks into this cache first, if there is one.
+    /// Creates an accessor that checks `cache` first, if given.
     pub fn new(cache: Option<&'a BlockCache>) -> BlockingAccess<'a> {
         BlockingAccess { cache }
     }
@@ -105,7 +105,7 @@ impl<'a> BlockingAccess<'a> {
 impl BlockAccess for BlockingAccess<'_> {
     fn block(&self, table: &SsTable, block: BlockRef) -> Result<Arc<Block>, ReadStop> {
         match self.cache.and_then(|cache| cache.peek(block)) {
-            Some(found) => Ok(found),
+            Some(cached) => Ok(cached),
             None => Ok(table.read_block(block)?),
         }
     }

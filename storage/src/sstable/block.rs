@@ -1,4 +1,4 @@
-//! A block in memory, and how one is named.
+//! Decoded blocks and block references.
 
 use std::sync::Arc;
 
@@ -9,16 +9,16 @@ use super::format::frame::{self, BlockKind};
 use super::format::index_block::IndexBlock;
 use crate::model::{Slice, SsTableId};
 
-/// Names a block of an open table.
+/// Identifies a block of an open SSTable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BlockRef {
-    /// The open table, as [`SsTable::handle`](super::SsTable::handle) gives it; never reused
-    /// within a cache.
+    /// The SSTable's [`SsTable::handle`](super::SsTable::handle), which is never reused within a
+    /// cache.
     pub table: u64,
-    /// The block's place in the file.
+    /// File offset of the block.
     pub offset: u64,
-    /// Its bytes in the file.
-    pub stored: u32,
+    /// On-disk size of the block in bytes.
+    pub stored_len: u32,
 }
 
 /// A verified, decompressed block.
@@ -33,11 +33,11 @@ enum Content {
     Index(IndexBlock),
 }
 
-/// Bytes that a block takes besides its content: the structure, its counts, the cache's entry.
+/// Memory overhead per block: the struct, reference counts and cache entry.
 const BLOCK_OVERHEAD_BYTES: usize = size_of::<Block>() + 96;
 
 impl Block {
-    /// Checks and decompresses the bytes that stand at `offset` of the file of table `id`.
+    /// Verifies and decompresses a block read from `offset` in SSTable `id`.
     pub(crate) fn decode(
         stored: &[u8],
         id: &SsTableId,
@@ -52,25 +52,25 @@ impl Block {
         Ok(Arc::new(Block { content }))
     }
 
-    /// The block as a data block.
+    /// Returns the data block, or an error if this is an index block.
     #[inline]
     pub(crate) fn data(&self) -> Result<&DataBlock, CodecError> {
         match &self.content {
             Content::Data(block) => Ok(block),
-            Content::Index(_) => Err(CodecError { offset: 0, what: "data block" }),
+            Content::Index(_) => Err(CodecError { offset: 0, expected: "data block" }),
         }
     }
 
-    /// The block as an index block.
+    /// Returns the index block, or an error if this is a data block.
     #[inline]
     pub(crate) fn index(&self) -> Result<&IndexBlock, CodecError> {
         match &self.content {
             Content::Index(block) => Ok(block),
-            Content::Data(_) => Err(CodecError { offset: 0, what: "index block" }),
+            Content::Data(_) => Err(CodecError { offset: 0, expected: "index block" }),
         }
     }
 
-    /// Bytes that the block holds in memory.
+    /// Returns the block's memory usage in bytes.
     pub fn heap_bytes(&self) -> usize {
         let content = match &self.content {
             Content::Data(block) => block.heap_bytes(),

@@ -1,4 +1,4 @@
-//! The block cache: decompressed blocks of all tables within a budget of bytes.
+//! The block cache: a size-bounded cache of decompressed blocks, shared by all SSTables.
 
 use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::Arc;
@@ -9,26 +9,26 @@ use quick_cache::{OptionsBuilder, Weighter};
 
 use super::block::{Block, BlockRef};
 
-/// Table handle and offset: what a block is looked up by.
+/// SSTable handle and block offset.
 type Key = (u64, u64);
 
-/// Content of a typical block: with it the cache sizes its tables.
+/// Expected block size, used to presize the cache's hash tables.
 const TYPICAL_BLOCK_BYTES: u64 = 16 << 10;
-/// A shard holds at least this much, so that a large block still fits into its shard.
+/// Minimum shard capacity, so that a large block fits in its shard.
 const SHARD_BYTES_MIN: u64 = 8 << 20;
 const SHARDS_MAX: u64 = 64;
 
-/// Blocks that were read, evicted by use when the budget is reached.
+/// A size-bounded cache of decoded blocks.
 ///
-/// What it holds is a function of the calls made: the hash has no random seed and the number of
-/// shards does not depend on the machine, so a simulated node behaves alike everywhere.
+/// Eviction is deterministic: the hasher is unseeded and the shard count does not depend on the
+/// machine, so simulations are reproducible.
 pub struct BlockCache {
-    blocks: Cache<Key, Arc<Block>, HeldBytes, BuildHasherDefault<KeyHasher>>,
+    blocks: Cache<Key, Arc<Block>, BlockWeighter, BuildHasherDefault<KeyHasher>>,
     next_handle: AtomicU64,
 }
 
 impl BlockCache {
-    /// A cache that holds at most about `bytes`.
+    /// Creates a cache with a capacity of about `bytes`.
     pub fn new(bytes: u64) -> Arc<BlockCache> {
         let shards = (bytes / SHARD_BYTES_MIN).clamp(1, SHARDS_MAX).next_power_of_two();
         let blocks = bytes / TYPICAL_BLOCK_BYTES + 1;
@@ -40,58 +40,58 @@ impl BlockCache {
         let hasher = BuildHasherDefault::default();
         let blocks = match options {
             Ok(options) => {
-                Cache::with_options(options, HeldBytes, hasher, DefaultLifecycle::default())
+                Cache::with_options(options, BlockWeighter, hasher, DefaultLifecycle::default())
             }
             Err(_) => {
                 let lifecycle = DefaultLifecycle::default();
-                Cache::with(blocks as usize, bytes, HeldBytes, hasher, lifecycle)
+                Cache::with(blocks as usize, bytes, BlockWeighter, hasher, lifecycle)
             }
         };
         Arc::new(BlockCache { blocks, next_handle: AtomicU64::new(1) })
     }
 
-    /// A number for a table that is being opened; never given twice.
+    /// Allocates a unique handle for an SSTable being opened.
     pub(crate) fn new_handle(&self) -> u64 {
         self.next_handle.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// A block, if it is here; counts as a use of it.
+    /// Returns a cached block and records the access.
     #[inline]
     pub fn get(&self, block: BlockRef) -> Option<Arc<Block>> {
         self.blocks.get(&(block.table, block.offset))
     }
 
-    /// A block, if it is here; leaves no trace in what will be evicted.
+    /// Returns a cached block without affecting eviction order.
     pub fn peek(&self, block: BlockRef) -> Option<Arc<Block>> {
         self.blocks.peek(&(block.table, block.offset))
     }
 
-    /// Keeps a block, unless it is larger than the cache can hold.
-    pub fn insert(&self, name: BlockRef, block: Arc<Block>) {
-        self.blocks.insert((name.table, name.offset), block);
+    /// Inserts a block, unless it exceeds the cache's capacity.
+    pub fn insert(&self, block_ref: BlockRef, block: Arc<Block>) {
+        self.blocks.insert((block_ref.table, block_ref.offset), block);
     }
 
-    /// Lets go of all blocks of a table that is gone. Looks at every entry: not for a hot path.
-    pub fn forget(&self, table: u64) {
+    /// Evicts all blocks of an SSTable. Scans the whole cache, so avoid it on hot paths.
+    pub fn evict_table(&self, table: u64) {
         self.blocks.retain(|key, _| key.0 != table);
     }
 
-    /// Blocks held now.
+    /// Returns the number of cached blocks.
     pub fn blocks(&self) -> usize {
         self.blocks.len()
     }
 
-    /// Bytes held now.
-    pub fn held_bytes(&self) -> u64 {
+    /// Returns the total size of the cached blocks.
+    pub fn used_bytes(&self) -> u64 {
         self.blocks.weight()
     }
 
-    /// Most bytes held.
+    /// Returns the capacity in bytes.
     pub fn capacity_bytes(&self) -> u64 {
         self.blocks.capacity()
     }
 
-    /// Lookups that found their block, and lookups that did not.
+    /// Returns the hit and miss counts.
     pub fn hits_and_misses(&self) -> (u64, u64) {
         (self.blocks.hits(), self.blocks.misses())
     }
@@ -99,21 +99,21 @@ impl BlockCache {
 
 impl std::fmt::Debug for BlockCache {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "BlockCache({} of {} bytes)", self.held_bytes(), self.capacity_bytes())
+        write!(f, "BlockCache({} of {} bytes)", self.used_bytes(), self.capacity_bytes())
     }
 }
 
-/// A block weighs what it holds.
+/// Weighs a block by its memory usage.
 #[derive(Clone)]
-struct HeldBytes;
+struct BlockWeighter;
 
-impl Weighter<Key, Arc<Block>> for HeldBytes {
+impl Weighter<Key, Arc<Block>> for BlockWeighter {
     fn weight(&self, _: &Key, block: &Arc<Block>) -> u64 {
         block.heap_bytes() as u64
     }
 }
 
-/// Multiplies and folds: keys are our own numbers, nobody can choose them to collide.
+/// Folded-multiply hasher. Keys are generated internally, so collision attacks are not a concern.
 #[derive(Default)]
 struct KeyHasher(u64);
 

@@ -1,40 +1,40 @@
-//! Gathers the statistics of a table while it is being written.
+//! Collects SSTable statistics during writing.
 
 use std::sync::Arc;
 
 use super::format::sizes::PartitionSizes;
 use super::format::sketch::{PartitionHash, RowSketch};
-use super::format::stats::Stats;
+use super::format::stats::SsTableStats;
 use crate::error::Result;
 use crate::model::{
     CellKind, Deletion, Entry, PartitionKey, PartitionKeyRef, RowRef, Slice, Token, counter,
 };
 
-/// Gathers statistics of partitions in key order.
+/// Accumulates statistics over partitions supplied in key order.
 #[derive(Default)]
-pub(super) struct Collector {
-    stats: Stats,
+pub(super) struct StatsCollector {
+    stats: SsTableStats,
     first: Option<PartitionKey>,
-    /// The last partition's key, copied: so no block that it may share stays in memory.
+    /// Key of the latest partition, copied so that it does not pin a source block.
     last: Option<(Token, Vec<u8>)>,
     lowest: Vec<u8>,
     highest: Vec<u8>,
-    any_position: bool,
+    has_position: bool,
     partition_bytes: u64,
-    /// Cells before those of the last partition.
+    /// Cell count before the current partition.
     cells_before: u64,
     sizes: PartitionSizes,
-    /// Of the last partition.
+    /// Hash of the current partition's key.
     hash: PartitionHash,
-    different_rows: RowSketch,
+    row_sketch: RowSketch,
 }
 
-impl Collector {
-    /// A partition begins; `hashed` is the Murmur3 token of its key.
+impl StatsCollector {
+    /// Starts a partition. `key_hash` is the Murmur3 token of its key.
     pub(super) fn partition(
         &mut self,
         key: PartitionKeyRef<'_>,
-        hashed: Token,
+        key_hash: Token,
         deletion: Deletion,
         static_row: Option<&[u8]>,
     ) -> Result<()> {
@@ -48,66 +48,66 @@ impl Collector {
         last.1.extend_from_slice(key.key);
         self.partition_bytes = 0;
         self.cells_before = self.stats.cells;
-        self.hash = PartitionHash::of_token(hashed);
+        self.hash = PartitionHash::from_token(key_hash);
         if !deletion.is_none() {
             self.stats.partition_deletions += 1;
             self.deletion(deletion);
         }
         if let Some(row) = static_row {
             self.stats.static_rows += 1;
-            self.different_rows.add(self.hash, &[]);
+            self.row_sketch.add(self.hash, &[]);
             self.cells(row)?;
         }
         Ok(())
     }
 
-    /// A row of the last partition.
+    /// Records a row of the current partition.
     pub(super) fn row(&mut self, position: &[u8], row: &[u8]) -> Result<()> {
         self.stats.rows += 1;
-        self.different_rows.add(self.hash, position);
+        self.row_sketch.add(self.hash, position);
         self.position(position);
         self.partition_bytes += (position.len() + row.len()) as u64;
         self.stats.largest_row_bytes = self.stats.largest_row_bytes.max(row.len() as u64);
         self.cells(row)
     }
 
-    /// A marker of the last partition.
+    /// Records a range tombstone marker of the current partition.
     pub(super) fn marker(&mut self, position: &[u8], after: Deletion) {
         self.stats.markers += 1;
         self.position(position);
         self.partition_bytes += position.len() as u64;
-        // A deletion is counted where it opens; its end says nothing new.
+        // Count a range tombstone only at its opening marker.
         if !after.is_none() {
             self.deletion(after);
         }
     }
 
-    /// The last partition ends.
+    /// Ends the current partition.
     pub(super) fn end_partition(&mut self) {
         let largest = &mut self.stats.largest_partition_bytes;
         *largest = self.partition_bytes.max(*largest);
         self.sizes.add(self.partition_bytes, self.stats.cells - self.cells_before);
     }
 
-    /// This much content went into data blocks.
+    /// Records the uncompressed size of a data block.
     pub(super) fn content(&mut self, bytes: usize) {
         self.stats.content_bytes += bytes as u64;
     }
 
-    /// All that was gathered.
-    pub(super) fn finish(mut self) -> (Stats, PartitionSizes) {
+    /// Returns the collected statistics.
+    pub(super) fn finish(mut self) -> (SsTableStats, PartitionSizes) {
         let last = |(token, key): (_, Vec<u8>)| PartitionKey { token, key: Slice::from(key) };
         self.stats.keys = self.first.take().zip(self.last.take().map(last));
-        if self.any_position {
+        if self.has_position {
             self.stats.positions = Some((Slice::copy(&self.lowest), Slice::copy(&self.highest)));
         }
-        self.stats.different_rows = Arc::new(self.different_rows);
+        self.stats.row_sketch = Arc::new(self.row_sketch);
         (self.stats, self.sizes)
     }
 
     fn position(&mut self, position: &[u8]) {
-        if !self.any_position {
-            self.any_position = true;
+        if !self.has_position {
+            self.has_position = true;
             self.lowest.extend_from_slice(position);
             self.highest.extend_from_slice(position);
         } else if position < self.lowest.as_slice() {
@@ -124,11 +124,11 @@ impl Collector {
         self.stats.max_timestamp = self.stats.max_timestamp.max(timestamp);
     }
 
-    fn lives_for_ever(&mut self) {
+    fn record_no_expiry(&mut self) {
         self.stats.max_local_deletion_time = i64::MAX;
     }
 
-    fn dies(&mut self, local_deletion_time: i64) {
+    fn record_deletion_time(&mut self, local_deletion_time: i64) {
         let stats = &mut self.stats;
         stats.min_local_deletion_time = stats.min_local_deletion_time.min(local_deletion_time);
         stats.max_local_deletion_time = stats.max_local_deletion_time.max(local_deletion_time);
@@ -137,7 +137,7 @@ impl Collector {
 
     fn deletion(&mut self, deletion: Deletion) {
         self.timestamp(deletion.timestamp);
-        self.dies(deletion.local_deletion_time);
+        self.record_deletion_time(deletion.local_deletion_time);
     }
 
     fn cells(&mut self, row: &[u8]) -> Result<()> {
@@ -145,10 +145,10 @@ impl Collector {
         if let Some(liveness) = row.liveness() {
             self.timestamp(liveness.timestamp);
             if liveness.ttl == 0 {
-                self.lives_for_ever();
+                self.record_no_expiry();
             } else {
                 self.stats.expiring += 1;
-                self.dies(liveness.expiry);
+                self.record_deletion_time(liveness.expiry);
             }
         }
         if !row.deletion().is_none() {
@@ -164,7 +164,7 @@ impl Collector {
                 Entry::Cell(cell) => {
                     self.stats.cells += 1;
                     self.timestamp(cell.timestamp);
-                    // A deletion hides each shard by itself.
+                    // A tombstone shadows each counter shard separately.
                     if cell.kind == CellKind::Counter
                         && let Some((oldest, _)) = counter::clocks(cell.value)?
                     {
@@ -179,20 +179,20 @@ impl Collector {
 
     fn cell_kind(&mut self, kind: CellKind) {
         match kind {
-            CellKind::Live => self.lives_for_ever(),
+            CellKind::Live => self.record_no_expiry(),
             CellKind::Counter => {
                 self.stats.counters += 1;
-                self.lives_for_ever();
+                self.record_no_expiry();
             }
             CellKind::Expiring { expiry, .. } => {
                 self.stats.expiring += 1;
-                self.dies(expiry);
+                self.record_deletion_time(expiry);
             }
             CellKind::Tombstone { local_deletion_time: time }
             | CellKind::CounterTombstone { local_deletion_time: time }
             | CellKind::Expired { expiry: time, .. } => {
                 self.stats.cell_tombstones += 1;
-                self.dies(time);
+                self.record_deletion_time(time);
             }
         }
     }

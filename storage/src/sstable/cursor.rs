@@ -1,8 +1,8 @@
-//! A cursor over one SSTable: partitions, and slices of them, in either direction.
+//! A cursor over the partitions of one SSTable, with forward and reverse slices.
 //!
-//! Every method that may need a block takes a [`BlockAccess`]. Where that answers
-//! [`ReadStop::Missing`], the method returns it and has changed nothing that shows: once the
-//! block was fetched, the same call goes on.
+//! Methods that may need a block take a [`BlockAccess`]. If it returns [`ReadStop::Missing`], the
+//! method propagates that without observable effect, and the call can be repeated after the block
+//! is fetched.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,57 +11,57 @@ use helenus_platform::codec::CodecError;
 
 use super::access::{BlockAccess, ReadStop};
 use super::block::BlockRef;
+use super::block_cursor::BlockCursor;
 use super::format::composite::{put_bound, put_partition};
-use super::slice_read::{SliceRead, Step, in_block};
+use super::slice_read::{SliceReader, SliceStep, in_block};
 use super::table::SsTable;
-use super::walk::Walk;
 use crate::model::{
-    PartitionBound, PartitionHead, PartitionKey, PositionRange, Slice, Unfiltered, UnfilteredRef,
+    PartitionBound, PartitionHeader, PartitionKey, PositionRange, Slice, Unfiltered, UnfilteredRef,
 };
 
 /// Reads partitions of one SSTable.
 pub struct SsTableCursor {
-    walk: Walk,
-    partition: Option<Partition>,
-    slice: SliceRead,
-    /// What `advance` found last.
-    current: Step,
-    /// What was looked up last; reused.
+    block_cursor: BlockCursor,
+    partition: Option<CursorPartition>,
+    slice: SliceReader,
+    /// Result of the last `advance`.
+    current: SliceStep,
+    /// Reusable buffer for the seek key.
     target: Vec<u8>,
 }
 
-/// The partition that the cursor is in.
-pub(super) struct Partition {
+/// The cursor's current partition.
+pub(super) struct CursorPartition {
     key: PartitionKey,
-    home: Home,
-    /// Its composite, and behind that the position of a target. Empty until one is asked for:
-    /// small partitions need none.
+    location: HeadLocation,
+    /// The partition's composite key, followed by a seek position. Built lazily, because small
+    /// partitions do not need it.
     composite: Vec<u8>,
     composite_bytes: usize,
 }
 
-/// Where the head of a partition stands.
-struct Home {
-    /// The block's place in the file.
+/// Location of a partition's header.
+struct HeadLocation {
+    /// File offset of the block.
     block: u64,
-    /// The partition's number in the block.
-    number: usize,
-    /// Where its entries begin, and where those in this block end.
+    /// Index of the partition within the block.
+    index: usize,
+    /// Start and end offsets of the partition's entries in this block.
     body: usize,
     end: usize,
-    /// Whether all of the partition is in this block.
-    whole: bool,
+    /// Whether the partition is entirely within this block.
+    is_complete: bool,
 }
 
-impl Partition {
-    fn new(key: PartitionKey, home: Home) -> Partition {
-        Partition { key, home, composite: Vec::new(), composite_bytes: 0 }
+impl CursorPartition {
+    fn new(key: PartitionKey, location: HeadLocation) -> CursorPartition {
+        CursorPartition { key, location, composite: Vec::new(), composite_bytes: 0 }
     }
 
-    /// As a new one, with the buffers of the old.
-    fn become_other(&mut self, key: &PartitionKey, home: Home) {
+    /// Reinitializes for another partition, reusing the buffers.
+    fn reset(&mut self, key: &PartitionKey, location: HeadLocation) {
         self.key.clone_from(key);
-        self.home = home;
+        self.location = location;
         self.composite.clear();
     }
 
@@ -69,7 +69,7 @@ impl Partition {
         &self.key
     }
 
-    /// The composite of a position in this partition.
+    /// Returns the composite key of `position` in this partition.
     pub(super) fn target(&mut self, position: &[u8]) -> &[u8] {
         if self.composite.is_empty() {
             put_partition(&mut self.composite, self.key.as_ref());
@@ -80,137 +80,145 @@ impl Partition {
         &self.composite
     }
 
-    /// Its number in the block that the walk stands at, and where its entries begin, if that is
-    /// the block with its head.
-    pub(super) fn known_place(&self, walk: &Walk) -> Option<(usize, usize)> {
-        let here = walk.at.as_ref().is_some_and(|place| place.name.offset == self.home.block);
-        here.then_some((self.home.number, self.home.body))
+    /// Returns the partition's index and entry offset, if the current block contains its header.
+    pub(super) fn head_in_block(&self, block_cursor: &BlockCursor) -> Option<(usize, usize)> {
+        let is_head_block = block_cursor
+            .current
+            .as_ref()
+            .is_some_and(|current| current.block_ref.offset == self.location.block);
+        is_head_block.then_some((self.location.index, self.location.body))
     }
 
-    /// Its entries, if all of them are in the block that the walk stands at.
-    pub(super) fn whole_in(&self, walk: &Walk) -> Option<Range<usize>> {
-        let whole = self.home.whole && self.known_place(walk).is_some();
-        whole.then_some(self.home.body..self.home.end)
+    /// Returns the range of the partition's entries, if all are in the current block.
+    pub(super) fn entries_if_complete(&self, block_cursor: &BlockCursor) -> Option<Range<usize>> {
+        let is_complete = self.location.is_complete && self.head_in_block(block_cursor).is_some();
+        is_complete.then_some(self.location.body..self.location.end)
     }
 }
 
 impl SsTableCursor {
     pub(super) fn new(table: Arc<SsTable>) -> SsTableCursor {
-        let walk = Walk::new(table);
-        let (slice, current) = (SliceRead::new(), Step::End);
-        SsTableCursor { walk, partition: None, slice, current, target: Vec::new() }
+        let block_cursor = BlockCursor::new(table);
+        let (slice, current) = (SliceReader::new(), SliceStep::End);
+        SsTableCursor { block_cursor, partition: None, slice, current, target: Vec::new() }
     }
 
-    /// The table.
+    /// Returns the SSTable being read.
     pub fn table(&self) -> &Arc<SsTable> {
-        &self.walk.table
+        &self.block_cursor.table
     }
 
-    /// Goes to the partition with this key; `None` if the table has no such partition. An absent
-    /// key outside the table's range, or unknown to its filter, costs no block.
+    /// Seeks to the partition with `key`, or returns `None` if it does not exist. No block is read
+    /// if the key range or bloom filter excludes the key.
     pub fn seek_partition(
         &mut self,
         access: &dyn BlockAccess,
         key: &PartitionKey,
-    ) -> Result<Option<PartitionHead>, ReadStop> {
-        if !self.walk.table.may_contain(key) {
-            self.leave();
+    ) -> Result<Option<PartitionHeader>, ReadStop> {
+        if !self.block_cursor.table.may_contain(key) {
+            self.clear_partition();
             return Ok(None);
         }
-        self.seek_likely(access, key)
+        self.seek_unchecked(access, key)
     }
 
-    /// As `seek_partition`, of which the table has said already that it may contain it.
-    pub(crate) fn seek_likely(
+    /// Like `seek_partition`, for callers that have already checked `may_contain`.
+    pub(crate) fn seek_unchecked(
         &mut self,
         access: &dyn BlockAccess,
         key: &PartitionKey,
-    ) -> Result<Option<PartitionHead>, ReadStop> {
-        self.leave();
+    ) -> Result<Option<PartitionHeader>, ReadStop> {
+        self.clear_partition();
         self.target.clear();
         put_partition(&mut self.target, key.as_ref());
-        if !self.walk.seek(access, &self.target)? {
+        if !self.block_cursor.seek(access, &self.target)? {
             return Ok(None);
         }
-        match in_block(&self.walk, |data| data.find(key.token, &key.key))? {
+        match in_block(&self.block_cursor, |data| data.find(key.token, &key.key))? {
             Some(partition) => self.enter(partition, Some(key)),
             None => Ok(None),
         }
     }
 
-    /// Goes to the first partition behind the bound.
+    /// Seeks to the first partition after `bound`.
     pub fn next_partition(
         &mut self,
         access: &dyn BlockAccess,
         bound: &PartitionBound,
-    ) -> Result<Option<PartitionHead>, ReadStop> {
-        if let (PartitionBound::AfterKey(key), Some(own)) = (bound, &self.partition)
-            && *key == own.key
+    ) -> Result<Option<PartitionHeader>, ReadStop> {
+        if let (PartitionBound::AfterKey(key), Some(current_partition)) = (bound, &self.partition)
+            && *key == current_partition.key
         {
-            return self.following_partition(access);
+            return self.advance_partition(access);
         }
-        self.seek_behind(access, bound)
+        self.seek_after(access, bound)
     }
 
-    /// Goes to the partition behind the current one; `None` if there is none, or no current one.
-    pub(crate) fn following_partition(
+    /// Advances to the next partition. Returns `None` at the end, or if there is no current
+    /// partition.
+    pub(crate) fn advance_partition(
         &mut self,
         access: &dyn BlockAccess,
-    ) -> Result<Option<PartitionHead>, ReadStop> {
-        let Some(own) = &self.partition else { return Ok(None) };
-        match self.place_behind(own)? {
-            Some(place) => self.enter_at(access, place),
+    ) -> Result<Option<PartitionHeader>, ReadStop> {
+        let Some(current_partition) = &self.partition else { return Ok(None) };
+        match self.next_index_in_block(current_partition)? {
+            Some(index) => self.enter_at(access, index),
             None => {
-                let bound = PartitionBound::AfterKey(own.key.clone());
-                self.seek_behind(access, &bound)
+                let bound = PartitionBound::AfterKey(current_partition.key.clone());
+                self.seek_after(access, &bound)
             }
         }
     }
 
-    fn seek_behind(
+    fn seek_after(
         &mut self,
         access: &dyn BlockAccess,
         bound: &PartitionBound,
-    ) -> Result<Option<PartitionHead>, ReadStop> {
+    ) -> Result<Option<PartitionHeader>, ReadStop> {
         self.slice.end();
-        let keys = self.walk.table.stats().keys.as_ref();
+        let keys = self.block_cursor.table.stats().keys.as_ref();
         self.target.clear();
         if !keys.is_some_and(|(_, last)| bound.is_before(last.as_ref()))
             || !put_bound(&mut self.target, bound)
-            || !self.walk.seek(access, &self.target)?
+            || !self.block_cursor.seek(access, &self.target)?
         {
-            self.leave();
+            self.clear_partition();
             return Ok(None);
         }
-        let place = self.first_behind(bound)?;
-        self.enter_at(access, place)
+        let index = self.first_index_after(bound)?;
+        self.enter_at(access, index)
     }
 
-    /// Enters the partition of this number in the current block, or the first of the next block.
+    /// Enters the partition at `index` in the current block, or the first partition of the next
+    /// block if `index` is past the end.
     fn enter_at(
         &mut self,
         access: &dyn BlockAccess,
-        found: usize,
-    ) -> Result<Option<PartitionHead>, ReadStop> {
+        index: usize,
+    ) -> Result<Option<PartitionHeader>, ReadStop> {
         self.slice.end();
-        if found < in_block(&self.walk, |data| Ok(data.partitions()))? {
-            return self.enter(found, None);
+        if index < in_block(&self.block_cursor, |data| Ok(data.partitions()))? {
+            return self.enter(index, None);
         }
-        // The separator of the next block is behind the place: it begins with a new partition.
-        if !self.walk.step(access, true)? {
-            self.leave();
+        // The next block's separator is above the target, so that block starts with a new
+        // partition.
+        if !self.block_cursor.step(access, true)? {
+            self.clear_partition();
             return Ok(None);
         }
         self.enter(0, None)
     }
 
-    /// If the partition ends in the current block: the number of the one after it, which may be the
-    /// first of the next block.
-    fn place_behind(&self, own: &Partition) -> Result<Option<usize>, ReadStop> {
-        in_block(&self.walk, |data| {
-            let partition = match own.known_place(&self.walk) {
+    /// Returns the index of the next partition if this one ends in the current block. The index may
+    /// be one past the end.
+    fn next_index_in_block(
+        &self,
+        current_partition: &CursorPartition,
+    ) -> Result<Option<usize>, ReadStop> {
+        in_block(&self.block_cursor, |data| {
+            let partition = match current_partition.head_in_block(&self.block_cursor) {
                 Some((partition, _)) => Some(partition),
-                None => data.find(own.key.token, &own.key.key)?,
+                None => data.find(current_partition.key.token, &current_partition.key.key)?,
             };
             let ends_here =
                 |partition: &usize| partition + 1 < data.partitions() || !data.continues();
@@ -218,62 +226,62 @@ impl SsTableCursor {
         })
     }
 
-    /// The first partition of the current block that is behind the bound.
-    fn first_behind(&self, bound: &PartitionBound) -> Result<usize, ReadStop> {
+    /// Returns the index of the first partition after `bound` in the current block.
+    fn first_index_after(&self, bound: &PartitionBound) -> Result<usize, ReadStop> {
         let Some(token) = bound.first_token() else {
-            return in_block(&self.walk, |data| Ok(data.partitions()));
+            return in_block(&self.block_cursor, |data| Ok(data.partitions()));
         };
         let (key, after): (&[u8], bool) = match bound {
             PartitionBound::AtKey(key) => (&key.key, false),
             PartitionBound::AfterKey(key) => (&key.key, true),
             _ => (&[], false),
         };
-        in_block(&self.walk, |data| {
+        in_block(&self.block_cursor, |data| {
             let (partition, same) = data.lower_bound(token, key)?;
             Ok(if same && after { partition + 1 } else { partition })
         })
     }
 
-    /// Forgets the partition, if the cursor is in one.
-    fn leave(&mut self) {
+    fn clear_partition(&mut self) {
         self.slice.end();
         self.partition = None;
     }
 
-    /// Enters a partition of the current block, whose head must stand there.
+    /// Enters a partition whose header is in the current block.
     fn enter(
         &mut self,
         partition: usize,
         key: Option<&PartitionKey>,
-    ) -> Result<Option<PartitionHead>, ReadStop> {
+    ) -> Result<Option<PartitionHeader>, ReadStop> {
         self.slice.end();
-        let (head, home) = in_block(&self.walk, |data| {
+        let (head, location) = in_block(&self.block_cursor, |data| {
             let entry = data.partition(partition)?;
             if entry.continued {
-                let what = "head of a partition where the index leads";
-                return Err(CodecError { offset: entry.body, what });
+                let what = "partition header at the indexed position";
+                return Err(CodecError { offset: entry.body, expected: what });
             }
-            let share = |range| data.content().sub(range);
+            let sub_slice = |range| data.content().sub(range);
             let key = match key {
                 Some(key) => key.clone(),
-                None => PartitionKey { token: data.token(partition)?, key: share(entry.key) },
+                None => PartitionKey { token: data.token(partition)?, key: sub_slice(entry.key) },
             };
-            let static_row: Option<Slice> = entry.static_row.map(share);
-            let whole = partition + 1 < data.partitions() || !data.continues();
-            let head = PartitionHead { key, deletion: entry.deletion, static_row };
-            let block = self.walk.at.as_ref().map_or(0, |place| place.name.offset);
+            let static_row: Option<Slice> = entry.static_row.map(sub_slice);
+            let is_complete = partition + 1 < data.partitions() || !data.continues();
+            let head = PartitionHeader { key, deletion: entry.deletion, static_row };
+            let block =
+                self.block_cursor.current.as_ref().map_or(0, |current| current.block_ref.offset);
             let (body, end) = (entry.body, entry.end);
-            Ok((head, Home { block, number: partition, body, end, whole }))
+            Ok((head, HeadLocation { block, index: partition, body, end, is_complete }))
         })?;
         match &mut self.partition {
-            Some(own) => own.become_other(&head.key, home),
-            None => self.partition = Some(Partition::new(head.key.clone(), home)),
+            Some(current_partition) => current_partition.reset(&head.key, location),
+            None => self.partition = Some(CursorPartition::new(head.key.clone(), location)),
         }
         Ok(Some(head))
     }
 
-    /// Begins a slice of the current partition: `next` then gives what lies in it, in ascending
-    /// order of positions, or descending if `reversed`. Any slice may follow any other.
+    /// Starts reading `range` of the current partition. `next` then yields its items in ascending
+    /// order, or descending if `reversed`. Slices may be read in any order.
     pub fn slice(&mut self, range: &PositionRange, reversed: bool) {
         match self.partition {
             Some(_) => self.slice.begin(range, reversed),
@@ -281,56 +289,56 @@ impl SsTableCursor {
         }
     }
 
-    /// The next row or marker of the slice.
+    /// Returns the next row or range tombstone marker of the slice.
     pub fn next(&mut self, access: &dyn BlockAccess) -> Result<Option<Unfiltered>, ReadStop> {
         Ok(match self.step(access)? {
-            Step::Row(number) => self.slice.row(number),
-            Step::Marker(marker) => Some(marker),
-            Step::Load | Step::End => None,
+            SliceStep::Row(index) => self.slice.row(index),
+            SliceStep::Marker(marker) => Some(marker),
+            SliceStep::Load | SliceStep::End => None,
         })
     }
 
-    /// As `next`, but shares nothing: [`SsTableCursor::current`] tells what is there.
+    /// Like `next`, but avoids reference counting. Borrow the item with [`SsTableCursor::current`].
     #[inline]
     pub(crate) fn advance(&mut self, access: &dyn BlockAccess) -> Result<(), ReadStop> {
         self.current = self.step(access)?;
         Ok(())
     }
 
-    /// Where `advance` has gone, as it stands in the cursor's block, and whether it is known to be
-    /// the last of the slice; `None` at the end.
+    /// Borrows the item found by `advance`, with a flag that is set if it is known to be the last
+    /// of the slice. Returns `None` at the end.
     #[inline]
     pub(crate) fn current(&self) -> Option<(UnfilteredRef<'_>, bool)> {
         match &self.current {
-            Step::Row(number) => Some((self.slice.row_ref(*number)?, self.slice.is_at_end())),
-            Step::Marker(marker) => Some((marker.as_ref(), false)),
-            Step::Load | Step::End => None,
+            SliceStep::Row(index) => Some((self.slice.row_ref(*index)?, self.slice.is_at_end())),
+            SliceStep::Marker(marker) => Some((marker.as_ref(), false)),
+            SliceStep::Load | SliceStep::End => None,
         }
     }
 
-    /// Goes on to what can be handed out, or to the end.
+    /// Advances to the next item or the end of the slice, loading runs as needed.
     #[inline]
-    fn step(&mut self, access: &dyn BlockAccess) -> Result<Step, ReadStop> {
+    fn step(&mut self, access: &dyn BlockAccess) -> Result<SliceStep, ReadStop> {
         loop {
             match (self.slice.step(), &mut self.partition) {
-                (Step::Load, Some(partition)) => {
-                    self.slice.load(&mut self.walk, partition, access)?;
+                (SliceStep::Load, Some(partition)) => {
+                    self.slice.load(&mut self.block_cursor, partition, access)?;
                 }
                 (step, _) => return Ok(step),
             }
         }
     }
 
-    /// What is worth fetching together with a missing block: the block itself, and those that a
-    /// longer read needs after it, at most `count`. They stand side by side in the file.
-    pub fn ahead(&self, missing: BlockRef, reversed: bool, count: usize) -> Vec<BlockRef> {
-        let blocks = self.walk.ahead(missing, !reversed, count);
+    /// Returns up to `count` contiguous blocks to prefetch, starting with `missing` and continuing
+    /// in read order.
+    pub fn readahead(&self, missing: BlockRef, reversed: bool, count: usize) -> Vec<BlockRef> {
+        let blocks = self.block_cursor.readahead(missing, !reversed, count);
         if blocks.is_empty() { vec![missing] } else { blocks }
     }
 
-    /// The number of clustered rows of the whole table before the block that the cursor stands
-    /// at; `None` before the first seek.
+    /// Returns the number of clustered rows in the SSTable before the current block, or `None`
+    /// before the first seek.
     pub fn rows_before_block(&self) -> Option<u64> {
-        self.walk.at.as_ref().map(|place| place.rows_before)
+        self.block_cursor.current.as_ref().map(|current| current.rows_before)
     }
 }

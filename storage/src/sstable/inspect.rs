@@ -1,35 +1,36 @@
-//! An SSTable as lines of text, for `helenus inspect`. Reads only; tells as much as can be read.
+//! Read-only text dump of an SSTable, for `helenus inspect`. Prints as much of a corrupt file as
+//! possible.
 
 use std::path::Path;
 use std::sync::Arc;
 
-use helenus_platform::counts::end_of;
 use helenus_platform::disk::Disk;
+use helenus_platform::histogram::bucket_upper_bound;
 
 use super::access::BlockingAccess;
 use super::block::BlockRef;
 use super::cache::BlockCache;
 use super::format::header::Header;
 use super::format::sizes::PartitionSizes;
-use super::format::stats::Stats;
-use super::table::{Part, SsTable};
+use super::format::stats::SsTableStats;
+use super::table::{SectionReader, SsTable};
 use crate::error::{Error, Result};
 use crate::model::{Deletion, Entry, PartitionBound, PositionRange, RowRef, Unfiltered};
 
-/// How much to tell.
+/// Level of detail of the dump.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct InspectOptions {
-    /// Every index block and data block.
+    /// Print every index block and data block.
     pub blocks: bool,
-    /// Every partition, row, marker and cell.
+    /// Print every partition, row, marker and cell.
     pub rows: bool,
 }
 
-/// Bytes of a key, position or value that are shown.
+/// Maximum bytes printed of a key, position or value.
 const SHOWN_BYTES_MAX: usize = 64;
 
-/// Describes the table in `path`, line by line. What could be read before an error has been told
-/// when the error comes back.
+/// Describes the SSTable at `path`, calling `line` for each line of output. On error, everything
+/// readable up to that point has already been emitted.
 pub fn inspect(
     disk: &dyn Disk,
     path: &Path,
@@ -37,21 +38,21 @@ pub fn inspect(
     line: &mut dyn FnMut(&str),
 ) -> Result<()> {
     let file = disk.open(path).map_err(|e| Error::io("opening an SSTable", path, e))?;
-    let part = Part { path, file: &*file };
+    let reader = SectionReader { path, file: &*file };
     line(&format!("SSTable {}", path.display()));
-    // Told even if the other end of the file is damaged.
-    let header = part.header(u64::MAX);
+    // Print the header even if the footer is corrupt.
+    let header = reader.header(u64::MAX);
     if let Ok((header, _)) = &header {
         describe_header(header, line);
     }
-    part.footer()?;
+    reader.footer()?;
     header?;
     let table = SsTable::open(disk, path, &BlockCache::new(0))?;
     line("sections");
     for section in table.sections() {
-        let (name, offset, length) = (&section.name, section.offset, section.length);
+        let (section_name, offset, length) = (&section.name, section.offset, section.length);
         let crc = if section.blocks { "per block".into() } else { format!("{:08x}", section.crc) };
-        line(&format!("  {name}: {length} bytes at {offset}, checksum {crc}"));
+        line(&format!("  {section_name}: {length} bytes at {offset}, checksum {crc}"));
     }
     describe_stats(table.stats(), line);
     describe_sizes(table.sizes(), line);
@@ -77,7 +78,7 @@ fn deletion(deletion: Deletion) -> String {
     if deletion.is_none() {
         return "none".to_owned();
     }
-    format!("{} made at {}", deletion.timestamp, deletion.local_deletion_time)
+    format!("{} (local deletion time {})", deletion.timestamp, deletion.local_deletion_time)
 }
 
 fn describe_header(header: &Header, line: &mut dyn FnMut(&str)) {
@@ -99,7 +100,7 @@ fn describe_header(header: &Header, line: &mut dyn FnMut(&str)) {
     }
 }
 
-fn describe_stats(stats: &Stats, line: &mut dyn FnMut(&str)) {
+fn describe_stats(stats: &SsTableStats, line: &mut dyn FnMut(&str)) {
     line("stats");
     let counts = [
         ("partitions", stats.partitions),
@@ -113,25 +114,25 @@ fn describe_stats(stats: &Stats, line: &mut dyn FnMut(&str)) {
         ("cell tombstones", stats.cell_tombstones),
         ("expiring cells and rows", stats.expiring),
         ("counter cells", stats.counters),
-        ("bytes of blocks before compression", stats.content_bytes),
-        ("bytes of the largest row", stats.largest_row_bytes),
-        ("bytes of the largest partition", stats.largest_partition_bytes),
+        ("uncompressed data bytes", stats.content_bytes),
+        ("largest row bytes", stats.largest_row_bytes),
+        ("largest partition bytes", stats.largest_partition_bytes),
     ];
-    for (name, count) in counts {
-        line(&format!("  {name}: {count}"));
+    for (label, count) in counts {
+        line(&format!("  {label}: {count}"));
     }
-    let never = |time, none| if time == none { "none".to_owned() } else { format!("{time}") };
-    let min = never(stats.min_timestamp, i64::MAX);
-    line(&format!("  timestamps: {min}..={}", never(stats.max_timestamp, i64::MIN)));
-    let min = never(stats.min_local_deletion_time, i64::MAX);
+    let format_time = |time, none| if time == none { "none".to_owned() } else { format!("{time}") };
+    let min = format_time(stats.min_timestamp, i64::MAX);
+    line(&format!("  timestamps: {min}..={}", format_time(stats.max_timestamp, i64::MIN)));
+    let min = format_time(stats.min_local_deletion_time, i64::MAX);
     let max = match stats.max_local_deletion_time {
         i64::MAX => "never".to_owned(),
-        time => never(time, i64::MIN),
+        time => format_time(time, i64::MIN),
     };
     line(&format!("  local deletion times: {min}..={max}"));
     if let Some((first, last)) = &stats.keys {
-        for (name, key) in [("first", first), ("last", last)] {
-            line(&format!("  {name} key: token {} key {}", key.token.0, hex(&key.key)));
+        for (label, key) in [("first", first), ("last", last)] {
+            line(&format!("  {label} key: token {} key {}", key.token.0, hex(&key.key)));
         }
     }
     if let Some((lowest, highest)) = &stats.positions {
@@ -140,14 +141,14 @@ fn describe_stats(stats: &Stats, line: &mut dyn FnMut(&str)) {
     for (second, count) in stats.drop_times.bins() {
         line(&format!("  droppable after {second}: {count}"));
     }
-    line(&format!("  different rows: about {:.0}", stats.different_rows.count()));
+    line(&format!("  distinct rows: about {:.0}", stats.row_sketch.count()));
 }
 
 fn describe_sizes(sizes: &PartitionSizes, line: &mut dyn FnMut(&str)) {
     line("sizes");
-    for (what, counts) in [("bytes", &sizes.bytes), ("cells", &sizes.cells)] {
+    for (unit, counts) in [("bytes", &sizes.bytes), ("cells", &sizes.cells)] {
         for (bucket, count) in counts.bins() {
-            line(&format!("  partitions of up to {} {what}: {count}", end_of(bucket)));
+            line(&format!("  partitions of up to {} {unit}: {count}", bucket_upper_bound(bucket)));
         }
     }
 }
@@ -161,7 +162,7 @@ fn describe_index(table: &SsTable, blocks: bool, line: &mut dyn FnMut(&str)) -> 
             continue;
         };
         let separator = hex(top.separator(number));
-        let (offset, stored, rows) = (entry.offset, entry.stored, entry.rows_before);
+        let (offset, stored, rows) = (entry.offset, entry.stored_len, entry.rows_before);
         let text = format!("{stored} bytes at {offset}, {rows} rows before, from {separator}");
         line(&format!("  index block {number}: {text}"));
         if blocks {
@@ -171,22 +172,22 @@ fn describe_index(table: &SsTable, blocks: bool, line: &mut dyn FnMut(&str)) -> 
     Ok(())
 }
 
-fn describe_leaf(table: &SsTable, name: BlockRef, line: &mut dyn FnMut(&str)) -> Result<()> {
-    let leaf = table.read_block(name)?;
-    let index = leaf.index().map_err(|e| table.block_error(name, e))?;
+fn describe_leaf(table: &SsTable, data_ref: BlockRef, line: &mut dyn FnMut(&str)) -> Result<()> {
+    let leaf = table.read_block(data_ref)?;
+    let index = leaf.index().map_err(|e| table.block_error(data_ref, e))?;
     let mut separator = Vec::new();
     for number in 0..index.count() {
         let entry = index.entry(number, &mut separator);
-        let entry = entry.map_err(|e| table.block_error(name, e))?;
-        let (offset, stored, rows) = (entry.offset, entry.stored, entry.rows);
+        let entry = entry.map_err(|e| table.block_error(data_ref, e))?;
+        let (offset, stored, rows) = (entry.offset, entry.stored_len, entry.rows);
         line(&format!("    data block {number}: {stored} bytes at {offset}, {rows} rows"));
         line(&format!("      from {}", hex(&separator)));
-        let name = table.block_ref(offset, stored);
-        let block = table.read_block(name)?;
-        let data = block.data().map_err(|e| table.block_error(name, e))?;
+        let data_ref = table.block_ref(offset, stored);
+        let block = table.read_block(data_ref)?;
+        let data = block.data().map_err(|e| table.block_error(data_ref, e))?;
         let (partitions, content) = (data.partitions(), data.content().len());
-        let goes_on = if data.continues() { ", the last goes on" } else { "" };
-        line(&format!("      {content} bytes of content, {partitions} partitions{goes_on}"));
+        let suffix = if data.continues() { ", last partition continues" } else { "" };
+        line(&format!("      {content} bytes uncompressed, {partitions} partitions{suffix}"));
     }
     Ok(())
 }
@@ -201,13 +202,13 @@ fn describe_rows(table: &Arc<SsTable>, line: &mut dyn FnMut(&str)) -> Result<()>
     {
         line(&format!("  partition {} key {}", head.key.token.0, hex(&head.key.key)));
         if !head.deletion.is_none() {
-            line(&format!("    deleted by {}", deletion(head.deletion)));
+            line(&format!("    deleted at {}", deletion(head.deletion)));
         }
         if let Some(row) = &head.static_row {
             line("    static row");
             describe_row(row, line)?;
         }
-        cursor.slice(&PositionRange::whole(), false);
+        cursor.slice(&PositionRange::full(), false);
         while let Some(item) = cursor.next(&access).map_err(|stop| stop.into_error(table))? {
             match item {
                 Unfiltered::Row { position, row } => {
@@ -216,7 +217,7 @@ fn describe_rows(table: &Arc<SsTable>, line: &mut dyn FnMut(&str)) -> Result<()>
                 }
                 Unfiltered::Marker { position, before, after } => {
                     let (before, after) = (deletion(before), deletion(after));
-                    let text = format!("below deleted by {before}, above by {after}");
+                    let text = format!("deletion before: {before}, after: {after}");
                     line(&format!("    marker {}: {text}", hex(&position)));
                 }
             }
@@ -229,19 +230,19 @@ fn describe_rows(table: &Arc<SsTable>, line: &mut dyn FnMut(&str)) -> Result<()>
 fn describe_row(row: &[u8], line: &mut dyn FnMut(&str)) -> Result<()> {
     let row = RowRef::parse(row)?;
     if let Some(liveness) = row.liveness() {
-        let ends = match liveness.ttl {
+        let ttl_suffix = match liveness.ttl {
             0 => String::new(),
             ttl => format!(", ttl {ttl}, expires at {}", liveness.expiry),
         };
-        line(&format!("      inserted at {}{ends}", liveness.timestamp));
+        line(&format!("      inserted at {}{ttl_suffix}", liveness.timestamp));
     }
     if !row.deletion().is_none() {
-        line(&format!("      deleted by {}", deletion(row.deletion())));
+        line(&format!("      deleted at {}", deletion(row.deletion())));
     }
     for entry in row.entries() {
         match entry? {
-            Entry::ColumnDeletion(column, by) => {
-                line(&format!("      column {} deleted by {}", column.0, deletion(by)));
+            Entry::ColumnDeletion(column, tombstone) => {
+                line(&format!("      column {} deleted at {}", column.0, deletion(tombstone)));
             }
             Entry::Cell(cell) => {
                 let path = cell.path.map(|path| format!(" path {}", hex(path)));

@@ -1,51 +1,51 @@
-//! What the writer of an SSTable is told.
+//! SSTable writer options.
 
 use super::writer::ROW_BYTES_MAX;
 use crate::model::{LogPosition, TableId};
 use crate::options::{Compression, ZSTD_LEVEL};
 
-/// Content of a data block after which it is closed: 16 KiB.
+/// Default target size of an uncompressed data block: 16 KiB.
 pub const BLOCK_BYTES: usize = 16 << 10;
-/// Chance of a false positive of the bloom filter, as Cassandra's default.
+/// Default bloom filter false-positive rate; the same as Cassandra's.
 pub const BLOOM_FP_CHANCE: f64 = 0.01;
-/// Bytes after which the writer syncs, so that no sync has much to do.
+/// Default interval between incremental syncs, which keeps each sync short.
 const SYNC_BYTES: u64 = 4 << 20;
 
-/// How an SSTable is written, and what its header says.
+/// Encoding options and header fields of a new SSTable.
 #[derive(Clone, Debug)]
 pub struct WriterOptions {
-    /// The table whose data it holds.
+    /// Table that the data belongs to.
     pub table: TableId,
-    /// How blocks are compressed.
+    /// Block compression codec.
     pub compression: Compression,
-    /// Zstandard's level, up to 22; others have none.
+    /// Zstandard compression level, up to 22. Ignored by other codecs.
     pub compression_level: i32,
-    /// A block that compression does not make smaller by this factor is stored as it is.
+    /// Minimum compression ratio; blocks that miss it are stored uncompressed.
     pub compress_ratio_min: f64,
-    /// Content of a data block or index block after which it is closed.
+    /// Target uncompressed size of data and index blocks.
     pub block_bytes: usize,
-    /// A row that is longer is refused; at most `ROW_BYTES_MAX`.
+    /// Larger rows are rejected. At most `ROW_BYTES_MAX`.
     pub row_bytes_max: usize,
-    /// Chance of a false positive of the bloom filter; 1 or more for no filter.
+    /// Bloom filter false-positive rate; 1 or more disables the filter.
     pub bloom_fp_chance: f64,
-    /// Host that first wrote the data.
+    /// Id of the host that first wrote the data.
     pub origin: [u8; 16],
-    /// The parts of that host's log whose writes it holds.
+    /// Intervals of that host's commit log that the SSTable covers.
     pub log_intervals: Vec<(LogPosition, LogPosition)>,
-    /// It is one of so many equal parts of the ring; 0 if that is not known.
+    /// Shard count that the SSTable is written with; 0 if unknown.
     pub shards: u32,
-    /// Now, in seconds since the epoch; 0 if that is not known.
+    /// Creation time in seconds since the Unix epoch; 0 if unknown.
     pub written_at: u32,
-    /// Milliseconds since the epoch; 0 for data that is not repaired.
+    /// Repair time in milliseconds since the Unix epoch; 0 if unrepaired.
     pub repaired_at: u64,
-    /// The repair session that it is written for, if any.
+    /// Pending repair session, if any.
     pub pending_session: Option<[u8; 16]>,
-    /// Bytes after which the writer syncs while it writes; 0 to sync only at the end.
+    /// Bytes between incremental syncs; 0 syncs only at the end.
     pub sync_bytes: u64,
 }
 
 impl WriterOptions {
-    /// The usual options, for data of this table.
+    /// Returns the default options for `table`.
     pub fn new(table: TableId) -> WriterOptions {
         WriterOptions {
             table,

@@ -1,4 +1,4 @@
-//! The file that a writer fills: buffered, appended to, synced as it grows.
+//! Buffered, incrementally synced file output of the SSTable writer.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,65 +11,65 @@ use super::options::WriterOptions;
 use crate::error::{Error, Result};
 use crate::model::SsTableId;
 
-/// Bytes gathered before they are written.
+/// Write buffer size.
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// An append-only file under a temporary name.
-pub(super) struct Output {
+/// An append-only file with a temporary name.
+pub(super) struct FileWriter {
     path: PathBuf,
     file: Arc<dyn File>,
     id: SsTableId,
     compressor: Compressor,
     buffer: Vec<u8>,
-    /// Bytes written to the file before the buffer's first.
+    /// Bytes written to the file, excluding the buffer.
     written: u64,
     synced: u64,
     sync_bytes: u64,
 }
 
-impl Output {
+impl FileWriter {
     pub(super) fn create(
         disk: &dyn Disk,
         path: PathBuf,
         id: SsTableId,
         options: &WriterOptions,
-    ) -> Result<Output> {
+    ) -> Result<FileWriter> {
         let level = options.compression_level;
         let compressor = Compressor::new(options.compression, level, options.compress_ratio_min)?;
         let sync_bytes = options.sync_bytes;
         let file = disk.create(&path).map_err(|e| Error::io("creating an SSTable", &path, e))?;
         let buffer = Vec::with_capacity(BUFFER_BYTES);
-        Ok(Output { path, file, id, compressor, buffer, written: 0, synced: 0, sync_bytes })
+        Ok(FileWriter { path, file, id, compressor, buffer, written: 0, synced: 0, sync_bytes })
     }
 
-    /// Where the next byte will stand.
+    /// Returns the file offset of the next byte.
     pub(super) fn offset(&self) -> u64 {
         self.written + self.buffer.len() as u64
     }
 
-    /// The temporary name.
+    /// Returns the temporary path.
     pub(super) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Appends bytes; gives back where they stand.
+    /// Appends `bytes` and returns their file offset.
     pub(super) fn append(&mut self, bytes: &[u8]) -> Result<u64> {
         let offset = self.offset();
         self.buffer.extend_from_slice(bytes);
-        self.write_if(BUFFER_BYTES)?;
+        self.flush_if_at_least(BUFFER_BYTES)?;
         Ok(offset)
     }
 
-    /// Appends a block; gives back where it stands and its length in the file.
+    /// Appends a block and returns its file offset and on-disk length.
     pub(super) fn append_block(&mut self, kind: BlockKind, content: &[u8]) -> Result<(u64, u32)> {
         let offset = self.offset();
         frame::put(&mut self.buffer, &self.id, offset, kind, &mut self.compressor, content);
         let stored = (self.offset() - offset) as u32;
-        self.write_if(BUFFER_BYTES)?;
+        self.flush_if_at_least(BUFFER_BYTES)?;
         Ok((offset, stored))
     }
 
-    fn write_if(&mut self, bytes_min: usize) -> Result<()> {
+    fn flush_if_at_least(&mut self, bytes_min: usize) -> Result<()> {
         if self.buffer.len() < bytes_min {
             return Ok(());
         }
@@ -89,9 +89,9 @@ impl Output {
         Ok(())
     }
 
-    /// Writes what is buffered and syncs.
+    /// Flushes the buffer and syncs the file.
     pub(super) fn finish(&mut self) -> Result<()> {
-        self.write_if(1)?;
+        self.flush_if_at_least(1)?;
         self.sync()
     }
 }

@@ -1,4 +1,4 @@
-//! A decoded run of a partition: at most 16 rows and markers, with whole positions.
+//! A decoded run: up to 16 rows and markers of one partition, with their full positions.
 
 use std::ops::Range;
 
@@ -7,80 +7,80 @@ use helenus_platform::codec::CodecError;
 use super::format::data_block::{DataBlock, Entry, EntryBody};
 use crate::model::{Deletion, PositionRange, Slice, Unfiltered, UnfilteredRef};
 
-/// The rows and markers of a run that lie in a range.
+/// The rows and markers of a run that fall within a position range.
 #[derive(Default)]
 pub(super) struct Run {
-    /// The first item stands apart: a read of one row then needs no memory of its own.
+    /// Stored inline, so that a single-row read does not allocate.
     first: Option<Item>,
     others: Vec<Item>,
-    /// What the positions and rows are parts of.
+    /// Block content that the positions and rows refer to.
     block: Option<Slice>,
-    /// Positions that had to be put together, one behind the other. Reused between runs.
+    /// Concatenated positions reconstructed from prefix compression. Reused across runs.
     arena: Vec<u8>,
-    /// The same, shared by the items that were handed out.
-    joined: Option<Slice>,
-    /// The position that was read last. Reused between runs.
+    /// Reference-counted copy of `arena`, shared by the returned items.
+    shared_arena: Option<Slice>,
+    /// The most recently decoded position. Reused across runs.
     current: Vec<u8>,
 }
 
 struct Item {
-    position: Stored,
+    position: PositionRef,
     body: EntryBody,
 }
 
-/// Where a whole position stands.
-enum Stored {
+/// Location of a full position.
+enum PositionRef {
     InBlock(Range<usize>),
-    Joined(Range<usize>),
+    InArena(Range<usize>),
 }
 
-/// What is known about the surroundings of a run's items.
+/// State at the boundaries of the decoded range.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Edges {
-    /// The range deletion in force just below the first item in the range.
+pub(super) struct RunEdges {
+    /// Range tombstone open just before the first item in the range.
     pub below: Deletion,
-    /// The range deletion in force just above the last item in the range.
+    /// Range tombstone open just after the last item in the range.
     pub above: Deletion,
-    /// The run has entries below the range.
-    pub reaches_below: bool,
-    /// The run has entries behind the range.
-    pub reaches_above: bool,
+    /// Whether the run has entries before the range.
+    pub has_entries_below: bool,
+    /// Whether the run has entries after the range.
+    pub has_entries_above: bool,
 }
 
 impl Run {
-    /// Replaces the items by those of the run at `entries` that lie in `wanted`.
+    /// Decodes the run at `entries`, replacing the current items with those in `range`.
     pub(super) fn decode(
         &mut self,
         block: &DataBlock,
         entries: Range<usize>,
-        wanted: &PositionRange,
-    ) -> Result<Edges, CodecError> {
+        range: &PositionRange,
+    ) -> Result<RunEdges, CodecError> {
         self.first = None;
         self.others.clear();
         self.arena.clear();
-        self.joined = None;
+        self.shared_arena = None;
         let mut at = entries.start;
-        let mut edges = Edges::default();
+        let mut edges = RunEdges::default();
         while at < entries.end {
             let entry = block.entry(at, entries.end)?;
             let rest = block.bytes(entry.rest.clone());
             let is_first = at == entries.start;
             if entry.run_start != is_first || entry.shared > self.current.len() {
-                return Err(CodecError { offset: at, what: "entry of a run" });
+                return Err(CodecError { offset: at, expected: "entry of a run" });
             }
             if is_first {
                 (edges.below, edges.above) = (entry.open, entry.open);
             }
             at = entry.next;
-            // Only if another entry may need it, or if this one is not whole in the block.
+            // Skip the copy for a run with a single entry, whose position is stored in full.
             if at < entries.end || !is_first {
                 self.current.truncate(entry.shared);
                 self.current.extend_from_slice(rest);
             }
             let position = if is_first { rest } else { &self.current };
-            let below = position < wanted.start.as_bytes();
-            if !below && position >= wanted.end.as_bytes() {
-                edges.reaches_above = true;
+            let below = position < range.start.as_bytes();
+            if !below && position >= range.end.as_bytes() {
+                edges.has_entries_above = true;
                 break;
             }
             if let EntryBody::Marker { after, .. } = &entry.body {
@@ -88,15 +88,15 @@ impl Run {
             }
             if below {
                 edges.below = edges.above;
-                edges.reaches_below = true;
+                edges.has_entries_below = true;
                 continue;
             }
             let position = if entry.shared == 0 {
-                Stored::InBlock(entry.rest)
+                PositionRef::InBlock(entry.rest)
             } else {
                 let start = self.arena.len();
                 self.arena.extend_from_slice(position);
-                Stored::Joined(start..self.arena.len())
+                PositionRef::InArena(start..self.arena.len())
             };
             let item = Item { position, body: entry.body };
             match self.first {
@@ -104,39 +104,39 @@ impl Run {
                 Some(_) => self.others.push(item),
             }
         }
-        self.share(block);
+        self.retain_block(block);
         Ok(edges)
     }
 
-    /// As `decode`, for a run of this one entry. False, and nothing has changed, if it is not a row
-    /// that begins the run with no range deletion in force.
-    pub(super) fn decode_only(
+    /// Like `decode`, for a run of one entry. Returns `false` and changes nothing unless the entry
+    /// is a row that starts the run and has no open range tombstone.
+    pub(super) fn decode_single_row(
         &mut self,
         block: &DataBlock,
         entry: Entry,
-        wanted: &PositionRange,
+        range: &PositionRange,
     ) -> bool {
         let EntryBody::Row(_) = &entry.body else { return false };
         if !entry.run_start || !entry.open.is_none() {
             return false;
         }
-        let is_wanted = wanted.contains(block.bytes(entry.rest.clone()));
-        let item = Item { position: Stored::InBlock(entry.rest), body: entry.body };
-        self.first = is_wanted.then_some(item);
+        let in_range = range.contains(block.bytes(entry.rest.clone()));
+        let item = Item { position: PositionRef::InBlock(entry.rest), body: entry.body };
+        self.first = in_range.then_some(item);
         self.others.clear();
-        self.share(block);
+        self.retain_block(block);
         true
     }
 
-    /// Holds the block for as long as items of it are handed out.
-    fn share(&mut self, block: &DataBlock) {
+    /// Keeps the block alive while its items are in use.
+    fn retain_block(&mut self, block: &DataBlock) {
         match &mut self.block {
-            Some(own) => own.clone_from(block.content()),
+            Some(content) => content.clone_from(block.content()),
             None => self.block = Some(block.content().clone()),
         }
     }
 
-    /// How many items there are.
+    /// Returns the number of items.
     pub(super) fn len(&self) -> usize {
         usize::from(self.first.is_some()) + self.others.len()
     }
@@ -149,13 +149,13 @@ impl Run {
         }
     }
 
-    /// Whether the item is a row.
+    /// Returns whether the item is a row.
     #[inline]
     pub(super) fn is_row(&self, index: usize) -> bool {
         self.get(index).is_some_and(|item| matches!(item.body, EntryBody::Row(_)))
     }
 
-    /// An item where it stands.
+    /// Borrows an item.
     #[inline]
     pub(super) fn item_ref(&self, index: usize) -> Option<UnfilteredRef<'_>> {
         let item = self.get(index)?;
@@ -163,8 +163,8 @@ impl Run {
         Some(match &item.body {
             EntryBody::Row(row) => {
                 let position = match &item.position {
-                    Stored::InBlock(range) => block.get(range.clone()),
-                    Stored::Joined(range) => self.arena.get(range.clone()),
+                    PositionRef::InBlock(range) => block.get(range.clone()),
+                    PositionRef::InArena(range) => self.arena.get(range.clone()),
                 };
                 UnfilteredRef::Row { position: position?, row: block.get(row.clone())? }
             }
@@ -174,7 +174,7 @@ impl Run {
         })
     }
 
-    /// An item; its bytes are shared, not copied.
+    /// Returns an item that shares the block's bytes.
     pub(super) fn item(&mut self, index: usize) -> Option<Unfiltered> {
         let item = match index.checked_sub(1) {
             None => self.first.as_ref(),
@@ -182,9 +182,9 @@ impl Run {
         }?;
         let block = self.block.as_ref()?;
         let position = match &item.position {
-            Stored::InBlock(range) => block.sub(range.clone()),
-            Stored::Joined(range) => {
-                self.joined.get_or_insert_with(|| Slice::copy(&self.arena)).sub(range.clone())
+            PositionRef::InBlock(range) => block.sub(range.clone()),
+            PositionRef::InArena(range) => {
+                self.shared_arena.get_or_insert_with(|| Slice::copy(&self.arena)).sub(range.clone())
             }
         };
         Some(match &item.body {

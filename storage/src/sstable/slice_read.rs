@@ -1,130 +1,132 @@
-//! One slice of a partition, forwards or backwards: which run comes next, and the range
-//! deletions that are cut off at the slice's ends.
+//! Forward and reverse iteration over one slice of a partition. Selects the runs to decode and
+//! clips range tombstones to the slice bounds.
 
 use std::ops::Range;
 
 use helenus_platform::codec::CodecError;
 
 use super::access::{BlockAccess, ReadStop};
-use super::cursor::Partition;
+use super::block_cursor::BlockCursor;
+use super::cursor::CursorPartition;
 use super::format::data_block::Runs;
 use super::run::Run;
-use super::walk::Walk;
 use crate::model::{Deletion, PositionRange, Slice, Unfiltered, UnfilteredRef};
 
-/// How far a slice has come.
+/// State of a slice read.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Progress {
-    /// Nothing has been read.
+enum SliceState {
+    /// No run has been read.
     Start,
-    /// A run has been read, and others may follow.
+    /// A run has been read, and more may follow.
     Reading,
     /// The last run has been read.
     LastRun,
 }
 
-/// A slice that is being read.
-pub(super) struct SliceRead {
-    /// `None` only before the first slice: an empty range would be shared with other threads.
+/// Reads one slice of a partition.
+pub(super) struct SliceReader {
+    /// `None` only before the first slice. Avoids a default range, whose reference count would be
+    /// shared between threads.
     range: Option<PositionRange>,
     reversed: bool,
-    progress: Progress,
-    /// What was found first has not been handed out, nor a range deletion that is open there.
-    opening: bool,
-    /// The range deletion in force where the next item will be.
+    state: SliceState,
+    /// Whether the first item, and any range tombstone open at the slice's start, is yet to be
+    /// returned.
+    at_start: bool,
+    /// Range tombstone open at the next item.
     open: Deletion,
     run: Run,
-    /// Items of `run` that were handed out.
-    done: usize,
-    /// Which partition of the current block, which of its runs, and which one `run` is.
+    /// Number of items of `run` already returned.
+    consumed: usize,
+    /// Index of the partition in the current block, its runs, and the index of `run` among them.
     partition: usize,
     runs: Runs,
     current: usize,
-    /// Nothing of the partition is in another block.
-    whole: bool,
+    /// Whether the partition is entirely within the current block.
+    is_complete: bool,
 }
 
-/// What to do next.
-pub(super) enum Step {
-    /// Hand out the row of this number.
+/// Result of advancing a slice.
+pub(super) enum SliceStep {
+    /// Return the row at this index.
     Row(usize),
-    /// Hand this out.
+    /// Return this marker.
     Marker(Unfiltered),
-    /// Read another run.
+    /// Load another run.
     Load,
-    /// The slice is at its end.
+    /// The slice is exhausted.
     End,
 }
 
-fn marker(position: &Slice, before: Deletion, after: Deletion) -> Step {
-    Step::Marker(Unfiltered::Marker { position: position.clone(), before, after })
+fn marker(position: &Slice, before: Deletion, after: Deletion) -> SliceStep {
+    SliceStep::Marker(Unfiltered::Marker { position: position.clone(), before, after })
 }
 
-impl SliceRead {
-    /// A slice of whatever partition the cursor is in.
-    pub(super) fn new() -> SliceRead {
-        SliceRead {
+impl SliceReader {
+    /// Creates an idle reader.
+    pub(super) fn new() -> SliceReader {
+        SliceReader {
             range: None,
             reversed: false,
-            progress: Progress::LastRun,
-            opening: false,
+            state: SliceState::LastRun,
+            at_start: false,
             open: Deletion::NONE,
             run: Run::default(),
-            done: 0,
+            consumed: 0,
             partition: 0,
             runs: Runs::default(),
             current: 0,
-            whole: false,
+            is_complete: false,
         }
     }
 
-    /// Begins a new slice; the buffers of the old one are kept.
+    /// Starts a new slice, reusing the buffers.
     pub(super) fn begin(&mut self, range: &PositionRange, reversed: bool) {
         self.end();
         if !range.is_empty() {
             match &mut self.range {
-                Some(own) => own.clone_from(range),
+                Some(existing) => existing.clone_from(range),
                 None => self.range = Some(range.clone()),
             }
             self.reversed = reversed;
-            self.progress = Progress::Start;
-            self.opening = true;
+            self.state = SliceState::Start;
+            self.at_start = true;
         }
     }
 
-    /// Ends the slice without handing out anything more.
+    /// Ends the slice, discarding any remaining items.
     pub(super) fn end(&mut self) {
-        self.progress = Progress::LastRun;
-        self.opening = false;
+        self.state = SliceState::LastRun;
+        self.at_start = false;
         self.open = Deletion::NONE;
-        self.done = self.run.len();
+        self.consumed = self.run.len();
     }
 
-    /// The next item of the run that is loaded, or what is needed instead.
+    /// Returns the next item of the loaded run, or the action needed to continue.
     #[inline]
-    pub(super) fn step(&mut self) -> Step {
+    pub(super) fn step(&mut self) -> SliceStep {
         let Some(range) = &self.range else {
-            return Step::End;
+            return SliceStep::End;
         };
         loop {
-            if self.progress == Progress::Start {
-                return Step::Load;
+            if self.state == SliceState::Start {
+                return SliceStep::Load;
             }
-            let left = self.run.len() - self.done;
-            if left == 0 && self.progress == Progress::Reading {
-                return Step::Load;
+            let remaining = self.run.len() - self.consumed;
+            if remaining == 0 && self.state == SliceState::Reading {
+                return SliceStep::Load;
             }
-            if self.opening {
-                self.opening = false;
-                // A marker at the very start is cut down to what it says about the slice.
+            if self.at_start {
+                self.at_start = false;
+                // A marker exactly at the start bound is clipped to its opening side.
                 if !self.reversed
-                    && !self.run.is_row(self.done)
+                    && !self.run.is_row(self.consumed)
                     && let Some(Unfiltered::Marker { position, after, .. }) =
-                        self.run.item(self.done).filter(|_| left > 0)
+                        self.run.item(self.consumed).filter(|_| remaining > 0)
                     && position == range.start
                 {
                     self.open = after;
-                    self.done += 1;
+                    self.consumed += 1;
                 }
                 match (self.open.is_none(), self.reversed) {
                     (true, _) => continue,
@@ -132,117 +134,117 @@ impl SliceRead {
                     (false, true) => return marker(&range.end, self.open, Deletion::NONE),
                 }
             }
-            let index = if self.reversed { left.wrapping_sub(1) } else { self.done };
-            if left > 0 && self.run.is_row(index) {
-                self.done += 1;
-                return Step::Row(index);
+            let index = if self.reversed { remaining.wrapping_sub(1) } else { self.consumed };
+            if remaining > 0 && self.run.is_row(index) {
+                self.consumed += 1;
+                return SliceStep::Row(index);
             }
-            let Some(item) = self.run.item(index).filter(|_| left > 0) else {
+            let Some(item) = self.run.item(index).filter(|_| remaining > 0) else {
                 let open = std::mem::take(&mut self.open);
                 return match (open.is_none(), self.reversed) {
-                    (true, _) => Step::End,
+                    (true, _) => SliceStep::End,
                     (false, false) => marker(&range.end, open, Deletion::NONE),
                     (false, true) => marker(&range.start, Deletion::NONE, open),
                 };
             };
-            self.done += 1;
+            self.consumed += 1;
             if let Unfiltered::Marker { position, before, after } = &item {
                 if self.reversed && *position == range.start {
-                    // Becomes a part of the marker that closes the slice.
+                    // Folded into the marker that closes the slice.
                     continue;
                 }
                 self.open = if self.reversed { *before } else { *after };
             }
-            return Step::Marker(item);
+            return SliceStep::Marker(item);
         }
     }
 
-    /// Whether the next step is known to find the end.
+    /// Returns whether the next step is known to be `End`.
     pub(super) fn is_at_end(&self) -> bool {
-        self.progress == Progress::LastRun && self.done == self.run.len() && self.open.is_none()
+        self.state == SliceState::LastRun && self.consumed == self.run.len() && self.open.is_none()
     }
 
-    /// A row that `step` has named.
-    pub(super) fn row(&mut self, number: usize) -> Option<Unfiltered> {
-        self.run.item(number)
+    /// Returns a row yielded by `step`.
+    pub(super) fn row(&mut self, index: usize) -> Option<Unfiltered> {
+        self.run.item(index)
     }
 
-    /// As `row`, where it stands.
-    pub(super) fn row_ref(&self, number: usize) -> Option<UnfilteredRef<'_>> {
-        self.run.item_ref(number)
+    /// Like `row`, but borrows.
+    pub(super) fn row_ref(&self, index: usize) -> Option<UnfilteredRef<'_>> {
+        self.run.item_ref(index)
     }
 
-    /// Reads the first or the next run. Changes nothing if it is stopped for a missing block.
+    /// Loads the first or next run. Has no effect if a block is missing.
     pub(super) fn load(
         &mut self,
-        walk: &mut Walk,
-        own: &mut Partition,
+        block_cursor: &mut BlockCursor,
+        cursor_partition: &mut CursorPartition,
         access: &dyn BlockAccess,
     ) -> Result<(), ReadStop> {
-        // Taken out for as long as the rest of the slice changes; a clone would count references.
+        // Take the range to satisfy the borrow checker without cloning, which would touch reference
+        // counts.
         let Some(range) = self.range.take() else {
             return Ok(());
         };
-        let loaded = match self.progress {
-            Progress::Start => self.load_first(walk, own, access, &range),
-            _ => self.load_next(walk, own, access, &range),
+        let result = match self.state {
+            SliceState::Start => self.load_first(block_cursor, cursor_partition, access, &range),
+            _ => self.load_next(block_cursor, cursor_partition, access, &range),
         };
         self.range = Some(range);
-        loaded
+        result
     }
 
     fn load_first(
         &mut self,
-        walk: &mut Walk,
-        own: &mut Partition,
+        block_cursor: &mut BlockCursor,
+        cursor_partition: &mut CursorPartition,
         access: &dyn BlockAccess,
         range: &PositionRange,
     ) -> Result<(), ReadStop> {
         let edge = if self.reversed { &range.end } else { &range.start };
-        let entries = own.whole_in(walk);
-        self.whole = entries.is_some();
+        let entries = cursor_partition.entries_if_complete(block_cursor);
+        self.is_complete = entries.is_some();
         if let Some(entries) = entries {
-            if self.load_only(walk, entries, range)? {
+            if self.load_single_row(block_cursor, entries, range)? {
                 return Ok(());
             }
         } else {
-            walk.seek(access, own.target(edge))?;
+            block_cursor.seek(access, cursor_partition.target(edge))?;
         }
-        self.enter_block(walk, own)?;
+        self.enter_block(block_cursor, cursor_partition)?;
         if self.runs.count() == 0 {
-            // The head of the partition stands alone at the end of a block.
-            self.progress = if self.reversed { Progress::LastRun } else { Progress::Reading };
+            // The partition header is the last entry of its block.
+            self.state = if self.reversed { SliceState::LastRun } else { SliceState::Reading };
             return Ok(());
         }
-        let first = in_block(walk, |data| data.find_run(&self.runs, edge))?;
-        self.read_run(walk, first, range)
+        let first = in_block(block_cursor, |data| data.find_run(&self.runs, edge))?;
+        self.read_run(block_cursor, first, range)
     }
 
-    /// Reads a partition that is one row and nothing else, the commonest there is; false if it is
-    /// something else.
-    fn load_only(
+    /// Fast path for the common single-row partition. Returns `false` if it does not apply.
+    fn load_single_row(
         &mut self,
-        walk: &Walk,
+        block_cursor: &BlockCursor,
         entries: Range<usize>,
         range: &PositionRange,
     ) -> Result<bool, ReadStop> {
-        let is_only = !entries.is_empty()
-            && in_block(walk, |data| {
+        let is_single_row = !entries.is_empty()
+            && in_block(block_cursor, |data| {
                 let entry = data.entry(entries.start, entries.end)?;
-                Ok(entry.next == entries.end && self.run.decode_only(data, entry, range))
+                Ok(entry.next == entries.end && self.run.decode_single_row(data, entry, range))
             })?;
-        if is_only {
-            self.done = 0;
-            self.opening = false;
-            self.progress = Progress::LastRun;
+        if is_single_row {
+            self.consumed = 0;
+            self.at_start = false;
+            self.state = SliceState::LastRun;
         }
-        Ok(is_only)
+        Ok(is_single_row)
     }
 
     fn load_next(
         &mut self,
-        walk: &mut Walk,
-        own: &mut Partition,
+        block_cursor: &mut BlockCursor,
+        cursor_partition: &mut CursorPartition,
         access: &dyn BlockAccess,
         range: &PositionRange,
     ) -> Result<(), ReadStop> {
@@ -251,30 +253,32 @@ impl SliceRead {
             true => self.current.checked_sub(1),
         };
         if let Some(next) = next {
-            return self.read_run(walk, next, range);
+            return self.read_run(block_cursor, next, range);
         }
-        if !self.goes_on(walk, own, range)? || !walk.step(access, !self.reversed)? {
-            self.progress = Progress::LastRun;
+        if !self.continues_in_next_block(block_cursor, cursor_partition, range)?
+            || !block_cursor.step(access, !self.reversed)?
+        {
+            self.state = SliceState::LastRun;
             return Ok(());
         }
-        self.enter_block(walk, own)?;
+        self.enter_block(block_cursor, cursor_partition)?;
         match self.runs.count() {
             0 => {
-                self.progress = Progress::LastRun;
+                self.state = SliceState::LastRun;
                 Ok(())
             }
-            count => self.read_run(walk, if self.reversed { count - 1 } else { 0 }, range),
+            count => self.read_run(block_cursor, if self.reversed { count - 1 } else { 0 }, range),
         }
     }
 
-    /// Whether the neighbouring block can hold something of the slice.
-    fn goes_on(
+    /// Returns whether the next block in read order may contain part of the slice.
+    fn continues_in_next_block(
         &self,
-        walk: &mut Walk,
-        own: &mut Partition,
+        block_cursor: &mut BlockCursor,
+        cursor_partition: &mut CursorPartition,
         range: &PositionRange,
     ) -> Result<bool, ReadStop> {
-        let continued = in_block(walk, |data| match self.reversed {
+        let continued = in_block(block_cursor, |data| match self.reversed {
             false => Ok(self.partition + 1 == data.partitions() && data.continues()),
             true => Ok(self.partition == 0 && data.partition(0)?.continued),
         })?;
@@ -282,20 +286,25 @@ impl SliceRead {
             return Ok(false);
         }
         match self.reversed {
-            false => Ok(walk.compare_next(own.target(&range.end))?.is_lt()),
-            true => Ok(walk.compare_start(own.target(&range.start))?.is_gt()),
+            false => Ok(block_cursor.compare_next(cursor_partition.target(&range.end))?.is_lt()),
+            true => Ok(block_cursor.compare_start(cursor_partition.target(&range.start))?.is_gt()),
         }
     }
 
-    /// Finds the partition in the block that the walk stands at.
-    fn enter_block(&mut self, walk: &Walk, own: &Partition) -> Result<(), ReadStop> {
-        (self.partition, self.runs) = in_block(walk, |data| {
-            let (partition, body) = match own.known_place(walk) {
-                Some(place) => place,
+    /// Locates the partition in the current block.
+    fn enter_block(
+        &mut self,
+        block_cursor: &BlockCursor,
+        cursor_partition: &CursorPartition,
+    ) -> Result<(), ReadStop> {
+        (self.partition, self.runs) = in_block(block_cursor, |data| {
+            let (partition, body) = match cursor_partition.head_in_block(block_cursor) {
+                Some(location) => location,
                 None => {
-                    let what = "partition that the index says is here";
-                    let found = data.find(own.key().token, &own.key().key)?;
-                    let partition = found.ok_or(CodecError { offset: 0, what })?;
+                    let what = "partition at the indexed position";
+                    let found =
+                        data.find(cursor_partition.key().token, &cursor_partition.key().key)?;
+                    let partition = found.ok_or(CodecError { offset: 0, expected: what })?;
                     (partition, data.partition(partition)?.body)
                 }
             };
@@ -304,34 +313,39 @@ impl SliceRead {
         Ok(())
     }
 
-    fn read_run(&mut self, walk: &Walk, run: usize, range: &PositionRange) -> Result<(), ReadStop> {
-        self.done = 0;
-        let edges = in_block(walk, |data| {
+    fn read_run(
+        &mut self,
+        block_cursor: &BlockCursor,
+        run: usize,
+        range: &PositionRange,
+    ) -> Result<(), ReadStop> {
+        self.consumed = 0;
+        let edges = in_block(block_cursor, |data| {
             let entries = data.run(&self.runs, run)?;
             self.run.decode(data, entries, range)
         });
-        // Whoever calls again after an error must not be given half a run.
+        // End the slice on error, so that a retry cannot return a partially decoded run.
         let edges = edges.inspect_err(|_| self.end())?;
         self.current = run;
-        if self.opening {
+        if self.at_start {
             self.open = if self.reversed { edges.above } else { edges.below };
         }
-        let reached = if self.reversed { edges.reaches_below } else { edges.reaches_above };
-        // Of a small partition this is known without looking for a next run.
-        let no_other = self.whole && self.runs.count() == 1;
-        self.progress = if reached || no_other { Progress::LastRun } else { Progress::Reading };
+        let reached = if self.reversed { edges.has_entries_below } else { edges.has_entries_above };
+        // A small partition has one run, so there is no need to look for another.
+        let is_only_run = self.is_complete && self.runs.count() == 1;
+        self.state = if reached || is_only_run { SliceState::LastRun } else { SliceState::Reading };
         Ok(())
     }
 }
 
-/// Reads from the data block that the walk stands at.
+/// Runs `read` on the current data block, adding the file location to errors.
 #[inline]
 pub(super) fn in_block<T>(
-    walk: &Walk,
+    block_cursor: &BlockCursor,
     read: impl FnOnce(&super::format::data_block::DataBlock) -> Result<T, CodecError>,
 ) -> Result<T, ReadStop> {
-    let Some(place) = &walk.at else {
+    let Some(current) = &block_cursor.current else {
         return Err(crate::error::Error::corrupt("SSTable without blocks").into());
     };
-    place.data.data().and_then(read).map_err(|e| walk.error(place.name, e))
+    current.data.data().and_then(read).map_err(|e| block_cursor.error(current.block_ref, e))
 }

@@ -1,4 +1,4 @@
-//! Reading every byte of a table and checking all that can be checked.
+//! Full verification of an SSTable's checksums and structure.
 
 use std::path::Path;
 
@@ -17,68 +17,69 @@ use super::table::{BLOCKS, SsTable};
 use crate::error::{Error, Result};
 use crate::model::{PartitionKeyRef, RowRef};
 
-/// Bytes of a section read at a time.
+/// Read size for checksumming a section.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// Opens a table and reads every byte of it: any single flipped bit is found and named.
+/// Opens an SSTable and verifies every byte. Any single bit flip is detected and located.
 pub fn verify(disk: &dyn Disk, path: &Path) -> Result<()> {
-    // Verification reads each block once; nothing is worth keeping.
+    // Each block is read once, so caching is pointless.
     SsTable::open(disk, path, &BlockCache::new(0))?.verify()
 }
 
-/// What has been seen so far.
+/// Running state of the block scan.
 #[derive(Default)]
-struct Seen {
-    /// Where the next block must begin.
+struct ScanState {
+    /// Expected offset of the next block.
     offset: u64,
     partitions: u64,
     rows: u64,
     data_blocks: u64,
-    /// Composite of the last partition, row or marker.
+    /// Composite key of the previous partition, row or marker.
     last: Vec<u8>,
-    /// The last block said that its last partition goes on.
+    /// Whether the previous block's last partition continues.
     continues: bool,
 }
 
-/// How far the check of a table has come.
+/// Progress of an incremental verification.
 #[derive(Default)]
 pub(crate) struct Verification {
-    /// Empty until all but the blocks has been checked.
-    seen: Option<Seen>,
+    /// `None` until the metadata sections have been verified.
+    scan: Option<ScanState>,
     /// The next index block.
     leaf: usize,
 }
 
 impl SsTable {
-    /// Reads every byte of the file, compares every checksum, decodes every row, and checks that
-    /// index, statistics and data agree.
+    /// Reads the whole file, verifies every checksum, decodes every row, and checks that the index,
+    /// statistics and data agree.
     pub fn verify(&self) -> Result<()> {
-        let mut so_far = Verification::default();
-        while self.verify_step(&mut so_far)? {}
+        let mut progress = Verification::default();
+        while self.verify_step(&mut progress)? {}
         Ok(())
     }
 
-    /// Checks the next piece: an index block with the data blocks that it names, a megabyte or
-    /// so. Whether there is more.
-    pub(crate) fn verify_step(&self, so_far: &mut Verification) -> Result<bool> {
-        let Some(seen) = &mut so_far.seen else {
+    /// Verifies the next index block and its data blocks, about a megabyte. Returns whether more
+    /// work remains.
+    pub(crate) fn verify_step(&self, progress: &mut Verification) -> Result<bool> {
+        let Some(scan) = &mut progress.scan else {
             self.verify_sections()?;
-            so_far.seen = Some(Seen { offset: self.blocks_range().start, ..Seen::default() });
+            progress.scan =
+                Some(ScanState { offset: self.blocks_range().start, ..ScanState::default() });
             return Ok(true);
         };
-        if so_far.leaf < self.top_index().count() {
-            self.verify_leaf(so_far.leaf, seen)?;
-            so_far.leaf += 1;
+        if progress.leaf < self.top_index().count() {
+            self.verify_leaf(progress.leaf, scan)?;
+            progress.leaf += 1;
             return Ok(true);
         }
-        self.verify_counts(seen).map(|()| false)
+        self.verify_counts(scan).map(|()| false)
     }
 
     fn verify_sections(&self) -> Result<()> {
-        let part = self.part();
-        let (footer, _) = part.footer()?;
-        let (_, header_length) = part.header(footer.directory_offset)?;
-        for section in part.directory(&footer, header_length)? {
+        let reader = self.reader();
+        let (footer, _) = reader.footer()?;
+        let (_, header_length) = reader.header(footer.directory_offset)?;
+        for section in reader.directory(&footer, header_length)? {
             if !section.blocks {
                 self.verify_section(&section)?;
             }
@@ -86,127 +87,130 @@ impl SsTable {
         Ok(())
     }
 
-    /// Whether the blocks hold as much as everything else says.
-    fn verify_counts(&self, seen: &Seen) -> Result<()> {
+    /// Checks the scanned totals against the statistics and index.
+    fn verify_counts(&self, scan: &ScanState) -> Result<()> {
         let (stats, index) = (self.stats(), self.top_index());
         let counts = [
-            (seen.offset, self.blocks_range().end, "end of the blocks"),
-            (seen.partitions, stats.partitions, "number of partitions"),
-            (seen.rows, stats.rows, "number of rows"),
-            (seen.data_blocks, index.data_blocks(), "number of data blocks"),
+            (scan.offset, self.blocks_range().end, "end of the blocks"),
+            (scan.partitions, stats.partitions, "number of partitions"),
+            (scan.rows, stats.rows, "number of rows"),
+            (scan.data_blocks, index.data_blocks(), "number of data blocks"),
         ];
-        for (found, expected, what) in counts {
-            if found != expected || seen.continues {
-                let error = CodecError { offset: 0, what };
-                return Err(self.part().corrupt(BLOCKS, seen.offset, error));
+        for (actual, expected, what) in counts {
+            if actual != expected || scan.continues {
+                let error = CodecError { offset: 0, expected: what };
+                return Err(self.reader().corrupt(BLOCKS, scan.offset, error));
             }
         }
         Ok(())
     }
 
     fn verify_section(&self, section: &Section) -> Result<()> {
-        let part = self.part();
+        let reader = self.reader();
         let mut crc = Crc32::salted(salt(&self.id(), section.offset));
         let mut at = section.offset;
         while at < section.end() {
             let length = (section.end() - at).min(CHUNK_BYTES as u64);
-            crc.update(&part.read(&section.name, at, length as usize)?);
+            crc.update(&reader.read(&section.name, at, length as usize)?);
             at += length;
         }
         if crc.finish() != section.crc {
-            let error = CodecError { offset: 0, what: "its checksum does not match" };
-            return Err(part.corrupt(&section.name, section.offset, error));
+            let error = CodecError { offset: 0, expected: "checksum mismatch" };
+            return Err(reader.corrupt(&section.name, section.offset, error));
         }
         Ok(())
     }
 
-    fn verify_leaf(&self, number: usize, seen: &mut Seen) -> Result<()> {
+    fn verify_leaf(&self, number: usize, scan: &mut ScanState) -> Result<()> {
         let Some(top) = self.top_index().entry(number) else {
             return Ok(());
         };
-        let name = self.block_ref(top.offset, top.stored);
-        let leaf = self.read_block(name)?;
-        let count = leaf.index().map_err(|e| self.block_error(name, e))?.count();
+        let block_ref = self.block_ref(top.offset, top.stored_len);
+        let leaf = self.read_block(block_ref)?;
+        let count = leaf.index().map_err(|e| self.block_error(block_ref, e))?.count();
         let mut separator = Vec::new();
         for entry in 0..count {
             let data = leaf.index().and_then(|index| index.entry(entry, &mut separator));
-            let data = data.map_err(|e| self.block_error(name, e))?;
-            let agrees = entry > 0
+            let data = data.map_err(|e| self.block_error(block_ref, e))?;
+            let matches_top_index = entry > 0
                 || (self.top_index().separator(number) == separator
                     && top.rows_before == data.rows_before);
-            if !agrees || data.offset != seen.offset || data.rows_before != seen.rows {
-                let what = "entry that agrees with its neighbours";
-                return Err(self.block_error(name, CodecError { offset: entry, what }));
+            if !matches_top_index || data.offset != scan.offset || data.rows_before != scan.rows {
+                let what = "index entry is inconsistent with its neighbors";
+                return Err(
+                    self.block_error(block_ref, CodecError { offset: entry, expected: what })
+                );
             }
-            seen.offset += u64::from(data.stored);
-            seen.data_blocks += 1;
-            let data_name = self.block_ref(data.offset, data.stored);
-            let block = self.read_block(data_name)?;
-            self.verify_data(&block, data_name, &separator, data, seen)?;
+            scan.offset += u64::from(data.stored_len);
+            scan.data_blocks += 1;
+            let data_ref = self.block_ref(data.offset, data.stored_len);
+            let block = self.read_block(data_ref)?;
+            self.verify_data(&block, data_ref, &separator, data, scan)?;
         }
-        if top.offset != seen.offset {
-            let error = CodecError { offset: 0, what: "place right behind its data blocks" };
-            return Err(self.block_error(name, error));
+        if top.offset != scan.offset {
+            let error =
+                CodecError { offset: 0, expected: "index block does not follow its data blocks" };
+            return Err(self.block_error(block_ref, error));
         }
-        seen.offset += u64::from(top.stored);
+        scan.offset += u64::from(top.stored_len);
         Ok(())
     }
 
     fn verify_data(
         &self,
         block: &Block,
-        name: BlockRef,
+        block_ref: BlockRef,
         separator: &[u8],
         entry: IndexEntry,
-        seen: &mut Seen,
+        scan: &mut ScanState,
     ) -> Result<()> {
-        let place = |e| self.block_error(name, e);
-        let wrong = |what| place(CodecError { offset: 0, what });
-        let data = block.data().map_err(place)?;
-        if seen.last.as_slice() >= separator && !(seen.data_blocks == 1 && separator.is_empty()) {
-            return Err(wrong("separator above the block before"));
+        let block_error = |e| self.block_error(block_ref, e);
+        let invalid = |what| block_error(CodecError { offset: 0, expected: what });
+        let data = block.data().map_err(block_error)?;
+        if scan.last.as_slice() >= separator && !(scan.data_blocks == 1 && separator.is_empty()) {
+            return Err(invalid("separator does not sort after the previous block"));
         }
-        let rows_before = seen.rows;
+        let rows_before = scan.rows;
         let mut first = Some(separator);
         for partition in 0..data.partitions() {
-            let head = data.partition(partition).map_err(place)?;
-            if head.continued != (seen.continues && partition == 0) {
-                return Err(wrong("partition that goes on from the block before"));
+            let head = data.partition(partition).map_err(block_error)?;
+            if head.continued != (scan.continues && partition == 0) {
+                return Err(invalid("continuation flag does not match the previous block"));
             }
-            let token = data.token(partition).map_err(place)?;
+            let token = data.token(partition).map_err(block_error)?;
             let mut composite = Vec::new();
             let key = PartitionKeyRef { token, key: data.bytes(head.key.clone()) };
             put_partition(&mut composite, key);
             if !head.continued {
-                seen.partitions += 1;
-                check_order(&mut seen.last, &composite, &mut first).map_err(wrong)?;
+                scan.partitions += 1;
+                check_order(&mut scan.last, &composite, &mut first).map_err(invalid)?;
             }
             if let Some(row) = head.static_row.clone() {
                 check_row(data.bytes(row))
-                    .map_err(|e| e.at_file(self.path(), Some(name.offset)))?;
+                    .map_err(|e| e.at_file(self.path(), Some(block_ref.offset)))?;
             }
-            let rows = self.verify_entries(data, partition, &composite, &mut first, seen);
-            seen.rows += rows.map_err(|e| match e {
-                Wrong::Codec(error) => place(error),
-                Wrong::Row(error) => error.at_file(self.path(), Some(name.offset)),
+            let rows = self.verify_entries(data, partition, &composite, &mut first, scan);
+            scan.rows += rows.map_err(|e| match e {
+                EntryError::Codec(error) => block_error(error),
+                EntryError::Row(error) => error.at_file(self.path(), Some(block_ref.offset)),
             })?;
         }
-        if seen.rows - rows_before != u64::from(entry.rows) {
-            return Err(wrong("number of rows that the index knows"));
+        if scan.rows - rows_before != u64::from(entry.rows) {
+            return Err(invalid("row count does not match the index"));
         }
-        seen.continues = data.continues();
+        scan.continues = data.continues();
         Ok(())
     }
 
-    /// Checks the rows and markers of a partition in a block; gives back the number of rows.
+    /// Verifies a partition's rows and markers in one block. Returns the row count.
     fn verify_entries(
         &self,
         data: &DataBlock,
         partition: usize,
         composite: &[u8],
         first: &mut Option<&[u8]>,
-        seen: &mut Seen,
-    ) -> Result<u64, Wrong> {
+        scan: &mut ScanState,
+    ) -> Result<u64, EntryError> {
         let body = data.partition(partition)?.body;
         let runs = data.runs(partition, body)?;
         let mut rows = 0;
@@ -217,18 +221,18 @@ impl SsTable {
             while at < range.end {
                 let entry = data.entry(at, range.end)?;
                 if entry.run_start != (at == range.start) || entry.shared > position.len() {
-                    return Err(CodecError { offset: at, what: "entry of a run" }.into());
+                    return Err(CodecError { offset: at, expected: "entry of a run" }.into());
                 }
                 position.truncate(entry.shared);
                 position.extend_from_slice(data.bytes(entry.rest));
-                let whole = [composite, &position].concat();
-                // A row may stand where the marker before it stands.
-                if seen.last != whole || !matches!(entry.body, EntryBody::Row(_)) {
-                    check_order(&mut seen.last, &whole, first)
-                        .map_err(|what| CodecError { offset: at, what })?;
+                let full_key = [composite, &position].concat();
+                // A row may have the same position as the preceding marker.
+                if scan.last != full_key || !matches!(entry.body, EntryBody::Row(_)) {
+                    check_order(&mut scan.last, &full_key, first)
+                        .map_err(|what| CodecError { offset: at, expected: what })?;
                 }
                 if let EntryBody::Row(row) = entry.body {
-                    check_row(data.bytes(row)).map_err(Wrong::Row)?;
+                    check_row(data.bytes(row)).map_err(EntryError::Row)?;
                     rows += 1;
                 }
                 at = entry.next;
@@ -238,33 +242,34 @@ impl SsTable {
     }
 }
 
-/// What is wrong with an entry.
-enum Wrong {
+/// An error from verifying an entry.
+enum EntryError {
     Codec(CodecError),
     Row(Error),
 }
 
-impl From<CodecError> for Wrong {
-    fn from(error: CodecError) -> Wrong {
-        Wrong::Codec(error)
+impl From<CodecError> for EntryError {
+    fn from(error: CodecError) -> EntryError {
+        EntryError::Codec(error)
     }
 }
 
 fn check_row(row: &[u8]) -> Result<()> {
-    RowRef::parse(row)?.validate().map_err(|e| e.during("checking a row of an SSTable"))
+    RowRef::parse(row)?.validate().map_err(|e| e.context("checking a row of an SSTable"))
 }
 
-/// Checks that `next` is above `last`, and not below the separator if it is the first of a block.
+/// Checks that `next` sorts after `last`, and that a block's first entry is at or after its
+/// separator.
 fn check_order(
     last: &mut Vec<u8>,
     next: &[u8],
     first: &mut Option<&[u8]>,
 ) -> Result<(), &'static str> {
     if last.as_slice() >= next {
-        return Err("order of what is in it");
+        return Err("entries are out of order");
     }
     if first.take().is_some_and(|separator| separator > next) {
-        return Err("separator not above its own block");
+        return Err("separator sorts after the first entry of its block");
     }
     last.clear();
     last.extend_from_slice(next);

@@ -1,9 +1,10 @@
-//! Writing an SSTable: partitions in order go in, a finished, synced, renamed file comes out.
+//! The SSTable writer: takes partitions in sorted order and produces a synced, atomically renamed
+//! file.
 //!
-//! The file is written front to back under a temporary name: header, then data blocks, each
-//! index block right behind the data blocks it names, then filter, top of the index, statistics,
-//! directory, footer. What the writer holds in memory is one data block, one index block, two
-//! bytes or so per partition for the filter, and one separator per index block.
+//! The file is written sequentially under a temporary name: header, data blocks (each group
+//! followed by its index block), filter, top-level index, statistics, directory and footer. The
+//! writer keeps in memory one data block, one index block, about two bytes per partition for the
+//! filter, and one separator per index block.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use helenus_platform::checksum::crc32_salted;
 use helenus_platform::disk::Disk;
 
 use super::cache::BlockCache;
-use super::collector::Collector;
+use super::collector::StatsCollector;
 use super::format::composite::{put_partition, separator};
 use super::format::data_builder::{DataBuilder, row_entry_bytes};
 use super::format::filter::FilterBuilder;
@@ -23,27 +24,27 @@ use super::format::index_block::{IndexBuilder, IndexEntry};
 use super::format::murmur3::murmur3_token;
 use super::format::top_index::TopIndex;
 use super::options::WriterOptions;
-use super::output::Output;
+use super::output::FileWriter;
 use super::table::{BLOCKS, FILTER, INDEX, SIZES, STATS, SsTable, file_name};
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::position::{check_bound_length, check_row_length};
 use crate::model::{
-    Deletion, MAX_KEY_BYTES, PartitionHead, PartitionKey, PartitionKeyRef, SsTableId, Unfiltered,
+    Deletion, MAX_KEY_BYTES, PartitionHeader, PartitionKey, PartitionKeyRef, SsTableId, Unfiltered,
 };
 
-/// The largest row, static or clustered, that is written: more than memtables hold together, unless
-/// they are given a very large memory, so that each can be flushed.
+/// Maximum size of a static or clustered row. Exceeds the total memtable capacity in all but very
+/// large configurations, so that any memtable can be flushed.
 pub const ROW_BYTES_MAX: usize = 1 << 30;
-/// Suffix of a file that is not finished; such a file is garbage after a restart.
+/// Suffix of an incomplete file. Such files are garbage after a restart.
 pub const UNFINISHED_SUFFIX: &str = ".tmp";
-/// An index block names at least this many data blocks, however long their separators are: so
-/// the top of the index stays small beside the data.
+/// Minimum data blocks per index block, which keeps the top-level index small even with long
+/// separators.
 const INDEX_ENTRIES_MIN: usize = 64;
 
-/// The partition that is being written.
-struct Current {
+/// The partition being written.
+struct CurrentPartition {
     key: PartitionKey,
-    /// The range deletion in force behind the last marker.
+    /// Range tombstone open after the last marker.
     open: Deletion,
     last_was_marker: bool,
 }
@@ -57,31 +58,31 @@ pub struct SsTableWriter {
     options: WriterOptions,
     header_bytes: u64,
 
-    // What has been written.
-    output: Output,
+    // Output so far.
+    output: FileWriter,
     top: TopIndex,
     filter: FilterBuilder,
-    collector: Collector,
+    collector: StatsCollector,
     /// Clustered rows in finished data blocks.
     rows_before: u64,
 
-    // What is being filled.
+    // Blocks under construction.
     block: DataBuilder,
     /// Separator of `block`.
     block_separator: Vec<u8>,
     leaf: IndexBuilder,
-    /// Separator of the first block of `leaf`, and the rows before that.
+    /// First separator of `leaf`, and the number of rows before its first block.
     leaf_start: (Vec<u8>, u64),
     content: Vec<u8>,
 
-    // The partition: `None` between partitions.
-    current: Option<Current>,
-    /// Of its last row or marker; empty before the first.
+    // The current partition; `None` between partitions.
+    current: Option<CurrentPartition>,
+    /// Position of the partition's last row or marker; empty before the first.
     last_position: Vec<u8>,
-    /// Its composite; between partitions and blocks, of the last thing that was added.
+    /// Composite key of the partition. Between partitions and blocks, that of the last entry added.
     composite: Vec<u8>,
     composite_bytes: usize,
-    /// Reused for what comes next.
+    /// Reusable buffer for the next composite key.
     next_composite: Vec<u8>,
 }
 
@@ -90,7 +91,7 @@ fn order_error(what: &'static str) -> Error {
 }
 
 impl SsTableWriter {
-    /// Creates the file of table `id` in `dir`, under its temporary name.
+    /// Creates the file of SSTable `id` in `dir`, under a temporary name.
     pub fn create(
         disk: &Arc<dyn Disk>,
         dir: &Path,
@@ -98,10 +99,13 @@ impl SsTableWriter {
         options: WriterOptions,
     ) -> Result<SsTableWriter> {
         if options.log_intervals.len() > LOG_INTERVALS_MAX {
-            return Err(Error::new(ErrorKind::TooLarge, "an SSTable with too many log intervals"));
+            return Err(Error::new(
+                ErrorKind::TooLarge,
+                "too many commit log intervals for an SSTable",
+            ));
         }
         let path = dir.join(file_name(id) + UNFINISHED_SUFFIX);
-        let mut output = Output::create(&**disk, path, id, &options)?;
+        let mut output = FileWriter::create(&**disk, path, id, &options)?;
         let header = Header {
             id,
             origin: options.origin,
@@ -122,7 +126,7 @@ impl SsTableWriter {
             output,
             top: TopIndex::default(),
             filter: FilterBuilder::new(options.bloom_fp_chance),
-            collector: Collector::default(),
+            collector: StatsCollector::default(),
             rows_before: 0,
             block: DataBuilder::default(),
             block_separator: Vec::new(),
@@ -138,23 +142,23 @@ impl SsTableWriter {
         })
     }
 
-    /// Bytes of the file so far, without the block that is being filled.
+    /// Returns the bytes written so far, excluding the unfinished block.
     pub fn bytes_written(&self) -> u64 {
         self.output.offset()
     }
 
-    /// Begins a partition, which must be behind the one before it.
-    pub fn partition(&mut self, head: &PartitionHead) -> Result<()> {
+    /// Starts a partition, which must sort after the previous one.
+    pub fn partition(&mut self, head: &PartitionHeader) -> Result<()> {
         let static_row = head.static_row.as_ref().map(|row| row.as_bytes());
-        let adds = static_row.map_or(0, <[u8]>::len);
-        self.begin(head.key.as_ref(), head.deletion, static_row, adds)?;
+        let added_bytes = static_row.map_or(0, <[u8]>::len);
+        self.begin(head.key.as_ref(), head.deletion, static_row, added_bytes)?;
         self.last_position.clear();
         let (key, open) = (head.key.clone(), Deletion::NONE);
-        self.current = Some(Current { key, open, last_was_marker: false });
+        self.current = Some(CurrentPartition { key, open, last_was_marker: false });
         Ok(())
     }
 
-    /// Adds a partition that is one row and nothing else, all at once.
+    /// Appends a complete partition that consists of a single row.
     pub(crate) fn single_row(
         &mut self,
         key: PartitionKeyRef<'_>,
@@ -170,73 +174,76 @@ impl SsTableWriter {
         Ok(())
     }
 
-    /// Adds the head of a partition, in a new block if so many bytes behind its key would make the
-    /// present one too large.
+    /// Appends a partition header, first starting a new block if the key and `added_bytes` would
+    /// overflow the current one.
     fn begin(
         &mut self,
         key: PartitionKeyRef<'_>,
         deletion: Deletion,
         static_row: Option<&[u8]>,
-        adds: usize,
+        added_bytes: usize,
     ) -> Result<()> {
         if self.current.is_some() {
-            return Err(order_error("a partition begins inside another"));
+            return Err(order_error("partition started before the previous one ended"));
         }
-        if key.key.len() > MAX_KEY_BYTES || adds > self.options.row_bytes_max {
-            return Err(Error::new(ErrorKind::TooLarge, "a key or a row in an SSTable"));
+        if key.key.len() > MAX_KEY_BYTES || added_bytes > self.options.row_bytes_max {
+            return Err(Error::new(ErrorKind::TooLarge, "key or row too large for an SSTable"));
         }
         self.next_composite.clear();
         put_partition(&mut self.next_composite, key);
         if self.composite >= self.next_composite {
             return Err(order_error("partitions are out of order"));
         }
-        let adds = key.key.len() + adds;
-        if self.block.len() >= self.options.block_bytes || self.would_overfill(adds) {
+        let added_bytes = key.key.len() + added_bytes;
+        if self.block.len() >= self.options.block_bytes || self.would_overflow(added_bytes) {
             self.finish_block(false)?;
         }
         if self.block.is_empty() {
             self.set_separator();
         }
-        let hashed = murmur3_token(key.key);
-        self.block.partition(key.token, hashed, key.key, deletion, static_row);
-        self.collector.partition(key, hashed, deletion, static_row)?;
+        let key_hash = murmur3_token(key.key);
+        self.block.partition(key.token, key_hash, key.key, deletion, static_row);
+        self.collector.partition(key, key_hash, deletion, static_row)?;
         self.filter.add(key.token);
         std::mem::swap(&mut self.composite, &mut self.next_composite);
         self.composite_bytes = self.composite.len();
         Ok(())
     }
 
-    /// The block that begins now stands between `composite` and `next_composite`.
+    /// Sets the new block's separator to a key between `composite` and `next_composite`.
     fn set_separator(&mut self) {
         self.block_separator.clear();
         self.block_separator.extend_from_slice(separator(&self.composite, &self.next_composite));
     }
 
-    /// Whether so much more would make the block far too large: then it is better closed before.
-    fn would_overfill(&self, more: usize) -> bool {
-        !self.block.is_empty() && self.block.len() + more > self.options.block_bytes * 2
+    /// Returns whether `added_bytes` would grow a non-empty block beyond twice the target size.
+    fn would_overflow(&self, added_bytes: usize) -> bool {
+        !self.block.is_empty() && self.block.len() + added_bytes > self.options.block_bytes * 2
     }
 
-    /// Adds the next row or marker of the partition.
+    /// Appends the partition's next row or range tombstone marker.
     pub fn push(&mut self, item: &Unfiltered) -> Result<()> {
         let position = item.position();
         let Some(current) = &self.current else {
-            return Err(order_error("a row outside of a partition"));
+            return Err(order_error("row outside a partition"));
         };
-        // Only a row may stand where the marker before it stands.
+        // Positions must ascend strictly, except that a row may share the position of the preceding
+        // marker.
         let is_row = matches!(item, Unfiltered::Row { .. });
-        let same = position.as_bytes() == self.last_position;
-        let behind = position.as_bytes() > self.last_position.as_slice();
-        if !(behind || same && is_row && current.last_was_marker) {
+        let is_same = position.as_bytes() == self.last_position;
+        let is_after = position.as_bytes() > self.last_position.as_slice();
+        if !(is_after || is_same && is_row && current.last_was_marker) {
             return Err(order_error("positions are out of order"));
         }
-        let adds = match item {
+        let added_bytes = match item {
             Unfiltered::Row { row, .. } if row.len() > self.options.row_bytes_max => {
-                return Err(Error::new(ErrorKind::TooLarge, "a row in an SSTable"));
+                return Err(Error::new(ErrorKind::TooLarge, "row too large for an SSTable"));
             }
             Unfiltered::Row { row, .. } => row_entry_bytes(position, row),
             Unfiltered::Marker { before, .. } if *before != current.open => {
-                return Err(order_error("range deletion markers do not follow each other"));
+                return Err(order_error(
+                    "range tombstone marker does not match the open range tombstone",
+                ));
             }
             Unfiltered::Marker { position, .. } => position.len(),
         };
@@ -244,11 +251,11 @@ impl SsTableWriter {
             true => check_row_length(position.len())?,
             false => check_bound_length(position.len())?,
         }
-        if behind {
-            self.make_room(position, adds)?;
+        if is_after {
+            self.maybe_split_block(position, added_bytes)?;
         }
         let Some(current) = &mut self.current else {
-            return Err(order_error("a row outside of a partition"));
+            return Err(order_error("row outside a partition"));
         };
         match item {
             Unfiltered::Row { position, row } => {
@@ -267,16 +274,16 @@ impl SsTableWriter {
         Ok(())
     }
 
-    /// Closes the block inside the partition if it is full, and begins the next one at `position`.
-    fn make_room(&mut self, position: &[u8], adds: usize) -> Result<()> {
+    /// If the block is full, finishes it mid-partition and starts the next one at `position`.
+    fn maybe_split_block(&mut self, position: &[u8], added_bytes: usize) -> Result<()> {
         let Some(current) = &self.current else {
             return Ok(());
         };
-        // With a long key the repeated key must not outweigh the rows.
-        let full = self.options.block_bytes.max(4 * current.key.key.len());
-        // A head that stands alone would cost its readers a block.
-        let closes = self.block.partition_has_entries() && self.block.len() >= full;
-        if !closes && !self.would_overfill(adds) {
+        // Enlarge blocks for long keys, so that the repeated key does not dominate.
+        let size_limit = self.options.block_bytes.max(4 * current.key.key.len());
+        // Avoid ending a block right after a partition header, which costs readers an extra block.
+        let is_full = self.block.partition_has_entries() && self.block.len() >= size_limit;
+        if !is_full && !self.would_overflow(added_bytes) {
             return Ok(());
         }
         let key = current.key.clone();
@@ -294,10 +301,10 @@ impl SsTableWriter {
     /// Ends the partition.
     pub fn end_partition(&mut self) -> Result<()> {
         let Some(current) = self.current.take() else {
-            return Err(order_error("the end of a partition that was not begun"));
+            return Err(order_error("partition ended without being started"));
         };
         if !current.open.is_none() {
-            return Err(order_error("a range deletion is open at the end of a partition"));
+            return Err(order_error("range tombstone still open at the end of a partition"));
         }
         self.composite.truncate(self.composite_bytes);
         self.composite.extend_from_slice(&self.last_position);
@@ -313,7 +320,7 @@ impl SsTableWriter {
         if self.leaf.count() == 0 {
             self.leaf_start = (self.block_separator.clone(), self.rows_before);
         }
-        let entry = IndexEntry { offset, stored, rows_before: self.rows_before, rows };
+        let entry = IndexEntry { offset, stored_len: stored, rows_before: self.rows_before, rows };
         self.leaf.add(&self.block_separator, entry);
         self.rows_before += u64::from(rows);
         if self.leaf.len() >= self.options.block_bytes && self.leaf.count() >= INDEX_ENTRIES_MIN {
@@ -325,9 +332,9 @@ impl SsTableWriter {
     fn finish_leaf(&mut self) -> Result<()> {
         let blocks = self.leaf.count();
         self.leaf.finish(&mut self.content);
-        let place = self.output.append_block(BlockKind::Index, &self.content)?;
+        let location = self.output.append_block(BlockKind::Index, &self.content)?;
         let (separator, rows_before) = &self.leaf_start;
-        self.top.add(separator, place, *rows_before, blocks);
+        self.top.add(separator, location, *rows_before, blocks);
         Ok(())
     }
 
@@ -340,14 +347,14 @@ impl SsTableWriter {
         Ok(Section { name, required, blocks: false, offset, length, crc })
     }
 
-    /// Completes the file, syncs it, gives it its name, syncs the directory, and opens it. If that
-    /// fails, the file is removed.
+    /// Completes, syncs and renames the file, syncs the directory, and opens the SSTable. Deletes
+    /// the file on failure.
     pub fn finish(self, cache: &BlockCache) -> Result<Arc<SsTable>> {
         let (disk, path) = (self.disk.clone(), self.dir.join(file_name(self.id)));
         let unfinished = self.output.path().to_owned();
         let finished = self.complete(cache);
         if finished.is_err() {
-            // It has one of these names, and the first error says more than another one could.
+            // The file may have either name. Ignore deletion errors in favor of the original error.
             let _ = disk.remove(&unfinished).or_else(|_| disk.remove(&path));
         }
         finished
@@ -400,13 +407,13 @@ impl SsTableWriter {
     fn publish(mut self, cache: &BlockCache) -> Result<Arc<SsTable>> {
         self.output.finish()?;
         let path = self.dir.join(file_name(self.id));
-        let error = |e| Error::io("naming a finished SSTable", &path, e);
+        let error = |e| Error::io("renaming a finished SSTable", &path, e);
         self.disk.rename(self.output.path(), &path).map_err(error)?;
         self.disk.sync_dir(&self.dir).map_err(error)?;
         SsTable::open(&*self.disk, &path, cache)
     }
 
-    /// Gives up: removes the file.
+    /// Aborts the write and deletes the file.
     pub fn abandon(self) -> Result<()> {
         let path = self.output.path();
         self.disk.remove(path).map_err(|e| Error::io("removing an unfinished SSTable", path, e))

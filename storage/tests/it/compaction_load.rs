@@ -1,6 +1,6 @@
-//! Compaction under load: it keeps up, what it leaves on disk is bounded, and its slices are short.
+//! Compaction under load: it keeps up with writes, bounds disk usage and runs in short steps.
 //!
-//! `HELENUS_LOAD_ROUNDS` sets how often everything is overwritten.
+//! `HELENUS_LOAD_ROUNDS` sets how many times the data set is overwritten.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::time::Duration;
@@ -12,19 +12,19 @@ use helenus_storage::{
     Budget, Compression, Job, JobKind, JobStep, Options, Partitions, ReadCommand, TableOptions,
 };
 
-use crate::collect::{Cuts, read};
-use crate::harness::{Db, small_options};
-use crate::model_test::setting;
-use crate::paths::{TABLE, put};
+use crate::behaviors::{TABLE, put};
+use crate::collect::{Paging, read};
+use crate::harness::{TestDb, small_options};
+use crate::model_test::env_or;
 
 const PARTITIONS: u64 = 200;
-/// With these, everything is ten flushes.
+/// Sized so that the data set fills about ten memtables.
 const ROWS: u64 = 23;
 const VALUE_BYTES: usize = 100;
-/// As the node drives jobs.
+/// Work budget per job step; the same as in the node.
 const STEP_UNITS: u64 = 1_000;
 
-fn db() -> Db {
+fn db() -> TestDb {
     let options = Options {
         memtable_bytes_max: 128 << 10,
         memtable_total_bytes_max: 1 << 20,
@@ -34,23 +34,28 @@ fn db() -> Db {
         sstable_bytes_target: 1 << 20,
         ..small_options()
     };
-    // Values of one byte repeated would compress to nothing.
+    // The values repeat one byte and would compress to almost nothing.
     let table = TableOptions { compression: Compression::None, ..TableOptions::default() };
-    let mut db = Db::new(1, options, &[(TABLE, table)]);
+    let mut db = TestDb::new(1, options, &[(TABLE, table)]);
     db.open().unwrap();
     db
 }
 
-/// Overwrites random rows, with one step of background work of each kind after every `rhythm`
-/// writes; tells `look` how each of these ended and how long it took.
-fn overwrite(db: &Db, writes: u64, rhythm: u64, mut look: impl FnMut(JobStep, Duration)) {
+/// Overwrites random rows, running one flush step and one compaction step every `writes_per_step`
+/// writes. Passes each step's result and duration to `on_step`.
+fn overwrite(
+    db: &TestDb,
+    writes: u64,
+    writes_per_step: u64,
+    mut on_step: impl FnMut(JobStep, Duration),
+) {
     let random = SeededRandom::new(3);
     let clock = RealClock::new();
     let mut jobs: [Option<Job>; 2] = [None, None];
     for n in 0..writes {
         let (partition, row) = (random.below(PARTITIONS) as u8, random.below(ROWS) as u32);
         db.write(&[&put(partition, row, VALUE_BYTES, n as i64)]).unwrap();
-        if n % rhythm != 0 {
+        if n % writes_per_step != 0 {
             continue;
         }
         for (kind, job) in [JobKind::Flush, JobKind::Compaction].into_iter().zip(&mut jobs) {
@@ -58,9 +63,9 @@ fn overwrite(db: &Db, writes: u64, rhythm: u64, mut look: impl FnMut(JobStep, Du
                 *job = db.engine().next_job(kind);
             }
             let Some(running) = job else { continue };
-            let began = clock.monotonic();
+            let start = clock.monotonic();
             let step = running.step(&mut Budget::new(STEP_UNITS)).unwrap();
-            look(step, clock.monotonic() - began);
+            on_step(step, clock.monotonic() - start);
             if step == JobStep::Done {
                 *job = None;
             }
@@ -68,23 +73,23 @@ fn overwrite(db: &Db, writes: u64, rhythm: u64, mut look: impl FnMut(JobStep, Du
     }
 }
 
-fn settle(db: &Db) {
+fn settle(db: &TestDb) {
     db.flush().unwrap();
     db.run_jobs(JobKind::Compaction).unwrap();
     assert_eq!(db.engine().table_stats(TABLE).unwrap().compactions_pending, 0);
 }
 
 #[test]
-fn under_random_overwrites_files_and_space_stay_bounded() {
+fn random_overwrites_keep_sstable_count_and_space_bounded() {
     let db = db();
-    let (mut most, mut most_pending, mut most_bytes) = (0, 0, 0);
-    // 40 times everything, in hundreds of memtables.
-    let rounds = setting("HELENUS_LOAD_ROUNDS", 40);
+    let (mut peak_sstables, mut peak_pending, mut peak_bytes) = (0, 0, 0);
+    // Overwrite the data set 40 times, which takes hundreds of flushes.
+    let rounds = env_or("HELENUS_LOAD_ROUNDS", 40);
     overwrite(&db, rounds * PARTITIONS * ROWS, 20, |_, _| {
         let stats = db.engine().table_stats(TABLE).unwrap();
-        most = most.max(stats.sstables);
-        most_pending = most_pending.max(stats.compactions_pending);
-        most_bytes = most_bytes.max(stats.sstable_bytes);
+        peak_sstables = peak_sstables.max(stats.sstables);
+        peak_pending = peak_pending.max(stats.compactions_pending);
+        peak_bytes = peak_bytes.max(stats.sstable_bytes);
     });
     settle(&db);
     let settled = db.engine().table_stats(TABLE).unwrap();
@@ -97,51 +102,54 @@ fn under_random_overwrites_files_and_space_stay_bounded() {
     let written = metrics.compaction_bytes_written.get() as f64;
     let amplification = (flushed + written) / flushed;
     println!(
-        "{} flushes, {} compactions; at most {most} SSTables, {most_pending} compactions waiting, \
+        "{} flushes, {} compactions; at most {peak_sstables} SSTables, {peak_pending} compactions pending, \
          {:.2} x live; settled: {} SSTables, space {space:.2} x live; written {:.2} x flushed; \
          live {:.1} x flush",
         metrics.flushes.get(),
         metrics.compactions.get(),
-        most_bytes as f64 / live.sstable_bytes as f64,
+        peak_bytes as f64 / live.sstable_bytes as f64,
         settled.sstables,
         amplification,
         live.sstable_bytes as f64 * metrics.flushes.get() as f64 / flushed,
     );
     assert!(metrics.flushes.get() > 50 && metrics.compactions.get() > 10);
     assert!(metrics.compaction_bytes_read.get() > 0 && written > 0.0);
-    assert!(most <= 24 && most_pending <= 4, "{most} SSTables, {most_pending} waiting");
-    assert!(space <= 1.5, "{space:.2} times the live data on disk");
-    // What RocksDB's levels write for a table of ten memtables.
-    assert!(amplification <= 6.5, "{amplification:.2} times what was flushed");
+    assert!(
+        peak_sstables <= 24 && peak_pending <= 4,
+        "{peak_sstables} SSTables, {peak_pending} pending"
+    );
+    assert!(space <= 1.5, "space amplification {space:.2}");
+    // The write amplification of RocksDB's leveled compaction for a table of ten memtables.
+    assert!(amplification <= 6.5, "write amplification {amplification:.2}");
     let (start, end) = (PartitionBound::Min, PartitionBound::Max);
     let command = ReadCommand::new(TABLE, Partitions::Range { start, end }, db.now());
-    let found = read(db.engine(), &command, Cuts::NONE).unwrap();
-    let rows: usize = found.iter().map(|partition| partition.rows.len()).sum();
+    let partitions = read(db.engine(), &command, Paging::NONE).unwrap();
+    let rows: usize = partitions.iter().map(|partition| partition.rows.len()).sum();
     assert_eq!(rows as u64, PARTITIONS * ROWS);
 }
 
 #[test]
-fn slices_of_background_work_are_short() {
+fn background_job_steps_are_short() {
     let db = db();
-    // Those that used their whole budget: the others began or ended a job.
-    let mut slices: Vec<Duration> = Vec::new();
-    let mut look = |took| slices.push(took);
-    overwrite(&db, 4 * PARTITIONS * ROWS, 10, |step, took| match step {
-        JobStep::Again if took > Duration::from_micros(50) => look(took),
+    // Record only steps that used their whole budget; the others started or finished a job.
+    let mut durations: Vec<Duration> = Vec::new();
+    let mut on_step = |elapsed| durations.push(elapsed);
+    overwrite(&db, 4 * PARTITIONS * ROWS, 10, |step, elapsed| match step {
+        JobStep::Again if elapsed > Duration::from_micros(50) => on_step(elapsed),
         _ => {}
     });
-    slices.sort();
-    let share = |part: usize| slices[slices.len() * part / 1000];
+    durations.sort();
+    let quantile = |per_mille: usize| durations[durations.len() * per_mille / 1000];
     println!(
-        "{} slices: median {:?}, 99 % {:?}, 99.9 % {:?}, longest {:?}",
-        slices.len(),
-        share(500),
-        share(990),
-        share(999),
-        slices.last().unwrap(),
+        "{} steps: median {:?}, 99 % {:?}, 99.9 % {:?}, longest {:?}",
+        durations.len(),
+        quantile(500),
+        quantile(990),
+        quantile(999),
+        durations.last().unwrap(),
     );
-    assert!(slices.len() > 50, "{} slices", slices.len());
-    // A millisecond, and as much again for a build with checks on a machine that others use too:
-    // single slices are interrupted there, so not all of them can be held to it.
-    assert!(share(500) <= Duration::from_millis(2), "{:?}", share(500));
+    assert!(durations.len() > 50, "{} steps", durations.len());
+    // The target is 1 ms, doubled for debug builds on shared machines. Individual steps can be
+    // preempted, so only the median is checked.
+    assert!(quantile(500) <= Duration::from_millis(2), "{:?}", quantile(500));
 }

@@ -1,8 +1,8 @@
-//! A scripted workload whose every outcome is known: records that touch two tables, deletions, a
-//! truncation, flushes and compactions with writes in between, snapshots, restarts.
+//! A deterministic workload for crash tests: two-table records, deletions, truncations, flushes and
+//! compactions interleaved with writes, snapshots and restarts.
 //!
-//! After a crash the two tables must show what some first part of the script would have left, at
-//! least as much as was promised, and of every record both halves or none.
+//! After a crash, the tables must match some prefix of the script that includes every acknowledged
+//! event, and each record must be applied to both tables or neither.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::collections::BTreeSet;
@@ -16,27 +16,27 @@ use helenus_storage::model::{
     Cell, ColumnId, Deletion, Liveness, LogPosition, MutationBuilder, PartitionBound, RowBuilder,
     TableId,
 };
-use helenus_storage::options::PlantedFault;
+use helenus_storage::options::InjectedFault;
 use helenus_storage::{
     Budget, Durability, Error, JobKind, JobStep, Options, Partitions, ReadCommand, Result,
-    SnapshotFile, TableOptions, Write, restore,
+    SnapshotFile, TableOptions, WriteOutcome, restore,
 };
 
-use crate::collect::{Cuts, read};
-use crate::harness::{Db, KEYSPACE, key, small_options};
+use crate::collect::{Paging, read};
+use crate::harness::{KEYSPACE, TestDb, key, small_options};
 
-/// The table that is truncated on the way.
+/// The table that the script truncates.
 pub(crate) const FIRST: TableId = TableId(1);
-/// The one that is not.
+/// The table that is never truncated.
 pub(crate) const SECOND: TableId = TableId(2);
-/// The first of those that come and go.
-const PASSING: TableId = TableId(3);
+/// First id of the temporary tables that the script creates and drops.
+const TEMPORARY: TableId = TableId(3);
 
 const GRACE_SECONDS: i64 = 100;
 /// A row that the script never writes.
 const LAST_ROW: u32 = 0xff00;
 
-/// What the script has asked for, in order.
+/// An operation issued by the script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Event {
     Put(u32),
@@ -44,52 +44,52 @@ enum Event {
     TruncateFirst,
 }
 
-/// The script as far as it has come.
+/// State of a script run.
 pub(crate) struct Script {
-    pub(crate) db: Db,
+    pub(crate) db: TestDb,
     events: Vec<(Event, Option<LogPosition>)>,
-    /// So many of the events were promised to survive what is about to happen.
-    promised: usize,
-    /// Only the sync of the log promises anything: power may be cut.
-    counts_durable: bool,
+    /// Number of leading events that must survive a crash.
+    guaranteed: usize,
+    /// Whether only synced records are guaranteed, as after a power loss.
+    requires_durable: bool,
     next: u32,
-    /// Rounds after the first part.
+    /// Number of rounds after the fixed prologue.
     rounds: u32,
-    /// The newest snapshot that is whole, and how many events were before it.
+    /// The latest complete snapshot, and the number of events that precede it.
     snapshot: Option<(Vec<SnapshotFile>, usize)>,
 }
 
-/// Rows of both tables that a reader finds, by number.
+/// Row numbers present in each of the two tables.
 type Rows = (BTreeSet<u32>, BTreeSet<u32>);
 
 impl Script {
     pub(crate) fn new(
         seed: u64,
         durability: Durability,
-        power: bool,
+        loses_power: bool,
         rounds: u32,
-        fault: Option<PlantedFault>,
+        fault: Option<InjectedFault>,
     ) -> Script {
         let options = Options {
             durability,
             segment_bytes: 2 << 10,
             memtable_shards: 1,
-            planted_fault: fault,
+            injected_fault: fault,
             ..small_options()
         };
         let table = TableOptions { gc_grace_seconds: GRACE_SECONDS, ..TableOptions::default() };
-        let db = Db::new(seed, options, &[(FIRST, table.clone()), (SECOND, table)]);
-        let counts_durable = power || durability.answers_when_durable();
+        let db = TestDb::new(seed, options, &[(FIRST, table.clone()), (SECOND, table)]);
+        let requires_durable = loses_power || durability.acknowledges_after_sync();
         let (events, snapshot) = (Vec::new(), None);
-        Script { db, events, promised: 0, counts_durable, next: 0, rounds, snapshot }
+        Script { db, events, guaranteed: 0, requires_durable, next: 0, rounds, snapshot }
     }
 
     pub(crate) fn disk(&self) -> &FaultyDisk {
         &self.db.disk
     }
 
-    /// Plays the script to its end, or to the first error.
-    pub(crate) fn play(&mut self) -> Result<()> {
+    /// Runs the script to its end or first error.
+    pub(crate) fn run(&mut self) -> Result<()> {
         self.db.open()?;
         self.puts(12)?;
         self.job(JobKind::Flush, 3)?;
@@ -99,7 +99,7 @@ impl Script {
         self.db.engine().compact(FIRST)?;
         self.db.engine().compact(SECOND)?;
         self.job(JobKind::Compaction, 4)?;
-        self.passing_table()?;
+        self.create_and_drop_table()?;
         self.truncate()?;
         self.puts(6)?;
         self.job(JobKind::Flush, 1)?;
@@ -116,7 +116,7 @@ impl Script {
         (0..self.rounds).try_for_each(|round| self.round(round))
     }
 
-    /// Some writes and a flush among them, then one of what else there is.
+    /// Runs writes and a flush, followed by one of the other operations.
     fn round(&mut self, round: u32) -> Result<()> {
         self.puts(7)?;
         self.job(JobKind::Flush, 2)?;
@@ -127,7 +127,7 @@ impl Script {
             1 => self.snapshot(),
             2 => self.kill(),
             4 => {
-                self.passing_table()?;
+                self.create_and_drop_table()?;
                 self.truncate()
             }
             _ => {
@@ -137,45 +137,45 @@ impl Script {
         }
     }
 
-    /// All that may be purged is.
+    /// Compacts `table` after the grace period has passed.
     fn compact(&mut self, table: TableId) -> Result<()> {
         self.db.clock.advance(Duration::from_secs(1000));
         self.db.engine().compact(table)?;
         self.job(JobKind::Compaction, 3)
     }
 
-    /// The process is killed, with some writes that no SSTable has, and started again.
+    /// Kills and restarts the process with unflushed writes.
     fn kill(&mut self) -> Result<()> {
         self.puts(2)?;
-        if self.disk().is_off() {
-            return Err(Error::invalid("there is no power"));
+        if self.disk().is_powered_off() {
+            return Err(Error::invalid("the disk is powered off"));
         }
         self.disk().crash_process();
-        self.db.forget();
+        self.db.drop_engine();
         self.db.open()
     }
 
-    /// A snapshot, taken while writes go on.
+    /// Takes a snapshot concurrently with writes.
     fn snapshot(&mut self) -> Result<()> {
         let dir = format!("/snapshots/{}", self.events.len());
-        let io = |error| Error::io("making a directory for a snapshot", Path::new(&dir), error);
+        let io = |error| Error::io("creating a snapshot directory", Path::new(&dir), error);
         let targets =
             [FIRST, SECOND].map(|table| (table, Path::new(&dir).join(table.0.to_string())));
         for (_, target) in &targets {
             self.disk().create_dir_all(target).map_err(io)?;
-            let mut above = target.ancestors().skip(1);
-            above.try_for_each(|dir| self.disk().sync_dir(dir)).map_err(io)?;
+            let mut ancestors = target.ancestors().skip(1);
+            ancestors.try_for_each(|dir| self.disk().sync_dir(dir)).map_err(io)?;
         }
         let before = self.events.len();
         let snapshot = self.db.engine().begin_snapshot(&targets)?;
         self.job(JobKind::Flush, 1)?;
         let files =
-            snapshot.poll().unwrap_or_else(|| Err(Error::invalid("an unfinished snapshot")));
+            snapshot.poll().unwrap_or_else(|| Err(Error::invalid("the snapshot did not complete")));
         self.snapshot = Some((files?, before));
         Ok(())
     }
 
-    /// Records without an answer yet, then a turn of the log's job that answers them.
+    /// Writes `count` rows, syncing the log after every third and at the end.
     fn puts(&mut self, count: u32) -> Result<()> {
         for n in 0..count {
             let number = self.next;
@@ -200,50 +200,53 @@ impl Script {
         let timestamp = 1000 + self.events.len() as i64;
         let now = self.db.now();
         let mutations = [FIRST, SECOND].map(|table| mutation(table, event, timestamp, now));
-        // From here on the record may be there or not.
+        // From here on, the record may or may not survive a crash.
         self.events.push((event, None));
         match self.db.engine().write(&[&mutations[0], &mutations[1]])? {
-            Write::Done { position, .. } => {
+            WriteOutcome::Done { position, .. } => {
                 if let Some(last) = self.events.last_mut() {
                     last.1 = Some(position);
                 }
                 Ok(())
             }
-            Write::Full => Err(Error::invalid("the script is too small to fill anything")),
+            WriteOutcome::Full => Err(Error::invalid("unexpected Write::Full")),
         }
     }
 
-    /// Lets the log's job answer everything, and counts what was promised.
+    /// Runs the log job until all writes are acknowledged, and updates `guaranteed`.
     fn sync(&mut self) -> Result<()> {
         let last = self.events.iter().filter_map(|(_, position)| *position).max();
         let synced = self.db.sync_until(last);
-        self.count_promises();
+        self.update_guaranteed();
         synced
     }
 
-    fn count_promises(&mut self) {
+    fn update_guaranteed(&mut self) {
         let engine = self.db.engine();
-        let reached =
-            if self.counts_durable { engine.durable_position() } else { engine.answer_position() };
-        let kept = self
+        let watermark = if self.requires_durable {
+            engine.durable_position()
+        } else {
+            engine.acknowledged_position()
+        };
+        let last_safe = self
             .events
             .iter()
-            .rposition(|(_, position)| position.is_some_and(|position| position <= reached));
-        self.promised = self.promised.max(kept.map_or(0, |index| index + 1));
+            .rposition(|(_, position)| position.is_some_and(|position| position <= watermark));
+        self.guaranteed = self.guaranteed.max(last_safe.map_or(0, |index| index + 1));
     }
 
-    /// Runs a job in small slices with a write every so often, so many in all.
+    /// Runs jobs of one kind in small steps, interleaving `writes` writes.
     fn job(&mut self, kind: JobKind, writes: u32) -> Result<()> {
-        let mut left = writes;
+        let mut remaining = writes;
         if kind == JobKind::Flush {
             self.db.engine().flush(None)?;
         }
         while let Some(mut job) = self.db.engine().next_job(kind) {
             loop {
                 let step = job.step(&mut Budget::new(4))?;
-                self.count_promises();
-                if left > 0 {
-                    left -= 1;
+                self.update_guaranteed();
+                if remaining > 0 {
+                    remaining -= 1;
                     self.puts(1)?;
                 }
                 match step {
@@ -261,76 +264,79 @@ impl Script {
     fn truncate(&mut self) -> Result<()> {
         self.events.push((Event::TruncateFirst, None));
         self.db.engine().truncate(FIRST, 1)?;
-        self.promised = self.promised.max(self.events.len());
-        if self.counts_durable {
-            // Truncating makes nothing else durable: what was promised of the rest stays.
-            let rest = self.events.iter().rposition(|(_, position)| {
+        self.guaranteed = self.guaranteed.max(self.events.len());
+        if self.requires_durable {
+            // A truncation does not make earlier records durable, so sync them if necessary.
+            let last_durable = self.events.iter().rposition(|(_, position)| {
                 position.is_some_and(|position| position <= self.db.engine().durable_position())
             });
-            let is_all = rest.is_some_and(|rest| rest + 2 >= self.events.len());
-            if !is_all {
+            let all_durable =
+                last_durable.is_some_and(|last_durable| last_durable + 2 >= self.events.len());
+            if !all_durable {
                 self.sync()?;
             }
         }
         Ok(())
     }
 
-    fn passing_table(&mut self) -> Result<()> {
+    fn create_and_drop_table(&mut self) -> Result<()> {
         let engine = self.db.engine().clone();
-        // An id is used once.
-        let table = TableId(PASSING.0 + self.events.len() as u32);
+        // Table ids cannot be reused.
+        let table = TableId(TEMPORARY.0 + self.events.len() as u32);
         engine.create_table(table, KEYSPACE, TableOptions::default())?;
         let mutation = mutation(table, Event::Put(0), 1, self.db.now());
-        let Write::Done { position, .. } = engine.write(&[&mutation])? else {
-            return Err(Error::invalid("the script is too small to fill anything"));
+        let WriteOutcome::Done { position, .. } = engine.write(&[&mutation])? else {
+            return Err(Error::invalid("unexpected Write::Full"));
         };
         self.db.sync_until(Some(position))?;
         engine.drop_table(table)
     }
 
-    /// Opens what the crash has left and compares. What is wrong, if anything is.
+    /// Reopens the engine after a crash and checks its contents. Returns a description of any
+    /// violation.
     pub(crate) fn verify(&mut self) -> std::result::Result<(), String> {
-        self.db.forget();
+        self.db.drop_engine();
         self.db.open().map_err(|error| format!("cannot open: {error}"))?;
-        let found = self.rows().map_err(|error| format!("cannot read: {error}"))?;
+        let actual = self.rows().map_err(|error| format!("cannot read: {error}"))?;
         let outcomes: Vec<Rows> =
-            (self.promised..=self.events.len()).map(|count| self.after(count)).collect();
-        let is_truncating = (self.promised..self.events.len())
+            (self.guaranteed..=self.events.len()).map(|count| self.state_after(count)).collect();
+        let is_truncating = (self.guaranteed..self.events.len())
             .any(|index| self.events[index].0 == Event::TruncateFirst);
-        let is_right = outcomes.contains(&found)
-            // A truncation is durable before the log's records that came before it.
-            || is_truncating && found.0.is_empty() && outcomes.iter().any(|o| o.1 == found.1);
-        if !is_right {
+        let is_valid = outcomes.contains(&actual)
+            // A truncation can become durable before the log records that precede it.
+            || is_truncating && actual.0.is_empty() && outcomes.iter().any(|o| o.1 == actual.1);
+        if !is_valid {
             return Err(format!(
-                "found {found:?}, promised {:?}, at most {:?}",
+                "found {actual:?}, expected at least {:?}, at most {:?}",
                 outcomes.first(),
                 outcomes.last()
             ));
         }
-        self.check_snapshot().map_err(|error| format!("the snapshot: {error}"))?;
-        self.check_alive(&found).map_err(|error| format!("not usable afterwards: {error}"))
+        self.check_snapshot().map_err(|error| format!("snapshot: {error}"))?;
+        self.check_usable(&actual).map_err(|error| format!("unusable after recovery: {error}"))
     }
 
-    /// The newest snapshot can be restored, and has what was written before it.
+    /// Checks that the latest snapshot restores to exactly the state at which it was taken.
     fn check_snapshot(&self) -> Result<()> {
         let Some((files, before)) = &self.snapshot else { return Ok(()) };
         let disk: Arc<dyn Disk> = Arc::new(self.db.disk.for_process());
-        let of = |table| files.iter().filter(move |f| f.table == table).map(|f| f.path.clone());
-        let tables = [FIRST, SECOND].map(|table| (table, KEYSPACE, of(table).collect()));
+        let paths = |table| files.iter().filter(move |f| f.table == table).map(|f| f.path.clone());
+        let tables = [FIRST, SECOND].map(|table| (table, KEYSPACE, paths(table).collect()));
         let options = Options { dir: "/restored".into(), ..self.db.options.clone() };
         restore(&disk, Arc::new(SeededRandom::new(99)), &options.dir, &tables)?;
-        let mut restored = Db::on(self.db.disk.clone(), 99, options, &[]).with_tables_of(&self.db);
+        let mut restored =
+            TestDb::with_disk(self.db.disk.clone(), 99, options, &[]).with_tables_of(&self.db);
         restored.open()?;
-        let rows = (rows_of(&restored, FIRST)?, rows_of(&restored, SECOND)?);
-        let expected = self.after(*before);
+        let rows = (row_numbers(&restored, FIRST)?, row_numbers(&restored, SECOND)?);
+        let expected = self.state_after(*before);
         if rows != expected {
             return Err(Error::invalid(format!("{rows:?} instead of {expected:?}")));
         }
         Ok(())
     }
 
-    /// The database takes writes, flushes, compacts and opens again.
-    fn check_alive(&mut self, found: &Rows) -> Result<()> {
+    /// Checks that the recovered engine can write, flush, compact and reopen.
+    fn check_usable(&mut self, actual: &Rows) -> Result<()> {
         let mutations = [FIRST, SECOND]
             .map(|table| mutation(table, Event::Put(LAST_ROW), 1 << 40, self.db.now()));
         self.db.write(&[&mutations[0], &mutations[1]])?;
@@ -338,7 +344,7 @@ impl Script {
         self.db.compact()?;
         self.db.close()?;
         self.db.open()?;
-        let mut expected = found.clone();
+        let mut expected = actual.clone();
         expected.0.insert(LAST_ROW);
         expected.1.insert(LAST_ROW);
         let rows = self.rows()?;
@@ -348,8 +354,8 @@ impl Script {
         Ok(())
     }
 
-    /// What the first `count` events leave.
-    fn after(&self, count: usize) -> Rows {
+    /// Returns the expected rows after the first `count` events.
+    fn state_after(&self, count: usize) -> Rows {
         let (mut first, mut second) = (BTreeSet::new(), BTreeSet::new());
         for (event, _) in &self.events[..count] {
             match event {
@@ -368,27 +374,27 @@ impl Script {
     }
 
     fn rows(&self) -> Result<Rows> {
-        Ok((rows_of(&self.db, FIRST)?, rows_of(&self.db, SECOND)?))
+        Ok((row_numbers(&self.db, FIRST)?, row_numbers(&self.db, SECOND)?))
     }
 }
 
-/// The numbers of all rows of a table; a row must be where and what its number says.
-pub(crate) fn rows_of(db: &Db, table: TableId) -> Result<BTreeSet<u32>> {
+/// Returns the numbers of all rows of a table, checking each row's key and value.
+pub(crate) fn row_numbers(db: &TestDb, table: TableId) -> Result<BTreeSet<u32>> {
     let (start, end) = (PartitionBound::Min, PartitionBound::Max);
     let command = ReadCommand::new(table, Partitions::Range { start, end }, db.now());
     let mut rows = BTreeSet::new();
-    for partition in read(db.engine(), &command, Cuts::NONE)? {
+    for partition in read(db.engine(), &command, Paging::NONE)? {
         for (position, row) in partition.rows {
             let number = u32::from(position[1]) << 8 | u32::from(position[2]);
-            assert_eq!(row.cells[0].3.0, value(number), "row {number} has another's value");
-            assert_eq!(partition.key, key_of(table, number));
+            assert_eq!(row.cells[0].3.0, value(number), "row {number} has the wrong value");
+            assert_eq!(partition.key, key_for(table, number));
             assert!(rows.insert(number));
         }
     }
     Ok(rows)
 }
 
-fn key_of(table: TableId, number: u32) -> helenus_storage::model::PartitionKey {
+fn key_for(table: TableId, number: u32) -> helenus_storage::model::PartitionKey {
     key((number % 5 + table.0) as u8)
 }
 
@@ -406,7 +412,7 @@ fn mutation(table: TableId, event: Event, timestamp: i64, now: i64) -> Vec<u8> {
     } else {
         row.deletion(Deletion::new(timestamp, now));
     }
-    let key = key_of(table, number);
+    let key = key_for(table, number);
     let mut mutation = MutationBuilder::new(KEYSPACE, key.as_ref());
     let position = [0x30, (number >> 8) as u8, number as u8, 0x80];
     mutation.table(table).row(&position, &row.finish().unwrap());

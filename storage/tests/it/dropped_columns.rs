@@ -2,13 +2,13 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use helenus_storage::model::{Cell, ColumnDrop, ColumnId, Deletion, DroppedColumns, RowBuilder};
-use helenus_storage::read::Read;
+use helenus_storage::read::ReadStatus;
 use helenus_storage::replica::{ReplicaCommand, ReplicaRead};
 use helenus_storage::{Budget, CompactionOptions, TableOptions};
 
-use crate::collect::{Cuts, read};
-use crate::harness::{Db, small_options};
-use crate::paths::{TABLE, mutation, one, position};
+use crate::behaviors::{TABLE, mutation, position, read_partition};
+use crate::collect::{Paging, read};
+use crate::harness::{TestDb, small_options};
 
 const COLUMN: ColumnId = ColumnId(1);
 const DROPPED_AT: i64 = 20;
@@ -18,19 +18,19 @@ fn options(dropped_columns: DroppedColumns) -> TableOptions {
     TableOptions { compaction, dropped_columns, ..TableOptions::default() }
 }
 
-fn open() -> Db {
-    let mut db = Db::new(1, small_options(), &[(TABLE, options(DroppedColumns::NONE))]);
+fn open() -> TestDb {
+    let mut db = TestDb::new(1, small_options(), &[(TABLE, options(DroppedColumns::NONE))]);
     db.open().unwrap();
     db
 }
 
-fn drop_column(db: &Db, is_readded: bool) {
+fn drop_column(db: &TestDb, is_readded: bool) {
     let drop = ColumnDrop { column: COLUMN, timestamp: DROPPED_AT, is_readded };
     db.engine().alter_table(TABLE, options(DroppedColumns::new([drop]))).unwrap();
 }
 
 /// Writes a collection element to a new row of partition 0 and to its static row.
-fn write_element(db: &Db, timestamp: i64) {
+fn write_element(db: &TestDb, timestamp: i64) {
     let path = timestamp.to_be_bytes();
     let mut row = RowBuilder::new();
     if timestamp <= DROPPED_AT {
@@ -45,10 +45,11 @@ fn write_element(db: &Db, timestamp: i64) {
     db.write(&[&mutation]).unwrap();
 }
 
-fn page(db: &Db, keeps_purgeable: bool) -> Vec<u8> {
-    let command = ReplicaCommand { keeps_purgeable, ..ReplicaCommand::new(one(db, 0)) };
+fn page(db: &TestDb, keeps_purgeable: bool) -> Vec<u8> {
+    let command = ReplicaCommand { keeps_purgeable, ..ReplicaCommand::new(read_partition(db, 0)) };
     let (mut read, mut budget) = (ReplicaRead::new(command), Budget::UNLIMITED);
-    while let Read::NeedsBlocks(blocks) = db.engine().read_replica(&mut read, &mut budget).unwrap()
+    while let ReadStatus::NeedsBlocks(blocks) =
+        db.engine().read_replica(&mut read, &mut budget).unwrap()
     {
         db.engine().fetch_replica(blocks, &mut read).unwrap();
     }
@@ -56,8 +57,8 @@ fn page(db: &Db, keeps_purgeable: bool) -> Vec<u8> {
 }
 
 #[track_caller]
-fn assert_same_reads(db: &Db, expected: &Db, layout: &str) {
-    let local = |db: &Db| read(db.engine(), &one(db, 0), Cuts::NONE).unwrap();
+fn assert_same_reads(db: &TestDb, expected: &TestDb, layout: &str) {
+    let local = |db: &TestDb| read(db.engine(), &read_partition(db, 0), Paging::NONE).unwrap();
     assert_eq!(local(db), local(expected), "{layout}");
     assert_eq!(page(db, false), page(expected, false), "{layout}");
 }

@@ -1,5 +1,5 @@
-//! What operations are in the engine's terms: writes as mutations, reads as commands; and what the
-//! model says that a read must find.
+//! Translates model test operations into mutations and read commands, and computes expected
+//! results.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use helenus_storage::model::{
@@ -8,24 +8,24 @@ use helenus_storage::model::{
 };
 use helenus_storage::{Partitions, ReadCommand};
 
-use crate::collect::PartitionOut;
+use crate::collect::ResultPartition;
 use crate::harness::{KEYSPACE, key};
-use crate::model::{Model, Question, bound, counter_id, position};
-use crate::ops::{COUNTER_COLUMN, CellOp, Keys, Part, ReadOp, Value, WriteOp};
+use crate::model::{Model, ModelQuery, bound, counter_id, position};
+use crate::ops::{COUNTER_COLUMN, CellOp, Keys, ReadOp, Update, Value, WriteOp};
 
-/// Applies a write, made when the wall clock showed `wall_micros`, to the model and gives its
-/// bytes. `now` is the same in seconds.
+/// Applies a write to the model and returns the encoded mutation. `wall_micros` is the wall clock
+/// time, and `now` is the same time in seconds.
 pub(crate) fn encode(model: &mut Model, write: &WriteOp, wall_micros: i64, now: i64) -> Vec<u8> {
     let key = key(write.key);
     let timestamp = wall_micros + write.timestamp_offset;
     let mut builder = MutationBuilder::new(KEYSPACE, key.as_ref());
     let table = builder.table(write.table);
-    for part in &write.parts {
-        if let Part::Count(prefix, host, delta) = part {
-            if model.is_dead_counter(&key, prefix) {
+    for update in &write.updates {
+        if let Update::Increment(prefix, host, delta) = update {
+            if model.is_counter_deleted(&key, prefix) {
                 continue;
             }
-            let shard = model.count(&key, prefix, *host, *delta, timestamp);
+            let shard = model.increment(&key, prefix, *host, *delta, timestamp);
             let mut value = Vec::new();
             shard.encode(&mut value);
             assert_eq!(shard.id, counter_id(*host));
@@ -34,30 +34,30 @@ pub(crate) fn encode(model: &mut Model, write: &WriteOp, wall_micros: i64, now: 
             table.row(&position(prefix), &row.finish().unwrap());
             continue;
         }
-        model.write(&key, part, timestamp, now);
+        model.write(&key, update, timestamp, now);
         let deletion = Deletion::new(timestamp, now);
-        match part {
-            Part::Static(cells) => {
-                let row = row_of(None, None, cells, timestamp, now);
+        match update {
+            Update::Static(cells) => {
+                let row = build_row(None, None, cells, timestamp, now);
                 table.static_row(&row).unwrap();
             }
-            Part::Row(prefix, ttl, cells) => {
+            Update::Row(prefix, ttl, cells) => {
                 let liveness =
                     ttl.map(|ttl| Liveness::expiring(timestamp, ttl, now + i64::from(ttl)));
-                let row = row_of(liveness, None, cells, timestamp, now);
+                let row = build_row(liveness, None, cells, timestamp, now);
                 table.row(&position(prefix), &row);
             }
-            Part::Overwrite(prefix, cells) => {
+            Update::Overwrite(prefix, cells) => {
                 let before = Some(Deletion::new(timestamp - 1, now));
-                let row = row_of(None, before, cells, timestamp, now);
+                let row = build_row(None, before, cells, timestamp, now);
                 table.row(&position(prefix), &row);
             }
-            Part::RowDeletion(prefix) => {
+            Update::RowDeletion(prefix) => {
                 let mut row = RowBuilder::new();
                 row.deletion(deletion);
                 table.row(&position(prefix), &row.finish().unwrap());
             }
-            Part::Range(start, end) => {
+            Update::Range(start, end) => {
                 let range = PositionRange {
                     start: Slice::from(bound(start)),
                     end: Slice::from(bound(end)),
@@ -66,21 +66,21 @@ pub(crate) fn encode(model: &mut Model, write: &WriteOp, wall_micros: i64, now: 
                     table.range_tombstone(&range, deletion);
                 }
             }
-            Part::PartitionDeletion => {
+            Update::PartitionDeletion => {
                 table.partition_deletion(deletion);
             }
-            Part::CounterDeletion(prefix) => {
+            Update::CounterDeletion(prefix) => {
                 let mut row = RowBuilder::new();
                 row.cell(Cell::counter_tombstone(ColumnId(COUNTER_COLUMN), timestamp, now));
                 table.row(&position(prefix), &row.finish().unwrap());
             }
-            Part::Count(..) => {}
+            Update::Increment(..) => {}
         }
     }
     builder.finish().unwrap()
 }
 
-fn row_of(
+fn build_row(
     liveness: Option<Liveness>,
     column_deletion: Option<Deletion>,
     cells: &[CellOp],
@@ -111,29 +111,29 @@ fn row_of(
     row.sort_and_finish().unwrap()
 }
 
-/// The read in the engine's terms, of the partitions that `model` has.
-pub(crate) fn command_of(op: &ReadOp, model: &Model, now: i64) -> ReadCommand {
+/// Returns the read command for `op`.
+pub(crate) fn read_command(op: &ReadOp, model: &Model, now: i64) -> ReadCommand {
     let range = |(start, end): &(Vec<u8>, Vec<u8>)| PositionRange {
         start: Slice::copy(start),
         end: Slice::copy(end),
     };
     let columns = op.columns.as_ref().map_or(ColumnSet::All, |columns| {
-        ColumnSet::of(columns.iter().map(|column| ColumnId(*column)))
+        ColumnSet::new(columns.iter().map(|column| ColumnId(*column)))
     });
     ReadCommand {
-        slices: slices_of(op).iter().map(range).collect(),
+        slices: resolve_slices(op).iter().map(range).collect(),
         reversed: op.reversed,
         columns,
         rows_per_partition_max: op.limit,
         distinct: op.distinct,
-        ..ReadCommand::new(op.table, partitions_of(op, model).0, now)
+        ..ReadCommand::new(op.table, resolve_partitions(op, model).0, now)
     }
 }
 
-/// What the read must find.
-pub(crate) fn expected(op: &ReadOp, model: &Model, now: i64) -> Vec<PartitionOut> {
-    let slices = slices_of(op);
-    let question = Question {
+/// Returns the result that the model predicts for `op`.
+pub(crate) fn expected(op: &ReadOp, model: &Model, now: i64) -> Vec<ResultPartition> {
+    let slices = resolve_slices(op);
+    let query = ModelQuery {
         slices: &slices,
         reversed: op.reversed,
         columns: op.columns.as_deref(),
@@ -141,11 +141,11 @@ pub(crate) fn expected(op: &ReadOp, model: &Model, now: i64) -> Vec<PartitionOut
         distinct: op.distinct,
         now,
     };
-    let (_, keys) = partitions_of(op, model);
-    keys.iter().filter_map(|key| model.read(key, &question)).collect()
+    let (_, keys) = resolve_partitions(op, model);
+    keys.iter().filter_map(|key| model.read(key, &query)).collect()
 }
 
-fn partitions_of(op: &ReadOp, model: &Model) -> (Partitions, Vec<PartitionKey>) {
+fn resolve_partitions(op: &ReadOp, model: &Model) -> (Partitions, Vec<PartitionKey>) {
     match &op.keys {
         Keys::One(n) => (Partitions::One(key(*n)), vec![key(*n)]),
         Keys::Many(numbers) => {
@@ -177,8 +177,8 @@ fn partitions_of(op: &ReadOp, model: &Model) -> (Partitions, Vec<PartitionKey>) 
     }
 }
 
-/// Ascending, disjoint slices from the ends that an operation names.
-fn slices_of(op: &ReadOp) -> Vec<(Vec<u8>, Vec<u8>)> {
+/// Pairs the operation's bounds into ascending, disjoint slices.
+fn resolve_slices(op: &ReadOp) -> Vec<(Vec<u8>, Vec<u8>)> {
     let Some(ends) = &op.slices else { return vec![(vec![0x00], vec![0xFF])] };
     let mut ends: Vec<Vec<u8>> = ends.iter().map(bound).collect();
     ends.sort();

@@ -1,8 +1,8 @@
-//! The worked examples in docs/format are true: each dump decodes to what the text says.
+//! Checks the worked examples in docs/format against the decoders.
 //!
-//! A dump stands in a block fenced as `hex`. Each line is bytes, then a field with its type and
-//! value, then perhaps a remark, separated by `|`. Every line is decoded by itself, and all of
-//! them together by the engine.
+//! Each dump is a fenced `hex` block. A line holds bytes, a typed field with its value, and an
+//! optional remark, separated by `|`. Each line is decoded separately, and the whole dump is
+//! decoded by the engine.
 #![expect(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -13,9 +13,11 @@
 use helenus_platform::codec::Reader;
 use helenus_storage::model::{
     Cell, ColumnId, ColumnSet, Deletion, Entry, KeyspaceId, Liveness, MutationRef, PartitionBound,
-    PartitionHead, PartitionKeyRef, RowBuilder, RowRef, Slice, TableId, Token,
+    PartitionHeader, PartitionKeyRef, RowBuilder, RowRef, Slice, TableId, Token,
 };
-use helenus_storage::replica::{PageEnd, PageItem, PageReader, Place, Reach, ReplicaCommand};
+use helenus_storage::replica::{
+    PageEnd, PageItem, PageReader, PagingPosition, PartitionProgress, ReplicaCommand,
+};
 use helenus_storage::{Partitions, ReadCommand};
 
 const ROW: &str = include_str!("../../../docs/format/row.md");
@@ -28,10 +30,10 @@ const READ: &str = include_str!("../../../docs/format/replica-read.md");
 const T: i64 = 1_700_000_000_000_000;
 const NOW: i64 = 1_700_000_000;
 
-/// The bytes of the dump in a document, each line checked against its own field.
+/// Returns the bytes of a document's dump, checking each line against its annotation.
 fn dump(document: &str) -> Vec<u8> {
-    let (_, rest) = document.split_once("```hex\n").expect("a dump begins");
-    let (dump, _) = rest.split_once("```").expect("a dump ends");
+    let (_, rest) = document.split_once("missing hex block").expect("a dump begins");
+    let (dump, _) = rest.split_once("unterminated hex block").expect("a dump ends");
     let mut all = Vec::new();
     for line in dump.lines() {
         let mut parts = line.split('|');
@@ -61,7 +63,7 @@ fn check(ty: &str, value: &str, bytes: &[u8], line: &str) {
         }
         other => panic!("unknown type {other}: {line}"),
     };
-    assert!(reader.is_empty(), "bytes are left over: {line}");
+    assert!(reader.is_empty(), "trailing bytes: {line}");
     let expected = match value.strip_prefix("0x") {
         Some(hex) => i64::from_str_radix(hex, 16),
         None => value.parse(),
@@ -70,13 +72,13 @@ fn check(ty: &str, value: &str, bytes: &[u8], line: &str) {
 }
 
 #[test]
-fn the_row_is_what_its_document_says() {
+fn row_example_matches_decoder() {
     let bytes = dump(ROW);
     let row = RowRef::parse(&bytes).unwrap();
     row.validate().unwrap();
     assert_eq!(row.liveness(), Some(Liveness::new(T)));
     assert!(row.deletion().is_none());
-    assert_eq!(row.spelling(), Some(&b"1.00"[..]));
+    assert_eq!(row.original_key(), Some(&b"1.00"[..]));
     let entries: Vec<_> = row.entries().map(Result::unwrap).collect();
     let eye = Cell::expiring(ColumnId(7), T, 60, NOW + 60, b"blue").with_path(b"0eye\0");
     assert_eq!(
@@ -91,7 +93,7 @@ fn the_row_is_what_its_document_says() {
 }
 
 #[test]
-fn the_mutation_is_what_its_document_says() {
+fn mutation_example_matches_decoder() {
     let bytes = dump(MUTATION);
     let mutation = MutationRef::parse(&bytes).unwrap();
     mutation.validate().unwrap();
@@ -121,7 +123,7 @@ fn the_mutation_is_what_its_document_says() {
 }
 
 #[test]
-fn the_page_is_what_its_document_says() {
+fn page_example_matches_decoder() {
     let all = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
     let command = ReadCommand::new(TableId(12), all, NOW);
     let mut reader = PageReader::new(dump(PAGE), &command, None).unwrap();
@@ -129,7 +131,7 @@ fn the_page_is_what_its_document_says() {
     static_row.cell(Cell::live(ColumnId(9), T, b"s"));
     let mut row = RowBuilder::new();
     row.liveness(Liveness::new(T)).cell(Cell::live(ColumnId(4), T, b"Ada"));
-    let head = PartitionHead {
+    let head = PartitionHeader {
         key: PartitionKeyRef { token: Token(-4_069_959_284_402_364_209), key: b"k1" }.to_key(),
         deletion: Deletion::new(T - 1, NOW),
         static_row: Some(Slice::from(static_row.finish().unwrap())),
@@ -143,7 +145,7 @@ fn the_page_is_what_its_document_says() {
             position: at(b"\x30\x80\0\0\x07\x80"),
             row: Slice::from(row.finish().unwrap()),
         },
-        PageItem::PartitionEnd(Reach::Whole),
+        PageItem::PartitionEnd(PartitionProgress::Complete),
         PageItem::End(PageEnd::Complete),
     ];
     for item in expected {
@@ -152,15 +154,15 @@ fn the_page_is_what_its_document_says() {
 }
 
 #[test]
-fn the_command_is_what_its_document_says() {
+fn command_example_matches_codec() {
     let command = ReplicaCommand::decode(&dump(READ)).unwrap();
     let token = Token(-4_069_959_284_402_364_209);
     let key = PartitionKeyRef { token, key: b"k1" }.to_key();
     let mut read = ReadCommand::new(TableId(12), Partitions::One(key.clone()), NOW);
-    read.columns = ColumnSet::of([ColumnId(4), ColumnId(9)]);
+    read.columns = ColumnSet::new([ColumnId(4), ColumnId(9)]);
     read.tombstones_max = 100_000;
-    let reach = Reach::Upto(Slice::copy(b"\x30\x80\0\0\x07\x80\0"));
-    let from = Some(Place { key, reach, rows: 1 });
+    let reach = PartitionProgress::UpTo(Slice::copy(b"\x30\x80\0\0\x07\x80\0"));
+    let from = Some(PagingPosition { key, progress: reach, rows: 1 });
     let expected =
         ReplicaCommand { from, rows_max: 101, bytes_max: 1 << 20, ..ReplicaCommand::new(read) };
     assert_eq!(format!("{command:?}"), format!("{expected:?}"));
@@ -170,7 +172,7 @@ fn the_command_is_what_its_document_says() {
 }
 
 #[test]
-fn the_numbers_in_the_text_are_the_code_s() {
+fn documented_limits_match_constants() {
     let maximum = helenus_storage::model::mutation::MAX_MUTATION_BYTES;
     assert!(MUTATION.contains(&format!("({maximum} bytes)")));
     assert!(PAGE.contains(&format!("({} bytes)", helenus_storage::replica::PAGE_BYTES_MAX)));

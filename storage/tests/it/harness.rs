@@ -1,4 +1,4 @@
-//! An engine on a disk with faults, driven by hand: no thread, no time but the test's.
+//! Single-threaded test harness: an engine on a fault-injecting disk with a manual clock.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::path::{Path, PathBuf};
@@ -7,19 +7,19 @@ use std::time::Duration;
 
 use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::disk::FaultyDisk;
-use helenus_platform::fork::Drawn;
+use helenus_platform::fork::Interleaved;
 use helenus_platform::random::SeededRandom;
 use helenus_storage::model::{KeyspaceId, LogPosition, PartitionKey, Slice, TableId, Token};
 use helenus_storage::{
-    Budget, Durability, Engine, JobKind, JobStep, Options, Result, TableOptions, Write,
+    Budget, Durability, Engine, JobKind, JobStep, Options, Result, TableOptions, WriteOutcome,
 };
 
 pub(crate) const KEYSPACE: KeyspaceId = KeyspaceId(1);
 /// 2023-11-14, in seconds.
 pub(crate) const START: i64 = 1_700_000_000;
 
-/// An engine and what it stands on.
-pub(crate) struct Db {
+/// An engine with its disk, clock and configuration.
+pub(crate) struct TestDb {
     pub(crate) disk: FaultyDisk,
     pub(crate) clock: Arc<ManualClock>,
     pub(crate) random: Arc<SeededRandom>,
@@ -28,7 +28,8 @@ pub(crate) struct Db {
     pub(crate) engine: Option<Engine>,
 }
 
-/// Options small enough for everything to happen in a short test.
+/// Returns limits small enough for a short test to trigger flushes, compactions and segment
+/// recycling.
 pub(crate) fn small_options() -> Options {
     Options {
         host_id: [7; 16],
@@ -42,26 +43,26 @@ pub(crate) fn small_options() -> Options {
         block_bytes: 512,
         sstable_bytes_target: 64 << 10,
         sstable_bytes_min: 4 << 10,
-        // Replay in an order that no disk ever sees, and the same each time.
-        fork: Arc::new(Drawn::new(7, 3)),
+        // Replay in a shuffled but deterministic order.
+        fork: Arc::new(Interleaved::new(7, 3)),
         ..Options::new("/data/engine")
     }
 }
 
-impl Db {
-    pub(crate) fn new(seed: u64, options: Options, tables: &[(TableId, TableOptions)]) -> Db {
+impl TestDb {
+    pub(crate) fn new(seed: u64, options: Options, tables: &[(TableId, TableOptions)]) -> TestDb {
         let disk = FaultyDisk::new(seed);
-        Db::on(disk, seed, options, tables)
+        TestDb::with_disk(disk, seed, options, tables)
     }
 
-    pub(crate) fn on(
+    pub(crate) fn with_disk(
         disk: FaultyDisk,
         seed: u64,
         options: Options,
         tables: &[(TableId, TableOptions)],
-    ) -> Db {
+    ) -> TestDb {
         let tables = tables.iter().map(|(id, options)| (*id, KEYSPACE, options.clone())).collect();
-        Db {
+        TestDb {
             disk,
             clock: Arc::new(ManualClock::new(START * 1_000_000)),
             random: Arc::new(SeededRandom::new(seed)),
@@ -71,7 +72,7 @@ impl Db {
         }
     }
 
-    /// Opens the directory.
+    /// Opens the engine.
     pub(crate) fn open(&mut self) -> Result<()> {
         assert!(self.engine.is_none());
         let disk = Arc::new(self.disk.for_process());
@@ -85,22 +86,22 @@ impl Db {
         self.engine.as_ref().unwrap()
     }
 
-    /// Lets go of the engine without closing it.
-    pub(crate) fn forget(&mut self) {
+    /// Drops the engine without closing it.
+    pub(crate) fn drop_engine(&mut self) {
         self.engine = None;
     }
 
-    /// As `kill -9` and a new start.
+    /// Simulates `kill -9` and a restart.
     pub(crate) fn crash(&mut self) {
         self.disk.crash_process();
-        self.forget();
+        self.drop_engine();
         self.open().unwrap();
     }
 
     pub(crate) fn close(&mut self) -> Result<()> {
-        let closed = self.engine().close();
-        self.forget();
-        closed
+        let result = self.engine().close();
+        self.drop_engine();
+        result
     }
 
     pub(crate) fn wall_micros(&self) -> i64 {
@@ -111,12 +112,12 @@ impl Db {
         self.wall_micros() / 1_000_000
     }
 
-    /// Writes and waits until the answer may leave.
+    /// Writes a record and waits until it is acknowledged.
     pub(crate) fn write(&self, mutations: &[&[u8]]) -> Result<LogPosition> {
         let position = loop {
             match self.engine().write(mutations)? {
-                Write::Done { position, .. } => break position,
-                Write::Full => {
+                WriteOutcome::Done { position, .. } => break position,
+                WriteOutcome::Full => {
                     self.sync_until(None)?;
                     self.run_jobs(JobKind::Flush)?;
                 }
@@ -126,11 +127,12 @@ impl Db {
         Ok(position)
     }
 
-    /// Runs the log's job until answers up to `position` may leave, or nothing is left to do.
+    /// Runs the log job until `position` is acknowledged, or until it is idle if `position` is
+    /// `None`.
     pub(crate) fn sync_until(&self, position: Option<LogPosition>) -> Result<()> {
         let engine = self.engine();
         let mut job = engine.next_job(JobKind::LogSync).unwrap();
-        while position.is_none_or(|position| engine.answer_position() < position) {
+        while position.is_none_or(|position| engine.acknowledged_position() < position) {
             let step = job.step(&mut Budget::new(1000))?;
             if let Some(error) = engine.failure() {
                 return Err(helenus_storage::Error::invalid(error.to_string()));
@@ -139,7 +141,7 @@ impl Db {
                 JobStep::Again => {}
                 JobStep::WaitUntil(_) | JobStep::Done if position.is_none() => break,
                 JobStep::WaitUntil(at) => self.wait_until(at),
-                JobStep::Done => assert!(position <= Some(engine.answer_position())),
+                JobStep::Done => assert!(position <= Some(engine.acknowledged_position())),
             }
         }
         Ok(())
@@ -150,7 +152,7 @@ impl Db {
         self.clock.advance(at.saturating_sub(now).max(Duration::from_micros(1)));
     }
 
-    /// Runs jobs of a kind until there is none.
+    /// Runs jobs of one kind until none remain.
     pub(crate) fn run_jobs(&self, kind: JobKind) -> Result<()> {
         while let Some(mut job) = self.engine().next_job(kind) {
             loop {
@@ -172,7 +174,7 @@ impl Db {
         Ok(())
     }
 
-    /// Compacts everything into one run per table.
+    /// Runs a major compaction of every table.
     pub(crate) fn compact(&self) -> Result<()> {
         for (table, _, _) in &self.tables {
             self.engine().compact(*table)?;
@@ -180,13 +182,13 @@ impl Db {
         self.run_jobs(JobKind::Compaction)
     }
 
-    /// The same tables as another's.
-    pub(crate) fn with_tables_of(mut self, other: &Db) -> Db {
+    /// Copies the table definitions of `other`.
+    pub(crate) fn with_tables_of(mut self, other: &TestDb) -> TestDb {
         self.tables.clone_from(&other.tables);
         self
     }
 
-    /// Every file of the directory, with its length.
+    /// Returns the path and length of every file in the data directory.
     pub(crate) fn files(&self) -> Vec<(PathBuf, u64)> {
         let mut files = Vec::new();
         collect_files(&self.disk, &self.options.dir, &mut files);
@@ -206,7 +208,8 @@ fn collect_files(disk: &FaultyDisk, dir: &Path, files: &mut Vec<(PathBuf, u64)>)
     }
 }
 
-/// Key number `n`: tokens are spread over the ring, and some keys share one.
+/// Returns test key `n`. Tokens are spread over the ring, and each pair of consecutive keys shares
+/// one.
 pub(crate) fn key(n: u8) -> PartitionKey {
     let token = i64::from(n / 2).wrapping_mul(0x2545_f491_4f6c_dd1d) ^ (i64::from(n / 2) << 56);
     PartitionKey { token: Token(token), key: Slice::copy(&[b'k', n]) }

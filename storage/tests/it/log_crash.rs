@@ -1,5 +1,5 @@
-//! The commit log against power cuts at every sync, kills at every call, failing calls, and a
-//! disk that lies: whatever was promised is there afterwards, and nothing else is.
+//! Commit log crash tests: power cuts at every sync, kills at every call, I/O errors and skipped
+//! syncs. Every acknowledged record must survive, and no other data may appear.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::io::ErrorKind;
@@ -7,47 +7,47 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use helenus_platform::disk::{CutOptions, Disk, DiskLock, Entry, FaultyDisk, File, LockError};
+use helenus_platform::disk::{Disk, DiskLock, Entry, FaultyDisk, File, LockError, PowerCutOptions};
 use helenus_storage::log::Durability;
 
-use crate::log_rig::{Rig, dir, disk, files, reread, small};
-use crate::log_script::{Blow, Dress, MODES, Planted, Script, undressed};
+use crate::log_fixture::{LogFixture, dir, disk, files, replay_mutations, small_options};
+use crate::log_script::{CrashKind, DiskWrapper, InjectedFault, MODES, Script, plain_disk};
 
-/// Steps of a script: enough for several segments, recyclings and restarts.
+/// Steps per script: enough for several segments, recycles and restarts.
 const STEPS: usize = 150;
 
-fn script(durability: Durability, seed: u64, dress: Dress) -> Script {
-    Script::new(disk(seed), dress, durability, seed)
+fn script(durability: Durability, seed: u64, wrap: DiskWrapper) -> Script {
+    Script::new(disk(seed), wrap, durability, seed)
 }
 
-/// Runs a script up to a cut, cuts, and lives on through two more lives and cuts.
-fn survive(script: &mut Script, options: CutOptions) -> Result<(), String> {
-    script.run(Blow::Kill, STEPS)?;
+/// Runs a script to its scheduled cut, then through two more power cuts and restarts.
+fn crash_and_recover(script: &mut Script, options: PowerCutOptions) -> Result<(), String> {
+    script.run(CrashKind::Kill, STEPS)?;
     script.disk.power_cut(options);
-    script.run(Blow::PowerCut, 30)?;
+    script.run(CrashKind::PowerCut, 30)?;
     script.disk.power_cut(options);
-    script.run(Blow::PowerCut, 5)?;
+    script.run(CrashKind::PowerCut, 5)?;
     Ok(())
 }
 
-/// The number of syncs and calls of a script that nothing stops.
-fn undisturbed(durability: Durability, seed: u64) -> (u64, u64) {
-    let mut script = script(durability, seed, undressed);
-    script.run(Blow::Kill, STEPS).unwrap();
+/// Returns the number of syncs and disk calls in a fault-free run.
+fn fault_free_counts(durability: Durability, seed: u64) -> (u64, u64) {
+    let mut script = script(durability, seed, plain_disk);
+    script.run(CrashKind::Kill, STEPS).unwrap();
     assert!(script.oracle.len() > 20);
     (script.disk.syncs(), script.disk.calls())
 }
 
 #[test]
-fn a_power_cut_at_every_sync_loses_nothing_durable_and_invents_nothing() {
+fn power_cut_at_any_sync_keeps_durable_records() {
     let mut cuts = 0;
     for durability in MODES {
         for seed in 0..4 {
-            for at in 1..=undisturbed(durability, seed).0 {
-                for options in CutOptions::ALL {
-                    let mut script = script(durability, seed, undressed);
+            for at in 1..=fault_free_counts(durability, seed).0 {
+                for options in PowerCutOptions::ALL {
+                    let mut script = script(durability, seed, plain_disk);
                     script.disk.cut_at_sync(at);
-                    if let Err(error) = survive(&mut script, options) {
+                    if let Err(error) = crash_and_recover(&mut script, options) {
                         panic!("{durability:?}, seed {seed}, sync {at}, {options:?}: {error}");
                     }
                     cuts += 1;
@@ -59,14 +59,14 @@ fn a_power_cut_at_every_sync_loses_nothing_durable_and_invents_nothing() {
 }
 
 #[test]
-fn a_power_cut_at_every_call_loses_nothing_either() {
+fn power_cut_at_any_call_keeps_durable_records() {
     for durability in MODES {
         let seed = 11;
-        for at in 1..=undisturbed(durability, seed).1 {
-            let options = CutOptions { torn: true, reorder: at % 2 == 0 };
-            let mut script = script(durability, seed, undressed);
+        for at in 1..=fault_free_counts(durability, seed).1 {
+            let options = PowerCutOptions { torn: true, reorder: at % 2 == 0 };
+            let mut script = script(durability, seed, plain_disk);
             script.disk.cut_at_call(at);
-            if let Err(error) = survive(&mut script, options) {
+            if let Err(error) = crash_and_recover(&mut script, options) {
                 panic!("{durability:?}, call {at}, {options:?}: {error}");
             }
         }
@@ -74,26 +74,26 @@ fn a_power_cut_at_every_call_loses_nothing_either() {
 }
 
 #[test]
-fn a_kill_at_every_call_loses_nothing_written() {
+fn kill_at_any_call_keeps_written_records() {
     for durability in MODES {
         let seed = 21;
-        for at in 1..=undisturbed(durability, seed).1 {
-            for half_done in [false, true] {
-                let mut script = script(durability, seed, undressed);
-                if half_done {
-                    // The last call before the end is made in part.
+        for at in 1..=fault_free_counts(durability, seed).1 {
+            for is_partial in [false, true] {
+                let mut script = script(durability, seed, plain_disk);
+                if is_partial {
+                    // The last call before the kill completes only partially.
                     script.calls_fail = true;
                     let before = script.disk.calls();
                     script.disk.fail_after_calls(at.saturating_sub(before + 1), ErrorKind::Other);
                 } else {
                     script.disk.cut_at_call(at);
                 }
-                script.run(Blow::Kill, STEPS).unwrap();
+                script.run(CrashKind::Kill, STEPS).unwrap();
                 script.disk.crash_process();
                 script.disk.heal();
                 script.calls_fail = false;
-                if let Err(error) = script.run(Blow::Kill, 30) {
-                    panic!("{durability:?}, call {at}, half done {half_done}: {error}");
+                if let Err(error) = script.run(CrashKind::Kill, 30) {
+                    panic!("{durability:?}, call {at}, partial {is_partial}: {error}");
                 }
             }
         }
@@ -101,43 +101,45 @@ fn a_kill_at_every_call_loses_nothing_written() {
 }
 
 #[test]
-fn after_any_failed_call_a_power_cut_loses_nothing_promised() {
+fn power_cut_after_io_error_keeps_durable_records() {
     for durability in MODES {
         let seed = 31;
-        for n in 0..undisturbed(durability, seed).1 {
-            let mut script = script(durability, seed, undressed);
+        for n in 0..fault_free_counts(durability, seed).1 {
+            let mut script = script(durability, seed, plain_disk);
             script.disk.fail_one_call_after(n, ErrorKind::Other);
             script.calls_fail = true;
-            script.run(Blow::Kill, STEPS).unwrap();
-            script.disk.power_cut(CutOptions { torn: true, reorder: true });
+            script.run(CrashKind::Kill, STEPS).unwrap();
+            script.disk.power_cut(PowerCutOptions { torn: true, reorder: true });
             script.calls_fail = false;
-            if let Err(error) = script.run(Blow::PowerCut, 30) {
+            if let Err(error) = script.run(CrashKind::PowerCut, 30) {
                 panic!("{durability:?}, failed call {n}: {error}");
             }
         }
     }
 }
 
-/// A sync that failed may have lost what it covered, and the system's cache goes on showing it: a
-/// start that took it for granted would find it gone after the next power cut.
+/// A failed sync may lose data that the page cache still shows. If recovery trusted that data, it
+/// would disappear after the next power cut.
 #[test]
-fn after_any_failed_call_and_a_restart_a_power_cut_loses_nothing_that_was_read() {
+fn records_replayed_after_io_error_survive_power_cut() {
     for durability in MODES {
         for seed in 41..43 {
-            for n in 0..undisturbed(durability, seed).1 {
-                for options in [CutOptions::default(), CutOptions { torn: true, reorder: true }] {
-                    let mut script = script(durability, seed, undressed);
+            for n in 0..fault_free_counts(durability, seed).1 {
+                for options in
+                    [PowerCutOptions::default(), PowerCutOptions { torn: true, reorder: true }]
+                {
+                    let mut script = script(durability, seed, plain_disk);
                     script.disk.fail_one_call_after(n, ErrorKind::Other);
                     script.calls_fail = true;
-                    script.run(Blow::Kill, STEPS).unwrap();
+                    script.run(CrashKind::Kill, STEPS).unwrap();
                     script.disk.crash_process();
                     script.disk.heal();
                     script.calls_fail = false;
-                    let lived = script.run(Blow::Kill, 30).and_then(|_| {
+                    let result = script.run(CrashKind::Kill, 30).and_then(|_| {
                         script.disk.power_cut(options);
-                        script.run(Blow::PowerCut, 30)
+                        script.run(CrashKind::PowerCut, 30)
                     });
-                    if let Err(error) = lived {
+                    if let Err(error) = result {
                         panic!(
                             "{durability:?}, seed {seed}, failed call {n}, {options:?}: {error}"
                         );
@@ -148,116 +150,122 @@ fn after_any_failed_call_and_a_restart_a_power_cut_loses_nothing_that_was_read()
     }
 }
 
-/// The file was given its length, and the sync lost that: reads still show it.
+/// The failed sync loses the file's preallocated length, although reads still show it.
 #[test]
-fn a_segment_whose_preparation_failed_to_sync_is_whole_when_it_is_used() {
+fn segment_is_intact_after_failed_preallocation_sync() {
     for seed in 0..16 {
         let disk = disk(seed);
-        let (rig, _) = Rig::open(&disk, &small()).unwrap();
+        let (fixture, _) = LogFixture::open(&disk, &small_options()).unwrap();
         disk.fail_sync(true);
-        rig.settle();
-        assert!(rig.log.failed().is_some());
+        fixture.settle();
+        assert!(fixture.log.failed().is_some());
         disk.crash_process();
         disk.heal();
-        let (rig, _) = Rig::open(&disk, &small()).unwrap();
-        rig.append(b"kept", 1);
-        rig.log.sync().unwrap();
-        disk.power_cut(CutOptions::default());
-        assert_eq!(reread(&disk, &small()).unwrap(), [b"kept"], "seed {seed}");
+        let (fixture, _) = LogFixture::open(&disk, &small_options()).unwrap();
+        fixture.append(b"kept", 1);
+        fixture.log.sync().unwrap();
+        disk.power_cut(PowerCutOptions::default());
+        assert_eq!(replay_mutations(&disk, &small_options()).unwrap(), [b"kept"], "seed {seed}");
     }
 }
 
-/// Until the directory is synced, a power cut brings the old name back.
+/// Until the directory is synced, a power cut restores the old name.
 #[test]
-fn a_spare_whose_new_name_is_not_durable_is_not_overwritten() {
+fn spare_is_not_overwritten_before_rename_is_durable() {
     for syncs in 1..=8 {
         let disk = disk(1);
-        let (rig, _) = Rig::open(&disk, &small()).unwrap();
-        rig.append(b"covered", 1);
-        rig.settle();
-        rig.log.close().unwrap();
+        let (fixture, _) = LogFixture::open(&disk, &small_options()).unwrap();
+        fixture.append(b"covered", 1);
+        fixture.settle();
+        fixture.log.close().unwrap();
         disk.crash_process();
-        // As a process leaves it that is killed while it recycles.
+        // Simulate a process killed during recycling.
         let segment = files(&disk).remove(0);
         disk.rename(&segment, &dir().join("spare-0000000000000000.log")).unwrap();
         disk.cut_at_sync(disk.syncs() + syncs);
-        let _ = Rig::open_seeded(&disk, &small(), 2);
-        disk.power_cut(CutOptions::default());
-        let found = reread(&disk, &small()).unwrap();
-        assert!(found.is_empty() || found == [b"covered"], "sync {syncs}");
+        let _ = LogFixture::open_seeded(&disk, &small_options(), 2);
+        disk.power_cut(PowerCutOptions::default());
+        let mutations = replay_mutations(&disk, &small_options()).unwrap();
+        assert!(mutations.is_empty() || mutations == [b"covered"], "sync {syncs}");
     }
 }
 
-/// How many of some power cuts the oracle objects to.
-fn objections(durability: Durability, dress: Dress, planted: Planted) -> usize {
-    let mut objections = 0;
+/// Returns how many of 40 power cuts the oracle reports as violations.
+fn count_violations(durability: Durability, wrap: DiskWrapper, fault: InjectedFault) -> usize {
+    let mut violations = 0;
     for seed in 0..40 {
-        let mut script = script(durability, seed, dress).plant(planted);
+        let mut script = script(durability, seed, wrap).with_fault(fault);
         script.disk.cut_at_call(100 + 5 * seed);
-        objections += usize::from(survive(&mut script, CutOptions::default()).is_err());
+        violations +=
+            usize::from(crash_and_recover(&mut script, PowerCutOptions::default()).is_err());
     }
-    objections
+    violations
 }
 
 #[test]
-fn the_harness_notices_a_log_that_skips_fdatasync() {
+fn oracle_detects_skipped_file_sync() {
     for durability in MODES {
-        assert_eq!(objections(durability, undressed, Planted::Nothing), 0);
-        let noticed = objections(durability, |disk| lying(disk, true, false), Planted::Nothing);
-        assert!(noticed > 20, "{durability:?}: {noticed}");
+        assert_eq!(count_violations(durability, plain_disk, InjectedFault::None), 0);
+        let detected =
+            count_violations(durability, |disk| skip_syncs(disk, true, false), InjectedFault::None);
+        assert!(detected > 20, "{durability:?}: {detected}");
     }
 }
 
 #[test]
-fn the_harness_notices_a_directory_that_is_not_synced() {
-    let noticed = objections(Durability::GROUP, |disk| lying(disk, false, true), Planted::Nothing);
-    assert!(noticed > 20, "{noticed}");
+fn oracle_detects_skipped_directory_sync() {
+    let detected = count_violations(
+        Durability::GROUP,
+        |disk| skip_syncs(disk, false, true),
+        InjectedFault::None,
+    );
+    assert!(detected > 20, "{detected}");
 }
 
 #[test]
-fn the_harness_notices_answers_that_leave_before_the_watermark() {
-    let noticed = objections(MODES[1], undressed, Planted::AnswersTooEarly);
-    assert!(noticed > 5, "{noticed}");
+fn oracle_detects_premature_acknowledgment() {
+    let detected = count_violations(MODES[1], plain_disk, InjectedFault::AcknowledgesTooEarly);
+    assert!(detected > 5, "{detected}");
 }
 
 #[test]
-fn the_harness_notices_segments_recycled_too_early() {
-    let noticed = objections(Durability::GROUP, undressed, Planted::RecyclesTooEarly);
-    assert!(noticed > 5, "{noticed}");
+fn oracle_detects_premature_recycling() {
+    let detected = count_violations(Durability::GROUP, plain_disk, InjectedFault::RecyclesTooEarly);
+    assert!(detected > 5, "{detected}");
 }
 
-fn lying(disk: &FaultyDisk, skip_files: bool, skip_dirs: bool) -> Arc<dyn Disk> {
-    Arc::new(LyingDisk { disk: disk.for_process(), skip_files, skip_dirs })
+fn skip_syncs(disk: &FaultyDisk, skip_files: bool, skip_dirs: bool) -> Arc<dyn Disk> {
+    Arc::new(NoSyncDisk { disk: disk.for_process(), skip_files, skip_dirs })
 }
 
-/// A disk that says it has synced and has not.
-struct LyingDisk {
+/// A disk that reports success for syncs without performing them.
+struct NoSyncDisk {
     disk: FaultyDisk,
     skip_files: bool,
     skip_dirs: bool,
 }
 
-/// Its first sync is honest: the segment's header and name are there, its records are not.
-struct LyingFile(Arc<dyn File>, AtomicBool);
+/// Performs only its first sync, so the segment's header is durable but its records are not.
+struct NoSyncFile(Arc<dyn File>, AtomicBool);
 
 type Io<T> = std::io::Result<T>;
 
-impl LyingDisk {
-    fn dress(&self, file: Io<Arc<dyn File>>) -> Io<Arc<dyn File>> {
+impl NoSyncDisk {
+    fn wrap(&self, file: Io<Arc<dyn File>>) -> Io<Arc<dyn File>> {
         let file = file?;
-        Ok(if self.skip_files { Arc::new(LyingFile(file, AtomicBool::new(false))) } else { file })
+        Ok(if self.skip_files { Arc::new(NoSyncFile(file, AtomicBool::new(false))) } else { file })
     }
 }
 
-impl Disk for LyingDisk {
+impl Disk for NoSyncDisk {
     fn create(&self, path: &Path) -> Io<Arc<dyn File>> {
-        self.dress(self.disk.create(path))
+        self.wrap(self.disk.create(path))
     }
     fn open(&self, path: &Path) -> Io<Arc<dyn File>> {
-        self.dress(self.disk.open(path))
+        self.wrap(self.disk.open(path))
     }
     fn open_write(&self, path: &Path) -> Io<Arc<dyn File>> {
-        self.dress(self.disk.open_write(path))
+        self.wrap(self.disk.open_write(path))
     }
     fn rename(&self, from: &Path, to: &Path) -> Io<()> {
         self.disk.rename(from, to)
@@ -291,7 +299,7 @@ impl Disk for LyingDisk {
     }
 }
 
-impl File for LyingFile {
+impl File for NoSyncFile {
     fn read_at(&self, offset: u64, out: &mut [u8]) -> Io<usize> {
         self.0.read_at(offset, out)
     }
@@ -303,7 +311,7 @@ impl File for LyingFile {
     }
     fn sync_data(&self) -> Io<()> {
         if self.1.swap(true, Ordering::SeqCst) {
-            // It still fails when the power is off, as any call does.
+            // Like any call, it still fails when the power is off.
             return self.0.len().map(|_| ());
         }
         self.0.sync_data()

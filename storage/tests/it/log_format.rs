@@ -1,5 +1,4 @@
-//! The worked example in `docs/format/commit-log.md`: what the code writes is what the text
-//! shows, and what the text shows is what the code reads.
+//! Checks the worked example in `docs/format/commit-log.md` against the writer and the reader.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::fmt::Write as _;
@@ -8,7 +7,7 @@ use helenus_platform::disk::{Disk as _, FaultyDisk};
 use helenus_storage::log::{LogOptions, inspect};
 use helenus_storage::model::TableId;
 
-use crate::log_rig::{Rig, dir, disk, files, records};
+use crate::log_fixture::{LogFixture, dir, disk, files, records};
 
 const DOCUMENT: &str = include_str!("../../../docs/format/commit-log.md");
 
@@ -16,17 +15,17 @@ fn options() -> LogOptions {
     LogOptions { segment_bytes: 1024, ..LogOptions::default() }
 }
 
-/// Bytes of the example, up to behind the seal.
+/// Length of the example, including the seal.
 const EXAMPLE_BYTES: usize = 197;
 
-/// The lines of the document's code block of this kind.
+/// Returns the lines of the document's code block tagged `kind`.
 fn block(kind: &str) -> Vec<&'static str> {
     let opening = format!("```{kind}");
     let lines = DOCUMENT.lines().skip_while(|line| *line != opening).skip(1);
     lines.take_while(|line| *line != "```").collect()
 }
 
-/// The bytes of the document's hex dump: sixteen a line, behind the offset and before `|`.
+/// Parses the document's hex dump: sixteen bytes per line, between the offset and `|`.
 fn example() -> Vec<u8> {
     let mut bytes = Vec::new();
     for line in block("hex") {
@@ -47,20 +46,20 @@ fn dump(bytes: &[u8]) -> String {
     out
 }
 
-/// The log that the document tells of.
-fn written() -> FaultyDisk {
+/// Writes the log that the document describes.
+fn example_log() -> FaultyDisk {
     let disk = disk(1);
-    let (rig, _) = Rig::open(&disk, &options()).unwrap();
-    rig.log.append(&[b"hello"], &[TableId(3)], |_| ()).unwrap();
-    rig.settle();
-    rig.log.append(&[b"abc", b"de"], &[TableId(3), TableId(300)], |_| ()).unwrap();
-    rig.log.close().unwrap();
+    let (fixture, _) = LogFixture::open(&disk, &options()).unwrap();
+    fixture.log.append(&[b"hello"], &[TableId(3)], |_| ()).unwrap();
+    fixture.settle();
+    fixture.log.append(&[b"abc", b"de"], &[TableId(3), TableId(300)], |_| ()).unwrap();
+    fixture.log.close().unwrap();
     disk
 }
 
 #[test]
-fn the_example_is_what_the_code_writes() {
-    let disk = written();
+fn writer_output_matches_example() {
+    let disk = example_log();
     let file = disk.open(&files(&disk)[0]).unwrap();
     let mut bytes = vec![0; EXAMPLE_BYTES];
     file.read_exact_at(0, &mut bytes).unwrap();
@@ -68,7 +67,7 @@ fn the_example_is_what_the_code_writes() {
 }
 
 #[test]
-fn the_example_reads_as_the_document_says() {
+fn example_decodes_as_documented() {
     let disk = disk(1);
     let path = dir().join("segment-0000000000000000.log");
     let file = disk.create(&path).unwrap();
@@ -76,8 +75,8 @@ fn the_example_reads_as_the_document_says() {
     file.set_len(1024).unwrap();
     let mut lines = Vec::new();
     inspect(&disk, &path, &mut |line| lines.push(line.to_owned())).unwrap();
-    assert_eq!(block("text"), lines, "the document should say:\n{}", lines.join("\n"));
-    let (_, replay) = Rig::open(&disk, &options()).unwrap();
+    assert_eq!(block("text"), lines, "the document should show:\n{}", lines.join("\n"));
+    let (_, replay) = LogFixture::open(&disk, &options()).unwrap();
     let records = records(replay).unwrap();
     assert_eq!(&*records[0].mutations[0], b"hello");
     assert_eq!(records[1].tables, [TableId(3), TableId(300)]);

@@ -1,8 +1,8 @@
-//! A scripted life of a commit log, and the oracle that knows what it promised.
+//! A randomized commit log workload and an oracle for its durability guarantees.
 //!
-//! The script appends records that say who they are, lets the worker step, lets time pass,
-//! recycles, closes, is killed, starts again; a fault planned on the disk ends it somewhere. The
-//! oracle then compares what a start finds with what was promised before.
+//! The script appends self-identifying records, steps the worker, advances time, recycles segments,
+//! and closes, kills and restarts the log until a scheduled disk fault stops it. The oracle checks
+//! each replay against the guarantees given before it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,100 +12,112 @@ use helenus_platform::clock::{Clock as _, ManualClock};
 use helenus_platform::disk::{Disk, FaultyDisk};
 use helenus_platform::random::{Random as _, SeededRandom};
 use helenus_storage::log::{
-    Append, CommitLog, Durability, LogOptions, LogRecord, Replay, SyncStep,
+    AppendOutcome, CommitLog, Durability, LogOptions, LogRecord, Replay, SyncStep,
 };
 use helenus_storage::model::{LogPosition, TableId};
 
-use crate::log_rig::dir;
+use crate::log_fixture::dir;
 
-/// The three modes, with a period short enough for a script to see several.
+/// The three durability modes, with a sync period short enough to elapse several times per script.
 pub(crate) const MODES: [Durability; 3] = [
     Durability::GROUP,
-    Durability::Periodic { sync_every: Duration::from_millis(5), pace: Duration::from_micros(100) },
+    Durability::Periodic {
+        sync_every: Duration::from_millis(5),
+        interval: Duration::from_micros(100),
+    },
     Durability::Batch,
 ];
 
-/// A fault planted to see whether the oracle notices.
+/// A deliberate bug that the oracle must detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Planted {
-    Nothing,
-    /// Answers leave at the written watermark in a mode that promises the durable one.
-    AnswersTooEarly,
-    /// Segments are recycled though their records are nowhere else.
+pub(crate) enum InjectedFault {
+    None,
+    /// Writes are acknowledged at the written watermark in a mode that requires the durable one.
+    AcknowledgesTooEarly,
+    /// Segments are recycled before their records are flushed.
     RecyclesTooEarly,
 }
 
-/// How the disk is handed to the log.
-pub(crate) type Dress = fn(&FaultyDisk) -> Arc<dyn Disk>;
+/// Wraps the disk before it is passed to the log.
+pub(crate) type DiskWrapper = fn(&FaultyDisk) -> Arc<dyn Disk>;
 
-pub(crate) fn undressed(disk: &FaultyDisk) -> Arc<dyn Disk> {
+pub(crate) fn plain_disk(disk: &FaultyDisk) -> Arc<dyn Disk> {
     Arc::new(disk.for_process())
 }
 
-struct Written {
+struct AppendedRecord {
     end: LogPosition,
     mutations: Vec<Vec<u8>>,
 }
 
-/// What the log was told and what it promised.
+/// Tracks the appended records and the log's durability guarantees.
 #[derive(Default)]
 pub(crate) struct Oracle {
-    /// Every record taken, by the position of its start.
-    records: BTreeMap<LogPosition, Written>,
-    /// Records that end at or before this were said to survive a power cut.
+    /// Every accepted record, by start position.
+    records: BTreeMap<LogPosition, AppendedRecord>,
+    /// Records that end at or before this position must survive a power cut.
     durable: LogPosition,
-    /// Records that end at or before this were said to survive `kill -9`.
+    /// Records that end at or before this position must survive `kill -9`.
     written: LogPosition,
-    /// Records that end at or before this may be gone: they are covered elsewhere.
+    /// Records that end at or before this position count as flushed and may be missing.
     covered: LogPosition,
 }
 
-/// What the log had to survive.
+/// The type of crash before a restart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Blow {
+pub(crate) enum CrashKind {
     PowerCut,
     Kill,
 }
 
 impl Oracle {
-    /// Compares what a start found; from then on, what was found is promised again.
-    fn judge(&mut self, blow: Blow, found: &[LogRecord], promises: bool) -> Result<(), String> {
-        let promised = match blow {
-            Blow::PowerCut => self.durable,
-            Blow::Kill => self.written.max(self.durable),
+    /// Checks a replay against the guarantees. Replayed records are guaranteed from then on.
+    fn check_replay(
+        &mut self,
+        crash: CrashKind,
+        replayed: &[LogRecord],
+        forbids_gaps: bool,
+    ) -> Result<(), String> {
+        let guaranteed = match crash {
+            CrashKind::PowerCut => self.durable,
+            CrashKind::Kill => self.written.max(self.durable),
         };
         let mut last = LogPosition::START;
         let mut present = BTreeSet::new();
-        for record in found {
+        for record in replayed {
             if record.start < last {
                 return Err(format!("a record at {:?} came after {last:?}", record.start));
             }
             last = record.end;
-            let Some(written) = self.records.get(&record.start) else {
+            let Some(appended) = self.records.get(&record.start) else {
                 return Err(format!("a record at {:?} was never written", record.start));
             };
             let mutations: Vec<Vec<u8>> = record.mutations.iter().map(|m| m.to_vec()).collect();
-            if written.end != record.end || written.mutations != mutations {
-                return Err(format!("the record at {:?} is not as written", record.start));
+            if appended.end != record.end || appended.mutations != mutations {
+                return Err(format!(
+                    "the record at {:?} differs from the one appended",
+                    record.start
+                ));
             }
             present.insert(record.start);
         }
-        let uncovered = |(_, written): &(&LogPosition, &Written)| written.end > self.covered;
-        for (start, written) in self.records.iter().filter(uncovered) {
+        let uncovered =
+            |(_, appended): &(&LogPosition, &AppendedRecord)| appended.end > self.covered;
+        for (start, appended) in self.records.iter().filter(uncovered) {
             if present.contains(start) {
                 continue;
             }
-            if written.end <= promised {
-                return Err(format!("the record at {start:?} was promised and is gone"));
+            if appended.end <= guaranteed {
+                return Err(format!("the acknowledged record at {start:?} was lost"));
             }
-            if promises && present.range(start..).next().is_some() {
-                return Err(format!("there is a hole at {start:?}"));
+            if forbids_gaps && present.range(start..).next().is_some() {
+                return Err(format!("gap in the log at {start:?}"));
             }
         }
-        // What is covered may come back after a power cut, if taking it out was not durable.
+        // Flushed records may reappear after a power cut if their removal was not durable.
         let covered = self.covered;
         self.records.retain(|start, w| present.contains(start) || w.end <= covered);
-        // What a start has shown is promised from then on: it may have been read.
+        // Replayed records may have been read, so they must not be lost later.
         self.durable = self.durable.max(last);
         self.written = self.written.max(last);
         Ok(())
@@ -116,30 +128,35 @@ impl Oracle {
     }
 }
 
-/// One script: its log, its oracle, its dice.
+/// State of a script run.
 pub(crate) struct Script {
     pub(crate) disk: FaultyDisk,
-    dress: Dress,
+    wrap: DiskWrapper,
     options: LogOptions,
-    planted: Planted,
+    fault: InjectedFault,
     random: SeededRandom,
     clock: Arc<ManualClock>,
     pub(crate) oracle: Oracle,
     starts: u64,
-    /// Calls fail as planned: a start may, and the oracle does not mind.
+    /// Whether disk errors are expected, in which case a failed open is not a violation.
     pub(crate) calls_fail: bool,
 }
 
-/// Why a script ended.
-pub(crate) enum End {
-    /// All steps were made.
+/// The outcome of a script run.
+pub(crate) enum ScriptEnd {
+    /// All steps ran.
     Done,
-    /// The disk failed the log.
+    /// A disk fault stopped the log.
     Failed,
 }
 
 impl Script {
-    pub(crate) fn new(disk: FaultyDisk, dress: Dress, durability: Durability, seed: u64) -> Self {
+    pub(crate) fn new(
+        disk: FaultyDisk,
+        wrap: DiskWrapper,
+        durability: Durability,
+        seed: u64,
+    ) -> Self {
         let options = LogOptions {
             segment_bytes: 2048,
             buffer_bytes_max: 4096,
@@ -148,9 +165,9 @@ impl Script {
         };
         Script {
             disk,
-            dress,
+            wrap,
             options,
-            planted: Planted::Nothing,
+            fault: InjectedFault::None,
             random: SeededRandom::new(seed),
             clock: Arc::new(ManualClock::new(1)),
             oracle: Oracle::default(),
@@ -159,40 +176,40 @@ impl Script {
         }
     }
 
-    pub(crate) fn plant(mut self, planted: Planted) -> Self {
-        self.planted = planted;
+    pub(crate) fn with_fault(mut self, fault: InjectedFault) -> Self {
+        self.fault = fault;
         self
     }
 
-    /// Opens the log and judges what it finds. `Ok(None)`: the disk failed.
-    fn start(&mut self, blow: Blow) -> Result<Option<CommitLog>, String> {
+    /// Opens the log and checks its replay. Returns `Ok(None)` if a disk fault prevented that.
+    fn start(&mut self, crash: CrashKind) -> Result<Option<CommitLog>, String> {
         self.starts += 1;
         let seed = self.starts ^ (self.random.next_u64() << 8);
         let random = Arc::new(SeededRandom::new(seed));
-        let disk = (self.dress)(&self.disk);
+        let disk = (self.wrap)(&self.disk);
         let opened = CommitLog::open(disk, dir(), &self.options, random, self.clock.clone());
         let (log, replay) = match opened {
             Ok(opened) => opened,
-            Err(_) if self.disk.is_off() || self.calls_fail => return Ok(None),
-            Err(error) => return Err(format!("the log does not open: {error}")),
+            Err(_) if self.disk.is_powered_off() || self.calls_fail => return Ok(None),
+            Err(error) => return Err(format!("failed to open the log: {error}")),
         };
-        let mut found = Vec::new();
-        match read(replay, &mut found) {
+        let mut replayed = Vec::new();
+        match read(replay, &mut replayed) {
             Ok(()) => {}
-            Err(_) if self.disk.is_off() || self.calls_fail => return Ok(None),
-            Err(error) => return Err(format!("the log does not replay: {error}")),
+            Err(_) if self.disk.is_powered_off() || self.calls_fail => return Ok(None),
+            Err(error) => return Err(format!("failed to replay the log: {error}")),
         }
-        let honest = self.planted == Planted::Nothing;
-        self.oracle.judge(blow, &found, honest)?;
+        let is_fault_free = self.fault == InjectedFault::None;
+        self.oracle.check_replay(crash, &replayed, is_fault_free)?;
         Ok(Some(log))
     }
 
-    /// Lives through `steps` steps after a blow, or until the disk fails.
-    pub(crate) fn run(&mut self, after: Blow, steps: usize) -> Result<End, String> {
-        let Some(mut log) = self.start(after)? else { return Ok(End::Failed) };
+    /// Restarts the log after a crash and runs `steps` steps, or until the disk fails.
+    pub(crate) fn run(&mut self, after: CrashKind, steps: usize) -> Result<ScriptEnd, String> {
+        let Some(mut log) = self.start(after)? else { return Ok(ScriptEnd::Failed) };
         for _ in 0..steps {
-            if log.failed().is_some() || self.disk.is_off() {
-                return Ok(End::Failed);
+            if log.failed().is_some() || self.disk.is_powered_off() {
+                return Ok(ScriptEnd::Failed);
             }
             match self.random.below(100) {
                 0..60 => self.append(&log),
@@ -201,21 +218,25 @@ impl Script {
                 93..95 => self.clock.advance(Duration::from_secs(2)),
                 95..98 => self.recycle(&log),
                 98 => {
-                    // A clean end. It may fail; then what was promised before still holds.
+                    // A clean shutdown. If it fails, the earlier guarantees still hold.
                     if log.close().is_ok() {
                         self.observe(&log);
                     }
-                    let Some(next) = self.start(Blow::Kill)? else { return Ok(End::Failed) };
+                    let Some(next) = self.start(CrashKind::Kill)? else {
+                        return Ok(ScriptEnd::Failed);
+                    };
                     log = next;
                 }
                 _ => {
                     self.disk.crash_process();
-                    let Some(next) = self.start(Blow::Kill)? else { return Ok(End::Failed) };
+                    let Some(next) = self.start(CrashKind::Kill)? else {
+                        return Ok(ScriptEnd::Failed);
+                    };
                     log = next;
                 }
             }
         }
-        Ok(End::Done)
+        Ok(ScriptEnd::Done)
     }
 
     fn append(&mut self, log: &CommitLog) {
@@ -228,17 +249,19 @@ impl Script {
         let mutations: Vec<Vec<u8>> = (0..1 + number % 3).map(mutation).collect();
         let borrowed: Vec<&[u8]> = mutations.iter().map(Vec::as_slice).collect();
         let table = TableId((number % 4) as u32);
-        // Some writers see to the writing themselves, at once or some time later.
+        // Some writers write out their own records, immediately or later.
         let deferred = number % 16 < 8;
-        let taken = if deferred {
+        let appended = if deferred {
             log.append_deferred(&borrowed, &[table], |_| ())
         } else {
             log.append(&borrowed, &[table], |_| ())
         };
-        if let Ok(Append::Done(taken)) = taken {
-            self.oracle.records.insert(taken.start, Written { end: taken.end, mutations });
+        if let Ok(AppendOutcome::Done(appended)) = appended {
+            self.oracle
+                .records
+                .insert(appended.start, AppendedRecord { end: appended.end, mutations });
             if deferred && number % 5 < 3 {
-                log.write_out(taken.end);
+                log.write_out(appended.end);
                 self.observe(log);
             }
         }
@@ -248,7 +271,7 @@ impl Script {
         for _ in 0..3 {
             match log.sync_step() {
                 SyncStep::Again => {}
-                SyncStep::WaitUntil(at) if self.random.chance(0.7) => {
+                SyncStep::WaitUntil(at) if self.random.next_bool(0.7) => {
                     let wait = at.saturating_sub(self.clock.monotonic());
                     self.clock.advance(wait.min(Duration::from_millis(5)));
                 }
@@ -259,34 +282,34 @@ impl Script {
         self.observe(log);
     }
 
-    /// Notes what the watermarks promise now.
+    /// Records the guarantees implied by the current watermarks.
     fn observe(&mut self, log: &CommitLog) {
-        let durable = match self.planted {
-            Planted::AnswersTooEarly => log.written(),
+        let durable = match self.fault {
+            InjectedFault::AcknowledgesTooEarly => log.written(),
             _ => log.durable(),
         };
         self.oracle.durable = self.oracle.durable.max(durable);
         self.oracle.written = self.oracle.written.max(log.written());
     }
 
-    /// Pretends that everything up to some durable position is in files, and recycles.
+    /// Treats everything up to a random durable position as flushed, and recycles.
     fn recycle(&mut self, log: &CommitLog) {
         let past = log.durable().0.saturating_sub(self.random.below(6000));
-        let covered = match self.planted {
-            Planted::RecyclesTooEarly => LogPosition(u64::MAX),
+        let covered = match self.fault {
+            InjectedFault::RecyclesTooEarly => LogPosition(u64::MAX),
             _ => {
                 self.oracle.covered = self.oracle.covered.max(LogPosition(past));
                 self.oracle.covered
             }
         };
-        // Fails only when the disk does.
+        // Fails only on a disk fault.
         let _ = log.recycle(&|_, _, end| end <= covered, &|_| Ok(()));
     }
 }
 
-fn read(replay: Replay, found: &mut Vec<LogRecord>) -> helenus_storage::error::Result<()> {
+fn read(replay: Replay, replayed: &mut Vec<LogRecord>) -> helenus_storage::error::Result<()> {
     replay.for_each(|record| {
-        found.push(record);
+        replayed.push(record);
         Ok(())
     })?;
     Ok(())

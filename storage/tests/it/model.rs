@@ -1,7 +1,8 @@
-//! The reference: the merge rule written down a second time, as plainly as possible, over maps.
+//! The reference model: a deliberately simple, independent implementation of reconciliation over
+//! maps.
 //!
-//! It keeps every winning cell and every deletion for ever and works out at each read what is
-//! visible, so nothing here resembles how the engine does it.
+//! It keeps every winning cell and every deletion forever and computes visibility on each read, so
+//! it shares no logic with the engine.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::cmp::Reverse;
@@ -10,15 +11,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use helenus_storage::model::PartitionKey;
 use helenus_storage::model::counter::{CounterId, Shard};
 
-use crate::collect::{Bytes, CellOut, PartitionOut, RowOut};
-use crate::ops::{CellOp, Part, Value};
+use crate::collect::{Bytes, ResultCell, ResultPartition, ResultRow};
+use crate::ops::{CellOp, Update, Value};
 
-/// No deletion.
+/// Timestamp that represents no deletion.
 const NEVER: i64 = i64::MIN;
 
-/// A cell that has been written: timestamp, and what it is.
+/// A written cell. The derived ordering is the reconciliation order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Written {
+struct ModelCell {
     timestamp: i64,
     /// 0 live, 1 expiring, 2 tombstone.
     class: u8,
@@ -33,11 +34,11 @@ struct Row {
     deletion: i64,
     /// Timestamp, expiring, expiry, TTL.
     liveness: Option<(i64, bool, i64, Reverse<u32>)>,
-    cells: BTreeMap<(u32, Option<Vec<u8>>), Written>,
+    cells: BTreeMap<(u32, Option<Vec<u8>>), ModelCell>,
     column_deletions: BTreeMap<u32, i64>,
-    /// By column and host: clock and count.
+    /// Clock and count, by column and host.
     shards: BTreeMap<(u32, u8), (i64, i64)>,
-    dead_counters: BTreeSet<u32>,
+    deleted_counters: BTreeSet<u32>,
 }
 
 impl Default for Row {
@@ -48,7 +49,7 @@ impl Default for Row {
             cells: BTreeMap::new(),
             column_deletions: BTreeMap::new(),
             shards: BTreeMap::new(),
-            dead_counters: BTreeSet::new(),
+            deleted_counters: BTreeSet::new(),
         }
     }
 }
@@ -62,14 +63,14 @@ struct Partition {
     ranges: Vec<(Vec<u8>, Vec<u8>, i64)>,
 }
 
-/// One table.
+/// The model of one table.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Model {
     partitions: BTreeMap<PartitionKey, Partition>,
 }
 
-/// What is asked of one partition.
-pub(crate) struct Question<'a> {
+/// Parameters of a read of one partition.
+pub(crate) struct ModelQuery<'a> {
     pub(crate) slices: &'a [(Vec<u8>, Vec<u8>)],
     pub(crate) reversed: bool,
     pub(crate) columns: Option<&'a [u32]>,
@@ -78,17 +79,17 @@ pub(crate) struct Question<'a> {
     pub(crate) now: i64,
 }
 
-/// The position of a row.
+/// Returns the position of the row with this clustering prefix.
 pub(crate) fn position(prefix: &[u8]) -> Vec<u8> {
     [prefix, &[0x80]].concat()
 }
 
-/// A bound before or after a prefix.
+/// Returns the bound before or after a prefix.
 pub(crate) fn bound((prefix, after): &(Vec<u8>, bool)) -> Vec<u8> {
     [prefix.as_slice(), &[if *after { 0xFF } else { 0x00 }]].concat()
 }
 
-/// The id of host `n`.
+/// Returns the counter id of host `n`.
 pub(crate) fn counter_id(n: u8) -> CounterId {
     CounterId { host: [n; 16], generation: 1 }
 }
@@ -102,8 +103,8 @@ impl Model {
         self.partitions.keys()
     }
 
-    /// Writes one part at `timestamp` (microseconds) and `now` (seconds).
-    pub(crate) fn write(&mut self, key: &PartitionKey, part: &Part, timestamp: i64, now: i64) {
+    /// Applies one update at `timestamp` (microseconds) and `now` (seconds).
+    pub(crate) fn write(&mut self, key: &PartitionKey, update: &Update, timestamp: i64, now: i64) {
         let partition = self.partitions.entry(key.clone()).or_insert_with(|| Partition {
             deletion: NEVER,
             static_row: Row::default(),
@@ -111,9 +112,9 @@ impl Model {
             ranges: Vec::new(),
         });
         let Partition { deletion, static_row, rows, ranges } = partition;
-        match part {
-            Part::Static(cells) => static_row.set(cells, timestamp, now),
-            Part::Row(prefix, liveness, cells) => {
+        match update {
+            Update::Static(cells) => static_row.set(cells, timestamp, now),
+            Update::Row(prefix, liveness, cells) => {
                 let row = rows.entry(position(prefix)).or_default();
                 if let Some(ttl) = liveness {
                     let expiry = if *ttl == 0 { i64::MAX } else { now + i64::from(*ttl) };
@@ -122,43 +123,44 @@ impl Model {
                 }
                 row.set(cells, timestamp, now);
             }
-            Part::Overwrite(prefix, cells) => {
+            Update::Overwrite(prefix, cells) => {
                 let row = rows.entry(position(prefix)).or_default();
                 for cell in cells {
                     row.delete_column(cell.column, timestamp - 1);
                 }
                 row.set(cells, timestamp, now);
             }
-            Part::RowDeletion(prefix) => {
+            Update::RowDeletion(prefix) => {
                 let row = rows.entry(position(prefix)).or_default();
                 row.deletion = row.deletion.max(timestamp);
             }
-            Part::Range(start, end) => {
+            Update::Range(start, end) => {
                 let (start, end) = (bound(start), bound(end));
                 if start < end {
                     ranges.push((start, end, timestamp));
                 }
             }
-            Part::PartitionDeletion => {
+            Update::PartitionDeletion => {
                 *deletion = timestamp.max(*deletion);
                 ranges.retain(|(_, _, timestamp)| *timestamp > *deletion);
             }
-            Part::Count(..) => unreachable!("`count` does that"),
-            Part::CounterDeletion(prefix) => {
+            Update::Increment(..) => unreachable!("counter updates go through `increment`"),
+            Update::CounterDeletion(prefix) => {
                 let row = rows.entry(position(prefix)).or_default();
-                row.dead_counters.insert(crate::ops::COUNTER_COLUMN);
+                row.deleted_counters.insert(crate::ops::COUNTER_COLUMN);
             }
         }
     }
 
-    /// Whether the counter was deleted: then nothing may be counted, until who knows when.
-    pub(crate) fn is_dead_counter(&self, key: &PartitionKey, prefix: &[u8]) -> bool {
+    /// Returns whether the counter was deleted. Incrementing a deleted counter has undefined
+    /// results.
+    pub(crate) fn is_counter_deleted(&self, key: &PartitionKey, prefix: &[u8]) -> bool {
         let row = self.partitions.get(key).and_then(|p| p.rows.get(&position(prefix)));
-        row.is_some_and(|row| !row.dead_counters.is_empty())
+        row.is_some_and(|row| !row.deleted_counters.is_empty())
     }
 
-    /// Host `n` has counted `delta` more: the shard as it is then.
-    pub(crate) fn count(
+    /// Adds `delta` to the counter shard of `host` and returns the updated shard.
+    pub(crate) fn increment(
         &mut self,
         key: &PartitionKey,
         prefix: &[u8],
@@ -166,7 +168,7 @@ impl Model {
         delta: i64,
         timestamp: i64,
     ) -> Shard {
-        self.write(key, &Part::Row(prefix.to_vec(), None, Vec::new()), timestamp, 0);
+        self.write(key, &Update::Row(prefix.to_vec(), None, Vec::new()), timestamp, 0);
         let column = crate::ops::COUNTER_COLUMN;
         let partition = self.partitions.get_mut(key).unwrap();
         let row = partition.rows.get_mut(&position(prefix)).unwrap();
@@ -175,39 +177,43 @@ impl Model {
         Shard { id: counter_id(host), clock: shard.0, count: shard.1 }
     }
 
-    /// What a reader of one partition sees.
-    pub(crate) fn read(&self, key: &PartitionKey, question: &Question<'_>) -> Option<PartitionOut> {
+    /// Returns the visible contents of one partition.
+    pub(crate) fn read(
+        &self,
+        key: &PartitionKey,
+        query: &ModelQuery<'_>,
+    ) -> Option<ResultPartition> {
         let partition = self.partitions.get(key)?;
-        let static_row = partition.static_row.seen(partition.deletion, question);
+        let static_row = partition.static_row.visible(partition.deletion, query);
         let mut rows = Vec::new();
         for (position, row) in &partition.rows {
-            let is_wanted =
-                question.slices.iter().any(|(start, end)| start <= position && position < end);
-            if is_wanted && let Some(row) = row.seen(partition.covering(position), question) {
+            let is_selected =
+                query.slices.iter().any(|(start, end)| start <= position && position < end);
+            if is_selected && let Some(row) = row.visible(partition.covering(position), query) {
                 rows.push((position.clone(), row));
             }
         }
-        if question.reversed {
+        if query.reversed {
             rows.reverse();
         }
-        rows.truncate(question.limit as usize);
+        rows.truncate(query.limit as usize);
         if static_row.is_none() && rows.is_empty() {
             return None;
         }
-        if question.distinct {
+        if query.distinct {
             rows.clear();
         }
-        Some(PartitionOut { key: key.clone(), static_row, rows })
+        Some(ResultPartition { key: key.clone(), static_row, rows })
     }
 }
 
 impl Partition {
     fn covering(&self, position: &[u8]) -> i64 {
-        let over = self
+        let covering_ranges = self
             .ranges
             .iter()
             .filter(|(start, end, _)| start.as_slice() <= position && position < end.as_slice());
-        over.map(|(_, _, timestamp)| *timestamp).fold(self.deletion, i64::max)
+        covering_ranges.map(|(_, _, timestamp)| *timestamp).fold(self.deletion, i64::max)
     }
 }
 
@@ -224,16 +230,16 @@ impl Row {
                 Value::Expiring(value, ttl) => (1, now + i64::from(*ttl), *ttl, value.clone()),
                 Value::Tombstone => (2, now, 0, Bytes(Vec::new())),
             };
-            let new = Written { timestamp, class, end, ttl: Reverse(ttl), value };
-            let place = self.cells.entry((*column, path.clone())).or_insert_with(|| new.clone());
-            if *place < new {
-                *place = new;
+            let new = ModelCell { timestamp, class, end, ttl: Reverse(ttl), value };
+            let current = self.cells.entry((*column, path.clone())).or_insert_with(|| new.clone());
+            if *current < new {
+                *current = new;
             }
         }
     }
 
-    fn seen(&self, covering: i64, question: &Question<'_>) -> Option<RowOut> {
-        let now = question.now;
+    fn visible(&self, covering: i64, query: &ModelQuery<'_>) -> Option<ResultRow> {
+        let now = query.now;
         let shadow = covering.max(self.deletion);
         let liveness = self
             .liveness
@@ -242,36 +248,36 @@ impl Row {
             })
             .map(|(timestamp, _, expiry, Reverse(ttl))| (timestamp, ttl, expiry));
         let mut exists = liveness.is_some();
-        let mut seen: Vec<CellOut> = Vec::new();
-        let is_wanted = |column: u32| question.columns.is_none_or(|all| all.contains(&column));
+        let mut visible_cells: Vec<ResultCell> = Vec::new();
+        let is_selected = |column: u32| query.columns.is_none_or(|all| all.contains(&column));
         for ((column, path), cell) in &self.cells {
             let deletion = self.column_deletions.get(column).copied().unwrap_or(NEVER);
             let is_live = cell.timestamp > shadow.max(deletion)
                 && (cell.class == 0 || cell.class == 1 && now < cell.end);
             exists |= is_live;
-            if is_live && is_wanted(*column) {
+            if is_live && is_selected(*column) {
                 let end = if cell.class == 0 { i64::MAX } else { cell.end };
                 let (value, Reverse(ttl)) = (cell.value.clone(), cell.ttl);
-                seen.push((*column, path.clone(), cell.timestamp, value, ttl, end));
+                visible_cells.push((*column, path.clone(), cell.timestamp, value, ttl, end));
             }
         }
         if let Some(counter) = self.counter(crate::ops::COUNTER_COLUMN, shadow) {
             exists = true;
-            if is_wanted(counter.0) {
-                seen.push(counter);
+            if is_selected(counter.0) {
+                visible_cells.push(counter);
             }
         }
-        exists.then_some(RowOut { liveness, cells: seen })
+        exists.then_some(ResultRow { liveness, cells: visible_cells })
     }
 
-    fn counter(&self, column: u32, shadow: i64) -> Option<CellOut> {
-        if self.dead_counters.contains(&column) {
+    fn counter(&self, column: u32, shadow: i64) -> Option<ResultCell> {
+        if self.deleted_counters.contains(&column) {
             return None;
         }
         let mut value = Vec::new();
         let mut newest = NEVER;
-        for ((of, host), (clock, count)) in &self.shards {
-            if *of == column && *clock > shadow {
+        for ((shard_column, host), (clock, count)) in &self.shards {
+            if *shard_column == column && *clock > shadow {
                 newest = newest.max(*clock);
                 Shard { id: counter_id(*host), clock: *clock, count: *count }.encode(&mut value);
             }

@@ -1,108 +1,108 @@
-//! Random operations against the engine and the model; every read is compared.
+//! Runs random operations against the engine and the model, comparing every read.
 //!
-//! A failure prints its seed and the shortest list of operations found that still fails.
-//! `HELENUS_MODEL_SEED` runs one seed, `HELENUS_MODEL_OPS` and `HELENUS_MODEL_RUNS` set the size.
+//! A failure prints its seed and a shrunk list of operations. `HELENUS_MODEL_SEED` runs one seed;
+//! `HELENUS_MODEL_OPS` and `HELENUS_MODEL_RUNS` set the size.
 //!
-//! What keeps purging from showing: timestamps stay within 20 s of the clock, and the wall clock
-//! never stands more than 100 s behind its highest, so nothing can be written that a tombstone
-//! past its grace of 200 s would have hidden.
+//! Purging is unobservable here: timestamps stay within 20 s of the clock, and the wall clock never
+//! falls more than 100 s below its maximum, so no write can be shadowed by a tombstone past its 200
+//! s grace period.
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use helenus_platform::disk::CutOptions;
+use helenus_platform::disk::PowerCutOptions;
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_storage::model::TableId;
-use helenus_storage::options::PlantedFault;
+use helenus_storage::options::InjectedFault;
 use helenus_storage::{
     Budget, CompactionOptions, Compression, Durability, Job, JobKind, JobStep, Options,
     TableOptions,
 };
 
-use crate::collect::{Cuts, read};
-use crate::encode::{command_of, encode, expected};
-use crate::harness::{Db, small_options};
+use crate::collect::{Paging, read};
+use crate::encode::{encode, expected, read_command};
+use crate::harness::{TestDb, small_options};
 use crate::model::Model;
 use crate::ops::{COUNTERS, Keys, Op, ReadOp, WIDE, WriteOp, generate};
 
 const GRACE_SECONDS: i64 = 200;
-const BEHIND_MAX_SECONDS: i64 = 100;
+const CLOCK_LAG_MAX_SECONDS: i64 = 100;
 
-/// One engine, one model, and the jobs under way.
-pub(crate) struct Twins {
-    pub(crate) db: Db,
+/// An engine, its model and the in-flight jobs.
+pub(crate) struct ModelHarness {
+    pub(crate) db: TestDb,
     models: BTreeMap<TableId, Model>,
     jobs: BTreeMap<JobKind, Job>,
     wall_highest: i64,
-    /// Every read is compared after every compaction too.
+    /// Whether to compare all data after every compaction.
     checks_compactions: bool,
-    tally: Tally,
+    totals: MetricTotals,
 }
 
-/// What the engine says that it has done, over all restarts.
-pub(crate) type Tally = BTreeMap<&'static str, u64>;
+/// Engine metrics, summed across restarts.
+pub(crate) type MetricTotals = BTreeMap<&'static str, u64>;
 
-impl Twins {
-    fn new(seed: u64, fault: Option<PlantedFault>) -> Twins {
+impl ModelHarness {
+    fn new(seed: u64, fault: Option<InjectedFault>) -> ModelHarness {
         let random = SeededRandom::new(seed);
-        let compaction = CompactionOptions::scaled([2, 0, -2][random.below(3) as usize]);
-        Twins::with(seed, fault, compaction)
+        let compaction = CompactionOptions::with_scaling([2, 0, -2][random.below(3) as usize]);
+        ModelHarness::with_compaction(seed, fault, compaction)
     }
 
-    pub(crate) fn with(
+    pub(crate) fn with_compaction(
         seed: u64,
-        fault: Option<PlantedFault>,
+        fault: Option<InjectedFault>,
         compaction: CompactionOptions,
-    ) -> Twins {
+    ) -> ModelHarness {
         let random = SeededRandom::new(seed);
-        let flip = || random.chance(0.5);
+        let coin = || random.next_bool(0.5);
         let options = Options {
             durability: [Durability::GROUP, Durability::PERIODIC, Durability::Batch]
                 [random.below(3) as usize],
             block_bytes: [64, 512, 4096][random.below(3) as usize],
-            block_cache_bytes: if flip() { 0 } else { 64 << 10 },
+            block_cache_bytes: if coin() { 0 } else { 64 << 10 },
             memtable_bytes_max: [8 << 10, 64 << 10][random.below(2) as usize],
-            sstable_bytes_target: if flip() { 2 << 10 } else { 64 << 10 },
+            sstable_bytes_target: if coin() { 2 << 10 } else { 64 << 10 },
             clock_jump_max_seconds: 150,
-            expiry_margin_seconds: BEHIND_MAX_SECONDS,
-            planted_fault: fault,
+            expiry_margin_seconds: CLOCK_LAG_MAX_SECONDS,
+            injected_fault: fault,
             ..small_options()
         };
         let table = TableOptions {
             gc_grace_seconds: GRACE_SECONDS,
             compression: Compression::ALL[random.below(5) as usize],
-            bloom_fp_chance: if flip() { 0.3 } else { 1.0 },
+            bloom_fp_chance: if coin() { 0.3 } else { 1.0 },
             compaction,
             ..TableOptions::default()
         };
         let tables = [(WIDE, table.clone()), (COUNTERS, table)];
-        let mut db = Db::new(seed, options, &tables);
-        if flip() {
-            db.disk.set_cold(random.below(11) as f64 / 10.0);
+        let mut db = TestDb::new(seed, options, &tables);
+        if coin() {
+            db.disk.set_cache_miss_probability(random.below(11) as f64 / 10.0);
         }
         db.open().unwrap();
         let models = tables.iter().map(|(table, _)| (*table, Model::default())).collect();
         let wall_highest = db.wall_micros();
-        let (jobs, tally) = (BTreeMap::new(), Tally::new());
-        Twins { db, models, jobs, wall_highest, checks_compactions: false, tally }
+        let (jobs, totals) = (BTreeMap::new(), MetricTotals::new());
+        ModelHarness { db, models, jobs, wall_highest, checks_compactions: false, totals }
     }
 
-    /// Adds up what this engine has done, before it goes.
-    fn count(&mut self) {
+    /// Adds the engine's metrics to the totals. Call before dropping the engine.
+    fn accumulate_metrics(&mut self) {
         for (name, _, value) in self.db.engine().metrics().all() {
-            *self.tally.entry(name).or_default() += value;
+            *self.totals.entry(name).or_default() += value;
         }
     }
 
-    /// Compares every read after every compaction too.
-    pub(crate) fn checking_compactions(mut self) -> Twins {
+    /// Enables comparing all data after every compaction.
+    pub(crate) fn checking_compactions(mut self) -> ModelHarness {
         self.checks_compactions = true;
         self
     }
 
-    /// Another way of compacting, for all tables.
+    /// Changes the compaction options of all tables.
     pub(crate) fn alter(&mut self, compaction: &CompactionOptions) {
         for (table, _, options) in &mut self.db.tables {
             options.compaction = compaction.clone();
@@ -110,16 +110,16 @@ impl Twins {
         }
     }
 
-    /// Compares a last time; what the engine has done.
-    pub(crate) fn finish(mut self) -> Tally {
+    /// Runs a final comparison and returns the metric totals.
+    pub(crate) fn finish(mut self) -> MetricTotals {
         self.compare_all();
-        self.count();
-        self.tally
+        self.accumulate_metrics();
+        self.totals
     }
 
     pub(crate) fn run(&mut self, op: &Op) {
         if matches!(op, Op::Reopen | Op::Crash | Op::PowerCut { .. }) {
-            self.count();
+            self.accumulate_metrics();
         }
         match op {
             Op::Write(writes) => self.write(writes),
@@ -145,10 +145,10 @@ impl Twins {
                 self.db.crash();
             }
             Op::PowerCut { torn, reorder } => {
-                if self.db.options.durability.answers_when_durable() {
+                if self.db.options.durability.acknowledges_after_sync() {
                     self.jobs.clear();
-                    self.db.disk.power_cut(CutOptions { torn: *torn, reorder: *reorder });
-                    self.db.forget();
+                    self.db.disk.power_cut(PowerCutOptions { torn: *torn, reorder: *reorder });
+                    self.db.drop_engine();
                     self.db.open().unwrap();
                 }
             }
@@ -156,12 +156,12 @@ impl Twins {
                 self.db.engine().truncate(*table, 1).unwrap();
                 self.models.get_mut(table).unwrap().clear();
             }
-            Op::Advance(seconds) => {
+            Op::AdvanceClock(seconds) => {
                 self.db.clock.advance(Duration::from_secs(u64::from(*seconds)));
             }
-            Op::Jump(seconds) => {
+            Op::ClockJump(seconds) => {
                 let to = self.db.wall_micros() + i64::from(*seconds) * 1_000_000;
-                let lowest = self.wall_highest - BEHIND_MAX_SECONDS * 1_000_000;
+                let lowest = self.wall_highest - CLOCK_LAG_MAX_SECONDS * 1_000_000;
                 self.db.clock.set_wall_micros(to.max(lowest));
             }
         }
@@ -191,12 +191,12 @@ impl Twins {
     fn write(&mut self, writes: &[WriteOp]) {
         let mutations: Vec<Vec<u8>> = writes.iter().map(|write| self.mutation(write)).collect();
         let slices: Vec<&[u8]> = mutations.iter().map(Vec::as_slice).collect();
-        // A write that is told `Full` flushes, and two flushes of a table do not go side by side.
+        // On `Write::Full` the harness flushes, and a table cannot run two flushes at once.
         self.jobs.remove(&JobKind::Flush);
         self.db.write(&slices).unwrap();
     }
 
-    /// Applies the write to the model and gives its bytes.
+    /// Applies the write to the model and returns the encoded mutation.
     fn mutation(&mut self, write: &WriteOp) -> Vec<u8> {
         let model = self.models.get_mut(&write.table).unwrap();
         encode(model, write, self.db.wall_micros(), self.db.now())
@@ -204,14 +204,14 @@ impl Twins {
 
     fn compare(&self, op: &ReadOp) {
         let model = &self.models[&op.table];
-        let command = command_of(op, model, self.db.now());
+        let command = read_command(op, model, self.db.now());
         let expected = expected(op, model, self.db.now());
-        let cuts = Cuts { page: op.page, units: op.units, fresh_cursors: op.fresh_cursors };
-        let found = read(self.db.engine(), &command, cuts).unwrap();
-        assert_eq!(found, expected, "{command:#?}");
+        let paging = Paging { page: op.page, units: op.units, fresh_cursors: op.fresh_cursors };
+        let actual = read(self.db.engine(), &command, paging).unwrap();
+        assert_eq!(actual, expected, "{command:#?}");
     }
 
-    /// Reads everything, both ways.
+    /// Compares full scans in both directions.
     fn compare_all(&self) {
         for table in [WIDE, COUNTERS] {
             for reversed in [false, true] {
@@ -232,33 +232,33 @@ impl Twins {
     }
 }
 
-/// Runs the operations; the panic message if they fail.
-fn run(seed: u64, ops: &[Op], fault: Option<PlantedFault>) -> Result<Tally, String> {
+/// Runs the operations, returning the panic message on failure.
+fn run(seed: u64, ops: &[Op], fault: Option<InjectedFault>) -> Result<MetricTotals, String> {
     let outcome = catch_unwind(AssertUnwindSafe(|| {
-        let mut twins = Twins::new(seed, fault);
-        ops.iter().for_each(|op| twins.run(op));
-        twins.finish()
+        let mut harness = ModelHarness::new(seed, fault);
+        ops.iter().for_each(|op| harness.run(op));
+        harness.finish()
     }));
-    outcome.map_err(|panic| text_of(&*panic))
+    outcome.map_err(|panic| panic_message(&*panic))
 }
 
-/// What a panic said.
-pub(crate) fn text_of(panic: &(dyn std::any::Any + Send)) -> String {
+/// Extracts the message from a panic payload.
+pub(crate) fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().cloned();
     text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()))
-        .unwrap_or_else(|| "a panic without a text".to_owned())
+        .unwrap_or_else(|| "non-string panic payload".to_owned())
 }
 
-/// Leaves out whatever can be left out of a failing list.
-fn shrink(seed: u64, mut ops: Vec<Op>, fault: Option<PlantedFault>) -> Vec<Op> {
+/// Removes as many operations as possible while the list still fails.
+fn shrink(seed: u64, mut ops: Vec<Op>, fault: Option<InjectedFault>) -> Vec<Op> {
     let mut chunk = ops.len() / 2;
     while chunk > 0 {
         let mut start = 0;
         while start < ops.len() {
-            let mut fewer = ops.clone();
-            fewer.drain(start..(start + chunk).min(ops.len()));
-            if run(seed, &fewer, fault).is_err() {
-                ops = fewer;
+            let mut candidate = ops.clone();
+            candidate.drain(start..(start + chunk).min(ops.len()));
+            if run(seed, &candidate, fault).is_err() {
+                ops = candidate;
             } else {
                 start += chunk;
             }
@@ -268,25 +268,25 @@ fn shrink(seed: u64, mut ops: Vec<Op>, fault: Option<PlantedFault>) -> Vec<Op> {
     ops
 }
 
-pub(crate) fn setting(name: &str, default: u64) -> u64 {
+pub(crate) fn env_or(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
-fn check(seed: u64, count: usize) -> Tally {
+fn check(seed: u64, count: usize) -> MetricTotals {
     let ops = generate(&SeededRandom::new(seed), count);
     let outcome = run(seed, &ops, None);
     outcome.unwrap_or_else(|first| {
         std::panic::set_hook(Box::new(|_| {}));
-        let short = shrink(seed, ops, None);
-        let message = run(seed, &short, None).err().unwrap_or_default();
+        let shrunk = shrink(seed, ops, None);
+        let message = run(seed, &shrunk, None).err().unwrap_or_default();
         drop(std::panic::take_hook());
-        let list: Vec<String> = short.iter().map(|op| format!("  {op:?}")).collect();
+        let list: Vec<String> = shrunk.iter().map(|op| format!("  {op:?}")).collect();
         panic!("seed {seed}: {first}\nshrunk to\n{}\n{message}", list.join("\n"));
     })
 }
 
-/// What a run of the usual size must have met, or the test proves less than it says.
-const MET: [&str; 15] = [
+/// Metrics that must be nonzero after a default run, to show that these paths were covered.
+const REQUIRED_METRICS: [&str; 15] = [
     "reads_fast",
     "flushes",
     "compactions",
@@ -305,29 +305,29 @@ const MET: [&str; 15] = [
 ];
 
 #[test]
-fn the_engine_behaves_as_the_model() {
+fn engine_matches_model() {
     if let Ok(seed) = std::env::var("HELENUS_MODEL_SEED") {
-        check(seed.parse().unwrap(), setting("HELENUS_MODEL_OPS", 2000) as usize);
+        check(seed.parse().unwrap(), env_or("HELENUS_MODEL_OPS", 2000) as usize);
         return;
     }
-    let count = setting("HELENUS_MODEL_OPS", 2000) as usize;
-    let mut total = Tally::new();
-    for seed in 0..setting("HELENUS_MODEL_RUNS", 52) {
+    let count = env_or("HELENUS_MODEL_OPS", 2000) as usize;
+    let mut total = MetricTotals::new();
+    for seed in 0..env_or("HELENUS_MODEL_RUNS", 52) {
         for (name, value) in check(seed, count) {
             *total.entry(name).or_default() += value;
         }
     }
-    for name in MET {
+    for name in REQUIRED_METRICS {
         assert!(total[name] > 0, "{name} is zero after {total:?}");
     }
 }
 
 #[test]
-fn a_tombstone_purged_too_early_is_noticed() {
-    let fault = Some(PlantedFault::PurgeTooEarly);
+fn premature_tombstone_purge_is_detected() {
+    let fault = Some(InjectedFault::PurgeTooEarly);
     let caught = (0..20).any(|seed| {
         let ops = generate(&SeededRandom::new(seed), 2000);
         run(seed, &ops, fault).is_err()
     });
-    assert!(caught, "the model test would not notice a tombstone purged too early");
+    assert!(caught, "the model test did not detect a prematurely purged tombstone");
 }

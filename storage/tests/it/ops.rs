@@ -1,12 +1,12 @@
-//! What the model test does: operations that depend on nothing but themselves, so that any part
-//! of a list of them is a list that can be run.
+//! Operations of the model test. Each is self-contained, so any subsequence is valid, which allows
+//! shrinking.
 
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_storage::model::TableId;
 
 use crate::collect::Bytes;
 
-/// Rows with clustering, static, expiring and multi-cell columns.
+/// A table with clustering, static, expiring and multi-cell columns.
 pub(crate) const WIDE: TableId = TableId(1);
 /// A table of counters.
 pub(crate) const COUNTERS: TableId = TableId(2);
@@ -17,10 +17,10 @@ pub(crate) const COLUMNS: [u32; 3] = [3, 4, 6];
 pub(crate) const COLLECTION: u32 = 5;
 pub(crate) const COUNTER_COLUMN: u32 = 7;
 
-/// A clustering prefix of 0, 1 or 2 components, or a whole row's two.
+/// A clustering prefix of up to two components; two identify a row.
 pub(crate) type Prefix = Vec<u8>;
 
-/// What a cell is set to.
+/// The value written to a cell.
 #[derive(Clone, Debug)]
 pub(crate) enum Value {
     Live(Bytes),
@@ -29,7 +29,7 @@ pub(crate) enum Value {
     Tombstone,
 }
 
-/// A column or an element of the collection.
+/// A write to a column or collection element.
 #[derive(Clone, Debug)]
 pub(crate) struct CellOp {
     pub(crate) column: u32,
@@ -37,20 +37,20 @@ pub(crate) struct CellOp {
     pub(crate) value: Value,
 }
 
-/// One thing that a mutation says of a partition.
+/// One update within a mutation.
 #[derive(Clone, Debug)]
-pub(crate) enum Part {
+pub(crate) enum Update {
     Static(Vec<CellOp>),
-    /// Row, liveness with TTL (0 for none) if it is an insert, cells.
+    /// Clustering prefix, liveness TTL for an insert (0 for no TTL), and cells.
     Row(Prefix, Option<u32>, Vec<CellOp>),
-    /// The collection is overwritten: deleted just before its new cells.
+    /// Overwrites the collection: a column deletion just older than the new cells.
     Overwrite(Prefix, Vec<CellOp>),
     RowDeletion(Prefix),
-    /// From before or after a prefix to before or after another.
+    /// A range tombstone. Each bound is a prefix and whether the bound is after it.
     Range((Prefix, bool), (Prefix, bool)),
     PartitionDeletion,
-    /// A shard of host so-and-so has counted this much more.
-    Count(Prefix, u8, i64),
+    /// Adds a delta to one host's counter shard.
+    Increment(Prefix, u8, i64),
     CounterDeletion(Prefix),
 }
 
@@ -59,26 +59,26 @@ pub(crate) enum Part {
 pub(crate) struct WriteOp {
     pub(crate) table: TableId,
     pub(crate) key: u8,
-    /// Added to the clock, microseconds.
+    /// Offset from the wall clock, in microseconds.
     pub(crate) timestamp_offset: i64,
-    pub(crate) parts: Vec<Part>,
+    pub(crate) updates: Vec<Update>,
 }
 
-/// Which partitions are read.
+/// The partitions to read.
 #[derive(Clone, Debug)]
 pub(crate) enum Keys {
     One(u8),
     Many(Vec<u8>),
-    /// From this key on, included or not, to that one.
+    /// Start and end keys, each with an inclusive flag.
     Range(Option<(u8, bool)>, Option<(u8, bool)>),
 }
 
-/// A read.
+/// Parameters of a read.
 #[derive(Clone, Debug)]
 pub(crate) struct ReadOp {
     pub(crate) table: TableId,
     pub(crate) keys: Keys,
-    /// Ends of slices: prefix, and whether after it.
+    /// Slice bounds: a prefix and whether the bound is after it.
     pub(crate) slices: Option<Vec<(Prefix, bool)>>,
     pub(crate) reversed: bool,
     pub(crate) columns: Option<Vec<u32>>,
@@ -92,38 +92,39 @@ pub(crate) struct ReadOp {
 /// One step of the test.
 #[derive(Clone, Debug)]
 pub(crate) enum Op {
-    /// One record: all or nothing.
+    /// Writes one atomic record.
     Write(Vec<WriteOp>),
     Read(ReadOp),
-    /// Begins or goes on with a flush, so many steps.
+    /// Runs this many steps of a new or in-flight flush.
     FlushSteps(u32),
-    /// Begins or goes on with a compaction, so many steps.
+    /// Runs this many steps of a new or in-flight compaction.
     CompactionSteps(u32),
     Flush,
     Compact,
     Reopen,
     Crash,
-    /// Ignored in the periodic mode, where it may lose what was acknowledged.
+    /// Ignored in periodic mode, where it may lose acknowledged writes.
     PowerCut {
         torn: bool,
         reorder: bool,
     },
     Truncate(TableId),
-    /// Both clocks.
-    Advance(u32),
-    /// The wall clock alone.
-    Jump(i32),
+    /// Advances the monotonic and wall clocks.
+    AdvanceClock(u32),
+    /// Moves only the wall clock.
+    ClockJump(i32),
 }
 
-fn pick<T: Clone>(random: &SeededRandom, of: &[T]) -> T {
-    of[random.below(of.len() as u64) as usize].clone()
+fn pick<T: Clone>(random: &SeededRandom, choices: &[T]) -> T {
+    choices[random.below(choices.len() as u64) as usize].clone()
 }
 
 fn below(random: &SeededRandom, n: u64) -> u8 {
     random.below(n) as u8
 }
 
-/// Two components; encodings that end themselves, with a marker below and one above 0x80.
+/// Encodes the first or second clustering component. The encodings are self-terminating, with
+/// descriptor bytes on either side of 0x80.
 fn component(first: bool, n: u8) -> Vec<u8> {
     if first { vec![0x30, n, 0] } else { vec![0xCF, n] }
 }
@@ -143,7 +144,7 @@ fn any_prefix(random: &SeededRandom) -> Prefix {
 }
 
 fn value(random: &SeededRandom) -> Value {
-    let len = if random.chance(0.05) { random.below(700) } else { random.below(12) };
+    let len = if random.next_bool(0.05) { random.below(700) } else { random.below(12) };
     let byte = below(random, 256);
     let bytes = Bytes(vec![byte; len as usize]);
     match random.below(10) {
@@ -169,93 +170,93 @@ fn elements(random: &SeededRandom) -> Vec<CellOp> {
     (0..count).map(element).collect()
 }
 
-fn part(random: &SeededRandom) -> Part {
+fn random_update(random: &SeededRandom) -> Update {
     match random.below(100) {
-        0..=9 => Part::Static(cells(random, &STATIC_COLUMNS)),
+        0..=9 => Update::Static(cells(random, &STATIC_COLUMNS)),
         10..=59 => {
-            let liveness = random.chance(0.6).then(|| match random.below(4) {
+            let liveness = random.next_bool(0.6).then(|| match random.below(4) {
                 0 => 1 + random.below(120) as u32,
                 _ => 0,
             });
             let mut all = cells(random, &COLUMNS);
             all.extend(elements(random));
-            Part::Row(row_prefix(random), liveness, all)
+            Update::Row(row_prefix(random), liveness, all)
         }
-        60..=69 => Part::Overwrite(row_prefix(random), elements(random)),
-        70..=79 => Part::RowDeletion(row_prefix(random)),
+        60..=69 => Update::Overwrite(row_prefix(random), elements(random)),
+        70..=79 => Update::RowDeletion(row_prefix(random)),
         80..=96 => {
-            let bound = || (any_prefix(random), random.chance(0.5));
-            Part::Range(bound(), bound())
+            let bound = || (any_prefix(random), random.next_bool(0.5));
+            Update::Range(bound(), bound())
         }
-        _ => Part::PartitionDeletion,
+        _ => Update::PartitionDeletion,
     }
 }
 
-fn counter_part(random: &SeededRandom) -> Part {
+fn counter_update(random: &SeededRandom) -> Update {
     match random.below(20) {
-        0 => Part::RowDeletion(row_prefix(random)),
-        1 => Part::Range((any_prefix(random), false), (any_prefix(random), true)),
-        2 if random.chance(0.2) => Part::CounterDeletion(row_prefix(random)),
-        3 if random.chance(0.2) => Part::PartitionDeletion,
+        0 => Update::RowDeletion(row_prefix(random)),
+        1 => Update::Range((any_prefix(random), false), (any_prefix(random), true)),
+        2 if random.next_bool(0.2) => Update::CounterDeletion(row_prefix(random)),
+        3 if random.next_bool(0.2) => Update::PartitionDeletion,
         _ => {
             let delta = random.below(100) as i64 - 50;
-            Part::Count(row_prefix(random), below(random, 3), delta)
+            Update::Increment(row_prefix(random), below(random, 3), delta)
         }
     }
 }
 
-/// One write to one of so many partitions.
+/// Generates a write to one of `keys` partitions.
 pub(crate) fn write(random: &SeededRandom, keys: u64) -> WriteOp {
-    let table = if random.chance(0.15) { COUNTERS } else { WIDE };
-    let count = 1 + random.below(if random.chance(0.05) { 40 } else { 3 });
-    let parts =
-        (0..count).map(|_| if table == COUNTERS { counter_part(random) } else { part(random) });
-    let spread = if random.chance(0.3) { 3 } else { 20_000_000 };
+    let table = if random.next_bool(0.15) { COUNTERS } else { WIDE };
+    let count = 1 + random.below(if random.next_bool(0.05) { 40 } else { 3 });
+    let updates = (0..count)
+        .map(|_| if table == COUNTERS { counter_update(random) } else { random_update(random) });
+    let spread = if random.next_bool(0.3) { 3 } else { 20_000_000 };
     WriteOp {
         table,
         key: below(random, keys),
         timestamp_offset: random.below(2 * spread) as i64 - spread as i64,
-        parts: parts.collect(),
+        updates: updates.collect(),
     }
 }
 
-/// A read of some of so many partitions.
+/// Generates a read over some of `keys` partitions.
 pub(crate) fn read(random: &SeededRandom, keys: u64) -> ReadOp {
     let key = || below(random, keys);
-    let table = if random.chance(0.15) { COUNTERS } else { WIDE };
-    let slices = random.chance(0.7).then(|| {
+    let table = if random.next_bool(0.15) { COUNTERS } else { WIDE };
+    let slices = random.next_bool(0.7).then(|| {
         let count = 2 * (1 + random.below(3));
-        (0..count).map(|_| (any_prefix(random), random.chance(0.5))).collect()
+        (0..count).map(|_| (any_prefix(random), random.next_bool(0.5))).collect()
     });
     let mut columns = [&STATIC_COLUMNS[..], &COLUMNS[..], &[COLLECTION, COUNTER_COLUMN]].concat();
-    columns.retain(|_| random.chance(0.5));
+    columns.retain(|_| random.next_bool(0.5));
     ReadOp {
         table,
         keys: match random.below(10) {
             0..=4 => Keys::One(key()),
             5 | 6 => Keys::Many((0..3).map(|_| key()).collect()),
             _ => {
-                let bound = || random.chance(0.5).then(|| (key(), random.chance(0.5)));
+                let bound = || random.next_bool(0.5).then(|| (key(), random.next_bool(0.5)));
                 Keys::Range(bound(), bound())
             }
         },
         slices,
-        reversed: random.chance(0.4),
-        columns: random.chance(0.3).then_some(columns),
-        limit: if random.chance(0.2) { 1 + random.below(5) as u32 } else { u32::MAX },
-        distinct: random.chance(0.08),
-        page: if random.chance(0.5) { usize::MAX } else { 1 + random.below(6) as usize },
-        units: if random.chance(0.5) { u64::MAX } else { 1 + random.below(30) },
-        fresh_cursors: random.chance(0.7),
+        reversed: random.next_bool(0.4),
+        columns: random.next_bool(0.3).then_some(columns),
+        limit: if random.next_bool(0.2) { 1 + random.below(5) as u32 } else { u32::MAX },
+        distinct: random.next_bool(0.08),
+        page: if random.next_bool(0.5) { usize::MAX } else { 1 + random.below(6) as usize },
+        units: if random.next_bool(0.5) { u64::MAX } else { 1 + random.below(30) },
+        fresh_cursors: random.next_bool(0.7),
     }
 }
 
-/// So many operations from a seed.
+/// Generates `count` random operations.
 pub(crate) fn generate(random: &SeededRandom, count: usize) -> Vec<Op> {
     let keys = 1 + random.below(12);
-    let one = |_| match random.below(1000) {
+    let random_op = |_| match random.below(1000) {
         0..=549 => {
-            let writes = if random.chance(0.1) { 2 + random.below(3) } else { 1 };
+            let writes = if random.next_bool(0.1) { 2 + random.below(3) } else { 1 };
             Op::Write((0..writes).map(|_| write(random, keys)).collect())
         }
         550..=849 => Op::Read(read(random, keys)),
@@ -265,10 +266,14 @@ pub(crate) fn generate(random: &SeededRandom, count: usize) -> Vec<Op> {
         945..=950 => Op::Compact,
         951..=956 => Op::Reopen,
         957..=962 => Op::Crash,
-        963..=968 => Op::PowerCut { torn: random.chance(0.5), reorder: random.chance(0.5) },
+        963..=968 => Op::PowerCut { torn: random.next_bool(0.5), reorder: random.next_bool(0.5) },
         969 => Op::Truncate(pick(random, &[WIDE, COUNTERS])),
-        970..=992 => Op::Advance(random.below(if random.chance(0.2) { 300 } else { 15 }) as u32),
-        _ => Op::Jump(random.below(if random.chance(0.3) { 500 } else { 100 }) as i32 - 100),
+        970..=992 => {
+            Op::AdvanceClock(random.below(if random.next_bool(0.2) { 300 } else { 15 }) as u32)
+        }
+        _ => {
+            Op::ClockJump(random.below(if random.next_bool(0.3) { 500 } else { 100 }) as i32 - 100)
+        }
     };
-    (0..count).map(one).collect()
+    (0..count).map(random_op).collect()
 }

@@ -1,4 +1,5 @@
-//! Positions of any length that a client can think of: flushed, or refused before the log has them.
+//! Clustering positions of any length are either flushable or rejected before they reach the commit
+//! log.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use helenus_platform::codec::Put;
@@ -8,13 +9,13 @@ use helenus_storage::model::{
 };
 use helenus_storage::{ErrorKind, Options, TableOptions};
 
-use crate::collect::{Cuts, read};
-use crate::harness::{Db, KEYSPACE, key, small_options};
-use crate::paths::{TABLE, one, rows};
+use crate::behaviors::{TABLE, read_partition, rows};
+use crate::collect::{Paging, read};
+use crate::harness::{KEYSPACE, TestDb, key, small_options};
 
 const LONGEST: usize = 1 << 20;
 
-/// The position of a row, of so many bytes.
+/// Returns a row position of the given length.
 fn long(bytes: usize) -> Vec<u8> {
     position::row(&vec![0x30; bytes - 1]).to_vec()
 }
@@ -32,7 +33,7 @@ fn builder(fill: impl FnOnce(&mut MutationBuilder)) -> helenus_storage::Result<V
     mutation.finish()
 }
 
-/// A mutation as a peer may send it that checks nothing: of a row, or a range.
+/// Encodes a row or range tombstone mutation without validation, as a faulty peer might.
 fn unchecked(row_at: Option<&[u8]>, range: Option<(&[u8], &[u8])>) -> Vec<u8> {
     let mut update = vec![0];
     update.put_varint(u64::from(row_at.is_some()));
@@ -57,24 +58,26 @@ fn unchecked(row_at: Option<&[u8]>, range: Option<(&[u8], &[u8])>) -> Vec<u8> {
 }
 
 #[test]
-fn what_no_sstable_takes_does_not_enter_the_log() {
+fn oversized_position_is_rejected_before_logging() {
     let options = Options {
         segment_bytes: 16 << 20,
         memtable_bytes_max: 64 << 20,
         memtable_total_bytes_max: 64 << 20,
         ..small_options()
     };
-    let mut db = Db::new(1, options, &[(TABLE, TableOptions::default())]);
+    let mut db = TestDb::new(1, options, &[(TABLE, TableOptions::default())]);
     db.open().unwrap();
     let longest = long(LONGEST);
-    // As a repair writes it that ends right behind the row.
-    let behind = [longest.as_slice(), &[0]].concat();
+    // A read repair produces this bound for a range that ends just after the row.
+    let after_row = [longest.as_slice(), &[0]].concat();
     let range = |start: &[u8], end: &[u8]| PositionRange::new(Slice::copy(start), Slice::copy(end));
-    let taken = builder(|mutation| {
+    let accepted = builder(|mutation| {
         let table = mutation.table(TABLE);
-        table.row(&longest, &row()).range_tombstone(&range(&longest, &behind), Deletion::new(5, 5));
+        table
+            .row(&longest, &row())
+            .range_tombstone(&range(&longest, &after_row), Deletion::new(5, 5));
     });
-    db.write(&[&taken.unwrap()]).unwrap();
+    db.write(&[&accepted.unwrap()]).unwrap();
 
     let too_long = long(LONGEST + 100);
     let (before, after) = ([0x00], [0xFF]);
@@ -82,7 +85,7 @@ fn what_no_sstable_takes_does_not_enter_the_log() {
     for (row_at, bounds) in
         [(Some(at), None), (None, Some((&before[..], at))), (None, Some((at, &after)))]
     {
-        let refused = builder(|mutation| {
+        let built = builder(|mutation| {
             let table = mutation.table(TABLE);
             if let Some(position) = row_at {
                 table.row(position, &row());
@@ -91,16 +94,16 @@ fn what_no_sstable_takes_does_not_enter_the_log() {
                 table.range_tombstone(&range(start, end), Deletion::new(5, 5));
             }
         });
-        let sent = db.engine().write(&[&unchecked(row_at, bounds)]).map(drop);
-        for error in [refused.unwrap_err(), sent.unwrap_err()] {
+        let received = db.engine().write(&[&unchecked(row_at, bounds)]).map(drop);
+        for error in [built.unwrap_err(), received.unwrap_err()] {
             assert_eq!(error.kind(), ErrorKind::TooLarge);
-            assert!(error.to_string().contains("1048676 bytes is over the maximum"), "{error}");
+            assert!(error.to_string().contains("1048676 bytes exceeds the maximum"), "{error}");
         }
     }
-    // Nothing else is wrong with what was sent.
+    // The unchecked encoding is valid apart from the length.
     db.write(&[&unchecked(Some(&long(5)), Some((&before, &[0x10])))]).unwrap();
     db.crash();
     db.flush().unwrap();
     db.compact().unwrap();
-    assert_eq!(rows(&read(db.engine(), &one(&db, 0), Cuts::NONE).unwrap()), 2);
+    assert_eq!(rows(&read(db.engine(), &read_partition(&db, 0), Paging::NONE).unwrap()), 2);
 }

@@ -1,8 +1,8 @@
-//! Reads of several replicas against the model: the same operations, each received by some of the
-//! replicas, and merged by the coordinator's half.
+//! Multi-replica reads against the model: each write reaches a subset of the replicas, and reads
+//! are reconciled as on a coordinator.
 
 mod cluster;
 mod commands;
-mod damage;
+mod corruption;
 mod layout;
 mod union;

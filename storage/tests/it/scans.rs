@@ -1,44 +1,44 @@
-//! Scans over more partitions than the model test has, spread over more sources: most partitions
-//! are in one of them, some in several, and a memtable holds more than a scan takes at a time.
+//! Scans over more partitions and sources than the model test uses. Most partitions are in one
+//! source, some in several, and a memtable holds more than one scan batch.
 
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_storage::CompactionOptions;
 
-use crate::model_test::{Tally, Twins, setting};
+use crate::model_test::{MetricTotals, ModelHarness, env_or};
 use crate::ops::{Keys, Op, ReadOp, read, write};
 
 const KEYS: u64 = 240;
 
-/// Ranges of any size, cut up in any way.
+/// Generates a range read with random bounds and paging.
 fn scan(random: &SeededRandom) -> ReadOp {
-    let bound = || random.chance(0.3).then(|| (random.below(KEYS) as u8, random.chance(0.5)));
+    let bound = || random.next_bool(0.3).then(|| (random.below(KEYS) as u8, random.next_bool(0.5)));
     ReadOp { keys: Keys::Range(bound(), bound()), ..read(random, KEYS) }
 }
 
-fn check(seed: u64) -> Tally {
+fn check(seed: u64) -> MetricTotals {
     let random = SeededRandom::new(seed);
-    let mut twins = Twins::with(seed, None, CompactionOptions::default());
-    // From files that hardly share a partition to files that share most.
+    let mut harness = ModelHarness::with_compaction(seed, None, CompactionOptions::default());
+    // Varies the overlap between SSTables from almost none to almost complete.
     let writes = [20, 80, 300][random.below(3) as usize];
     for _ in 0..1 + random.below(7) {
-        (0..writes).for_each(|_| twins.run(&Op::Write(vec![write(&random, KEYS)])));
-        twins.run(&Op::Read(scan(&random)));
-        twins.run(&Op::Flush);
+        (0..writes).for_each(|_| harness.run(&Op::Write(vec![write(&random, KEYS)])));
+        harness.run(&Op::Read(scan(&random)));
+        harness.run(&Op::Flush);
     }
-    (0..writes).for_each(|_| twins.run(&Op::Write(vec![write(&random, KEYS)])));
+    (0..writes).for_each(|_| harness.run(&Op::Write(vec![write(&random, KEYS)])));
     for _ in 0..40 {
-        twins.run(&Op::Read(scan(&random)));
+        harness.run(&Op::Read(scan(&random)));
         // The memtable changes between scans.
-        twins.run(&Op::Write(vec![write(&random, KEYS)]));
+        harness.run(&Op::Write(vec![write(&random, KEYS)]));
     }
-    twins.finish()
+    harness.finish()
 }
 
 #[test]
-fn a_scan_over_many_sources_tells_what_the_model_has() {
-    let mut waited = 0;
-    for seed in 0..setting("HELENUS_SCAN_RUNS", 40) {
-        waited += check(seed)["reads_waited"];
+fn scans_over_many_sources_match_model() {
+    let mut waits = 0;
+    for seed in 0..env_or("HELENUS_SCAN_RUNS", 40) {
+        waits += check(seed)["reads_waited"];
     }
-    assert!(waited > 0, "no scan had to wait for a block");
+    assert!(waits > 0, "no scan had to wait for a block");
 }

@@ -1,12 +1,12 @@
-//! The shortest way through everything.
+//! End-to-end smoke test of the engine.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use helenus_storage::TableOptions;
 use helenus_storage::model::{Cell, ColumnId, Liveness, MutationBuilder, RowBuilder, TableId};
 use helenus_storage::read::{Partitions, ReadCommand};
 
-use crate::collect::{Cuts, read};
-use crate::harness::{Db, KEYSPACE, key, small_options};
+use crate::collect::{Paging, read};
+use crate::harness::{KEYSPACE, TestDb, key, small_options};
 
 const TABLE: TableId = TableId(1);
 
@@ -21,11 +21,11 @@ fn insert(key_number: u8, value: &[u8], timestamp: i64) -> Vec<u8> {
     mutation.finish().unwrap()
 }
 
-fn values(db: &Db) -> Vec<(u8, Vec<u8>)> {
+fn values(db: &TestDb) -> Vec<(u8, Vec<u8>)> {
     let start = helenus_storage::model::PartitionBound::Min;
     let end = helenus_storage::model::PartitionBound::Max;
     let command = ReadCommand::new(TABLE, Partitions::Range { start, end }, db.now());
-    let partitions = read(db.engine(), &command, Cuts::NONE).unwrap();
+    let partitions = read(db.engine(), &command, Paging::NONE).unwrap();
     let mut values: Vec<(u8, Vec<u8>)> =
         partitions.iter().map(|p| (p.key.key[1], p.rows[0].1.cells[0].3.0.clone())).collect();
     values.sort();
@@ -33,8 +33,8 @@ fn values(db: &Db) -> Vec<(u8, Vec<u8>)> {
 }
 
 #[test]
-fn what_is_written_is_read_after_flush_compaction_restart_and_crash() {
-    let mut db = Db::new(1, small_options(), &[(TABLE, TableOptions::default())]);
+fn writes_survive_flush_compaction_restart_and_crash() {
+    let mut db = TestDb::new(1, small_options(), &[(TABLE, TableOptions::default())]);
     db.open().unwrap();
     let mut expected: Vec<(u8, Vec<u8>)> = Vec::new();
     for n in 0..40u8 {

@@ -1,11 +1,12 @@
-//! Snapshots: exactly what was written before one moment, whatever goes on meanwhile, and back.
+//! Snapshots capture exactly the writes before one point in time, despite concurrent activity, and
+//! can be restored.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use helenus_platform::disk::{CutOptions, Disk};
+use helenus_platform::disk::{Disk, PowerCutOptions};
 use helenus_platform::random::SeededRandom;
 use helenus_storage::model::{
     Cell, ColumnId, LogPosition, MutationBuilder, PartitionBound, RowBuilder, TableId,
@@ -14,16 +15,17 @@ use helenus_storage::{
     JobKind, Options, Partitions, ReadCommand, Result, SnapshotFile, TableOptions, restore,
 };
 
-use crate::collect::{Cuts, read};
-use crate::harness::{Db, KEYSPACE, key, small_options};
+use crate::collect::{Paging, read};
+use crate::harness::{KEYSPACE, TestDb, key, small_options};
 
 const A: TableId = TableId(1);
 const B: TableId = TableId(2);
 const IDLE: TableId = TableId(3);
 const ALL: [TableId; 3] = [A, B, IDLE];
 
-fn db(seed: u64) -> Db {
-    let mut db = Db::new(seed, small_options(), &ALL.map(|table| (table, TableOptions::default())));
+fn db(seed: u64) -> TestDb {
+    let mut db =
+        TestDb::new(seed, small_options(), &ALL.map(|table| (table, TableOptions::default())));
     db.open().unwrap();
     db
 }
@@ -36,43 +38,43 @@ fn row(table: TableId, n: u8) -> Vec<u8> {
     mutation.finish().unwrap()
 }
 
-/// Row `n` in tables A and B, as one record.
-fn put(db: &Db, n: u8) -> LogPosition {
+/// Writes row `n` to tables A and B in one record.
+fn put(db: &TestDb, n: u8) -> LogPosition {
     db.write(&[&row(A, n), &row(B, n)]).unwrap()
 }
 
-fn rows(db: &Db, table: TableId) -> BTreeSet<u8> {
+fn rows(db: &TestDb, table: TableId) -> BTreeSet<u8> {
     let (start, end) = (PartitionBound::Min, PartitionBound::Max);
     let command = ReadCommand::new(table, Partitions::Range { start, end }, db.now());
-    let partitions = read(db.engine(), &command, Cuts::NONE).unwrap();
+    let partitions = read(db.engine(), &command, Paging::NONE).unwrap();
     partitions.iter().flat_map(|p| p.rows.iter().map(|(position, _)| position[1])).collect()
 }
 
-fn targets(db: &Db, name: &str) -> Vec<(TableId, PathBuf)> {
+fn targets(db: &TestDb, name: &str) -> Vec<(TableId, PathBuf)> {
     let dirs =
         ALL.map(|table| (table, Path::new("/snapshots").join(name).join(table.0.to_string())));
     dirs.iter().for_each(|(_, dir)| db.disk.create_dir_all(dir).unwrap());
     dirs.iter().for_each(|(_, dir)| {
-        dir.ancestors().skip(1).for_each(|above| db.disk.sync_dir(above).unwrap());
+        dir.ancestors().skip(1).for_each(|ancestor| db.disk.sync_dir(ancestor).unwrap());
     });
     dirs.to_vec()
 }
 
-/// Another engine, made of the files of a snapshot.
-fn restored(db: &Db, files: &[SnapshotFile]) -> Result<Db> {
+/// Restores a snapshot into a new engine.
+fn restore_db(db: &TestDb, files: &[SnapshotFile]) -> Result<TestDb> {
     let disk: Arc<dyn Disk> = Arc::new(db.disk.for_process());
-    let of = |table| files.iter().filter(move |f| f.table == table).map(|f| f.path.clone());
-    let tables = ALL.map(|table| (table, KEYSPACE, of(table).collect()));
+    let paths = |table| files.iter().filter(move |f| f.table == table).map(|f| f.path.clone());
+    let tables = ALL.map(|table| (table, KEYSPACE, paths(table).collect()));
     let options = Options { dir: "/back/engine".into(), ..small_options() };
     restore(&disk, Arc::new(SeededRandom::new(99)), &options.dir, &tables)?;
     let tables = ALL.map(|table| (table, TableOptions::default()));
-    let mut back = Db::on(db.disk.clone(), 99, options, &tables);
-    back.open()?;
-    Ok(back)
+    let mut restored = TestDb::with_disk(db.disk.clone(), 99, options, &tables);
+    restored.open()?;
+    Ok(restored)
 }
 
 #[test]
-fn a_snapshot_holds_what_came_before_it_and_nothing_later() {
+fn snapshot_contains_only_earlier_writes() {
     let db = db(1);
     for n in 0..20 {
         put(&db, n);
@@ -96,26 +98,27 @@ fn a_snapshot_holds_what_came_before_it_and_nothing_later() {
     db.engine().truncate(B, 1).unwrap();
 
     db.disk.crash_process();
-    db.disk.power_cut(CutOptions::default());
-    let mut back = restored(&db, &files).unwrap();
+    db.disk.power_cut(PowerCutOptions::default());
+    let mut restored = restore_db(&db, &files).unwrap();
     for table in [A, B] {
-        assert_eq!(rows(&back, table), (0..40).collect(), "{table:?}");
+        assert_eq!(rows(&restored, table), (0..40).collect(), "{table:?}");
     }
-    assert_eq!(rows(&back, IDLE), BTreeSet::new());
-    // The new directory goes on by itself: its log lies beyond what its files speak of.
-    put(&back, 77);
-    back.crash();
-    assert!(rows(&back, A).contains(&77));
-    back.engine().flush(None).unwrap();
-    back.run_jobs(JobKind::Flush).unwrap();
-    back.crash();
-    assert_eq!(rows(&back, B).len(), 41);
+    assert_eq!(rows(&restored, IDLE), BTreeSet::new());
+    // The restored engine is independent: its log positions start after those recorded in its
+    // SSTables.
+    put(&restored, 77);
+    restored.crash();
+    assert!(rows(&restored, A).contains(&77));
+    restored.engine().flush(None).unwrap();
+    restored.run_jobs(JobKind::Flush).unwrap();
+    restored.crash();
+    assert_eq!(rows(&restored, B).len(), 41);
 }
 
-/// The second finds a table's memtable empty while the one before it is still being flushed; what
-/// is written then is switched away by the third.
+/// The second snapshot finds a table's memtable empty while the previous one is still flushing. The
+/// third switches out the writes that follow.
 #[test]
-fn snapshots_that_overlap_hold_each_its_own() {
+fn overlapping_snapshots_are_independent() {
     let db = db(5);
     let begin = |name| db.engine().begin_snapshot(&targets(&db, name)).unwrap();
     put(&db, 1);
@@ -126,18 +129,20 @@ fn snapshots_that_overlap_hold_each_its_own() {
     let third = begin("third");
     put(&db, 4);
     db.run_jobs(JobKind::Flush).unwrap();
-    for (snapshot, of_a, of_b) in
+    for (snapshot, expected_a, expected_b) in
         [(first, &[1][..], &[1][..]), (second, &[1], &[1, 2]), (third, &[1, 3], &[1, 2, 3])]
     {
         let files = snapshot.poll().unwrap().unwrap();
-        let back = restored(&Db::on(db.disk.fork(7), 7, small_options(), &[]), &files).unwrap();
-        assert_eq!(rows(&back, A), of_a.iter().copied().collect());
-        assert_eq!(rows(&back, B), of_b.iter().copied().collect());
+        let restored =
+            restore_db(&TestDb::with_disk(db.disk.fork(7), 7, small_options(), &[]), &files)
+                .unwrap();
+        assert_eq!(rows(&restored, A), expected_a.iter().copied().collect());
+        assert_eq!(rows(&restored, B), expected_b.iter().copied().collect());
     }
 }
 
 #[test]
-fn a_snapshot_of_a_table_that_is_truncated_meanwhile_fails() {
+fn concurrent_truncate_fails_snapshot() {
     let db = db(2);
     put(&db, 1);
     let snapshot = db.engine().begin_snapshot(&targets(&db, "s")).unwrap();
@@ -147,13 +152,13 @@ fn a_snapshot_of_a_table_that_is_truncated_meanwhile_fails() {
     assert_ne!(signal.epoch(), epoch, "waiters on the snapshot must be woken");
     db.run_jobs(JobKind::Flush).unwrap();
     let error = snapshot.poll().unwrap().unwrap_err();
-    assert!(error.to_string().contains("truncated or dropped while"), "{error}");
+    assert!(error.to_string().contains("truncated or dropped during"), "{error}");
     let unknown = [(TableId(77), PathBuf::from("/snapshots/s"))];
     assert!(db.engine().begin_snapshot(&unknown).is_err());
 }
 
 #[test]
-fn a_damaged_file_is_not_restored() {
+fn restore_rejects_corrupt_file() {
     let db = db(3);
     for n in 0..30 {
         put(&db, n);
@@ -166,12 +171,12 @@ fn a_damaged_file_is_not_restored() {
     let mut byte = [0];
     file.read_exact_at(at, &mut byte).unwrap();
     file.write_all_at(at, &[byte[0] ^ 1]).unwrap();
-    let error = restored(&db, &files).err().unwrap().to_string();
+    let error = restore_db(&db, &files).err().unwrap().to_string();
     assert!(error.contains(files[0].path.file_name().unwrap().to_str().unwrap()), "{error}");
 }
 
 #[test]
-fn a_drained_engine_takes_no_writes_and_still_flushes_and_reads() {
+fn drained_engine_rejects_writes_but_flushes_and_reads() {
     let db = db(4);
     put(&db, 1);
     db.engine().drain();

@@ -1,4 +1,4 @@
-//! SSTables through their public face: written, read, damaged, described.
+//! Tests of the public SSTable API: writing, reading, corruption and inspection.
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 
 mod corruption;

@@ -1,23 +1,23 @@
-//! Every strategy against the model: TTLs, deletions, overwrites, timestamps out of order, steps
-//! of the clock, crashes, changes of strategy in between; everything is compared after every
-//! compaction.
+//! Checks every compaction strategy against the model, with TTLs, deletions, overwrites,
+//! out-of-order timestamps, clock jumps, crashes and strategy changes. All data is compared after
+//! every compaction.
 //!
-//! `HELENUS_STRATEGY_RUNS` sets how many lists of operations; `HELENUS_STRATEGY_SEED` runs one.
+//! `HELENUS_STRATEGY_RUNS` sets the number of runs; `HELENUS_STRATEGY_SEED` runs one seed.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_storage::CompactionOptions;
 use helenus_storage::options::{
-    OverlapInclusion, PlantedFault, StrategyOptions, TimeWindowOptions, UnifiedOptions,
+    InjectedFault, OverlapInclusion, StrategyOptions, TimeWindowOptions, UnifiedOptions,
 };
 
-use crate::model_test::{Tally, Twins, setting, text_of};
-use crate::ops::{self, Op, Part, Value, WriteOp};
+use crate::model_test::{MetricTotals, ModelHarness, env_or, panic_message};
+use crate::ops::{self, Op, Update, Value, WriteOp};
 
 const OPS: u64 = 300;
 
-/// One step.
+/// An engine operation or a strategy change.
 #[derive(Clone, Debug)]
 enum Step {
     Op(Op),
@@ -53,19 +53,20 @@ fn strategy(random: &SeededRandom) -> CompactionOptions {
         strategy,
         tombstone_ratio_max: [None, Some(0.0), Some(0.2)][pick(3)],
         tombstone_interval_seconds: [0, 50, 1000][pick(3)],
-        tombstone_unchecked: random.chance(0.5),
-        only_purge_repaired: random.chance(0.1),
+        tombstone_unchecked: random.next_bool(0.5),
+        only_purge_repaired: random.next_bool(0.1),
         expired_check_seconds: [0, 30][pick(2)],
         expired_ignores_overlaps: false,
     }
 }
 
-/// A write; nothing of it lives for ever if it is to be mortal.
-fn write(random: &SeededRandom, keys: u64, is_mortal: bool) -> WriteOp {
+/// Generates a write. If `all_expiring` is set, every live value gets a TTL.
+fn write(random: &SeededRandom, keys: u64, all_expiring: bool) -> WriteOp {
     let mut write = ops::write(random, keys);
-    let parts = write.parts.iter_mut().filter(|_| is_mortal);
-    for part in parts {
-        let (Part::Static(cells) | Part::Row(_, _, cells) | Part::Overwrite(_, cells)) = part
+    let updates = write.updates.iter_mut().filter(|_| all_expiring);
+    for update in updates {
+        let (Update::Static(cells) | Update::Row(_, _, cells) | Update::Overwrite(_, cells)) =
+            update
         else {
             continue;
         };
@@ -74,16 +75,16 @@ fn write(random: &SeededRandom, keys: u64, is_mortal: bool) -> WriteOp {
                 cell.value = Value::Expiring(value.clone(), 1 + random.below(60) as u32);
             }
         }
-        if let Part::Row(_, Some(ttl), _) = part {
+        if let Update::Row(_, Some(ttl), _) = update {
             *ttl = 1 + random.below(60) as u32;
         }
     }
     write
 }
 
-fn step(random: &SeededRandom, keys: u64, is_mortal: bool) -> Step {
+fn step(random: &SeededRandom, keys: u64, all_expiring: bool) -> Step {
     Step::Op(match random.below(1000) {
-        0..=499 => Op::Write(vec![write(random, keys, is_mortal)]),
+        0..=499 => Op::Write(vec![write(random, keys, all_expiring)]),
         500..=529 => Op::Read(ops::read(random, keys)),
         530..=679 => Op::Flush,
         680..=729 => Op::FlushSteps(1 + random.below(6) as u32),
@@ -91,61 +92,70 @@ fn step(random: &SeededRandom, keys: u64, is_mortal: bool) -> Step {
         880..=884 => Op::Compact,
         885..=892 => Op::Reopen,
         893..=899 => Op::Crash,
-        900..=904 => Op::PowerCut { torn: random.chance(0.5), reorder: random.chance(0.5) },
-        905..=984 => Op::Advance(random.below(if random.chance(0.3) { 400 } else { 20 }) as u32),
-        _ => Op::Jump(random.below(if random.chance(0.3) { 500 } else { 100 }) as i32 - 100),
+        900..=904 => Op::PowerCut { torn: random.next_bool(0.5), reorder: random.next_bool(0.5) },
+        905..=984 => {
+            Op::AdvanceClock(random.below(if random.next_bool(0.3) { 400 } else { 20 }) as u32)
+        }
+        _ => {
+            Op::ClockJump(random.below(if random.next_bool(0.3) { 500 } else { 100 }) as i32 - 100)
+        }
     })
 }
 
-/// What is broken on purpose.
+/// An injected fault.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Fault {
     None,
-    /// Tombstones are purged whatever they hide.
+    /// Tombstones are purged even if they shadow data.
     Purge,
-    /// Expired files are dropped whatever they hide.
+    /// Expired SSTables are dropped even if they shadow data.
     Drop,
 }
 
-fn run(seed: u64, fault: Fault) -> Result<Tally, String> {
+fn run(seed: u64, fault: Fault) -> Result<MetricTotals, String> {
     let random = SeededRandom::new(seed);
     let keys = 1 + random.below(12);
-    // Mostly mortal data, so that files expire; some is not, and they may hide it.
-    let mortal = [0.0, 0.9, 1.0][random.below(3) as usize];
+    // Use mostly expiring data, so that SSTables expire, and some permanent data for them to
+    // shadow.
+    let expiring_fraction = [0.0, 0.9, 1.0][random.below(3) as usize];
     let strategy = || CompactionOptions {
         expired_ignores_overlaps: fault == Fault::Drop,
         ..strategy(&random)
     };
     let first = strategy();
     let step = |_| {
-        let is_mortal = random.chance(mortal);
-        if random.chance(0.015) { Step::Alter(strategy()) } else { step(&random, keys, is_mortal) }
+        let all_expiring = random.next_bool(expiring_fraction);
+        if random.next_bool(0.015) {
+            Step::Alter(strategy())
+        } else {
+            step(&random, keys, all_expiring)
+        }
     };
     let steps: Vec<Step> = (0..OPS).map(step).collect();
-    let fault = (fault == Fault::Purge).then_some(PlantedFault::PurgeTooEarly);
+    let fault = (fault == Fault::Purge).then_some(InjectedFault::PurgeTooEarly);
     let outcome = catch_unwind(AssertUnwindSafe(|| {
-        let mut twins = Twins::with(seed, fault, first).checking_compactions();
+        let mut harness = ModelHarness::with_compaction(seed, fault, first).checking_compactions();
         for step in &steps {
             match step {
-                Step::Op(op) => twins.run(op),
-                Step::Alter(compaction) => twins.alter(compaction),
+                Step::Op(op) => harness.run(op),
+                Step::Alter(compaction) => harness.alter(compaction),
             }
         }
-        twins.finish()
+        harness.finish()
     }));
-    outcome.map_err(|panic| text_of(&*panic))
+    outcome.map_err(|panic| panic_message(&*panic))
 }
 
 #[test]
-fn every_strategy_leaves_what_the_model_has() {
+fn every_strategy_matches_model() {
     if std::env::var_os("HELENUS_STRATEGY_SEED").is_some() {
-        run(setting("HELENUS_STRATEGY_SEED", 0), Fault::None).unwrap();
+        run(env_or("HELENUS_STRATEGY_SEED", 0), Fault::None).unwrap();
         return;
     }
-    let mut total = Tally::new();
-    for seed in 0..setting("HELENUS_STRATEGY_RUNS", 100) {
-        let tally = run(seed, Fault::None).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
-        for (name, value) in tally {
+    let mut total = MetricTotals::new();
+    for seed in 0..env_or("HELENUS_STRATEGY_RUNS", 100) {
+        let totals = run(seed, Fault::None).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        for (name, value) in totals {
             *total.entry(name).or_default() += value;
         }
     }
@@ -156,8 +166,8 @@ fn every_strategy_leaves_what_the_model_has() {
 }
 
 #[test]
-fn what_is_purged_or_dropped_too_early_is_noticed() {
-    let is_noticed = |fault| (0..100).any(|seed| run(seed, fault).is_err());
-    assert!(is_noticed(Fault::Purge), "the test would not notice a tombstone purged too early");
-    assert!(is_noticed(Fault::Drop), "the test would not notice a file dropped too early");
+fn premature_purge_or_drop_is_detected() {
+    let is_detected = |fault| (0..100).any(|seed| run(seed, fault).is_err());
+    assert!(is_detected(Fault::Purge), "a prematurely purged tombstone was not detected");
+    assert!(is_detected(Fault::Drop), "a prematurely dropped SSTable was not detected");
 }

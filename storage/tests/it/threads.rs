@@ -1,5 +1,5 @@
-//! The engine under threads: writers, readers and all background work at once; every writer reads
-//! what it wrote, and a crash afterwards loses nothing.
+//! Multithreaded engine tests with concurrent writers, readers and background jobs. Writers read
+//! their own writes, and a subsequent crash loses nothing.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::sync::Arc;
@@ -15,10 +15,10 @@ use helenus_storage::model::{
 };
 use helenus_storage::{
     Budget, CompactionOptions, Engine, JobKind, JobStep, Options, Partitions, ReadCommand,
-    TableOptions, Write,
+    TableOptions, WriteOutcome,
 };
 
-use crate::collect::{Cuts, point, read};
+use crate::collect::{Paging, read, single_row_range};
 use crate::harness::{KEYSPACE, key, small_options};
 
 const TABLE: TableId = TableId(1);
@@ -30,7 +30,7 @@ fn position(n: u32) -> [u8; 4] {
     [0x30, (n >> 8) as u8, n as u8, 0x80]
 }
 
-/// A record that touches both tables, so that both must always agree.
+/// Returns a record that writes to both tables, which must therefore always agree.
 fn mutations(key: &PartitionKey, n: u32, timestamp: i64) -> [Vec<u8>; 2] {
     [TABLE, OTHER].map(|table| {
         let mut row = RowBuilder::new();
@@ -53,23 +53,23 @@ fn write(engine: &Engine, mutations: &[Vec<u8>; 2]) {
     let slices = [mutations[0].as_slice(), mutations[1].as_slice()];
     let position = loop {
         match engine.write(&slices).unwrap() {
-            Write::Done { position, .. } => break position,
-            Write::Full => thread::yield_now(),
+            WriteOutcome::Done { position, .. } => break position,
+            WriteOutcome::Full => thread::yield_now(),
         }
     };
-    while engine.answer_position() < position {
+    while engine.acknowledged_position() < position {
         thread::yield_now();
     }
 }
 
-/// What a reader finds in one row.
+/// Reads the value of one row.
 fn value(engine: &Engine, table: TableId, key: &PartitionKey, n: u32) -> Option<i64> {
     let command = ReadCommand {
-        slices: vec![point(&position(n))],
+        slices: vec![single_row_range(&position(n))],
         ..ReadCommand::new(table, Partitions::One(key.clone()), 1)
     };
-    let found = read(engine, &command, Cuts::NONE).unwrap();
-    let row = found.first()?.rows.first()?;
+    let partitions = read(engine, &command, Paging::NONE).unwrap();
+    let row = partitions.first()?.rows.first()?;
     Some(i64::from_be_bytes(row.1.cells[0].3.0.as_slice().try_into().unwrap()))
 }
 
@@ -77,7 +77,7 @@ fn all(engine: &Engine, table: TableId) -> Vec<(PartitionKey, Vec<u8>, i64)> {
     let (start, end) = (PartitionBound::Min, PartitionBound::Max);
     let command = ReadCommand::new(table, Partitions::Range { start, end }, 1);
     let mut all = Vec::new();
-    for partition in read(engine, &command, Cuts::NONE).unwrap() {
+    for partition in read(engine, &command, Paging::NONE).unwrap() {
         for (position, row) in partition.rows {
             all.push((partition.key.clone(), position, row.cells[0].2));
         }
@@ -104,24 +104,24 @@ fn run_jobs(engine: &Engine, kind: JobKind, stop: &AtomicBool) {
     }
 }
 
-/// One writer with partitions of its own: what it wrote last is what it reads.
-fn work(engine: &Engine, writer: u8) {
-    let mine = [key(writer * 4), key(writer * 4 + 1)];
+/// Writes to this writer's own partitions and checks read-your-writes.
+fn run_writer(engine: &Engine, writer: u8) {
+    let own_keys = [key(writer * 4), key(writer * 4 + 1)];
     let mut written = [[0i64; 40]; 2];
     for round in 1..=ROUNDS {
         let timestamp = i64::from(round);
-        let (which, n) = ((round % 2) as usize, (round * 7) % 40);
+        let (index, n) = ((round % 2) as usize, (round * 7) % 40);
         if round % 301 == 0 {
-            write(engine, &delete(&mine[which], timestamp));
-            written[which] = [0; 40];
+            write(engine, &delete(&own_keys[index], timestamp));
+            written[index] = [0; 40];
         } else {
-            write(engine, &mutations(&mine[which], n, timestamp));
-            written[which][n as usize] = timestamp;
+            write(engine, &mutations(&own_keys[index], n, timestamp));
+            written[index][n as usize] = timestamp;
         }
-        let look = (round * 3) % 40;
+        let read_row = (round * 3) % 40;
         for table in [TABLE, OTHER] {
-            let found = value(engine, table, &mine[which], look).unwrap_or(0);
-            assert_eq!(found, written[which][look as usize], "round {round}, row {look}");
+            let actual = value(engine, table, &own_keys[index], read_row).unwrap_or(0);
+            assert_eq!(actual, written[index][read_row as usize], "round {round}, row {read_row}");
         }
     }
 }
@@ -132,7 +132,7 @@ fn open(disk: &FaultyDisk) -> Engine {
         memtable_total_bytes_max: 64 << 10,
         ..small_options()
     };
-    let compaction = CompactionOptions::scaled(-2);
+    let compaction = CompactionOptions::with_scaling(-2);
     let table = TableOptions { compaction, ..TableOptions::default() };
     let tables = [(TABLE, KEYSPACE, table.clone()), (OTHER, KEYSPACE, table)];
     let (clock, random) = (Arc::new(RealClock::new()), Arc::new(SeededRandom::new(3)));
@@ -140,9 +140,9 @@ fn open(disk: &FaultyDisk) -> Engine {
 }
 
 #[test]
-fn writers_read_what_they_wrote_while_everything_moves() {
+fn writers_read_own_writes_during_background_work() {
     let disk = FaultyDisk::new(11);
-    disk.set_cold(0.3);
+    disk.set_cache_miss_probability(0.3);
     let engine = open(&disk);
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
@@ -152,14 +152,14 @@ fn writers_read_what_they_wrote_while_everything_moves() {
         }
         let writers: Vec<_> = (0..WRITERS)
             .map(|writer| (&engine, writer))
-            .map(|(engine, writer)| scope.spawn(move || work(engine, writer)))
+            .map(|(engine, writer)| scope.spawn(move || run_writer(engine, writer)))
             .collect();
         let scanner = scope.spawn(|| {
             let clock = RealClock::new();
-            let begun = clock.monotonic();
+            let start = clock.monotonic();
             let mut scans = 0;
             while !stop.load(Ordering::SeqCst)
-                && clock.monotonic() - begun < Duration::from_secs(60)
+                && clock.monotonic() - start < Duration::from_secs(60)
             {
                 let rows = all(&engine, TABLE);
                 assert!(rows.windows(2).all(|pair| pair[0] < pair[1]), "a scan is out of order");
@@ -167,10 +167,10 @@ fn writers_read_what_they_wrote_while_everything_moves() {
             }
             scans
         });
-        let ended: Vec<_> = writers.into_iter().map(|writer| writer.join()).collect();
+        let results: Vec<_> = writers.into_iter().map(|writer| writer.join()).collect();
         stop.store(true, Ordering::SeqCst);
         assert!(scanner.join().unwrap() > 0);
-        ended.into_iter().for_each(|writer| writer.unwrap());
+        results.into_iter().for_each(|writer| writer.unwrap());
     });
     assert!(engine.metrics().flushes.get() > 5, "{:?}", engine.metrics().all());
     assert!(engine.metrics().compactions.get() > 2);
@@ -183,42 +183,43 @@ fn writers_read_what_they_wrote_while_everything_moves() {
     assert_eq!(all(&engine, OTHER), before);
 }
 
-/// Whoever asks for a flush asks once, even while what was written earlier is being flushed.
+/// A flush is requested only once, so the request must persist while an earlier flush is in flight.
 #[test]
-fn a_flush_that_was_asked_for_is_not_forgotten() {
+fn flush_requested_during_flush_is_not_lost() {
     let disk = FaultyDisk::new(12);
     let engine = open(&disk);
     let flush_after_write = |n: u32| {
         let [mutation, _] = mutations(&key(1), n, 1);
-        assert!(matches!(engine.write(&[&mutation]).unwrap(), Write::Done { .. }));
+        assert!(matches!(engine.write(&[&mutation]).unwrap(), WriteOutcome::Done { .. }));
         engine.flush(Some(TABLE)).unwrap()
     };
     let first = flush_after_write(1);
-    let mut under_way = engine.next_job(JobKind::Flush).unwrap();
-    assert!(matches!(under_way.step(&mut Budget::new(1)).unwrap(), JobStep::Again));
+    let mut in_flight = engine.next_job(JobKind::Flush).unwrap();
+    assert!(matches!(in_flight.step(&mut Budget::new(1)).unwrap(), JobStep::Again));
     let second = flush_after_write(2);
-    while !matches!(under_way.step(&mut Budget::new(50)).unwrap(), JobStep::Done) {}
-    drop(under_way);
+    while !matches!(in_flight.step(&mut Budget::new(50)).unwrap(), JobStep::Done) {}
+    drop(in_flight);
     assert!(engine.is_flushed(Some(TABLE), first) && !engine.is_flushed(Some(TABLE), second));
-    let mut asked_for = engine.next_job(JobKind::Flush).expect("the second flush is asked for");
-    while !matches!(asked_for.step(&mut Budget::new(50)).unwrap(), JobStep::Done) {}
+    let mut requested =
+        engine.next_job(JobKind::Flush).expect("the second flush must be scheduled");
+    while !matches!(requested.step(&mut Budget::new(50)).unwrap(), JobStep::Done) {}
     assert!(engine.is_flushed(Some(TABLE), second));
 }
 
-/// What is written to a table after a flush was asked for is not waited for, though nothing of the table
-/// was there to flush, and the log has gone on for another one.
+/// A flush does not wait for later writes, even if the table was empty when it was requested and
+/// another table advanced the log.
 #[test]
-fn a_flush_is_over_for_a_table_that_is_written_to_only_afterwards() {
+fn flush_completion_ignores_later_writes() {
     let disk = FaultyDisk::new(13);
     let engine = open(&disk);
     let [first, other] = mutations(&key(1), 1, 1);
-    assert!(matches!(engine.write(&[&other]).unwrap(), Write::Done { .. }));
+    assert!(matches!(engine.write(&[&other]).unwrap(), WriteOutcome::Done { .. }));
     let position = engine.flush(None).unwrap();
     while let Some(mut flush) = engine.next_job(JobKind::Flush) {
         while !matches!(flush.step(&mut Budget::new(50)).unwrap(), JobStep::Done) {}
     }
     assert!(engine.is_flushed(None, position));
-    assert!(matches!(engine.write(&[&first]).unwrap(), Write::Done { .. }));
+    assert!(matches!(engine.write(&[&first]).unwrap(), WriteOutcome::Done { .. }));
     assert!(engine.is_flushed(None, position));
     let later = engine.flush(None).unwrap();
     assert!(!engine.is_flushed(None, later));

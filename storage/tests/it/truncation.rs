@@ -1,4 +1,4 @@
-//! What was decided on before a table was truncated does not come back after it.
+//! Writes issued before a truncation do not reappear after it.
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 
 use std::collections::BTreeSet;
@@ -12,15 +12,15 @@ use helenus_platform::random::SeededRandom;
 use helenus_storage::model::{
     Cell, ColumnId, MutationBuilder, MutationRef, PartitionBound, RowBuilder, TableId,
 };
-use helenus_storage::{Engine, Partitions, ReadCommand, TableOptions, Write};
+use helenus_storage::{Engine, Partitions, ReadCommand, TableOptions, WriteOutcome};
 
-use crate::collect::{Cuts, read};
-use crate::harness::{Db, KEYSPACE, key, small_options};
+use crate::collect::{Paging, read};
+use crate::harness::{KEYSPACE, TestDb, key, small_options};
 
 const A: TableId = TableId(1);
 const B: TableId = TableId(2);
 
-/// A row in each of these tables whose value says as of when it was written.
+/// Returns a mutation that writes a row with the value `as_of` to each of `tables`.
 fn mutation(tables: &[TableId], number: u8, as_of: u64) -> Vec<u8> {
     let key = key(number);
     let mut mutation = MutationBuilder::new(KEYSPACE, key.as_ref());
@@ -32,25 +32,25 @@ fn mutation(tables: &[TableId], number: u8, as_of: u64) -> Vec<u8> {
     mutation.finish().unwrap()
 }
 
-fn write(db: &Db, mutations: &[&[u8]], as_of: u64) {
+fn write(db: &TestDb, mutations: &[&[u8]], as_of: u64) {
     match db.engine().write_as_of(mutations, as_of, false).unwrap() {
-        Write::Done { position, .. } => db.sync_until(Some(position)).unwrap(),
-        Write::Full => panic!("there is room"),
+        WriteOutcome::Done { position, .. } => db.sync_until(Some(position)).unwrap(),
+        WriteOutcome::Full => panic!("unexpected Write::Full"),
     }
 }
 
-/// The keys of a table, and as of when their rows were written.
+/// Returns each row's key number and `as_of` value.
 fn rows(engine: &Engine, table: TableId) -> BTreeSet<(u8, u64)> {
     let all = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
-    let partitions = read(engine, &ReadCommand::new(table, all, 1), Cuts::NONE).unwrap();
-    let of = |value: &[u8]| u64::from_be_bytes(value.try_into().unwrap());
-    partitions.iter().map(|p| (p.key.key[1], of(&p.rows[0].1.cells[0].3.0))).collect()
+    let partitions = read(engine, &ReadCommand::new(table, all, 1), Paging::NONE).unwrap();
+    let decode = |value: &[u8]| u64::from_be_bytes(value.try_into().unwrap());
+    partitions.iter().map(|p| (p.key.key[1], decode(&p.rows[0].1.cells[0].3.0))).collect()
 }
 
 #[test]
-fn what_is_older_than_a_truncation_is_passed_over_table_by_table_and_after_a_crash() {
+fn writes_older_than_truncation_are_skipped_per_table() {
     let tables = [A, B].map(|table| (table, TableOptions::default()));
-    let mut db = Db::new(5, small_options(), &tables);
+    let mut db = TestDb::new(5, small_options(), &tables);
     db.open().unwrap();
     write(&db, &[&mutation(&[A, B], 1, 6)], 6);
     db.engine().truncate(A, 7).unwrap();
@@ -59,20 +59,27 @@ fn what_is_older_than_a_truncation_is_passed_over_table_by_table_and_after_a_cra
         write(&db, &[&both, &one], as_of);
     }
     write(&db, &[&mutation(&[A], 4, 6)], 6);
-    let (of_a, of_b) = (BTreeSet::from([(2, 7), (3, 7)]), BTreeSet::from([(1, 6), (2, 7)]));
-    assert_eq!((rows(db.engine(), A), rows(db.engine(), B)), (of_a.clone(), of_b.clone()));
+    let (expected_a, expected_b) =
+        (BTreeSet::from([(2, 7), (3, 7)]), BTreeSet::from([(1, 6), (2, 7)]));
+    assert_eq!(
+        (rows(db.engine(), A), rows(db.engine(), B)),
+        (expected_a.clone(), expected_b.clone())
+    );
 
     db.crash();
-    assert_eq!((rows(db.engine(), A), rows(db.engine(), B)), (of_a.clone(), of_b.clone()));
-    // The engine is told again, and what is less than it knows changes nothing.
-    db.engine().note_truncation(A, 7).unwrap();
-    db.engine().note_truncation(A, 3).unwrap();
+    assert_eq!(
+        (rows(db.engine(), A), rows(db.engine(), B)),
+        (expected_a.clone(), expected_b.clone())
+    );
+    // Record the truncation again after the restart. An older value has no effect.
+    db.engine().restore_truncation_time(A, 7).unwrap();
+    db.engine().restore_truncation_time(A, 3).unwrap();
     write(&db, &[&mutation(&[A], 9, 6)], 6);
-    assert_eq!(rows(db.engine(), A), of_a);
+    assert_eq!(rows(db.engine(), A), expected_a);
 }
 
 #[test]
-fn a_mutation_can_be_had_without_some_of_its_tables() {
+fn mutation_without_removes_tables() {
     let both = mutation(&[A, B], 1, 5);
     let both = MutationRef::parse(&both).unwrap();
     assert_eq!(both.without(|table| table == B).unwrap(), Some(mutation(&[A], 1, 5)));
@@ -81,7 +88,7 @@ fn a_mutation_can_be_had_without_some_of_its_tables() {
 }
 
 #[test]
-fn writers_that_race_with_truncations_bring_nothing_back() {
+fn writes_racing_with_truncation_do_not_reappear() {
     const WRITERS: u8 = 3;
     const TRUNCATIONS: u64 = 60;
     let disk = Arc::new(FaultyDisk::new(3));
@@ -92,7 +99,7 @@ fn writers_that_race_with_truncations_bring_nothing_back() {
     let writers: Vec<_> = (0..WRITERS)
         .map(|number| {
             let (engine, now) = (engine.clone(), now.clone());
-            #[expect(clippy::disallowed_methods, reason = "real threads are what is tested")]
+            #[expect(clippy::disallowed_methods, reason = "the test needs real threads")]
             thread::spawn(move || {
                 let mut written = 0_u64;
                 loop {
@@ -102,7 +109,8 @@ fn writers_that_race_with_truncations_bring_nothing_back() {
                     }
                     thread::yield_now();
                     let bytes = mutation(&[A], number, as_of);
-                    if let Write::Done { .. } = engine.write_as_of(&[&bytes], as_of, false).unwrap()
+                    if let WriteOutcome::Done { .. } =
+                        engine.write_as_of(&[&bytes], as_of, false).unwrap()
                     {
                         written += 1;
                     }
@@ -112,7 +120,7 @@ fn writers_that_race_with_truncations_bring_nothing_back() {
         .collect();
     for at in 2..=TRUNCATIONS + 1 {
         thread::yield_now();
-        // Writers that look at the moment before this wrote as of less than `at`.
+        // Writers that loaded `now` before this point use an `as_of` below `at`.
         engine.truncate(A, at).unwrap();
         let old: Vec<_> = rows(&engine, A).into_iter().filter(|(_, as_of)| *as_of < at).collect();
         assert!(old.is_empty(), "after the truncation at {at}: {old:?}");
@@ -120,5 +128,5 @@ fn writers_that_race_with_truncations_bring_nothing_back() {
     }
     let written: u64 = writers.into_iter().map(|writer| writer.join().unwrap()).sum();
     assert!(written > 0);
-    assert!(rows(&engine, A).is_empty(), "all that came later was as of before");
+    assert!(rows(&engine, A).is_empty(), "every write predates the last truncation");
 }

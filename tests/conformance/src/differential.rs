@@ -109,7 +109,7 @@ pub fn compare(
         step.header = true;
         let (request, is_read) = (step.request(), step.cql.starts_with("SELECT"));
         let mut expected = cassandra.execute(&step)?;
-        // Only Helenus is held to the page size (`group-by-paging`).
+        // Only Helenus must respect the page size (`group-by-paging`).
         expected.0.retain(|line| !line.starts_with(OVERSIZED_PAGE));
         stats.statements += 1;
         stats.succeeded += usize::from(expected.error_class().is_none());

@@ -1,4 +1,4 @@
-//! Fjall with levelled compaction, its default.
+//! Fjall adapter, using its default leveled compaction.
 
 use std::ops::Bound;
 use std::thread;
@@ -40,7 +40,7 @@ impl Fjall {
     }
 
     fn persist(&self) -> Result<()> {
-        // Each write has gone to the system by itself.
+        // Fjall already passes each write to the operating system.
         if self.persist != PersistMode::Buffer {
             self.db.persist(self.persist)?;
         }
@@ -100,12 +100,12 @@ impl Engine for Fjall {
 
     fn settle(&self) -> Result<()> {
         self.pairs.rotate_memtable_and_wait()?;
-        // It does not say what is due: quiet for a while must do.
-        let mut quiet = 0;
-        while quiet < 10 {
+        // Fjall does not report pending compactions, so wait until it stays idle for 50 ms.
+        let mut idle_polls = 0;
+        while idle_polls < 10 {
             thread::sleep(Duration::from_millis(5));
             let is_busy = self.db.active_compactions() > 0 || self.db.outstanding_flushes() > 0;
-            quiet = if is_busy { 0 } else { quiet + 1 };
+            idle_polls = if is_busy { 0 } else { idle_polls + 1 };
         }
         Ok(())
     }

@@ -1,5 +1,5 @@
-//! Our engine. It owns no thread: two in the background flush and compact, and two see to the log,
-//! as the node drives it.
+//! Helenus adapter. The engine spawns no threads, so the adapter runs flush, compaction and commit
+//! log workers, as the node does.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -20,8 +20,8 @@ use helenus_storage::model::{
 };
 use helenus_storage::sstable::murmur3_token;
 use helenus_storage::{
-    Budget, Cursor, Flow, JobKind, JobStep, Options, Partitions, Read, ReadCommand, Sink,
-    TableOptions, Write,
+    Budget, Cursor, Flow, JobKind, JobStep, Options, Partitions, ReadCommand, ReadStatus, Sink,
+    TableOptions, WriteOutcome,
 };
 
 use super::{Durability, Engine};
@@ -30,11 +30,11 @@ use crate::{Result, Settings};
 
 const TABLE: TableId = TableId(1);
 const KEYSPACE: KeyspaceId = KeyspaceId(1);
-/// Work of one step of a job, as in the node.
+/// Work budget per job step; the same as in the node.
 const STEP_UNITS: u64 = 1_000;
-/// Background work is asked for at least this often.
-const CHECK_EVERY: Duration = Duration::from_millis(100);
-/// The descriptor of a column of eight bytes in a position.
+/// Maximum time between polls for background work.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Descriptor byte of an 8-byte clustering column in an encoded position.
 const PRESENT: u8 = 0x30;
 
 pub struct Helenus {
@@ -82,12 +82,12 @@ impl Helenus {
                 Durability::Synced => engine.write(&[mutation])?,
             };
             match written {
-                Write::Done { position, .. } => break position,
-                Write::Full => thread::sleep(Duration::from_micros(500)),
+                WriteOutcome::Done { position, .. } => break position,
+                WriteOutcome::Full => thread::sleep(Duration::from_micros(500)),
             }
         };
         if self.durability == Durability::Written {
-            engine.write_out(position);
+            engine.submit_deferred_writes(position);
         }
         self.wait_for(position)
     }
@@ -96,7 +96,7 @@ impl Helenus {
         let signal = self.engine.watermark_signal();
         loop {
             let epoch = signal.epoch();
-            if self.engine.answer_position() >= position {
+            if self.engine.acknowledged_position() >= position {
                 return Ok(());
             }
             if let Some(error) = self.engine.failure() {
@@ -106,20 +106,25 @@ impl Helenus {
         }
     }
 
-    fn read(&self, partitions: Partitions, slice: PositionRange, rows_max: usize) -> Result<Count> {
+    fn read(
+        &self,
+        partitions: Partitions,
+        slice: PositionRange,
+        rows_max: usize,
+    ) -> Result<CountingSink> {
         let now = self.clock.wall_micros() / 1_000_000;
         let command =
             ReadCommand { slices: vec![slice], ..ReadCommand::new(TABLE, partitions, now) };
-        let mut count = Count { rows_max, rows: 0, bytes: 0 };
+        let mut count = CountingSink { rows_max, rows: 0, bytes: 0 };
         let mut cursor = Cursor::new(&command);
         match self.engine.read_blocking(&command, &mut cursor, &mut count)? {
-            Read::Done | Read::Stopped => Ok(count),
+            ReadStatus::Done | ReadStatus::Stopped => Ok(count),
             other => Err(format!("a read ended with {other:?}").into()),
         }
     }
 }
 
-/// Carries out jobs of one kind until the engine is closed.
+/// Runs jobs of one kind until the engine is closed.
 fn run_jobs(engine: &helenus_storage::Engine, kind: JobKind, clock: &RealClock) {
     let signal = engine.work_signal(kind);
     while !is_closed(engine) {
@@ -139,13 +144,13 @@ fn run_jobs(engine: &helenus_storage::Engine, kind: JobKind, clock: &RealClock) 
                     }
                 }
             }
-            // The log's job is always there; when it ends there is nothing to sync.
+            // The log sync job is always available; it finishes when there is nothing to sync.
             if kind != JobKind::LogSync {
                 continue;
             }
         }
-        // Not for ever: some work falls due by time alone.
-        wait(signal, epoch, CHECK_EVERY);
+        // Use a timeout: some work becomes due without a signal.
+        wait(signal, epoch, POLL_INTERVAL);
     }
 }
 
@@ -157,12 +162,12 @@ impl Wake for Unpark {
     }
 }
 
-/// Waits until `pause` is over or `signal` has moved past `epoch`; may return early.
-fn wait(signal: &Signal, epoch: u64, pause: Duration) {
+/// Waits until `timeout` elapses or `signal` advances past `epoch`. May return early.
+fn wait(signal: &Signal, epoch: u64, timeout: Duration) {
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
-    let moved = pin!(signal.wait_past(epoch));
-    if moved.poll(&mut Context::from_waker(&waker)).is_pending() {
-        thread::park_timeout(pause);
+    let notified = pin!(signal.wait_past(epoch));
+    if notified.poll(&mut Context::from_waker(&waker)).is_pending() {
+        thread::park_timeout(timeout);
     }
 }
 
@@ -171,13 +176,13 @@ fn is_closed(engine: &helenus_storage::Engine) -> bool {
 }
 
 /// Counts rows and the bytes of their values.
-struct Count {
+struct CountingSink {
     rows_max: usize,
     rows: usize,
     bytes: usize,
 }
 
-impl Sink for Count {
+impl Sink for CountingSink {
     fn partition(&mut self, _: &PartitionKey, _: Option<RowRef<'_>>) -> Flow {
         Flow::Continue
     }
@@ -197,18 +202,18 @@ impl Sink for Count {
     }
 }
 
-/// The place of a row in its partition.
-fn place(clustering: &[u8]) -> Vec<u8> {
-    let mut place = Vec::with_capacity(10);
+/// Encodes the clustering position of a row.
+fn row_position(clustering: &[u8]) -> Vec<u8> {
+    let mut encoded = Vec::with_capacity(10);
     if !clustering.is_empty() {
-        place.push(PRESENT);
-        place.extend_from_slice(clustering);
+        encoded.push(PRESENT);
+        encoded.extend_from_slice(clustering);
     }
-    place.push(position::ROW);
-    place
+    encoded.push(position::ROW);
+    encoded
 }
 
-fn owned(partition: &[u8]) -> PartitionKey {
+fn partition_key(partition: &[u8]) -> PartitionKey {
     PartitionKey { token: murmur3_token(partition), key: Slice::copy(partition) }
 }
 
@@ -234,26 +239,26 @@ impl Engine for Helenus {
     fn get(&self, key: &Key) -> Result<usize> {
         let (partition, clustering) = key.parts();
         if clustering.is_empty() {
-            let partition = Partitions::One(owned(partition));
-            return Ok(self.read(partition, PositionRange::whole(), 1)?.bytes);
+            let partition = Partitions::One(partition_key(partition));
+            return Ok(self.read(partition, PositionRange::full(), 1)?.bytes);
         }
-        let start = place(clustering);
+        let start = row_position(clustering);
         let mut end = start.clone();
         end.push(0);
         let range = PositionRange::new(Slice::from(start), Slice::from(end));
-        Ok(self.read(Partitions::One(owned(partition)), range, 1)?.bytes)
+        Ok(self.read(Partitions::One(partition_key(partition)), range, 1)?.bytes)
     }
 
     fn slice(&self, from: &Key, rows_max: usize) -> Result<usize> {
         let (partition, clustering) = from.parts();
         let range =
-            PositionRange { start: Slice::from(place(clustering)), ..PositionRange::whole() };
-        Ok(self.read(Partitions::One(owned(partition)), range, rows_max)?.rows)
+            PositionRange { start: Slice::from(row_position(clustering)), ..PositionRange::full() };
+        Ok(self.read(Partitions::One(partition_key(partition)), range, rows_max)?.rows)
     }
 
     fn scan(&self) -> Result<u64> {
         let all = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
-        Ok(self.read(all, PositionRange::whole(), usize::MAX)?.rows as u64)
+        Ok(self.read(all, PositionRange::full(), usize::MAX)?.rows as u64)
     }
 
     fn settle(&self) -> Result<()> {
@@ -280,7 +285,7 @@ impl Helenus {
         let (partition, clustering) = key.parts();
         let partition = PartitionKeyRef { token: murmur3_token(partition), key: partition };
         let mut mutation = MutationBuilder::new(KEYSPACE, partition);
-        mutation.table(TABLE).row(&place(clustering), row);
+        mutation.table(TABLE).row(&row_position(clustering), row);
         self.write(&mutation.finish()?)
     }
 }

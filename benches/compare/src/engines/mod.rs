@@ -1,4 +1,4 @@
-//! What the workloads ask of an engine, and the three that answer.
+//! The common engine interface and its three implementations.
 
 mod fjall;
 mod helenus;
@@ -7,7 +7,7 @@ mod rocks;
 use crate::rows::{Key, Shape, VALUE_BYTES};
 use crate::{Result, Settings};
 
-/// One of the engines.
+/// An engine under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EngineKind {
     Helenus,
@@ -15,30 +15,30 @@ pub enum EngineKind {
     Fjall,
 }
 
-/// When a write has returned.
+/// Durability guarantee of a completed write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
-    /// It survives `kill -9`.
+    /// Survives `kill -9`.
     Written,
-    /// It survives a power cut.
+    /// Survives a power loss.
     Synced,
 }
 
 /// An open database with rows of one shape.
 pub trait Engine: Sync {
-    /// Writes a row whole.
+    /// Writes all columns of a row.
     fn put(&self, key: &Key, value: &[u8; VALUE_BYTES]) -> Result<()>;
     /// Deletes a row.
     fn delete(&self, key: &Key) -> Result<()>;
-    /// Reads a row; answers how many bytes of value it has, 0 if it is not there.
+    /// Reads a row and returns its value size in bytes, or 0 if it does not exist.
     fn get(&self, key: &Key) -> Result<usize>;
-    /// Reads up to `rows_max` rows of the key's partition from the key on; answers how many.
+    /// Reads up to `rows_max` rows of a partition, starting at `from`. Returns the row count.
     fn slice(&self, from: &Key, rows_max: usize) -> Result<usize>;
-    /// Reads everything; answers how many rows.
+    /// Scans all rows and returns the row count.
     fn scan(&self) -> Result<u64>;
-    /// Writes memtables out and waits until no compaction is due.
+    /// Flushes memtables and waits until no compaction is pending.
     fn settle(&self) -> Result<()>;
-    /// Compacts everything into one run.
+    /// Runs a major compaction.
     fn compact(&self) -> Result<()>;
 }
 
@@ -53,7 +53,7 @@ impl EngineKind {
         }
     }
 
-    /// Opens the directory of the settings, which may be empty.
+    /// Opens the engine in the configured directory, which may be empty.
     pub fn open(
         self,
         settings: &Settings,
@@ -68,7 +68,7 @@ impl EngineKind {
     }
 }
 
-/// Key of one column of a row, for engines that know only pairs.
+/// Returns the key of one column of a row, for key-value engines.
 fn column_key(key: &Key, column: usize) -> [u8; 17] {
     let mut bytes = [0; 17];
     bytes[..16].copy_from_slice(&key.bytes);

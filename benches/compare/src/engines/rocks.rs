@@ -1,4 +1,4 @@
-//! RocksDB with level compaction, its default.
+//! RocksDB adapter, using its default leveled compaction.
 
 use std::thread;
 use std::time::Duration;
@@ -36,12 +36,13 @@ impl Rocks {
         Ok(Rocks { db: DB::open(&options, &settings.dir)?, shape, write })
     }
 
-    fn number(&self, property: &str) -> Result<u64> {
+    fn int_property(&self, property: &str) -> Result<u64> {
         Ok(self.db.property_int_value(property)?.unwrap_or(0))
     }
 
-    /// Walks pairs from a key on, as long as they begin with its first `prefix` bytes.
-    fn walk(&self, from: &[u8], prefix: usize, pairs_max: usize) -> (usize, usize) {
+    /// Iterates from `from` while keys share its first `prefix` bytes. Returns the pair and value
+    /// byte counts.
+    fn scan_prefix(&self, from: &[u8], prefix: usize, pairs_max: usize) -> (usize, usize) {
         let mut iterator = self.db.raw_iterator_opt(ReadOptions::default());
         iterator.seek(from);
         let (mut pairs, mut bytes) = (0, 0);
@@ -82,22 +83,22 @@ impl Engine for Rocks {
         if self.shape != Shape::Columns {
             return Ok(self.db.get_pinned(key.bytes)?.map_or(0, |value| value.len()));
         }
-        Ok(self.walk(&key.bytes, 16, COLUMNS).1)
+        Ok(self.scan_prefix(&key.bytes, 16, COLUMNS).1)
     }
 
     fn slice(&self, from: &Key, rows_max: usize) -> Result<usize> {
-        Ok(self.walk(&from.bytes, from.partition_bytes, rows_max).0)
+        Ok(self.scan_prefix(&from.bytes, from.partition_bytes, rows_max).0)
     }
 
     fn scan(&self) -> Result<u64> {
-        Ok(self.walk(&[], 0, usize::MAX).0 as u64)
+        Ok(self.scan_prefix(&[], 0, usize::MAX).0 as u64)
     }
 
     fn settle(&self) -> Result<()> {
         self.db.flush()?;
-        while self.number("rocksdb.compaction-pending")? > 0
-            || self.number("rocksdb.num-running-compactions")? > 0
-            || self.number("rocksdb.num-running-flushes")? > 0
+        while self.int_property("rocksdb.compaction-pending")? > 0
+            || self.int_property("rocksdb.num-running-compactions")? > 0
+            || self.int_property("rocksdb.num-running-flushes")? > 0
         {
             thread::sleep(Duration::from_millis(5));
         }
@@ -106,7 +107,7 @@ impl Engine for Rocks {
 
     fn compact(&self) -> Result<()> {
         self.settle()?;
-        // By itself it would leave what is in the lowest level already, and do nothing.
+        // By default RocksDB skips files that are already in the bottommost level.
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
         self.db.compact_range_opt::<&[u8], &[u8]>(None, None, &options);

@@ -2,9 +2,9 @@
 
 use std::fmt::{Display, Formatter, Result};
 
-use super::table::with;
+use super::table::with_clause;
 use super::term::enclosed;
-use super::{separated, separated_by, string, when};
+use super::{separated, separated_by, string, write_if};
 use crate::ast::{
     AddIdentity, AlterRole, AlterUser, CreateRole, CreateUser, DropIdentity, DropRole,
     ListPermissions, ListRoles, Permission, PermissionGrant, Permissions, Resource, RoleGrant,
@@ -14,25 +14,25 @@ use crate::ast::{
 impl Display for CreateRole {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         f.write_str("CREATE ROLE ")?;
-        when(f, self.if_not_exists, "IF NOT EXISTS ")?;
+        write_if(f, self.if_not_exists, "IF NOT EXISTS ")?;
         self.name.fmt(f)?;
-        with(f, &self.options)
+        with_clause(f, &self.options)
     }
 }
 
 impl Display for AlterRole {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         f.write_str("ALTER ROLE ")?;
-        when(f, self.if_exists, "IF EXISTS ")?;
+        write_if(f, self.if_exists, "IF EXISTS ")?;
         self.name.fmt(f)?;
-        with(f, &self.options)
+        with_clause(f, &self.options)
     }
 }
 
-/// `DROP what name`
-pub(super) fn drop_of(f: &mut Formatter<'_>, what: &str, drop: &DropRole) -> Result {
-    write!(f, "DROP {what} ")?;
-    when(f, drop.if_exists, "IF EXISTS ")?;
+/// Writes `DROP <object_type> [IF EXISTS] name`.
+pub(super) fn write_drop(f: &mut Formatter<'_>, object_type: &str, drop: &DropRole) -> Result {
+    write!(f, "DROP {object_type} ")?;
+    write_if(f, drop.if_exists, "IF EXISTS ")?;
     drop.name.fmt(f)
 }
 
@@ -51,15 +51,17 @@ impl Display for RoleOption {
             RoleOption::Superuser(superuser) => write!(f, "SUPERUSER = {superuser}"),
             RoleOption::Login(login) => write!(f, "LOGIN = {login}"),
             RoleOption::AccessToAllDatacenters => f.write_str("ACCESS TO ALL DATACENTERS"),
-            RoleOption::AccessToDatacenters(names) => names_of(f, "ACCESS TO DATACENTERS", names),
+            RoleOption::AccessToDatacenters(names) => {
+                write_name_set(f, "ACCESS TO DATACENTERS", names)
+            }
             RoleOption::AccessFromAllCidrs => f.write_str("ACCESS FROM ALL CIDRS"),
-            RoleOption::AccessFromCidrs(names) => names_of(f, "ACCESS FROM CIDRS", names),
+            RoleOption::AccessFromCidrs(names) => write_name_set(f, "ACCESS FROM CIDRS", names),
         }
     }
 }
 
-fn names_of(f: &mut Formatter<'_>, what: &str, names: &[String]) -> Result {
-    write!(f, "{what} {{")?;
+fn write_name_set(f: &mut Formatter<'_>, prefix: &str, names: &[String]) -> Result {
+    write!(f, "{prefix} {{")?;
     separated_by(f, names, ", ", |f, name| string(f, name))?;
     f.write_str("}")
 }
@@ -67,7 +69,7 @@ fn names_of(f: &mut Formatter<'_>, what: &str, names: &[String]) -> Result {
 impl Display for CreateUser {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         f.write_str("CREATE USER ")?;
-        when(f, self.if_not_exists, "IF NOT EXISTS ")?;
+        write_if(f, self.if_not_exists, "IF NOT EXISTS ")?;
         self.name.fmt(f)?;
         user_options(f, self.password.as_ref(), self.superuser)
     }
@@ -76,7 +78,7 @@ impl Display for CreateUser {
 impl Display for AlterUser {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         f.write_str("ALTER USER ")?;
-        when(f, self.if_exists, "IF EXISTS ")?;
+        write_if(f, self.if_exists, "IF EXISTS ")?;
         self.name.fmt(f)?;
         user_options(f, self.password.as_ref(), self.superuser)
     }
@@ -105,7 +107,7 @@ fn user_options(
 impl Display for AddIdentity {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         f.write_str("ADD IDENTITY ")?;
-        when(f, self.if_not_exists, "IF NOT EXISTS ")?;
+        write_if(f, self.if_not_exists, "IF NOT EXISTS ")?;
         write!(f, "{} TO ROLE {}", self.identity, self.role)
     }
 }
@@ -113,30 +115,30 @@ impl Display for AddIdentity {
 impl Display for DropIdentity {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         f.write_str("DROP IDENTITY ")?;
-        when(f, self.if_exists, "IF EXISTS ")?;
+        write_if(f, self.if_exists, "IF EXISTS ")?;
         self.identity.fmt(f)
     }
 }
 
-/// `verb role toward role`
+/// Writes `<verb> role <preposition> role`.
 pub(super) fn role_grant(
     f: &mut Formatter<'_>,
     verb: &str,
-    toward: &str,
+    preposition: &str,
     grant: &RoleGrant,
 ) -> Result {
-    write!(f, "{verb} {} {toward} {}", grant.role, grant.grantee)
+    write!(f, "{verb} {} {preposition} {}", grant.role, grant.grantee)
 }
 
-/// `verb permissions ON resource toward role`
+/// Writes `<verb> permissions ON resource <preposition> role`.
 pub(super) fn permission_grant(
     f: &mut Formatter<'_>,
     verb: &str,
-    toward: &str,
+    preposition: &str,
     grant: &PermissionGrant,
 ) -> Result {
     let PermissionGrant { permissions, resource, grantee } = grant;
-    write!(f, "{verb} {permissions} ON {resource} {toward} {grantee}")
+    write!(f, "{verb} {permissions} ON {resource} {preposition} {grantee}")
 }
 
 impl Display for Permissions {
@@ -190,20 +192,20 @@ impl Display for ListPermissions {
         if let Some(resource) = &self.resource {
             write!(f, " ON {resource}")?;
         }
-        of_role(f, self.grantee.as_ref(), self.no_recursive)
+        write_of_clause(f, self.grantee.as_ref(), self.no_recursive)
     }
 }
 
 impl Display for ListRoles {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         f.write_str("LIST ROLES")?;
-        of_role(f, self.grantee.as_ref(), self.no_recursive)
+        write_of_clause(f, self.grantee.as_ref(), self.no_recursive)
     }
 }
 
-fn of_role(f: &mut Formatter<'_>, role: Option<&RoleName>, no_recursive: bool) -> Result {
+fn write_of_clause(f: &mut Formatter<'_>, role: Option<&RoleName>, no_recursive: bool) -> Result {
     if let Some(role) = role {
         write!(f, " OF {role}")?;
     }
-    when(f, no_recursive, " NORECURSIVE")
+    write_if(f, no_recursive, " NORECURSIVE")
 }

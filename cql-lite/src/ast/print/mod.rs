@@ -1,7 +1,7 @@
-//! The printer: `Display` for the syntax tree, as CQL that parses back to an equal tree.
+//! `Display` for the syntax tree, producing CQL that parses back to an equal tree.
 //!
-//! It prints what the parser can build. A tree made otherwise may have no spelling: a sum as the
-//! operand of a product, say, since parentheses make a tuple of it.
+//! The guarantee covers only trees that the parser can produce. For example, a sum cannot be
+//! printed as the operand of a product, because parentheses would make it a tuple.
 
 mod auth;
 mod modify;
@@ -19,7 +19,7 @@ fn separated<T: Display>(f: &mut Formatter<'_>, list: &[T], separator: &str) -> 
     separated_by(f, list, separator, |f, element| element.fmt(f))
 }
 
-/// The same with a way to write each element.
+/// Like [`separated`], but writes each element with `write`.
 fn separated_by<T>(
     f: &mut Formatter<'_>,
     list: &[T],
@@ -36,11 +36,11 @@ fn separated_by<T>(
 }
 
 /// Writes `text` if `condition` holds.
-fn when(f: &mut Formatter<'_>, condition: bool, text: &str) -> Result {
+fn write_if(f: &mut Formatter<'_>, condition: bool, text: &str) -> Result {
     if condition { f.write_str(text) } else { Ok(()) }
 }
 
-/// Writes a text in quotes, doubling those in it.
+/// Writes `text` in quotes, doubling any embedded quotes.
 fn quoted(f: &mut Formatter<'_>, text: &str, quote: char) -> Result {
     f.write_char(quote)?;
     for (index, part) in text.split(quote).enumerate() {
@@ -119,15 +119,15 @@ impl Display for Statement {
             Statement::DropKeyspace(drop) => drop.fmt(f),
             Statement::CreateTable(create) => create.fmt(f),
             Statement::AlterTable(alter) => alter.fmt(f),
-            Statement::DropTable(drop) => schema::drop_of(f, "TABLE", drop),
+            Statement::DropTable(drop) => schema::write_drop(f, "TABLE", drop),
             Statement::CreateType(create) => create.fmt(f),
             Statement::AlterType(alter) => alter.fmt(f),
-            Statement::DropType(drop) => schema::drop_of(f, "TYPE", drop),
+            Statement::DropType(drop) => schema::write_drop(f, "TYPE", drop),
             Statement::CreateIndex(create) => create.fmt(f),
-            Statement::DropIndex(drop) => schema::drop_of(f, "INDEX", drop),
+            Statement::DropIndex(drop) => schema::write_drop(f, "INDEX", drop),
             Statement::CreateView(create) => create.fmt(f),
             Statement::AlterView(alter) => alter.fmt(f),
-            Statement::DropView(drop) => schema::drop_of(f, "MATERIALIZED VIEW", drop),
+            Statement::DropView(drop) => schema::write_drop(f, "MATERIALIZED VIEW", drop),
             Statement::CreateTrigger(create) => create.fmt(f),
             Statement::DropTrigger(drop) => drop.fmt(f),
             Statement::CreateFunction(create) => create.fmt(f),
@@ -136,10 +136,10 @@ impl Display for Statement {
             Statement::DropAggregate(drop) => schema::drop_routine(f, "AGGREGATE", drop),
             Statement::CreateRole(create) => create.fmt(f),
             Statement::AlterRole(alter) => alter.fmt(f),
-            Statement::DropRole(drop) => auth::drop_of(f, "ROLE", drop),
+            Statement::DropRole(drop) => auth::write_drop(f, "ROLE", drop),
             Statement::CreateUser(create) => create.fmt(f),
             Statement::AlterUser(alter) => alter.fmt(f),
-            Statement::DropUser(drop) => auth::drop_of(f, "USER", drop),
+            Statement::DropUser(drop) => auth::write_drop(f, "USER", drop),
             Statement::AddIdentity(add) => add.fmt(f),
             Statement::DropIdentity(drop) => drop.fmt(f),
             Statement::GrantRole(grant) => auth::role_grant(f, "GRANT", "TO", grant),

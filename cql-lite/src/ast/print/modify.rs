@@ -3,7 +3,7 @@
 use std::fmt::{Display, Formatter, Result};
 
 use super::term::{enclosed, where_clause};
-use super::{separated, when};
+use super::{separated, write_if};
 use crate::ast::{
     Assignment, AssignmentOperation, Attribute, Attributes, Batch, BatchKind, Delete, DeleteTarget,
     IfClause, Insert, InsertSource, JsonDefault, JsonValue, Modification, Update,
@@ -31,7 +31,7 @@ impl Display for Attribute {
 impl Display for Insert {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         write!(f, "INSERT INTO {} {}", self.table, self.source)?;
-        when(f, self.if_not_exists, " IF NOT EXISTS")?;
+        write_if(f, self.if_not_exists, " IF NOT EXISTS")?;
         self.attributes.fmt(f)
     }
 }
@@ -45,7 +45,7 @@ impl Display for InsertSource {
             }
             InsertSource::Json { value, default } => {
                 write!(f, "JSON {value}")?;
-                when(f, *default == JsonDefault::Unset, " DEFAULT UNSET")
+                write_if(f, *default == JsonDefault::Unset, " DEFAULT UNSET")
             }
         }
     }
@@ -91,7 +91,7 @@ impl Display for Delete {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         f.write_str("DELETE ")?;
         separated(f, &self.targets, ", ")?;
-        when(f, !self.targets.is_empty(), " ")?;
+        write_if(f, !self.targets.is_empty(), " ")?;
         write!(f, "FROM {}{}", self.table, self.attributes)?;
         where_clause(f, &self.relations)?;
         condition(f, self.condition.as_ref())

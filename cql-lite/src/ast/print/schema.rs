@@ -1,10 +1,10 @@
-//! Keyspaces, types, indexes, triggers, functions, aggregates, and what is dropped.
+//! Keyspace, type, index, trigger, function, aggregate and DROP statements.
 
 use std::fmt::{Display, Formatter, Result};
 
-use super::table::with;
+use super::table::with_clause;
 use super::term::enclosed;
-use super::{separated_by, string, when};
+use super::{separated_by, string, write_if};
 use crate::ast::{
     AlterKeyspace, AlterType, CreateAggregate, CreateFunction, CreateIndex, CreateKeyspace,
     CreateTrigger, CreateType, Drop, DropFunction, DropKeyspace, DropTrigger, IndexTarget,
@@ -17,40 +17,44 @@ const IF_NOT_EXISTS: &str = "IF NOT EXISTS ";
 impl Display for CreateKeyspace {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         f.write_str("CREATE KEYSPACE ")?;
-        when(f, self.if_not_exists, IF_NOT_EXISTS)?;
+        write_if(f, self.if_not_exists, IF_NOT_EXISTS)?;
         self.keyspace.fmt(f)?;
-        with(f, &self.properties)
+        with_clause(f, &self.properties)
     }
 }
 
 impl Display for AlterKeyspace {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         f.write_str("ALTER KEYSPACE ")?;
-        when(f, self.if_exists, IF_EXISTS)?;
+        write_if(f, self.if_exists, IF_EXISTS)?;
         self.keyspace.fmt(f)?;
-        with(f, &self.properties)
+        with_clause(f, &self.properties)
     }
 }
 
 impl Display for DropKeyspace {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         f.write_str("DROP KEYSPACE ")?;
-        when(f, self.if_exists, IF_EXISTS)?;
+        write_if(f, self.if_exists, IF_EXISTS)?;
         self.keyspace.fmt(f)
     }
 }
 
-/// `DROP what name`
-pub(super) fn drop_of(f: &mut Formatter<'_>, what: &str, drop: &Drop) -> Result {
-    write!(f, "DROP {what} ")?;
-    when(f, drop.if_exists, IF_EXISTS)?;
+/// Writes `DROP <object_type> [IF EXISTS] name`.
+pub(super) fn write_drop(f: &mut Formatter<'_>, object_type: &str, drop: &Drop) -> Result {
+    write!(f, "DROP {object_type} ")?;
+    write_if(f, drop.if_exists, IF_EXISTS)?;
     drop.name.fmt(f)
 }
 
-/// `DROP what name(types)`
-pub(super) fn drop_routine(f: &mut Formatter<'_>, what: &str, drop: &DropFunction) -> Result {
-    write!(f, "DROP {what} ")?;
-    when(f, drop.if_exists, IF_EXISTS)?;
+/// Writes `DROP <object_type> [IF EXISTS] name[(types)]`.
+pub(super) fn drop_routine(
+    f: &mut Formatter<'_>,
+    object_type: &str,
+    drop: &DropFunction,
+) -> Result {
+    write!(f, "DROP {object_type} ")?;
+    write_if(f, drop.if_exists, IF_EXISTS)?;
     drop.name.fmt(f)?;
     match &drop.arguments {
         Some(arguments) => enclosed(f, "(", arguments, ")"),
@@ -61,7 +65,7 @@ pub(super) fn drop_routine(f: &mut Formatter<'_>, what: &str, drop: &DropFunctio
 impl Display for CreateType {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         f.write_str("CREATE TYPE ")?;
-        when(f, self.if_not_exists, IF_NOT_EXISTS)?;
+        write_if(f, self.if_not_exists, IF_NOT_EXISTS)?;
         write!(f, "{} (", self.name)?;
         separated_by(f, &self.fields, ", ", |f, (name, kind)| write!(f, "{name} {kind}"))?;
         f.write_str(")")
@@ -71,7 +75,7 @@ impl Display for CreateType {
 impl Display for AlterType {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         f.write_str("ALTER TYPE ")?;
-        when(f, self.if_exists, IF_EXISTS)?;
+        write_if(f, self.if_exists, IF_EXISTS)?;
         write!(f, "{} {}", self.name, self.alteration)
     }
 }
@@ -84,12 +88,12 @@ impl Display for TypeAlteration {
             }
             TypeAlteration::Add { if_not_exists, field, type_name } => {
                 f.write_str("ADD ")?;
-                when(f, *if_not_exists, IF_NOT_EXISTS)?;
+                write_if(f, *if_not_exists, IF_NOT_EXISTS)?;
                 write!(f, "{field} {type_name}")
             }
             TypeAlteration::Rename { if_exists, renames } => {
                 f.write_str("RENAME ")?;
-                when(f, *if_exists, IF_EXISTS)?;
+                write_if(f, *if_exists, IF_EXISTS)?;
                 separated_by(f, renames, " AND ", |f, (from, to)| write!(f, "{from} TO {to}"))
             }
         }
@@ -99,7 +103,7 @@ impl Display for TypeAlteration {
 impl Display for CreateIndex {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         f.write_str(if self.custom { "CREATE CUSTOM INDEX " } else { "CREATE INDEX " })?;
-        when(f, self.if_not_exists, IF_NOT_EXISTS)?;
+        write_if(f, self.if_not_exists, IF_NOT_EXISTS)?;
         if let Some(name) = &self.name {
             write!(f, "{name} ")?;
         }
@@ -109,7 +113,7 @@ impl Display for CreateIndex {
             f.write_str(" USING ")?;
             string(f, class)?;
         }
-        with(f, &self.properties)
+        with_clause(f, &self.properties)
     }
 }
 
@@ -129,7 +133,7 @@ impl Display for IndexTarget {
 impl Display for CreateTrigger {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         f.write_str("CREATE TRIGGER ")?;
-        when(f, self.if_not_exists, IF_NOT_EXISTS)?;
+        write_if(f, self.if_not_exists, IF_NOT_EXISTS)?;
         write!(f, "{} ON {} USING ", self.name, self.table)?;
         string(f, &self.class)
     }
@@ -138,7 +142,7 @@ impl Display for CreateTrigger {
 impl Display for DropTrigger {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         f.write_str("DROP TRIGGER ")?;
-        when(f, self.if_exists, IF_EXISTS)?;
+        write_if(f, self.if_exists, IF_EXISTS)?;
         write!(f, "{} ON {}", self.name, self.table)
     }
 }
@@ -146,9 +150,9 @@ impl Display for DropTrigger {
 impl Display for CreateFunction {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         f.write_str("CREATE ")?;
-        when(f, self.or_replace, "OR REPLACE ")?;
+        write_if(f, self.or_replace, "OR REPLACE ")?;
         f.write_str("FUNCTION ")?;
-        when(f, self.if_not_exists, IF_NOT_EXISTS)?;
+        write_if(f, self.if_not_exists, IF_NOT_EXISTS)?;
         write!(f, "{}(", self.name)?;
         separated_by(f, &self.arguments, ", ", |f, (name, kind)| write!(f, "{name} {kind}"))?;
         f.write_str(if self.called_on_null { ") CALLED" } else { ") RETURNS NULL" })?;
@@ -164,9 +168,9 @@ impl Display for CreateFunction {
 impl Display for CreateAggregate {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         f.write_str("CREATE ")?;
-        when(f, self.or_replace, "OR REPLACE ")?;
+        write_if(f, self.or_replace, "OR REPLACE ")?;
         f.write_str("AGGREGATE ")?;
-        when(f, self.if_not_exists, IF_NOT_EXISTS)?;
+        write_if(f, self.if_not_exists, IF_NOT_EXISTS)?;
         self.name.fmt(f)?;
         enclosed(f, "(", &self.arguments, ")")?;
         write!(f, " SFUNC {} STYPE {}", self.state_function, self.state_type)?;

@@ -3,17 +3,17 @@
 use std::fmt::{Display, Formatter, Result};
 
 use super::term::{enclosed, entries, where_clause};
-use super::{separated, when};
+use super::{separated, write_if};
 use crate::ast::{
-    CellInfo, Describe, DescribeTarget, Direction, Ordering, PathStep, Select, Selected, Selection,
-    Selector,
+    AliasedSelector, CellInfo, Describe, DescribeTarget, Direction, Ordering, PathStep, Select,
+    Selection, Selector,
 };
 
 impl Display for Select {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         f.write_str("SELECT ")?;
-        when(f, self.json, "JSON ")?;
-        when(f, self.distinct, "DISTINCT ")?;
+        write_if(f, self.json, "JSON ")?;
+        write_if(f, self.distinct, "DISTINCT ")?;
         write!(f, "{} FROM {}", self.selection, self.table)?;
         where_clause(f, &self.relations)?;
         if !self.group_by.is_empty() {
@@ -30,7 +30,7 @@ impl Display for Select {
         if let Some(limit) = &self.limit {
             write!(f, " LIMIT {limit}")?;
         }
-        when(f, self.allow_filtering, " ALLOW FILTERING")
+        write_if(f, self.allow_filtering, " ALLOW FILTERING")
     }
 }
 
@@ -43,7 +43,7 @@ impl Display for Selection {
     }
 }
 
-impl Display for Selected {
+impl Display for AliasedSelector {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         self.selector.fmt(f)?;
         match &self.alias {
@@ -74,7 +74,7 @@ impl Display for Selector {
             Selector::MapOrUdt(map) => entries(f, &map.entries),
             Selector::Path(path) => {
                 path.base.fmt(f)?;
-                when(f, ends_with_constant(&path.base), " ")?;
+                write_if(f, ends_with_constant(&path.base), " ")?;
                 separated(f, &path.steps, "")
             }
             Selector::Arithmetic(arithmetic) => arithmetic.fmt(f),
@@ -83,7 +83,7 @@ impl Display for Selector {
     }
 }
 
-/// Whether a dot after the expression could be taken for a decimal point.
+/// Returns whether a dot after the expression could be lexed as a decimal point.
 fn ends_with_constant(selector: &Selector) -> bool {
     match selector {
         Selector::Term(_) => true,
@@ -126,7 +126,7 @@ impl Display for Ordering {
         if let Some(vector) = &self.ann_of {
             write!(f, " ANN OF {vector}")?;
         }
-        when(f, self.direction == Direction::Descending, " DESC")
+        write_if(f, self.direction == Direction::Descending, " DESC")
     }
 }
 
@@ -142,7 +142,7 @@ impl Display for Direction {
 impl Display for Describe {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         write!(f, "DESCRIBE {}", self.target)?;
-        when(f, self.with_internals, " WITH INTERNALS")
+        write_if(f, self.with_internals, " WITH INTERNALS")
     }
 }
 

@@ -3,7 +3,7 @@
 use std::fmt::{Display, Formatter, Result};
 
 use super::term::{enclosed, entries, where_clause};
-use super::{separated, separated_by, when};
+use super::{separated, separated_by, write_if};
 use crate::ast::{
     AlterTable, AlterView, ColumnDefinition, ColumnMask, CreateTable, CreateView, PrimaryKey,
     Property, PropertyMap, PropertyValue, TableAlteration, TableOption,
@@ -31,9 +31,9 @@ impl Display for PropertyMap {
     }
 }
 
-/// ` WITH a AND b`, if there is anything.
-pub(super) fn with<T: Display>(f: &mut Formatter<'_>, options: &[T]) -> Result {
-    when(f, !options.is_empty(), " WITH ")?;
+/// Writes ` WITH a AND b`, or nothing if `options` is empty.
+pub(super) fn with_clause<T: Display>(f: &mut Formatter<'_>, options: &[T]) -> Result {
+    write_if(f, !options.is_empty(), " WITH ")?;
     separated(f, options, " AND ")
 }
 
@@ -56,24 +56,24 @@ impl Display for TableOption {
 impl Display for CreateTable {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         f.write_str("CREATE TABLE ")?;
-        when(f, self.if_not_exists, "IF NOT EXISTS ")?;
+        write_if(f, self.if_not_exists, "IF NOT EXISTS ")?;
         write!(f, "{} (", self.table)?;
         separated(f, &self.columns, ", ")?;
-        when(f, !self.columns.is_empty() && !self.primary_keys.is_empty(), ", ")?;
+        write_if(f, !self.columns.is_empty() && !self.primary_keys.is_empty(), ", ")?;
         separated(f, &self.primary_keys, ", ")?;
         f.write_str(")")?;
-        with(f, &self.options)
+        with_clause(f, &self.options)
     }
 }
 
 impl Display for ColumnDefinition {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         write!(f, "{} {}", self.name, self.type_name)?;
-        when(f, self.is_static, " STATIC")?;
+        write_if(f, self.is_static, " STATIC")?;
         if let Some(mask) = &self.mask {
             write!(f, " {mask}")?;
         }
-        when(f, self.primary_key, " PRIMARY KEY")
+        write_if(f, self.primary_key, " PRIMARY KEY")
     }
 }
 
@@ -96,7 +96,7 @@ impl Display for PrimaryKey {
             [single] => single.fmt(f)?,
             several => enclosed(f, "(", several, ")")?,
         }
-        when(f, !self.clustering.is_empty(), ", ")?;
+        write_if(f, !self.clustering.is_empty(), ", ")?;
         separated(f, &self.clustering, ", ")?;
         f.write_str(")")
     }
@@ -105,7 +105,7 @@ impl Display for PrimaryKey {
 impl Display for AlterTable {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         f.write_str("ALTER TABLE ")?;
-        when(f, self.if_exists, "IF EXISTS ")?;
+        write_if(f, self.if_exists, "IF EXISTS ")?;
         write!(f, "{} {}", self.table, self.alteration)
     }
 }
@@ -118,7 +118,7 @@ impl Display for TableAlteration {
             }
             TableAlteration::Mask { if_exists, column, mask } => {
                 f.write_str("ALTER ")?;
-                when(f, *if_exists, "IF EXISTS ")?;
+                write_if(f, *if_exists, "IF EXISTS ")?;
                 match mask {
                     Some(mask) => write!(f, "{column} {mask}"),
                     None => write!(f, "{column} DROP MASKED"),
@@ -126,12 +126,12 @@ impl Display for TableAlteration {
             }
             TableAlteration::Add { if_not_exists, columns } => {
                 f.write_str("ADD ")?;
-                when(f, *if_not_exists, "IF NOT EXISTS ")?;
+                write_if(f, *if_not_exists, "IF NOT EXISTS ")?;
                 one_or_more(f, columns)
             }
             TableAlteration::Drop { if_exists, columns, timestamp } => {
                 f.write_str("DROP ")?;
-                when(f, *if_exists, "IF EXISTS ")?;
+                write_if(f, *if_exists, "IF EXISTS ")?;
                 one_or_more(f, columns)?;
                 match timestamp {
                     Some(timestamp) => write!(f, " USING TIMESTAMP {timestamp}"),
@@ -140,7 +140,7 @@ impl Display for TableAlteration {
             }
             TableAlteration::Rename { if_exists, renames } => {
                 f.write_str("RENAME ")?;
-                when(f, *if_exists, "IF EXISTS ")?;
+                write_if(f, *if_exists, "IF EXISTS ")?;
                 separated_by(f, renames, " AND ", |f, (from, to)| write!(f, "{from} TO {to}"))
             }
             TableAlteration::DropCompactStorage => f.write_str("DROP COMPACT STORAGE"),
@@ -152,7 +152,7 @@ impl Display for TableAlteration {
     }
 }
 
-/// `a` or `(a, b)`
+/// Writes `a` for one element, and `(a, b)` otherwise.
 fn one_or_more<T: Display>(f: &mut Formatter<'_>, list: &[T]) -> Result {
     match list {
         [single] => single.fmt(f),
@@ -163,19 +163,19 @@ fn one_or_more<T: Display>(f: &mut Formatter<'_>, list: &[T]) -> Result {
 impl Display for CreateView {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         f.write_str("CREATE MATERIALIZED VIEW ")?;
-        when(f, self.if_not_exists, "IF NOT EXISTS ")?;
+        write_if(f, self.if_not_exists, "IF NOT EXISTS ")?;
         write!(f, "{} AS SELECT {} FROM {}", self.view, self.selection, self.base_table)?;
         where_clause(f, &self.relations)?;
         write!(f, " {}", self.primary_key)?;
-        with(f, &self.options)
+        with_clause(f, &self.options)
     }
 }
 
 impl Display for AlterView {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         f.write_str("ALTER MATERIALIZED VIEW ")?;
-        when(f, self.if_exists, "IF EXISTS ")?;
+        write_if(f, self.if_exists, "IF EXISTS ")?;
         self.view.fmt(f)?;
-        with(f, &self.properties)
+        with_clause(f, &self.properties)
     }
 }

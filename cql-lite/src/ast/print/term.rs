@@ -23,7 +23,7 @@ impl Display for Term {
             Term::TypeHint(hint) => write!(f, "({}){}", hint.type_name, hint.term),
             Term::Cast(cast) => write!(f, "CAST({} AS {})", cast.term, cast.target.name()),
             Term::Arithmetic(arithmetic) => arithmetic.fmt(f),
-            // With a space: a minus before a digit belongs to the number.
+            // The space keeps the minus from being lexed as part of a number.
             Term::Negate(negate) => write!(f, "- {}", negate.operand),
         }
     }
@@ -64,7 +64,7 @@ impl<T: Display> Display for Arithmetic<T> {
     }
 }
 
-/// A list between brackets.
+/// Writes a comma-separated list between `open` and `close`.
 pub(super) fn enclosed<T: Display>(
     f: &mut Formatter<'_>,
     open: &str,
@@ -142,7 +142,7 @@ impl Display for IfClause {
     }
 }
 
-/// ` WHERE …`, if there is anything.
+/// Writes ` WHERE …`, or nothing if `relations` is empty.
 pub(super) fn where_clause(f: &mut Formatter<'_>, relations: &[Relation]) -> Result {
     if relations.is_empty() {
         return Ok(());

@@ -1,4 +1,4 @@
-//! Cassandra's variable-length integers, as durations and vectors use them.
+//! Cassandra's variable-length integers, used by durations and vectors.
 //!
 //! The number of leading one bits of the first byte is the number of bytes that follow; the bits
 //! after the first zero bit, and all following bytes, are the number, big-endian. A first byte of
@@ -10,7 +10,7 @@
 
 use helenus_platform::codec::{CodecError, Put, Reader};
 
-/// Reads an unsigned number. A form longer than needed is accepted, as Cassandra accepts it.
+/// Reads an unsigned vint. Like Cassandra, accepts non-minimal encodings.
 pub(in crate::types) fn read_unsigned(reader: &mut Reader<'_>) -> Result<u64, CodecError> {
     let first = reader.u8()?;
     let extra = first.leading_ones();
@@ -21,13 +21,13 @@ pub(in crate::types) fn read_unsigned(reader: &mut Reader<'_>) -> Result<u64, Co
     Ok(value)
 }
 
-/// Reads a signed number.
+/// Reads a signed vint.
 pub(in crate::types) fn read_signed(reader: &mut Reader<'_>) -> Result<i64, CodecError> {
     let raw = read_unsigned(reader)?;
     Ok((raw >> 1) as i64 ^ -((raw & 1) as i64))
 }
 
-/// Writes an unsigned number in its shortest form.
+/// Writes an unsigned vint in its shortest form.
 pub(in crate::types) fn write_unsigned(out: &mut Vec<u8>, value: u64) {
     let bits = 64 - (value | 1).leading_zeros();
     // One byte holds 7 bits and every further byte 7 more, up to the ninth, which holds 8.
@@ -38,12 +38,12 @@ pub(in crate::types) fn write_unsigned(out: &mut Vec<u8>, value: u64) {
     } else {
         out.put_u8(marker | (value >> (8 * extra)) as u8);
     }
-    for place in (0..extra).rev() {
-        out.put_u8((value >> (8 * place)) as u8);
+    for index in (0..extra).rev() {
+        out.put_u8((value >> (8 * index)) as u8);
     }
 }
 
-/// Writes a signed number in its shortest form.
+/// Writes a signed vint in its shortest form.
 pub(in crate::types) fn write_signed(out: &mut Vec<u8>, value: i64) {
     write_unsigned(out, ((value << 1) ^ (value >> 63)) as u64);
 }
@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_have_the_bytes_that_cassandra_gives_them() {
+    fn encoding_matches_cassandra() {
         let cases: [(u64, &[u8]); 7] = [
             (0, &[0x00]),
             (127, &[0x7f]),
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn every_width_comes_back() {
+    fn all_widths_round_trip() {
         for shift in 0..64 {
             for value in [1i64 << shift, (-1i64) << shift, (1i64 << shift).wrapping_sub(1)] {
                 let mut out = Vec::new();

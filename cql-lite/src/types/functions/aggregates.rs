@@ -1,22 +1,22 @@
-//! Functions over many rows: `count`, `min`, `max`, `sum`, `avg`.
+//! Aggregate functions: `count`, `min`, `max`, `sum` and `avg`.
 //!
-//! `sum` and `avg` give the type of their argument: the sum of ints is an int and wraps round,
-//! the average of ints is cut to an int. Over no values at all `count`, `sum` and `avg` are zero,
-//! `min` and `max` null. Nulls are passed over.
+//! `sum` and `avg` return their argument's type, so an integer sum wraps on overflow and an integer
+//! average is truncated. With no values, `count`, `sum` and `avg` return zero, and `min` and `max`
+//! return null. Nulls are skipped.
 
 use num_bigint::BigInt;
 
-use super::arithmetic::{Operator, decimals, divided};
+use super::arithmetic::{Operator, decimals, divide_with_scale};
 use super::number::Number;
 use crate::types::decimal::Decimal;
 use crate::types::error::Result;
 use crate::types::order::compare;
 use crate::types::{CqlType, fixed};
 
-/// What is computed.
+/// The kind of aggregate function.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Aggregation {
-    /// Rows, or values that are not null.
+    /// The number of rows or non-null values.
     Count,
     /// The smallest value.
     Min,
@@ -29,8 +29,8 @@ pub enum Aggregation {
 }
 
 impl Aggregation {
-    /// The aggregation called `name`.
-    pub fn named(name: &str) -> Option<Aggregation> {
+    /// Looks up an aggregation by function name.
+    pub fn from_name(name: &str) -> Option<Aggregation> {
         Some(match name {
             "count" => Aggregation::Count,
             "min" => Aggregation::Min,
@@ -42,20 +42,20 @@ impl Aggregation {
     }
 }
 
-/// An aggregation with its types.
+/// An aggregate function with resolved argument and return types.
 #[derive(Clone, Debug)]
 pub struct AggregateFunction {
-    /// What is computed.
+    /// The kind of aggregate.
     pub aggregation: Aggregation,
-    /// The type of the argument; `None` for `count(*)`.
+    /// The argument type, or `None` for `count(*)`.
     pub argument: Option<CqlType>,
-    /// The type of the result.
+    /// The return type.
     pub returns: CqlType,
 }
 
 impl AggregateFunction {
-    /// The aggregation of values of type `argument`, or of rows. `None` if there is none: only
-    /// numbers have a sum and a mean, and only rows can be counted without an argument.
+    /// Resolves `aggregation` for an argument type. Returns `None` if there is no such overload:
+    /// `sum` and `avg` need a numeric argument, and only `count` works without one.
     pub fn new(aggregation: Aggregation, argument: Option<&CqlType>) -> Option<AggregateFunction> {
         let returns = match (aggregation, argument) {
             (Aggregation::Count, _) => CqlType::Bigint,
@@ -66,11 +66,11 @@ impl AggregateFunction {
         Some(AggregateFunction { aggregation, argument: argument.cloned(), returns })
     }
 
-    /// An aggregate that has seen nothing.
+    /// Creates an empty accumulator.
     pub fn start(&self) -> Aggregate {
         let state = match (self.aggregation, &self.argument) {
-            (Aggregation::Min, Some(_)) => State::Least(None),
-            (Aggregation::Max, Some(_)) => State::Greatest(None),
+            (Aggregation::Min, Some(_)) => State::Min(None),
+            (Aggregation::Max, Some(_)) => State::Max(None),
             (Aggregation::Sum | Aggregation::Avg, Some(ty)) => self.start_sum(ty),
             _ => State::Count,
         };
@@ -79,7 +79,7 @@ impl AggregateFunction {
 
     fn start_sum(&self, ty: &CqlType) -> State {
         match ty {
-            CqlType::Float | CqlType::Double => State::Doubles(Doubles::default()),
+            CqlType::Float | CqlType::Double => State::Float(KahanSum::default()),
             CqlType::Varint => State::Varint(BigInt::ZERO),
             CqlType::Decimal => State::Decimal(Decimal::zero()),
             _ => State::Integer(0),
@@ -87,7 +87,7 @@ impl AggregateFunction {
     }
 }
 
-/// An aggregate over the values seen so far.
+/// The running state of an aggregate function.
 #[derive(Clone, Debug)]
 pub struct Aggregate {
     function: AggregateFunction,
@@ -98,22 +98,22 @@ pub struct Aggregate {
 #[derive(Clone, Debug)]
 enum State {
     Count,
-    Least(Option<Vec<u8>>),
-    Greatest(Option<Vec<u8>>),
-    /// The sum of integers of at most 64 bits; more than 2^63 of them would be needed to overflow.
+    Min(Option<Vec<u8>>),
+    Max(Option<Vec<u8>>),
+    /// The sum of integers of at most 64 bits. Overflow would take more than 2^63 values.
     Integer(i128),
     Varint(BigInt),
-    /// The sum, or for `avg` the mean so far.
+    /// The sum, or the running mean for `avg`.
     Decimal(Decimal),
-    Doubles(Doubles),
+    Float(KahanSum),
 }
 
-/// A sum that keeps what each addition rounds away (Kahan's method), as Cassandra's does.
+/// A compensated (Kahan) sum, as in Cassandra.
 #[derive(Clone, Copy, Debug, Default)]
-struct Doubles {
+struct KahanSum {
     sum: f64,
-    lost: f64,
-    /// The sum without correction; right where the corrected one turns infinities into NaN.
+    compensation: f64,
+    /// The uncompensated sum, used when compensation turns an infinity into NaN.
     simple: f64,
     /// The sum divided by [`OVERFLOW_SCALE`], for the mean of values whose sum overflows.
     scaled: f64,
@@ -121,18 +121,18 @@ struct Doubles {
 
 const OVERFLOW_SCALE: f64 = (1_u128 << 64) as f64;
 
-impl Doubles {
+impl KahanSum {
     fn add(&mut self, value: f64) {
         self.simple += value;
         self.scaled += value / OVERFLOW_SCALE;
-        let corrected = value - self.lost;
+        let corrected = value - self.compensation;
         let sum = self.sum + corrected;
-        self.lost = (sum - self.sum) - corrected;
+        self.compensation = (sum - self.sum) - corrected;
         self.sum = sum;
     }
 
     fn total(self) -> f64 {
-        let sum = self.sum + self.lost;
+        let sum = self.sum + self.compensation;
         if sum.is_nan() && self.simple.is_infinite() { self.simple } else { sum }
     }
 
@@ -143,7 +143,7 @@ impl Doubles {
 }
 
 impl Aggregate {
-    /// Takes one value, or for `count(*)` one row, in.
+    /// Accumulates one value, or one row for `count(*)`.
     pub fn add(&mut self, value: Option<&[u8]>) -> Result<()> {
         let Some(ty) = self.function.argument.as_ref() else {
             self.count += 1;
@@ -155,15 +155,15 @@ impl Aggregate {
                 self.count += 1;
                 return Ok(());
             }
-            State::Least(ref mut least) => {
-                if least.as_ref().is_none_or(|least| compare(ty, bytes, least).is_lt()) {
-                    *least = Some(bytes.to_vec());
+            State::Min(ref mut min) => {
+                if min.as_ref().is_none_or(|min| compare(ty, bytes, min).is_lt()) {
+                    *min = Some(bytes.to_vec());
                 }
                 return Ok(());
             }
-            State::Greatest(ref mut greatest) => {
-                if greatest.as_ref().is_none_or(|most| compare(ty, bytes, most).is_gt()) {
-                    *greatest = Some(bytes.to_vec());
+            State::Max(ref mut max) => {
+                if max.as_ref().is_none_or(|max_bytes| compare(ty, bytes, max_bytes).is_gt()) {
+                    *max = Some(bytes.to_vec());
                 }
                 return Ok(());
             }
@@ -171,7 +171,7 @@ impl Aggregate {
         };
         match number {
             Some(number) => self.add_number(&number),
-            // Empty values count for nothing.
+            // Empty values are skipped.
             None => Ok(()),
         }
     }
@@ -181,33 +181,33 @@ impl Aggregate {
         match &mut self.state {
             State::Integer(sum) => *sum += i128::from(number.to_i64()),
             State::Varint(sum) => *sum += number.to_varint(),
-            State::Doubles(sum) => sum.add(number.to_f64()),
+            State::Float(sum) => sum.add(number.to_f64()),
             State::Decimal(sum) if self.function.aggregation == Aggregation::Sum => {
                 *sum = decimals(Operator::Add, sum, &number.to_decimal()?)?;
             }
             State::Decimal(mean) => {
-                let off = decimals(Operator::Subtract, &number.to_decimal()?, mean)?;
+                let delta = decimals(Operator::Subtract, &number.to_decimal()?, mean)?;
                 let count = Decimal::from(BigInt::from(self.count));
-                let step = divided(&off, &count, off.scale, true)?;
+                let step = divide_with_scale(&delta, &count, delta.scale, true)?;
                 *mean = decimals(Operator::Add, mean, &step)?;
             }
-            State::Count | State::Least(_) | State::Greatest(_) => {}
+            State::Count | State::Min(_) | State::Max(_) => {}
         }
         Ok(())
     }
 
-    /// The result over everything taken in so far.
+    /// Returns the aggregate of all values accumulated so far.
     pub fn result(&self) -> Result<Option<Vec<u8>>> {
         let mean = self.function.aggregation == Aggregation::Avg;
         let divisor = if mean { self.count.max(1) } else { 1 };
         let number = match &self.state {
             State::Count => return Ok(Some(fixed::from_i64(self.count))),
-            State::Least(bytes) | State::Greatest(bytes) => return Ok(bytes.clone()),
-            // A mean fits the type; a sum wraps round in it.
+            State::Min(bytes) | State::Max(bytes) => return Ok(bytes.clone()),
+            // A mean always fits the result type; a sum wraps.
             State::Integer(sum) => Number::Integer((sum / i128::from(divisor)) as i64),
             State::Varint(sum) => Number::Varint(sum / divisor),
-            State::Doubles(sum) if mean => Number::Double(sum.mean(divisor as f64)),
-            State::Doubles(sum) => Number::Double(sum.total()),
+            State::Float(sum) if mean => Number::Double(sum.mean(divisor as f64)),
+            State::Float(sum) => Number::Double(sum.total()),
             State::Decimal(value) => Number::Decimal(value.clone()),
         };
         number.write(&self.function.returns).map(Some)

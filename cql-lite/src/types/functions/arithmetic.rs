@@ -1,9 +1,9 @@
-//! `+ - * / %` on numbers, `+ -` of a duration on timestamps and dates, `+` on text, and unary
-//! minus.
+//! Arithmetic operators: `+ - * / %` on numbers, `+ -` of a duration on timestamps and dates, `+`
+//! on text, and unary minus.
 //!
-//! Two integers give the larger of their types, with overflow wrapping round as in Java. As soon
-//! as one is floating-point, the result is float if both take at most 4 bytes, double up to 8,
-//! decimal beyond.
+//! Two integers yield the wider of their types, and overflow wraps as in Java. If either operand is
+//! floating-point, the result is `float` when both are at most 4 bytes wide, `double` up to 8
+//! bytes, and `decimal` otherwise.
 
 use std::sync::OnceLock;
 
@@ -11,20 +11,20 @@ use num_bigint::{BigInt, Sign};
 
 use super::number::Number;
 use super::{NUMERIC, ScalarFunction, check_text_length};
-use crate::types::calendar::{DAY_MILLIS, date_of_millis, days_of_date};
+use crate::types::calendar::{DAY_MILLIS, date_from_millis, days_from_date};
 use crate::types::decimal::{Decimal, NUMBER_DIGITS_MAX};
 use crate::types::duration::Duration;
 use crate::types::error::{Result, ValueError};
 use crate::types::{CqlType, fixed};
 
-/// The most digits of a decimal result.
+/// Maximum precision of a decimal result, in digits.
 const PRECISION_MAX: usize = 10_000;
-/// A quotient has at least this many digits, and this many behind the point …
+/// Minimum precision and minimum scale of a decimal quotient.
 const QUOTIENT_DIGITS: i64 = 32;
-/// … and at most this many behind the point.
+/// Maximum scale of a decimal quotient.
 const SCALE_MAX: i64 = 1_000;
 
-/// An operator between two terms.
+/// A binary arithmetic operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operator {
     /// `+`
@@ -39,7 +39,7 @@ pub enum Operator {
     Modulo,
 }
 
-/// The name of the function that unary minus stands for.
+/// The name of the function that implements unary minus.
 pub const NEGATE: &str = "_negate";
 
 impl Operator {
@@ -59,7 +59,7 @@ impl Operator {
         })
     }
 
-    /// The operator's sign.
+    /// Returns the operator's symbol.
     pub fn symbol(self) -> char {
         match self {
             Operator::Add => '+',
@@ -70,7 +70,7 @@ impl Operator {
         }
     }
 
-    /// The name of the function that the operator stands for.
+    /// Returns the name of the function that implements the operator.
     pub fn function(self) -> &'static str {
         match self {
             Operator::Add => "_add",
@@ -82,7 +82,7 @@ impl Operator {
     }
 }
 
-/// The function that `left operator right` calls, or `None` if there is none for these types.
+/// Returns the function for `left operator right`, or `None` if the types are not supported.
 pub fn operation(operator: Operator, left: &CqlType, right: &CqlType) -> Option<ScalarFunction> {
     if left.is_numeric() && right.is_numeric() {
         return Some(numeric(operator, left, right));
@@ -111,7 +111,7 @@ pub(super) fn negations(name: &str) -> impl Iterator<Item = ScalarFunction> {
     NUMERIC.into_iter().filter(move |_| name == NEGATE).filter_map(|ty| negation(&ty))
 }
 
-/// The function that `-value` calls, or `None` for types that are not numbers.
+/// Returns the function for `-value`, or `None` if the type is not numeric.
 pub fn negation(ty: &CqlType) -> Option<ScalarFunction> {
     let argument = ty.is_numeric().then(|| ty.clone())?;
     Some(ScalarFunction::unary(NEGATE, ty.clone(), ty.clone(), move |bytes| {
@@ -128,7 +128,7 @@ pub fn negation(ty: &CqlType) -> Option<ScalarFunction> {
     }))
 }
 
-/// The type of the result of an operation between numbers.
+/// Returns the result type of a numeric operation.
 fn result_type(left: &CqlType, right: &CqlType) -> CqlType {
     use CqlType::*;
     let floating = |ty: &CqlType| matches!(ty, Float | Double | Decimal);
@@ -151,9 +151,14 @@ fn result_type(left: &CqlType, right: &CqlType) -> CqlType {
     }
 }
 
-fn failed(operator: Operator, left: &CqlType, right: &CqlType, why: &str) -> ValueError {
+fn operation_error(
+    operator: Operator,
+    left: &CqlType,
+    right: &CqlType,
+    reason: &str,
+) -> ValueError {
     let symbol = operator.symbol();
-    ValueError::execution(format!("the operation '{left} {symbol} {right}' failed: {why}"))
+    ValueError::execution(format!("the operation '{left} {symbol} {right}' failed: {reason}"))
 }
 
 fn numeric(operator: Operator, left: &CqlType, right: &CqlType) -> ScalarFunction {
@@ -170,14 +175,14 @@ fn numeric(operator: Operator, left: &CqlType, right: &CqlType) -> ScalarFunctio
         let computed = compute(operator, &returns, &a, &b).and_then(|n| n.write(&returns));
         computed
             .map(Some)
-            .map_err(|error| failed(operator, &left_type, &right_type, &error.message))
+            .map_err(|error| operation_error(operator, &left_type, &right_type, &error.message))
     })
 }
 
 fn compute(operator: Operator, ty: &CqlType, a: &Number, b: &Number) -> Result<Number> {
     Ok(match ty {
         CqlType::Float | CqlType::Double => {
-            // A float's operands are floats first, as in Java: an int may lose digits here.
+            // Convert the operands to float first, as Java does. An int may lose precision here.
             let operand = |number: &Number| match ty {
                 CqlType::Float => f64::from(number.to_f32()),
                 _ => number.to_f64(),
@@ -190,8 +195,8 @@ fn compute(operator: Operator, ty: &CqlType, a: &Number, b: &Number) -> Result<N
                 Operator::Divide => a / b,
                 Operator::Modulo => a % b,
             };
-            // A double has more than twice the digits of a float, so rounding twice gives what
-            // rounding once would have given.
+            // A double has more than twice the precision of a float, so double rounding gives the
+            // same result as rounding once.
             Number::Double(result)
         }
         CqlType::Decimal => {
@@ -243,13 +248,13 @@ fn varints(operator: Operator, a: &BigInt, b: &BigInt) -> Result<BigInt> {
     })
 }
 
-/// An operation between decimals, as Cassandra rounds them.
+/// Applies an operator to decimals, with Cassandra's rounding.
 pub(in crate::types) fn decimals(operator: Operator, a: &Decimal, b: &Decimal) -> Result<Decimal> {
     match operator {
         Operator::Add => sum(a, &b.unscaled, b.scale),
         Operator::Subtract => sum(a, &-b.unscaled.clone(), b.scale),
         Operator::Multiply => {
-            let scale = a.scale.checked_add(b.scale).ok_or_else(too_long)?;
+            let scale = a.scale.checked_add(b.scale).ok_or_else(too_many_digits)?;
             let unscaled = &a.unscaled * &b.unscaled;
             Ok(Decimal { unscaled, scale }.rounded(PRECISION_MAX))
         }
@@ -267,17 +272,17 @@ pub(in crate::types) fn decimals(operator: Operator, a: &Decimal, b: &Decimal) -
             }
             let remainder = Decimal { unscaled: dividend % divisor, scale };
             let scale = a.scale.max(b.scale.saturating_add(quotient.scale));
-            remainder.with_scale(scale).ok_or_else(too_long)
+            remainder.with_scale(scale).ok_or_else(too_many_digits)
         }
     }
 }
 
-pub(super) fn too_long() -> ValueError {
+pub(super) fn too_many_digits() -> ValueError {
     ValueError::execution("the result has too many digits")
 }
 
 fn aligned(a: &Decimal, b: &Decimal, scale: i32) -> Result<(BigInt, BigInt)> {
-    let at_scale = |number: &Decimal| number.with_scale(scale).ok_or_else(too_long);
+    let at_scale = |number: &Decimal| number.with_scale(scale).ok_or_else(too_many_digits);
     Ok((at_scale(a)?.unscaled, at_scale(b)?.unscaled))
 }
 
@@ -290,21 +295,22 @@ fn sum(a: &Decimal, unscaled: &BigInt, scale: i32) -> Result<Decimal> {
 
 fn quotient(a: &Decimal, b: &Decimal) -> Result<Decimal> {
     if b.is_zero() {
-        let why = if a.is_zero() { "Division undefined" } else { "Division by zero" };
-        return Err(ValueError::execution(why));
+        let reason = if a.is_zero() { "Division undefined" } else { "Division by zero" };
+        return Err(ValueError::execution(reason));
     }
-    let whole_digits = |n: &Decimal| n.precision() as i64 - i64::from(n.scale);
-    let first_digit = whole_digits(a) - whole_digits(b);
+    let integer_digits = |n: &Decimal| n.precision() as i64 - i64::from(n.scale);
+    let first_digit = integer_digits(a) - integer_digits(b);
     let scale = (QUOTIENT_DIGITS - first_digit)
         .max(i64::from(a.scale))
         .max(i64::from(b.scale))
         .clamp(QUOTIENT_DIGITS, SCALE_MAX);
-    let scale = i32::try_from(scale).map_err(|_| too_long())?;
-    Ok(divided(a, b, scale, false)?.stripped())
+    let scale = i32::try_from(scale).map_err(|_| too_many_digits())?;
+    Ok(divide_with_scale(a, b, scale, false)?.stripped())
 }
 
-/// `a / b` with `scale` digits behind the point, rounded half away from zero, or half to even.
-pub(in crate::types) fn divided(
+/// Returns `a / b` at `scale`, rounding half to even if `half_even` and half away from zero
+/// otherwise.
+pub(in crate::types) fn divide_with_scale(
     a: &Decimal,
     b: &Decimal,
     scale: i32,
@@ -312,30 +318,32 @@ pub(in crate::types) fn divided(
 ) -> Result<Decimal> {
     // unscaled = a.unscaled × 10^(scale + b.scale - a.scale) / b.unscaled
     let shift = i64::from(scale) + i64::from(b.scale) - i64::from(a.scale);
-    let by = usize::try_from(shift.unsigned_abs()).ok().filter(|by| *by <= NUMBER_DIGITS_MAX);
-    let factor = super::super::decimal::power_of_ten(by.ok_or_else(too_long)?);
+    let exponent = usize::try_from(shift.unsigned_abs())
+        .ok()
+        .filter(|exponent| *exponent <= NUMBER_DIGITS_MAX);
+    let factor = super::super::decimal::power_of_ten(exponent.ok_or_else(too_many_digits)?);
     let (dividend, divisor) = if shift >= 0 {
         (&a.unscaled * factor, b.unscaled.clone())
     } else {
         (a.unscaled.clone(), &b.unscaled * factor)
     };
-    let whole = &dividend / &divisor;
-    let twice: BigInt = (&dividend - &whole * &divisor) * 2;
-    let away = match twice.magnitude().cmp(divisor.magnitude()) {
+    let truncated = &dividend / &divisor;
+    let doubled_remainder: BigInt = (&dividend - &truncated * &divisor) * 2;
+    let round_away = match doubled_remainder.magnitude().cmp(divisor.magnitude()) {
         std::cmp::Ordering::Less => false,
-        std::cmp::Ordering::Equal => !half_even || whole.bit(0),
+        std::cmp::Ordering::Equal => !half_even || truncated.bit(0),
         std::cmp::Ordering::Greater => true,
     };
     let negative = (dividend.sign() == Sign::Minus) != (divisor.sign() == Sign::Minus);
-    let unscaled = match (away, negative) {
-        (false, _) => whole,
-        (true, false) => whole + 1,
-        (true, true) => whole - 1,
+    let unscaled = match (round_away, negative) {
+        (false, _) => truncated,
+        (true, false) => truncated + 1,
+        (true, true) => truncated - 1,
     };
     Ok(Decimal { unscaled, scale })
 }
 
-/// A timestamp or a date plus or minus a duration.
+/// Returns the function that adds a duration to, or subtracts it from, a timestamp or date.
 fn shift(operator: Operator, ty: &CqlType) -> ScalarFunction {
     let temporal = ty.clone();
     let backwards = operator == Operator::Subtract;
@@ -346,13 +354,13 @@ fn shift(operator: Operator, ty: &CqlType) -> ScalarFunction {
             return Ok(None);
         }
         let duration = Duration::from_bytes(right)?;
-        shifted(&temporal, left, duration, backwards)
+        apply_duration(&temporal, left, duration, backwards)
             .map(Some)
-            .map_err(|why| failed(operator, &temporal, &CqlType::Duration, &why))
+            .map_err(|reason| operation_error(operator, &temporal, &CqlType::Duration, &reason))
     })
 }
 
-fn shifted(
+fn apply_duration(
     ty: &CqlType,
     bytes: &[u8],
     duration: Duration,
@@ -363,13 +371,13 @@ fn shifted(
         if !duration.has_day_precision() {
             return Err(format!("The duration must have a day precision. Was: {duration}"));
         }
-        let millis = days_of_date(date) * DAY_MILLIS;
-        let moved = duration.shift(millis, backwards).and_then(date_of_millis);
-        return moved.map(fixed::from_u32).ok_or_else(out_of_range);
+        let millis = days_from_date(date) * DAY_MILLIS;
+        let result = duration.shift(millis, backwards).and_then(date_from_millis);
+        return result.map(fixed::from_u32).ok_or_else(out_of_range);
     }
     if !duration.has_millisecond_precision() {
         return Err(format!("The duration must have a millisecond precision. Was: {duration}"));
     }
-    let millis = fixed::to_i64(bytes).ok_or_else(|| format!("no value of {ty}"))?;
+    let millis = fixed::to_i64(bytes).ok_or_else(|| format!("invalid {ty} value"))?;
     duration.shift(millis, backwards).map(fixed::from_i64).ok_or_else(out_of_range)
 }

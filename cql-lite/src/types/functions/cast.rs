@@ -26,7 +26,7 @@ pub fn reinterpret(from: &CqlType, to: &CqlType) -> ScalarFunction {
     })
 }
 
-/// The function that casts `from` to `to`, or `None` if Cassandra has no such cast.
+/// Returns the cast from `from` to `to`, or `None` if Cassandra has no such cast.
 pub fn cast(from: &CqlType, to: &CqlType) -> Option<ScalarFunction> {
     let name = format!("cast_as_{to}");
     if from == to || (from, to) == (&CqlType::Ascii, &CqlType::Text) {

@@ -5,8 +5,9 @@ use super::aggregates::{AggregateFunction, Aggregation};
 use crate::types::frames::{self, CollectionBuilder};
 use crate::types::{CqlType, fixed};
 
-/// What a function of a collection asks of its argument.
-pub(super) fn wanted(name: &str) -> Option<&'static str> {
+/// Describes the argument type that a collection function requires, or returns `None` for other
+/// names.
+pub(super) fn expected_argument(name: &str) -> Option<&'static str> {
     Some(match name {
         "map_keys" | "map_values" => "map",
         "collection_count" => "collection",
@@ -16,23 +17,23 @@ pub(super) fn wanted(name: &str) -> Option<&'static str> {
     })
 }
 
-/// The function called `name` of a collection of type `ty`; `None` if it is not for such.
+/// Returns the collection function `name` for type `ty`, or `None` if it does not accept that type.
 pub(super) fn function(name: &str, ty: &CqlType) -> Option<ScalarFunction> {
     match (name, ty.unfrozen()) {
         ("map_keys", CqlType::Map(key, _)) => {
             let result = CqlType::Set(key.clone()).frozen();
-            Some(part_of_map(name, ty, result, true))
+            Some(map_projection(name, ty, result, true))
         }
         ("map_values", CqlType::Map(_, value)) => {
             let result = CqlType::List(value.clone()).frozen();
-            Some(part_of_map(name, ty, result, false))
+            Some(map_projection(name, ty, result, false))
         }
         ("collection_count", CqlType::List(_) | CqlType::Set(_) | CqlType::Map(..)) => {
             let collection = ty.clone();
             Some(ScalarFunction::unary(name, ty.clone(), CqlType::Int, move |bytes| {
                 let count = match collection.unfrozen() {
-                    CqlType::Map(..) => frames::map_elements(bytes)?.left() / 2,
-                    _ => frames::list_elements(bytes)?.left(),
+                    CqlType::Map(..) => frames::map_elements(bytes)?.remaining() / 2,
+                    _ => frames::list_elements(bytes)?.remaining(),
                 };
                 Ok(Some(fixed::from_i32(count as i32)))
             }))
@@ -51,7 +52,7 @@ pub(super) fn function(name: &str, ty: &CqlType) -> Option<ScalarFunction> {
     }
 }
 
-fn part_of_map(name: &str, ty: &CqlType, result: CqlType, keys: bool) -> ScalarFunction {
+fn map_projection(name: &str, ty: &CqlType, result: CqlType, keys: bool) -> ScalarFunction {
     ScalarFunction::unary(name, ty.clone(), result, move |bytes| {
         let mut builder = CollectionBuilder::new();
         for (key, value) in frames::map_entries(bytes)? {

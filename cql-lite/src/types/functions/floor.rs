@@ -1,24 +1,24 @@
-//! `floor`: the beginning of the interval of a given duration that holds a moment.
+//! `floor`: rounds a point in time down to a multiple of a duration.
 
 use super::ScalarFunction;
-use super::time::millis_of;
-use crate::types::calendar::{DAY_MILLIS, DAY_NANOS, date_of_millis};
+use super::time::to_millis;
+use crate::types::calendar::{DAY_MILLIS, DAY_NANOS, date_from_millis};
 use crate::types::duration::Duration;
 use crate::types::error::{Result, ValueError};
 use crate::types::{CqlType, fixed};
 
-/// The signatures of `floor`.
+/// Returns the overloads of `floor`.
 pub(super) fn overloads(name: &str) -> Vec<ScalarFunction> {
     use CqlType::{Date, Timestamp, Timeuuid};
     if name != "floor" {
         return Vec::new();
     }
     let mut overloads = Vec::new();
-    for (moment, result) in [(Timeuuid, Timestamp), (Timestamp, Timestamp), (Date, Date)] {
-        let plain = vec![moment.clone(), CqlType::Duration];
-        let with_start = vec![moment, CqlType::Duration, result.clone()];
-        overloads.push(moment_floor(plain, result.clone()));
-        overloads.push(moment_floor(with_start, result));
+    for (input, result) in [(Timeuuid, Timestamp), (Timestamp, Timestamp), (Date, Date)] {
+        let plain = vec![input.clone(), CqlType::Duration];
+        let with_start = vec![input, CqlType::Duration, result.clone()];
+        overloads.push(temporal_floor(plain, result.clone()));
+        overloads.push(temporal_floor(with_start, result));
     }
     let arguments = vec![CqlType::Time, CqlType::Duration];
     overloads.push(ScalarFunction::new("floor", arguments, CqlType::Time, |values| {
@@ -29,26 +29,26 @@ pub(super) fn overloads(name: &str) -> Vec<ScalarFunction> {
     overloads
 }
 
-fn moment_floor(arguments: Vec<CqlType>, result: CqlType) -> ScalarFunction {
-    let moment = arguments.first().cloned().unwrap_or(CqlType::Timestamp);
+fn temporal_floor(arguments: Vec<CqlType>, result: CqlType) -> ScalarFunction {
+    let input = arguments.first().cloned().unwrap_or(CqlType::Timestamp);
     let returns = result.clone();
     ScalarFunction::new("floor", arguments, result, move |values| {
-        let mut present = values.iter().copied();
-        let (Some(Some(bytes)), Some(Some(duration))) = (present.next(), present.next()) else {
+        let mut remaining = values.iter().copied();
+        let (Some(Some(bytes)), Some(Some(duration))) = (remaining.next(), remaining.next()) else {
             return Ok(None);
         };
-        let start = match present.next() {
+        let start = match remaining.next() {
             None => Some(0),
-            Some(start) => start.and_then(|start| millis_of(&returns, start)),
+            Some(start) => start.and_then(|start| to_millis(&returns, start)),
         };
-        let (Some(millis), Some(start)) = (millis_of(&moment, bytes), start) else {
+        let (Some(millis), Some(start)) = (to_millis(&input, bytes), start) else {
             return Ok(None);
         };
         let duration = Duration::from_bytes(duration)?;
         check_precision(&returns, duration)?;
         let floor = floor_millis(millis, duration, start)?;
         Ok(match returns {
-            CqlType::Date => date_of_millis(floor).map(fixed::from_u32),
+            CqlType::Date => date_from_millis(floor).map(fixed::from_u32),
             _ => Some(fixed::from_i64(floor)),
         })
     })
@@ -76,7 +76,7 @@ fn check_sign(duration: Duration) -> Result<()> {
     Ok(())
 }
 
-/// The last `start + n × duration` that is not after `millis`.
+/// Returns the latest `start + n × duration` that is not after `millis`.
 fn floor_millis(millis: i64, duration: Duration, start: i64) -> Result<i64> {
     if start > millis {
         let message = "The floor function starting time is greater than the provided time";
@@ -92,16 +92,16 @@ fn floor_millis(millis: i64, duration: Duration, start: i64) -> Result<i64> {
             }
         });
     }
-    // Months differ in length, so n is searched for: it grows with the time.
+    // Months vary in length, so binary search for n. The resulting time is monotonic in n.
     let at = |n: i64| {
-        let times = Duration {
+        let multiple = Duration {
             months: i32::try_from(i64::from(duration.months).checked_mul(n)?).ok()?,
             days: i32::try_from(i64::from(duration.days).checked_mul(n)?).ok()?,
             nanoseconds: duration.nanoseconds.checked_mul(n)?,
         };
-        times.shift(start, false)
+        multiple.shift(start, false)
     };
-    let not_after = |n: i64| at(n).is_some_and(|moment| moment <= millis);
+    let not_after = |n: i64| at(n).is_some_and(|candidate| candidate <= millis);
     let (mut low, mut high) = (0, i64::from(i32::MAX));
     while low < high {
         let middle = low + (high - low + 1) / 2;

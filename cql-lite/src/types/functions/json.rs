@@ -5,7 +5,7 @@ use crate::types::CqlType;
 use crate::types::error::{Result, ValueError, ValueErrorKind};
 use crate::types::text::json::{from_json, parse_json, to_json};
 
-/// `to_json` of a value of type `ty`.
+/// Returns `to_json` for an argument of type `ty`.
 pub(super) fn to_json_function(name: &str, ty: &CqlType) -> ScalarFunction {
     let argument = ty.clone();
     ScalarFunction::new(name, vec![ty.clone()], CqlType::Text, move |values| {
@@ -17,13 +17,13 @@ pub(super) fn to_json_function(name: &str, ty: &CqlType) -> ScalarFunction {
     })
 }
 
-/// `from_json` to a value of type `ty`.
+/// Returns `from_json` for a result of type `ty`.
 pub(super) fn from_json_function(name: &str, ty: &CqlType) -> ScalarFunction {
-    let (target, called) = (ty.clone(), name.to_owned());
+    let (target, function_name) = (ty.clone(), name.to_owned());
     ScalarFunction::new(name, vec![CqlType::Text], ty.clone(), move |values| {
         let Some(bytes) = values.first().copied().flatten() else { return Ok(None) };
         read(&target, bytes).map_err(|error| {
-            let message = format!("execution of 'system.{called}[text]' failed: {error}");
+            let message = format!("execution of 'system.{function_name}[text]' failed: {error}");
             ValueError { kind: ValueErrorKind::Execution, message }
         })
     })

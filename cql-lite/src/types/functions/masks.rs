@@ -1,5 +1,5 @@
-//! The functions that hide a value: `mask_null`, `mask_default`, `mask_replace`, `mask_inner`,
-//! `mask_outer` and `mask_hash`. A mask keeps the type of what it hides, but for the hash.
+//! Data masking functions: `mask_null`, `mask_default`, `mask_replace`, `mask_inner`, `mask_outer`
+//! and `mask_hash`. All except `mask_hash` return the type of their argument.
 
 use md5::Md5;
 use sha1::Sha1;
@@ -12,14 +12,14 @@ use crate::types::error::{Result, ValueError};
 use crate::types::frames::{CollectionBuilder, put_framed, put_vector_element};
 use crate::types::{CqlType, fixed};
 
-/// What stands for a text.
+/// The default mask for text values.
 const TEXT_MASK: &[u8] = b"****";
-/// What stands for a character.
+/// The default replacement for a masked character.
 const PADDING: char = '*';
-/// The hash that is taken if none is named.
+/// The default hash algorithm.
 const DEFAULT_HASH: &str = "SHA-256";
 
-/// The function of this name for these arguments; none if no mask is called so.
+/// Resolves a masking function. Returns `None` if `name` is not one.
 pub(super) fn resolve(
     name: &str,
     arguments: &[Argument],
@@ -32,7 +32,7 @@ pub(super) fn resolve(
         }
         ("mask_default", [value]) => {
             let ty = known_type(name, value)?;
-            let mask = default_of(&ty)?;
+            let mask = default_mask(&ty)?;
             ScalarFunction::new(name, vec![ty.clone()], ty, move |_| Ok(Some(mask.clone())))
         }
         ("mask_replace", [value, replacement]) => {
@@ -43,10 +43,10 @@ pub(super) fn resolve(
             })
         }
         ("mask_inner", [value, rest @ ..]) if matches!(rest.len(), 2 | 3) => {
-            partial(name, value, rest, |at, begin, end| at >= begin && at <= end)?
+            partial(name, value, rest, |index, begin, end| index >= begin && index <= end)?
         }
         ("mask_outer", [value, rest @ ..]) if matches!(rest.len(), 2 | 3) => {
-            partial(name, value, rest, |at, begin, end| at < begin || at > end)?
+            partial(name, value, rest, |index, begin, end| index < begin || index > end)?
         }
         ("mask_hash", [value, rest @ ..]) if rest.len() < 2 => {
             let mut types = vec![known_type(name, value)?];
@@ -58,7 +58,7 @@ pub(super) fn resolve(
                 let algorithm = values.get(1).copied().flatten();
                 let algorithm = algorithm.map(String::from_utf8_lossy);
                 let algorithm = algorithm.as_deref().unwrap_or(DEFAULT_HASH);
-                let hash = hash_of(algorithm, values.first().copied().flatten())?;
+                let hash = compute_hash(algorithm, values.first().copied().flatten())?;
                 Ok(hash)
             })
         }
@@ -73,7 +73,7 @@ pub(super) fn resolve(
     Ok(Some(function))
 }
 
-/// What a mask takes, as errors show it; none if no mask is called so.
+/// Returns a masking function's parameter list for error messages, or `None` if `name` is not one.
 fn parameters(name: &str) -> Option<&'static str> {
     Some(match name {
         "mask_null" | "mask_default" => "any",
@@ -84,12 +84,12 @@ fn parameters(name: &str) -> Option<&'static str> {
     })
 }
 
-fn wrong_type(name: &str, wanted: &str, argument: &Argument) -> ValueError {
+fn wrong_type(name: &str, expected: &str, argument: &Argument) -> ValueError {
     let text = &argument.text;
-    let found = argument.own_type().map_or_else(|| "unknown".to_owned(), |ty| ty.to_string());
+    let actual = argument.inferred_type().map_or_else(|| "unknown".to_owned(), |ty| ty.to_string());
     ValueError::invalid(format!(
-        "Function system.{name} requires an argument of type {wanted}, but found argument {text} \
-         of type {found}"
+        "Function system.{name} requires an argument of type {expected}, but found argument {text} \
+         of type {actual}"
     ))
 }
 
@@ -97,27 +97,28 @@ fn check(name: &str, argument: &Argument, ty: &CqlType) -> Result<()> {
     if argument.fits(ty) { Ok(()) } else { Err(wrong_type(name, &ty.to_string(), argument)) }
 }
 
-/// `mask_inner` and `mask_outer`: `hides` is given the place of a character, the first place
-/// behind the beginning, and the last before the end.
+/// Builds `mask_inner` or `mask_outer`. `is_masked` receives a character's index and the first and
+/// last indexes of the inner range.
 fn partial(
     name: &str,
     value: &Argument,
     rest: &[Argument],
-    hides: fn(i64, i64, i64) -> bool,
+    is_masked: fn(i64, i64, i64) -> bool,
 ) -> Result<ScalarFunction> {
-    let ty = value.own_type().unwrap_or(CqlType::Text);
+    let ty = value.inferred_type().unwrap_or(CqlType::Text);
     if !matches!(ty, CqlType::Text | CqlType::Ascii) {
         return Err(wrong_type(name, "[text|varchar|ascii]", value));
     }
     let mut types = vec![ty.clone()];
-    for (argument, wanted) in rest.iter().zip([CqlType::Int, CqlType::Int, CqlType::Text]) {
-        check(name, argument, &wanted)?;
-        types.push(wanted);
+    for (argument, expected) in rest.iter().zip([CqlType::Int, CqlType::Int, CqlType::Text]) {
+        check(name, argument, &expected)?;
+        types.push(expected);
     }
-    let (called, is_ascii) = (name.to_owned(), ty == CqlType::Ascii);
+    let (function_name, is_ascii) = (name.to_owned(), ty == CqlType::Ascii);
     Ok(ScalarFunction::new(name, types, ty, move |values| {
         let value = |index: usize| values.get(index).copied().flatten();
-        let padding = value(3).map_or(Ok(PADDING), |padding| single(&called, padding))?;
+        let padding =
+            value(3).map_or(Ok(PADDING), |padding| padding_char(&function_name, padding))?;
         let Some(text) = value(0) else { return Ok(None) };
         let text = std::str::from_utf8(text)
             .map_err(|_| ValueError::invalid("String didn't validate."))?;
@@ -127,13 +128,14 @@ fn partial(
         let padding = if is_ascii && !padding.is_ascii() { '?' } else { padding };
         let last = text.chars().count() as i64 - 1 - end;
         let masked = (0_i64..).zip(text.chars());
-        let masked = masked.map(|(at, char)| if hides(at, begin, last) { padding } else { char });
+        let masked =
+            masked.map(|(index, char)| if is_masked(index, begin, last) { padding } else { char });
         Ok(Some(masked.collect::<String>().into_bytes()))
     }))
 }
 
-/// The one character of a padding.
-fn single(name: &str, padding: &[u8]) -> Result<char> {
+/// Parses a padding argument, which must be a single character.
+fn padding_char(name: &str, padding: &[u8]) -> Result<char> {
     let text = String::from_utf8_lossy(padding);
     let mut chars = text.chars();
     match (chars.next(), chars.next()) {
@@ -146,7 +148,7 @@ fn single(name: &str, padding: &[u8]) -> Result<char> {
     }
 }
 
-fn hash_of(algorithm: &str, value: Option<&[u8]>) -> Result<Option<Vec<u8>>> {
+fn compute_hash(algorithm: &str, value: Option<&[u8]>) -> Result<Option<Vec<u8>>> {
     let hash: fn(&[u8]) -> Vec<u8> = match algorithm.to_ascii_uppercase().as_str() {
         "MD5" => |bytes| Md5::digest(bytes).to_vec(),
         "SHA" | "SHA1" | "SHA-1" => |bytes| Sha1::digest(bytes).to_vec(),
@@ -161,7 +163,7 @@ fn hash_of(algorithm: &str, value: Option<&[u8]>) -> Result<Option<Vec<u8>>> {
     Ok(value.map(hash))
 }
 
-/// The most bytes that stand for a value: a vector can have two billion elements.
+/// Maximum size of a default mask. A vector type can have two billion elements.
 const MASK_BYTES_MAX: usize = 1 << 20;
 
 fn check_length(mask: &[u8]) -> Result<()> {
@@ -169,16 +171,17 @@ fn check_length(mask: &[u8]) -> Result<()> {
         return Ok(());
     }
     Err(ValueError::invalid(format!(
-        "Function system.mask_default cannot give a value of more than {MASK_BYTES_MAX} bytes"
+        "Function system.mask_default cannot return a value larger than {MASK_BYTES_MAX} \
+         bytes"
     )))
 }
 
-/// What stands for a value of a type, whatever the value.
-fn default_of(ty: &CqlType) -> Result<Vec<u8>> {
+/// Returns the fixed value that `mask_default` yields for a type.
+fn default_mask(ty: &CqlType) -> Result<Vec<u8>> {
     let framed = |parts: &mut dyn Iterator<Item = &CqlType>| {
         let mut out = Vec::new();
         for part in parts {
-            put_framed(&mut out, Some(&default_of(part)?));
+            put_framed(&mut out, Some(&default_mask(part)?));
             check_length(&out)?;
         }
         Ok(out)
@@ -190,11 +193,11 @@ fn default_of(ty: &CqlType) -> Result<Vec<u8>> {
         CqlType::Int | CqlType::Float | CqlType::Inet => vec![0; 4],
         CqlType::Smallint => vec![0; 2],
         CqlType::Boolean | CqlType::Tinyint | CqlType::Varint => vec![0],
-        // No scale, and a zero.
+        // A scale of 0 and an unscaled value of 0.
         CqlType::Decimal => vec![0; 5],
-        // No months, days and nanoseconds, a byte each.
+        // Zero months, days and nanoseconds, one byte each.
         CqlType::Duration => vec![0; 3],
-        // Days are counted from the middle of their range, which is 1970-01-01.
+        // 1970-01-01, which is the midpoint of the date range.
         CqlType::Date => vec![0x80, 0, 0, 0],
         CqlType::Uuid => vec![0; 16],
         CqlType::Timeuuid => min_timeuuid(0).to_vec(),
@@ -202,14 +205,14 @@ fn default_of(ty: &CqlType) -> Result<Vec<u8>> {
         CqlType::Tuple(parts) => framed(&mut parts.iter())?,
         CqlType::Udt(udt) => framed(&mut udt.fields.iter().map(|(_, ty)| ty))?,
         CqlType::Vector(element, dimensions) => {
-            let (mut out, part) = (Vec::new(), default_of(element)?);
+            let (mut out, part) = (Vec::new(), default_mask(element)?);
             for _ in 0..*dimensions {
                 put_vector_element(&mut out, element, &part);
                 check_length(&out)?;
             }
             out
         }
-        CqlType::Frozen(inner) => default_of(inner)?,
+        CqlType::Frozen(inner) => default_mask(inner)?,
         CqlType::Blob | CqlType::Empty | CqlType::Custom(_) => Vec::new(),
     })
 }
@@ -220,7 +223,7 @@ mod tests {
     use crate::types::validate::validate;
 
     #[test]
-    fn the_mask_of_every_type_is_a_value_of_it() {
+    fn default_mask_is_valid_for_every_type() {
         use CqlType::*;
         let boxed = |ty: CqlType| Box::new(ty);
         let plain = [
@@ -228,22 +231,22 @@ mod tests {
             Smallint, Text, Time, Timestamp, Timeuuid, Tinyint, Uuid, Varint,
         ];
         for ty in &plain {
-            validate(ty, &default_of(ty).unwrap()).unwrap();
+            validate(ty, &default_mask(ty).unwrap()).unwrap();
         }
         let all = Tuple(plain.to_vec());
-        validate(&all, &default_of(&all).unwrap()).unwrap();
+        validate(&all, &default_mask(&all).unwrap()).unwrap();
         let vector = |dimensions| Vector(boxed(Text), dimensions);
-        validate(&vector(3), &default_of(&vector(3)).unwrap()).unwrap();
-        assert!(default_of(&vector(2_000_000_000)).is_err());
-        assert!(default_of(&Vector(boxed(vector(1000)), 1000)).is_err());
+        validate(&vector(3), &default_mask(&vector(3)).unwrap()).unwrap();
+        assert!(default_mask(&vector(2_000_000_000)).is_err());
+        assert!(default_mask(&Vector(boxed(vector(1000)), 1000)).is_err());
         let list = List(boxed(all.clone()));
-        assert_eq!(default_of(&Frozen(boxed(list))).unwrap(), [0; 4]);
+        assert_eq!(default_mask(&Frozen(boxed(list))).unwrap(), [0; 4]);
     }
 
     #[test]
-    fn hashes_have_known_values() {
+    fn hashes_match_test_vectors() {
         let hex = |algorithm| {
-            let hash = hash_of(algorithm, Some(b"abc")).unwrap().unwrap();
+            let hash = compute_hash(algorithm, Some(b"abc")).unwrap().unwrap();
             hash.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
         };
         assert_eq!(hex("MD5"), "900150983cd24fb0d6963f7d28e17f72");
@@ -254,7 +257,7 @@ mod tests {
         );
         assert_eq!(hex("SHA-512").len(), 128);
         assert_eq!(hex("SHA-224"), "23097d223405d8228642a477bda255b32aadbce4bda0b3f7e36c9da7");
-        let unknown = hash_of("CRC-7", None).unwrap_err();
+        let unknown = compute_hash("CRC-7", None).unwrap_err();
         assert_eq!(unknown.message, "Hash algorithm not found: CRC-7");
     }
 }

@@ -1,13 +1,13 @@
-//! `abs`, `exp`, `log`, `log10` and `round`, each of which gives a number of the type it got.
+//! `abs`, `exp`, `log`, `log10` and `round`. Each returns the type of its argument.
 
-use super::arithmetic::too_long;
+use super::arithmetic::too_many_digits;
 use super::number::Number;
 use super::{NUMERIC, ScalarFunction, transcendental};
 use crate::types::CqlType;
 use crate::types::decimal::Decimal;
 use crate::types::error::Result;
 
-/// The signatures of the function called `name`.
+/// Returns the overloads of `name`.
 pub(super) fn overloads(name: &str) -> Vec<ScalarFunction> {
     let body: fn(&Number) -> Result<Number> = match name {
         "abs" => |number| Ok(abs(number)),
@@ -47,16 +47,16 @@ fn apply(
     decimal: fn(&Decimal) -> Result<Decimal>,
 ) -> Result<Number> {
     Ok(match number {
-        Number::Varint(_) => {
-            Number::Varint(decimal(&number.to_decimal()?)?.to_integer().ok_or_else(too_long)?)
-        }
+        Number::Varint(_) => Number::Varint(
+            decimal(&number.to_decimal()?)?.to_integer().ok_or_else(too_many_digits)?,
+        ),
         Number::Decimal(value) => Number::Decimal(decimal(value)?),
         _ => Number::Double(double(number.to_f64())),
     })
 }
 
 fn round(number: &Number) -> Result<Number> {
-    // Half up, towards positive infinity, as `Math.round` has it; a NaN becomes 0.
+    // Round half towards positive infinity, like `Math.round`. NaN becomes 0.
     let half_up = |value: f64| {
         let below = value.floor();
         if value - below >= 0.5 { (below + 1.0) as i64 } else { below as i64 }
@@ -66,7 +66,7 @@ fn round(number: &Number) -> Result<Number> {
             Number::Integer(half_up(f64::from(*value)).clamp(i32::MIN.into(), i32::MAX.into()))
         }
         Number::Double(value) => Number::Integer(half_up(*value)),
-        Number::Decimal(value) => Number::Decimal(value.with_scale(0).ok_or_else(too_long)?),
+        Number::Decimal(value) => Number::Decimal(value.with_scale(0).ok_or_else(too_many_digits)?),
         whole => whole.clone(),
     })
 }

@@ -1,8 +1,8 @@
-//! The functions of CQL that need nothing but their arguments, the time and chance.
+//! Native CQL functions that depend only on their arguments, the clock and randomness.
 //!
-//! A [`ScalarFunction`] has a name, the types it takes and gives, and runs on serialized values.
-//! [`resolve()`] finds the one that a call means. Not here: `token`, `writetime` and `ttl`, which
-//! look at the table or the row.
+//! A [`ScalarFunction`] has a name and a signature, and operates on serialized values.
+//! [`resolve()`] selects the overload for a call. `token`, `writetime` and `ttl` are implemented
+//! elsewhere because they need the table or row.
 
 pub mod aggregates;
 pub mod arithmetic;
@@ -33,7 +33,7 @@ const NUMERIC: [CqlType; 9] = {
     [Tinyint, Smallint, Int, Float, Bigint, Double, Varint, Decimal, Counter]
 };
 
-/// The longest text that a function returns. Each nested `to_json` can double the length.
+/// Maximum length of a function's text result. Each nested `to_json` can double the length.
 const TEXT_BYTES_MAX: usize = 64 << 20;
 
 fn check_text_length(length: usize) -> Result<()> {
@@ -43,35 +43,36 @@ fn check_text_length(length: usize) -> Result<()> {
     Err(ValueError::execution(format!("the result is longer than {TEXT_BYTES_MAX} bytes")))
 }
 
-/// What functions may ask of the world. Within one request the time stands still.
+/// The clock and randomness available to functions. The time is constant within a request.
 pub trait Environment {
-    /// Microseconds since the epoch.
+    /// Returns the current time in microseconds since the epoch.
     fn now_micros(&self) -> i64;
-    /// A version 1 UUID of this moment, different from every other.
+    /// Returns a unique version 1 UUID for the current time.
     fn timeuuid(&self) -> [u8; 16];
-    /// A random version 4 UUID.
+    /// Returns a random version 4 UUID.
     fn random_uuid(&self) -> [u8; 16];
 }
 
-/// The body of a function: from serialized arguments, each perhaps null, to a serialized result.
-pub type Body = dyn Fn(&[Option<&[u8]>], &dyn Environment) -> Result<Option<Vec<u8>>> + Send + Sync;
+/// A function implementation, which maps nullable serialized arguments to a serialized result.
+pub type FunctionBody =
+    dyn Fn(&[Option<&[u8]>], &dyn Environment) -> Result<Option<Vec<u8>>> + Send + Sync;
 
-/// A function with the types of one of its signatures.
+/// One overload of a scalar function.
 #[derive(Clone)]
 pub struct ScalarFunction {
-    /// Its name, as stored: `totimestamp`, `to_timestamp`.
+    /// The canonical name, such as `totimestamp` or `to_timestamp`.
     pub name: String,
-    /// The types of the arguments.
+    /// The argument types.
     pub arguments: Vec<CqlType>,
-    /// The type of the result.
+    /// The return type.
     pub returns: CqlType,
-    /// The result depends on the arguments alone.
+    /// Whether the result depends only on the arguments.
     pub pure: bool,
-    body: Arc<Body>,
+    body: Arc<FunctionBody>,
 }
 
 impl ScalarFunction {
-    /// A function of its arguments alone.
+    /// Creates a pure function.
     fn new(
         name: &str,
         arguments: Vec<CqlType>,
@@ -82,7 +83,7 @@ impl ScalarFunction {
         ScalarFunction { name: name.to_owned(), arguments, returns, pure: true, body }
     }
 
-    /// A function of one argument, which gives null for null and for empty values.
+    /// Creates a pure unary function that returns null for a null or empty argument.
     fn unary(
         name: &str,
         argument: CqlType,
@@ -95,28 +96,30 @@ impl ScalarFunction {
         })
     }
 
-    /// A function that asks the environment.
-    fn asking(
+    /// Creates a function without arguments that reads the environment.
+    fn impure(
         name: &str,
         returns: CqlType,
         body: impl Fn(&dyn Environment) -> Option<Vec<u8>> + Send + Sync + 'static,
     ) -> ScalarFunction {
-        let body = Arc::new(move |_: &[Option<&[u8]>], world: &dyn Environment| Ok(body(world)));
+        let body = Arc::new(move |_: &[Option<&[u8]>], environment: &dyn Environment| {
+            Ok(body(environment))
+        });
         ScalarFunction { name: name.to_owned(), arguments: Vec::new(), returns, pure: false, body }
     }
 
-    /// Calls the function. There must be as many values as arguments, valid for their types.
+    /// Calls the function. `values` must match the argument types in number and be valid for them.
     pub fn call(
         &self,
         values: &[Option<&[u8]>],
-        world: &dyn Environment,
+        environment: &dyn Environment,
     ) -> Result<Option<Vec<u8>>> {
-        (self.body)(values, world)
+        (self.body)(values, environment)
     }
 }
 
 impl fmt::Display for ScalarFunction {
-    /// As Cassandra lists signatures: `system.totimestamp : (timeuuid) -> timestamp`.
+    /// Formats the signature as Cassandra does: `system.totimestamp : (timeuuid) -> timestamp`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let arguments: Vec<_> = self.arguments.iter().map(CqlType::to_string).collect();
         write!(f, "system.{} : ({}) -> {}", self.name, arguments.join(", "), self.returns)

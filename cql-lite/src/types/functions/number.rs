@@ -1,5 +1,5 @@
-//! Numbers of any CQL type, and what becomes of one as another type. Conversions are Java's:
-//! integers wrap, floating-point numbers saturate.
+//! Numbers of any CQL type and the conversions between them. As in Java, integers wrap and
+//! floating-point numbers saturate.
 
 use num_bigint::BigInt;
 
@@ -14,7 +14,7 @@ use crate::types::{CqlType, decode, encode};
 pub(in crate::types) enum Number {
     /// tinyint, smallint, int, bigint and counter.
     Integer(i64),
-    /// float; kept apart from double because it prints and converts differently.
+    /// float. Separate from double because it prints and converts differently.
     Float(f32),
     /// double.
     Double(f64),
@@ -25,7 +25,7 @@ pub(in crate::types) enum Number {
 }
 
 impl Number {
-    /// Reads a serialized number; `None` if it is empty or no number.
+    /// Decodes a serialized number. Returns `None` if it is empty or the type is not numeric.
     pub(in crate::types) fn read(ty: &CqlType, bytes: &[u8]) -> Result<Option<Number>> {
         Ok(Some(match decode(ty, bytes)? {
             Value::Tinyint(value) => Number::Integer(i64::from(value)),
@@ -40,7 +40,7 @@ impl Number {
         }))
     }
 
-    /// The serialized form as a number of type `ty`.
+    /// Converts the number to type `ty` and serializes it.
     pub(in crate::types) fn write(&self, ty: &CqlType) -> Result<Vec<u8>> {
         let value = match ty {
             CqlType::Tinyint => Value::Tinyint(self.to_i32() as i8),
@@ -55,7 +55,7 @@ impl Number {
         encode(&value, ty)
     }
 
-    /// `longValue`: the low 64 bits of integers, the nearest of floating-point numbers.
+    /// Java's `longValue`: integers keep their low 64 bits, and floating-point numbers saturate.
     pub(in crate::types) fn to_i64(&self) -> i64 {
         match self {
             Number::Integer(value) => *value,
@@ -66,7 +66,7 @@ impl Number {
         }
     }
 
-    /// `intValue`; floating-point numbers saturate at 32 bits before they are cut further.
+    /// Java's `intValue`. Floating-point numbers saturate at 32 bits before any further narrowing.
     fn to_i32(&self) -> i32 {
         match self {
             Number::Float(value) => *value as i32,
@@ -96,7 +96,7 @@ impl Number {
         }
     }
 
-    /// The whole part; of floating-point numbers as far as 64 bits reach.
+    /// Returns a varint unchanged, and converts other numbers through `to_i64`.
     pub(in crate::types) fn to_varint(&self) -> BigInt {
         match self {
             Number::Varint(value) => value.clone(),
@@ -113,13 +113,13 @@ impl Number {
             Number::Double(value) => java_double(*value),
         };
         Decimal::parse(&text).ok_or_else(|| {
-            let what = if self.to_f64().is_nan() { "A NaN" } else { "An infinite number" };
-            ValueError::execution(format!("{what} cannot be converted into a decimal"))
+            let subject = if self.to_f64().is_nan() { "A NaN" } else { "An infinite number" };
+            ValueError::execution(format!("{subject} cannot be converted into a decimal"))
         })
     }
 }
 
-/// The lowest 64 bits of the two's complement.
+/// Returns the low 64 bits of the two's complement representation.
 fn low_bits(value: &BigInt) -> i64 {
     let low = value.iter_u64_digits().next().unwrap_or(0) as i64;
     if value.sign() == num_bigint::Sign::Minus { low.wrapping_neg() } else { low }

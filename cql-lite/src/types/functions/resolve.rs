@@ -1,4 +1,4 @@
-//! Which function a call means, by its name and what is known of its arguments.
+//! Overload resolution by function name and argument types.
 
 use super::arithmetic::{self, Operator};
 use super::{ScalarFunction, blobs, cast, collections, floor, json, masks, math, time, vectors};
@@ -7,24 +7,24 @@ use crate::types::CqlType;
 use crate::types::error::{Result, ValueError};
 use crate::types::text::{accepts_constant, exact_type};
 
-/// The longest vector that a constant can be taken for; Cassandra's guardrails stop far below.
+/// Maximum vector dimension that the similarity functions accept.
 const DIMENSION_MAX: usize = 8_192;
 
-/// An argument of a call, before anything is known of the function.
+/// A call argument, as described for overload resolution.
 #[derive(Clone, Debug)]
 pub struct Argument {
-    /// What is known of its type.
+    /// The available type information.
     pub kind: ArgumentKind,
-    /// The argument as written, for messages.
+    /// The argument's source text, for error messages.
     pub text: String,
 }
 
-/// What is known of the type of an argument.
+/// The type information available for an argument.
 #[derive(Clone, Debug)]
 pub enum ArgumentKind {
-    /// A column, a function's result, a value with a type hint.
+    /// An expression with a fixed type: a column, a function result or a value with a type hint.
     Typed(CqlType),
-    /// A constant, which can be of several types.
+    /// A constant, which may fit several types.
     Constant(LiteralKind),
     /// An expression that adapts to its parameter, such as `1 + 2`, `{1}` or null, with the type
     /// that it has on its own, if any. The caller checks it against the chosen parameter.
@@ -33,7 +33,7 @@ pub enum ArgumentKind {
     Untyped,
 }
 
-/// Returns the one of `types` that can hold the values of all of them.
+/// Returns the type in `types` that is compatible with all the others, if any.
 pub fn common_type(types: &[CqlType]) -> Option<CqlType> {
     let widest = types.iter().reduce(|a, b| if a.is_value_compatible_with(b) { a } else { b })?;
     types.iter().all(|ty| widest.is_value_compatible_with(ty)).then(|| widest.clone())
@@ -49,8 +49,8 @@ impl Argument {
         }
     }
 
-    /// The type that the argument has if nothing else says which.
-    pub fn own_type(&self) -> Option<CqlType> {
+    /// Returns the argument's type in the absence of context.
+    pub fn inferred_type(&self) -> Option<CqlType> {
         match &self.kind {
             ArgumentKind::Typed(ty) => Some(ty.clone()),
             ArgumentKind::Constant(kind) => Some(exact_type(*kind, &self.text)),
@@ -60,10 +60,10 @@ impl Argument {
     }
 }
 
-/// The function that `name(arguments)` means where a `receiver` is wanted, if that is known.
-/// `Ok(None)` if no function has this name.
+/// Resolves `name(arguments)`. `receiver` is the expected result type, if known. Returns `Ok(None)`
+/// if no function has this name.
 ///
-/// A name that was not quoted is in lower case here, so `toTimestamp` comes as `totimestamp`.
+/// Unquoted names must already be in lower case, so `toTimestamp` is passed as `totimestamp`.
 /// Operators and casts are functions too: `_add`, `_negate`, `cast_as_int`.
 pub fn resolve(
     name: &str,
@@ -73,17 +73,17 @@ pub fn resolve(
     if let Some(operator) = Operator::named(name) {
         return resolve_operator(operator, arguments, receiver).map(Some);
     }
-    if let Some(wanted) = collections::wanted(name) {
-        return resolve_collection(name, wanted, arguments).map(Some);
+    if let Some(expected) = collections::expected_argument(name) {
+        return resolve_collection(name, expected, arguments).map(Some);
     }
     match name {
         "to_json" | "tojson" => {
-            let [argument] = exactly(name, arguments)?;
+            let [argument] = expect_arguments(name, arguments)?;
             let ty = known_type(name, argument)?;
             return Ok(Some(json::to_json_function(name, &ty)));
         }
         "from_json" | "fromjson" => {
-            let [_] = exactly::<1>(name, arguments)?;
+            let [_] = expect_arguments::<1>(name, arguments)?;
             let Some(ty) = receiver else {
                 let message = format!(
                     "{name}() cannot be used in the selection clause of a SELECT statement"
@@ -108,7 +108,10 @@ pub fn resolve(
     choose(name, &candidates, arguments, receiver).map(Some)
 }
 
-fn exactly<'a, const N: usize>(name: &str, arguments: &'a [Argument]) -> Result<&'a [Argument; N]> {
+fn expect_arguments<'a, const N: usize>(
+    name: &str,
+    arguments: &'a [Argument],
+) -> Result<&'a [Argument; N]> {
     arguments.try_into().map_err(|_| {
         let texts: Vec<_> = arguments.iter().map(|argument| argument.text.as_str()).collect();
         let call = texts.join(", ");
@@ -119,7 +122,7 @@ fn exactly<'a, const N: usize>(name: &str, arguments: &'a [Argument]) -> Result<
 }
 
 pub(super) fn known_type(name: &str, argument: &Argument) -> Result<CqlType> {
-    argument.own_type().ok_or_else(|| cannot_infer(name, argument))
+    argument.inferred_type().ok_or_else(|| cannot_infer(name, argument))
 }
 
 fn cannot_infer(name: &str, argument: &Argument) -> ValueError {
@@ -130,13 +133,17 @@ fn cannot_infer(name: &str, argument: &Argument) -> ValueError {
     ))
 }
 
-fn resolve_collection(name: &str, wanted: &str, arguments: &[Argument]) -> Result<ScalarFunction> {
-    let [argument] = exactly(name, arguments)?;
+fn resolve_collection(
+    name: &str,
+    expected: &str,
+    arguments: &[Argument],
+) -> Result<ScalarFunction> {
+    let [argument] = expect_arguments(name, arguments)?;
     let ty = known_type(name, argument)?;
     collections::function(name, &ty).ok_or_else(|| {
         let text = &argument.text;
         ValueError::invalid(format!(
-            "Function system.{name} requires a {wanted} argument, but found argument {text} of \
+            "Function system.{name} requires a {expected} argument, but found argument {text} of \
              type {ty}"
         ))
     })
@@ -146,19 +153,19 @@ fn resolve_similarity(name: &str, arguments: &[Argument]) -> Result<Option<Scala
     if vectors::similarity(name, 1).is_none() {
         return Ok(None);
     }
-    let [left, right] = exactly(name, arguments)?;
+    let [left, right] = expect_arguments(name, arguments)?;
     let mut dimension = None;
     for argument in [left, right] {
         let text = &argument.text;
-        let found = match argument.own_type() {
+        let actual = match argument.inferred_type() {
             None => continue,
             Some(CqlType::List(_)) if matches!(argument.kind, ArgumentKind::Contextual(_)) => {
                 continue;
             }
-            Some(CqlType::Vector(element, found))
-                if *element == CqlType::Float && found <= DIMENSION_MAX =>
+            Some(CqlType::Vector(element, actual))
+                if *element == CqlType::Float && actual <= DIMENSION_MAX =>
             {
-                found
+                actual
             }
             Some(other) => {
                 return Err(ValueError::invalid(format!(
@@ -167,11 +174,11 @@ fn resolve_similarity(name: &str, arguments: &[Argument]) -> Result<Option<Scala
                 )));
             }
         };
-        if dimension.is_some_and(|dimension| dimension != found) {
+        if dimension.is_some_and(|dimension| dimension != actual) {
             let message = "All arguments must have the same vector dimensions";
             return Err(ValueError::invalid(message));
         }
-        dimension = Some(found);
+        dimension = Some(actual);
     }
     match dimension {
         Some(dimension) => Ok(vectors::similarity(name, dimension)),
@@ -199,16 +206,19 @@ fn best_matches<'a>(
     };
     let in_context = |argument: &Argument| match argument.kind {
         ArgumentKind::Contextual(Some(_)) => receiver.cloned(),
-        _ => argument.own_type(),
+        _ => argument.inferred_type(),
     };
     // A varint receiver also accepts the narrower results, which could overflow.
     let as_varint = |argument: &Argument| match (&argument.kind, receiver) {
         (ArgumentKind::Contextual(Some(CqlType::Int | CqlType::Bigint)), Some(CqlType::Varint)) => {
             receiver.cloned()
         }
-        _ => argument.own_type(),
+        _ => argument.inferred_type(),
     };
-    match exact(&as_varint).or_else(|| exact(&Argument::own_type)).or_else(|| exact(&in_context)) {
+    match exact(&as_varint)
+        .or_else(|| exact(&Argument::inferred_type))
+        .or_else(|| exact(&in_context))
+    {
         Some(function) => vec![function],
         None => viable.collect(),
     }
@@ -220,14 +230,14 @@ fn resolve_operator(
     receiver: Option<&CqlType>,
 ) -> Result<ScalarFunction> {
     use ArgumentKind::{Typed, Untyped};
-    let [left, right] = exactly(operator.function(), arguments)?;
+    let [left, right] = expect_arguments(operator.function(), arguments)?;
     let in_receiver_type = || {
         let has_marker = arguments.iter().any(|argument| matches!(argument.kind, Untyped));
         let receiver = receiver.filter(|_| !has_marker)?;
         let ty = if *receiver == CqlType::Timestamp { &CqlType::Bigint } else { receiver };
         let parameter = |argument: &Argument| match &argument.kind {
             _ if argument.fits(ty) => Some(ty.clone()),
-            Typed(own) => Some(own.clone()),
+            Typed(actual) => Some(actual.clone()),
             _ => None,
         };
         let function = arithmetic::operation(operator, &parameter(left)?, &parameter(right)?)?;
@@ -275,7 +285,7 @@ fn widen_nested(
     arithmetic::operation(operator, types.next()?, types.next()?)
 }
 
-/// Picks among several signatures as Cassandra does: an exact one, else the only one that fits.
+/// Selects an overload as Cassandra does: an exact match, or else the only compatible one.
 fn choose(
     name: &str,
     candidates: &[ScalarFunction],

@@ -1,9 +1,9 @@
-//! Functions of time: conversions between timestamps, dates and timeuuids, and the present.
+//! Time functions: the current time, and conversions between timestamps, dates and timeuuids.
 //!
-//! A version 1 UUID counts 100 ns from 1582-10-15 in 60 bits.
+//! A version 1 UUID holds a 60-bit count of 100 ns intervals since 1582-10-15.
 
 use super::{Environment, ScalarFunction};
-use crate::types::calendar::{DAY_MILLIS, date_of_millis, days_of_date};
+use crate::types::calendar::{DAY_MILLIS, date_from_millis, days_from_date};
 use crate::types::error::{Result, ValueError};
 use crate::types::{CqlType, fixed, order};
 
@@ -11,10 +11,10 @@ use crate::types::{CqlType, fixed, order};
 const EPOCH_TICKS: i64 = 0x01b2_1dd2_1381_4000;
 const TICKS_PER_MILLI: i64 = 10_000;
 const TICKS_MAX: i64 = 0x0fff_ffff_ffff_ffff;
-/// What stands before the clock sequence of the UUIDs that we make: the variant of RFC 4122.
+/// The RFC 4122 variant bits, which precede the clock sequence.
 const VARIANT: u8 = 0x80;
 
-/// The signatures of the function called `name`.
+/// Returns the overloads of `name`.
 pub(super) fn overloads(name: &str) -> Vec<ScalarFunction> {
     use CqlType::{Bigint, Date, Timestamp, Timeuuid};
     let conversions = |from: &[CqlType], to: CqlType| {
@@ -22,27 +22,31 @@ pub(super) fn overloads(name: &str) -> Vec<ScalarFunction> {
     };
     match name {
         "now" | "current_timeuuid" | "currenttimeuuid" => {
-            vec![ScalarFunction::asking(name, Timeuuid, |world| Some(world.timeuuid().to_vec()))]
+            vec![ScalarFunction::impure(name, Timeuuid, |environment| {
+                Some(environment.timeuuid().to_vec())
+            })]
         }
         "uuid" => {
-            let random = |world: &dyn Environment| Some(world.random_uuid().to_vec());
-            vec![ScalarFunction::asking(name, CqlType::Uuid, random)]
+            let random = |environment: &dyn Environment| Some(environment.random_uuid().to_vec());
+            vec![ScalarFunction::impure(name, CqlType::Uuid, random)]
         }
         "current_timestamp" | "currenttimestamp" => {
-            let now = |world: &dyn Environment| Some(fixed::from_i64(now_millis(world)));
-            vec![ScalarFunction::asking(name, Timestamp, now)]
+            let now =
+                |environment: &dyn Environment| Some(fixed::from_i64(now_millis(environment)));
+            vec![ScalarFunction::impure(name, Timestamp, now)]
         }
         "current_date" | "currentdate" => {
-            let now =
-                |world: &dyn Environment| date_of_millis(now_millis(world)).map(fixed::from_u32);
-            vec![ScalarFunction::asking(name, Date, now)]
+            let now = |environment: &dyn Environment| {
+                date_from_millis(now_millis(environment)).map(fixed::from_u32)
+            };
+            vec![ScalarFunction::impure(name, Date, now)]
         }
         "current_time" | "currenttime" => {
-            let now = |world: &dyn Environment| {
-                let micros = world.now_micros().rem_euclid(DAY_MILLIS * 1_000);
+            let now = |environment: &dyn Environment| {
+                let micros = environment.now_micros().rem_euclid(DAY_MILLIS * 1_000);
                 Some(fixed::from_i64(micros * 1_000))
             };
-            vec![ScalarFunction::asking(name, CqlType::Time, now)]
+            vec![ScalarFunction::impure(name, CqlType::Time, now)]
         }
         "min_timeuuid" | "mintimeuuid" => vec![bound(name, min_timeuuid)],
         "max_timeuuid" | "maxtimeuuid" => vec![bound(name, max_timeuuid)],
@@ -58,8 +62,8 @@ pub(super) fn overloads(name: &str) -> Vec<ScalarFunction> {
     }
 }
 
-fn now_millis(world: &dyn Environment) -> i64 {
-    world.now_micros().div_euclid(1_000)
+fn now_millis(environment: &dyn Environment) -> i64 {
+    environment.now_micros().div_euclid(1_000)
 }
 
 fn conversion(name: &str, from: &CqlType, to: &CqlType) -> ScalarFunction {
@@ -75,45 +79,45 @@ fn bound(name: &str, make: fn(i64) -> [u8; 16]) -> ScalarFunction {
     })
 }
 
-/// A timestamp, date or timeuuid as a timestamp, a date or, in a bigint, as milliseconds.
+/// Converts a timestamp, date or timeuuid to a timestamp, a date or a bigint of milliseconds.
 pub(super) fn convert(from: &CqlType, to: &CqlType, bytes: &[u8]) -> Result<Option<Vec<u8>>> {
     let convert = |millis| match to {
-        CqlType::Date => date_of_millis(millis).map(fixed::from_u32).ok_or_else(|| {
+        CqlType::Date => date_from_millis(millis).map(fixed::from_u32).ok_or_else(|| {
             ValueError::execution(format!("timestamp {millis} is out of range for a date"))
         }),
         _ => Ok(fixed::from_i64(millis)),
     };
-    millis_of(from, bytes).map(convert).transpose()
+    to_millis(from, bytes).map(convert).transpose()
 }
 
-/// Milliseconds since the epoch.
-pub(super) fn millis_of(ty: &CqlType, bytes: &[u8]) -> Option<i64> {
+/// Converts a serialized timestamp, date or timeuuid to milliseconds since the Unix epoch.
+pub(super) fn to_millis(ty: &CqlType, bytes: &[u8]) -> Option<i64> {
     match ty {
         CqlType::Timeuuid => fixed::to_uuid(bytes).map(|uuid| timeuuid_millis(&uuid)),
-        CqlType::Date => fixed::to_u32(bytes).map(|date| days_of_date(date) * DAY_MILLIS),
+        CqlType::Date => fixed::to_u32(bytes).map(|date| days_from_date(date) * DAY_MILLIS),
         _ => fixed::to_i64(bytes),
     }
 }
 
-/// The time of a version 1 UUID, in milliseconds since the epoch.
+/// Returns the time of a version 1 UUID, in milliseconds since the Unix epoch.
 pub fn timeuuid_millis(uuid: &[u8; 16]) -> i64 {
     (order::uuid_time(uuid) as i64 - EPOCH_TICKS).div_euclid(TICKS_PER_MILLI)
 }
 
-/// The version 1 UUID of `ticks` (units of 100 ns since 1970-01-01) with these last 8 bytes, of
-/// which the first two bits are replaced by the variant.
+/// Builds a version 1 UUID from `ticks` (100 ns units since 1970-01-01) and its low 8 bytes. The
+/// variant replaces the first two bits of `clock_and_node`.
 pub fn timeuuid_at(ticks: i64, clock_and_node: [u8; 8]) -> [u8; 16] {
     let [first, rest @ ..] = clock_and_node;
     let [i, j, k, l, m, n, o] = rest;
     with_time(ticks, [VARIANT | first & 0x3f, i, j, k, l, m, n, o])
 }
 
-/// The smallest timeuuid, in Cassandra's order, of a millisecond.
+/// Returns the smallest timeuuid of a millisecond, in Cassandra's order.
 pub fn min_timeuuid(millis: i64) -> [u8; 16] {
     with_time(millis.saturating_mul(TICKS_PER_MILLI), [0x80; 8])
 }
 
-/// The largest timeuuid, in Cassandra's order, of a millisecond.
+/// Returns the largest timeuuid of a millisecond, in Cassandra's order.
 pub fn max_timeuuid(millis: i64) -> [u8; 16] {
     let last = millis.saturating_add(1).saturating_mul(TICKS_PER_MILLI).saturating_sub(1);
     with_time(last, [0x7f; 8])
@@ -122,7 +126,7 @@ pub fn max_timeuuid(millis: i64) -> [u8; 16] {
 fn with_time(ticks: i64, low: [u8; 8]) -> [u8; 16] {
     // Saturates, so that `max_timeuuid('9999-12-31')` is an upper bound for every timeuuid.
     let bits = ticks.saturating_add(EPOCH_TICKS).clamp(0, TICKS_MAX);
-    let byte = |place: u32| (bits >> (8 * place)) as u8;
+    let byte = |index: u32| (bits >> (8 * index)) as u8;
     let [i, j, k, l, m, n, o, p] = low;
     [
         byte(3),

@@ -4,7 +4,7 @@
 
 use num_bigint::{BigInt, Sign};
 
-use super::arithmetic::too_long;
+use super::arithmetic::too_many_digits;
 use crate::types::decimal::{Decimal, power_of_ten};
 use crate::types::error::{Result, ValueError};
 
@@ -93,7 +93,7 @@ pub(super) fn exp(argument: &Decimal) -> Result<Decimal> {
         return Ok(BigInt::from(1).into());
     }
     let fixed = FixedPoint::for_argument(argument)?;
-    let x = argument.with_scale(fixed.scale).ok_or_else(too_long)?.unscaled;
+    let x = argument.with_scale(fixed.scale).ok_or_else(too_many_digits)?.unscaled;
     // e^x = 10^tens * e^rest
     let (tens, rest) = (&x / &fixed.ln10, &x % &fixed.ln10);
     let (mut sum, mut term, mut index) = (BigInt::ZERO, fixed.one.clone(), 1_u32);
@@ -103,6 +103,6 @@ pub(super) fn exp(argument: &Decimal) -> Result<Decimal> {
         index += 1;
     }
     let Decimal { unscaled, scale } = fixed.round(sum);
-    let scale = i32::try_from(BigInt::from(scale) - tens).map_err(|_| too_long())?;
+    let scale = i32::try_from(BigInt::from(scale) - tens).map_err(|_| too_many_digits())?;
     Ok(Decimal { unscaled, scale })
 }

@@ -1,10 +1,10 @@
-//! How alike two vectors of floats are, from 0 to 1.
+//! Similarity functions on float vectors, with scores from 0 to 1.
 
 use super::ScalarFunction;
 use crate::types::error::{Result, ValueError};
 use crate::types::{CqlType, fixed, frames};
 
-/// The similarity called `name` of two `vector<float, dimension>`.
+/// Returns the similarity function `name` for two `vector<float, dimension>` arguments.
 pub(super) fn similarity(name: &str, dimension: usize) -> Option<ScalarFunction> {
     let body: fn(&[f32], &[f32]) -> Result<f32> = match name {
         "similarity_cosine" => cosine,

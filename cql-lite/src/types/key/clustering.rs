@@ -1,43 +1,43 @@
-//! Clustering keys as positions in a partition.
+//! Encodes clustering keys as positions within a partition.
 //!
-//! A row's position is the components of its clustering columns, one after the other, then
-//! [`ROW`]. Any prefix of components followed by [`BEFORE`] or [`AFTER`] is the position before or
-//! after everything that begins so; slices and range tombstones are pairs of such positions. The
-//! three constants are the storage engine's, which knows positions only as bytes.
+//! A row's position is the concatenated components of its clustering columns, followed by [`ROW`].
+//! A prefix of components followed by [`BEFORE`] or [`AFTER`] is the position before or after all
+//! rows with that prefix. Slices and range tombstones are pairs of such positions. The three
+//! constants match those of the storage engine, which treats positions as opaque bytes.
 //!
-//! The **spelling** of a clustering key holds the originals of those components that decoding
-//! would not give back, in ascending order: varint index | varint length | bytes, for each. There
-//! is none if it would be empty.
+//! The **original key** holds the client's encoding of each non-canonical component, in ascending
+//! order, as varint index | varint length | bytes. It is omitted if every component is canonical.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use helenus_platform::codec::{Put, Reader};
 
-use super::{KeySource, decode_component, encode_component, needs_spelling};
+use super::{KeySource, decode_component, encode_component, needs_original_key};
 use crate::types::CqlType;
 use crate::types::error::{Result, ValueError};
 
-/// Ends the position before everything with the same prefix.
+/// Terminates the position before all rows with the same prefix.
 pub const BEFORE: u8 = 0x00;
-/// Ends the position of a row.
+/// Terminates the position of a row.
 pub const ROW: u8 = 0x80;
-/// Ends the position after everything with the same prefix.
+/// Terminates the position after all rows with the same prefix.
 pub const AFTER: u8 = 0xff;
 
-/// What of a clustering column decides the bytes of its component.
+/// The properties of a clustering column that determine its encoding.
 #[derive(Clone, Copy, Debug)]
 pub struct KeyColumn<'a> {
-    /// Its type.
+    /// The column type.
     pub ty: &'a CqlType,
-    /// Its order.
+    /// Whether the clustering order is descending.
     pub descending: bool,
 }
 
-/// The components of the first `values.len()` columns, without an ending.
+/// Encodes the first `values.len()` columns, without a terminator.
 pub fn prefix(columns: &[KeyColumn<'_>], values: &[Option<&[u8]>]) -> Result<Vec<u8>> {
     if values.len() > columns.len() {
         return Err(ValueError::invalid("more values than clustering columns"));
     }
-    // A marker, an ending and the end of the position are what most components need besides.
+    // Most components need three more bytes for their marker and end sequence. The position also
+    // needs its terminator.
     let bytes: usize = values.iter().flatten().map(|value| value.len() + 3).sum();
     let mut out = Vec::with_capacity(bytes + values.len() + 1);
     for (column, value) in columns.iter().zip(values) {
@@ -46,35 +46,35 @@ pub fn prefix(columns: &[KeyColumn<'_>], values: &[Option<&[u8]>]) -> Result<Vec
     Ok(out)
 }
 
-/// The position of the row with these values, one for each column.
+/// Encodes the position of a row. `values` must have one entry per column.
 pub fn row(columns: &[KeyColumn<'_>], values: &[Option<&[u8]>]) -> Result<Vec<u8>> {
     if values.len() != columns.len() {
         return Err(ValueError::invalid("a row needs a value for each clustering column"));
     }
-    Ok(ended(prefix(columns, values)?, ROW))
+    Ok(terminated(prefix(columns, values)?, ROW))
 }
 
-/// The position before everything that begins with `prefix`.
+/// Returns the position before all rows that start with `prefix`.
 pub fn before(prefix: Vec<u8>) -> Vec<u8> {
-    ended(prefix, BEFORE)
+    terminated(prefix, BEFORE)
 }
 
-/// The position after everything that begins with `prefix`.
+/// Returns the position after all rows that start with `prefix`.
 pub fn after(prefix: Vec<u8>) -> Vec<u8> {
-    ended(prefix, AFTER)
+    terminated(prefix, AFTER)
 }
 
-fn ended(mut position: Vec<u8>, ending: u8) -> Vec<u8> {
-    position.push(ending);
+fn terminated(mut position: Vec<u8>, terminator: u8) -> Vec<u8> {
+    position.push(terminator);
     position
 }
 
-/// The spelling of the row with these values, if it needs one.
-pub fn spelling(columns: &[KeyColumn<'_>], values: &[Option<&[u8]>]) -> Option<Vec<u8>> {
+/// Encodes a row's original key, or returns `None` if all its values are canonical.
+pub fn original_key(columns: &[KeyColumn<'_>], values: &[Option<&[u8]>]) -> Option<Vec<u8>> {
     let mut out = Vec::new();
     for (index, (column, value)) in columns.iter().zip(values).enumerate() {
         if let Some(bytes) = value
-            && needs_spelling(column.ty, bytes)
+            && needs_original_key(column.ty, bytes)
         {
             out.put_varint(index as u64);
             out.put_bytes_varint(bytes);
@@ -83,33 +83,34 @@ pub fn spelling(columns: &[KeyColumn<'_>], values: &[Option<&[u8]>]) -> Option<V
     (!out.is_empty()).then_some(out)
 }
 
-/// Takes a position apart, one column at a time.
+/// Decodes a position one column at a time.
 #[derive(Clone, Debug)]
 pub struct ClusteringReader<'a> {
     rest: &'a [u8],
-    spelling: Reader<'a>,
-    /// The next column, and the next original that there is, with its column.
+    original_key: Reader<'a>,
+    /// The index of the next column.
     index: u64,
     original: Option<(u64, &'a [u8])>,
 }
 
 impl<'a> ClusteringReader<'a> {
-    /// Reads `position`, a row's or a prefix's, with the spelling that lies beside it.
-    pub fn new(position: &'a [u8], spelling: Option<&'a [u8]>) -> Result<ClusteringReader<'a>> {
-        let spelling = Reader::new(spelling.unwrap_or_default());
-        let mut reader = ClusteringReader { rest: position, spelling, index: 0, original: None };
+    /// Creates a reader for a row or prefix position and its stored original key.
+    pub fn new(position: &'a [u8], original_key: Option<&'a [u8]>) -> Result<ClusteringReader<'a>> {
+        let original_key = Reader::new(original_key.unwrap_or_default());
+        let mut reader =
+            ClusteringReader { rest: position, original_key, index: 0, original: None };
         reader.next_original()?;
         Ok(reader)
     }
 
     fn next_original(&mut self) -> Result<()> {
         self.original = None;
-        if !self.spelling.is_empty() {
+        if !self.original_key.is_empty() {
             let read =
                 |reader: &mut Reader<'a>| Ok((reader.varint()?, reader.bytes_varint(usize::MAX)?));
-            let original = read(&mut self.spelling).map_err(
+            let original = read(&mut self.original_key).map_err(
                 |error: helenus_platform::codec::CodecError| {
-                    ValueError::damaged(format!("the spelling of a key does not decode: {error}"))
+                    ValueError::corrupt(format!("malformed original key: {error}"))
                 },
             )?;
             self.original = Some(original);
@@ -117,13 +118,13 @@ impl<'a> ClusteringReader<'a> {
         Ok(())
     }
 
-    /// No further component follows; the position ends here.
+    /// Returns whether all components have been read.
     pub fn at_end(&self) -> bool {
         matches!(self.rest, [] | [BEFORE | ROW | AFTER])
     }
 
-    /// Appends the wire form of the next component, in the client's spelling, to `out`; `false`
-    /// for null. Columns are given in order.
+    /// Appends the next component to `out`, in the client's original encoding. Returns `false` for
+    /// null. Columns must be passed in order.
     pub fn next(&mut self, column: KeyColumn<'_>, out: &mut Vec<u8>) -> Result<bool> {
         let start = out.len();
         let mut source = KeySource::new(self.rest, column.descending);
@@ -140,30 +141,32 @@ impl<'a> ClusteringReader<'a> {
         Ok(present)
     }
 
-    /// The byte that ends the position, once all components are read.
-    pub fn ending(&self) -> Result<u8> {
+    /// Returns the position's terminator. Call it after reading all components.
+    pub fn terminator(&self) -> Result<u8> {
         match self.rest {
-            [ending @ (BEFORE | ROW | AFTER)] => Ok(*ending),
-            _ => Err(ValueError::damaged("a position does not end where its components do")),
+            [terminator @ (BEFORE | ROW | AFTER)] => Ok(*terminator),
+            _ => Err(ValueError::corrupt(
+                "clustering position has no terminator after its last component",
+            )),
         }
     }
 }
 
-/// The wire forms of a row's clustering columns, from its position and spelling.
+/// Decodes a row's clustering values from its position and original key.
 pub fn split_row(
     columns: &[KeyColumn<'_>],
     position: &[u8],
-    spelling: Option<&[u8]>,
+    original_key: Option<&[u8]>,
 ) -> Result<Vec<Option<Vec<u8>>>> {
-    let mut reader = ClusteringReader::new(position, spelling)?;
+    let mut reader = ClusteringReader::new(position, original_key)?;
     let mut values = Vec::with_capacity(columns.len());
     for column in columns {
         let mut bytes = Vec::new();
         let present = reader.next(*column, &mut bytes)?;
         values.push(present.then_some(bytes));
     }
-    match reader.ending()? {
+    match reader.terminator()? {
         ROW => Ok(values),
-        _ => Err(ValueError::damaged("the position is not a row's")),
+        _ => Err(ValueError::corrupt("clustering position is not a row position")),
     }
 }

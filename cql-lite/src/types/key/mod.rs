@@ -1,5 +1,5 @@
-//! Values as comparable bytes: equal in CQL means equal bytes, and plain byte order is the CQL
-//! order. Clustering columns and the paths of cells (set elements, map keys) are stored so.
+//! Byte-comparable encoding of values: values that are equal in CQL encode to equal bytes, and byte
+//! order matches CQL order. Used for clustering columns and cell paths (set elements and map keys).
 //!
 //! A **component** is one value, null or empty:
 //!
@@ -9,35 +9,35 @@
 //! 30 | body       any other value
 //! ```
 //!
-//! The component of a column in descending order has every byte inverted. Components terminate
-//! themselves, so several follow one another without separators. Bodies:
+//! In a descending column, every byte of the component is inverted. Components are self-delimiting,
+//! so they are concatenated without separators. The bodies are:
 //!
 //! ```text
 //! tinyint smallint int bigint timestamp   big-endian, sign bit flipped
-//! date time                               the wire's bytes (date is unsigned there)
+//! date time                               the wire encoding (date is unsigned)
 //! boolean                                 00 or 01
 //! float double                            big-endian; sign bit flipped, or if negative all bits;
-//!                                         every NaN is the one NaN of Java
+//!                                         every NaN becomes Java's canonical NaN
 //! ascii text blob inet custom             the bytes, each 00 as 00 FF; then 00 00
 //! varint decimal                          see `number`
 //! uuid                                    16 bytes: version, then as Cassandra compares them
 //! timeuuid                                16 bytes: time, then each byte with its sign flipped
 //! list set                                components of the elements; then 00
 //! map                                     components of key, value, key, value …; then 00
-//! tuple UDT                               components without the nulls at the end; then 00
+//! tuple UDT                               components without trailing nulls; then 00
 //! vector                                  components of the elements
 //! ```
 //!
-//! 00 is less than each marker, so a list that ends stands before the one that goes on. `duration`
-//! and `counter` have no order and are refused.
+//! 00 sorts before every marker, so a list sorts before any longer list that it is a prefix of.
+//! `duration` and `counter` have no order and are rejected.
 //!
 //! Worked example: a clustering key `(a int, b text)` with `b` descending and the values 1, "x":
 //! `30 80 00 00 01` and `30 78 00 00` inverted, `CF 87 FF FF`, then [`ROW`](clustering::ROW).
 //!
-//! Decoding gives the *canonical* wire form: decimals without zeros at the end (whole numbers up
-//! to 10^32 without an exponent, unless that makes them longer than a number may be), the shortest
-//! varint, 1 for true, tuples without nulls at the end. Where the client sent another form,
-//! [`needs_spelling`] says so and the row or the cell keeps the original beside the key.
+//! Decoding yields the *canonical* wire form: decimals without trailing zeros (integers up to 10^32
+//! have no exponent, unless that would exceed the size limit), the shortest varint, 1 for true, and
+//! tuples without trailing nulls. If the client sent another form, [`needs_original_key`] returns
+//! `true`, and the row or cell stores the original alongside the key.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 pub mod clustering;
@@ -51,16 +51,16 @@ use super::CqlType;
 use super::error::{Result, ValueError};
 pub use source::KeySource;
 
-/// The component of a null.
+/// The marker of a null component.
 pub const NULL: u8 = 0x10;
-/// The component of an empty value.
+/// The marker of an empty component.
 pub const EMPTY: u8 = 0x20;
-/// The beginning of any other component.
+/// The marker that precedes the body of any other component.
 pub const VALUE: u8 = 0x30;
-/// The end of a nested value; less than all markers.
+/// Terminates a nested value. Sorts before every marker.
 const END: u8 = 0x00;
 
-/// Appends the component of `value`, serialized as the wire has it, or of null.
+/// Appends the component for a wire-encoded `value`, or for null.
 ///
 /// The value must be valid and [normalized](super::normalize()).
 pub fn encode_component(
@@ -87,7 +87,7 @@ pub fn encode_component(
     Ok(())
 }
 
-/// Reads a component and appends the canonical wire form of its value to `out`. `false` for null.
+/// Reads a component and appends its canonical wire form to `out`. Returns `false` for null.
 pub fn decode_component(
     ty: &CqlType,
     source: &mut KeySource<'_>,
@@ -97,22 +97,20 @@ pub fn decode_component(
         NULL => Ok(false),
         EMPTY => Ok(true),
         VALUE => decode_body(ty, source, out).map(|()| true),
-        other => {
-            Err(ValueError::damaged(format!("no component of a key begins with {other:#04x}")))
-        }
+        other => Err(ValueError::corrupt(format!("invalid key component marker {other:#04x}"))),
     }
 }
 
-/// Decoding the key would not give back `bytes`, so the original has to be kept beside it.
-pub fn needs_spelling(ty: &CqlType, bytes: &[u8]) -> bool {
-    if bytes.is_empty() || !may_need_spelling(ty) {
+/// Returns whether `bytes` is not canonical, so that it must be stored alongside the key.
+pub fn needs_original_key(ty: &CqlType, bytes: &[u8]) -> bool {
+    if bytes.is_empty() || !has_noncanonical_forms(ty) {
         return false;
     }
     match ty {
         CqlType::Boolean => !matches!(bytes, [0 | 1]),
-        CqlType::Float => scalar::is_odd_float(bytes),
-        CqlType::Double => scalar::is_odd_double(bytes),
-        CqlType::Varint => number::is_odd_varint(bytes),
+        CqlType::Float => scalar::is_noncanonical_float(bytes),
+        CqlType::Double => scalar::is_noncanonical_double(bytes),
+        CqlType::Varint => number::is_noncanonical_varint(bytes),
         _ => {
             let mut key = Vec::new();
             let mut canonical = Vec::with_capacity(bytes.len());
@@ -125,8 +123,8 @@ pub fn needs_spelling(ty: &CqlType, bytes: &[u8]) -> bool {
     }
 }
 
-/// Values of this type can have several wire forms that are equal in CQL.
-fn may_need_spelling(ty: &CqlType) -> bool {
+/// Returns whether equal values of this type can have different wire forms.
+fn has_noncanonical_forms(ty: &CqlType) -> bool {
     ty.any(&|ty| match ty {
         CqlType::Boolean
         | CqlType::Float
@@ -135,7 +133,7 @@ fn may_need_spelling(ty: &CqlType) -> bool {
         | CqlType::Decimal
         | CqlType::Tuple(_)
         | CqlType::Udt(_) => true,
-        // The lengths of their elements can be written longer than needed.
+        // Element lengths can be encoded in more bytes than necessary.
         CqlType::Vector(element, _) => element.fixed_length().is_none(),
         _ => false,
     })
@@ -156,10 +154,10 @@ fn encode_body(ty: &CqlType, bytes: &[u8], out: &mut Vec<u8>) -> Result<()> {
         }
         CqlType::Decimal => number::encode_decimal(bytes, out),
         CqlType::Duration | CqlType::Counter => {
-            Err(ValueError::invalid(format!("a {ty} has no order and cannot be part of a key")))
+            Err(ValueError::invalid(format!("type {ty} has no order and cannot be part of a key")))
         }
         scalar => scalar::encode(scalar, bytes, out).ok_or_else(|| {
-            ValueError::invalid(format!("{} bytes are no value of {scalar}", bytes.len()))
+            ValueError::invalid(format!("invalid {}-byte value for type {scalar}", bytes.len()))
         }),
     }
 }

@@ -1,4 +1,4 @@
-//! Comparable bodies of collections, tuples, UDTs and vectors, from the components inside them.
+//! Byte-comparable bodies of collections, tuples, UDTs and vectors, built from their components.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use helenus_platform::codec::Put;
@@ -26,7 +26,7 @@ pub(super) fn encode(ty: &CqlType, bytes: &[u8], out: &mut Vec<u8>) -> Result<()
             }
             Ok(())
         }
-        other => Err(ValueError::damaged(format!("{other} is not a nested type"))),
+        other => Err(ValueError::corrupt(format!("{other} is not a nested type"))),
     }
 }
 
@@ -66,7 +66,7 @@ pub(super) fn decode(ty: &CqlType, source: &mut KeySource<'_>, out: &mut Vec<u8>
             }
             Ok(())
         }
-        other => Err(ValueError::damaged(format!("{other} is not a nested type"))),
+        other => Err(ValueError::corrupt(format!("{other} is not a nested type"))),
     }
 }
 
@@ -105,7 +105,7 @@ fn decode_components<'a>(
     let mut types = types;
     while source.peek()? != END {
         let Some(ty) = types.next() else {
-            return Err(ValueError::damaged("a tuple in a key has more components than its type"));
+            return Err(ValueError::corrupt("tuple in key has more components than its type"));
         };
         let length_at = out.len();
         out.put_i32_be(-1);
@@ -114,7 +114,7 @@ fn decode_components<'a>(
         }
     }
     source.byte()?;
-    // Nothing but nulls: the shortest form that is not the empty value.
+    // For an all-null tuple, write the shortest form that is distinct from the empty value.
     if out.len() == start {
         out.put_i32_be(-1);
     }
@@ -125,16 +125,16 @@ fn not_null(present: bool) -> Result<()> {
     if present {
         return Ok(());
     }
-    Err(ValueError::damaged("a null stands inside a collection in a key"))
+    Err(ValueError::corrupt("null collection element in key"))
 }
 
-/// Writes the length of what follows the four bytes at `at` over them.
+/// Overwrites the four bytes at `at` with the length of the data that follows them.
 fn patch_length(out: &mut [u8], at: usize) {
     let length = out.len() - at - 4;
     patch_i32(out, at, length);
 }
 
-/// Writes a count or length, big-endian, over the four bytes at `at`.
+/// Overwrites the four bytes at `at` with a big-endian count or length.
 fn patch_i32(out: &mut [u8], at: usize, value: usize) {
     let mut bytes = Vec::with_capacity(4);
     bytes.put_i32_be(value as i32);

@@ -1,4 +1,4 @@
-//! Comparable bodies of numbers of any size.
+//! Byte-comparable bodies of arbitrary-precision numbers.
 //!
 //! **varint**: the length L of the shortest two's complement form, then that form.
 //!
@@ -6,7 +6,7 @@
 //! L < 112   80 + L            L ≥ 112   F0 | u32 L            negative: these bytes inverted
 //! ```
 //!
-//! **decimal**, as ±0.d₁d₂d₃… × 10^e with d₁ ≠ 0 and no zeros at the end:
+//! **decimal**, as ±0.d₁d₂d₃… × 10^e with d₁ ≠ 0 and no trailing zeros:
 //!
 //! ```text
 //! 01 negative, 02 zero, 03 positive
@@ -23,7 +23,7 @@ use super::{END, KeySource};
 use crate::types::decimal::{Decimal, NUMBER_BYTES_MAX, NUMBER_DIGITS_MAX, power_of_ten};
 use crate::types::error::{Result, ValueError};
 
-/// Lengths of varints below this stand in the first byte.
+/// Varint lengths below this are encoded in the header byte.
 const SHORT_LENGTHS: usize = 0x70;
 const SHORT_LENGTH: u8 = 0x80;
 const LONG_LENGTH: u8 = 0xf0;
@@ -33,10 +33,10 @@ const ZERO: u8 = 2;
 const POSITIVE: u8 = 3;
 const EXPONENT_BIAS: i64 = 1 << 39;
 
-/// Whole numbers come back from a key without an exponent if they have at most this many zeros.
+/// Integers with at most this many trailing zeros are decoded without an exponent.
 const ZEROS_MAX: i64 = 32;
 
-/// `bytes` without the bytes that only repeat the sign.
+/// Strips redundant sign-extension bytes.
 fn shortest(bytes: &[u8]) -> &[u8] {
     let mut rest = bytes;
     while let [first, second, ..] = rest
@@ -47,8 +47,8 @@ fn shortest(bytes: &[u8]) -> &[u8] {
     rest
 }
 
-/// The number could be written shorter.
-pub(super) fn is_odd_varint(bytes: &[u8]) -> bool {
+/// Returns whether the varint has a shorter encoding.
+pub(super) fn is_noncanonical_varint(bytes: &[u8]) -> bool {
     shortest(bytes).len() != bytes.len()
 }
 
@@ -71,16 +71,16 @@ pub(super) fn encode_varint(bytes: &[u8], out: &mut Vec<u8>) {
 pub(super) fn decode_varint(source: &mut KeySource<'_>, out: &mut Vec<u8>) -> Result<()> {
     let header = source.byte()?;
     let negative = header < SHORT_LENGTH;
-    let upright = |byte: u8| if negative { !byte } else { byte };
-    let length = match upright(header) {
+    let unmask = |byte: u8| if negative { !byte } else { byte };
+    let length = match unmask(header) {
         LONG_LENGTH => {
-            let length = source.array::<4>()?.map(upright);
+            let length = source.array::<4>()?.map(unmask);
             Reader::new(&length).u32_be().map_or(0, |length| length as usize)
         }
         short => usize::from(short - SHORT_LENGTH),
     };
-    if length == 0 || upright(header) > LONG_LENGTH {
-        return Err(ValueError::damaged("a varint in a key has no length"));
+    if length == 0 || unmask(header) > LONG_LENGTH {
+        return Err(ValueError::corrupt("invalid varint length in key"));
     }
     source.copy(length, out)
 }
@@ -125,14 +125,14 @@ pub(super) fn encode_decimal(bytes: &[u8], out: &mut Vec<u8>) -> Result<()> {
 }
 
 fn put_exponent(exponent: i64, out: &mut Vec<u8>) {
-    // 2^31 of the scale and the digits of a key stay far below the bias.
+    // The scale (at most 2^31) plus the digit count of a key stays far below the bias.
     let biased = (exponent + EXPONENT_BIAS) as u64;
     out.put_u8((biased >> 32) as u8);
     out.put_u32_be(biased as u32);
 }
 
 pub(super) fn decode_decimal(source: &mut KeySource<'_>, out: &mut Vec<u8>) -> Result<()> {
-    let damaged = || ValueError::damaged("a decimal in a key does not decode");
+    let malformed = || ValueError::corrupt("malformed decimal in key");
     let negative = match source.byte()? {
         ZERO => {
             out.put_bytes(&Decimal::zero().to_bytes());
@@ -140,18 +140,18 @@ pub(super) fn decode_decimal(source: &mut KeySource<'_>, out: &mut Vec<u8>) -> R
         }
         NEGATIVE => true,
         POSITIVE => false,
-        _ => return Err(damaged()),
+        _ => return Err(malformed()),
     };
-    let upright = |byte: u8| if negative { !byte } else { byte };
-    let [high, low @ ..] = source.array::<5>()?.map(upright);
-    let low = Reader::new(&low).u32_be().map_err(|_| damaged())?;
+    let unmask = |byte: u8| if negative { !byte } else { byte };
+    let [high, low @ ..] = source.array::<5>()?.map(unmask);
+    let low = Reader::new(&low).u32_be().map_err(|_| malformed())?;
     let exponent = (i64::from(high) << 32 | i64::from(low)) - EXPONENT_BIAS;
     let mut digits = Vec::new();
     loop {
-        match upright(source.byte()?) {
+        match unmask(source.byte()?) {
             END => break,
             pair @ 1..=100 => digits.extend([(pair - 1) / 10, (pair - 1) % 10]),
-            _ => return Err(damaged()),
+            _ => return Err(malformed()),
         }
     }
     if digits.last() == Some(&0) {
@@ -159,24 +159,24 @@ pub(super) fn decode_decimal(source: &mut KeySource<'_>, out: &mut Vec<u8>) -> R
     }
     let scale = digits.len() as i64 - exponent;
     let sign = if negative { Sign::Minus } else { Sign::Plus };
-    let unscaled = BigInt::from_radix_be(sign, &digits, 10).ok_or_else(damaged)?;
-    out.put_bytes(&canonical(unscaled, scale).ok_or_else(damaged)?.to_bytes());
+    let unscaled = BigInt::from_radix_be(sign, &digits, 10).ok_or_else(malformed)?;
+    out.put_bytes(&canonical(unscaled, scale).ok_or_else(malformed)?.to_bytes());
     Ok(())
 }
 
-/// `unscaled × 10^-scale` in the form that decoding gives.
+/// Returns the canonical form of `unscaled × 10^-scale`.
 fn canonical(unscaled: BigInt, scale: i64) -> Option<Decimal> {
     let lowest = if scale >= -ZEROS_MAX { 0 } else { i64::from(i32::MIN) };
     let zeros = usize::try_from(lowest.max(scale) - scale).ok()?;
     if zeros > NUMBER_DIGITS_MAX {
         return None;
     }
-    let written_out = &unscaled * power_of_ten(zeros);
-    // With its zeros it may be longer than a number may be; as it was encoded it was not.
-    let is_too_long = written_out.bits() / 8 + 5 > NUMBER_BYTES_MAX as u64;
+    let expanded = &unscaled * power_of_ten(zeros);
+    // Expanding the zeros may exceed the size limit even though the encoded number did not.
+    let is_too_long = expanded.bits() / 8 + 5 > NUMBER_BYTES_MAX as u64;
     if let (true, Ok(scale)) = (is_too_long, i32::try_from(scale)) {
         return Some(Decimal { unscaled, scale });
     }
     let scale = i32::try_from(lowest.max(scale)).ok()?;
-    Some(Decimal { unscaled: written_out, scale })
+    Some(Decimal { unscaled: expanded, scale })
 }

@@ -1,4 +1,4 @@
-//! Paths of cells: which element of a multi-cell column a cell is.
+//! Cell paths, which identify the element of a multi-cell column that a cell holds.
 //!
 //! ```text
 //! set    component of the element
@@ -7,35 +7,35 @@
 //! UDT    u16 big-endian index of the field
 //! ```
 //!
-//! A path's spelling is simply the original wire form of the element or key.
+//! A path's original key is the client's wire encoding of the element or map key.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use helenus_platform::codec::{Put, Reader};
 
-use super::{KeySource, decode_component, encode_component, needs_spelling};
+use super::{KeySource, decode_component, encode_component, needs_original_key};
 use crate::types::CqlType;
 use crate::types::error::{Result, ValueError};
 
-/// The path of the set element or the map key `bytes` of type `ty`.
+/// Encodes the path of a set element or map key of type `ty`.
 pub fn element(ty: &CqlType, bytes: &[u8]) -> Result<Vec<u8>> {
     let mut out = Vec::with_capacity(bytes.len() + 3);
     encode_component(ty, Some(bytes), false, &mut out)?;
     Ok(out)
 }
 
-/// What must be stored beside the path to give back `bytes`.
-pub fn spelling<'a>(ty: &CqlType, bytes: &'a [u8]) -> Option<&'a [u8]> {
-    needs_spelling(ty, bytes).then_some(bytes)
+/// Returns `bytes` if they are not canonical and must be stored alongside the path.
+pub fn original_key<'a>(ty: &CqlType, bytes: &'a [u8]) -> Option<&'a [u8]> {
+    needs_original_key(ty, bytes).then_some(bytes)
 }
 
-/// Appends the wire form of the set element or map key with this path to `out`.
+/// Decodes the set element or map key of a path and appends its wire form to `out`.
 pub fn decode_element(
     ty: &CqlType,
     path: &[u8],
-    spelling: Option<&[u8]>,
+    original_key: Option<&[u8]>,
     out: &mut Vec<u8>,
 ) -> Result<()> {
-    if let Some(original) = spelling {
+    if let Some(original) = original_key {
         out.put_bytes(original);
         return Ok(());
     }
@@ -44,33 +44,33 @@ pub fn decode_element(
     if present && source.rest().is_empty() {
         return Ok(());
     }
-    Err(ValueError::damaged("the path of a cell is no single value"))
+    Err(ValueError::corrupt("cell path is not a single non-null value"))
 }
 
-/// The path of the list element that was given this timeuuid.
+/// Encodes the path of the list element with this timeuuid.
 pub fn list(timeuuid: &[u8; 16]) -> Result<Vec<u8>> {
     element(&CqlType::Timeuuid, timeuuid)
 }
 
-/// The timeuuid in a path of a list.
+/// Decodes the timeuuid of a list element's path.
 pub fn decode_list(path: &[u8]) -> Result<[u8; 16]> {
     let mut out = Vec::with_capacity(16);
     decode_element(&CqlType::Timeuuid, path, None, &mut out)?;
-    out.try_into().map_err(|_| ValueError::damaged("the path of a list element has no timeuuid"))
+    out.try_into().map_err(|_| ValueError::corrupt("list cell path is not a timeuuid"))
 }
 
-/// The path of the field at `index` of a UDT.
+/// Encodes the path of the UDT field at `index`.
 pub fn field(index: u16) -> Vec<u8> {
     let mut out = Vec::with_capacity(2);
     out.put_u16_be(index);
     out
 }
 
-/// The index in a path of a UDT.
+/// Decodes the field index of a UDT cell path.
 pub fn decode_field(path: &[u8]) -> Result<u16> {
     let mut reader = Reader::new(path);
     match reader.u16_be() {
         Ok(index) if reader.is_empty() => Ok(index),
-        _ => Err(ValueError::damaged("the path of a field is not two bytes")),
+        _ => Err(ValueError::corrupt("UDT cell path is not two bytes long")),
     }
 }

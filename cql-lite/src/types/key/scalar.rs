@@ -1,4 +1,4 @@
-//! Comparable bodies of the plain types; the table is in the [module's head](super).
+//! Byte-comparable bodies of native types. See the [parent module](super) for the format.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use helenus_platform::codec::{Put, Reader};
@@ -7,11 +7,11 @@ use super::KeySource;
 use crate::types::error::{Result, ValueError};
 use crate::types::{CqlType, fixed};
 
-/// Java's one NaN.
+/// Java's canonical NaN.
 const NAN_32: u32 = 0x7fc0_0000;
 const NAN_64: u64 = 0x7ff8_0000_0000_0000;
 
-/// Appends the body; `None` if `bytes` are no value of `ty`.
+/// Appends the body. Returns `None` if `bytes` is not a valid value of `ty`.
 pub(super) fn encode(ty: &CqlType, bytes: &[u8], out: &mut Vec<u8>) -> Option<()> {
     match ty {
         CqlType::Tinyint => put_signed::<1>(bytes, out)?,
@@ -50,11 +50,11 @@ pub(super) fn decode(ty: &CqlType, source: &mut KeySource<'_>, out: &mut Vec<u8>
         CqlType::Date => source.copy(4, out)?,
         CqlType::Time => source.copy(8, out)?,
         CqlType::Float => {
-            let bits = Reader::new(&source.array::<4>()?).u32_be().map_err(damaged)?;
+            let bits = Reader::new(&source.array::<4>()?).u32_be().map_err(malformed_key)?;
             out.put_u32_be(if bits >> 31 == 1 { bits & !(1 << 31) } else { !bits });
         }
         CqlType::Double => {
-            let bits = Reader::new(&source.array::<8>()?).u64_be().map_err(damaged)?;
+            let bits = Reader::new(&source.array::<8>()?).u64_be().map_err(malformed_key)?;
             out.put_u64_be(if bits >> 63 == 1 { bits & !(1 << 63) } else { !bits });
         }
         CqlType::Uuid => out.put_bytes(&key_to_uuid(&source.array()?)),
@@ -64,17 +64,17 @@ pub(super) fn decode(ty: &CqlType, source: &mut KeySource<'_>, out: &mut Vec<u8>
     Ok(())
 }
 
-fn damaged(error: helenus_platform::codec::CodecError) -> ValueError {
-    ValueError::damaged(format!("a key does not decode: {error}"))
+fn malformed_key(error: helenus_platform::codec::CodecError) -> ValueError {
+    ValueError::corrupt(format!("malformed key: {error}"))
 }
 
-/// NaN with other bits than Java's.
-pub(super) fn is_odd_float(bytes: &[u8]) -> bool {
+/// Returns whether the value is a NaN other than Java's canonical one.
+pub(super) fn is_noncanonical_float(bytes: &[u8]) -> bool {
     fixed::to_f32(bytes).is_some_and(|value| value.is_nan() && value.to_bits() != NAN_32)
 }
 
-/// NaN with other bits than Java's.
-pub(super) fn is_odd_double(bytes: &[u8]) -> bool {
+/// Returns whether the value is a NaN other than Java's canonical one.
+pub(super) fn is_noncanonical_double(bytes: &[u8]) -> bool {
     fixed::to_f64(bytes).is_some_and(|value| value.is_nan() && value.to_bits() != NAN_64)
 }
 
@@ -109,12 +109,13 @@ fn get_escaped(source: &mut KeySource<'_>, out: &mut Vec<u8>) -> Result<()> {
         match source.byte()? {
             0x00 => return Ok(()),
             0xff => out.push(0),
-            _ => return Err(ValueError::damaged("a zero in a key is neither end nor escape")),
+            _ => return Err(ValueError::corrupt("invalid escape sequence in key")),
         }
     }
 }
 
-/// Version 1: time | the rest. Others: the version before the other 60 bits of the first half.
+/// Version 1 encodes as time | remaining bytes. Other versions encode the version before the other
+/// 60 bits of the first half.
 fn uuid_to_key(uuid: &[u8; 16]) -> [u8; 16] {
     let [a, b, c, d, e, f, g, h, rest @ ..] = *uuid;
     let [i, j, k, l, m, n, o, p] = rest;
@@ -122,7 +123,7 @@ fn uuid_to_key(uuid: &[u8; 16]) -> [u8; 16] {
         return [g, h, e, f, a, b, c, d, i, j, k, l, m, n, o, p];
     }
     let version = g & 0xf0;
-    // The 48 bits before the version move down by four.
+    // Shift the 48 bits before the version right by four.
     let down = |high: u8, low: u8| high << 4 | low >> 4;
     let (v0, v1, v2) = (version | a >> 4, down(a, b), down(b, c));
     let (v3, v4, v5) = (down(c, d), down(d, e), down(e, f));

@@ -1,6 +1,6 @@
 //! Floating-point numbers as Java prints them: `1.0`, `1.0E10`, `NaN`, `-Infinity`.
 
-/// `Double.toString`: the fewest digits that read back as the same number.
+/// Java's `Double.toString`: the shortest digits that round-trip.
 pub fn java_double(value: f64) -> String {
     if value.is_finite() {
         return java_form(&format!("{value:e}"));
@@ -8,7 +8,7 @@ pub fn java_double(value: f64) -> String {
     not_finite(value).to_owned()
 }
 
-/// `Float.toString`.
+/// Java's `Float.toString`.
 pub fn java_float(value: f32) -> String {
     if value.is_finite() {
         return java_form(&format!("{value:e}"));
@@ -26,8 +26,8 @@ fn not_finite(value: f64) -> &'static str {
     }
 }
 
-/// From Rust's `-1.234e-5` to Java's form: plain from 10^-3 up to 10^7, else with `E`, and always
-/// with a digit behind the point.
+/// Converts Rust's `-1.234e-5` notation to Java's: plain from 10^-3 up to 10^7, otherwise with `E`,
+/// and always with a fractional digit.
 fn java_form(scientific: &str) -> String {
     let (mantissa, exponent) = scientific.split_once('e').unwrap_or((scientific, "0"));
     let exponent: i32 = exponent.parse().unwrap_or(0);

@@ -1,4 +1,4 @@
-//! Constants of CQL: which types each lexical kind may stand for, and the value it then is.
+//! CQL constants: the types that each lexical kind can take, and their encoding.
 
 use num_bigint::BigInt;
 
@@ -9,11 +9,11 @@ use crate::types::error::{Result, ValueError};
 
 use super::{parse, parse_hex, parse_uuid};
 
-/// A constant of this kind can be a value of type `ty`.
+/// Returns whether a constant of this kind can be a value of type `ty`.
 pub fn accepts_constant(kind: LiteralKind, ty: &CqlType) -> bool {
     use CqlType::*;
     match ty {
-        // Cassandra leaves it to the type to accept or refuse the text.
+        // Cassandra delegates validation of the text to the custom type.
         Custom(_) => true,
         _ => match kind {
             LiteralKind::String => matches!(ty, Ascii | Text | Inet | Date | Time | Timestamp),
@@ -29,7 +29,7 @@ pub fn accepts_constant(kind: LiteralKind, ty: &CqlType) -> bool {
     }
 }
 
-/// The serialized value of the constant `text` as a `ty`, which must accept its kind.
+/// Serializes the constant `text` as type `ty`, which must accept its kind.
 pub fn encode_constant(kind: LiteralKind, text: &str, ty: &CqlType) -> Result<Vec<u8>> {
     if kind == LiteralKind::Hex {
         let digits = text.strip_prefix("0x").or_else(|| text.strip_prefix("0X")).unwrap_or(text);
@@ -39,7 +39,7 @@ pub fn encode_constant(kind: LiteralKind, text: &str, ty: &CqlType) -> Result<Ve
     parse::parse(ty, text)
 }
 
-/// The type that a constant has when nothing else says which is meant.
+/// Returns a constant's type in the absence of context.
 pub fn exact_type(kind: LiteralKind, text: &str) -> CqlType {
     match kind {
         LiteralKind::String if text.is_ascii() => CqlType::Ascii,
@@ -56,7 +56,7 @@ pub fn exact_type(kind: LiteralKind, text: &str) -> CqlType {
     }
 }
 
-/// The smallest of int, bigint and varint that holds the number.
+/// Returns the narrowest of int, bigint and varint that holds the number.
 fn integer_type(text: &str) -> CqlType {
     let number = parse_digits(text.strip_prefix('-').unwrap_or(text))
         .map(|magnitude| if text.starts_with('-') { -magnitude } else { magnitude });
@@ -70,7 +70,7 @@ fn integer_type(text: &str) -> CqlType {
     }
 }
 
-/// double, if it holds the number exactly as written; else decimal.
+/// Returns double if it represents the number exactly, and decimal otherwise.
 fn float_type(text: &str) -> CqlType {
     let Some(decimal) = Decimal::parse(text) else { return CqlType::Double };
     match Decimal::from_f64(decimal.to_f64()) {

@@ -1,4 +1,4 @@
-//! From text to a value: what a quoted constant, a number or a JSON string means to a type.
+//! Parses values of native types from the text of constants and JSON strings.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -8,15 +8,15 @@ use crate::types::error::{Result, ValueError};
 use crate::types::value::from_inet;
 use crate::types::{CqlType, fixed};
 
-use super::{moment, parse_hex};
+use super::{datetime, parse_hex};
 
-/// The serialized value of type `ty` that `text` stands for. Nested types have no such text.
+/// Parses `text` to a serialized value of type `ty`. Nested types are not supported.
 pub fn parse(ty: &CqlType, text: &str) -> Result<Vec<u8>> {
     let takes_empty = ty.allows_empty() || matches!(ty, CqlType::Duration | CqlType::Counter);
     if text.is_empty() && takes_empty && !matches!(ty, CqlType::Boolean) {
         return Ok(Vec::new());
     }
-    let unable = |what: &str| ValueError::invalid(format!("{what} from '{text}'"));
+    let unable = |prefix: &str| ValueError::invalid(format!("{prefix} from '{text}'"));
     match ty {
         CqlType::Text => Ok(text.as_bytes().to_vec()),
         CqlType::Ascii => {
@@ -54,9 +54,9 @@ pub fn parse(ty: &CqlType, text: &str) -> Result<Vec<u8>> {
 
 fn parse_other(ty: &CqlType, text: &str) -> Result<Vec<u8>> {
     match ty {
-        CqlType::Date => moment::parse_date(text).map(fixed::from_u32),
-        CqlType::Time => moment::parse_time(text).map(fixed::from_i64),
-        CqlType::Timestamp => moment::parse_timestamp(text).map(fixed::from_i64),
+        CqlType::Date => datetime::parse_date(text).map(fixed::from_u32),
+        CqlType::Time => datetime::parse_time(text).map(fixed::from_i64),
+        CqlType::Timestamp => datetime::parse_timestamp(text).map(fixed::from_i64),
         CqlType::Duration => Duration::parse(text).map(Duration::to_bytes),
         CqlType::Inet => match parse_inet(text) {
             Some(address) => Ok(from_inet(address)),
@@ -97,7 +97,7 @@ fn parse_varint(text: &str) -> Option<Vec<u8>> {
     Some(value.to_signed_bytes_be())
 }
 
-/// Text that Java reads as a floating-point number, in a form that Rust reads as the same.
+/// Converts Java floating-point syntax to the equivalent Rust syntax.
 fn java_number(text: &str) -> Option<&str> {
     let trimmed = text.trim();
     let unsigned = trimmed.strip_prefix(['+', '-']).unwrap_or(trimmed);
@@ -111,8 +111,8 @@ fn java_number(text: &str) -> Option<&str> {
     }
 }
 
-/// An address without a name look-up. An IPv4 address in IPv6 clothes is the IPv4 address, as
-/// Java has it.
+/// Parses an address without DNS resolution. As in Java, an IPv4-mapped IPv6 address becomes an
+/// IPv4 address.
 fn parse_inet(text: &str) -> Option<IpAddr> {
     if !text.contains(':') {
         return parse_ipv4(text).map(IpAddr::V4);
@@ -138,7 +138,7 @@ fn parse_ipv4(text: &str) -> Option<Ipv4Addr> {
     Some(octets.into())
 }
 
-/// A UUID in its usual form.
+/// Parses a hyphenated UUID.
 pub fn parse_uuid(text: &str) -> Option<[u8; 16]> {
     let mut groups = text.split('-');
     let mut digits = String::with_capacity(32);

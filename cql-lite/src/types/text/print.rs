@@ -1,4 +1,4 @@
-//! Values as CQL prints them: literals that read back as the value, and the text of `CAST`.
+//! Formats values as round-trippable CQL literals, and as the text of `CAST`.
 
 use crate::types::error::Result;
 use crate::types::names::maybe_quote;
@@ -10,7 +10,7 @@ use super::{
     print_uuid,
 };
 
-/// The serialized value as a literal of CQL, `null` for null.
+/// Formats a serialized value as a CQL literal. `None` becomes `null`.
 pub fn to_literal(ty: &CqlType, value: Option<&[u8]>) -> Result<String> {
     match value {
         Some(bytes) => Ok(literal(ty, &decode_result(ty, bytes)?)),
@@ -18,7 +18,7 @@ pub fn to_literal(ty: &CqlType, value: Option<&[u8]>) -> Result<String> {
     }
 }
 
-/// The text of `CAST(value AS text)`: as a literal, but without quotes.
+/// Returns the result of `CAST(value AS text)`: the literal without quotes.
 pub fn cast_text(ty: &CqlType, bytes: &[u8]) -> Result<String> {
     let value = decode(ty, bytes)?;
     Ok(match &value {
@@ -74,7 +74,7 @@ fn udt_literal(udt: &UdtType, fields: &[Option<Value>]) -> String {
     format!("{{{}}}", printed.join(", "))
 }
 
-/// A value without quotes; nested ones do not come here.
+/// Formats a scalar value without quotes.
 fn plain(value: &Value) -> String {
     match value {
         Value::Ascii(text) | Value::Text(text) => text.clone(),

@@ -1,8 +1,8 @@
-//! The body of ERROR (§9): a code, a message, and for some codes more.
+//! The ERROR body (§9): a code, a message and code-specific details.
 //!
-//! Codes that a version does not know yet become the nearest one that it knows, as Cassandra does
-//! it: in v3 failures are timeouts and failed functions are invalid requests, before v5 an unknown
-//! outcome of a conditional write is a timeout.
+//! As in Cassandra, codes that a protocol version lacks are downgraded. In v3, read and write
+//! failures become timeouts and function failures become invalid requests. Before v5, an unknown
+//! CAS outcome becomes a timeout.
 
 use std::net::IpAddr;
 
@@ -13,183 +13,182 @@ use crate::wire::error::{Result, WireError};
 use crate::wire::notation::{PutNotation, ReadNotation};
 use crate::wire::version::ProtocolVersion;
 
-/// An error as a client sees it.
+/// An error response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ErrorBody {
-    /// What happened, in Cassandra's words where it has some.
+    /// The error message, matching Cassandra's where one exists.
     pub message: String,
-    /// What kind of error it is, with the details that drivers act on.
+    /// The error kind, with the details that drivers act on.
     pub kind: ErrorKind,
 }
 
-/// What kind of error it is.
+/// The error code and its details.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ErrorKind {
-    /// 0x0000: a bug of ours, or a failure of the node.
+    /// 0x0000: an internal error or node failure.
     Server,
-    /// 0x000A: the client broke the protocol.
+    /// 0x000A: the client violated the protocol.
     Protocol,
     /// 0x0100: authentication failed.
     BadCredentials,
     /// 0x1000: too few replicas are alive.
     Unavailable {
-        /// The level that was asked for.
+        /// The requested consistency level.
         consistency: Consistency,
-        /// Replicas that it needs.
+        /// Number of replicas required.
         required: i32,
-        /// Replicas that are alive.
+        /// Number of live replicas.
         alive: i32,
     },
-    /// 0x1001: the node has too much to do.
+    /// 0x1001: the node is overloaded.
     Overloaded,
-    /// 0x1002: the node is still joining.
+    /// 0x1002: the node is bootstrapping.
     Bootstrapping,
     /// 0x1003: a truncation failed.
     Truncate,
     /// 0x1100: too few replicas acknowledged a write in time.
     WriteTimeout {
-        /// How far it came.
-        progress: Progress,
-        /// What kind of write it was.
+        /// Responses received and required.
+        counts: ResponseCounts,
+        /// The type of the write.
         write_type: WriteType,
-        /// Rounds of Paxos that were lost, for conditional writes (v5).
+        /// Number of contended Paxos rounds, for conditional writes (v5).
         contentions: Option<u16>,
     },
-    /// 0x1200: too few replicas answered a read in time.
+    /// 0x1200: too few replicas responded to a read in time.
     ReadTimeout {
-        /// How far it came.
-        progress: Progress,
-        /// The replica that was asked for the data answered.
+        /// Responses received and required.
+        counts: ResponseCounts,
+        /// Whether the replica queried for data responded.
         data_present: bool,
     },
-    /// 0x1300: replicas failed a read (v4 on).
+    /// 0x1300: a read failed on replicas (v4 and later).
     ReadFailure {
-        /// How far it came.
-        progress: Progress,
-        /// Who failed.
+        /// Responses received and required.
+        counts: ResponseCounts,
+        /// The failed replicas.
         failures: Failures,
-        /// The replica that was asked for the data answered.
+        /// Whether the replica queried for data responded.
         data_present: bool,
     },
-    /// 0x1400: a function failed (v4 on).
+    /// 0x1400: a function failed (v4 and later).
     FunctionFailure {
-        /// Its keyspace.
+        /// The function's keyspace.
         keyspace: String,
-        /// Its name.
+        /// The function's name.
         function: String,
-        /// The types of its arguments.
+        /// The function's argument types.
         arguments: Vec<String>,
     },
-    /// 0x1500: replicas failed a write (v4 on).
+    /// 0x1500: a write failed on replicas (v4 and later).
     WriteFailure {
-        /// How far it came.
-        progress: Progress,
-        /// Who failed.
+        /// Responses received and required.
+        counts: ResponseCounts,
+        /// The failed replicas.
         failures: Failures,
-        /// What kind of write it was.
+        /// The type of the write.
         write_type: WriteType,
     },
-    /// 0x1600: change data capture has no room (v4 on).
+    /// 0x1600: change data capture is out of space (v4 and later).
     CdcWriteFailure,
-    /// 0x1700: a conditional write may or may not have happened (v5).
+    /// 0x1700: the outcome of a conditional write is unknown (v5).
     CasWriteUnknown {
-        /// How far it came.
-        progress: Progress,
+        /// Responses received and required.
+        counts: ResponseCounts,
     },
-    /// 0x2000: the statement is not CQL.
+    /// 0x2000: the statement has a syntax error.
     Syntax,
-    /// 0x2100: the user may not do this.
+    /// 0x2100: the user lacks the required permission.
     Unauthorized,
-    /// 0x2200: the statement makes no sense here.
+    /// 0x2200: the statement is syntactically correct but invalid.
     Invalid,
-    /// 0x2300: a definition makes no sense.
+    /// 0x2300: the statement has invalid configuration options.
     Config,
-    /// 0x2400: what is to be created exists.
+    /// 0x2400: the keyspace or table already exists.
     AlreadyExists {
-        /// Its keyspace.
+        /// The keyspace name.
         keyspace: String,
-        /// Its name; empty for a keyspace.
+        /// The table name; empty for a keyspace.
         table: String,
     },
-    /// 0x2500: the id of a prepared statement is not known here.
+    /// 0x2500: the prepared statement id is unknown.
     Unprepared {
-        /// The id.
+        /// The unknown id.
         id: Vec<u8>,
     },
 }
 
-/// How far a request came.
+/// The replica responses received and required for a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Progress {
-    /// The level that was asked for.
+pub struct ResponseCounts {
+    /// The requested consistency level.
     pub consistency: Consistency,
-    /// Replicas that answered.
+    /// Number of responses received.
     pub received: i32,
-    /// Replicas whose answer the level needs.
+    /// Number of responses required by the consistency level.
     pub block_for: i32,
 }
 
-/// Replicas that failed: versions before 5 only learn how many.
+/// The replicas that failed. Before v5, only their number is transmitted.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Failures {
-    /// How many.
+    /// Number of failed replicas.
     pub count: i32,
-    /// Who and why; see [`failure_reason`]. Empty when decoded from v4.
+    /// Each replica's address and [`failure_reason`]. Empty when decoded from v4.
     pub reasons: Vec<(IpAddr, u16)>,
 }
 
-/// Why a replica failed (v5).
+/// Replica failure reason codes (v5).
 pub mod failure_reason {
-    /// Something else.
+    /// An unspecified failure.
     pub const UNKNOWN: u16 = 0;
-    /// A read met more tombstones than it may.
+    /// A read exceeded the tombstone limit.
     pub const READ_TOO_MANY_TOMBSTONES: u16 = 1;
-    /// The replica ran out of time.
+    /// The replica timed out.
     pub const TIMEOUT: u16 = 2;
-    /// The replica has another schema.
+    /// The replica's schema is incompatible.
     pub const INCOMPATIBLE_SCHEMA: u16 = 3;
-    /// A read's answer was larger than it may be.
+    /// A read result exceeded the size limit.
     pub const READ_SIZE: u16 = 4;
 }
 
 impl ErrorBody {
-    /// An error with a message.
+    /// Creates an error.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         ErrorBody { message: message.into(), kind }
     }
 
-    /// 0x0000.
+    /// Creates a server error (0x0000).
     pub fn server(message: impl Into<String>) -> Self {
         ErrorBody::new(ErrorKind::Server, message)
     }
 
-    /// 0x000A.
+    /// Creates a protocol error (0x000A).
     pub fn protocol(message: impl Into<String>) -> Self {
         ErrorBody::new(ErrorKind::Protocol, message)
     }
 
-    /// 0x2200.
+    /// Creates an invalid request error (0x2200).
     pub fn invalid(message: impl Into<String>) -> Self {
         ErrorBody::new(ErrorKind::Invalid, message)
     }
 
-    /// Appends the body.
+    /// Appends the encoded body, downgrading the kind if `version` lacks it.
     pub fn put(&self, version: ProtocolVersion, out: &mut impl Put) {
-        match self.kind.for_version(version) {
-            Some(known) => {
-                ErrorBody { message: self.message.clone(), kind: known }.put_known(version, out)
-            }
-            None => self.put_known(version, out),
+        match self.kind.downgrade(version) {
+            Some(downgraded) => ErrorBody { message: self.message.clone(), kind: downgraded }
+                .put_unchanged(version, out),
+            None => self.put_unchanged(version, out),
         }
     }
 
-    fn put_known(&self, version: ProtocolVersion, out: &mut impl Put) {
+    fn put_unchanged(&self, version: ProtocolVersion, out: &mut impl Put) {
         out.put_u32_be(self.kind.code());
         out.put_string(&self.message);
         self.kind.put_details(version, out);
     }
 
-    /// Reads a body.
+    /// Decodes an ERROR body.
     pub fn read(reader: &mut Reader<'_>, version: ProtocolVersion) -> Result<Self> {
         let code = reader.u32_be()?;
         let message = reader.string()?.to_owned();
@@ -198,7 +197,7 @@ impl ErrorBody {
 }
 
 impl ErrorKind {
-    /// Its code.
+    /// Returns the wire code.
     pub fn code(&self) -> u32 {
         match self {
             ErrorKind::Server => 0x0000,
@@ -224,21 +223,21 @@ impl ErrorKind {
         }
     }
 
-    /// What takes its place in a version that does not know it; none if the version does.
-    fn for_version(&self, version: ProtocolVersion) -> Option<ErrorKind> {
+    /// Returns the substitute for this kind, or `None` if `version` supports it.
+    fn downgrade(&self, version: ProtocolVersion) -> Option<ErrorKind> {
         let v3 = version < ProtocolVersion::V4;
         match self {
-            ErrorKind::CasWriteUnknown { progress } if version < ProtocolVersion::V5 => {
+            ErrorKind::CasWriteUnknown { counts } if version < ProtocolVersion::V5 => {
                 let write_type = WriteType::Cas;
-                Some(ErrorKind::WriteTimeout { progress: *progress, write_type, contentions: None })
+                Some(ErrorKind::WriteTimeout { counts: *counts, write_type, contentions: None })
             }
-            ErrorKind::WriteFailure { progress, write_type, .. } if v3 => {
-                let (progress, write_type) = (*progress, *write_type);
-                Some(ErrorKind::WriteTimeout { progress, write_type, contentions: None })
+            ErrorKind::WriteFailure { counts, write_type, .. } if v3 => {
+                let (counts, write_type) = (*counts, *write_type);
+                Some(ErrorKind::WriteTimeout { counts, write_type, contentions: None })
             }
-            ErrorKind::ReadFailure { progress, data_present, .. } if v3 => {
-                let (progress, data_present) = (*progress, *data_present);
-                Some(ErrorKind::ReadTimeout { progress, data_present })
+            ErrorKind::ReadFailure { counts, data_present, .. } if v3 => {
+                let (counts, data_present) = (*counts, *data_present);
+                Some(ErrorKind::ReadTimeout { counts, data_present })
             }
             ErrorKind::FunctionFailure { .. } | ErrorKind::CdcWriteFailure if v3 => {
                 Some(ErrorKind::Invalid)
@@ -254,24 +253,24 @@ impl ErrorKind {
                 out.put_i32_be(*required);
                 out.put_i32_be(*alive);
             }
-            ErrorKind::WriteTimeout { progress, write_type, contentions } => {
-                progress.put(out);
+            ErrorKind::WriteTimeout { counts, write_type, contentions } => {
+                counts.put(out);
                 out.put_string(write_type.name());
                 if version >= ProtocolVersion::V5 && *write_type == WriteType::Cas {
                     out.put_u16_be(contentions.unwrap_or(0));
                 }
             }
-            ErrorKind::ReadTimeout { progress, data_present } => {
-                progress.put(out);
+            ErrorKind::ReadTimeout { counts, data_present } => {
+                counts.put(out);
                 out.put_u8((*data_present).into());
             }
-            ErrorKind::ReadFailure { progress, failures, data_present } => {
-                progress.put(out);
+            ErrorKind::ReadFailure { counts, failures, data_present } => {
+                counts.put(out);
                 failures.put(version, out);
                 out.put_u8((*data_present).into());
             }
-            ErrorKind::WriteFailure { progress, failures, write_type } => {
-                progress.put(out);
+            ErrorKind::WriteFailure { counts, failures, write_type } => {
+                counts.put(out);
                 failures.put(version, out);
                 out.put_string(write_type.name());
             }
@@ -280,7 +279,7 @@ impl ErrorKind {
                 out.put_string(function);
                 out.put_string_list(arguments);
             }
-            ErrorKind::CasWriteUnknown { progress } => progress.put(out),
+            ErrorKind::CasWriteUnknown { counts } => counts.put(out),
             ErrorKind::AlreadyExists { keyspace, table } => {
                 out.put_string(keyspace);
                 out.put_string(table);
@@ -298,18 +297,19 @@ impl ErrorKind {
                 alive: reader.i32_be()?,
             },
             0x1100 => {
-                let progress = Progress::read(reader)?;
+                let counts = ResponseCounts::read(reader)?;
                 let write_type = read_write_type(reader)?;
-                let counted = version >= ProtocolVersion::V5 && write_type == WriteType::Cas;
-                let contentions = if counted { Some(reader.u16_be()?) } else { None };
-                ErrorKind::WriteTimeout { progress, write_type, contentions }
+                let has_contentions =
+                    version >= ProtocolVersion::V5 && write_type == WriteType::Cas;
+                let contentions = if has_contentions { Some(reader.u16_be()?) } else { None };
+                ErrorKind::WriteTimeout { counts, write_type, contentions }
             }
             0x1200 => ErrorKind::ReadTimeout {
-                progress: Progress::read(reader)?,
+                counts: ResponseCounts::read(reader)?,
                 data_present: reader.u8()? != 0,
             },
             0x1300 => ErrorKind::ReadFailure {
-                progress: Progress::read(reader)?,
+                counts: ResponseCounts::read(reader)?,
                 failures: Failures::read(reader, version)?,
                 data_present: reader.u8()? != 0,
             },
@@ -319,11 +319,11 @@ impl ErrorKind {
                 arguments: reader.string_list()?,
             },
             0x1500 => ErrorKind::WriteFailure {
-                progress: Progress::read(reader)?,
+                counts: ResponseCounts::read(reader)?,
                 failures: Failures::read(reader, version)?,
                 write_type: read_write_type(reader)?,
             },
-            0x1700 => ErrorKind::CasWriteUnknown { progress: Progress::read(reader)? },
+            0x1700 => ErrorKind::CasWriteUnknown { counts: ResponseCounts::read(reader)? },
             0x2400 => ErrorKind::AlreadyExists {
                 keyspace: reader.string()?.to_owned(),
                 table: reader.string()?.to_owned(),
@@ -334,7 +334,7 @@ impl ErrorKind {
         })
     }
 
-    /// The kinds that carry nothing but a message.
+    /// Decodes the kinds that have no details.
     fn from_plain_code(code: u32) -> Option<Self> {
         [
             ErrorKind::Server,
@@ -354,7 +354,7 @@ impl ErrorKind {
     }
 }
 
-impl Progress {
+impl ResponseCounts {
     fn put(&self, out: &mut impl Put) {
         out.put_u16_be(self.consistency.code());
         out.put_i32_be(self.received);
@@ -362,7 +362,7 @@ impl Progress {
     }
 
     fn read(reader: &mut Reader<'_>) -> Result<Self> {
-        Ok(Progress {
+        Ok(ResponseCounts {
             consistency: Consistency::decode(reader.u16_be()?)?,
             received: reader.i32_be()?,
             block_for: reader.i32_be()?,

@@ -1,4 +1,4 @@
-//! Events (§4.2.6) and the schema change that is both an event and a result (§4.2.5.5).
+//! Events (§4.2.6) and schema changes, which are both events and results (§4.2.5.5).
 
 use std::net::SocketAddr;
 
@@ -17,14 +17,14 @@ macro_rules! named {
         }
 
         impl $name {
-            /// Its name on the wire.
+            /// Returns the wire name.
             pub fn name(self) -> &'static str {
                 match self {
                     $($name::$variant => $text,)*
                 }
             }
 
-            /// The one with this name.
+            /// Parses a wire name.
             pub fn from_name(name: &str) -> Option<Self> {
                 match name {
                     $($text => Some($name::$variant),)*
@@ -43,19 +43,19 @@ macro_rules! named {
 }
 
 named! {
-    /// What a client can register for.
+    /// An event type that clients can register for.
     EventKind {
-        /// Nodes that join, leave or move.
+        /// A node joined, left or moved.
         TopologyChange = "TOPOLOGY_CHANGE";
-        /// Nodes that come up or go down.
+        /// A node went up or down.
         StatusChange = "STATUS_CHANGE";
-        /// Changes of the schema.
+        /// The schema changed.
         SchemaChange = "SCHEMA_CHANGE";
     }
 }
 
 named! {
-    /// How the ring changed.
+    /// The type of a topology change.
     TopologyChangeKind {
         /// A node joined.
         NewNode = "NEW_NODE";
@@ -67,33 +67,33 @@ named! {
 }
 
 named! {
-    /// How a node's status changed.
+    /// The type of a node status change.
     StatusChangeKind {
-        /// It accepts clients.
+        /// The node accepts client connections.
         Up = "UP";
-        /// It does not.
+        /// The node no longer accepts client connections.
         Down = "DOWN";
     }
 }
 
 named! {
-    /// How a schema object changed.
+    /// The type of a schema change.
     SchemaChangeKind {
-        /// It is new.
+        /// The object was created.
         Created = "CREATED";
-        /// It is different.
+        /// The object was altered.
         Updated = "UPDATED";
-        /// It is gone.
+        /// The object was dropped.
         Dropped = "DROPPED";
     }
 }
 
 named! {
-    /// What kind of schema object changed. Indexes and views count as tables.
+    /// The type of the changed schema object. Indexes and views count as tables.
     SchemaTarget {
         /// A keyspace.
         Keyspace = "KEYSPACE";
-        /// A table, a view or an index of it.
+        /// A table, materialized view or index.
         Table = "TABLE";
         /// A user-defined type.
         Type = "TYPE";
@@ -104,34 +104,34 @@ named! {
     }
 }
 
-/// Something that the server tells clients without being asked.
+/// A notification that the server pushes to registered clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// The ring changed; the address is the one that clients connect to.
+    /// A topology change, with the node's client address.
     Topology(TopologyChangeKind, SocketAddr),
-    /// A node's status changed; the address is the one that clients connect to.
+    /// A status change, with the node's client address.
     Status(StatusChangeKind, SocketAddr),
     /// The schema changed.
     Schema(SchemaChange),
 }
 
-/// A change of one schema object.
+/// A change to one schema object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SchemaChange {
-    /// How it changed.
+    /// The type of the change.
     pub change: SchemaChangeKind,
-    /// What it is.
+    /// The type of the object.
     pub target: SchemaTarget,
-    /// Its keyspace.
+    /// The object's keyspace.
     pub keyspace: String,
-    /// Its name; empty for a keyspace.
+    /// The object's name; empty for a keyspace.
     pub name: String,
-    /// The types of the arguments, for functions and aggregates.
+    /// The argument types of a function or aggregate.
     pub arguments: Vec<String>,
 }
 
 impl SchemaChange {
-    /// A change of a keyspace.
+    /// Creates a keyspace change.
     pub fn keyspace(change: SchemaChangeKind, keyspace: impl Into<String>) -> Self {
         SchemaChange {
             change,
@@ -142,7 +142,7 @@ impl SchemaChange {
         }
     }
 
-    /// A change of a table or a type.
+    /// Creates a table or type change.
     pub fn object(
         change: SchemaChangeKind,
         target: SchemaTarget,
@@ -152,7 +152,8 @@ impl SchemaChange {
         SchemaChange { target, name: name.into(), ..SchemaChange::keyspace(change, keyspace) }
     }
 
-    /// Appends the change. Version 3 knows no functions: there it is a change of the keyspace.
+    /// Appends the encoded change. Version 3 has no functions, so their changes are sent as
+    /// keyspace updates.
     pub fn put(&self, version: ProtocolVersion, out: &mut impl Put) {
         let callable = matches!(self.target, SchemaTarget::Function | SchemaTarget::Aggregate);
         if callable && version < ProtocolVersion::V4 {
@@ -172,7 +173,7 @@ impl SchemaChange {
         }
     }
 
-    /// Reads a change.
+    /// Decodes a change.
     pub fn read(reader: &mut Reader<'_>) -> Result<Self> {
         let change = SchemaChangeKind::read(reader)?;
         let target = SchemaTarget::read(reader)?;
@@ -190,7 +191,7 @@ impl SchemaChange {
 }
 
 impl Event {
-    /// What one registers for to see it.
+    /// Returns the event type that clients register for.
     pub fn kind(&self) -> EventKind {
         match self {
             Event::Topology(..) => EventKind::TopologyChange,

@@ -1,14 +1,14 @@
-//! Descriptions of columns: in the result of a query and of a preparation (§4.2.5.2, §4.2.5.4).
+//! Column metadata of query results and prepared statements (§4.2.5.2, §4.2.5.4).
 //!
 //! ```text
 //! rows:      flags int | column count int | [paging state bytes] | [new metadata id short bytes]
 //!            | unless NO_METADATA: [keyspace string, table string] | columns
-//! bindings:  flags int | column count int | v4 on: key count int, key index short each
+//! bindings:  flags int | column count int | v4+: key count int, key index short each
 //!            | [keyspace string, table string] | columns
 //! column:    [keyspace string, table string] | name string | type option
 //! ```
 //!
-//! Keyspace and table stand once in front when all columns come from one table.
+//! If all columns belong to one table, its keyspace and name are written once, before the columns.
 
 use helenus_platform::codec::{Put, Reader};
 
@@ -18,7 +18,7 @@ use crate::wire::notation::{PutNotation, ReadNotation};
 use crate::wire::type_spec::{put_type, read_type};
 use crate::wire::version::ProtocolVersion;
 
-/// Bits of the flags.
+/// Metadata flag bits.
 pub(super) mod bit {
     pub(crate) const GLOBAL_TABLE: u32 = 0x0001;
     pub(crate) const HAS_MORE_PAGES: u32 = 0x0002;
@@ -26,62 +26,62 @@ pub(super) mod bit {
     pub(crate) const METADATA_CHANGED: u32 = 0x0008;
 }
 
-/// A column of a result, or a marker of a statement.
+/// A result column or bind marker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ColumnSpec {
-    /// Its keyspace.
+    /// The keyspace name.
     pub keyspace: String,
-    /// Its table.
+    /// The table name.
     pub table: String,
-    /// Its name, or the marker's.
+    /// The column or marker name.
     pub name: String,
-    /// Its type.
+    /// The CQL type.
     pub ty: CqlType,
 }
 
-/// The columns of a result, already in the form of one protocol version: prepared statements keep
-/// it, so that an execution only copies it.
+/// Result column metadata, pre-encoded for one protocol version. Prepared statements cache it, so
+/// that executions only copy it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EncodedColumns {
     version: ProtocolVersion,
-    /// `GLOBAL_TABLE` or nothing.
+    /// `GLOBAL_TABLE` or zero.
     flags: u32,
     count: u32,
-    /// What follows the paging state and the metadata id.
+    /// The bytes that follow the paging state and metadata id.
     bytes: Vec<u8>,
 }
 
 impl EncodedColumns {
-    /// Encodes columns.
+    /// Encodes `columns` for `version`.
     pub fn new(columns: &[ColumnSpec], version: ProtocolVersion) -> Self {
         let mut bytes = Vec::new();
         let flags = put_columns(columns, version, &mut bytes);
         EncodedColumns { version, flags, count: columns.len() as u32, bytes }
     }
 
-    /// The version that it is encoded for.
+    /// Returns the protocol version of the encoding.
     pub fn version(&self) -> ProtocolVersion {
         self.version
     }
 
-    /// How many columns there are.
+    /// Returns the number of columns.
     pub fn len(&self) -> usize {
         self.count as usize
     }
 
-    /// Whether there are no columns.
+    /// Returns whether there are no columns.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// Columns of which only the number is known.
-    pub(super) fn of_unknown(mut self, count: usize) -> Self {
+    /// Sets the column count for metadata without column specs.
+    pub(super) fn with_count(mut self, count: usize) -> Self {
         self.count = count as u32;
         self
     }
 
-    /// Appends the metadata of rows. `skip` leaves the columns out, for a client that has them.
-    /// Returns where a paging state would have to be inserted, relative to what was appended.
+    /// Appends the rows metadata; `skip` omits the column specs. Returns the offset within the
+    /// appended bytes at which a paging state belongs.
     pub(super) fn put_rows_metadata(
         &self,
         skip: bool,
@@ -102,7 +102,7 @@ impl EncodedColumns {
     }
 }
 
-/// Appends the columns with what stands before them; returns the flags that say so.
+/// Appends the optional global table spec and the columns. Returns the corresponding flags.
 fn put_columns(columns: &[ColumnSpec], version: ProtocolVersion, out: &mut impl Put) -> u32 {
     let global = columns.split_first().filter(|(first, rest)| {
         rest.iter().all(|spec| spec.keyspace == first.keyspace && spec.table == first.table)
@@ -140,26 +140,26 @@ fn read_columns(reader: &mut Reader<'_>, flags: u32, count: u32) -> Result<Vec<C
     Ok(columns)
 }
 
-/// The metadata of rows, as a client decodes it.
+/// Decoded rows metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RowsMetadata {
-    /// How many columns a row has.
+    /// Number of columns per row.
     pub column_count: usize,
-    /// The columns; none if the client asked to leave them out.
+    /// The column specs; `None` if the client requested that they be skipped.
     pub columns: Option<Vec<ColumnSpec>>,
-    /// Where the next page begins; none on the last.
+    /// The position of the next page; `None` on the last page.
     pub paging_state: Option<Vec<u8>>,
-    /// The id of this metadata, if it is not the one that the client named (v5).
+    /// The new metadata id, if the client's is stale (v5).
     pub new_metadata_id: Option<Vec<u8>>,
 }
 
-/// Most columns that a decoder believes in.
+/// Maximum column count accepted by the decoder.
 const COLUMNS_MAX: u32 = u16::MAX as u32;
 
 fn read_count(reader: &mut Reader<'_>) -> Result<u32> {
     let count = reader.u32_be()?;
     if count > COLUMNS_MAX {
-        return Err(WireError::malformed(format!("a result of {count} columns")));
+        return Err(WireError::malformed(format!("result has too many columns: {count}")));
     }
     Ok(count)
 }
@@ -172,8 +172,10 @@ impl RowsMetadata {
         let paging_state = if has_state { reader.bytes_or_null()? } else { None };
         let changed = flags & bit::METADATA_CHANGED != 0;
         if changed && flags & bit::NO_METADATA != 0 {
-            // §4.2.5.2: without the columns a client would take the new id for the old columns.
-            return Err(WireError::malformed("a result whose columns changed and are left out"));
+            // §4.2.5.2: without the columns, a client would associate the new id with the old ones.
+            return Err(WireError::malformed(
+                "result has both METADATA_CHANGED and NO_METADATA set",
+            ));
         }
         let new_metadata_id = if changed { Some(reader.short_bytes()?.to_vec()) } else { None };
         let columns = if flags & bit::NO_METADATA == 0 {
@@ -190,19 +192,19 @@ impl RowsMetadata {
     }
 }
 
-/// What PREPARE answers.
+/// The result of PREPARE.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Prepared {
-    /// The id by which to execute the statement.
+    /// The statement id for EXECUTE.
     pub id: Vec<u8>,
     /// The id of the result's metadata (v5).
     pub result_metadata_id: Vec<u8>,
-    /// The markers.
+    /// The bind markers.
     pub bindings: Vec<ColumnSpec>,
-    /// The positions of the markers that make up the partition key, in its order; empty if not
-    /// every part of it is a marker.
+    /// Indexes of the markers that form the partition key, in key order. Empty unless every
+    /// component is bound by a marker.
     pub key_indexes: Vec<u16>,
-    /// The columns of the result; none for statements without one.
+    /// The result columns; `None` if the statement returns no rows.
     pub columns: Option<Vec<ColumnSpec>>,
 }
 

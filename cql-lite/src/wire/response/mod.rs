@@ -1,5 +1,7 @@
-//! What servers send (§4.2). A server writes most answers piece by piece, rows above all; the
-//! owned [`Response`] is for what is small, and for clients.
+//! Server responses (§4.2).
+//!
+//! Servers stream most responses, especially rows, directly into the output. The owned [`Response`]
+//! is for small responses and for clients.
 
 mod error_body;
 mod event;
@@ -9,7 +11,7 @@ mod rows;
 use bytes::{Bytes, BytesMut};
 use helenus_platform::codec::{Put, Reader};
 
-pub use error_body::{ErrorBody, ErrorKind, Failures, Progress, failure_reason};
+pub use error_body::{ErrorBody, ErrorKind, Failures, ResponseCounts, failure_reason};
 pub use event::{
     Event, EventKind, SchemaChange, SchemaChangeKind, SchemaTarget, StatusChangeKind,
     TopologyChangeKind,
@@ -22,58 +24,58 @@ use super::frame::{Opcode, flags};
 use super::notation::{BytesMap, PutNotation, ReadNotation};
 use super::version::ProtocolVersion;
 
-/// Kinds of results (§4.2.5).
+/// Result kind codes (§4.2.5).
 pub mod result_kind {
-    /// Nothing to say.
+    /// An empty result.
     pub const VOID: u32 = 0x0001;
-    /// Rows.
+    /// A set of rows.
     pub const ROWS: u32 = 0x0002;
-    /// The connection has another keyspace now.
+    /// The result of USE.
     pub const SET_KEYSPACE: u32 = 0x0003;
-    /// A prepared statement.
+    /// The result of PREPARE.
     pub const PREPARED: u32 = 0x0004;
-    /// The schema changed.
+    /// The result of a schema change.
     pub const SCHEMA_CHANGE: u32 = 0x0005;
 }
 
-/// A response.
+/// A response message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Response {
     /// The request failed.
     Error(ErrorBody),
-    /// The connection is open.
+    /// The connection is ready for queries.
     Ready,
-    /// The client must authenticate with this class.
+    /// The client must authenticate; contains the authenticator class.
     Authenticate(String),
-    /// What the server supports.
+    /// The supported STARTUP options.
     Supported(Vec<(String, Vec<String>)>),
     /// The result of a statement.
     Result(ResultBody),
-    /// Something happened.
+    /// A server-pushed event.
     Event(Event),
-    /// One more step of authentication.
+    /// An authentication challenge.
     AuthChallenge(Option<Vec<u8>>),
-    /// Authentication is done.
+    /// Authentication succeeded.
     AuthSuccess(Option<Vec<u8>>),
 }
 
 /// The result of a statement.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ResultBody {
-    /// Nothing to say.
+    /// An empty result.
     Void,
-    /// Rows.
+    /// A set of rows.
     Rows(Rows),
-    /// The connection has this keyspace now.
+    /// The connection's new keyspace.
     SetKeyspace(String),
     /// A prepared statement.
     Prepared(Prepared),
-    /// The schema changed.
+    /// A completed schema change.
     SchemaChange(SchemaChange),
 }
 
 impl Response {
-    /// The opcode of its frame.
+    /// Returns the frame opcode.
     pub fn opcode(&self) -> Opcode {
         match self {
             Response::Error(_) => Opcode::Error,
@@ -87,7 +89,7 @@ impl Response {
         }
     }
 
-    /// Appends the body.
+    /// Appends the encoded body to `out`.
     pub fn encode_body(&self, version: ProtocolVersion, out: &mut BytesMut) {
         match self {
             Response::Error(error) => error.put(version, out),
@@ -147,20 +149,20 @@ impl ResultBody {
     }
 }
 
-/// A decoded body of a response.
+/// A decoded response body.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResponseBody {
-    /// The id of the trace, if one was asked for.
+    /// The tracing session id, if tracing was requested.
     pub tracing_id: Option<[u8; 16]>,
-    /// What the server warns of.
+    /// Server warnings.
     pub warnings: Vec<String>,
-    /// What the server sent along.
+    /// The custom payload.
     pub custom_payload: Vec<(String, Vec<u8>)>,
-    /// The response itself.
+    /// The response message.
     pub response: Response,
 }
 
-/// Decodes a body that is not compressed: the client's half.
+/// Decodes an uncompressed response body.
 pub fn decode_response(
     version: ProtocolVersion,
     frame_flags: u8,
@@ -170,7 +172,7 @@ pub fn decode_response(
     decode(version, frame_flags, opcode, body, None)
 }
 
-/// As [`decode_response`], of a body that can be shared: rows keep a slice of it, not a copy.
+/// Like [`decode_response`], but rows share `body` instead of copying it.
 pub fn decode_shared_response(
     version: ProtocolVersion,
     frame_flags: u8,

@@ -1,8 +1,8 @@
-//! The rows of a result (§4.2.5.2): metadata, a count, then the cells of every row as \[bytes\].
+//! The ROWS result (§4.2.5.2): metadata, a row count, then each row's cells as \[bytes\].
 //!
-//! A server appends cells straight to its output while it reads them. The count stands before
-//! them, so it is filled in at the end; a paging state stands before the columns, so it is
-//! inserted at the end, which moves one page's bytes once.
+//! A server appends cells directly to its output as it reads them. The row count precedes the cells
+//! and is patched in at the end. The paging state precedes the columns and is inserted at the end,
+//! which moves the page's bytes once.
 
 use bytes::{Bytes, BytesMut};
 use helenus_platform::codec::{Put, Reader};
@@ -12,23 +12,24 @@ use super::result_kind;
 use crate::wire::error::{Result, WireError};
 use crate::wire::notation::{PutNotation, ReadNotation, insert, patch_u32};
 
-/// Appends rows to the output. Offsets are relative to the start of the body's frame, so that
-/// what was written may move to another buffer in between.
+/// Appends rows to an output buffer. Offsets are relative to the frame start, so a partial response
+/// can move to another buffer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RowsEncoder {
-    /// Where the metadata's flags stand.
+    /// Offset of the metadata flags.
     flags_at: usize,
-    /// Where a paging state belongs.
+    /// Offset at which a paging state is inserted.
     paging_state_at: usize,
-    /// Where the count stands.
+    /// Offset of the row count.
     count_at: usize,
     rows: u32,
 }
 
 impl RowsEncoder {
-    /// Appends the kind of the result and the metadata. `start` is where the frame begins in
-    /// `out`; `skip_metadata` leaves the columns out, unless `new_metadata_id` says that the
-    /// client's are out of date.
+    /// Appends the result kind and metadata to the frame at offset `start` of `out`.
+    ///
+    /// `skip_metadata` omits the column specs, unless `new_metadata_id` marks the client's copy as
+    /// stale.
     pub fn begin(
         out: &mut BytesMut,
         start: usize,
@@ -46,19 +47,19 @@ impl RowsEncoder {
         RowsEncoder { flags_at, paging_state_at: flags_at + state_offset, count_at, rows: 0 }
     }
 
-    /// Appends a cell; none is null.
+    /// Appends a cell; `None` is null.
     #[inline]
     pub fn cell(&mut self, out: &mut BytesMut, value: Option<&[u8]>) {
         out.put_bytes_or_null(value);
     }
 
-    /// The cells since the last call make up a row.
+    /// Completes the current row.
     #[inline]
     pub fn end_row(&mut self) {
         self.rows += 1;
     }
 
-    /// Rows so far.
+    /// Returns the number of completed rows.
     pub fn rows(&self) -> u32 {
         self.rows
     }
@@ -70,32 +71,32 @@ impl RowsEncoder {
         let mut bytes = Vec::with_capacity(4 + state.len());
         bytes.put_bytes_or_null(Some(state));
         insert(out, start + self.paging_state_at, &bytes);
-        // The bit stands in the lowest byte of the big-endian flags.
+        // The flag is in the lowest byte of the big-endian flags.
         if let Some(flags) = out.get_mut(start + self.flags_at + 3) {
             *flags |= bit::HAS_MORE_PAGES as u8;
         }
     }
 }
 
-/// Rows as a client decodes them.
+/// A decoded ROWS result.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Rows {
-    /// The description of the columns.
+    /// The result metadata.
     pub metadata: RowsMetadata,
     count: usize,
-    /// All cells, checked.
+    /// The validated, encoded cells.
     cells: Bytes,
 }
 
 impl Rows {
-    /// `shared` is what `reader` reads, if it can be shared.
+    /// Decodes rows. If `shared` is the buffer behind `reader`, the cells are not copied.
     pub(super) fn read(reader: &mut Reader<'_>, shared: Option<&Bytes>) -> Result<Self> {
         let metadata = RowsMetadata::read(reader)?;
         let count = reader.u32_be()? as usize;
         let rest = reader.rest();
         let columns = metadata.column_count;
-        // A cell has four bytes at least, so a count that is too large ends soon; rows without
-        // columns have none, and would not.
+        // Each cell takes at least four bytes, so an inflated count soon fails. Rows without
+        // columns take no bytes and need an explicit check.
         if columns == 0 && count > 0 {
             return Err(WireError::malformed(format!("{count} rows without columns")));
         }
@@ -104,27 +105,26 @@ impl Rows {
         }
         let cells = rest.get(..rest.len() - reader.remaining()).unwrap_or_default();
         let cells =
-            shared.map_or_else(|| Bytes::copy_from_slice(cells), |all| all.slice_ref(cells));
+            shared.map_or_else(|| Bytes::copy_from_slice(cells), |buffer| buffer.slice_ref(cells));
         Ok(Rows { metadata, count, cells })
     }
 
-    /// The description of the columns, how many rows there are, and their cells as \[bytes\], row
-    /// by row, checked.
+    /// Returns the metadata, the row count and the validated cells, as \[bytes\] in row order.
     pub fn into_parts(self) -> (RowsMetadata, usize, Bytes) {
         (self.metadata, self.count, self.cells)
     }
 
-    /// How many rows there are.
+    /// Returns the number of rows.
     pub fn len(&self) -> usize {
         self.count
     }
 
-    /// Whether there are none.
+    /// Returns whether there are no rows.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// The rows; each has one value a column, none for null.
+    /// Iterates over the rows. Each has one value per column; `None` is null.
     pub fn iter(&self) -> impl Iterator<Item = Vec<Option<&[u8]>>> {
         let mut reader = Reader::new(&self.cells);
         let columns = self.metadata.column_count;
@@ -137,7 +137,7 @@ impl Rows {
         let columns = self.metadata.columns.as_deref();
         let mut encoded = EncodedColumns::new(columns.unwrap_or_default(), version);
         if columns.is_none() {
-            encoded = encoded.of_unknown(self.metadata.column_count);
+            encoded = encoded.with_count(self.metadata.column_count);
         }
         let id = self.metadata.new_metadata_id.as_deref();
         let start = out.len();

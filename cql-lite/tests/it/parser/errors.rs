@@ -1,4 +1,4 @@
-//! What is refused, and with which words.
+//! Syntax errors and their messages.
 #![expect(clippy::panic, reason = "a test fails by panicking")]
 
 use cql_lite::parse;
@@ -6,13 +6,13 @@ use cql_lite::parser::{NESTING_MAX, SyntaxError};
 
 fn error(text: &str) -> SyntaxError {
     match parse(text) {
-        Ok(statement) => panic!("{text} was read as {statement}"),
+        Ok(statement) => panic!("{text} was parsed as {statement}"),
         Err(error) => error,
     }
 }
 
 #[test]
-fn messages_are_those_that_cassandra_gives() {
+fn messages_match_cassandra() {
     let mut lines =
         include_str!("errors.txt").lines().filter(|line| !line.starts_with('#')).peekable();
     let (mut count, mut failures) = (0, String::new());
@@ -32,14 +32,14 @@ fn messages_are_those_that_cassandra_gives() {
 }
 
 #[test]
-fn an_empty_text_is_no_statement() {
+fn empty_input_is_an_error() {
     for text in ["", " \n", "-- only a remark", "/* and */ // nothing"] {
         assert_eq!(error(text).message, "line 0:-1 no viable alternative at input '<EOF>'");
     }
 }
 
 #[test]
-fn lines_count_from_one_and_snippets_have_none() {
+fn lines_are_one_based_and_snippets_omit_newlines() {
     let error = error("SELECT *\nFROM t\n  WHERE a\r\n\t= 1 OR b = 2");
     assert_eq!((error.line, error.column), (4, 5));
     assert_eq!(error.near.as_deref(), Some("OR"));
@@ -51,14 +51,14 @@ fn lines_count_from_one_and_snippets_have_none() {
 }
 
 #[test]
-fn columns_count_as_java_counts_characters() {
+fn columns_count_utf16_code_units() {
     let error = error("SELECT '🙂é', FROM t");
     assert_eq!((error.line, error.column), (1, 14));
     assert!(error.message.starts_with("line 1:14 "), "{error}");
 }
 
 #[test]
-fn fields_tell_what_was_expected_and_where_the_text_ended() {
+fn errors_report_expected_token_and_position() {
     let missing = error("SELECT a b");
     assert_eq!(missing.expected.as_deref(), Some("K_FROM"));
     assert_eq!(missing.near.as_deref(), Some("b"));
@@ -71,15 +71,15 @@ fn fields_tell_what_was_expected_and_where_the_text_ended() {
 }
 
 #[test]
-fn the_first_trouble_in_the_text_is_told() {
-    // The unclosed quote comes later than the word that no rule goes on with.
+fn first_error_is_reported() {
+    // The unknown keyword precedes the unclosed quote.
     assert!(error("SELEC 'x").message.contains("'SELEC'"));
     assert!(error("SELECT a FROM 'x").message.contains("mismatched character"));
     assert!(error("UPDATE t SET a = 1, a = 2 WHERE").message.contains("Multiple"));
 }
 
 #[test]
-fn long_texts_are_not_quoted_in_full() {
+fn long_input_is_truncated_in_errors() {
     let long = "日".repeat(100_000);
     for text in [
         format!("SELECT a FROM '{long}'"),
@@ -92,12 +92,12 @@ fn long_texts_are_not_quoted_in_full() {
     }
 }
 
-/// `open` and `close` around `inner`, `depth` times.
+/// Wraps `inner` in `open` and `close`, `depth` times.
 fn nest(open: &str, inner: &str, close: &str, depth: usize) -> String {
     format!("{}{inner}{}", open.repeat(depth), close.repeat(depth))
 }
 
-/// Statements with something nested to a given depth.
+/// Returns statements that each nest one construct to `depth`.
 fn nested(depth: usize) -> Vec<String> {
     let value =
         |open, close| format!("INSERT INTO t (a) VALUES ({})", nest(open, "1", close, depth));
@@ -138,13 +138,13 @@ fn deep_nesting_is_an_error() {
         for text in nested(depth) {
             let message = error(&text).message;
             let start: String = text.chars().take(40).collect();
-            let told = message.ends_with("nested too deeply (more than 128 levels)");
-            assert!(told, "{start}: {message}");
+            let is_depth_error = message.ends_with("nested too deeply (more than 128 levels)");
+            assert!(is_depth_error, "{start}: {message}");
         }
     }
 }
 
-/// Statements with so many operators, or steps into a value, in a row.
+/// Returns statements with a chain of `length` operators or subscripts.
 fn chained(length: usize) -> Vec<String> {
     let select = |link: &str| format!("SELECT a{} FROM t", link.repeat(length));
     let value = |link: &str| format!("INSERT INTO t (a) VALUES (1{})", link.repeat(length));
@@ -164,8 +164,8 @@ fn chained(length: usize) -> Vec<String> {
 }
 
 #[test]
-fn a_chain_nests_as_deep_as_it_is_long() {
-    // The chain is on the first level, and what stands between brackets on one of its own.
+fn chain_length_counts_as_depth() {
+    // The chain starts at level one, and a bracketed operand adds another level.
     for text in chained(NESTING_MAX - 2) {
         let printed = parse(&text).unwrap().to_string();
         assert_eq!(parse(&printed).unwrap().to_string(), printed);
@@ -174,14 +174,14 @@ fn a_chain_nests_as_deep_as_it_is_long() {
         for text in chained(length) {
             let message = error(&text).message;
             let start: String = text.chars().take(40).collect();
-            let told = message.ends_with("nested too deeply (more than 128 levels)");
-            assert!(told, "{start}: {message}");
+            let is_depth_error = message.ends_with("nested too deeply (more than 128 levels)");
+            assert!(is_depth_error, "{start}: {message}");
         }
     }
 }
 
 #[test]
-fn chains_inside_of_one_another_are_as_deep_as_all_of_them() {
+fn nested_chain_depths_add_up() {
     let half = NESTING_MAX / 2 - 1;
     let chain = |inner: usize, outer: usize| {
         format!("SELECT (a{}){} FROM t", " + a".repeat(inner), " * a".repeat(outer))
@@ -189,13 +189,13 @@ fn chains_inside_of_one_another_are_as_deep_as_all_of_them() {
     assert!(parse(&chain(half, half)).is_ok());
     assert!(parse(&chain(half + 1, half)).is_err());
     assert!(parse(&chain(half, half + 1)).is_err());
-    // Side by side they are not.
+    // Sibling chains do not add up.
     let list = vec![format!("1{}", " + 1".repeat(half)); 1000].join(", ");
     assert!(parse(&format!("INSERT INTO t (a) VALUES ([{list}])")).is_ok());
 }
 
 #[test]
-fn nesting_that_somebody_could_mean_is_not() {
+fn moderate_nesting_is_accepted() {
     for text in nested(NESTING_MAX / 4) {
         let printed = parse(&text).unwrap().to_string();
         assert_eq!(parse(&printed).unwrap().to_string(), printed);

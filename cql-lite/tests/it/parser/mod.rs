@@ -1,8 +1,8 @@
-//! The parser and the printer.
+//! Parser and printer tests.
 
 mod errors;
 mod generate;
-mod hostile;
+mod robustness;
 mod roundtrip;
 mod script;
 mod statements;
@@ -10,7 +10,7 @@ mod tree;
 
 use cql_lite::ast::{Literal, LiteralKind, Position};
 
-/// A string literal from nowhere in particular.
+/// Builds a string literal with a dummy position.
 fn string_literal(text: &str) -> Literal {
     Literal { kind: LiteralKind::String, text: text.to_owned(), position: Position::START }
 }

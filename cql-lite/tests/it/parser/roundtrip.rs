@@ -1,4 +1,4 @@
-//! What the printer writes of any tree parses back to an equal one.
+//! Any printed syntax tree parses back to an equal tree.
 
 use std::fmt;
 
@@ -8,7 +8,7 @@ use proptest::prelude::*;
 
 use super::generate::Generator;
 
-/// A statement that a failing test shows as CQL, not as a page of nodes.
+/// A statement whose `Debug` output is CQL, for readable test failures.
 pub(super) struct Generated(pub(super) Statement);
 
 impl fmt::Debug for Generated {
@@ -27,10 +27,10 @@ proptest! {
         ..ProptestConfig::default() })]
 
     #[test]
-    fn printed_statements_parse_back_equal(Generated(statement) in generated()) {
+    fn printed_statements_round_trip(Generated(statement) in generated()) {
         let printed = statement.to_string();
         match parse(&printed) {
-            Ok(again) => prop_assert!(again == statement, "read back as\n  {}", again),
+            Ok(reparsed) => prop_assert!(reparsed == statement, "read back as\n  {}", reparsed),
             Err(error) => prop_assert!(false, "{}", error),
         }
         let markers = statement.bind_markers();

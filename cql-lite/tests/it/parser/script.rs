@@ -1,4 +1,4 @@
-//! Many statements in one text.
+//! Multi-statement scripts.
 
 use cql_lite::ast::Statement;
 use cql_lite::parser::{parse_statements, split_statements};
@@ -14,7 +14,7 @@ SELECT \"a;b\" FROM t -- last; one
 ";
 
 #[test]
-fn a_script_is_read_statement_by_statement() {
+fn script_parses_into_statements() {
     let statements = parse_statements(SCRIPT).unwrap();
     let texts: Vec<&str> = statements.iter().map(|statement| statement.text).collect();
     assert_eq!(
@@ -38,7 +38,7 @@ fn a_script_is_read_statement_by_statement() {
 }
 
 #[test]
-fn an_error_in_a_script_is_placed_in_the_whole_text() {
+fn error_position_is_relative_to_script() {
     let error = parse_statements("USE a;\nUSE b;\n  USE 1;\nUSE c;").unwrap_err();
     assert_eq!((error.line, error.column), (3, 6));
     let error = parse_statements("USE a USE b").unwrap_err();
@@ -51,7 +51,7 @@ fn an_error_in_a_script_is_placed_in_the_whole_text() {
 }
 
 #[test]
-fn a_text_is_cut_at_semicolons_that_end_statements() {
+fn split_only_at_terminating_semicolons() {
     let split = split_statements(SCRIPT);
     assert_eq!(split.complete.len(), 3);
     assert_eq!(split.rest, "SELECT \"a;b\" FROM t");
@@ -62,7 +62,7 @@ fn a_text_is_cut_at_semicolons_that_end_statements() {
 }
 
 #[test]
-fn what_is_not_complete_is_the_rest() {
+fn incomplete_statement_is_returned_as_rest() {
     for (text, complete, rest) in [
         ("", 0, ""),
         (" ;; -- nothing", 0, ""),

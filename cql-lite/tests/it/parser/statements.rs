@@ -1,9 +1,9 @@
-//! Statements that must parse, taken from every corner of the grammar; what the printer makes of
-//! each must parse back to an equal tree.
+//! A corpus of valid statements covering the whole grammar. Each must parse and round-trip through
+//! the printer.
 
 use cql_lite::parse;
 
-const TABLES: [&str; 6] = [
+const CORPUS: [&str; 6] = [
     include_str!("statements/drivers.cql"),
     include_str!("statements/select.cql"),
     include_str!("statements/modify.cql"),
@@ -12,18 +12,18 @@ const TABLES: [&str; 6] = [
     include_str!("statements/auth.cql"),
 ];
 
-/// Every statement of the tables: one a line; lines that begin with `#` say what follows.
+/// Returns every statement in the corpus. There is one per line, and `#` starts a comment line.
 pub(super) fn all() -> impl Iterator<Item = &'static str> {
-    let lines = TABLES.into_iter().flat_map(str::lines).map(str::trim);
+    let lines = CORPUS.into_iter().flat_map(str::lines).map(str::trim);
     lines.filter(|line| !line.is_empty() && !line.starts_with('#'))
 }
 
 fn check(text: &str) -> Result<(), String> {
     let statement = parse(text).map_err(|error| error.to_string())?;
     let printed = statement.to_string();
-    let again = parse(&printed).map_err(|error| format!("{printed}\n  {error}"))?;
-    if statement != again || printed != again.to_string() {
-        return Err(format!("{printed}\n  {again}"));
+    let reparsed = parse(&printed).map_err(|error| format!("{printed}\n  {error}"))?;
+    if statement != reparsed || printed != reparsed.to_string() {
+        return Err(format!("{printed}\n  {reparsed}"));
     }
     let markers = statement.bind_markers();
     if !markers.iter().enumerate().all(|(index, marker)| marker.index == index) {
@@ -33,7 +33,7 @@ fn check(text: &str) -> Result<(), String> {
 }
 
 #[test]
-fn every_statement_parses_and_prints_back() {
+fn corpus_round_trips() {
     let failures: Vec<String> = all()
         .filter_map(|text| check(text).err().map(|error| format!("{text}\n  {error}")))
         .collect();

@@ -1,4 +1,4 @@
-//! What the tree says of a statement: names, constants, markers, positions.
+//! Syntax tree contents: names, constants, bind markers and positions.
 #![expect(clippy::panic, reason = "a test fails by panicking")]
 
 use cql_lite::ast::{
@@ -7,18 +7,18 @@ use cql_lite::ast::{
 };
 use cql_lite::parse;
 
-/// The term that a statement inserts.
+/// Parses `text` as the value of an INSERT.
 fn value(text: &str) -> Term {
     let statement = parse(&format!("INSERT INTO t (a) VALUES ({text})")).unwrap();
-    let Statement::Insert(insert) = statement else { panic!("no INSERT") };
-    let InsertSource::Values { mut values, .. } = insert.source else { panic!("no VALUES") };
+    let Statement::Insert(insert) = statement else { panic!("expected INSERT") };
+    let InsertSource::Values { mut values, .. } = insert.source else { panic!("expected VALUES") };
     values.remove(0)
 }
 
 fn literal(text: &str) -> (LiteralKind, String) {
     match value(text) {
         Term::Literal(literal) => (literal.kind, literal.text),
-        other => panic!("{other} is no literal"),
+        other => panic!("{other} is not a literal"),
     }
 }
 
@@ -54,16 +54,16 @@ fn constants_keep_their_text() {
 
 #[test]
 fn names_are_folded_unless_quoted() {
-    let Ok(Statement::Use(name)) = parse("USE MyKeyspace") else { panic!("no USE") };
+    let Ok(Statement::Use(name)) = parse("USE MyKeyspace") else { panic!("expected USE") };
     assert_eq!((name.as_str(), name.quoted), ("mykeyspace", false));
-    let Ok(Statement::Use(name)) = parse("USE \"My\"\"Ks\"") else { panic!("no USE") };
+    let Ok(Statement::Use(name)) = parse("USE \"My\"\"Ks\"") else { panic!("expected USE") };
     assert_eq!((name.as_str(), name.quoted), ("My\"Ks", true));
-    let Ok(Statement::Use(name)) = parse("USE TYPE") else { panic!("no USE") };
+    let Ok(Statement::Use(name)) = parse("USE TYPE") else { panic!("expected USE") };
     assert_eq!((name.as_str(), name.quoted), ("type", false));
 }
 
 #[test]
-fn made_names_are_quoted_where_they_must_be() {
+fn constructed_identifiers_are_quoted_when_needed() {
     for (name, printed) in [
         ("a_1", "a_1"),
         ("key", "key"),
@@ -80,7 +80,7 @@ fn made_names_are_quoted_where_they_must_be() {
 }
 
 #[test]
-fn terms_are_what_they_look_like() {
+fn terms_parse_to_expected_variants() {
     assert!(matches!(value("{}"), Term::Set(set) if set.elements.is_empty()));
     assert!(matches!(value("[]"), Term::List(list) if list.elements.is_empty()));
     assert!(matches!(value("(1)"), Term::Tuple(tuple) if tuple.elements.len() == 1));
@@ -93,7 +93,7 @@ fn terms_are_what_they_look_like() {
     assert!(matches!(value("-5"), Term::Literal(_)));
     assert!(matches!(value("uuid()"), Term::Function(_)));
     assert!(matches!(value("null"), Term::Null(_)));
-    let Term::Arithmetic(sum) = value("1 + 2 * 3 - 4") else { panic!("no sum") };
+    let Term::Arithmetic(sum) = value("1 + 2 * 3 - 4") else { panic!("expected arithmetic") };
     assert!(matches!(*sum.first, Term::Literal(_)));
     assert_eq!(sum.rest.len(), 2);
     assert!(matches!(&sum.rest[0].operand, Term::Arithmetic(product) if product.rest.len() == 1));
@@ -103,7 +103,7 @@ fn terms_are_what_they_look_like() {
 fn subtracting_without_a_space_adds_a_negative_number() {
     let text = "UPDATE t SET c = c -1, d = d - 1, e = e-1, f -= 1 WHERE k = 1";
     let statement = parse(text).unwrap();
-    let Statement::Update(update) = statement else { panic!("no UPDATE") };
+    let Statement::Update(update) = statement else { panic!("expected UPDATE") };
     let adds: Vec<bool> = update
         .assignments
         .iter()
@@ -113,7 +113,7 @@ fn subtracting_without_a_space_adds_a_negative_number() {
 }
 
 #[test]
-fn markers_come_in_the_order_of_the_text() {
+fn markers_are_numbered_in_text_order() {
     let statement = parse(
         "BEGIN BATCH USING TTL :t UPDATE t USING TIMESTAMP ? SET m[?] = :\"V\" WHERE k IN ? \
          IF l[?] IN (?, :b); INSERT INTO t JSON ? USING TTL ?; \
@@ -132,20 +132,20 @@ fn markers_come_in_the_order_of_the_text() {
 }
 
 #[test]
-fn trying_a_type_hint_does_not_count_markers_twice() {
+fn type_hint_backtracking_does_not_duplicate_markers() {
     let statement = parse("SELECT (f)[?], ('x', ?), (g) FROM t WHERE a = (h(?), ?)").unwrap();
     let indexes: Vec<usize> = statement.bind_markers().iter().map(|marker| marker.index).collect();
     assert_eq!(indexes, [0, 1, 2, 3]);
 }
 
 #[test]
-fn nodes_know_where_they_stand() {
+fn nodes_record_positions() {
     let statement = parse("SELECT a,\n  ttl(b) FROM ks.t\nWHERE 'é' = 1").unwrap_err();
     assert_eq!((statement.line, statement.column), (3, 6));
     let text = "SELECT a,\n  ttl(b) FROM ks.t\nWHERE c = 'é' AND token(d) > ?";
     let statement = parse(text).unwrap();
-    let Statement::Select(select) = statement else { panic!("no SELECT") };
-    let Selection::List(list) = &select.selection else { panic!("no list") };
+    let Statement::Select(select) = statement else { panic!("expected SELECT") };
+    let Selection::List(list) = &select.selection else { panic!("expected a selector list") };
     let selected: Vec<_> =
         list.iter().map(|selected| line_and_column(selected.selector.position())).collect();
     assert_eq!(selected, [(1, 7), (2, 2)]);
@@ -157,19 +157,19 @@ fn nodes_know_where_they_stand() {
     let Relation::Predicate { predicate: Predicate::Compare { value, .. }, .. } =
         &select.relations[1]
     else {
-        panic!("no comparison")
+        panic!("expected a comparison")
     };
     assert_eq!(line_and_column(value.position()), (3, 29));
 }
 
 #[test]
-fn positions_do_not_make_trees_unequal() {
+fn equality_ignores_positions() {
     assert_eq!(parse("SELECT a FROM t"), parse("select\n  a\nfrom\n  t;"));
     assert_ne!(parse("SELECT a FROM t"), parse("SELECT b FROM t"));
 }
 
 #[test]
-fn words_with_two_meanings_are_read_as_cassandra_reads_them() {
+fn ambiguous_keywords_parse_like_cassandra() {
     let selector = |text: &str| match parse(text) {
         Ok(Statement::Select(select)) => match select.selection {
             Selection::List(mut list) => (select.json, select.distinct, list.remove(0).selector),

@@ -1,25 +1,25 @@
-//! The worker that makes committed entries real, one after the other, and publishes the states
-//! that they lead to. It may wait for the disk for long, as a flush before a TRUNCATE does.
+//! The applier worker: applies committed entries in order and publishes the resulting states. It
+//! may block on disk I/O for a long time, for example for the flush before a TRUNCATE.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use helenus_platform::channel::Sender;
 
-use super::group::{Input, ROOM_RETRY};
+use super::raft_driver::{DISK_FULL_RETRY_INTERVAL, Input};
 use super::{Applier, Inner, locked};
 use crate::change::{ProposalId, decode_payload};
 use crate::raft::{Entry, Message, Snapshot};
 use crate::state::{ClusterState, schema_changes};
 use helenus_common::error::{Error, Result};
 
-/// What the applier is given to do.
-pub(super) enum Apply {
-    /// A committed entry, the next one.
+/// A work item for the applier.
+pub(super) enum ApplyTask {
+    /// The next committed entry.
     Entry(Entry),
-    /// A state in place of entries that the leader has no more.
+    /// A snapshot that replaces entries the leader has compacted.
     Snapshot(Snapshot),
-    /// What comes before a proposal of this node's own.
+    /// Preparation for a local proposal.
     Prepare {
         before: Arc<ClusterState>,
         changes: Vec<helenus_schema::Change>,
@@ -28,85 +28,88 @@ pub(super) enum Apply {
     },
 }
 
-/// Whether what a message brings is of a version that this program reads. What it cannot read it
-/// must not keep.
-pub(super) fn check_readable(message: &Message) -> Result<()> {
+/// Checks that this build can decode the message's entries or snapshot. Undecodable data must never
+/// be persisted.
+pub(super) fn check_decodable(message: &Message) -> Result<()> {
     match message {
-        Message::Append { entries, .. } => {
+        Message::AppendEntries { entries, .. } => {
             let payloads = entries.iter().filter(|entry| !entry.payload.is_empty());
             payloads.map(|entry| decode_payload(&entry.payload)).try_for_each(|read| read.map(drop))
         }
-        Message::Snapshot { snapshot, .. } => {
+        Message::InstallSnapshot { snapshot, .. } => {
             ClusterState::decode(&snapshot.state, snapshot.index).map(drop)
         }
-        Message::Vote { .. } | Message::VoteReply { .. } | Message::AppendReply { .. } => Ok(()),
+        Message::RequestVote { .. }
+        | Message::RequestVoteResponse { .. }
+        | Message::AppendEntriesResponse { .. } => Ok(()),
     }
 }
 
 pub(super) async fn run(inner: Arc<Inner>, applier: Arc<dyn Applier>) {
-    // Whose preparation has been done here: only the newest proposal of this node counts.
+    // The proposal already prepared on this node. Only the latest local proposal matters.
     let mut prepared = ProposalId::default();
     loop {
-        let epoch = inner.to_apply_filled.epoch();
+        let seen = inner.apply_signal.epoch();
         if inner.is_stopping() {
             return;
         }
-        let next = locked(&inner.to_apply).pop_front();
-        let done = match next {
+        let next = locked(&inner.apply_queue).pop_front();
+        let result = match next {
             None => {
-                inner.to_apply_filled.wait_past(epoch).await;
+                inner.apply_signal.wait_past(seen).await;
                 continue;
             }
-            Some(Apply::Prepare { before, changes, id, reply }) => {
-                let done = applier.prepare(&before, &changes);
-                if done.is_ok() {
+            Some(ApplyTask::Prepare { before, changes, id, reply }) => {
+                let result = applier.prepare(&before, &changes);
+                if result.is_ok() {
                     prepared = id;
                 }
-                drop(reply.try_send(done));
+                drop(reply.try_send(result));
                 continue;
             }
-            Some(next) => inner.apply_with_room(applier.as_ref(), &next, &prepared).await,
+            Some(next) => inner.apply_with_retry(applier.as_ref(), &next, &prepared).await,
         };
-        if let Err(error) = done {
-            // Committed, but not in force: planning on would be against a state that is not so.
+        if let Err(error) = result {
+            // The entry is committed but not applied, so further changes would be planned against a
+            // stale state.
             inner.fail(error);
             return;
         }
-        inner.moved.notify_all();
-        if let Ok((_, inbox)) = inner.running() {
-            // A full inbox has the group look all the same.
+        inner.changed.notify_all();
+        if let Ok((_, inbox)) = inner.context() {
+            // If the inbox is full, the driver wakes up anyway.
             drop(inbox.try_send(Input::Applied));
         }
     }
 }
 
 impl Inner {
-    /// Applies what is committed; if the disk is full, as soon as there is room.
-    async fn apply_with_room(
+    /// Applies a committed entry or snapshot, retrying while the disk is full.
+    async fn apply_with_retry(
         &self,
         applier: &dyn Applier,
-        next: &Apply,
+        next: &ApplyTask,
         prepared: &ProposalId,
     ) -> Result<()> {
-        let mut is_again = false;
+        let mut is_retry = false;
         loop {
-            let done = match next {
-                Apply::Entry(entry) => self.apply_entry(applier, entry, prepared, is_again),
-                Apply::Snapshot(snapshot) => self.apply_snapshot(applier, snapshot),
-                Apply::Prepare { .. } => Ok(()),
+            let result = match next {
+                ApplyTask::Entry(entry) => self.apply_entry(applier, entry, prepared, is_retry),
+                ApplyTask::Snapshot(snapshot) => self.apply_snapshot(applier, snapshot),
+                ApplyTask::Prepare { .. } => Ok(()),
             };
-            let awaits_room = done.is_err() && applier.waits_for_room();
-            self.change_awaits_room.store(awaits_room, Ordering::Relaxed);
-            let Err(error) = &done else { return done };
-            if !awaits_room {
-                return done;
+            let disk_full = result.is_err() && applier.is_disk_full();
+            self.apply_disk_full.store(disk_full, Ordering::Relaxed);
+            let Err(error) = &result else { return result };
+            if !disk_full {
+                return result;
             }
-            if !std::mem::replace(&mut is_again, true) {
-                tracing::warn!(%error, "a change of the schema waits until there is room on the disk");
+            if !std::mem::replace(&mut is_retry, true) {
+                tracing::warn!(%error, "disk full, schema change is waiting for space");
             }
-            // Not running means that the node stops: the next start applies it.
-            let Ok((running, _)) = self.running() else { return done };
-            running.runtime.sleep(ROOM_RETRY).await;
+            // The node is stopping; the next start applies the change.
+            let Ok((context, _)) = self.context() else { return result };
+            context.runtime.sleep(DISK_FULL_RETRY_INTERVAL).await;
         }
     }
 
@@ -115,34 +118,34 @@ impl Inner {
         applier: &dyn Applier,
         entry: &Entry,
         prepared: &ProposalId,
-        is_again: bool,
+        is_retry: bool,
     ) -> Result<()> {
-        let _applying = locked(&self.applying);
+        let _applying = locked(&self.apply_lock);
         let before = self.state.load_full();
-        if entry.index != before.version + 1 {
+        if entry.index != before.epoch + 1 {
             return Err(Error::server(format!(
-                "metadata log: entry {} came after version {}",
-                entry.index, before.version
+                "metadata log: entry {} does not follow epoch {}",
+                entry.index, before.epoch
             )));
         }
-        let (after, changes) = before.after(entry)?;
-        let of_schema = schema_changes(&changes);
-        if !of_schema.is_empty()
-            && !is_again
-            && after.version_of(prepared) != Some(entry.index)
-            && let Err(error) = applier.prepare(&before, &of_schema)
+        let (after, changes) = before.apply_entry(entry)?;
+        let schema_delta = schema_changes(&changes);
+        if !schema_delta.is_empty()
+            && !is_retry
+            && after.commit_epoch_of(prepared) != Some(entry.index)
+            && let Err(error) = applier.prepare(&before, &schema_delta)
         {
-            tracing::warn!(%error, "a change that is decided could not be prepared for here");
+            tracing::warn!(%error, "failed to prepare committed change");
         }
         if !changes.is_empty() {
-            applier.apply(&before, &after, &of_schema)?;
+            applier.apply(&before, &after, &schema_delta)?;
         }
         self.publish(applier, &before, after);
         Ok(())
     }
 
     fn apply_snapshot(&self, applier: &dyn Applier, snapshot: &Snapshot) -> Result<()> {
-        let _applying = locked(&self.applying);
+        let _applying = locked(&self.apply_lock);
         let before = self.state.load_full();
         let after = ClusterState::decode(&snapshot.state, snapshot.index)?;
         applier.apply(&before, &after, &after.schema_changes_since(&before))?;
@@ -152,10 +155,10 @@ impl Inner {
 
     fn publish(&self, applier: &dyn Applier, before: &ClusterState, after: ClusterState) {
         if after.schema.version != before.schema.version {
-            self.counts.schema_changed_at(self.clock.monotonic());
+            self.counters.record_schema_change(self.clock.monotonic());
         }
         let after = Arc::new(after);
         self.state.store(after.clone());
-        applier.published(before, &after);
+        applier.on_published(before, &after);
     }
 }

@@ -1,5 +1,5 @@
-//! Joining and leaving. A node with an empty directory asks any member; that one has it taken in,
-//! with tokens of its own, and from then on the leader sends it the log.
+//! Joining and leaving. A node with an empty data directory sends a join request to any member,
+//! which registers it and allocates its tokens. The leader then replicates the log to it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -7,114 +7,129 @@ use std::time::Duration;
 
 use helenus_platform::runtime::Runtime;
 
-use super::{Changed, Inner, Metadata};
+use super::{ChangeOutcome, Inner, Metadata};
 use crate::change::Change;
 use crate::identity::TOKENS_DEFAULT;
 use crate::members::{Member, MemberState};
 use crate::ring::{MEMBERS_MAX, allocate_tokens};
 use crate::state::ClusterState;
-use crate::transport::{MemberAddress, MetadataTransport, Reply, Request, RequestBody};
-use crate::wait::within;
+use crate::transport::{MemberAddress, MetadataTransport, Request, RequestBody, Response};
+use crate::wait::with_timeout;
 use helenus_common::error::{Error, Result};
 
-/// How long a member may take to answer who wants to join.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// A node was taken in.
+/// The result of a successful join request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Joined {
-    /// The cluster that it belongs to now.
+pub struct JoinResponse {
+    /// The cluster that the node now belongs to.
     pub cluster_id: [u8; 16],
-    /// The version since which it does.
-    pub version: u64,
-    /// The node as the cluster knows it, with its tokens.
+    /// An epoch at which the node is a member.
+    pub epoch: u64,
+    /// The node's member record, including its tokens.
     pub member: Member,
 }
 
-/// Asks the member at `seed` to take a node in. Asking again is safe: who has been taken in is
-/// told so again, with the same tokens.
+/// Sends a join request to the member at `seed`. The request is idempotent: a registered node
+/// receives the same tokens again.
 ///
 /// # Errors
-/// The member cannot be reached, or refuses; the sentence says why.
+///
+/// Fails if the member is unreachable or rejects the request.
 pub async fn join(
     runtime: &Arc<dyn Runtime>,
     transport: &dyn MetadataTransport,
     seed: SocketAddr,
-    newcomer: &Member,
-) -> Result<Joined> {
+    candidate: &Member,
+) -> Result<JoinResponse> {
     let request = Request {
         cluster_id: [0; 16],
-        from: newcomer.host_id,
-        from_address: newcomer.internode_address,
+        from: candidate.host_id,
+        from_address: candidate.internode_address,
         to: [0; 16],
-        body: RequestBody::Join(newcomer.clone()),
+        body: RequestBody::Join(candidate.clone()),
     };
     let to = MemberAddress { host_id: None, address: seed };
-    let failed = |why: &dyn std::fmt::Display| {
-        Error::server(format!("cannot join the cluster by way of {seed}: {why}"))
+    let join_error = |reason: &dyn std::fmt::Display| {
+        Error::server(format!("cannot join the cluster through {seed}: {reason}"))
     };
     let call = transport.call(to, request.encode());
-    let reply = within(runtime, Some(JOIN_TIMEOUT), call).await;
-    let reply = reply.ok_or_else(|| failed(&"it does not answer"))?.map_err(|e| failed(&e))?;
-    match Reply::decode(&reply).map_err(|error| failed(&error))? {
-        Reply::Joined { cluster_id, version, member } => Ok(Joined { cluster_id, version, member }),
-        Reply::Refused(sentence) => Err(failed(&sentence)),
-        Reply::Left => Err(failed(
-            &"a node of this host id has left the cluster: it can join again with an empty directory",
+    let reply = with_timeout(runtime, Some(JOIN_TIMEOUT), call).await;
+    let reply =
+        reply.ok_or_else(|| join_error(&"request timed out"))?.map_err(|e| join_error(&e))?;
+    match Response::decode(&reply).map_err(|error| join_error(&error))? {
+        Response::Joined { cluster_id, epoch, member } => {
+            Ok(JoinResponse { cluster_id, epoch, member })
+        }
+        Response::Rejected(reason) => Err(join_error(&reason)),
+        Response::Left => Err(join_error(
+            &"a node with this host id has left the cluster: it can rejoin with an empty \
+                data directory",
         )),
-        _ => Err(failed(&"its answer makes no sense")),
+        _ => Err(join_error(&"unexpected response")),
     }
 }
 
 impl Metadata {
-    /// Raises a member to `state`, the next one in its life.
+    /// Moves a member to the lifecycle state `state`.
     ///
     /// # Errors
-    /// There is no such member, or its life does not go that way; and as for any change.
-    pub async fn set_member_state(&self, host: [u8; 16], state: MemberState) -> Result<Changed> {
+    ///
+    /// Fails if the member is unknown or the transition is invalid, or as [`Metadata::change`]
+    /// does.
+    pub async fn set_member_state(
+        &self,
+        host: [u8; 16],
+        state: MemberState,
+    ) -> Result<ChangeOutcome> {
         self.set_member_state_if(host, state, |_| Ok(())).await
     }
 
-    /// As [`Metadata::set_member_state`], if `may` says so of the state that it is decided by: others may
-    /// change theirs at the same moment.
+    /// Like [`Metadata::set_member_state`], but first checks `precondition` against the state that
+    /// the change is planned on, since other members may change state concurrently.
     pub async fn set_member_state_if(
         &self,
         host: [u8; 16],
         state: MemberState,
-        may: impl Fn(&ClusterState) -> Result<()> + Send,
-    ) -> Result<Changed> {
-        self.change(move |now| {
-            let Some(known) = now.members.get(&host) else {
-                return Err(Error::invalid("there is no member of that host id"));
+        precondition: impl Fn(&ClusterState) -> Result<()> + Send,
+    ) -> Result<ChangeOutcome> {
+        self.change(move |current| {
+            let Some(existing) = current.members.get(&host) else {
+                return Err(Error::invalid("no member has that host id"));
             };
-            if known.state == state {
+            if existing.state == state {
                 return Ok(Vec::new());
             }
-            may(now)?;
-            Ok(vec![Change::PutMember(next_member(now, known, state)?)])
+            precondition(current)?;
+            Ok(vec![Change::PutMember(transition_member(current, existing, state)?)])
         })
         .await
     }
 
-    /// Removes a member that is lost while it owns nothing: before it had its data, or after others
-    /// had taken it over.
+    /// Removes a dead member that owns no ranges: it never finished bootstrap, or its ranges have
+    /// already moved.
     ///
     /// # Errors
-    /// There is no such member, or it owns ranges; and as for any change.
-    pub async fn remove_lost(&self, host: [u8; 16]) -> Result<Changed> {
-        self.change(move |now| {
-            let Some(known) = now.members.get(&host) else {
-                return Err(Error::invalid("there is no member of that host id"));
+    ///
+    /// Fails if the member is unknown or owns ranges, or as [`Metadata::change`] does.
+    pub async fn remove_dead_member(&self, host: [u8; 16]) -> Result<ChangeOutcome> {
+        self.change(move |current| {
+            let Some(existing) = current.members.get(&host) else {
+                return Err(Error::invalid("no member has that host id"));
             };
-            match known.state {
+            match existing.state {
                 MemberState::Left => Ok(Vec::new()),
-                MemberState::Arriving | MemberState::Joining | MemberState::Released => {
-                    Ok(vec![Change::PutMember(next_member(now, known, MemberState::Left)?)])
+                MemberState::Registered | MemberState::Joining | MemberState::LeftRing => {
+                    Ok(vec![Change::PutMember(transition_member(
+                        current,
+                        existing,
+                        MemberState::Left,
+                    )?)])
                 }
                 MemberState::Normal | MemberState::Leaving => Err(Error::invalid(format!(
-                    "the node is {} and owns ranges: others cannot take them over from a node that is \
-                     down yet. Start it again, and decommission it there",
-                    known.state
+                    "the node is {} and owns ranges, and moving ranges away from a down \
+                     node is not supported yet: restart the node and decommission it",
+                    existing.state
                 ))),
             }
         })
@@ -122,35 +137,42 @@ impl Metadata {
     }
 }
 
-/// A member as it is in `state`, the next one in its life.
+/// Returns the member record after a transition to `state`.
 ///
 /// # Errors
-/// Its life does not go that way, or it cannot be spared yet.
-pub fn next_member(now: &ClusterState, known: &Member, state: MemberState) -> Result<Member> {
-    let goes = matches!(
-        (known.state, state),
-        (MemberState::Arriving, MemberState::Joining | MemberState::Left)
+///
+/// Fails if the transition is invalid or the cluster cannot yet do without the member.
+pub fn transition_member(
+    current: &ClusterState,
+    existing: &Member,
+    state: MemberState,
+) -> Result<Member> {
+    let is_valid = matches!(
+        (existing.state, state),
+        (MemberState::Registered, MemberState::Joining | MemberState::Left)
             | (MemberState::Joining, MemberState::Normal | MemberState::Left)
             | (MemberState::Normal, MemberState::Leaving | MemberState::Left)
-            | (MemberState::Leaving, MemberState::Normal | MemberState::Released)
-            | (MemberState::Released, MemberState::Left)
+            | (MemberState::Leaving, MemberState::Normal | MemberState::LeftRing)
+            | (MemberState::LeftRing, MemberState::Left)
     );
-    if !goes {
-        let was = known.state;
-        return Err(Error::invalid(format!("a member that is {was} cannot become {state}")));
+    if !is_valid {
+        let from = existing.state;
+        return Err(Error::invalid(format!(
+            "invalid member state transition from {from} to {state}"
+        )));
     }
-    let mut member = Member { state, ..Member::clone(known) };
-    if matches!(state, MemberState::Released | MemberState::Left) {
+    let mut member = Member { state, ..Member::clone(existing) };
+    if matches!(state, MemberState::LeftRing | MemberState::Left) {
         let is_other = |other: &&Arc<Member>| {
-            other.host_id != known.host_id && other.state == MemberState::Normal
+            other.host_id != existing.host_id && other.state == MemberState::Normal
         };
-        let mut others = now.members.present().filter(is_other).peekable();
+        let mut others = current.members.active().filter(is_other).peekable();
         if others.peek().is_none() {
             return Err(Error::invalid("the last member cannot leave"));
         }
-        if known.voter && !others.any(|other| other.voter) {
-            let what = "nobody else votes on the metadata yet; try again in a moment";
-            return Err(Error::invalid(what));
+        if existing.voter && !others.any(|other| other.voter) {
+            let message = "no other member is a metadata voter yet; retry shortly";
+            return Err(Error::invalid(message));
         }
     }
     if state == MemberState::Left {
@@ -161,82 +183,94 @@ pub fn next_member(now: &ClusterState, known: &Member, state: MemberState) -> Re
 }
 
 impl Inner {
-    /// Takes a node in, or refuses with a reason.
-    pub(super) async fn take_in(&self, cluster_id: [u8; 16], newcomer: Member) -> Result<Reply> {
-        let random = self.running()?.0.random.clone();
+    /// Registers a joining node, or fails with the reason for rejecting it.
+    pub(super) async fn register(
+        &self,
+        cluster_id: [u8; 16],
+        candidate: Member,
+    ) -> Result<Response> {
+        let random = self.context()?.0.random.clone();
         if cluster_id != [0; 16] && cluster_id != self.cluster_id {
             return Err(Error::invalid(
-                "the node belongs to another cluster; it can join with an empty directory",
+                "the node belongs to another cluster; it can join with an empty data \
+                 directory",
             ));
         }
-        let host = newcomer.host_id;
-        let draw = random.next_u64();
-        let liveness = self.running()?.0.liveness.clone();
-        let plan = move |now: &ClusterState| {
-            let address = newcomer.internode_address;
-            let is_there =
+        let host = candidate.host_id;
+        let token_seed = random.next_u64();
+        let liveness = self.context()?.0.liveness.clone();
+        let plan = move |current: &ClusterState| {
+            let address = candidate.internode_address;
+            let has_same_address =
                 |other: &&Arc<Member>| other.internode_address == address && other.host_id != host;
-            if let Some(other) = now.members.present().find(is_there)
+            if let Some(other) = current.members.active().find(has_same_address)
                 && liveness.is_up(&other.host_id)
             {
                 return Err(Error::invalid(format!(
-                    "host {} has the address {address} already",
+                    "host {} already has the address {address}",
                     uuid::Uuid::from_bytes(other.host_id)
                 )));
             }
-            if newcomer.feature_level < now.feature_level {
+            if candidate.feature_level < current.feature_level {
                 return Err(Error::invalid(format!(
-                    "the cluster is at feature level {}, and the node supports {}: use a newer \
-                     program",
-                    now.feature_level, newcomer.feature_level
+                    "the cluster is at feature level {}, but the node supports only {}: \
+                     use a newer release",
+                    current.feature_level, candidate.feature_level
                 )));
             }
-            if let Some(known) = now.members.get(&host) {
-                return taken_in_before(known, &newcomer, liveness.is_up(&host));
+            if let Some(existing) = current.members.get(&host) {
+                return handle_repeated_join(existing, &candidate, liveness.is_up(&host));
             }
-            if now.members.all().count() >= MEMBERS_MAX {
-                return Err(Error::invalid("the cluster has as many members as it can have"));
+            if current.members.all().count() >= MEMBERS_MAX {
+                return Err(Error::invalid(
+                    "the cluster has reached the maximum number of members",
+                ));
             }
-            let ring = now.members.full_ring().map_err(|error| Error::server(error.to_string()))?;
-            let tokens = allocate_tokens(&ring, &newcomer.on_ring(), TOKENS_DEFAULT, draw);
-            let state = MemberState::Arriving;
-            let member = Member { tokens, state, voter: false, ..newcomer.clone() };
+            let ring =
+                current.members.full_ring().map_err(|error| Error::server(error.to_string()))?;
+            let tokens =
+                allocate_tokens(&ring, &candidate.to_ring_member(), TOKENS_DEFAULT, token_seed);
+            let state = MemberState::Registered;
+            let member = Member { tokens, state, voter: false, ..candidate.clone() };
             Ok(vec![Change::PutMember(member)])
         };
-        // Not waiting for everybody: the newcomer itself is not there yet.
-        let changed = self.decided(plan).await?;
-        let member = changed.members.get(&host).map(|member| Member::clone(member));
-        let member = member.ok_or_else(|| Error::server("the node was not taken in"))?;
-        let (cluster_id, version) = (self.cluster_id, changed.version);
-        Ok(Reply::Joined { cluster_id, version, member })
+        // Wait for the local commit only: the joining node cannot acknowledge yet.
+        let state = self.commit(plan).await?;
+        let member = state.members.get(&host).map(|member| Member::clone(member));
+        let member = member.ok_or_else(|| Error::server("the node was not registered"))?;
+        let (cluster_id, epoch) = (self.cluster_id, state.epoch);
+        Ok(Response::Joined { cluster_id, epoch, member })
     }
 }
 
-/// What to do for a host id that is known.
-fn taken_in_before(known: &Member, newcomer: &Member, is_up: bool) -> Result<Vec<Change>> {
-    let same_place = known.internode_address == newcomer.internode_address;
-    let same_rack = (&known.data_center, &known.rack) == (&newcomer.data_center, &newcomer.rack);
-    match known.state {
+/// Plans the changes for a join request from a host id that is already registered.
+fn handle_repeated_join(existing: &Member, candidate: &Member, is_up: bool) -> Result<Vec<Change>> {
+    let same_address = existing.internode_address == candidate.internode_address;
+    let same_rack =
+        (&existing.data_center, &existing.rack) == (&candidate.data_center, &candidate.rack);
+    match existing.state {
         MemberState::Left => Err(Error::invalid(
-            "a node of this host id has left the cluster: it can join again with an empty \
-             directory",
+            "a node with this host id has left the cluster: it can rejoin with an empty \
+             data directory",
         )),
-        // It asks again because it has not heard our answer.
-        MemberState::Joining if same_place => Ok(Vec::new()),
-        MemberState::Arriving if same_place && same_rack => Ok(Vec::new()),
-        _ if is_up && !same_place => Err(Error::invalid(format!(
-            "a node of this host id is up at {}: two nodes must not have copies of one directory",
-            known.internode_address
+        // A retry after our response was lost.
+        MemberState::Joining if same_address => Ok(Vec::new()),
+        MemberState::Registered if same_address && same_rack => Ok(Vec::new()),
+        _ if is_up && !same_address => Err(Error::invalid(format!(
+            "a node with this host id is up at {}: two nodes must not run from copies of \
+             one data directory",
+            existing.internode_address
         ))),
-        // It went down before it knew that it had been taken in, and is elsewhere now.
-        MemberState::Arriving => {
-            let (tokens, state) = (known.tokens.clone(), known.state);
-            let member = Member { tokens, state, voter: known.voter, ..newcomer.clone() };
+        // It crashed before learning of its registration and restarted at another location.
+        MemberState::Registered => {
+            let (tokens, state) = (existing.tokens.clone(), existing.state);
+            let member = Member { tokens, state, voter: existing.voter, ..candidate.clone() };
             Ok(vec![Change::PutMember(member)])
         }
         _ => Err(Error::invalid(
-            "a node of this host id is a member and has lost its directory: join with an empty one, as \
-             a new node; `helenus removenode` removes the old one if it had not joined yet",
+            "a node with this host id is a member but has lost its data directory: join \
+             as a new node with an empty directory; `helenus removenode` removes the old \
+             member if it had not finished joining",
         )),
     }
 }
@@ -261,21 +295,21 @@ mod tests {
     }
 
     #[test]
-    fn who_went_down_before_it_knew_that_it_was_taken_in_may_come_from_another_address() {
-        let known = Member { state: MemberState::Arriving, ..member(1) };
+    fn registered_node_may_retry_join_from_new_address() {
+        let existing = Member { state: MemberState::Registered, ..member(1) };
         let moved = Member { tokens: Vec::new(), ..member(2) };
-        let moved = Member { host_id: known.host_id, ..moved };
-        let changes = taken_in_before(&known, &moved, false).unwrap();
-        let wanted = Member {
-            tokens: known.tokens.clone(),
-            state: MemberState::Arriving,
-            voter: known.voter,
+        let moved = Member { host_id: existing.host_id, ..moved };
+        let changes = handle_repeated_join(&existing, &moved, false).unwrap();
+        let expected = Member {
+            tokens: existing.tokens.clone(),
+            state: MemberState::Registered,
+            voter: existing.voter,
             ..moved.clone()
         };
-        assert_eq!(changes, [Change::PutMember(wanted)]);
-        assert_eq!(taken_in_before(&known, &known, false).unwrap(), []);
-        taken_in_before(&known, &moved, true).unwrap_err();
-        let normal = Member { state: MemberState::Normal, ..known };
-        taken_in_before(&normal, &moved, false).unwrap_err();
+        assert_eq!(changes, [Change::PutMember(expected)]);
+        assert_eq!(handle_repeated_join(&existing, &existing, false).unwrap(), []);
+        handle_repeated_join(&existing, &moved, true).unwrap_err();
+        let normal = Member { state: MemberState::Normal, ..existing };
+        handle_repeated_join(&normal, &moved, false).unwrap_err();
     }
 }

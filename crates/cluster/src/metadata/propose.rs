@@ -1,5 +1,5 @@
-//! How a change is made: planned against a state, proposed to the leader, planned again if
-//! something was faster, and waited for until every member that is up has applied it.
+//! Metadata changes: plan against a state, propose to the leader, replan on conflict, and wait
+//! until every live member has applied the result.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,145 +9,144 @@ use std::time::Duration;
 use bytes::Bytes;
 use helenus_platform::runtime::BoxFuture;
 
-use super::apply::Apply;
-use super::group::Input;
-use super::{Inner, Metadata, Running};
+use super::apply::ApplyTask;
+use super::raft_driver::Input;
+use super::{Inner, Metadata, MetadataContext};
 use crate::change::{Change, ProposalId, decode_payload, encode_payload};
 use crate::raft::{Config, ENTRY_BYTES_MAX, NodeId};
 use crate::state::{ClusterState, schema_changes};
-use crate::transport::{Reply, RequestBody};
-use crate::wait::{all, within};
+use crate::transport::{RequestBody, Response};
+use crate::wait::{join_all, with_timeout};
 use helenus_common::error::{Error, Result};
 
-/// How long a change may take to be decided.
-pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a change that is decided waits for members to apply it.
+/// Time allowed for a change to commit.
+pub(super) const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time allowed for members to apply a committed change.
 pub(super) const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a proposal may be on its way to the leader.
+/// Timeout for forwarding a proposal to the leader.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long to wait for news before proposing again.
-const RETRY: Duration = Duration::from_millis(200);
+/// Maximum wait for a new state before proposing again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A change that has been made.
+/// The outcome of a committed change.
 #[derive(Clone, Debug)]
-pub struct Changed {
-    /// The state after it, or the newest one if there was nothing to change.
+pub struct ChangeOutcome {
+    /// The state after the change, or the latest state if there was nothing to change.
     pub state: Arc<ClusterState>,
-    /// Members that are taken for up and have not confirmed that they have applied it.
-    pub behind: Vec<NodeId>,
-    /// Members that are taken for down, and were not waited for.
-    pub away: Vec<NodeId>,
+    /// Live members that have not acknowledged applying the change.
+    pub lagging: Vec<NodeId>,
+    /// Members that were down and not waited for.
+    pub down: Vec<NodeId>,
 }
 
-/// What is known of a member and a version.
+/// A member's progress in applying an epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Heard {
-    /// It has applied it.
+pub(super) enum AckStatus {
     Applied,
-    /// It is taken for down.
-    Away,
-    /// It is up, and has not applied it in time.
-    Behind,
+    Down,
+    /// The member is up but did not apply the epoch in time.
+    Lagging,
 }
 
-/// What became of a proposal.
-enum Proposed {
-    /// It is the entry of this index, unless that is replaced.
-    Taken,
-    /// Something else is next.
+enum ProposalOutcome {
+    /// Appended to the leader's log, but may still be overwritten.
+    Accepted,
+    /// Another entry took the index.
     Conflict,
-    /// It cannot be.
-    Refused(String),
-    /// There is nobody to propose to, or it is not known whether it arrived.
+    Rejected(String),
+    /// There is no known leader, or delivery is uncertain.
     Unknown,
 }
 
 impl Metadata {
-    /// Plans changes against the newest state, has them committed durably by a majority, and waits
-    /// until this node, and every member that is up, has applied them. Nothing planned means that
-    /// nothing is committed. `plan` is called again whenever something else was faster.
+    /// Plans changes against the latest state, commits them on a majority, and waits until this
+    /// node and every live member have applied them. An empty plan commits nothing. `plan` is
+    /// called again after every conflict.
     ///
     /// # Errors
-    /// Those of `plan`; and if the cluster could not decide in time, in which case the change may
-    /// still come.
+    ///
+    /// Returns errors from `plan`. Also fails if the change is not committed in time, in which case
+    /// it may still take effect.
     pub async fn change(
         &self,
         plan: impl FnMut(&ClusterState) -> Result<Vec<Change>> + Send,
-    ) -> Result<Changed> {
-        self.inner.change(plan, CHANGE_TIMEOUT, AGREEMENT_TIMEOUT).await
+    ) -> Result<ChangeOutcome> {
+        self.inner.change(plan, COMMIT_TIMEOUT, AGREEMENT_TIMEOUT).await
     }
 
-    /// As [`Metadata::change`], in another time: for what takes long to apply.
+    /// Like [`Metadata::change`] with a custom timeout, for changes that are slow to apply.
     ///
     /// # Errors
-    /// As there.
-    pub async fn change_within(
+    ///
+    /// See [`Metadata::change`].
+    pub async fn change_with_timeout(
         &self,
         timeout: Duration,
         plan: impl FnMut(&ClusterState) -> Result<Vec<Change>> + Send,
-    ) -> Result<Changed> {
+    ) -> Result<ChangeOutcome> {
         self.inner.change(plan, timeout, timeout).await
     }
 
-    /// The members that say now that they have applied `version`, which is as safe as their
-    /// `IDENTITY`: they will have it after a restart too. Takes some seconds if one is silent.
+    /// Returns the members that confirm having applied `epoch`. This is recorded in their
+    /// `IDENTITY` file, so it survives a restart. Takes a few seconds if a member is unresponsive.
     ///
     /// # Errors
-    /// The metadata is not running.
-    pub async fn applied_by(&self, version: u64) -> Result<BTreeSet<NodeId>> {
+    ///
+    /// Fails if the metadata service is not running.
+    pub async fn applied_by(&self, epoch: u64) -> Result<BTreeSet<NodeId>> {
         let (inner, state) = (&self.inner, self.state());
-        let (running, _) = inner.running()?;
-        let ask = |host: NodeId| async move {
+        let (context, _) = inner.context()?;
+        let query = |host: NodeId| async move {
             if host == inner.host_id {
-                return (inner.state.load().version >= version).then_some(host);
+                return (inner.state.load().epoch >= epoch).then_some(host);
             }
-            let body = RequestBody::Await { version };
-            let reply = inner.call(running, host, body, FORWARD_TIMEOUT).await;
-            matches!(reply, Some(Reply::Applied(applied)) if applied >= version).then_some(host)
+            let body = RequestBody::AwaitEpoch { epoch };
+            let reply = inner.call(context, host, body, FORWARD_TIMEOUT).await;
+            matches!(reply, Some(Response::Applied(applied)) if applied >= epoch).then_some(host)
         };
-        let asked = state
+        let queries = state
             .members
-            .present()
-            .map(|member| Box::pin(ask(member.host_id)) as BoxFuture<'_, Option<NodeId>>);
-        Ok(all(asked.collect()).await.into_iter().flatten().collect())
+            .active()
+            .map(|member| Box::pin(query(member.host_id)) as BoxFuture<'_, Option<NodeId>>);
+        Ok(join_all(queries.collect()).await.into_iter().flatten().collect())
     }
 }
 
-/// The entry that these changes are. What no node could read back must not become one: it would
-/// stop every member, and none could start again.
-fn payload(
+/// Encodes `changes` and verifies that they decode. An undecodable entry would stop every member
+/// and prevent it from restarting.
+fn checked_payload(
     id: &ProposalId,
     changes: &[Change],
-    of_schema: &[helenus_schema::Change],
+    schema_delta: &[helenus_schema::Change],
 ) -> Result<Vec<u8>> {
-    if !of_schema.iter().all(helenus_schema::Change::has_small_types) {
-        return Err(Error::invalid("the columns have too many types in their types"));
+    if !schema_delta.iter().all(helenus_schema::Change::has_encodable_types) {
+        return Err(Error::invalid("the column types contain too many nested types"));
     }
     let payload = encode_payload(id, changes);
     if payload.len() > ENTRY_BYTES_MAX {
         return Err(Error::invalid(format!(
-            "a change of {} bytes is larger than the {ENTRY_BYTES_MAX} that one may have",
+            "a change of {} bytes exceeds the limit of {ENTRY_BYTES_MAX} bytes",
             payload.len()
         )));
     }
     decode_payload(&payload).map_err(|error| {
-        Error::invalid(format!("a name, an option or a type is over its limit: {}", error.message))
+        Error::invalid(format!("a name, option or type exceeds its size limit: {}", error.message))
     })?;
     Ok(payload)
 }
 
-/// A node that joins, or was away for long, is sent all of the metadata in one message.
+/// Limits the encoded state, which a joining or lagging node receives in a single message.
 const STATE_BYTES_MAX: usize = 16 << 20;
 
-/// Refuses to make the metadata larger than that. What makes them smaller is never refused.
+/// Rejects changes that grow the state beyond [`STATE_BYTES_MAX`]. Shrinking it is always allowed.
 fn check_size(before: &ClusterState, after: &ClusterState) -> Result<()> {
     let bytes = after.encode().len();
     if bytes <= STATE_BYTES_MAX || bytes <= before.encode().len() {
         return Ok(());
     }
     Err(Error::invalid(format!(
-        "the schema and the members of the cluster would take {bytes} bytes, and may take \
-         {STATE_BYTES_MAX}: drop what is not needed"
+        "the schema and membership would take {bytes} bytes, exceeding the limit of \
+         {STATE_BYTES_MAX}: drop unused schema objects"
     )))
 }
 
@@ -155,99 +154,104 @@ impl Inner {
     pub(super) async fn change(
         &self,
         plan: impl FnMut(&ClusterState) -> Result<Vec<Change>> + Send,
-        to_decide: Duration,
-        to_agree: Duration,
-    ) -> Result<Changed> {
-        let (running, _) = self.running()?;
-        let members = match self.in_turn(running, to_decide, plan).await? {
-            Some(version) => self.await_members(running, version, to_agree).await,
+        commit_timeout: Duration,
+        agreement_timeout: Duration,
+    ) -> Result<ChangeOutcome> {
+        let (context, _) = self.context()?;
+        let members = match self.commit_serialized(context, commit_timeout, plan).await? {
+            Some(epoch) => self.await_members(context, epoch, agreement_timeout).await,
             None => Vec::new(),
         };
-        let those = |wanted| {
-            let found = members.iter().filter(|(_, heard)| *heard == wanted);
-            found.map(|(host, _)| *host).collect()
+        let hosts_with = |expected| {
+            let matching = members.iter().filter(|(_, status)| *status == expected);
+            matching.map(|(host, _)| *host).collect()
         };
-        let (behind, away) = (those(Heard::Behind), those(Heard::Away));
-        Ok(Changed { state: self.state.load_full(), behind, away })
+        let (lagging, down) = (hosts_with(AckStatus::Lagging), hosts_with(AckStatus::Down));
+        Ok(ChangeOutcome { state: self.state.load_full(), lagging, down })
     }
 
-    /// As `change`, but waits for this node only.
-    pub(super) async fn decided(
+    /// Like `change`, but waits only until this node has applied it.
+    pub(super) async fn commit(
         &self,
         plan: impl FnMut(&ClusterState) -> Result<Vec<Change>> + Send,
     ) -> Result<Arc<ClusterState>> {
-        let (running, _) = self.running()?;
-        self.in_turn(running, CHANGE_TIMEOUT, plan).await?;
+        let (context, _) = self.context()?;
+        self.commit_serialized(context, COMMIT_TIMEOUT, plan).await?;
         Ok(self.state.load_full())
     }
 
-    async fn in_turn(
+    async fn commit_serialized(
         &self,
-        running: &Running,
+        context: &MetadataContext,
         timeout: Duration,
         plan: impl FnMut(&ClusterState) -> Result<Vec<Change>> + Send,
     ) -> Result<Option<u64>> {
         let deadline = self.clock.monotonic() + timeout;
-        let turn = within(&running.runtime, Some(timeout), self.turnstile.enter()).await;
-        let Some(_turn) = turn else { return Err(self.undecided(false, timeout)) };
-        self.decide(running, deadline, timeout, plan).await
+        let guard = with_timeout(&context.runtime, Some(timeout), self.proposal_lock.lock()).await;
+        let Some(_guard) = guard else { return Err(self.commit_timeout_error(false, timeout)) };
+        self.propose_until_committed(context, deadline, timeout, plan).await
     }
 
-    /// The version that the change was committed as, once this node has applied it.
-    async fn decide(
+    /// Returns the epoch at which the change committed, once this node has applied it.
+    async fn propose_until_committed(
         &self,
-        running: &Running,
+        context: &MetadataContext,
         deadline: Duration,
         timeout: Duration,
         mut plan: impl FnMut(&ClusterState) -> Result<Vec<Change>> + Send,
     ) -> Result<Option<u64>> {
-        let id: ProposalId = running.random.uuid_v4();
+        let id: ProposalId = context.random.uuid_v4();
         let mut prepared: Option<Vec<helenus_schema::Change>> = None;
         let mut proposed = false;
         loop {
             self.check_failure()?;
             let before = self.state.load_full();
-            if let Some(version) = before.version_of(&id) {
-                return Ok(Some(version));
+            if let Some(epoch) = before.commit_epoch_of(&id) {
+                return Ok(Some(epoch));
             }
             if self.has_left() {
                 return Err(Error::server("this node has left the cluster"));
             }
-            let left = deadline.saturating_sub(self.clock.monotonic());
-            if left.is_zero() || self.is_stopping() {
-                return Err(self.undecided(proposed, timeout));
+            let remaining = deadline.saturating_sub(self.clock.monotonic());
+            if remaining.is_zero() || self.is_stopping() {
+                return Err(self.commit_timeout_error(proposed, timeout));
             }
             let changes = plan(&before)?;
             if changes.is_empty() {
                 return Ok(None);
             }
-            let of_schema = schema_changes(&changes);
-            let payload = Bytes::from(payload(&id, &changes, &of_schema)?);
-            let after = before.with(before.version + 1, id, &changes)?;
-            if !of_schema.is_empty() {
+            let schema_delta = schema_changes(&changes);
+            let payload = Bytes::from(checked_payload(&id, &changes, &schema_delta)?);
+            let after = before.with_changes(before.epoch + 1, id, &changes)?;
+            if !schema_delta.is_empty() {
                 check_size(&before, &after)?;
             }
-            if prepared.as_ref() != Some(&of_schema) && !of_schema.is_empty() {
-                let prepare = self.prepare(before.clone(), of_schema.clone(), id);
-                match within(&running.runtime, Some(left), prepare).await {
-                    Some(done) => done?,
-                    None => return Err(self.undecided(proposed, timeout)),
+            if prepared.as_ref() != Some(&schema_delta) && !schema_delta.is_empty() {
+                let prepare = self.prepare(before.clone(), schema_delta.clone(), id);
+                match with_timeout(&context.runtime, Some(remaining), prepare).await {
+                    Some(result) => result?,
+                    None => return Err(self.commit_timeout_error(proposed, timeout)),
                 }
-                prepared = Some(of_schema);
+                prepared = Some(schema_delta);
             }
-            let config = after.members.config();
-            let config = (config != before.members.config()).then_some(config);
-            let base = before.version;
-            let outcome = self.propose(running, base, config, payload).await;
-            proposed |= matches!(outcome, Proposed::Taken | Proposed::Unknown);
+            let config = after.members.raft_config();
+            let config = (config != before.members.raft_config()).then_some(config);
+            let base = before.epoch;
+            let outcome = self.propose(context, base, config, payload).await;
+            proposed |= matches!(outcome, ProposalOutcome::Accepted | ProposalOutcome::Unknown);
             let wait = match outcome {
-                // Nobody sends this node the entry that takes it out; who is asked again says so.
-                Proposed::Taken if after.members.has_left(&self.host_id) => left.min(RETRY),
-                Proposed::Taken => left,
-                Proposed::Conflict | Proposed::Unknown => left.min(RETRY),
-                Proposed::Refused(sentence) => return Err(Error::server(sentence)),
+                // This node never receives the entry that removes it; it learns of it from the
+                // reply to a retry.
+                ProposalOutcome::Accepted if after.members.has_left(&self.host_id) => {
+                    remaining.min(RETRY_INTERVAL)
+                }
+                ProposalOutcome::Accepted => remaining,
+                ProposalOutcome::Conflict | ProposalOutcome::Unknown => {
+                    remaining.min(RETRY_INTERVAL)
+                }
+                ProposalOutcome::Rejected(reason) => return Err(Error::server(reason)),
             };
-            self.reached(base + 1, wait).await;
+            self.wait_for_epoch(base + 1, wait).await;
         }
     }
 
@@ -258,118 +262,122 @@ impl Inner {
         id: ProposalId,
     ) -> Result<()> {
         let (reply, mut receiver) = helenus_platform::channel::bounded(1);
-        self.to_apply(Apply::Prepare { before, changes, id, reply });
+        self.enqueue_apply(ApplyTask::Prepare { before, changes, id, reply });
         match receiver.recv().await {
-            Some(done) => done,
-            None => self.check_failure().and(Err(Error::server(super::STOPPED))),
+            Some(result) => result,
+            None => self.check_failure().and(Err(Error::server(super::STOPPING_MESSAGE))),
         }
     }
 
-    /// Proposes here if this node leads, and to the leader otherwise.
+    /// Proposes locally if this node is the leader, and forwards to the leader otherwise.
     async fn propose(
         &self,
-        running: &Running,
+        context: &MetadataContext,
         base: u64,
         config: Option<Config>,
         payload: Bytes,
-    ) -> Proposed {
-        let (to_all, of_all) = (config.clone(), payload.clone());
-        let input = |reply| Input::Propose { base, config: to_all, payload: of_all, reply };
-        // A group that waits for room on the disk answers when there is some.
-        let here = within(&running.runtime, Some(FORWARD_TIMEOUT), self.ask(input)).await;
-        let Some(here) = here else { return Proposed::Unknown };
-        let here = here.unwrap_or(Reply::Elsewhere(None));
-        let Reply::Elsewhere(Some(leader)) = here else { return outcome(here) };
+    ) -> ProposalOutcome {
+        let (local_config, local_payload) = (config.clone(), payload.clone());
+        let input =
+            |reply| Input::Propose { base, config: local_config, payload: local_payload, reply };
+        // The driver does not respond while its disk is full.
+        let local_reply =
+            with_timeout(&context.runtime, Some(FORWARD_TIMEOUT), self.call_driver(input)).await;
+        let Some(local_reply) = local_reply else { return ProposalOutcome::Unknown };
+        let local_reply = local_reply.unwrap_or(Response::NotLeader(None));
+        let Response::NotLeader(Some(leader)) = local_reply else {
+            return proposal_outcome(local_reply);
+        };
         let body = RequestBody::Propose { base, config, payload };
-        match self.call(running, leader, body, FORWARD_TIMEOUT).await {
-            Some(reply) => outcome(reply),
-            None => Proposed::Unknown,
+        match self.call(context, leader, body, FORWARD_TIMEOUT).await {
+            Some(reply) => proposal_outcome(reply),
+            None => ProposalOutcome::Unknown,
         }
     }
 
-    /// Asks another member.
+    /// Sends a request to another member. Returns `None` on failure or timeout.
     pub(super) async fn call(
         &self,
-        running: &Running,
+        context: &MetadataContext,
         to: NodeId,
         body: RequestBody,
         timeout: Duration,
-    ) -> Option<Reply> {
+    ) -> Option<Response> {
         let address = self.address_of(&to)?;
-        let call = running.transport.call(address, self.request(running, to, body));
-        let reply = within(&running.runtime, Some(timeout), call).await?.ok()?;
-        let reply = Reply::decode(&reply).ok()?;
-        self.heed(&reply);
+        let call = context.transport.call(address, self.encode_request(context, to, body));
+        let reply = with_timeout(&context.runtime, Some(timeout), call).await?.ok()?;
+        let reply = Response::decode(&reply).ok()?;
+        self.check_for_removal(&reply);
         Some(reply)
     }
 
-    /// Waits until every member that is up has applied `version`; answers how each stands to it.
+    /// Waits until every live member has applied `epoch`, and returns each member's status.
     async fn await_members(
         &self,
-        running: &Running,
-        version: u64,
+        context: &MetadataContext,
+        epoch: u64,
         timeout: Duration,
-    ) -> Vec<(NodeId, Heard)> {
-        let until = self.clock.monotonic() + timeout;
+    ) -> Vec<(NodeId, AckStatus)> {
+        let deadline = self.clock.monotonic() + timeout;
         let state = self.state.load_full();
-        let others = state.members.present().map(|member| member.host_id);
-        let others: Vec<NodeId> = others.filter(|host| *host != self.host_id).collect();
-        let waits = others.iter().map(|host| {
-            let wait = self.await_member(running, *host, version, until);
-            Box::pin(wait) as BoxFuture<'_, Heard>
+        let peers = state.members.active().map(|member| member.host_id);
+        let peers: Vec<NodeId> = peers.filter(|host| *host != self.host_id).collect();
+        let waits = peers.iter().map(|host| {
+            let wait = self.await_member(context, *host, epoch, deadline);
+            Box::pin(wait) as BoxFuture<'_, AckStatus>
         });
-        let reached = all(waits.collect()).await;
-        let members: Vec<(NodeId, Heard)> = others.into_iter().zip(reached).collect();
-        for (host, _) in members.iter().filter(|(_, heard)| *heard == Heard::Behind) {
+        let statuses = join_all(waits.collect()).await;
+        let members: Vec<(NodeId, AckStatus)> = peers.into_iter().zip(statuses).collect();
+        for (host, _) in members.iter().filter(|(_, status)| *status == AckStatus::Lagging) {
             let host_id = uuid::Uuid::from_bytes(*host);
-            tracing::warn!(%host_id, version, "a member that is up has not applied the change");
-            self.counts.unconfirmed.fetch_add(1, Ordering::Relaxed);
+            tracing::warn!(%host_id, epoch, "live member did not apply metadata change in time");
+            self.counters.ack_timeouts.fetch_add(1, Ordering::Relaxed);
         }
         members
     }
 
-    /// Waits until a member has applied `version`, as long as it is up.
+    /// Waits until a member has applied `epoch`, goes down or misses the deadline.
     pub(super) async fn await_member(
         &self,
-        running: &Running,
+        context: &MetadataContext,
         host: NodeId,
-        version: u64,
-        until: Duration,
-    ) -> Heard {
+        epoch: u64,
+        deadline: Duration,
+    ) -> AckStatus {
         loop {
-            let left = until.saturating_sub(self.clock.monotonic());
-            if !running.liveness.is_up(&host) {
-                return Heard::Away;
+            let remaining = deadline.saturating_sub(self.clock.monotonic());
+            if !context.liveness.is_up(&host) {
+                return AckStatus::Down;
             }
-            if left.is_zero() || self.is_stopping() {
-                return Heard::Behind;
+            if remaining.is_zero() || self.is_stopping() {
+                return AckStatus::Lagging;
             }
-            let body = RequestBody::Await { version };
-            let reply = self.call(running, host, body, left.min(FORWARD_TIMEOUT)).await;
-            if matches!(reply, Some(Reply::Applied(applied)) if applied >= version) {
-                return Heard::Applied;
+            let body = RequestBody::AwaitEpoch { epoch };
+            let reply = self.call(context, host, body, remaining.min(FORWARD_TIMEOUT)).await;
+            if matches!(reply, Some(Response::Applied(applied)) if applied >= epoch) {
+                return AckStatus::Applied;
             }
-            running.runtime.sleep(left.min(RETRY)).await;
+            context.runtime.sleep(remaining.min(RETRY_INTERVAL)).await;
         }
     }
 
-    fn undecided(&self, proposed: bool, timeout: Duration) -> Error {
-        self.counts.undecided.fetch_add(1, Ordering::Relaxed);
-        let config = self.state.load().members.config();
+    fn commit_timeout_error(&self, proposed: bool, timeout: Duration) -> Error {
+        self.counters.commit_timeouts.fetch_add(1, Ordering::Relaxed);
+        let config = self.state.load().members.raft_config();
         let (voters, majority) = (config.voters.len(), config.majority());
-        let may = if proposed { "; it may still take effect" } else { "" };
+        let suffix = if proposed { "; it may still take effect" } else { "" };
         Error::server(format!(
-            "the change was not decided within {timeout:?}: it needs a majority of the members that vote \
-             on the metadata, {majority} of {voters}{may}"
+            "the change was not committed within {timeout:?}: it needs a majority of the \
+             metadata voters, {majority} of {voters}{suffix}"
         ))
     }
 }
 
-fn outcome(reply: Reply) -> Proposed {
+fn proposal_outcome(reply: Response) -> ProposalOutcome {
     match reply {
-        Reply::Taken(_) => Proposed::Taken,
-        Reply::Conflict(_) => Proposed::Conflict,
-        Reply::Refused(sentence) => Proposed::Refused(sentence),
-        _ => Proposed::Unknown,
+        Response::Accepted(_) => ProposalOutcome::Accepted,
+        Response::Conflict(_) => ProposalOutcome::Conflict,
+        Response::Rejected(reason) => ProposalOutcome::Rejected(reason),
+        _ => ProposalOutcome::Unknown,
     }
 }

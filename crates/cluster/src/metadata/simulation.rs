@@ -1,6 +1,6 @@
-//! Groups of members in one process, from a seed: on disks that lose what was not synced, and a
-//! network that loses, delays and repeats. Every state that a member arrives at is compared with
-//! that of the others at the same version.
+//! Deterministic simulation of a metadata group in one process. Disks lose unsynced writes, and the
+//! network drops, delays and duplicates messages. Each state that a member reaches is compared with
+//! the other members' states at the same epoch.
 
 mod chaos;
 mod network;
@@ -10,12 +10,12 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use helenus_platform::clock::ManualClock;
-use helenus_platform::disk::{CutOptions, FaultyDisk};
+use helenus_platform::disk::{FaultyDisk, PowerCutOptions};
 use helenus_platform::random::SeededRandom;
 use helenus_platform::runtime::SimRuntime;
 use helenus_storage::model::TableId;
 
-pub(crate) use self::chaos::{Plant, planted};
+pub(crate) use self::chaos::{InjectedFault, injected_fault};
 use self::network::{Network, SimTransport};
 use super::*;
 use crate::identity::{Identity, IdentityFile};
@@ -24,10 +24,10 @@ use helenus_schema::{KeyspaceDefinition, KeyspaceKind, KeyspaceOptions, Table, T
 
 const DIR: &str = "/data";
 const CLUSTER: [u8; 16] = [7; 16];
-/// Far more than any test needs.
+/// Far above what any test needs.
 const POLLS_MAX: u64 = 20_000_000;
 
-/// The states that there were, by version: there is one history.
+/// The state observed at each epoch, which must be identical on all members.
 #[derive(Default)]
 pub(super) struct History {
     states: BTreeMap<u64, Bytes>,
@@ -35,39 +35,39 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Compares a state with what other members had at its version.
-    pub(super) fn saw(&mut self, node: usize, state: &ClusterState) {
+    /// Checks `state` against the state that other members had at the same epoch.
+    pub(super) fn observe(&mut self, node: usize, state: &ClusterState) {
         let bytes = state.encode();
-        let known = self.states.entry(state.version).or_insert_with(|| bytes.clone());
-        if *known != bytes {
-            let what = format!("member {node} has another version {}", state.version);
-            self.violations.push(what);
+        let expected = self.states.entry(state.epoch).or_insert_with(|| bytes.clone());
+        if *expected != bytes {
+            let message = format!("member {node} diverges at epoch {}", state.epoch);
+            self.violations.push(message);
         }
     }
 }
 
-/// Does to the identity what the node's own applier does, and notes the rest.
-struct Recorder {
+/// Updates the identity file as the real applier does, and records the applied changes.
+struct RecordingApplier {
     node: usize,
     identity: IdentityFile,
     history: Arc<Mutex<History>>,
     applied: Arc<Mutex<Vec<helenus_schema::Change>>>,
 }
 
-impl Applier for Recorder {
+impl Applier for RecordingApplier {
     fn apply(
         &self,
         before: &ClusterState,
         after: &ClusterState,
         changes: &[helenus_schema::Change],
     ) -> Result<()> {
-        let recorded = self.identity.update(|identity| identity.metadata_version = after.version);
-        recorded.map_err(|error| Error::server(error.to_string()))?;
+        let result = self.identity.update(|identity| identity.metadata_epoch = after.epoch);
+        result.map_err(|error| Error::server(error.to_string()))?;
         let mut history = locked(&self.history);
-        if after.version <= before.version {
-            history.violations.push(format!("version {} came twice", after.version));
+        if after.epoch <= before.epoch {
+            history.violations.push(format!("epoch {} applied twice", after.epoch));
         }
-        history.saw(self.node, after);
+        history.observe(self.node, after);
         locked(&self.applied).extend(changes.iter().cloned());
         Ok(())
     }
@@ -80,8 +80,8 @@ struct Machine {
     applied: Arc<Mutex<Vec<helenus_schema::Change>>>,
 }
 
-/// Some machines.
-pub(super) struct Lab {
+/// A simulated cluster.
+pub(super) struct TestCluster {
     pub(super) random: Arc<SeededRandom>,
     clock: Arc<ManualClock>,
     pub(super) runtime: SimRuntime,
@@ -90,16 +90,16 @@ pub(super) struct Lab {
     machines: Vec<Machine>,
 }
 
-pub(super) fn founder(number: usize) -> Member {
+pub(super) fn initial_member(number: usize) -> Member {
     Member {
         tokens: vec![0, 1 << 60, -(1 << 60)],
         state: MemberState::Normal,
         voter: true,
-        ..newcomer(number)
+        ..joining_member(number)
     }
 }
 
-pub(super) fn newcomer(number: usize) -> Member {
+pub(super) fn joining_member(number: usize) -> Member {
     let byte = u8::try_from(number + 1).unwrap();
     Member {
         host_id: [byte; 16],
@@ -108,13 +108,13 @@ pub(super) fn newcomer(number: usize) -> Member {
         data_center: "dc".to_owned(),
         rack: format!("r{}", number % 3),
         tokens: Vec::new(),
-        state: MemberState::Arriving,
+        state: MemberState::Registered,
         feature_level: FEATURE_LEVEL,
         voter: false,
     }
 }
 
-/// A keyspace of that name, made or replaced.
+/// Returns a change that creates or replaces the keyspace `name`.
 pub(super) fn keyspace(state: &ClusterState, name: &str) -> Change {
     Change::Schema(helenus_schema::Change::PutKeyspace(KeyspaceDefinition {
         id: state.schema.next_keyspace_id(),
@@ -124,16 +124,23 @@ pub(super) fn keyspace(state: &ClusterState, name: &str) -> Change {
     }))
 }
 
-impl Lab {
-    pub(super) fn new(seed: u64) -> Lab {
+impl TestCluster {
+    pub(super) fn new(seed: u64) -> TestCluster {
         let clock = Arc::new(ManualClock::new(1_700_000_000_000_000));
         let random = Arc::new(SeededRandom::new(seed));
         let runtime = SimRuntime::new(random.next_u64(), clock.clone());
         let network = Arc::new(Network::new(random.next_u64(), runtime.clone()));
-        Lab { random, clock, runtime, network, history: Arc::default(), machines: Vec::new() }
+        TestCluster {
+            random,
+            clock,
+            runtime,
+            network,
+            history: Arc::default(),
+            machines: Vec::new(),
+        }
     }
 
-    fn machine(&mut self, member: Member) -> usize {
+    fn add_machine(&mut self, member: Member) -> usize {
         let disk = FaultyDisk::new(self.random.next_u64());
         disk.create_dir_all(&Path::new(DIR).join("metadata")).unwrap();
         disk.sync_dir(Path::new(DIR)).unwrap();
@@ -147,13 +154,13 @@ impl Lab {
             cluster_id,
             host_id: member.host_id,
             tokens: member.tokens.clone(),
-            ..Identity::found(&SeededRandom::new(1))
+            ..Identity::generate(&SeededRandom::new(1))
         }
     }
 
-    /// A cluster of one.
-    pub(super) fn found(&mut self) -> usize {
-        let node = self.machine(founder(self.machines.len()));
+    /// Initializes a single-node cluster.
+    pub(super) fn initialize(&mut self) -> usize {
+        let node = self.add_machine(initial_member(self.machines.len()));
         let machine = &self.machines[node];
         let (disk, clock) = (Arc::new(machine.disk.clone()), self.clock.clone());
         let dir = Path::new(DIR).join("metadata");
@@ -164,51 +171,52 @@ impl Lab {
         node
     }
 
-    /// Opens a machine's directory and lets it take part.
+    /// Opens a machine's data directory and starts its metadata service.
     pub(super) fn start(&mut self, node: usize) {
         let machine = &mut self.machines[node];
         let disk: Arc<dyn Disk> = Arc::new(machine.disk.for_process());
-        let found = Identity::load(disk.as_ref(), Path::new(DIR)).unwrap().unwrap();
-        let (cluster, host, committed) = (found.cluster_id, found.host_id, found.metadata_version);
+        let identity = Identity::load(disk.as_ref(), Path::new(DIR)).unwrap().unwrap();
+        let (cluster, host, committed) =
+            (identity.cluster_id, identity.host_id, identity.metadata_epoch);
         let dir = Path::new(DIR).join("metadata");
         let opened =
             Metadata::open(disk.clone(), self.clock.clone(), &dir, cluster, host, committed);
         let metadata = match opened {
             Ok(metadata) => Arc::new(metadata),
             Err(error) => {
-                let what = format!("member {node} does not open: {error}");
-                locked(&self.history).violations.push(what);
+                let message = format!("member {node} failed to open: {error}");
+                locked(&self.history).violations.push(message);
                 return;
             }
         };
-        locked(&self.history).saw(node, &metadata.state());
+        locked(&self.history).observe(node, &metadata.state());
         let from = machine.member.internode_address;
-        metadata.start(Running {
+        metadata.start(MetadataContext {
             runtime: Arc::new(self.runtime.clone()),
             random: Arc::new(SeededRandom::new(self.random.next_u64())),
-            applier: Arc::new(Recorder {
+            applier: Arc::new(RecordingApplier {
                 node,
-                identity: IdentityFile::new(disk, DIR.into(), found),
+                identity: IdentityFile::new(disk, DIR.into(), identity),
                 history: self.history.clone(),
                 applied: machine.applied.clone(),
             }),
             transport: Arc::new(SimTransport { network: self.network.clone(), from }),
             liveness: self.network.clone(),
-            own: machine.member.clone(),
-            timing: Timing::default(),
-            // So short that voters change while there are faults.
-            voter_patience: Duration::from_secs(10),
+            local_member: machine.member.clone(),
+            timing: RaftTimeouts::default(),
+            // Short enough that voters change during faults.
+            voter_demotion_timeout: Duration::from_secs(10),
         });
         self.network.connect(from, host, metadata.clone());
         machine.metadata = Some(metadata);
     }
 
-    /// Ends a machine's life by a power cut.
+    /// Crashes a machine by cutting its power.
     pub(super) fn crash(&mut self, node: usize) {
-        self.crash_with(node, CutOptions::default());
+        self.crash_with(node, PowerCutOptions::default());
     }
 
-    pub(super) fn crash_with(&mut self, node: usize, options: CutOptions) {
+    pub(super) fn crash_with(&mut self, node: usize, options: PowerCutOptions) {
         let machine = &mut self.machines[node];
         self.network.disconnect(machine.member.internode_address);
         machine.disk.power_cut(options);
@@ -222,44 +230,44 @@ impl Lab {
         self.start(node);
     }
 
-    pub(super) fn move_to(&mut self, node: usize, address: SocketAddr) {
+    pub(super) fn set_address(&mut self, node: usize, address: SocketAddr) {
         self.machines[node].member.internode_address = address;
     }
 
-    /// Asks a member to take somebody in.
-    pub(super) fn join_as(&self, via: usize, newcomer: Member) -> Result<Joined> {
-        let asking = self.asking(via, newcomer);
-        self.runtime.block_on(POLLS_MAX, asking).unwrap()
+    /// Sends a join request to the member `via`.
+    pub(super) fn join_as(&self, via: usize, joining_member: Member) -> Result<JoinResponse> {
+        let request = self.join_request(via, joining_member);
+        self.runtime.block_on(POLLS_MAX, request).unwrap()
     }
 
-    fn asking(
+    fn join_request(
         &self,
         via: usize,
-        newcomer: Member,
-    ) -> impl Future<Output = Result<Joined>> + Send + 'static {
+        joining_member: Member,
+    ) -> impl Future<Output = Result<JoinResponse>> + Send + 'static {
         let runtime: Arc<dyn Runtime> = Arc::new(self.runtime.clone());
-        let (network, from) = (self.network.clone(), newcomer.internode_address);
+        let (network, from) = (self.network.clone(), joining_member.internode_address);
         let seed = self.machines[via].member.internode_address;
         async move {
             let transport = SimTransport { network, from };
-            join::join(&runtime, &transport, seed, &newcomer).await
+            join::join(&runtime, &transport, seed, &joining_member).await
         }
     }
 
-    /// A new machine joins, and takes over its ranges.
+    /// Adds a machine and takes it through bootstrap to `Normal`.
     pub(super) fn join(&mut self, via: usize) -> Result<usize> {
-        let node = self.machine(newcomer(self.machines.len()));
+        let node = self.add_machine(joining_member(self.machines.len()));
         let joined = self.join_as(via, self.machines[node].member.clone())?;
-        self.settle(node, joined);
+        self.finish_join(node, joined);
         let host = self.host(node);
-        self.run_until(|lab| lab.state(node).members.get(&host).is_some());
+        self.run_until(|cluster| cluster.state(node).members.get(&host).is_some());
         self.set_state(node, host, MemberState::Joining)?;
         self.set_state(node, host, MemberState::Normal)?;
         Ok(node)
     }
 
-    /// Makes the directory of who has been taken in.
-    pub(super) fn settle(&mut self, node: usize, joined: Joined) {
+    /// Creates the data directory of a registered node and starts it.
+    pub(super) fn finish_join(&mut self, node: usize, joined: JoinResponse) {
         let machine = &self.machines[node];
         let (disk, clock) = (Arc::new(machine.disk.clone()), self.clock.clone());
         let dir = Path::new(DIR).join("metadata");
@@ -270,30 +278,30 @@ impl Lab {
         self.start(node);
     }
 
-    /// As many machines as there are members named, all asking at the same time.
-    pub(super) fn join_at_once(&mut self, via: &[usize]) -> Vec<Result<usize>> {
+    /// Joins one new machine through each member in `via`, concurrently.
+    pub(super) fn join_concurrently(&mut self, via: &[usize]) -> Vec<Result<usize>> {
         let nodes: Vec<usize> =
-            via.iter().map(|_| self.machine(newcomer(self.machines.len()))).collect();
-        let asking = nodes.iter().zip(via).map(|(node, via)| {
-            let asking = self.asking(*via, self.machines[*node].member.clone());
-            Box::pin(asking) as BoxFuture<'static, Result<Joined>>
+            via.iter().map(|_| self.add_machine(joining_member(self.machines.len()))).collect();
+        let request = nodes.iter().zip(via).map(|(node, via)| {
+            let request = self.join_request(*via, self.machines[*node].member.clone());
+            Box::pin(request) as BoxFuture<'static, Result<JoinResponse>>
         });
-        let asking = super::super::wait::all(asking.collect());
-        let joined = self.runtime.block_on(POLLS_MAX, asking).unwrap();
-        let settle = |(node, joined): (usize, Result<Joined>)| {
+        let request = super::super::wait::join_all(request.collect());
+        let joined = self.runtime.block_on(POLLS_MAX, request).unwrap();
+        let finish = |(node, joined): (usize, Result<JoinResponse>)| {
             joined.map(|joined| {
-                self.settle(node, joined);
+                self.finish_join(node, joined);
                 node
             })
         };
-        nodes.into_iter().zip(joined).map(settle).collect()
+        nodes.into_iter().zip(joined).map(finish).collect()
     }
 
     pub(super) fn metadata(&self, node: usize) -> Arc<Metadata> {
-        self.machines[node].metadata.clone().expect("it lives")
+        self.machines[node].metadata.clone().expect("node is running")
     }
 
-    pub(super) fn lives(&self, node: usize) -> bool {
+    pub(super) fn is_running(&self, node: usize) -> bool {
         self.machines[node].metadata.is_some()
     }
 
@@ -309,7 +317,7 @@ impl Lab {
         &self,
         node: usize,
         plan: impl FnMut(&ClusterState) -> Result<Vec<Change>> + Send + 'static,
-    ) -> Result<Changed> {
+    ) -> Result<ChangeOutcome> {
         let metadata = self.metadata(node);
         self.runtime.block_on(POLLS_MAX, async move { metadata.change(plan).await }).unwrap()
     }
@@ -319,17 +327,21 @@ impl Lab {
         node: usize,
         host: [u8; 16],
         state: MemberState,
-    ) -> Result<Changed> {
+    ) -> Result<ChangeOutcome> {
         let metadata = self.metadata(node);
-        let setting = async move { metadata.set_member_state(host, state).await };
-        self.runtime.block_on(POLLS_MAX, setting).unwrap()
+        let transition = async move { metadata.set_member_state(host, state).await };
+        self.runtime.block_on(POLLS_MAX, transition).unwrap()
     }
 
-    /// Lets time pass until something holds.
-    pub(super) fn run_until(&self, holds: impl Fn(&Lab) -> bool) {
-        let end = self.clock.monotonic() + Duration::from_secs(120);
-        while !holds(self) {
-            assert!(self.clock.monotonic() < end, "it does not come to hold: {:?}", self.runtime);
+    /// Advances simulated time until `condition` holds.
+    pub(super) fn run_until(&self, condition: impl Fn(&TestCluster) -> bool) {
+        let deadline = self.clock.monotonic() + Duration::from_secs(120);
+        while !condition(self) {
+            assert!(
+                self.clock.monotonic() < deadline,
+                "timed out waiting for condition: {:?}",
+                self.runtime
+            );
             self.runtime.run_for(Duration::from_millis(20));
         }
     }
@@ -347,14 +359,14 @@ impl Lab {
     }
 
     pub(super) fn voters(&self, node: usize) -> usize {
-        self.state(node).members.config().voters.len()
+        self.state(node).members.raft_config().voters.len()
     }
 
     pub(super) fn is_voter(&self, node: usize) -> bool {
         let host = self.host(node);
-        let known = self.machines.iter().filter_map(|machine| machine.metadata.as_ref());
-        let newest = known.map(|metadata| metadata.state()).max_by_key(|state| state.version);
-        newest.is_some_and(|state| state.members.config().voters.contains(&host))
+        let running = self.machines.iter().filter_map(|machine| machine.metadata.as_ref());
+        let newest = running.map(|metadata| metadata.state()).max_by_key(|state| state.epoch);
+        newest.is_some_and(|state| state.members.raft_config().voters.contains(&host))
     }
 
     pub(super) fn files(&self, node: usize) -> Vec<String> {
@@ -366,7 +378,7 @@ impl Lab {
         locked(&self.machines[node].applied).clone()
     }
 
-    pub(super) fn forget_applied(&self, node: usize) {
+    pub(super) fn clear_applied(&self, node: usize) {
         locked(&self.machines[node].applied).clear();
     }
 

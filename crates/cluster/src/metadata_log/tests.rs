@@ -1,10 +1,10 @@
-//! The metadata log on a memory disk: order, restarts, snapshots, torn ends and damage.
+//! Metadata log tests on in-memory disks: ordering, restarts, snapshots, torn tails and corruption.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use helenus_platform::disk::{CutOptions, Disk, FaultyDisk, MemoryDisk};
+use helenus_platform::disk::{Disk, FaultyDisk, MemoryDisk, PowerCutOptions};
 
 use super::*;
 use crate::state::ClusterState;
@@ -12,17 +12,17 @@ use crate::state::ClusterState;
 const CLUSTER: [u8; 16] = [7; 16];
 const HOST: [u8; 16] = [9; 16];
 const DIR: &str = "/metadata";
-const MARK_BYTES: usize = 1 + 8 + 8 + 4;
+const MARKER_BYTES: usize = 1 + 8 + 8 + 4;
 
-fn new() -> (Arc<dyn Disk>, MetadataLog) {
+fn new_log() -> (Arc<dyn Disk>, MetadataLog) {
     let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::new());
     disk.create_dir_all(Path::new(DIR)).unwrap();
-    create(disk.as_ref(), None, &Vote::default());
+    create(disk.as_ref(), None, &HardState::default());
     let (log, _) = open(&disk).unwrap();
     (disk, log)
 }
 
-fn create(disk: &dyn Disk, snapshot: Option<&Snapshot>, vote: &Vote) {
+fn create(disk: &dyn Disk, snapshot: Option<&Snapshot>, vote: &HardState) {
     MetadataLog::create(disk, Path::new(DIR), CLUSTER, snapshot, vote, &[]).unwrap();
 }
 
@@ -37,7 +37,7 @@ fn entry(index: u64, term: u64, payload: &[u8]) -> Entry {
 
 fn append(log: &mut MetadataLog, index: u64, payload: &[u8]) {
     log.save(None, &[entry(index, 1, payload)]).unwrap();
-    log.mark(index).unwrap();
+    log.write_marker(index).unwrap();
 }
 
 fn snapshot(index: u64, state: &[u8]) -> Snapshot {
@@ -46,8 +46,8 @@ fn snapshot(index: u64, state: &[u8]) -> Snapshot {
     Snapshot { index, term: 1, config, state: Bytes::copy_from_slice(state) }
 }
 
-fn payloads(found: &Recovered) -> Vec<Vec<u8>> {
-    let entries = found.log.from(found.log.base_index() + 1);
+fn payloads(recovered: &Recovered) -> Vec<Vec<u8>> {
+    let entries = recovered.log.entries_from(recovered.log.base_index() + 1);
     entries.iter().map(|entry| entry.payload.to_vec()).collect()
 }
 
@@ -62,111 +62,111 @@ fn overwrite(disk: &Arc<dyn Disk>, name: &str, bytes: &[u8]) {
 }
 
 #[test]
-fn entries_and_votes_come_back() {
-    let (disk, mut log) = new();
+fn entries_and_votes_survive_reopen() {
+    let (disk, mut log) = new_log();
     for index in 1..=5u8 {
         append(&mut log, u64::from(index), &[index; 10]);
     }
-    let vote = Vote { term: 3, voted_for: Some(HOST) };
+    let vote = HardState { term: 3, voted_for: Some(HOST) };
     log.save(Some(&vote), &[]).unwrap();
-    log.mark(4).unwrap();
+    log.write_marker(4).unwrap();
     drop(log);
-    let (_, found) = open(&disk).unwrap();
-    assert_eq!(payloads(&found), (1..=5u8).map(|i| vec![i; 10]).collect::<Vec<_>>());
-    assert_eq!((found.vote, found.commit), (vote, 5));
+    let (_, recovered) = open(&disk).unwrap();
+    assert_eq!(payloads(&recovered), (1..=5u8).map(|i| vec![i; 10]).collect::<Vec<_>>());
+    assert_eq!((recovered.vote, recovered.commit), (vote, 5));
 }
 
 #[test]
-fn an_entry_replaces_what_was_not_committed() {
-    let (disk, mut log) = new();
+fn entry_overwrites_uncommitted_suffix() {
+    let (disk, mut log) = new_log();
     append(&mut log, 1, b"one");
     log.save(None, &[entry(2, 1, b"lost"), entry(3, 1, b"lost too")]).unwrap();
-    log.mark(1).unwrap();
+    log.write_marker(1).unwrap();
     log.save(None, &[entry(2, 2, b"two")]).unwrap();
-    log.mark(2).unwrap();
+    log.write_marker(2).unwrap();
     drop(log);
-    let (_, found) = open(&disk).unwrap();
-    assert_eq!(payloads(&found), [b"one".to_vec(), b"two".to_vec()]);
-    assert_eq!((found.log.last_term(), found.commit), (2, 2));
+    let (_, recovered) = open(&disk).unwrap();
+    assert_eq!(payloads(&recovered), [b"one".to_vec(), b"two".to_vec()]);
+    assert_eq!((recovered.log.last_term(), recovered.commit), (2, 2));
 }
 
 #[test]
-fn a_snapshot_replaces_what_came_before_it() {
-    let (disk, mut log) = new();
+fn snapshot_replaces_earlier_entries() {
+    let (disk, mut log) = new_log();
     append(&mut log, 1, b"one");
     append(&mut log, 2, b"two");
     append(&mut log, 3, b"three");
-    let vote = Vote { term: 1, voted_for: Some(HOST) };
+    let vote = HardState { term: 1, voted_for: Some(HOST) };
     let state = snapshot(2, b"one and two");
     log.replace(&state, &vote, &[entry(3, 1, b"three")], 3).unwrap();
     append(&mut log, 4, b"four");
     drop(log);
-    let (_, found) = open(&disk).unwrap();
-    assert_eq!(payloads(&found), [b"three".to_vec(), b"four".to_vec()]);
-    assert_eq!((found.snapshot, found.vote, found.commit), (Some(state), vote, 4));
-    let names = names_in(disk.as_ref(), Path::new(DIR)).unwrap();
+    let (_, recovered) = open(&disk).unwrap();
+    assert_eq!(payloads(&recovered), [b"three".to_vec(), b"four".to_vec()]);
+    assert_eq!((recovered.snapshot, recovered.vote, recovered.commit), (Some(state), vote, 4));
+    let names = list_file_names(disk.as_ref(), Path::new(DIR)).unwrap();
     assert_eq!(names, ["log-0000000000000002", "snapshot-0000000000000002"]);
 }
 
 #[test]
-fn a_torn_end_is_dropped_at_every_length() {
-    let (disk, mut log) = new();
+fn torn_tail_is_dropped_at_every_length() {
+    let (disk, mut log) = new_log();
     append(&mut log, 1, b"kept");
-    let kept = contents(&disk, "log-0000000000000000").len();
+    let intact_len = contents(&disk, "log-0000000000000000").len();
     append(&mut log, 2, b"torn");
     drop(log);
-    let whole = contents(&disk, "log-0000000000000000");
-    let unmarked = whole.len() - MARK_BYTES;
-    for end in kept..whole.len() {
-        overwrite(&disk, "log-0000000000000000", &whole[..end]);
-        let (mut log, found) = open(&disk).unwrap();
+    let original = contents(&disk, "log-0000000000000000");
+    let unmarked = original.len() - MARKER_BYTES;
+    for end in intact_len..original.len() {
+        overwrite(&disk, "log-0000000000000000", &original[..end]);
+        let (mut log, recovered) = open(&disk).unwrap();
         let expected = if end >= unmarked { 2 } else { 1 };
-        assert_eq!(found.log.last_index(), expected, "cut at {end}");
+        assert_eq!(recovered.log.last_index(), expected, "cut at {end}");
         append(&mut log, expected + 1, b"next");
         drop(log);
-        let (_, found) = open(&disk).unwrap();
-        assert_eq!(payloads(&found).last().unwrap(), b"next");
+        let (_, recovered) = open(&disk).unwrap();
+        assert_eq!(payloads(&recovered).last().unwrap(), b"next");
     }
 }
 
 #[test]
-fn no_flipped_bit_changes_what_is_read() {
-    let (disk, mut log) = new();
+fn bit_flips_never_alter_recovered_entries() {
+    let (disk, mut log) = new_log();
     append(&mut log, 1, b"first");
-    log.replace(&snapshot(1, b"state after the first"), &Vote::default(), &[], 1).unwrap();
+    log.replace(&snapshot(1, b"state after the first"), &HardState::default(), &[], 1).unwrap();
     append(&mut log, 2, b"second");
     append(&mut log, 3, b"third");
     drop(log);
     for name in ["log-0000000000000001", "snapshot-0000000000000001"] {
-        let whole = contents(&disk, name);
-        for bit in 0..whole.len() * 8 {
-            let mut damaged = whole.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            overwrite(&disk, name, &damaged);
+        let original = contents(&disk, name);
+        for bit in 0..original.len() * 8 {
+            let mut corrupted = original.clone();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            overwrite(&disk, name, &corrupted);
             match open(&disk) {
-                Ok((_, found)) => {
-                    // Only the last mark may differ: the entry before it is whole.
-                    let last = whole.len() - MARK_BYTES;
+                Ok((_, recovered)) => {
+                    // Only a flip in the last marker is tolerated: the entry before it is intact.
+                    let last = original.len() - MARKER_BYTES;
                     assert!(name.starts_with("log") && bit / 8 >= last, "bit {bit}");
-                    assert_eq!(payloads(&found), [b"second".to_vec(), b"third".to_vec()]);
+                    assert_eq!(payloads(&recovered), [b"second".to_vec(), b"third".to_vec()]);
                 }
                 Err(error) => assert!(error.to_string().contains(name), "{error}"),
             }
         }
-        overwrite(&disk, name, &whole);
+        overwrite(&disk, name, &original);
     }
 }
 
 #[test]
-fn power_cuts_take_nothing_that_was_saved() {
-    let work = |disk: &FaultyDisk, saved: &mut u64| -> Result<()> {
+fn saved_records_survive_power_cuts() {
+    let workload = |disk: &FaultyDisk, saved: &mut u64| -> Result<()> {
         let handle: Arc<dyn Disk> = Arc::new(disk.for_process());
         let (mut log, _) = MetadataLog::open(handle, Path::new(DIR), CLUSTER, 0)?;
         for index in 1..=6 {
-            let vote = Vote { term: index, voted_for: Some(HOST) };
+            let vote = HardState { term: index, voted_for: Some(HOST) };
             log.save(Some(&vote), &[entry(index, index, &[1; 700])])?;
             *saved = index;
-            log.mark(index)?;
+            log.write_marker(index)?;
             if index == 3 {
                 let state = snapshot(2, b"two");
                 log.replace(&state, &vote, &[entry(3, 3, &[1; 700])], 3)?;
@@ -178,12 +178,12 @@ fn power_cuts_take_nothing_that_was_saved() {
         let disk = FaultyDisk::new(seed);
         disk.create_dir_all(Path::new(DIR)).unwrap();
         disk.sync_dir(Path::new("/")).unwrap();
-        create(&disk, None, &Vote::default());
+        create(&disk, None, &HardState::default());
         disk
     };
     let disk = fresh(0);
     let before = disk.syncs();
-    work(&disk, &mut 0).unwrap();
+    workload(&disk, &mut 0).unwrap();
     let syncs = disk.syncs() - before;
     assert!(syncs > 12);
     for cut in 1..=syncs {
@@ -191,57 +191,57 @@ fn power_cuts_take_nothing_that_was_saved() {
             let disk = fresh(cut);
             disk.cut_at_sync(disk.syncs() + cut);
             let mut saved = 0;
-            assert!(work(&disk, &mut saved).is_err() || cut == syncs);
-            disk.power_cut(CutOptions { torn, reorder });
+            assert!(workload(&disk, &mut saved).is_err() || cut == syncs);
+            disk.power_cut(PowerCutOptions { torn, reorder });
             disk.heal();
             let handle: Arc<dyn Disk> = Arc::new(disk.for_process());
-            let (_, found) = MetadataLog::open(handle, Path::new(DIR), CLUSTER, 0).unwrap();
-            let what = format!("cut {cut} {torn} {reorder}");
-            assert!(found.log.last_index() >= saved, "{what}");
-            assert!(found.vote.term >= saved, "{what}");
+            let (_, recovered) = MetadataLog::open(handle, Path::new(DIR), CLUSTER, 0).unwrap();
+            let case = format!("cut {cut} {torn} {reorder}");
+            assert!(recovered.log.last_index() >= saved, "{case}");
+            assert!(recovered.vote.term >= saved, "{case}");
         }
     }
 }
 
-/// A sync that failed may have lost what it covered, though reads still show it: a start must not
-/// vouch for that, nor for a mark that was lost so, as they stand in the system's cache.
+/// A failed sync may lose data that reads still return from the page cache. Recovery must not treat
+/// such records or markers as durable without rewriting them.
 #[test]
-fn what_a_start_finds_after_a_failed_sync_is_there_after_a_power_cut() {
+fn records_recovered_after_failed_sync_survive_power_cut() {
     for seed in 0..16 {
-        for fails_at_mark in [false, true] {
+        for fail_at_marker in [false, true] {
             let faulty = FaultyDisk::new(seed);
             faulty.create_dir_all(Path::new(DIR)).unwrap();
             faulty.sync_dir(Path::new("/")).unwrap();
-            create(&faulty, None, &Vote::default());
+            create(&faulty, None, &HardState::default());
             let process = || -> Arc<dyn Disk> { Arc::new(faulty.for_process()) };
             let (mut log, _) = open(&process()).unwrap();
             append(&mut log, 1, b"one");
-            if fails_at_mark {
+            if fail_at_marker {
                 log.save(None, &[entry(2, 1, b"two")]).unwrap();
                 faulty.fail_sync(true);
-                assert!(log.mark(2).is_err());
+                assert!(log.write_marker(2).is_err());
             } else {
                 faulty.fail_sync(true);
                 assert!(log.save(None, &[entry(2, 1, b"two")]).is_err());
             }
-            assert!(matches!(log.mark(2), Err(MetadataLogError::Failed)));
+            assert!(matches!(log.write_marker(2), Err(MetadataLogError::Failed)));
             faulty.crash_process();
             faulty.heal();
-            let (mut log, found) = open(&process()).unwrap();
-            assert_eq!(payloads(&found), [b"one", b"two"]);
+            let (mut log, recovered) = open(&process()).unwrap();
+            assert_eq!(payloads(&recovered), [b"one", b"two"]);
             append(&mut log, 3, b"three");
-            faulty.power_cut(CutOptions::default());
-            let (_, found) = open(&process()).unwrap();
-            assert_eq!(payloads(&found), [&b"one"[..], b"two", b"three"], "seed {seed}");
+            faulty.power_cut(PowerCutOptions::default());
+            let (_, recovered) = open(&process()).unwrap();
+            assert_eq!(payloads(&recovered), [&b"one"[..], b"two", b"three"], "seed {seed}");
         }
     }
 }
 
 #[test]
-fn what_is_missing_or_foreign_is_refused() {
-    let (disk, mut log) = new();
+fn missing_or_foreign_files_are_rejected() {
+    let (disk, mut log) = new_log();
     append(&mut log, 1, b"one");
-    log.replace(&snapshot(1, b"one"), &Vote::default(), &[], 1).unwrap();
+    log.replace(&snapshot(1, b"one"), &HardState::default(), &[], 1).unwrap();
     drop(log);
     let other = MetadataLog::open(disk.clone(), Path::new(DIR), [8; 16], 0);
     assert!(other.is_err_and(|e| e.to_string().contains("another cluster")));
@@ -250,77 +250,77 @@ fn what_is_missing_or_foreign_is_refused() {
 }
 
 #[test]
-fn a_log_of_another_version_is_refused_by_name() {
-    let (disk, log) = new();
+fn unsupported_version_error_names_file() {
+    let (disk, log) = new_log();
     drop(log);
     for version in [1, 3] {
         let mut bytes = contents(&disk, "log-0000000000000000");
         bytes[4] = version;
         overwrite(&disk, "log-0000000000000000", &bytes);
-        let refused = open(&disk).err().unwrap().to_string();
-        assert!(refused.contains(&format!("has format version {version}")), "{refused}");
-        assert!(refused.contains("log-0000000000000000"), "{refused}");
+        let message = open(&disk).err().unwrap().to_string();
+        assert!(message.contains(&format!("has format version {version}")), "{message}");
+        assert!(message.contains("log-0000000000000000"), "{message}");
     }
 }
 
 #[test]
-fn a_log_that_has_lost_its_end_is_refused_and_left_as_it_is() {
-    let (disk, mut log) = new();
+fn truncated_log_is_rejected_and_left_untouched() {
+    let (disk, mut log) = new_log();
     append(&mut log, 1, b"one");
     let first = contents(&disk, "log-0000000000000000").len();
     append(&mut log, 2, b"two");
     drop(log);
-    let whole = contents(&disk, "log-0000000000000000");
+    let original = contents(&disk, "log-0000000000000000");
     let open_with = |committed| MetadataLog::open(disk.clone(), Path::new(DIR), CLUSTER, committed);
-    for end in format::HEADER_BYTES..whole.len() - MARK_BYTES {
-        overwrite(&disk, "log-0000000000000000", &whole[..end]);
-        let refused = open_with(2).err().unwrap().to_string();
-        assert!(refused.contains("log-0000000000000000"), "{refused}");
+    for end in format::HEADER_BYTES..original.len() - MARKER_BYTES {
+        overwrite(&disk, "log-0000000000000000", &original[..end]);
+        let message = open_with(2).err().unwrap().to_string();
+        assert!(message.contains("log-0000000000000000"), "{message}");
         if end >= first {
-            assert!(refused.contains("ends with version 1, but version 2"), "{refused}");
+            assert!(message.contains("ends at epoch 1, but epoch 2"), "{message}");
         }
         assert_eq!(contents(&disk, "log-0000000000000000").len(), end);
     }
-    overwrite(&disk, "log-0000000000000000", &whole);
+    overwrite(&disk, "log-0000000000000000", &original);
     assert!(open_with(3).is_err());
     assert_eq!(open_with(2).unwrap().1.log.last_index(), 2);
 }
 
 const DOCUMENT: &str = include_str!("../../../../docs/format/metadata-log.md");
 
-/// The lines of the document's code block of this kind.
-fn block(kind: &str) -> Vec<&'static str> {
-    let opening = format!("```{kind}");
-    let lines = DOCUMENT.lines().skip_while(|line| *line != opening).skip(1);
+/// Returns the lines of the document's code block tagged `kind`.
+fn code_block(kind: &str) -> Vec<&'static str> {
+    let fence = format!("```{kind}");
+    let lines = DOCUMENT.lines().skip_while(|line| *line != fence).skip(1);
     lines.take_while(|line| *line != "```").collect()
 }
 
-/// The bytes of a dump: each line has some, then a bar and what they are.
-fn dump(kind: &str) -> Vec<u8> {
-    let lines = block(kind).into_iter().filter_map(|line| line.split('|').next());
+/// Parses a hex dump in which each line holds bytes, a `|` and a description.
+fn hex_dump(kind: &str) -> Vec<u8> {
+    let lines = code_block(kind).into_iter().filter_map(|line| line.split('|').next());
     let bytes = lines.flat_map(str::split_whitespace);
     bytes.map(|byte| u8::from_str_radix(byte, 16).unwrap()).collect()
 }
 
 #[test]
-fn a_version_that_nothing_can_come_after_is_refused() {
+fn base_index_out_of_range_is_rejected() {
     let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::new());
     disk.create_dir_all(Path::new(DIR)).unwrap();
-    create(disk.as_ref(), Some(&snapshot(u64::MAX, b"state")), &Vote::default());
+    create(disk.as_ref(), Some(&snapshot(u64::MAX, b"state")), &HardState::default());
     for name in ["log-ffffffffffffffff", "snapshot-ffffffffffffffff"] {
-        let why = read(disk.as_ref(), &Path::new(DIR).join(name)).unwrap_err().to_string();
-        assert!(why.contains("no metadata have such a version"), "{why}");
+        let message = read(disk.as_ref(), &Path::new(DIR).join(name)).unwrap_err().to_string();
+        assert!(message.contains("base index out of range"), "{message}");
     }
     assert!(open(&disk).is_err());
 }
 
 #[test]
-fn the_document_shows_what_is_written_and_read() {
+fn format_document_matches_implementation() {
     let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::new());
     let dir = Path::new(DIR);
     disk.create_dir_all(dir).unwrap();
-    let vote = Vote { term: 1, voted_for: Some(HOST) };
-    // Schema version 3, next ids 65 and 1024, and then nothing of anything.
+    let vote = HardState { term: 1, voted_for: Some(HOST) };
+    // Schema version 3, next ids 65 and 1024, and all collections empty.
     let mut state = vec![4, 3, 0, 0, 0, 0, 0, 0, 0, 65, 0, 0, 0, 0, 4];
     state.resize(39, 0);
     assert_eq!(ClusterState::decode(&state, 4).unwrap().schema.version, 3);
@@ -334,14 +334,14 @@ fn the_document_shows_what_is_written_and_read() {
     for (kind, name) in ["snapshot", "log"].into_iter().zip(names) {
         let bytes = contents(&disk, name);
         let hex: Vec<String> = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        assert_eq!(dump(kind), bytes, "{kind}: {}", hex.join(" "));
+        assert_eq!(hex_dump(kind), bytes, "{kind}: {}", hex.join(" "));
     }
-    let salt = format!("{:08x}", format::salt_of(&CLUSTER));
+    let salt = format!("{:08x}", format::cluster_salt(&CLUSTER));
     assert!(DOCUMENT.contains(&format!("so the salt is `{salt}`")), "{salt}");
     let mut text = Vec::new();
     let mut line = |line: &str| text.push(line.to_owned());
     crate::inspect::metadata(&disk, &dir.join(names[1]), &mut line).unwrap();
-    assert_eq!(block("text"), text);
+    assert_eq!(code_block("text"), text);
     let read = read(disk.as_ref(), &dir.join(names[0])).unwrap();
     assert_eq!(read.snapshot.unwrap().state, &state[..]);
 }

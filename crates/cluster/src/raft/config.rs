@@ -1,4 +1,4 @@
-//! Who is in the group, and who of them decides.
+//! Raft group configuration: voters and learners.
 
 use std::collections::BTreeSet;
 
@@ -6,40 +6,40 @@ use helenus_platform::codec::{CodecError, Put, Reader};
 
 use super::NodeId;
 
-/// More members than a ring may have.
+/// Sanity limit for decoding, above the maximum ring size.
 const MEMBERS_MAX: u64 = 16_384;
 
-/// The members of a group.
+/// The membership of a Raft group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Config {
-    /// A majority of these elects and commits.
+    /// Members that count toward election and commit quorums.
     pub voters: BTreeSet<NodeId>,
-    /// These only follow.
+    /// Non-voting members that only replicate the log.
     pub learners: BTreeSet<NodeId>,
 }
 
 impl Config {
-    /// Whether these voters are more than half of all.
-    pub fn is_majority(&self, some: &BTreeSet<NodeId>) -> bool {
-        2 * self.voters.intersection(some).count() > self.voters.len()
+    /// Returns whether `nodes` includes a majority of the voters.
+    pub fn is_majority(&self, nodes: &BTreeSet<NodeId>) -> bool {
+        2 * self.voters.intersection(nodes).count() > self.voters.len()
     }
 
-    /// How many voters make a majority.
+    /// Returns the number of voters in a majority.
     pub fn majority(&self) -> usize {
         self.voters.len() / 2 + 1
     }
 
-    /// Voters that one of the two has and the other has not.
-    pub fn voters_apart(&self, other: &Config) -> usize {
+    /// Returns the number of voters that are in exactly one of the two configurations.
+    pub fn voter_difference(&self, other: &Config) -> usize {
         self.voters.symmetric_difference(&other.voters).count()
     }
 
-    /// Everybody, voters first.
+    /// Iterates over all members, voters first.
     pub fn members(&self) -> impl Iterator<Item = &NodeId> {
         self.voters.iter().chain(&self.learners)
     }
 
-    /// Appends `varint count + that many host ids` of the voters, then the same of the learners.
+    /// Encodes the voters and then the learners, each as a varint count followed by host ids.
     pub fn encode(&self, out: &mut Vec<u8>) {
         for set in [&self.voters, &self.learners] {
             out.put_varint(set.len() as u64);
@@ -47,7 +47,7 @@ impl Config {
         }
     }
 
-    /// Reads what [`Config::encode`] wrote.
+    /// Decodes a configuration written by [`Config::encode`].
     pub fn decode(reader: &mut Reader<'_>) -> Result<Config, CodecError> {
         let mut set = || -> Result<BTreeSet<NodeId>, CodecError> {
             let error = reader.error("number of members");

@@ -1,4 +1,4 @@
-//! The entries that a member has in memory, from its newest snapshot on.
+//! The in-memory Raft log: the entries after the latest snapshot.
 
 use std::sync::Arc;
 
@@ -6,35 +6,35 @@ use bytes::Bytes;
 
 use super::Config;
 
-/// One entry of the log.
+/// A log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Its place: one more than that of the entry before.
+    /// The entry's position in the log; indexes are consecutive.
     pub index: u64,
-    /// The term of the leader that made it.
+    /// The term of the leader that created the entry.
     pub term: u64,
-    /// When, in microseconds since the epoch; for people.
+    /// Creation time in microseconds since the Unix epoch. Informational only.
     pub wall_micros: i64,
-    /// The configuration from here on, if it changes.
+    /// The new configuration, if this entry changes it.
     pub config: Option<Arc<Config>>,
-    /// What it says; empty in the entry with which a leader begins its term.
+    /// The command; empty for the no-op that starts a leader's term.
     pub payload: Bytes,
 }
 
-/// The state after an entry, in place of all entries up to it.
+/// The state at a log index, replacing all entries up to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
-    /// The last entry that it stands for.
+    /// The last included index.
     pub index: u64,
-    /// That entry's term.
+    /// The last included term.
     pub term: u64,
-    /// The configuration then.
+    /// The configuration at `index`.
     pub config: Arc<Config>,
-    /// The state.
+    /// The encoded state.
     pub state: Bytes,
 }
 
-/// What follows a snapshot, or the beginning.
+/// The entries that follow a snapshot, or all entries if there is none.
 #[derive(Clone, Debug)]
 pub struct Log {
     base_index: u64,
@@ -45,39 +45,39 @@ pub struct Log {
 }
 
 impl Log {
-    /// A log of nothing, after an entry of this index, term and configuration.
+    /// Creates an empty log that follows an entry with the given index, term and configuration.
     pub fn new(base_index: u64, base_term: u64, base_config: Arc<Config>) -> Log {
         let config = base_config.clone();
         Log { base_index, base_term, base_config, entries: Vec::new(), config }
     }
 
-    /// The entry that the first one follows.
+    /// Returns the index preceding the first entry.
     pub fn base_index(&self) -> u64 {
         self.base_index
     }
 
-    /// The newest entry's index.
+    /// Returns the index of the last entry.
     pub fn last_index(&self) -> u64 {
         self.base_index + self.entries.len() as u64
     }
 
-    /// The newest entry's term.
+    /// Returns the term of the last entry.
     pub fn last_term(&self) -> u64 {
         self.entries.last().map_or(self.base_term, |entry| entry.term)
     }
 
-    /// The newest configuration.
+    /// Returns the latest configuration.
     pub fn config(&self) -> &Arc<Config> {
         &self.config
     }
 
-    /// The configuration that an entry leaves.
+    /// Returns the configuration in effect at `index`.
     pub fn config_at(&self, index: u64) -> &Arc<Config> {
-        let until = self.entries.iter().rev().filter(|entry| entry.index <= index);
-        until.filter_map(|entry| entry.config.as_ref()).next().unwrap_or(&self.base_config)
+        let prefix = self.entries.iter().rev().filter(|entry| entry.index <= index);
+        prefix.filter_map(|entry| entry.config.as_ref()).next().unwrap_or(&self.base_config)
     }
 
-    /// The term of an entry, if the log still knows it.
+    /// Returns the term of the entry at `index`, unless it is compacted or absent.
     pub fn term_at(&self, index: u64) -> Option<u64> {
         if index == self.base_index {
             return Some(self.base_term);
@@ -85,19 +85,19 @@ impl Log {
         self.get(index).map(|entry| entry.term)
     }
 
-    /// An entry.
+    /// Returns the entry at `index`.
     pub fn get(&self, index: u64) -> Option<&Entry> {
         let at = index.checked_sub(self.base_index + 1)?;
         self.entries.get(usize::try_from(at).ok()?)
     }
 
-    /// All entries from `index` on; none, if the log begins behind it.
-    pub fn from(&self, index: u64) -> &[Entry] {
+    /// Returns the entries from `index` on, or an empty slice if `index` is compacted.
+    pub fn entries_from(&self, index: u64) -> &[Entry] {
         let at = index.checked_sub(self.base_index + 1).and_then(|at| usize::try_from(at).ok());
         at.and_then(|at| self.entries.get(at..)).unwrap_or_default()
     }
 
-    /// Appends the next entry, whose index must be the next one.
+    /// Appends an entry, whose index must be `last_index() + 1`.
     pub fn push(&mut self, entry: Entry) {
         debug_assert_eq!(entry.index, self.last_index() + 1);
         if let Some(config) = &entry.config {
@@ -106,25 +106,26 @@ impl Log {
         self.entries.push(entry);
     }
 
-    /// Puts an entry in the place of everything from its index on, which must be at most the next.
+    /// Replaces all entries from `entry.index` on with `entry`. The index must be at most
+    /// `last_index() + 1`.
     pub fn replace_from(&mut self, entry: Entry) {
         self.truncate(entry.index);
         self.push(entry);
     }
 
-    /// Removes everything from `index` on.
+    /// Removes all entries from `index` on.
     pub(super) fn truncate(&mut self, index: u64) {
         let keep = index.saturating_sub(self.base_index + 1);
         self.entries.truncate(usize::try_from(keep).unwrap_or(usize::MAX));
         self.config = self.config_at(u64::MAX).clone();
     }
 
-    /// Forgets everything up to `index`.
+    /// Discards all entries up to and including `index`.
     pub(super) fn compact(&mut self, index: u64) {
         let Some(term) = self.term_at(index).filter(|_| index > self.base_index) else { return };
         let config = self.config_at(index).clone();
-        let drop = usize::try_from(index - self.base_index).unwrap_or(usize::MAX);
-        self.entries.drain(..drop.min(self.entries.len()));
+        let count = usize::try_from(index - self.base_index).unwrap_or(usize::MAX);
+        self.entries.drain(..count.min(self.entries.len()));
         (self.base_index, self.base_term, self.base_config) = (index, term, config);
     }
 }

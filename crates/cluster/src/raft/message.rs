@@ -1,20 +1,19 @@
-//! What members say to one another, and how it is written.
+//! Raft RPC messages and their encoding.
 //!
 //! ```text
 //! message:  u8 kind | u64 LE term | body
-//!   1 vote            u8 pre-vote | u64 LE last index | u64 LE last term
-//!   2 vote reply      u8 pre-vote | u8 granted
-//!   3 append          u64 LE previous index | u64 LE its term | u64 LE commit |
-//!                     varint count | entries
-//!   4 append reply    u8 matched | u64 LE index
-//!   5 snapshot        u64 LE index | u64 LE its term | config | varint length | state
+//!   1 RequestVote             u8 pre-vote | u64 LE last index | u64 LE last term
+//!   2 RequestVote response    u8 pre-vote | u8 granted
+//!   3 AppendEntries           u64 LE prev index | u64 LE prev term | u64 LE commit |
+//!                             varint count | entries
+//!   4 AppendEntries response  u8 success | u64 LE index
+//!   5 InstallSnapshot         u64 LE index | u64 LE term | config | varint length | state
 //! entry:    u64 LE index | u64 LE term | i64 LE wall clock, microseconds |
 //!           u8 1 and a config, or 0 | varint length | payload
 //! config:   varint count | host ids of voters | varint count | host ids of learners
 //! ```
 //!
-//! All of it comes from another machine and is distrusted: lengths and counts are bounded before
-//! anything is made of them.
+//! Messages are untrusted input: lengths and counts are bounded before use.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::sync::Arc;
@@ -24,109 +23,115 @@ use helenus_platform::codec::{CodecError, Put, Reader};
 
 use super::{Config, Entry, Snapshot};
 
-/// The most that one entry may say, and far more than any real one.
+/// Maximum payload size of an entry, far above any real one.
 pub const ENTRY_BYTES_MAX: usize = 16 << 20;
-/// The largest state that is sent.
+/// Maximum size of a snapshot's state.
 pub const STATE_BYTES_MAX: usize = 256 << 20;
-/// No group holds so many elections; one that says so would leave no term for the next.
+/// Far above any real term. Larger values are rejected so that incrementing cannot overflow.
 const TERM_MAX: u64 = 1 << 62;
-/// Most entries of one message.
+/// Maximum number of entries in one message.
 const ENTRIES_MAX: u64 = 65_536;
 
-const VOTE: u8 = 1;
-const VOTE_REPLY: u8 = 2;
-const APPEND: u8 = 3;
-const APPEND_REPLY: u8 = 4;
-const SNAPSHOT: u8 = 5;
+const REQUEST_VOTE: u8 = 1;
+const REQUEST_VOTE_RESPONSE: u8 = 2;
+const APPEND_ENTRIES: u8 = 3;
+const APPEND_ENTRIES_RESPONSE: u8 = 4;
+const INSTALL_SNAPSHOT: u8 = 5;
 
-/// See the file's head.
+/// A Raft RPC request or response; the module documentation gives the encoding.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
-    /// Asks for a vote in `term`, or whether there would be one.
-    Vote {
-        /// Only asks; changes nothing.
-        pre: bool,
-        /// The term that is stood for.
+    /// Requests a vote or pre-vote for `term`.
+    RequestVote {
+        /// Whether this is a pre-vote, which changes no state.
+        pre_vote: bool,
+        /// The term of the election.
         term: u64,
-        /// The candidate's newest entry.
-        last_index: u64,
-        /// Its term.
-        last_term: u64,
+        /// The index of the candidate's last entry.
+        last_log_index: u64,
+        /// The term of the candidate's last entry.
+        last_log_term: u64,
     },
-    /// The answer.
-    VoteReply {
-        /// What was asked.
-        pre: bool,
-        /// The term stood for if granted; otherwise the newest that is known.
+    /// The response to `RequestVote`.
+    RequestVoteResponse {
+        /// Whether the request was a pre-vote.
+        pre_vote: bool,
+        /// The requested term if granted, otherwise the responder's current term.
         term: u64,
-        /// Whether there is a vote.
+        /// Whether the vote was granted.
         granted: bool,
     },
-    /// The leader's entries after one that it names; often none.
-    Append {
+    /// Replicates entries, or acts as a heartbeat if there are none.
+    AppendEntries {
         /// The leader's term.
         term: u64,
-        /// The entry before the first.
-        prev_index: u64,
-        /// Its term.
-        prev_term: u64,
-        /// Up to where entries are committed.
-        commit: u64,
-        /// What follows.
+        /// The index of the entry preceding `entries`.
+        prev_log_index: u64,
+        /// The term of the entry preceding `entries`.
+        prev_log_term: u64,
+        /// The leader's commit index.
+        leader_commit: u64,
+        /// The entries to append.
         entries: Vec<Entry>,
     },
-    /// The answer to entries or a snapshot.
-    AppendReply {
-        /// The newest term that is known.
+    /// The response to `AppendEntries` or `InstallSnapshot`.
+    AppendEntriesResponse {
+        /// The responder's current term.
         term: u64,
-        /// Whether everything up to `index` is the leader's. Otherwise it is where to try again.
-        matched: bool,
-        /// See there.
+        /// Whether the follower's log matches the leader's up to `index`.
+        success: bool,
+        /// The match index on success, otherwise the index after which the leader should retry.
         index: u64,
     },
-    /// The leader's state, for somebody whose next entry is gone.
-    Snapshot {
+    /// Sends the leader's state to a follower whose next entry has been compacted.
+    InstallSnapshot {
         /// The leader's term.
         term: u64,
-        /// The state.
+        /// The snapshot to install.
         snapshot: Snapshot,
     },
 }
 
 impl Message {
-    /// Appends the message.
+    /// Appends the encoded message to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
-            Message::Vote { pre, term, last_index, last_term } => {
-                out.put_u8(VOTE);
+            Message::RequestVote { pre_vote, term, last_log_index, last_log_term } => {
+                out.put_u8(REQUEST_VOTE);
                 out.put_u64_le(*term);
-                out.put_u8(u8::from(*pre));
-                out.put_u64_le(*last_index);
-                out.put_u64_le(*last_term);
+                out.put_u8(u8::from(*pre_vote));
+                out.put_u64_le(*last_log_index);
+                out.put_u64_le(*last_log_term);
             }
-            Message::VoteReply { pre, term, granted } => {
-                out.put_u8(VOTE_REPLY);
+            Message::RequestVoteResponse { pre_vote, term, granted } => {
+                out.put_u8(REQUEST_VOTE_RESPONSE);
                 out.put_u64_le(*term);
-                out.put_u8(u8::from(*pre));
+                out.put_u8(u8::from(*pre_vote));
                 out.put_u8(u8::from(*granted));
             }
-            Message::Append { term, prev_index, prev_term, commit, entries } => {
-                out.put_u8(APPEND);
+            Message::AppendEntries {
+                term,
+                prev_log_index,
+                prev_log_term,
+                leader_commit,
+                entries,
+            } => {
+                out.put_u8(APPEND_ENTRIES);
                 out.put_u64_le(*term);
-                out.put_u64_le(*prev_index);
-                out.put_u64_le(*prev_term);
-                out.put_u64_le(*commit);
+                out.put_u64_le(*prev_log_index);
+                out.put_u64_le(*prev_log_term);
+                out.put_u64_le(*leader_commit);
                 out.put_varint(entries.len() as u64);
                 entries.iter().for_each(|entry| entry.encode(out));
             }
-            Message::AppendReply { term, matched, index } => {
-                out.put_u8(APPEND_REPLY);
+            Message::AppendEntriesResponse { term, success, index } => {
+                out.put_u8(APPEND_ENTRIES_RESPONSE);
                 out.put_u64_le(*term);
-                out.put_u8(u8::from(*matched));
+                out.put_u8(u8::from(*success));
                 out.put_u64_le(*index);
             }
-            Message::Snapshot { term, snapshot } => {
-                out.put_u8(SNAPSHOT);
+            Message::InstallSnapshot { term, snapshot } => {
+                out.put_u8(INSTALL_SNAPSHOT);
                 out.put_u64_le(*term);
                 out.put_u64_le(snapshot.index);
                 out.put_u64_le(snapshot.term);
@@ -136,52 +141,64 @@ impl Message {
         }
     }
 
-    /// Reads a message, to its end.
+    /// Decodes a message, which must span all of `bytes`.
     pub fn decode(bytes: &[u8]) -> Result<Message, CodecError> {
         let mut reader = Reader::new(bytes);
         let r = &mut reader;
-        let unknown = r.error("message of a known kind");
+        let unknown_kind = r.error("message kind");
         let kind = r.u8()?;
-        let error = r.error("a term");
+        let error = r.error("term");
         let term = r.u64_le()?;
         if term > TERM_MAX {
             return Err(error);
         }
         let message = match kind {
-            VOTE => Message::Vote {
-                pre: flag(r)?,
+            REQUEST_VOTE => Message::RequestVote {
+                pre_vote: read_flag(r)?,
                 term,
-                last_index: r.u64_le()?,
-                last_term: r.u64_le()?,
+                last_log_index: r.u64_le()?,
+                last_log_term: r.u64_le()?,
             },
-            VOTE_REPLY => Message::VoteReply { pre: flag(r)?, term, granted: flag(r)? },
-            APPEND => {
-                let (prev_index, prev_term) = (r.u64_le()?, r.u64_le()?);
-                let commit = r.u64_le()?;
+            REQUEST_VOTE_RESPONSE => Message::RequestVoteResponse {
+                pre_vote: read_flag(r)?,
+                term,
+                granted: read_flag(r)?,
+            },
+            APPEND_ENTRIES => {
+                let (prev_log_index, prev_log_term) = (r.u64_le()?, r.u64_le()?);
+                let leader_commit = r.u64_le()?;
                 let error = r.error("number of entries");
                 let count = r.varint()?;
-                if count > ENTRIES_MAX || prev_index > u64::MAX - ENTRIES_MAX {
+                if count > ENTRIES_MAX || prev_log_index > u64::MAX - ENTRIES_MAX {
                     return Err(error);
                 }
                 let entries = (0..count).map(|_| Entry::decode(r)).collect::<Result<_, _>>()?;
-                Message::Append { term, prev_index, prev_term, commit, entries }
+                Message::AppendEntries {
+                    term,
+                    prev_log_index,
+                    prev_log_term,
+                    leader_commit,
+                    entries,
+                }
             }
-            APPEND_REPLY => Message::AppendReply { term, matched: flag(r)?, index: r.u64_le()? },
-            SNAPSHOT => {
-                let (index, at) = (r.u64_le()?, r.u64_le()?);
+            APPEND_ENTRIES_RESPONSE => {
+                Message::AppendEntriesResponse { term, success: read_flag(r)?, index: r.u64_le()? }
+            }
+            INSTALL_SNAPSHOT => {
+                let (index, snapshot_term) = (r.u64_le()?, r.u64_le()?);
                 let config = Arc::new(Config::decode(r)?);
                 let state = Bytes::copy_from_slice(r.bytes_varint(STATE_BYTES_MAX)?);
-                let snapshot = Snapshot { index, term: at, config, state };
-                Message::Snapshot { term, snapshot }
+                let snapshot = Snapshot { index, term: snapshot_term, config, state };
+                Message::InstallSnapshot { term, snapshot }
             }
-            _ => return Err(unknown),
+            _ => return Err(unknown_kind),
         };
-        if r.is_empty() { Ok(message) } else { Err(r.error("end of the message")) }
+        if r.is_empty() { Ok(message) } else { Err(r.error("end of message")) }
     }
 }
 
 impl Entry {
-    /// Appends the entry; see the file's head.
+    /// Appends the encoded entry to `out`; the module documentation gives the format.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.put_u64_le(self.index);
         out.put_u64_le(self.term);
@@ -196,11 +213,11 @@ impl Entry {
         out.put_bytes_varint(&self.payload);
     }
 
-    /// Reads what [`Entry::encode`] wrote.
+    /// Decodes an entry written by [`Entry::encode`].
     pub fn decode(reader: &mut Reader<'_>) -> Result<Entry, CodecError> {
         let (index, term) = (reader.u64_le()?, reader.u64_le()?);
         let wall_micros = reader.i64_le()?;
-        let config = match flag(reader)? {
+        let config = match read_flag(reader)? {
             true => Some(Arc::new(Config::decode(reader)?)),
             false => None,
         };
@@ -209,8 +226,8 @@ impl Entry {
     }
 }
 
-fn flag(reader: &mut Reader<'_>) -> Result<bool, CodecError> {
-    let error = reader.error("a flag");
+fn read_flag(reader: &mut Reader<'_>) -> Result<bool, CodecError> {
+    let error = reader.error("flag");
     match reader.u8()? {
         0 => Ok(false),
         1 => Ok(true),

@@ -1,28 +1,28 @@
-//! Raft as a pure state machine: messages and the time go in, messages and what must be saved come
-//! out. It does no I/O, draws chance from a seam, and so runs whole groups from a seed.
+//! Raft as an I/O-free state machine. Messages and the time go in; messages and state to persist
+//! come out. Randomness is injected, so whole groups run deterministically from a seed.
 //!
-//! What it has: log replication, elections with a pre-vote, leaders that step down without a
-//! majority, configurations that change by one voter at a time, members without a vote
-//! ("learners"), and snapshots for those whose entries the leader has dropped. What it leaves out:
-//! reads through the leader, and more than one request at a time to each follower.
+//! It implements log replication, leader election with pre-vote, leader step-down on quorum loss,
+//! single-server membership changes, non-voting learners, and snapshots for followers whose entries
+//! were compacted. It omits leader reads and pipelining: each follower has at most one request in
+//! flight.
 //!
-//! # How it is driven
+//! # Driving the state machine
 //!
-//! After every call the caller saves what [`Raft::take_unsaved`] gives, durably, calls
-//! [`Raft::saved`], and only then lets messages and replies leave. So nothing that was said can be
-//! forgotten by a crash.
+//! After every call, the caller durably writes the result of [`Raft::take_unpersisted`], calls
+//! [`Raft::on_persisted`], and only then sends messages and responses. A crash therefore never
+//! loses state that a peer has observed.
 //!
-//! # The index is the version
+//! # The log index is the epoch
 //!
-//! A proposal names the index that it was planned against, and is taken only where it becomes the
-//! next entry, after everything before it is committed. So at most one proposal is under way, and
-//! every entry was planned against exactly the state before it.
+//! A proposal names the index that it was planned against. It is accepted only if it becomes the
+//! next entry and all earlier entries are committed. At most one proposal is therefore in flight,
+//! and every entry was planned against exactly the preceding state.
 
 mod config;
-mod elect;
+mod election;
 mod log;
 mod message;
-mod replicate;
+mod replication;
 #[cfg(test)]
 mod tests;
 
@@ -37,132 +37,128 @@ pub use config::Config;
 pub use log::{Entry, Log, Snapshot};
 pub use message::{ENTRY_BYTES_MAX, Message, STATE_BYTES_MAX};
 
-/// A member of the group: its host id.
+/// The host id of a group member.
 pub type NodeId = [u8; 16];
 
-/// How long things take.
+/// Raft timeouts and intervals.
 #[derive(Clone, Copy, Debug)]
-pub struct Timing {
-    /// A follower that has not heard from a leader for this long, or up to twice as long, asks to
-    /// be one.
+pub struct RaftTimeouts {
+    /// Minimum election timeout. A follower campaigns after a random time between this and twice
+    /// this without leader contact.
     pub election: Duration,
-    /// How often a leader speaks to a voter that lacks nothing.
+    /// Heartbeat interval for voters that are caught up.
     pub heartbeat: Duration,
-    /// How often it speaks to a learner that lacks nothing.
+    /// Heartbeat interval for learners that are caught up.
     pub learner_heartbeat: Duration,
-    /// After this long without a reply a request is sent again.
-    pub resend: Duration,
+    /// Time without a response after which a request is retransmitted.
+    pub retransmit: Duration,
 }
 
-impl Default for Timing {
+impl Default for RaftTimeouts {
     fn default() -> Self {
-        Timing {
+        RaftTimeouts {
             election: Duration::from_millis(1000),
             heartbeat: Duration::from_millis(200),
             learner_heartbeat: Duration::from_millis(1000),
-            resend: Duration::from_millis(500),
+            retransmit: Duration::from_millis(500),
         }
     }
 }
 
-/// What a member is to its group at the moment.
+/// A member's current Raft role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Takes entries from a leader, or waits for one.
+    /// Replicates entries from a leader, or waits for one.
     Follower,
-    /// Asks whether it would be elected, without disturbing anybody.
+    /// Runs a pre-vote, which does not increment the term.
     PreCandidate,
-    /// Asks for votes.
+    /// Requests votes.
     Candidate,
-    /// Decides the order of entries.
+    /// Orders and replicates entries.
     Leader,
 }
 
-/// The part of the state besides the log that must never be forgotten.
+/// Raft's persistent state other than the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub struct Vote {
-    /// The newest term that was seen.
+pub struct HardState {
+    /// The latest term seen (`currentTerm`).
     pub term: u64,
-    /// Who got this member's vote in it.
+    /// The candidate that received this member's vote in that term (`votedFor`).
     pub voted_for: Option<NodeId>,
 }
 
-/// What has changed since it was last saved; in this order it is to be written.
+/// State changed since it was last persisted. Write the fields in declaration order.
 #[derive(Debug, Default)]
-pub struct Unsaved {
-    /// Replaces log and state.
+pub struct Unpersisted {
+    /// Replaces the log and the applied state.
     pub snapshot: Option<Snapshot>,
-    /// Replaces the vote.
-    pub vote: Option<Vote>,
-    /// Replace everything from the first one's index on.
+    /// Replaces the term and vote.
+    pub hard_state: Option<HardState>,
+    /// Overwrite the log from the first entry's index on.
     pub entries: Vec<Entry>,
 }
 
-impl Unsaved {
-    /// Whether there is nothing to save.
+impl Unpersisted {
+    /// Returns whether there is nothing to persist.
     pub fn is_empty(&self) -> bool {
-        self.snapshot.is_none() && self.vote.is_none() && self.entries.is_empty()
+        self.snapshot.is_none() && self.hard_state.is_none() && self.entries.is_empty()
     }
 }
 
-/// Why a proposal was not taken.
+/// The reason a proposal was rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProposeError {
-    /// Somebody else leads, perhaps this one.
+    /// This member is not the leader. Holds the current leader, if known.
     NotLeader(Option<NodeId>),
-    /// Something was faster; plan again once this index has been applied.
+    /// Another entry came first. Replan once this index has been applied.
     Conflict(u64),
     /// The configuration would change by more than one voter.
-    TwoVoters,
+    MultipleVoterChanges,
 }
 
-/// What the leader knows of another member.
+/// The leader's replication state for one peer.
 #[derive(Debug)]
-struct Peer {
-    /// The next entry to send.
-    next: u64,
-    /// What it has for certain.
-    matched: u64,
-    /// When the request under way is given up.
-    in_flight: Option<Duration>,
-    /// When it last replied.
-    heard: Duration,
-    /// When it is due to hear from us.
-    beat: Duration,
-    /// The commit index that it was told last.
-    told: u64,
+struct Progress {
+    next_index: u64,
+    /// Highest index known to be replicated on the peer.
+    match_index: u64,
+    /// Timeout of the request in flight, if any.
+    in_flight_until: Option<Duration>,
+    last_response: Duration,
+    next_heartbeat: Duration,
+    /// The commit index last sent to the peer.
+    sent_commit_index: u64,
 }
 
-/// One member of a group; see the module's head.
+/// One member of a Raft group; see the module documentation.
 pub struct Raft {
-    // Fixed.
+    // Immutable.
     id: NodeId,
-    timing: Timing,
+    timeouts: RaftTimeouts,
     random: Arc<dyn Random>,
-    // What must be saved.
-    vote: Vote,
+    // Persistent state.
+    hard_state: HardState,
     log: Log,
-    // What of it is not.
-    vote_unsaved: bool,
-    snapshot_unsaved: Option<Snapshot>,
-    /// Entries up to here are durable.
-    saved: u64,
-    // What can be learnt again.
-    commit: u64,
+    // Persistence tracking.
+    hard_state_dirty: bool,
+    unpersisted_snapshot: Option<Snapshot>,
+    /// Highest durable log index.
+    persisted_index: u64,
+    // Volatile state.
+    commit_index: u64,
     role: Role,
     leader: Option<NodeId>,
-    votes: BTreeSet<NodeId>,
-    peers: BTreeMap<NodeId, Peer>,
-    /// When a leader was last heard.
-    heard: Option<Duration>,
-    /// When to stand for election; for a leader, when to count who still replies.
+    votes_granted: BTreeSet<NodeId>,
+    peers: BTreeMap<NodeId, Progress>,
+    last_leader_contact: Option<Duration>,
+    /// The election timeout, or on a leader the time of the next quorum check.
     deadline: Duration,
     outbox: Vec<(NodeId, Message)>,
-    /// Peers that need a snapshot of the state.
-    wants_snapshot: BTreeSet<NodeId>,
-    /// Lets a test plant the fault of acknowledging before a majority has an entry.
+    /// Peers whose next entry has been compacted.
+    needs_snapshot: BTreeSet<NodeId>,
+    /// Fault injection: commits entries before a majority has them.
     #[cfg(test)]
-    pub(crate) commits_alone: bool,
+    pub(crate) commit_without_quorum: bool,
 }
 
 impl std::fmt::Debug for Raft {
@@ -170,123 +166,125 @@ impl std::fmt::Debug for Raft {
         formatter
             .debug_struct("Raft")
             .field("role", &self.role)
-            .field("term", &self.vote.term)
-            .field("commit", &self.commit)
+            .field("term", &self.hard_state.term)
+            .field("commit", &self.commit_index)
             .field("last", &self.log.last_index())
             .finish()
     }
 }
 
 impl Raft {
-    /// A member with what it saved: its vote, its log, and how far that is known to be committed.
+    /// Restores a member from its persisted hard state, log and known commit index.
     ///
-    /// The only voter leads at once, in a term of its own: whatever it has is committed, because
-    /// it is the majority. The term is saved with its first entry.
+    /// A sole voter becomes leader immediately in a new term, and its whole log is committed
+    /// because it is a majority on its own. The new term is persisted with its first entry.
     pub fn new(
         id: NodeId,
-        timing: Timing,
+        timeouts: RaftTimeouts,
         random: Arc<dyn Random>,
-        vote: Vote,
+        hard_state: HardState,
         log: Log,
-        commit: u64,
+        commit_index: u64,
         now: Duration,
     ) -> Raft {
-        let saved = log.last_index();
-        let commit = commit.clamp(log.base_index(), saved);
+        let persisted_index = log.last_index();
+        let commit_index = commit_index.clamp(log.base_index(), persisted_index);
         let mut raft = Raft {
             id,
-            timing,
+            timeouts,
             random,
-            vote,
+            hard_state,
             log,
-            vote_unsaved: false,
-            snapshot_unsaved: None,
-            saved,
-            commit,
+            hard_state_dirty: false,
+            unpersisted_snapshot: None,
+            persisted_index,
+            commit_index,
             role: Role::Follower,
             leader: None,
-            votes: BTreeSet::new(),
+            votes_granted: BTreeSet::new(),
             peers: BTreeMap::new(),
-            heard: None,
+            last_leader_contact: None,
             deadline: Duration::ZERO,
             outbox: Vec::new(),
-            wants_snapshot: BTreeSet::new(),
+            needs_snapshot: BTreeSet::new(),
             #[cfg(test)]
-            commits_alone: super::metadata::planted() == super::metadata::Plant::CommitAlone,
+            commit_without_quorum: super::metadata::injected_fault()
+                == super::metadata::InjectedFault::CommitWithoutQuorum,
         };
-        raft.reset_deadline(now);
-        if raft.is_only_voter() {
-            raft.vote = Vote { term: raft.vote.term + 1, voted_for: Some(id) };
-            raft.vote_unsaved = true;
-            raft.commit = saved;
-            raft.lead(now);
+        raft.reset_election_timer(now);
+        if raft.is_sole_voter() {
+            raft.hard_state = HardState { term: raft.hard_state.term + 1, voted_for: Some(id) };
+            raft.hard_state_dirty = true;
+            raft.commit_index = persisted_index;
+            raft.become_leader(now);
         }
         raft
     }
 
-    /// Who this is.
+    /// Returns this member's id.
     pub fn id(&self) -> NodeId {
         self.id
     }
 
-    /// What it is at the moment.
+    /// Returns the current role.
     pub fn role(&self) -> Role {
         self.role
     }
 
-    /// The term.
+    /// Returns the current term.
     pub fn term(&self) -> u64 {
-        self.vote.term
+        self.hard_state.term
     }
 
-    /// What would have to be saved of the vote.
-    pub fn vote(&self) -> Vote {
-        self.vote
+    /// Returns the current term and vote.
+    pub fn hard_state(&self) -> HardState {
+        self.hard_state
     }
 
-    /// Who leads, as far as is known.
+    /// Returns the current leader, if known.
     pub fn leader(&self) -> Option<NodeId> {
         self.leader
     }
 
-    /// Entries up to here will never change.
-    pub fn commit(&self) -> u64 {
-        self.commit
+    /// Returns the highest index known to be committed.
+    pub fn commit_index(&self) -> u64 {
+        self.commit_index
     }
 
-    /// The log.
+    /// Returns the log.
     pub fn log(&self) -> &Log {
         &self.log
     }
 
-    /// The configuration in force: the newest in the log, committed or not.
+    /// Returns the effective configuration: the latest in the log, whether or not it is committed.
     pub fn config(&self) -> &Arc<Config> {
         self.log.config()
     }
 
-    /// What the leader knows that `peer` has.
-    pub fn matched(&self, peer: &NodeId) -> Option<u64> {
-        self.peers.get(peer).map(|peer| peer.matched)
+    /// Returns the highest index that the leader knows to be replicated on `peer`.
+    pub fn match_index(&self, peer: &NodeId) -> Option<u64> {
+        self.peers.get(peer).map(|peer| peer.match_index)
     }
 
-    /// Whether there is nobody to agree with.
-    fn is_only_voter(&self) -> bool {
+    fn is_sole_voter(&self) -> bool {
         let voters = &self.config().voters;
         voters.len() == 1 && voters.contains(&self.id)
     }
 
-    /// Whether this one may be elected: as a voter, or as one until the entry that takes it out is
-    /// agreed on, since it may be the only one that has that entry (Raft thesis, section 4.2.2).
-    fn may_stand(&self) -> bool {
+    /// Returns whether this member may campaign. A removed voter may do so until its removal
+    /// commits, since it may hold the only copy of that entry (Raft thesis, section 4.2.2).
+    fn can_campaign(&self) -> bool {
         let is_voter = |config: &Config| config.voters.contains(&self.id);
-        is_voter(self.config()) || is_voter(self.log.config_at(self.commit))
+        is_voter(self.config()) || is_voter(self.log.config_at(self.commit_index))
     }
 
-    /// Takes a proposal that was planned against the state after entry `base`.
+    /// Appends a proposal that was planned against the state at index `base`, and returns its
+    /// index. An accepted proposal may still be overwritten; check the entry that commits at that
+    /// index.
     ///
     /// # Errors
-    /// It was not taken; see [`ProposeError`]. Whether one that was taken is committed shows when
-    /// an entry of its index is.
+    ///
+    /// Returns a [`ProposeError`] if the proposal is rejected.
     pub fn propose(
         &mut self,
         base: u64,
@@ -299,132 +297,147 @@ impl Raft {
             return Err(ProposeError::NotLeader(self.leader));
         }
         let last = self.log.last_index();
-        if base != last || self.commit != last {
+        if base != last || self.commit_index != last {
             return Err(ProposeError::Conflict(last));
         }
-        if config.as_ref().is_some_and(|config| self.config().voters_apart(config) > 1) {
-            return Err(ProposeError::TwoVoters);
+        if config.as_ref().is_some_and(|config| self.config().voter_difference(config) > 1) {
+            return Err(ProposeError::MultipleVoterChanges);
         }
         let config = config.map(Arc::new);
-        let term = self.vote.term;
+        let term = self.hard_state.term;
         self.log.push(Entry { index: last + 1, term, wall_micros, config, payload });
-        self.follow_config(now);
-        self.send_all(now);
+        self.sync_peers_with_config(now);
+        self.broadcast_append(now);
         Ok(last + 1)
     }
 
-    /// Takes a message; what it returns goes back to its sender once everything is saved.
+    /// Handles a message. Send the returned response only after persisting all state.
     pub fn receive(&mut self, from: NodeId, message: Message, now: Duration) -> Option<Message> {
         match message {
-            Message::Vote { pre, term, last_index, last_term } => {
-                Some(self.asked_for_vote(from, pre, term, (last_term, last_index), now))
-            }
-            Message::VoteReply { pre, term, granted } => {
-                self.took_vote(from, pre, term, granted, now);
+            Message::RequestVote {
+                pre_vote: pre,
+                term,
+                last_log_index: last_index,
+                last_log_term: last_term,
+            } => Some(self.handle_request_vote(from, pre, term, (last_term, last_index), now)),
+            Message::RequestVoteResponse { pre_vote: pre, term, granted } => {
+                self.handle_vote_response(from, pre, term, granted, now);
                 None
             }
-            Message::Append { term, prev_index, prev_term, commit, entries } => {
-                Some(self.take_entries(from, term, (prev_index, prev_term), commit, entries, now))
-            }
-            Message::AppendReply { term, matched, index } => {
-                self.took_reply(from, term, matched, index, now);
+            Message::AppendEntries {
+                term,
+                prev_log_index: prev_index,
+                prev_log_term: prev_term,
+                leader_commit: commit_index,
+                entries,
+            } => Some(self.handle_append_entries(
+                from,
+                term,
+                (prev_index, prev_term),
+                commit_index,
+                entries,
+                now,
+            )),
+            Message::AppendEntriesResponse { term, success: match_index, index } => {
+                self.handle_append_response(from, term, match_index, index, now);
                 None
             }
-            Message::Snapshot { term, snapshot } => {
-                Some(self.take_snapshot(from, term, snapshot, now))
+            Message::InstallSnapshot { term, snapshot } => {
+                Some(self.handle_install_snapshot(from, term, snapshot, now))
             }
         }
     }
 
-    /// Does what is due.
+    /// Fires due timers: elections, heartbeats, retransmissions and quorum checks.
     pub fn tick(&mut self, now: Duration) {
         if self.role == Role::Leader {
             if now >= self.deadline {
-                self.count_who_replies(now);
+                self.check_quorum(now);
             }
-            self.send_all(now);
+            self.broadcast_append(now);
         } else if now >= self.deadline {
-            self.reset_deadline(now);
-            if self.may_stand() {
-                self.stand(true, now);
+            self.reset_election_timer(now);
+            if self.can_campaign() {
+                self.campaign(true, now);
             }
         }
     }
 
-    /// When [`Raft::tick`] is due; never, if there is nobody to talk to.
+    /// Returns when [`Raft::tick`] is next due, or `None` if no timer is pending.
     pub fn next_tick(&self) -> Option<Duration> {
         if self.role != Role::Leader {
-            return self.may_stand().then_some(self.deadline);
+            return self.can_campaign().then_some(self.deadline);
         }
-        let peers = self.peers.values().map(|peer| peer.in_flight.unwrap_or(peer.beat));
-        let counting = (!self.is_only_voter()).then_some(self.deadline);
-        peers.chain(counting).min()
+        let peers =
+            self.peers.values().map(|peer| peer.in_flight_until.unwrap_or(peer.next_heartbeat));
+        let quorum_check = (!self.is_sole_voter()).then_some(self.deadline);
+        peers.chain(quorum_check).min()
     }
 
-    /// What must be durable before messages leave.
-    pub fn take_unsaved(&mut self) -> Unsaved {
-        Unsaved {
-            snapshot: self.snapshot_unsaved.take(),
-            vote: std::mem::take(&mut self.vote_unsaved).then_some(self.vote),
-            entries: self.log.from(self.saved + 1).to_vec(),
+    /// Takes the state that must be durable before messages are sent.
+    pub fn take_unpersisted(&mut self) -> Unpersisted {
+        Unpersisted {
+            snapshot: self.unpersisted_snapshot.take(),
+            hard_state: std::mem::take(&mut self.hard_state_dirty).then_some(self.hard_state),
+            entries: self.log.entries_from(self.persisted_index + 1).to_vec(),
         }
     }
 
-    /// Everything taken is durable.
-    pub fn saved(&mut self, now: Duration) {
-        self.saved = self.log.last_index();
+    /// Reports that the result of [`Raft::take_unpersisted`] is durable.
+    pub fn on_persisted(&mut self, now: Duration) {
+        self.persisted_index = self.log.last_index();
         if self.role == Role::Leader {
-            self.advance_commit(now);
+            self.advance_commit_index(now);
         }
     }
 
-    /// Messages that may leave.
+    /// Takes the outgoing messages.
     pub fn take_messages(&mut self) -> Vec<(NodeId, Message)> {
         std::mem::take(&mut self.outbox)
     }
 
-    /// Peers that wait for [`Raft::send_snapshot`].
-    pub fn take_wanted_snapshots(&mut self) -> BTreeSet<NodeId> {
-        std::mem::take(&mut self.wants_snapshot)
+    /// Takes the peers that need [`Raft::send_snapshot`].
+    pub fn take_snapshot_requests(&mut self) -> BTreeSet<NodeId> {
+        std::mem::take(&mut self.needs_snapshot)
     }
 
-    /// A request to `peer` was not answered.
-    pub fn failed(&mut self, peer: &NodeId, now: Duration) {
+    /// Reports that a request to `peer` failed or timed out.
+    pub fn on_request_failed(&mut self, peer: &NodeId, now: Duration) {
         if let Some(peer) = self.peers.get_mut(peer) {
-            peer.in_flight = None;
-            peer.beat = now + self.timing.heartbeat;
+            peer.in_flight_until = None;
+            peer.next_heartbeat = now + self.timeouts.heartbeat;
         }
     }
 
-    /// Drops entries up to `index`, which the caller has in a snapshot.
-    pub fn compacted(&mut self, index: u64) {
-        self.log.compact(index.min(self.commit));
+    /// Discards entries up to `index`, which the caller has stored in a snapshot.
+    pub fn compact(&mut self, index: u64) {
+        self.log.compact(index.min(self.commit_index));
     }
 
-    fn reset_deadline(&mut self, now: Duration) {
-        let election = u64::try_from(self.timing.election.as_micros()).unwrap_or(u64::MAX / 2);
-        let drawn = Duration::from_micros(self.random.below(election.max(1)));
-        self.deadline = now + self.timing.election + drawn;
+    fn reset_election_timer(&mut self, now: Duration) {
+        let election = u64::try_from(self.timeouts.election.as_micros()).unwrap_or(u64::MAX / 2);
+        let jitter = Duration::from_micros(self.random.below(election.max(1)));
+        self.deadline = now + self.timeouts.election + jitter;
     }
 
-    /// Becomes a follower, in `term` if it is newer.
-    fn follow(&mut self, term: u64, leader: Option<NodeId>, now: Duration) {
-        if term > self.vote.term {
-            self.vote = Vote { term, voted_for: None };
-            self.vote_unsaved = true;
+    /// Becomes a follower, adopting `term` if it is newer.
+    fn become_follower(&mut self, term: u64, leader: Option<NodeId>, now: Duration) {
+        if term > self.hard_state.term {
+            self.hard_state = HardState { term, voted_for: None };
+            self.hard_state_dirty = true;
             self.leader = None;
         }
         if leader.is_some() {
             self.leader = leader;
-            self.heard = Some(now);
+            self.last_leader_contact = Some(now);
         }
         if self.role == Role::Leader && leader.is_none() && self.leader == Some(self.id) {
             self.leader = None;
         }
         self.role = Role::Follower;
-        self.votes.clear();
+        self.votes_granted.clear();
         self.peers.clear();
-        self.wants_snapshot.clear();
-        self.reset_deadline(now);
+        self.needs_snapshot.clear();
+        self.reset_election_timer(now);
     }
 }

@@ -1,127 +1,131 @@
-//! Tokens for a node that joins, so that all own about the same, and keep about as many replicas.
+//! Token allocation for joining nodes, balancing both primary and replicated ownership.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use helenus_platform::random::{Random, SeededRandom};
 
-use super::{Member, ReplicaMap, Ring, Strategy, TOKENS, TokenRange};
+use super::{Member, ReplicaMap, Ring, Strategy, TOKEN_SPACE, TokenRange};
 
-/// Replicas that most keyspaces are expected to have in a data centre.
-const REPLICAS_EXPECTED: usize = 3;
-/// Allocations that are compared, the even one among them.
-const TRIES: usize = 64;
-/// Tokens of all rings that are looked at for that together: with very many nodes fewer are tried, and one
-/// allocation matters less.
-const TOKENS_TRIED: usize = 1 << 14;
+/// The per-data-center replication factor that allocation optimizes for.
+const ASSUMED_REPLICATION_FACTOR: usize = 3;
+/// Maximum number of candidate allocations compared, including the deterministic one.
+const CANDIDATES_MAX: usize = 64;
+/// Total tokens examined across all candidates. Large rings get fewer candidates, but each
+/// allocation also matters less there.
+const TOKEN_BUDGET: usize = 1 << 14;
 
-/// `count` tokens for `newcomer`, whose own are not looked at. In a data centre without tokens they
-/// are spread evenly from `random` on. Otherwise each is cut from the widest range of the node that
-/// owns most, so wide that the newcomer comes to own what an even share would be: those who have
-/// most give, and nobody else's range moves.
+/// Allocates `count` tokens for `joining`, ignoring any that it already has.
 ///
-/// Only ranges within the data centre count, because that is among whom
-/// `NetworkTopologyStrategy` shares partitions out. Where it has as many racks as replicas, each
-/// rack has one replica of everything, and only the newcomer's rack counts.
+/// In a data center without tokens, they are spaced evenly from the offset `seed`. Otherwise each
+/// token splits the widest range of the most loaded node, sized so that the new node ends up with a
+/// fair share. No range moves between existing nodes.
 ///
-/// Elsewhere even ownership is not yet an even number of replicas: who stands before a node on the ring
-/// leaves it a second and a third one. So the choice of nodes and ranges is varied by chance, and of all
-/// allocations the one is taken that is best for one and for three replicas together.
+/// Only ranges within the data center count, because `NetworkTopologyStrategy` places replicas per
+/// data center. If it has as many racks as replicas, each rack holds one full copy and only the
+/// joining node's rack counts.
 ///
-/// In a ring that grew node by node to 60, replicas are within 1.06 × the mean with three racks of equal
-/// size. With one rack the node that owns most owns 1.08 × the mean, and the one with most replicas keeps
-/// 1.18 × the mean with five nodes, 1.09 × with up to 15, 1.14 × with up to 60.
-pub fn allocate_tokens(ring: &Ring, newcomer: &Member, count: usize, random: u64) -> Vec<i64> {
-    let in_data_center = |member: &Member| member.data_center == newcomer.data_center;
-    let in_rack = |member: &Member| in_data_center(member) && member.rack == newcomer.rack;
-    let neighbours = ring.members.iter().filter(|member| in_data_center(member));
-    let racks: BTreeSet<&str> = neighbours.map(|member| member.rack.as_str()).collect();
-    let mut owned = Owned::of(ring, in_data_center);
-    let mut tries_max = TRIES;
-    if racks.len() == REPLICAS_EXPECTED {
-        let of_rack = Owned::of(ring, in_rack);
-        if !of_rack.is_empty() {
-            (owned, tries_max) = (of_rack, 1);
+/// Otherwise, balanced primary ownership does not imply balanced replicas, since a node also
+/// replicates the ranges of its predecessors. The choice of nodes and ranges is therefore
+/// randomized, and the candidate with the best combined balance at replication factors 1 and 3
+/// wins.
+///
+/// In a ring grown node by node to 60, replicated ownership stays within 1.06 × the mean with three
+/// equal racks. With one rack, peak primary ownership is 1.08 × the mean, and peak replicated
+/// ownership is 1.18 × with five nodes, 1.09 × with up to 15 and 1.14 × with up to 60.
+pub fn allocate_tokens(ring: &Ring, joining: &Member, count: usize, seed: u64) -> Vec<i64> {
+    let in_data_center = |member: &Member| member.data_center == joining.data_center;
+    let in_rack = |member: &Member| in_data_center(member) && member.rack == joining.rack;
+    let dc_members = ring.members.iter().filter(|member| in_data_center(member));
+    let racks: BTreeSet<&str> = dc_members.map(|member| member.rack.as_str()).collect();
+    let mut owned = OwnedRanges::from_ring(ring, in_data_center);
+    let mut candidates_max = CANDIDATES_MAX;
+    if racks.len() == ASSUMED_REPLICATION_FACTOR {
+        let rack_ranges = OwnedRanges::from_ring(ring, in_rack);
+        if !rack_ranges.is_empty() {
+            (owned, candidates_max) = (rack_ranges, 1);
         }
     }
     if owned.is_empty() {
         let step = u64::MAX / count.max(1) as u64;
-        let mut given = Vec::with_capacity(count);
+        let mut tokens = Vec::with_capacity(count);
         for i in 0..count as u64 {
-            given.push(free(ring, &given, random.wrapping_add(i * step).cast_signed()));
+            tokens.push(next_free_token(ring, &tokens, seed.wrapping_add(i * step).cast_signed()));
         }
-        given.sort_unstable();
-        return given;
+        tokens.sort_unstable();
+        return tokens;
     }
-    let chance = SeededRandom::new(random);
-    let tries = (TOKENS_TRIED / (ring.tokens.len() + count)).clamp(1, tries_max);
-    if tries == 1 {
-        return cut_tokens(ring, owned, count, None);
+    let rng = SeededRandom::new(seed);
+    let candidates = (TOKEN_BUDGET / (ring.tokens.len() + count)).clamp(1, candidates_max);
+    if candidates == 1 {
+        return allocate_candidate(ring, owned, count, None);
     }
-    let draw = |number| cut_tokens(ring, owned.clone(), count, (number > 0).then_some(&chance));
-    let allocations = (0..tries).map(draw);
-    let scored = allocations.map(|tokens| (unevenness(ring, newcomer, &tokens), tokens));
+    let candidate =
+        |number| allocate_candidate(ring, owned.clone(), count, (number > 0).then_some(&rng));
+    let allocations = (0..candidates).map(candidate);
+    let scored = allocations.map(|tokens| (imbalance(ring, joining, &tokens), tokens));
     scored.min_by(|(one, _), (other, _)| one.total_cmp(other)).map_or_else(Vec::new, |(_, t)| t)
 }
 
-/// One allocation: the even one, or a variation of it.
-fn cut_tokens(
+/// Computes one candidate allocation: deterministic without `rng`, randomized with it.
+fn allocate_candidate(
     ring: &Ring,
-    mut owned: Owned,
+    mut owned: OwnedRanges,
     count: usize,
-    chance: Option<&SeededRandom>,
+    rng: Option<&SeededRandom>,
 ) -> Vec<i64> {
-    let even = TOKENS / (owned.nodes.len() as u128 + 1);
-    let (mut given, mut got) = (Vec::with_capacity(count), 0);
-    for left in (1..=count as u128).rev() {
-        let wanted = even.saturating_sub(got) / left;
-        let Some((end, taken)) = owned.cut(wanted, chance) else { break };
-        got += taken;
-        given.push(free(ring, &given, end));
+    let fair_share = TOKEN_SPACE / (owned.nodes.len() as u128 + 1);
+    let (mut tokens, mut acquired) = (Vec::with_capacity(count), 0);
+    for remaining in (1..=count as u128).rev() {
+        let target_width = fair_share.saturating_sub(acquired) / remaining;
+        let Some((end, split_width)) = owned.split_range(target_width, rng) else { break };
+        acquired += split_width;
+        tokens.push(next_free_token(ring, &tokens, end));
     }
-    given.sort_unstable();
-    given
+    tokens.sort_unstable();
+    tokens
 }
 
-/// How far the members of the newcomer's data centre are from even shares, with it and these tokens.
-fn unevenness(ring: &Ring, newcomer: &Member, tokens: &[i64]) -> f64 {
-    // Replicas in a data centre are those of a ring of its members alone.
-    let is_near = |member: &&Member| member.data_center == newcomer.data_center;
-    let mut members: Vec<Member> = ring.members.iter().filter(is_near).cloned().collect();
-    members.push(Member { tokens: tokens.to_vec(), ..newcomer.clone() });
+/// Scores the ownership imbalance of the data center after `joining` is added with `tokens`.
+fn imbalance(ring: &Ring, joining: &Member, tokens: &[i64]) -> f64 {
+    // Placement within a data center equals placement on a ring of only its members.
+    let in_data_center = |member: &&Member| member.data_center == joining.data_center;
+    let mut members: Vec<Member> = ring.members.iter().filter(in_data_center).cloned().collect();
+    members.push(Member { tokens: tokens.to_vec(), ..joining.clone() });
     let Ok(ring) = Ring::new(members).map(Arc::new) else { return f64::INFINITY };
-    let of_factor = |factor: usize| {
-        let factors = BTreeMap::from([(newcomer.data_center.clone(), factor)]);
+    let imbalance_at = |factor: usize| {
+        let factors = BTreeMap::from([(joining.data_center.clone(), factor)]);
         let strategy = Strategy::NetworkTopology { factors };
-        let shares = ReplicaMap::new(ring.clone(), &strategy, None).shares();
+        let shares = ReplicaMap::new(ring.clone(), &strategy, None).effective_ownership();
         let mean = shares.iter().sum::<f64>() / shares.len() as f64;
         shares.iter().map(|share| (share / mean - 1.0).powi(2)).sum::<f64>()
     };
-    of_factor(1) + of_factor(REPLICAS_EXPECTED)
+    imbalance_at(1) + imbalance_at(ASSUMED_REPLICATION_FACTOR)
 }
 
-/// `token`, or the next one that nobody has. The smallest is not one, as in Cassandra: it stands
-/// for the beginning of the ring.
-fn free(ring: &Ring, given: &[i64], mut token: i64) -> i64 {
-    while token == i64::MIN || ring.tokens.binary_search(&token).is_ok() || given.contains(&token) {
+/// Returns the first unused token at or after `token`. As in Cassandra, the minimum token is
+/// reserved for the start of the ring.
+fn next_free_token(ring: &Ring, tokens: &[i64], mut token: i64) -> i64 {
+    while token == i64::MIN || ring.tokens.binary_search(&token).is_ok() || tokens.contains(&token)
+    {
         token = token.wrapping_add(1);
     }
     token
 }
 
-/// Nodes of a data centre, or of one of its racks, with their ranges.
+/// The ranges owned by each node of a data center or rack.
 #[derive(Clone)]
-struct Owned {
-    /// For each node its ranges, as where they start and how wide they are.
+struct OwnedRanges {
+    /// Per node, the start and width of each range.
     nodes: Vec<Vec<(i64, u128)>>,
 }
 
-impl Owned {
-    fn of(ring: &Ring, counts: impl Fn(&Member) -> bool) -> Owned {
+impl OwnedRanges {
+    fn from_ring(ring: &Ring, include: impl Fn(&Member) -> bool) -> OwnedRanges {
         let mut nodes = vec![Vec::new(); ring.members.len()];
-        let here = |range: &TokenRange| ring.member(range.owner).is_some_and(&counts);
-        let ends: Vec<TokenRange> = ring.ranges().filter(here).collect();
-        // Among those that count, a range begins at the end of the one before.
+        let is_included = |range: &TokenRange| ring.member(range.owner).is_some_and(&include);
+        let ends: Vec<TokenRange> = ring.ranges().filter(is_included).collect();
+        // Each range starts at the previous included member's token.
         let starts = ends.last().into_iter().chain(&ends).map(|range| range.end);
         for (start, range) in starts.zip(&ends) {
             let width = TokenRange { start, ..*range }.width();
@@ -130,32 +134,36 @@ impl Owned {
             }
         }
         nodes.retain(|ranges| !ranges.is_empty());
-        Owned { nodes }
+        OwnedRanges { nodes }
     }
 
     fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }
 
-    /// Takes the first `wanted` tokens from the widest range of the node that owns most, but leaves
-    /// it an eighth of the range; says where they end and how many they are. With `chance`, others of the
-    /// heavier nodes and wider ranges may be taken. `None`, if no range has two tokens.
-    fn cut(&mut self, wanted: u128, chance: Option<&SeededRandom>) -> Option<(i64, u128)> {
-        // Up to this part of a figure more, or less.
-        let vary = |figure: u128, part: f64| match chance {
-            None => figure as f64,
-            Some(chance) => figure as f64 * (1.0 + part * (chance.below(2001) as f64 / 1e3 - 1.0)),
+    /// Splits up to `target_width` tokens off the front of the most loaded node's widest range,
+    /// leaving at least an eighth of it. Returns the end token and the width, or `None` if no range
+    /// can be split. With `rng`, other heavily loaded nodes and wide ranges may be chosen.
+    fn split_range(
+        &mut self,
+        target_width: u128,
+        rng: Option<&SeededRandom>,
+    ) -> Option<(i64, u128)> {
+        // Scales `value` by a random factor within ±`fraction`.
+        let jitter = |value: u128, fraction: f64| match rng {
+            None => value as f64,
+            Some(rng) => value as f64 * (1.0 + fraction * (rng.below(2001) as f64 / 1e3 - 1.0)),
         };
         let total = |ranges: &Vec<(i64, u128)>| ranges.iter().map(|(_, width)| width).sum::<u128>();
-        let nodes = self.nodes.iter_mut().map(|ranges| (vary(total(ranges), 0.3), ranges));
-        let (_, most) = nodes.max_by(|(one, _), (other, _)| one.total_cmp(other))?;
-        let ranges = most.iter_mut().filter(|(_, width)| *width > 1);
-        let ranges = ranges.map(|range| (vary(range.1, 1.0), range));
+        let nodes = self.nodes.iter_mut().map(|ranges| (jitter(total(ranges), 0.3), ranges));
+        let (_, heaviest) = nodes.max_by(|(one, _), (other, _)| one.total_cmp(other))?;
+        let ranges = heaviest.iter_mut().filter(|(_, width)| *width > 1);
+        let ranges = ranges.map(|range| (jitter(range.1, 1.0), range));
         let (_, (start, width)) = ranges.max_by(|(one, _), (other, _)| one.total_cmp(other))?;
-        let taken = wanted.clamp(1, (*width - *width / 8).min(*width - 1));
-        let end = start.wrapping_add(u64::try_from(taken).ok()?.cast_signed());
+        let split_width = target_width.clamp(1, (*width - *width / 8).min(*width - 1));
+        let end = start.wrapping_add(u64::try_from(split_width).ok()?.cast_signed());
         *start = end;
-        *width -= taken;
-        Some((end, taken))
+        *width -= split_width;
+        Some((end, split_width))
     }
 }

@@ -1,12 +1,12 @@
-//! The consistent-hash ring: which node owns which tokens, and which nodes keep a replica of them.
+//! The consistent-hash ring: token ownership and replica placement.
 //!
-//! Every member has some tokens. A token range ends, inclusively, at a member's token and begins
-//! behind the one before it; the range of the smallest token also holds everything above the
-//! largest. The member whose token ends a range owns it; a replication strategy says who else
-//! keeps its partitions ([`Strategy`]), and a [`ReplicaMap`] holds its answers for every range.
+//! Each member has a set of tokens. A token range runs from the previous token (exclusive) to a
+//! member's token (inclusive); the range of the smallest token wraps around. That member is the
+//! range's primary owner. A replication [`Strategy`] selects the replicas, and a [`ReplicaMap`]
+//! caches them for every range.
 //!
-//! A ring never changes: when a member comes or goes, a new one takes its place, so a request that
-//! looked at one sees one state of affairs.
+//! A ring is immutable and is replaced on each membership change, so a request sees a consistent
+//! topology.
 
 mod allocation;
 mod replica_map;
@@ -18,15 +18,15 @@ use std::collections::BTreeMap;
 
 pub use allocation::allocate_tokens;
 pub use replica_map::ReplicaMap;
-pub use strategy::{PACKAGE, Strategy, StrategyError, replication_factor};
+pub use strategy::{PACKAGE, Strategy, StrategyError, parse_replication_factor};
 
-/// Most members of a ring.
+/// Maximum number of members in a ring.
 pub const MEMBERS_MAX: usize = 10_000;
 
-/// How many tokens there are: the width of a range that is the whole ring.
-const TOKENS: u128 = 1 << 64;
+/// Size of the token space: the width of a range that covers the whole ring.
+const TOKEN_SPACE: u128 = 1 << 64;
 
-/// A member's place in its ring; means nothing in another.
+/// A member's index in a ring. Valid only for that ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MemberIndex(u16);
 
@@ -36,71 +36,72 @@ impl MemberIndex {
     }
 }
 
-/// A node as the ring sees it.
+/// A node's location and tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Which node.
+    /// The node's host id.
     pub host_id: [u8; 16],
-    /// Its data centre.
+    /// The node's data center.
     pub data_center: String,
-    /// Its rack there.
+    /// The node's rack.
     pub rack: String,
-    /// Its places on the ring.
+    /// The node's tokens.
     pub tokens: Vec<i64>,
 }
 
-/// Why members make no ring.
+/// The reason a set of members does not form a valid ring.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RingError {
     /// Two members claim one token.
-    #[error("token {0} has two owners; each token has one")]
-    TokenTaken(i64),
-    /// A host id stands there twice.
-    #[error("a node stands in the ring twice")]
-    MemberTwice,
-    /// More than [`MEMBERS_MAX`].
-    #[error("a ring of {0} nodes; at most {MEMBERS_MAX} are possible")]
+    #[error("token {0} has two owners")]
+    DuplicateToken(i64),
+    /// A host id appears twice.
+    #[error("duplicate host id in the ring")]
+    DuplicateMember,
+    /// The ring has more than [`MEMBERS_MAX`] members.
+    #[error("a ring of {0} nodes exceeds the limit of {MEMBERS_MAX}")]
     TooManyMembers(usize),
 }
 
-/// A range of tokens and who owns it.
+/// A token range and its primary owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TokenRange {
-    /// Not part of it.
+    /// The exclusive start.
     pub start: i64,
-    /// Part of it. At or below `start` where the range goes around the end of the ring.
+    /// The inclusive end. At or below `start` if the range wraps around.
     pub end: i64,
-    /// Whose token `end` is.
+    /// The member that holds the token `end`.
     pub owner: MemberIndex,
 }
 
 impl TokenRange {
-    /// How many tokens it holds: 1 to 2^64.
+    /// Returns the number of tokens in the range, from 1 to 2^64.
     pub fn width(&self) -> u128 {
-        // As positions on a circle, so that the difference is right across its end.
+        // Wrapping arithmetic handles ranges that wrap around.
         match self.end.wrapping_sub(self.start).cast_unsigned() {
-            0 => TOKENS,
+            0 => TOKEN_SPACE,
             width => u128::from(width),
         }
     }
 }
 
-/// The members and their ranges; see the module's head.
+/// The members and their token ranges; see the module documentation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ring {
-    /// By host id, so that every node numbers them alike.
+    /// Sorted by host id, so that indexes agree on all nodes.
     members: Vec<Member>,
     /// All tokens, ascending.
     tokens: Vec<i64>,
-    /// The owner of each.
+    /// The owner of each token.
     owners: Vec<MemberIndex>,
 }
 
 impl Ring {
-    /// The ring of these members.
+    /// Builds a ring from `members`.
     ///
     /// # Errors
-    /// A token with two owners, a member that stands there twice, too many of them.
+    ///
+    /// Fails on a duplicate token, a duplicate host id or too many members.
     pub fn new(mut members: Vec<Member>) -> Result<Ring, RingError> {
         let count = members.len();
         if count > MEMBERS_MAX {
@@ -108,7 +109,7 @@ impl Ring {
         }
         members.sort_by_key(|member| member.host_id);
         if members.windows(2).any(|pair| matches!(pair, [a, b] if a.host_id == b.host_id)) {
-            return Err(RingError::MemberTwice);
+            return Err(RingError::DuplicateMember);
         }
         let mut owned: Vec<(i64, MemberIndex)> = Vec::new();
         for (index, member) in (0..).map(MemberIndex).zip(&members) {
@@ -119,14 +120,14 @@ impl Ring {
             [a, b] if a.0 == b.0 => Some([*a, *b]),
             _ => None,
         }) {
-            return Err(RingError::TokenTaken(token));
+            return Err(RingError::DuplicateToken(token));
         }
         let (tokens, owners) = owned.into_iter().unzip();
         Ok(Ring { members, tokens, owners })
     }
 
-    /// The ring of a node that has no others.
-    pub fn alone(mut member: Member) -> Ring {
+    /// Builds a ring with a single member.
+    pub fn single_node(mut member: Member) -> Ring {
         member.tokens.sort_unstable();
         member.tokens.dedup();
         let tokens = member.tokens.clone();
@@ -134,23 +135,23 @@ impl Ring {
         Ring { members: vec![member], tokens, owners }
     }
 
-    /// Its members, by host id.
+    /// Returns the members, sorted by host id.
     pub fn members(&self) -> &[Member] {
         &self.members
     }
 
-    /// A member of this ring.
+    /// Returns the member at `index`.
     pub fn member(&self, index: MemberIndex) -> Option<&Member> {
         self.members.get(index.get())
     }
 
-    /// The place of a host id, if it is a member.
+    /// Returns the index of the member with the given host id.
     pub fn index_of(&self, host_id: &[u8; 16]) -> Option<MemberIndex> {
         let at = self.members.binary_search_by_key(host_id, |member| member.host_id).ok()?;
         u16::try_from(at).ok().map(MemberIndex)
     }
 
-    /// How many members each data centre has.
+    /// Returns the number of members in each data center.
     pub fn data_centers(&self) -> BTreeMap<&str, usize> {
         let mut counts = BTreeMap::new();
         for member in &self.members {
@@ -159,7 +160,7 @@ impl Ring {
         counts
     }
 
-    /// The ranges, in the order of their ends. Empty if nobody has a token.
+    /// Iterates over the ranges in order of end token. Empty if the ring has no tokens.
     pub fn ranges(&self) -> impl ExactSizeIterator<Item = TokenRange> + '_ {
         let ends = self.tokens.iter().zip(&self.owners);
         ends.enumerate().map(|(at, (end, owner))| {
@@ -169,28 +170,27 @@ impl Ring {
         })
     }
 
-    /// The number, in [`Ring::ranges`], of the range that holds `token`.
-    fn range_of(&self, token: i64) -> usize {
+    /// Returns the position in [`Ring::ranges`] of the range that contains `token`.
+    fn range_index(&self, token: i64) -> usize {
         match self.tokens.partition_point(|end| *end < token) {
-            behind_all if behind_all == self.tokens.len() => 0,
+            past_end if past_end == self.tokens.len() => 0,
             at => at,
         }
     }
 
-    /// The part of the ring that each member owns itself, replicas not counted; they add up to 1
-    /// unless nobody has a token.
-    pub fn owned_shares(&self) -> Vec<f64> {
+    /// Returns the fraction of the ring that each member owns as primary owner. The fractions sum
+    /// to 1 unless the ring has no tokens.
+    pub fn primary_ownership(&self) -> Vec<f64> {
         let mut owned = vec![0; self.members.len()];
         for range in self.ranges() {
             if let Some(sum) = owned.get_mut(range.owner.get()) {
                 *sum += range.width();
             }
         }
-        owned.into_iter().map(share).collect()
+        owned.into_iter().map(ring_fraction).collect()
     }
 }
 
-/// So many tokens as a part of all.
-fn share(width: u128) -> f64 {
-    width as f64 / TOKENS as f64
+fn ring_fraction(width: u128) -> f64 {
+    width as f64 / TOKEN_SPACE as f64
 }

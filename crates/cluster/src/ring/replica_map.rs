@@ -3,63 +3,64 @@
 use std::sync::Arc;
 
 use super::strategy::Placement;
-use super::{MemberIndex, Ring, Strategy, share};
+use super::{MemberIndex, Ring, Strategy, ring_fraction};
 
-/// Who keeps the replicas of a token. Computed when the ring or the strategy changes, and looked
-/// up without allocating: a binary search among the ring's tokens.
+/// Maps tokens to their replicas. Rebuilt when the ring or strategy changes; a lookup is an
+/// allocation-free binary search.
 #[derive(Clone, Debug)]
 pub struct ReplicaMap {
     ring: Arc<Ring>,
-    /// Replicas of a range: the same number for each.
-    each: usize,
-    /// Those of the first range, then those of the second, and so on.
+    /// The same for every range.
+    replicas_per_range: usize,
+    /// The replicas of all ranges, concatenated in range order.
     members: Vec<MemberIndex>,
 }
 
 impl ReplicaMap {
-    /// The replicas of all ranges of `ring`. `local` is this node, which [`Strategy::Local`] means.
+    /// Computes the replicas of every range of `ring`. `local` is this node, used by
+    /// [`Strategy::Local`].
     ///
-    /// Takes ranges × steps to the last replica: milliseconds for 1,000 nodes of 16 tokens, unless
-    /// a data centre or rack is a rarity among them.
+    /// The cost is the number of ranges times the walk to the last replica: milliseconds for 1,000
+    /// nodes of 16 tokens, unless a data center or rack has very few nodes.
     pub fn new(ring: Arc<Ring>, strategy: &Strategy, local: Option<MemberIndex>) -> ReplicaMap {
         let ranges = ring.tokens.len();
-        let mut members = Vec::with_capacity(ranges * strategy.replicas(&ring));
+        let mut members = Vec::with_capacity(ranges * strategy.replica_count(&ring));
         let placement = Placement::new(strategy, &ring, local);
         for range in 0..ranges {
-            placement.place(&ring, range, &mut members);
+            placement.append_replicas(&ring, range, &mut members);
         }
         drop(placement);
-        let each = members.len().checked_div(ranges).unwrap_or(0);
-        ReplicaMap { ring, each, members }
+        let replicas_per_range = members.len().checked_div(ranges).unwrap_or(0);
+        ReplicaMap { ring, replicas_per_range, members }
     }
 
-    /// The ring that it is of.
+    /// Returns the ring that this map was computed for.
     pub fn ring(&self) -> &Arc<Ring> {
         &self.ring
     }
 
-    /// The replicas of the partitions with this token, the owner's first where it is one of them.
-    /// None, if the strategy places none on this ring.
+    /// Returns the replicas of `token`, starting with the primary owner if it is a replica. Empty
+    /// if the strategy places no replicas on this ring.
     pub fn replicas(&self, token: i64) -> &[MemberIndex] {
-        self.of_range(self.ring.range_of(token))
+        self.range_replicas(self.ring.range_index(token))
     }
 
-    fn of_range(&self, range: usize) -> &[MemberIndex] {
-        let start = range * self.each;
-        self.members.get(start..start + self.each).unwrap_or_default()
+    fn range_replicas(&self, range: usize) -> &[MemberIndex] {
+        let start = range * self.replicas_per_range;
+        self.members.get(start..start + self.replicas_per_range).unwrap_or_default()
     }
 
-    /// The part of all partitions of which each member keeps a replica, 0 to 1: what nodetool calls
+    /// Returns the fraction of all partitions, from 0 to 1, that each member replicates: nodetool's
     /// effective ownership.
-    pub fn shares(&self) -> Vec<f64> {
-        let mut kept = vec![0; self.ring.members.len()];
-        for (number, range) in self.ring.ranges().enumerate() {
-            for replica in self.of_range(number) {
-                if let Some(sum) = kept.get_mut(replica.get()) {
+    pub fn effective_ownership(&self) -> Vec<f64> {
+        let mut widths = vec![0; self.ring.members.len()];
+        for (index, range) in self.ring.ranges().enumerate() {
+            for replica in self.range_replicas(index) {
+                if let Some(sum) = widths.get_mut(replica.get()) {
                     *sum += range.width();
                 }
             }
         }
-        kept.into_iter().map(share).collect()
+        widths.into_iter().map(ring_fraction).collect()
     }
 }

@@ -1,61 +1,62 @@
-//! Where the replicas of a keyspace are: its replication strategy, as Cassandra's strategies of the
-//! same names place them, so that drivers which compute replicas find the same ones.
+//! Replication strategies. Placement matches Cassandra's strategies of the same names, so
+//! token-aware drivers compute the same replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Member, MemberIndex, Ring};
 
-/// Of the strategies' Java names.
+/// The Java package prefix of the strategy class names.
 pub const PACKAGE: &str = "org.apache.cassandra.locator.";
-const FACTOR: &str = "replication_factor";
+const REPLICATION_FACTOR_OPTION: &str = "replication_factor";
 
-/// How a keyspace's partitions are replicated.
+/// A keyspace's replication strategy.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Strategy {
-    /// Each node for itself.
+    /// Each node stores its own data, without replication.
     Local,
-    /// On every node.
+    /// Every node is a replica.
     Everywhere,
-    /// On the first so many nodes of the ring, wherever they stand.
+    /// The first `factor` nodes along the ring, regardless of data center and rack.
     Simple {
-        /// Replicas.
+        /// The replication factor.
         factor: usize,
     },
-    /// In each data centre on the first so many nodes of the ring, on as many racks as there are.
+    /// The first nodes along the ring in each data center, spread over as many racks as possible.
     NetworkTopology {
-        /// Replicas in each data centre.
+        /// The replication factor of each data center.
         factors: BTreeMap<String, usize>,
     },
 }
 
-/// What a replication option says that cannot be.
+/// An invalid replication option.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StrategyError {
-    /// No class is given.
+    /// The `class` option is missing.
     #[error("Missing replication strategy class")]
-    NoClass,
-    /// There is none of that name.
+    MissingClass,
+    /// The strategy class is unknown.
     #[error("Unable to find replication strategy class '{0}'")]
-    Unknown(String),
-    /// SimpleStrategy without a number of replicas.
+    UnknownClass(String),
+    /// `SimpleStrategy` lacks a replication factor.
     #[error("SimpleStrategy requires a replication_factor strategy option.")]
-    NoFactor,
-    /// A number of replicas like `3/1`.
+    MissingReplicationFactor,
+    /// The replication factor requests transient replicas, as in `3/1`.
     #[error("Transient replication is not supported by Helenus")]
     Transient,
-    /// A number of replicas below zero.
+    /// The replication factor is negative.
     #[error("Replication factor must be non-negative; found {0}")]
     Negative(i32),
-    /// A number of replicas that is no number.
+    /// The replication factor is not a number.
     #[error("Replication factor must be numeric; found {0}")]
     NotANumber(String),
 }
 
-/// A number of replicas from its text.
+/// Parses a replication factor.
 ///
 /// # Errors
-/// No number, one below zero, or one with transient replicas.
-pub fn replication_factor(text: &str) -> Result<usize, StrategyError> {
+///
+/// Fails if `text` is not a number, is negative or requests transient replicas.
+pub fn parse_replication_factor(text: &str) -> Result<usize, StrategyError> {
     if text.contains('/') {
         return Err(StrategyError::Transient);
     }
@@ -66,44 +67,47 @@ pub fn replication_factor(text: &str) -> Result<usize, StrategyError> {
 }
 
 impl Strategy {
-    /// The strategy that a keyspace's replication options name (`class`, with or without its Java
-    /// package, and the strategy's own).
+    /// Parses a keyspace's replication options: `class`, with or without its Java package, and the
+    /// options of that strategy.
     ///
     /// # Errors
-    /// An unknown class, or numbers of replicas that are none.
+    ///
+    /// Fails on a missing or unknown class or an invalid replication factor.
     pub fn parse(options: &BTreeMap<String, String>) -> Result<Strategy, StrategyError> {
-        let class = options.get("class").ok_or(StrategyError::NoClass)?;
+        let class = options.get("class").ok_or(StrategyError::MissingClass)?;
         match class.strip_prefix(PACKAGE).unwrap_or(class) {
             "LocalStrategy" => Ok(Strategy::Local),
             "EverywhereStrategy" => Ok(Strategy::Everywhere),
             "SimpleStrategy" => {
-                let factor = options.get(FACTOR).ok_or(StrategyError::NoFactor)?;
-                Ok(Strategy::Simple { factor: replication_factor(factor)? })
+                let factor = options
+                    .get(REPLICATION_FACTOR_OPTION)
+                    .ok_or(StrategyError::MissingReplicationFactor)?;
+                Ok(Strategy::Simple { factor: parse_replication_factor(factor)? })
             }
             "NetworkTopologyStrategy" => {
                 let factors = options.iter().filter(|(name, _)| *name != "class");
                 let factors = factors
-                    .map(|(name, text)| Ok((name.clone(), replication_factor(text)?)))
+                    .map(|(name, text)| Ok((name.clone(), parse_replication_factor(text)?)))
                     .collect::<Result<_, StrategyError>>()?;
                 Ok(Strategy::NetworkTopology { factors })
             }
-            _ => Err(StrategyError::Unknown(class.clone())),
+            _ => Err(StrategyError::UnknownClass(class.clone())),
         }
     }
 
-    /// How many replicas a partition has on `ring`: no more than there are nodes for them.
-    pub fn replicas(&self, ring: &Ring) -> usize {
-        let with_tokens = |member: &&Member| !member.tokens.is_empty();
+    /// Returns the number of replicas per partition on `ring`, capped by the available nodes.
+    pub fn replica_count(&self, ring: &Ring) -> usize {
+        let has_tokens = |member: &&Member| !member.tokens.is_empty();
         match self {
             Strategy::Local => 1,
-            Strategy::Everywhere => ring.members().iter().filter(with_tokens).count(),
+            Strategy::Everywhere => ring.members().iter().filter(has_tokens).count(),
             Strategy::Simple { factor } => {
-                ring.members().iter().filter(with_tokens).count().min(*factor)
+                ring.members().iter().filter(has_tokens).count().min(*factor)
             }
             Strategy::NetworkTopology { factors } => {
                 let count = |name: &String| {
-                    let here = ring.members().iter().filter(|m| m.data_center == *name);
-                    here.filter(with_tokens).count()
+                    let dc_members = ring.members().iter().filter(|m| m.data_center == *name);
+                    dc_members.filter(has_tokens).count()
                 };
                 factors.iter().map(|(name, factor)| count(name).min(*factor)).sum()
             }
@@ -111,58 +115,58 @@ impl Strategy {
     }
 }
 
-/// A strategy on one ring, ready to say where each range goes.
+/// A strategy prepared for placing replicas on one ring.
 pub(super) enum Placement<'a> {
-    /// Always here.
+    /// The local node only.
     Local(Option<MemberIndex>),
-    /// On the first so many nodes.
-    First(usize),
-    /// What each data centre takes, before anything is placed.
-    Spread(BTreeMap<&'a str, DataCenter<'a>>),
+    /// The first N nodes along the ring.
+    FirstN(usize),
+    /// The initial placement state of each data center.
+    PerDataCenter(BTreeMap<&'a str, DataCenterPlacement<'a>>),
 }
 
 impl<'a> Placement<'a> {
-    /// `local` is the node that asks.
+    /// `local` is this node's index in `ring`.
     pub(super) fn new(strategy: &'a Strategy, ring: &'a Ring, local: Option<MemberIndex>) -> Self {
         match strategy {
             Strategy::Local => Placement::Local(local),
-            Strategy::Everywhere => Placement::First(usize::MAX),
-            Strategy::Simple { factor } => Placement::First(*factor),
+            Strategy::Everywhere => Placement::FirstN(usize::MAX),
+            Strategy::Simple { factor } => Placement::FirstN(*factor),
             Strategy::NetworkTopology { factors } => {
-                let place = |(name, factor): (&'a String, &usize)| {
-                    (name.as_str(), DataCenter::new(ring, name, *factor))
+                let placement = |(name, factor): (&'a String, &usize)| {
+                    (name.as_str(), DataCenterPlacement::new(ring, name, *factor))
                 };
-                Placement::Spread(factors.iter().map(place).collect())
+                Placement::PerDataCenter(factors.iter().map(placement).collect())
             }
         }
     }
 
-    /// Appends the replicas of the range with number `range` to `out`, its owner first where it is
-    /// one of them, the others in the order of the ring.
-    pub(super) fn place(&self, ring: &Ring, range: usize, out: &mut Vec<MemberIndex>) {
+    /// Appends the replicas of the range at index `range` to `out` in ring order, starting with the
+    /// primary owner if it is a replica.
+    pub(super) fn append_replicas(&self, ring: &Ring, range: usize, out: &mut Vec<MemberIndex>) {
         match self {
             Placement::Local(local) => out.extend(local),
-            Placement::First(count) => walk(ring, range, *count, |_| true, out),
-            Placement::Spread(data_centers) => {
-                let total = data_centers.values().map(|place| place.left).sum();
-                let mut left = data_centers.clone();
-                let mut takes = |index| {
+            Placement::FirstN(count) => walk(ring, range, *count, |_| true, out),
+            Placement::PerDataCenter(data_centers) => {
+                let total = data_centers.values().map(|placement| placement.remaining).sum();
+                let mut remaining = data_centers.clone();
+                let mut accept = |index| {
                     let member = ring.member(index)?;
-                    Some(left.get_mut(member.data_center.as_str())?.takes(&member.rack))
+                    Some(remaining.get_mut(member.data_center.as_str())?.accept(&member.rack))
                 };
-                walk(ring, range, total, |index| takes(index).unwrap_or(false), out);
+                walk(ring, range, total, |index| accept(index).unwrap_or(false), out);
             }
         }
     }
 }
 
-/// Follows the ring from a range's owner and appends the members that `takes` accepts, each once,
-/// until there are `count`.
+/// Walks the ring from a range's owner and appends up to `count` distinct members for which
+/// `accept` returns true.
 fn walk(
     ring: &Ring,
     range: usize,
     count: usize,
-    mut takes: impl FnMut(MemberIndex) -> bool,
+    mut accept: impl FnMut(MemberIndex) -> bool,
     out: &mut Vec<MemberIndex>,
 ) {
     let first = out.len();
@@ -171,45 +175,47 @@ fn walk(
         if out.len() - first >= count {
             return;
         }
-        let found = out.get(first..).unwrap_or_default();
-        if !found.contains(index) && takes(*index) {
+        let chosen = out.get(first..).unwrap_or_default();
+        if !chosen.contains(index) && accept(*index) {
             out.push(*index);
         }
     }
 }
 
-/// What is still to be placed in one data centre.
+/// The replicas still to be placed in one data center.
 #[derive(Clone)]
-pub(super) struct DataCenter<'a> {
-    left: usize,
+pub(super) struct DataCenterPlacement<'a> {
+    remaining: usize,
     racks: BTreeSet<&'a str>,
-    /// Replicas that may stand on a rack which has one: so many as there are more than racks.
-    repeats: usize,
+    /// Replicas that may share a rack with another: the replication factor minus the number of
+    /// racks.
+    rack_repeats: usize,
 }
 
-impl<'a> DataCenter<'a> {
+impl<'a> DataCenterPlacement<'a> {
     fn new(ring: &'a Ring, name: &str, factor: usize) -> Self {
-        let here = ring.members().iter().filter(|m| m.data_center == name && !m.tokens.is_empty());
-        let racks: BTreeSet<&str> = here.clone().map(|member| member.rack.as_str()).collect();
-        DataCenter {
-            left: here.count().min(factor),
-            repeats: factor.saturating_sub(racks.len()),
+        let dc_members =
+            ring.members().iter().filter(|m| m.data_center == name && !m.tokens.is_empty());
+        let racks: BTreeSet<&str> = dc_members.clone().map(|member| member.rack.as_str()).collect();
+        DataCenterPlacement {
+            remaining: dc_members.count().min(factor),
+            rack_repeats: factor.saturating_sub(racks.len()),
             racks,
         }
     }
 
-    /// Whether a replica goes to the next node, which stands on `rack`.
-    fn takes(&mut self, rack: &str) -> bool {
-        if self.left == 0 {
+    /// Returns whether the next node, which is on `rack`, becomes a replica.
+    fn accept(&mut self, rack: &str) -> bool {
+        if self.remaining == 0 {
             return false;
         }
         if !self.racks.remove(rack) {
-            if self.repeats == 0 {
+            if self.rack_repeats == 0 {
                 return false;
             }
-            self.repeats -= 1;
+            self.rack_repeats -= 1;
         }
-        self.left -= 1;
+        self.remaining -= 1;
         true
     }
 }

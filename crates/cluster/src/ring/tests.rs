@@ -1,4 +1,4 @@
-//! Replicas where Cassandra would put them, and rings that grow.
+//! Tests of Cassandra-compatible replica placement and of token allocation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ fn below(random: &SeededRandom, bound: usize) -> usize {
     (random.next_u64() % bound as u64) as usize
 }
 
-/// A ring of 1 to 30 nodes in up to 3 data centres of up to 4 racks, with random tokens.
+/// Builds a ring of 1 to 30 nodes with random tokens, in up to 3 data centers of up to 4 racks.
 fn random_ring(random: &SeededRandom) -> Arc<Ring> {
     let (data_centers, racks) = (1 + below(random, 3), 1 + below(random, 4));
     let members = (0..1 + below(random, 30) as u16).map(|number| {
@@ -33,13 +33,13 @@ fn numbers(replicas: &[MemberIndex]) -> Vec<u16> {
     replicas.iter().map(|index| index.0).collect()
 }
 
-/// Everybody in the order in which the ring is met from `token` on, each once.
-fn order(ring: &Ring, token: i64) -> Vec<usize> {
+/// Returns the distinct members in ring order, starting at `token`.
+fn ring_order(ring: &Ring, token: i64) -> Vec<usize> {
     let mut all: Vec<(u64, usize)> = Vec::new();
     for (number, member) in ring.members().iter().enumerate() {
-        // How far one has to go from the key to the token.
-        let far = |t: &i64| (t.wrapping_sub(token).cast_unsigned(), number);
-        all.extend(member.tokens.iter().map(far));
+        // Clockwise distance from `token`.
+        let distance = |t: &i64| (t.wrapping_sub(token).cast_unsigned(), number);
+        all.extend(member.tokens.iter().map(distance));
     }
     all.sort_unstable();
     let mut seen = BTreeSet::new();
@@ -47,7 +47,7 @@ fn order(ring: &Ring, token: i64) -> Vec<usize> {
 }
 
 #[test]
-fn a_range_ends_at_its_owners_token_and_the_first_goes_around() {
+fn range_ends_at_owner_token_and_first_range_wraps() {
     let ring = Ring::new(vec![
         member(0, "dc1", "r1", vec![-100, 50]),
         member(1, "dc1", "r1", vec![0]),
@@ -72,37 +72,37 @@ fn a_range_ends_at_its_owners_token_and_the_first_goes_around() {
 }
 
 #[test]
-fn a_token_has_one_owner_and_a_node_one_place() {
-    let twice = vec![member(0, "dc1", "r1", vec![5]), member(1, "dc1", "r1", vec![7, 5])];
-    assert_eq!(Ring::new(twice), Err(RingError::TokenTaken(5)));
-    let twice = vec![member(0, "dc1", "r1", vec![5]), member(0, "dc1", "r1", vec![6])];
-    assert_eq!(Ring::new(twice), Err(RingError::MemberTwice));
+fn invalid_rings_are_rejected() {
+    let duplicates = vec![member(0, "dc1", "r1", vec![5]), member(1, "dc1", "r1", vec![7, 5])];
+    assert_eq!(Ring::new(duplicates), Err(RingError::DuplicateToken(5)));
+    let duplicates = vec![member(0, "dc1", "r1", vec![5]), member(0, "dc1", "r1", vec![6])];
+    assert_eq!(Ring::new(duplicates), Err(RingError::DuplicateMember));
     let many = (0..=MEMBERS_MAX as u16).map(|number| member(number, "dc1", "r1", vec![]));
     assert_eq!(Ring::new(many.collect()), Err(RingError::TooManyMembers(MEMBERS_MAX + 1)));
 }
 
 #[test]
-fn nobody_and_one_are_rings() {
-    let nobody = Arc::new(Ring::new(Vec::new()).unwrap());
-    assert_eq!(nobody.ranges().len(), 0);
+fn empty_and_single_node_rings_are_valid() {
+    let empty = Arc::new(Ring::new(Vec::new()).unwrap());
+    assert_eq!(empty.ranges().len(), 0);
     for strategy in [Strategy::Everywhere, Strategy::Simple { factor: 3 }] {
-        assert_eq!(ReplicaMap::new(nobody.clone(), &strategy, None).replicas(7), []);
+        assert_eq!(ReplicaMap::new(empty.clone(), &strategy, None).replicas(7), []);
     }
     let two = member(0, "dc1", "r1", vec![9, 7]);
-    assert_eq!(Ring::alone(two.clone()).ranges().len(), 2);
-    assert_eq!(Ring::alone(two).owned_shares(), [1.0]);
+    assert_eq!(Ring::single_node(two.clone()).ranges().len(), 2);
+    assert_eq!(Ring::single_node(two).primary_ownership(), [1.0]);
     let one = member(0, "dc1", "r1", vec![7]);
     let one = Arc::new(Ring::new(vec![one]).unwrap());
     let ranges: Vec<TokenRange> = one.ranges().collect();
     assert_eq!(ranges, [TokenRange { start: 7, end: 7, owner: MemberIndex(0) }]);
-    assert_eq!(one.owned_shares(), [1.0]);
+    assert_eq!(one.primary_ownership(), [1.0]);
     let map = ReplicaMap::new(one, &Strategy::Simple { factor: 3 }, None);
     assert_eq!(numbers(map.replicas(i64::MIN)), [0]);
-    assert_eq!(map.shares(), [1.0]);
+    assert_eq!(map.effective_ownership(), [1.0]);
 }
 
 #[test]
-fn simple_strategy_takes_the_first_nodes_of_the_ring() {
+fn simple_strategy_picks_first_nodes_in_ring_order() {
     for seed in 0..200 {
         let random = SeededRandom::new(seed);
         let ring = random_ring(&random);
@@ -110,19 +110,18 @@ fn simple_strategy_takes_the_first_nodes_of_the_ring() {
         let map = ReplicaMap::new(ring.clone(), &Strategy::Simple { factor }, None);
         for _ in 0..50 {
             let token = random.next_u64().cast_signed();
-            let mut expected = order(&ring, token);
+            let mut expected = ring_order(&ring, token);
             expected.truncate(factor);
-            let found: Vec<usize> = map.replicas(token).iter().map(|index| index.get()).collect();
-            assert_eq!(found, expected, "seed {seed}, token {token}");
+            let actual: Vec<usize> = map.replicas(token).iter().map(|index| index.get()).collect();
+            assert_eq!(actual, expected, "seed {seed}, token {token}");
         }
     }
 }
 
-/// What is asked of a data centre's replicas, said without the way in which they are found: as
-/// many as there can be; on as many racks as there can be; and nobody was passed over who could
-/// have been taken at his turn.
+/// Checks properties rather than the algorithm: each data center has as many replicas as possible,
+/// on as many racks as possible, and no eligible node is skipped.
 #[test]
-fn topology_strategy_spreads_each_data_centre_over_its_racks() {
+fn network_topology_strategy_spreads_replicas_over_racks() {
     for seed in 0..300 {
         let random = SeededRandom::new(seed);
         let ring = random_ring(&random);
@@ -132,31 +131,38 @@ fn topology_strategy_spreads_each_data_centre_over_its_racks() {
         let map = ReplicaMap::new(ring.clone(), &strategy, None);
         for _ in 0..30 {
             let token = random.next_u64().cast_signed();
-            let met = order(&ring, token);
-            let found: Vec<usize> = map.replicas(token).iter().map(|index| index.get()).collect();
-            let in_order: Vec<usize> = met.iter().copied().filter(|n| found.contains(n)).collect();
-            assert_eq!(found, in_order, "seed {seed}: in the order of the ring, each once");
+            let walk_order = ring_order(&ring, token);
+            let actual: Vec<usize> = map.replicas(token).iter().map(|index| index.get()).collect();
+            let in_order: Vec<usize> =
+                walk_order.iter().copied().filter(|n| actual.contains(n)).collect();
+            assert_eq!(
+                actual, in_order,
+                "seed {seed}: replicas must be distinct and in ring order"
+            );
             for (name, factor) in &factors {
                 let member = |number: &usize| &ring.members()[*number];
-                let here = |number: &usize| member(number).data_center == *name;
-                let nodes: Vec<usize> = met.iter().copied().filter(here).collect();
-                let replicas: Vec<usize> = found.iter().copied().filter(here).collect();
+                let in_data_center = |number: &usize| member(number).data_center == *name;
+                let nodes: Vec<usize> = walk_order.iter().copied().filter(in_data_center).collect();
+                let replicas: Vec<usize> = actual.iter().copied().filter(in_data_center).collect();
                 assert_eq!(replicas.len(), nodes.len().min(*factor), "seed {seed}, {name}");
-                let racks = |of: &[usize]| -> BTreeSet<String> {
-                    of.iter().map(|number| member(number).rack.clone()).collect()
+                let racks = |indexes: &[usize]| -> BTreeSet<String> {
+                    indexes.iter().map(|number| member(number).rack.clone()).collect()
                 };
                 let spread = racks(&nodes).len().min(replicas.len());
                 assert_eq!(racks(&replicas).len(), spread, "seed {seed}, {name}");
                 if let Some(first) = replicas.first() {
-                    assert_eq!(first, &nodes[0], "seed {seed}: the first of the data centre");
+                    assert_eq!(
+                        first, &nodes[0],
+                        "seed {seed}: first replica must be the data center's first node"
+                    );
                 }
                 for rack in racks(&nodes) {
-                    // Of one rack, those who come first are taken first.
-                    let of_rack = |number: &&usize| member(number).rack == rack;
-                    let taken: Vec<&usize> = replicas.iter().filter(of_rack).collect();
+                    // Within a rack, nodes are chosen in ring order.
+                    let in_rack = |number: &&usize| member(number).rack == rack;
+                    let chosen: Vec<&usize> = replicas.iter().filter(in_rack).collect();
                     let first: Vec<&usize> =
-                        nodes.iter().filter(of_rack).take(taken.len()).collect();
-                    assert_eq!(taken, first, "seed {seed}, {name}, {rack}");
+                        nodes.iter().filter(in_rack).take(chosen.len()).collect();
+                    assert_eq!(chosen, first, "seed {seed}, {name}, {rack}");
                 }
             }
         }
@@ -164,24 +170,24 @@ fn topology_strategy_spreads_each_data_centre_over_its_racks() {
 }
 
 #[test]
-fn local_is_the_node_itself_and_everywhere_is_everybody() {
+fn local_and_everywhere_strategies() {
     let random = SeededRandom::new(3);
     let ring = random_ring(&random);
     let count = ring.members().len();
-    let me = ring.index_of(&ring.members()[count / 2].host_id).unwrap();
-    let local = ReplicaMap::new(ring.clone(), &Strategy::Local, Some(me));
-    let everywhere = ReplicaMap::new(ring.clone(), &Strategy::Everywhere, Some(me));
+    let local_index = ring.index_of(&ring.members()[count / 2].host_id).unwrap();
+    let local = ReplicaMap::new(ring.clone(), &Strategy::Local, Some(local_index));
+    let everywhere = ReplicaMap::new(ring.clone(), &Strategy::Everywhere, Some(local_index));
     for _ in 0..50 {
         let token = random.next_u64().cast_signed();
-        assert_eq!(local.replicas(token), [me]);
+        assert_eq!(local.replicas(token), [local_index]);
         let all: Vec<usize> = everywhere.replicas(token).iter().map(|index| index.get()).collect();
-        assert_eq!(all, order(&ring, token));
+        assert_eq!(all, ring_order(&ring, token));
     }
-    assert_eq!(everywhere.shares(), vec![1.0; count]);
+    assert_eq!(everywhere.effective_ownership(), vec![1.0; count]);
 }
 
 #[test]
-fn strategies_are_read_from_the_options_of_a_keyspace() {
+fn parses_replication_options() {
     let parse = |text: &str| {
         let pairs = text.split_whitespace().filter_map(|pair| pair.split_once('='));
         Strategy::parse(&pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
@@ -195,27 +201,27 @@ fn strategies_are_read_from_the_options_of_a_keyspace() {
     assert_eq!(parse(full), Ok(Strategy::NetworkTopology { factors }));
     assert_eq!(parse("class=LocalStrategy"), Ok(Strategy::Local));
     assert_eq!(parse("class=EverywhereStrategy"), Ok(Strategy::Everywhere));
-    assert_eq!(parse("replication_factor=3"), Err(StrategyError::NoClass));
-    assert_eq!(parse("class=SimpleStrategy"), Err(StrategyError::NoFactor));
-    assert_eq!(parse("class=Other"), Err(StrategyError::Unknown("Other".into())));
+    assert_eq!(parse("replication_factor=3"), Err(StrategyError::MissingClass));
+    assert_eq!(parse("class=SimpleStrategy"), Err(StrategyError::MissingReplicationFactor));
+    assert_eq!(parse("class=Other"), Err(StrategyError::UnknownClass("Other".into())));
     for (text, error) in [
         ("3/1", StrategyError::Transient),
         ("-1", StrategyError::Negative(-1)),
         ("many", StrategyError::NotANumber("many".into())),
     ] {
-        let given = format!("class=SimpleStrategy replication_factor={text}");
-        assert_eq!(parse(&given), Err(error));
+        let options = format!("class=SimpleStrategy replication_factor={text}");
+        assert_eq!(parse(&options), Err(error));
     }
 }
 
-/// The largest share of a ring that grew node by node, as a multiple of the mean.
-fn overload(shares: &[f64]) -> f64 {
+/// Returns the largest share as a multiple of the mean.
+fn max_over_mean(shares: &[f64]) -> f64 {
     let mean = shares.iter().sum::<f64>() / shares.len() as f64;
     shares.iter().copied().fold(0.0, f64::max) / mean
 }
 
 #[test]
-fn a_ring_that_grows_stays_even() {
+fn growing_ring_stays_balanced() {
     for (seed, racks) in [(0, 1), (1, 1), (2, 3), (3, 3)] {
         let random = SeededRandom::new(seed);
         let mut members: Vec<Member> = Vec::new();
@@ -227,22 +233,26 @@ fn a_ring_that_grows_stays_even() {
             members.push(joining);
             let nodes = members.len();
             let ring = Arc::new(Ring::new(members.clone()).unwrap());
-            let owned = overload(&ring.owned_shares());
+            let owned = max_over_mean(&ring.primary_ownership());
             let factors = BTreeMap::from([("dc1".to_owned(), 3)]);
             let map = ReplicaMap::new(ring, &Strategy::NetworkTopology { factors }, None);
-            let kept = overload(&map.shares());
-            let said = format!("seed {seed}: {owned} and {kept} × the mean with {nodes} nodes");
+            let replicated = max_over_mean(&map.effective_ownership());
+            let message =
+                format!("seed {seed}: {owned} and {replicated} × the mean with {nodes} nodes");
             if racks == 1 {
-                assert!(owned < 1.1 && kept < if nodes < 6 { 1.2 } else { 1.15 }, "{said}");
+                assert!(
+                    owned < 1.1 && replicated < if nodes < 6 { 1.2 } else { 1.15 },
+                    "{message}"
+                );
             } else if nodes.is_multiple_of(3) {
-                assert!(kept < 1.06, "{said}");
+                assert!(replicated < 1.06, "{message}");
             }
         }
     }
 }
 
 #[test]
-fn a_new_node_takes_from_others_and_moves_nothing_between_them() {
+fn join_moves_ranges_only_to_new_node() {
     let random = SeededRandom::new(1);
     let mut members = Vec::new();
     for number in 0..6 {
@@ -252,12 +262,12 @@ fn a_new_node_takes_from_others_and_moves_nothing_between_them() {
         joining.tokens = allocate_tokens(&ring, &joining, 16, random.next_u64());
         members.push(joining);
     }
-    let mut with = members.clone();
+    let mut grown = members.clone();
     let before = Arc::new(Ring::new(members).unwrap());
     let mut joining = member(6, "even", "r1", vec![]);
     joining.tokens = allocate_tokens(&before, &joining, 16, 0);
-    with.push(joining);
-    let after = Arc::new(Ring::new(with).unwrap());
+    grown.push(joining);
+    let after = Arc::new(Ring::new(grown).unwrap());
     let factors = BTreeMap::from([("even".to_owned(), 1), ("odd".to_owned(), 1)]);
     let strategy = Strategy::NetworkTopology { factors };
     let (old, new) =
@@ -266,24 +276,24 @@ fn a_new_node_takes_from_others_and_moves_nothing_between_them() {
     for _ in 0..10_000 {
         let token = random.next_u64().cast_signed();
         let (old, new) = (numbers(old.replicas(token)), numbers(new.replicas(token)));
-        for gone in old.iter().filter(|number| !new.contains(number)) {
-            assert!(gone % 2 == 0, "a node of the other data centre lost something");
+        for removed in old.iter().filter(|number| !new.contains(number)) {
+            assert!(removed % 2 == 0, "a node in the other data center lost a range");
             assert!(new.contains(&6));
             moved += 1;
         }
     }
-    // Three of a data centre become four.
+    // The data center grew from three nodes to four, so about a quarter moves.
     assert!((2_300..2_700).contains(&moved), "{moved} of 10,000");
 }
 
 #[test]
-fn the_tokens_of_a_small_ring_run_out_without_harm() {
+fn allocation_avoids_tokens_in_use() {
     let crowded = Ring::new(vec![member(0, "dc1", "r1", (0..100).collect())]).unwrap();
     let tokens = allocate_tokens(&crowded, &member(1, "dc1", "r1", vec![]), 16, 0);
     let all: BTreeSet<i64> = tokens.iter().copied().collect();
     assert_eq!(all.len(), 16);
     assert!(tokens.iter().all(|token| !(0..100).contains(token) && *token != i64::MIN));
-    // A second data centre that wants the very same tokens.
+    // A second data center whose evenly spaced tokens would collide.
     let other = allocate_tokens(&crowded, &member(1, "dc2", "r1", vec![]), 16, 0);
     assert!(other.iter().all(|token| !(0..100).contains(token)));
 }

@@ -1,14 +1,14 @@
-//! The section `[guardrails]`: what one statement or one definition may ask of the node before its
-//! client is warned, and before it is refused. Names, defaults and meaning are those of
-//! Cassandra's `cassandra.yaml`, so that what an operator knows of the one holds for the other;
-//! `src/query/guardrails.rs` acts on them, in Cassandra's sentences.
+//! Guardrail settings: limits at which a statement or schema change is warned about or rejected.
+//!
+//! Names, defaults and semantics follow `cassandra.yaml`. The query layer enforces them, using
+//! Cassandra's messages.
 
 use cql_lite::wire::Consistency;
 
-/// No threshold.
+/// Sentinel for a disabled threshold.
 pub(super) const OFF: u64 = u64::MAX;
 
-/// Where warnings begin, and where failures do; neither need be there.
+/// A warn threshold and a fail threshold, either of which may be disabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Threshold {
     pub(super) warn: u64,
@@ -16,71 +16,72 @@ pub struct Threshold {
 }
 
 impl Threshold {
-    /// Neither.
+    /// Both thresholds disabled.
     pub const OFF: Threshold = Threshold::new(OFF, OFF);
 
-    /// Warns past `warn` and fails past `fail`; `u64::MAX` is never.
+    /// Creates a threshold that warns above `warn` and fails above `fail`. `u64::MAX` disables
+    /// either.
     #[must_use]
     pub const fn new(warn: u64, fail: u64) -> Threshold {
         Threshold { warn, fail }
     }
 
-    /// Past what a request fails; `u64::MAX` if it never does.
+    /// Returns the fail threshold, or `u64::MAX` if it is disabled.
     #[must_use]
     pub const fn fail(self) -> u64 {
         self.fail
     }
 
-    /// Past what a client is warned; `u64::MAX` if it never is.
+    /// Returns the warn threshold, or `u64::MAX` if it is disabled.
     #[must_use]
     pub const fn warn(self) -> u64 {
         self.warn
     }
 
-    /// Whether there is one.
+    /// Returns whether either threshold is enabled.
     #[must_use]
-    pub const fn is_on(self) -> bool {
+    pub const fn is_enabled(self) -> bool {
         self.warn != OFF || self.fail != OFF
     }
 
-    /// Whether a value is past one of the two.
+    /// Returns whether `value` exceeds either threshold.
     #[inline]
     #[must_use]
-    pub const fn is_passed(self, value: u64) -> bool {
+    pub const fn is_exceeded_by(self, value: u64) -> bool {
         value > self.warn || value > self.fail
     }
 }
 
-/// What may be asked of the node; a field is named as its keys are.
+/// Guardrail settings. Each field is named after its configuration keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the table of keys says what each one means")]
+#[expect(missing_docs, reason = "each field is documented by its entry in the key table")]
 pub struct Guardrails {
-    // What a read may cost.
+    // Reads.
     pub tombstone: Threshold,
     pub coordinator_read_size: Threshold,
     pub page_size: Threshold,
     pub partition_keys_in_select: Threshold,
     pub in_select_cartesian_product: Threshold,
-    // What a write may be.
+    // Writes.
     pub batch_size: Threshold,
     pub unlogged_batch_across_partitions: Threshold,
     pub column_value_size: Threshold,
     pub collection_size: Threshold,
     pub items_per_collection: Threshold,
-    /// Microseconds after the moment of the request.
+    /// Microseconds after the request time.
     pub maximum_timestamp: Threshold,
-    /// Microseconds before the moment of the request.
+    /// Microseconds before the request time.
     pub minimum_timestamp: Threshold,
-    // What the schema may hold.
+    // Schema.
     pub keyspaces: Threshold,
     pub tables: Threshold,
     pub columns_per_table: Threshold,
     pub fields_per_udt: Threshold,
     pub vector_dimensions: Threshold,
-    /// Warns and fails below.
+    /// A lower bound: triggers on values below the threshold.
     pub minimum_replication_factor: Threshold,
     pub maximum_replication_factor: Threshold,
-    // What is allowed at all.
+    // Feature flags.
     pub user_timestamps_enabled: bool,
     pub allow_filtering_enabled: bool,
     pub group_by_enabled: bool,
@@ -105,7 +106,7 @@ impl Default for Guardrails {
     fn default() -> Self {
         Guardrails {
             tombstone: Threshold::new(1000, 100_000),
-            // Cassandra has none. Without a bound one SELECT without pages could take all memory.
+            // Disabled in Cassandra. Without a limit, one unpaged SELECT could exhaust memory.
             coordinator_read_size: Threshold::new(OFF, 64 << 20),
             page_size: Threshold::OFF,
             partition_keys_in_select: Threshold::OFF,
@@ -147,30 +148,30 @@ impl Default for Guardrails {
 }
 
 impl Guardrails {
-    /// Whether the value of every cell has to be looked at.
+    /// Returns whether any guardrail applies to individual cell values.
     #[must_use]
-    pub fn watches_values(&self) -> bool {
-        self.column_value_size.is_on()
-            || self.collection_size.is_on()
-            || self.items_per_collection.is_on()
+    pub fn checks_values(&self) -> bool {
+        self.column_value_size.is_enabled()
+            || self.collection_size.is_enabled()
+            || self.items_per_collection.is_enabled()
     }
 
-    /// Whether a SELECT has to be looked at before it runs.
+    /// Returns whether a SELECT must be checked before execution.
     #[must_use]
-    pub fn watches_reads(&self) -> bool {
+    pub fn checks_reads(&self) -> bool {
         !self.allow_filtering_enabled
             || !self.group_by_enabled
             || !self.read_consistency_levels_warned.is_empty()
             || !self.read_consistency_levels_disallowed.is_empty()
     }
 
-    /// Whether a modification has to be looked at before it runs.
+    /// Returns whether a modification must be checked before execution.
     #[must_use]
-    pub fn watches_writes(&self) -> bool {
+    pub fn checks_writes(&self) -> bool {
         !self.user_timestamps_enabled
             || !self.read_before_write_list_operations_enabled
-            || self.maximum_timestamp.is_on()
-            || self.minimum_timestamp.is_on()
+            || self.maximum_timestamp.is_enabled()
+            || self.minimum_timestamp.is_enabled()
             || !self.write_consistency_levels_warned.is_empty()
             || !self.write_consistency_levels_disallowed.is_empty()
     }

@@ -1,6 +1,7 @@
-//! The table of keys: for each its name, its meaning, what it may be, and how text becomes its
-//! value. `config/helenus.toml`, `helenus config`, `--set`, the environment and
-//! `system_views.settings` all come from it.
+//! The configuration key table: the name, description, valid range and parser of each key.
+//!
+//! `config/helenus.toml`, `helenus config`, `--set`, environment variables and
+//! `system_views.settings` are all derived from it.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -9,114 +10,118 @@ use std::time::Duration;
 use super::{Config, DurabilityMode, guardrail_key, policies, seed, units};
 use crate::suggest::distance;
 
-/// One key.
+/// A configuration key.
 #[derive(Clone, Copy)]
 pub struct Key {
     /// `section.name`, or a bare name.
     pub name: &'static str,
-    /// Meaning and effect.
+    /// A description for operators.
     pub help: &'static str,
-    /// What it may be.
-    pub range: Range,
+    /// The valid values.
+    pub range: ValueRange,
     pub(super) set: fn(&mut Config, &str) -> Option<()>,
     pub(super) show: fn(&Config) -> String,
 }
 
-/// What a value may be.
+/// The valid values of a configuration key.
 #[derive(Clone, Copy)]
-pub enum Range {
+pub enum ValueRange {
     /// 1 to 255 printable characters.
     Name,
-    /// A path of a file or directory.
+    /// A file or directory path.
     Path,
     /// An IP address.
     Address,
-    /// An IP address, or empty for what this says.
+    /// An IP address, or empty for the described fallback.
     AddressOr(&'static str),
-    /// An IP address or a host name, or empty for what this says.
+    /// An IP address or host name, or empty for the described fallback.
     HostOr(&'static str),
-    /// A whole number between two, both included.
+    /// An integer in an inclusive range.
     Number(u64, u64),
-    /// Bytes between two sizes, both included.
+    /// A byte size in an inclusive range.
     Size(u64, u64),
-    /// A duration between two, both included.
+    /// A duration in an inclusive range.
     Time(Duration, Duration),
     /// `true` or `false`.
     Switch,
-    /// One of these words.
+    /// One of the listed values.
     Choice(&'static [&'static str]),
-    /// Such a value, or `-1` for none.
-    Optional(&'static Range),
-    /// Several such words, with commas between them, or none.
+    /// A value in the inner range, or `-1` to disable.
+    Optional(&'static ValueRange),
+    /// A comma-separated list of the described items, possibly empty.
     List(&'static str),
 }
 
-impl std::fmt::Display for Range {
+impl std::fmt::Display for ValueRange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Range::Name => write!(f, "1 to 255 printable characters"),
-            Range::Path => write!(f, "a path"),
-            Range::Address => write!(f, "an IP address"),
-            Range::AddressOr(what) => write!(f, "an IP address, or empty for {what}"),
-            Range::HostOr(what) => {
-                write!(f, "an IP address or a host name, or empty for {what}")
+            ValueRange::Name => write!(f, "1 to 255 printable characters"),
+            ValueRange::Path => write!(f, "a path"),
+            ValueRange::Address => write!(f, "an IP address"),
+            ValueRange::AddressOr(description) => {
+                write!(f, "an IP address, or empty for {description}")
             }
-            Range::Number(least, most) => write!(f, "a whole number from {least} to {most}"),
-            Range::Size(least, most) => {
-                let (least, most) = (units::show_size(*least), units::show_size(*most));
-                write!(f, "a size from {least} to {most} (B, KiB, MiB, GiB, TiB)")
+            ValueRange::HostOr(description) => {
+                write!(f, "an IP address or a host name, or empty for {description}")
             }
-            Range::Time(least, most) => {
-                let (least, most) = (units::show_duration(*least), units::show_duration(*most));
-                write!(f, "a duration from {least} to {most} (ns, us, ms, s, m, h, d)")
+            ValueRange::Number(min, max) => write!(f, "an integer from {min} to {max}"),
+            ValueRange::Size(min, max) => {
+                let (min, max) = (units::format_size(*min), units::format_size(*max));
+                write!(f, "a size from {min} to {max} (B, KiB, MiB, GiB, TiB)")
             }
-            Range::Switch => write!(f, "true or false"),
-            Range::Choice(words) => write!(f, "one of {}", words.join(", ")),
-            Range::Optional(range) => write!(f, "{range}, or -1 for none"),
-            Range::List(what) => write!(f, "{what}, with commas between them, or empty"),
+            ValueRange::Time(min, max) => {
+                let (min, max) = (units::format_duration(*min), units::format_duration(*max));
+                write!(f, "a duration from {min} to {max} (ns, us, ms, s, m, h, d)")
+            }
+            ValueRange::Switch => write!(f, "true or false"),
+            ValueRange::Choice(choices) => write!(f, "one of {}", choices.join(", ")),
+            ValueRange::Optional(range) => write!(f, "{range}, or -1 to disable"),
+            ValueRange::List(description) => {
+                write!(f, "a comma-separated list of {description}, or empty")
+            }
         }
     }
 }
 
 impl Key {
-    /// The key of that name; an unknown one is refused with the nearest that there is.
-    pub(super) fn named(name: &str) -> Result<&'static Key, String> {
+    /// Looks up a key by name. The error suggests the closest match.
+    pub(super) fn by_name(name: &str) -> Result<&'static Key, String> {
         keys().find(|key| key.name == name).ok_or_else(|| {
             let nearest = keys().min_by_key(|key| distance(key.name, name));
             let nearest = nearest.map_or("", |key| key.name);
-            format!("there is no key '{name}'; the nearest is '{nearest}'")
+            format!("unknown key '{name}'; the closest match is '{nearest}'")
         })
     }
 
-    /// Sets the key from text.
+    /// Parses `text` and stores the value in `config`.
     pub(super) fn set(&self, config: &mut Config, text: &str) -> Result<(), String> {
-        let impossible = || format!("{}: '{text}' is not {}", self.name, self.range);
-        (self.set)(config, text).ok_or_else(impossible)
+        let invalid = || format!("{}: '{text}' is not {}", self.name, self.range);
+        (self.set)(config, text).ok_or_else(invalid)
     }
 
-    /// The value as text, as `set` takes it.
+    /// Formats the key's current value in the syntax that `set` accepts.
     #[must_use]
     pub fn show(&self, config: &Config) -> String {
         (self.show)(config)
     }
 
-    /// Whether this value needs no quotes in TOML.
+    /// Returns whether `value` is written without quotes in TOML.
     pub(super) fn is_bare(&self, value: &str) -> bool {
         match self.range {
-            Range::Number(..) | Range::Switch => true,
-            Range::Optional(range) => matches!(range, Range::Number(..)) || value == "-1",
+            ValueRange::Number(..) | ValueRange::Switch => true,
+            ValueRange::Optional(range) => matches!(range, ValueRange::Number(..)) || value == "-1",
             _ => false,
         }
     }
 }
 
-fn number<T: TryFrom<u64>>(text: &str, least: u64, most: u64) -> Option<T> {
-    let number = units::parse_number(text).filter(|n| (least..=most).contains(n))?;
+fn number<T: TryFrom<u64>>(text: &str, min: u64, max: u64) -> Option<T> {
+    let number = units::parse_number(text).filter(|n| (min..=max).contains(n))?;
     T::try_from(number).ok()
 }
 
-fn size<T: TryFrom<u64>>(text: &str, least: u64, most: u64) -> Option<T> {
-    let bytes = units::parse_size(text).filter(|n| (least..=most).contains(n))?;
+fn size<T: TryFrom<u64>>(text: &str, min: u64, max: u64) -> Option<T> {
+    let bytes = units::parse_size(text).filter(|n| (min..=max).contains(n))?;
     T::try_from(bytes).ok()
 }
 
@@ -130,7 +135,7 @@ macro_rules! name {
         Key {
             name: $name,
             help: $help,
-            range: Range::Name,
+            range: ValueRange::Name,
             set: |config, text| {
                 config.$field = name(text)?;
                 Some(())
@@ -145,7 +150,7 @@ macro_rules! address {
         Key {
             name: $name,
             help: $help,
-            range: Range::Address,
+            range: ValueRange::Address,
             set: |config, text| {
                 config.$field = text.parse::<IpAddr>().ok()?;
                 Some(())
@@ -160,7 +165,7 @@ macro_rules! number {
         Key {
             name: $name,
             help: $help,
-            range: Range::Number($least, $most),
+            range: ValueRange::Number($least, $most),
             set: |config, text| {
                 config.$field = number(text, $least, $most)?;
                 Some(())
@@ -175,7 +180,7 @@ macro_rules! switch {
         Key {
             name: $name,
             help: $help,
-            range: Range::Switch,
+            range: ValueRange::Switch,
             set: |config, text| {
                 config.$field = text.parse().ok()?;
                 Some(())
@@ -190,12 +195,12 @@ macro_rules! size {
         Key {
             name: $name,
             help: $help,
-            range: Range::Size($least, $most),
+            range: ValueRange::Size($least, $most),
             set: |config, text| {
                 config.$field = size(text, $least, $most)?;
                 Some(())
             },
-            show: |config| units::show_size(config.$field as u64),
+            show: |config| units::format_size(config.$field as u64),
         }
     };
 }
@@ -205,31 +210,31 @@ macro_rules! time {
         Key {
             name: $name,
             help: $help,
-            range: Range::Time($least, $most),
+            range: ValueRange::Time($least, $most),
             set: |config, text| {
                 let time = units::parse_duration(text)?;
                 config.$field = ($least..=$most).contains(&time).then_some(time)?;
                 Some(())
             },
-            show: |config| units::show_duration(config.$field),
+            show: |config| units::format_duration(config.$field),
         }
     };
 }
 
-/// How long clients' requests may take: Cassandra's names, defaults and lower bound.
+/// Defines a request timeout key, with Cassandra's name, default and lower bound.
 macro_rules! request_timeout {
     ($name:literal, $field:ident, $help:literal) => {
         Key {
             name: $name,
             help: $help,
-            range: Range::Time(Duration::from_millis(10), HOUR),
+            range: ValueRange::Time(Duration::from_millis(10), HOUR),
             set: |config, text| {
                 let time = units::parse_duration(text)?;
-                let is_possible = (Duration::from_millis(10)..=HOUR).contains(&time);
-                config.timeouts.$field = is_possible.then_some(time)?;
+                let in_range = (Duration::from_millis(10)..=HOUR).contains(&time);
+                config.timeouts.$field = in_range.then_some(time)?;
                 Some(())
             },
-            show: |config| units::show_duration(config.timeouts.$field),
+            show: |config| units::format_duration(config.timeouts.$field),
         }
     };
 }
@@ -240,48 +245,48 @@ const GIB: u64 = 1 << 30;
 const TIB: u64 = 1 << 40;
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// Every key there is, those of a section together.
+/// Returns all keys, grouped by section.
 pub fn keys() -> impl Iterator<Item = &'static Key> {
-    NODE.iter().chain(guardrail_key::ALL.iter().copied().flatten())
+    NODE_KEYS.iter().chain(guardrail_key::ALL.iter().copied().flatten())
 }
 
-/// Every key but those of `[guardrails]`.
-const NODE: &[Key] = &[
+/// All keys outside `[guardrails]`.
+const NODE_KEYS: &[Key] = &[
     name!(
         "cluster_name",
         cluster_name,
-        "Name of the cluster, which drivers compare; the same on every node."
+        "Name of the cluster. Must be the same on every node; drivers verify it."
     ),
     Key {
         name: "data_dir",
-        help: "Directory that belongs to this node alone: data, commit log, snapshots. Founded \
-               if it is empty.",
-        range: Range::Path,
+        help: "Directory for this node's data, commit log and snapshots. Must not be shared. \
+            Initialized if empty.",
+        range: ValueRange::Path,
         set: |config, text| {
             config.data_dir = PathBuf::from(text);
             (!text.is_empty()).then_some(())
         },
         show: |config| config.data_dir.display().to_string(),
     },
-    name!("data_center", data_center, "Data centre of this node, which drivers prefer by name."),
+    name!("data_center", data_center, "Data center of this node, used by drivers for routing."),
     name!("rack", rack, "Rack of this node."),
     number!(
         "worker_threads",
         worker_threads,
         0,
         1024,
-        "Threads that serve requests; 0 is one for each core."
+        "Number of request threads; 0 means one per core."
     ),
     policies::DISK_FAILURE_POLICY,
     policies::COMMIT_FAILURE_POLICY,
     Key {
         name: "cluster.seeds",
-        help: "Nodes to ask for the cluster, best the same list on every node, which may name \
-               itself. A node with an empty directory joins the cluster that they know of; if \
-               there is none, and most of them can be reached, the one of the lowest address \
-               founds it. Without seeds a node founds a cluster of its own, which others join by \
-               naming it.",
-        range: Range::List("up to 64 IP addresses or host names, each with :port or without"),
+        help: "Nodes to contact at startup. Use the same list on every node; it may include the \
+            node itself. A node with an empty data directory joins the seeds' cluster. If \
+            there is none and a majority of the seeds is reachable, the seed with the lowest \
+            address initializes it. A node without seeds initializes its own cluster, which \
+            other nodes join by listing it as a seed.",
+        range: ValueRange::List("up to 64 IP addresses or host names, each with an optional :port"),
         set: |config, text| {
             config.seeds = seed::parse_list(text)?;
             Some(())
@@ -290,9 +295,9 @@ const NODE: &[Key] = &[
     },
     Key {
         name: "cluster.advertise_address",
-        help: "What other nodes, and drivers, reach this node by. Needed where it listens on \
-               0.0.0.0 or behind a translation of addresses.",
-        range: Range::HostOr("the addresses that it listens on"),
+        help: "Address advertised to other nodes and drivers. Required when listening on \
+            0.0.0.0 or behind NAT.",
+        range: ValueRange::HostOr("the listen addresses"),
         set: |config, text| {
             config.advertise_address = match text {
                 "" => None,
@@ -303,44 +308,47 @@ const NODE: &[Key] = &[
         show: |config| config.advertise_address.clone().unwrap_or_default(),
     },
     size!(
-        "cluster.copy_bytes_per_second",
-        copy_bytes_per_second,
+        "cluster.stream_throughput",
+        stream_throughput,
         MIB,
         TIB,
-        "How fast this node copies the data of ranges that it is to have, when nodes join or \
-         leave or a keyspace gets more replicas. Less leaves more to clients."
+        "Maximum inbound streaming rate, in bytes per second, during bootstrap, \
+         decommission and replication changes. Lower values leave more capacity for \
+         client requests."
     ),
     switch!(
         "cluster.compression",
         internode_compression,
-        "Compress what nodes send each other with LZ4, between those that both have this on. For \
-         slow or costly links: it takes CPU from requests."
+        "Compress internode traffic with LZ4 if both nodes enable it. Trades CPU time for \
+         bandwidth on slow or expensive links."
     ),
     size!(
         "cluster.send_queue",
         send_queue_bytes,
-        // An eighth has room for a longest message (16 MiB and 64 KiB) behind shorter ones.
+        // Each connection gets one eighth, which must fit a maximum-size message (16 MiB + 64 KiB)
+        // queued behind smaller ones.
         136 * MIB,
         TIB,
-        "Memory for what waits to be sent to other nodes, an eighth of it for each connection. \
-         Past it, a request fails at once: a write leaves a hint, a read asks another replica."
+        "Memory for queued outbound internode messages; each connection may use one \
+         eighth. When it is exhausted, requests fail immediately: writes are hinted and \
+         reads use another replica."
     ),
     address!(
         "listen.address",
         listen_address,
-        "IP address that clients connect to; 0.0.0.0 is all of the machine's."
+        "IP address for client connections; 0.0.0.0 listens on all interfaces."
     ),
     number!(
         "listen.cql_port",
         cql_port,
         0,
         65_535,
-        "Port of the native protocol; 0 lets the system choose a free one."
+        "Native protocol port; 0 lets the operating system choose a free port."
     ),
     Key {
         name: "listen.internode_address",
-        help: "IP address that other nodes connect to; let only nodes reach it.",
-        range: Range::AddressOr("listen.address"),
+        help: "IP address for internode connections. Restrict access to cluster nodes.",
+        range: ValueRange::AddressOr("listen.address"),
         set: |config, text| {
             config.internode_address = match text {
                 "" => None,
@@ -355,34 +363,35 @@ const NODE: &[Key] = &[
         internode_port,
         0,
         65_535,
-        "Port that other nodes connect to; 0 is none, for a node that stays alone."
+        "Port for internode connections; 0 disables it, for a standalone node."
     ),
     request_timeout!(
         "timeouts.read_request_timeout",
         read,
-        "How long a read of named partitions waits for the replicas that its level needs."
+        "How long the coordinator waits for a partition read to reach its consistency level."
     ),
     request_timeout!(
         "timeouts.range_request_timeout",
         range,
-        "How long a read of a range of partitions waits for its replicas."
+        "How long the coordinator waits for a range read to complete."
     ),
     request_timeout!(
         "timeouts.write_request_timeout",
         write,
-        "How long a write waits for the replicas that its level needs; those that are later get a \
-         hint. A logged batch that its coordinator has left behind is replayed after twice this."
+        "How long the coordinator waits for a write to reach its consistency level. \
+         Replicas that miss the deadline are hinted. Abandoned logged batches are \
+         replayed after twice this time."
     ),
     request_timeout!(
         "timeouts.counter_write_request_timeout",
         counter_write,
-        "How long a write of counters waits for its replicas."
+        "How long the coordinator waits for a counter write to complete."
     ),
     request_timeout!(
         "timeouts.truncate_request_timeout",
         truncate,
-        "How long TRUNCATE waits until the cluster has decided on it, and then until every node that is \
-         up has carried it out, its snapshot included."
+        "How long TRUNCATE waits to be committed to the metadata log, and then to be \
+         applied, including its snapshot, by every live node."
     ),
     address!("metrics.address", metrics_address, "IP address of the Prometheus endpoint."),
     number!(
@@ -390,15 +399,15 @@ const NODE: &[Key] = &[
         metrics_port,
         0,
         65_535,
-        "Port of the Prometheus endpoint (GET /metrics); 0 is none."
+        "Port of the Prometheus endpoint (GET /metrics); 0 disables it."
     ),
     Key {
         name: "commit_log.mode",
-        help: "When a write is answered. group: after the sync that covers it, which writes \
-               share; survives a power cut. periodic: when the system has it, synced every \
-               commit_log.sync_period; survives a crash of the process, not a power cut. batch: \
-               after a sync that starts at once.",
-        range: Range::Choice(&["group", "periodic", "batch"]),
+        help: "When a write is acknowledged. group: after a sync shared with concurrent writes; \
+            survives power loss. periodic: once written to the operating system, with a \
+            sync every commit_log.sync_period; survives a process crash but not power loss. \
+            batch: after a sync that starts immediately.",
+        range: ValueRange::Choice(&["group", "periodic", "batch"]),
         set: |config, text| {
             config.durability = match text {
                 "group" => DurabilityMode::Group,
@@ -415,185 +424,193 @@ const NODE: &[Key] = &[
         sync_period,
         Duration::from_millis(1),
         HOUR,
-        "Time between syncs in periodic mode: how much a power cut may take."
+        "Interval between syncs in periodic mode. Bounds the writes lost on power loss."
     ),
     size!(
         "commit_log.segment_bytes",
         segment_bytes,
         64 * KIB,
         GIB,
-        "Size of a file of the commit log; a mutation may have half of it, 16 MiB at most."
+        "Size of a commit log segment. A mutation is limited to half of this, and to 16 MiB."
     ),
     size!(
         "commit_log.total_bytes",
         log_bytes_max,
         MIB,
         TIB,
-        "Size of the commit log past which the tables that its oldest part is kept for are \
-         flushed. More makes flushes rarer and a restart after a crash slower."
+        "Commit log size above which tables with unflushed data in the oldest segments \
+         are flushed. Larger values mean fewer flushes but slower crash recovery."
     ),
     switch!(
-        "commit_log.skip_damaged",
-        skip_damaged_log,
-        "Start although the commit log is damaged or a part of it is missing, without what cannot \
-         be read. Loses acknowledged writes, each loss named in the log: an operator's last \
-         resort, for one start."
+        "commit_log.skip_corrupt",
+        skip_corrupt_log,
+        "Start even if the commit log is corrupt or incomplete, skipping unreadable \
+         records. This loses acknowledged writes, and each loss is logged. Use it as a \
+         last resort, for one start only."
     ),
     size!(
         "memtable.flush_bytes",
         memtable_flush_bytes,
         64 * KIB,
         64 * GIB,
-        "Size of one table's memtable at which it is flushed to an SSTable."
+        "Size at which a table's memtable is flushed to an SSTable."
     ),
     size!(
         "memtable.total_bytes",
         memtable_total_bytes,
         256 * KIB,
         256 * GIB,
-        "Memory for all memtables together; when it is full, writes wait for a flush."
+        "Total memory for all memtables. When it is exhausted, writes wait for a flush."
     ),
     number!(
         "compaction.threads",
         compaction_threads,
         0,
         64,
-        "Compactions at a time (concurrent_compactors); 0 is one for each four cores, 8 at most."
+        "Number of concurrent compactions (concurrent_compactors); 0 means one per four \
+         cores, up to 8."
     ),
     size!(
         "compaction.bytes_per_second",
         compaction_bytes_per_second,
         0,
         TIB,
-        "How fast all compactions together write (compaction_throughput); 0 is as fast as they \
-         can. Too little, and reads become slow and the disk full."
+        "Combined write rate limit for all compactions (compaction_throughput); 0 is \
+         unlimited. Too low a limit slows down reads and fills the disk."
     ),
     size!(
         "cache.block_bytes",
         block_cache_bytes,
         0,
         256 * GIB,
-        "Memory for blocks of SSTables; 0 leaves caching to the system."
+        "Size of the SSTable block cache; 0 relies on the operating system's page cache."
     ),
     size!(
         "cache.prepared_statement_bytes",
         prepared_statements_bytes,
         64 * KIB,
         GIB,
-        "Memory for prepared statements; the least used go, and drivers prepare them again."
+        "Size of the prepared statement cache. The least used statements are evicted, and \
+         drivers prepare them again."
     ),
     size!(
         "limits.frame_bytes",
         frame_bytes_max,
         64 * KIB,
         256 * MIB,
-        "Largest request (Cassandra's native_transport_max_frame_size); a larger one is answered \
-         with an error."
+        "Maximum request size (Cassandra's native_transport_max_frame_size). Larger \
+         requests are rejected."
     ),
     size!(
         "limits.statement_bytes",
         statement_bytes_max,
         KIB,
         256 * MIB,
-        "Longest text of a statement, without its bound values; a longer one is answered with an \
-         error."
+        "Maximum length of a statement, excluding bound values. Longer statements are \
+         rejected."
     ),
     size!(
         "limits.page_bytes",
         page_bytes_max,
         4 * KIB,
         128 * MIB,
-        "Size at which a page ends, although the client asked for more rows; the last row may \
-         exceed it."
+        "Size at which a page ends even if the client requested more rows. The last row \
+         may exceed it."
     ),
     number!(
         "limits.connections",
         connections_max,
         1,
         1 << 20,
-        "Connections of clients at once (native_transport_max_concurrent_connections); further \
-         ones are closed."
+        "Maximum number of client connections \
+         (native_transport_max_concurrent_connections). Excess connections are closed."
     ),
     number!(
         "limits.connections_per_address",
         connections_per_address_max,
         0,
         1 << 20,
-        "Connections from one IP address at once \
-         (native_transport_max_concurrent_connections_per_ip); further ones are closed. 0 is as \
-         many as limits.connections allows."
+        "Maximum number of client connections per IP address \
+         (native_transport_max_concurrent_connections_per_ip). Excess connections are \
+         closed. 0 means only limits.connections applies."
     ),
     size!(
         "limits.bytes_in_flight",
         bytes_in_flight_max,
         MIB,
         TIB,
-        "Memory for all connections together: requests being read, unread answers, answers that \
-         wait for the log or are being written. 16 KiB of it are set aside for each of \
-         limits.connections, so that light clients go on; others share the rest. Past it, a \
-         client waits, or gets OVERLOADED if its STARTUP said THROW_ON_OVERLOAD, or if the \
-         answer cannot be kept. (native_transport_max_request_data_in_flight counts less.)"
+        "Total memory for client connections: partially read requests, and responses that \
+         are being encoded, held for the commit log or not yet read by the client. 16 \
+         KiB are reserved for each of limits.connections so that light clients keep \
+         making progress; the rest is shared. When it is exhausted, clients wait. They \
+         receive OVERLOADED instead if they set THROW_ON_OVERLOAD in STARTUP or if the \
+         response cannot be buffered. This covers more than Cassandra's \
+         native_transport_max_request_data_in_flight."
     ),
     size!(
         "limits.bytes_in_flight_per_connection",
         connection_bytes_in_flight_max,
         MIB,
         GIB,
-        "Memory for the answers of one connection; past it, it waits or gets OVERLOADED. A client \
-         that leaves 1 MiB of answers unread, or 4 MiB waiting for the log, waits before that."
+        "Memory for the responses of one connection. Above this, the client waits or \
+         receives OVERLOADED. Backpressure starts earlier if 1 MiB of responses is unread \
+         or 4 MiB is held for the commit log."
     ),
     number!(
         "limits.requests",
         requests_max,
         1,
         1 << 20,
-        "Requests of all connections under way at once that wait for the disk, a worker or a \
-         lock; past it, a connection has one of them at a time, or gets OVERLOADED."
+        "Maximum number of deferred requests (waiting for the disk, a worker or a lock) \
+         across all connections. Above this, each connection is limited to one or \
+         receives OVERLOADED."
     ),
     number!(
         "limits.requests_per_connection",
         connection_requests_max,
         1,
         32_768,
-        "Such requests of one connection at once; then it is not read on until one is answered, \
-         or gets OVERLOADED."
+        "Maximum number of deferred requests per connection. At the limit, the node stops \
+         reading from the connection until one completes, or responds with OVERLOADED."
     ),
     time!(
         "limits.startup_timeout",
         startup_timeout,
         Duration::from_millis(100),
         HOUR,
-        "Time that a client has from connecting to its STARTUP; then it is disconnected."
+        "Clients that do not send STARTUP within this time are disconnected."
     ),
     time!(
         "limits.stall_timeout",
         stall_timeout,
         Duration::from_secs(1),
         HOUR,
-        "While limits.bytes_in_flight is used up, a client that reads no answer and finishes no \
-         request for so long, and holds more than its own 16 KiB, is disconnected."
+        "While limits.bytes_in_flight is exhausted, a client that uses more than its \
+         reserved 16 KiB is disconnected if it neither reads a response nor finishes \
+         sending a request for this long."
     ),
     number!(
         "disk.fetch_threads",
         fetch_threads,
         1,
         256,
-        "Threads that read what no cache holds: how many such reads the disk sees at once. As many others \
-         go on with requests that compute for long."
+        "Number of threads that read uncached blocks, which bounds concurrent disk reads. \
+         A second pool of the same size runs long, CPU-bound requests."
     ),
     time!(
         "log.slow_query_threshold",
         slow_query_threshold,
         Duration::ZERO,
         HOUR,
-        "A request that takes longer is logged: its statement without constants and the sizes of \
-         its values, never the values; ten lines in ten seconds at most. 0 is never."
+        "Requests slower than this are logged, at most ten per ten seconds. Only the \
+         statement without its literals and the sizes of its bound values are logged. 0 \
+         disables the slow query log."
     ),
     switch!(
         "snapshot.auto",
         auto_snapshot,
-        "Whether TRUNCATE and DROP first take a snapshot of the rows that go, under \
-         <data_dir>/snapshots (Cassandra's auto_snapshot). Their space is not freed until \
-         `helenus clearsnapshot`."
+        "Whether TRUNCATE and DROP first snapshot the affected tables under \
+         <data_dir>/snapshots (Cassandra's auto_snapshot). The space is not freed until \
+         `helenus clearsnapshot` is run."
     ),
 ];

@@ -1,29 +1,30 @@
-//! What a node does when its disk fails it, under Cassandra's names.
+//! Disk and commit log failure policies, named as in Cassandra.
 
-use super::key::{Key, Range};
+use super::key::{Key, ValueRange};
 
-/// What follows when an SSTable is damaged or cannot be read.
+/// The action taken when an SSTable is corrupt or unreadable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskFailurePolicy {
-    /// Reads that need it fail, everything else is served.
+    /// Fails only the reads that need the SSTable.
     Ignore,
-    /// If the disk refused to read it, the node serves nobody any more.
+    /// Stops serving requests after an I/O error.
     Stop,
-    /// The same also if it was read and is damaged.
+    /// Stops serving requests after an I/O error or on corruption.
     StopParanoid,
-    /// In both cases the process ends.
+    /// Exits the process after an I/O error or on corruption.
     Die,
 }
 
-/// What follows when the commit log or the manifest cannot be written or synced. Whatever it is,
-/// no write is taken from then on until a restart.
+/// The action taken when writing or syncing the commit log or manifest fails.
+///
+/// Under every policy, writes are rejected until the node restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommitFailurePolicy {
-    /// Reads are served.
+    /// Keeps serving reads.
     StopCommit,
-    /// The node serves nobody any more.
+    /// Stops serving requests.
     Stop,
-    /// The process ends.
+    /// Exits the process.
     Die,
 }
 
@@ -41,38 +42,39 @@ const COMMIT: [(&str, CommitFailurePolicy); 3] = [
     ("die", CommitFailurePolicy::Die),
 ];
 
-fn of<T: Copy>(words: &[(&str, T)], text: &str) -> Option<T> {
-    words.iter().find(|(word, _)| *word == text).map(|(_, policy)| *policy)
+fn parse_policy<T: Copy>(policies: &[(&str, T)], text: &str) -> Option<T> {
+    policies.iter().find(|(name, _)| *name == text).map(|(_, policy)| *policy)
 }
 
-fn word<T: PartialEq>(words: &[(&'static str, T)], policy: &T) -> String {
-    words.iter().find(|(_, other)| other == policy).map_or("", |(word, _)| *word).to_owned()
+fn policy_name<T: PartialEq>(policies: &[(&'static str, T)], policy: &T) -> String {
+    policies.iter().find(|(_, other)| other == policy).map_or("", |(name, _)| *name).to_owned()
 }
 
 pub(super) const DISK_FAILURE_POLICY: Key = Key {
     name: "disk_failure_policy",
-    help: "What follows when an SSTable is damaged or cannot be read. best_effort, or ignore: \
-           reads that need it fail, everything else is served. stop: if the disk refuses to read \
-           it, the node serves nobody and says goodbye to the others, but can be looked at. \
-           stop_paranoid: also if it is damaged. die: in both cases the process ends.",
-    range: Range::Choice(&["best_effort", "ignore", "stop", "stop_paranoid", "die"]),
+    help: "Action when an SSTable is corrupt or unreadable. best_effort or ignore: fail only \
+        the reads that need it. stop: after an I/O error, stop serving requests and announce \
+        shutdown to peers, but keep accepting admin commands. stop_paranoid: like stop, but \
+        also on corruption. die: exit the process in either case.",
+    range: ValueRange::Choice(&["best_effort", "ignore", "stop", "stop_paranoid", "die"]),
     set: |config, text| {
-        config.disk_failure_policy = of(&DISK, text)?;
+        config.disk_failure_policy = parse_policy(&DISK, text)?;
         Some(())
     },
-    show: |config| word(&DISK, &config.disk_failure_policy),
+    show: |config| policy_name(&DISK, &config.disk_failure_policy),
 };
 
 pub(super) const COMMIT_FAILURE_POLICY: Key = Key {
     name: "commit_failure_policy",
-    help: "What follows when the commit log cannot be written or synced: no write is taken until \
-           a restart, and, stop_commit: reads are served; stop: the node serves nobody and says \
-           goodbye to the others, but can be looked at; die: the process ends. A full disk is no \
-           such failure: writes go on when there is room.",
-    range: Range::Choice(&["stop_commit", "stop", "die"]),
+    help: "Action when writing or syncing the commit log fails. Writes are always rejected \
+        until a restart. stop_commit: keep serving reads. stop: stop serving requests and \
+        announce shutdown to peers, but keep accepting admin commands. die: exit the \
+        process. A full disk does not trigger this policy: writes resume once space is \
+        freed.",
+    range: ValueRange::Choice(&["stop_commit", "stop", "die"]),
     set: |config, text| {
-        config.commit_failure_policy = of(&COMMIT, text)?;
+        config.commit_failure_policy = parse_policy(&COMMIT, text)?;
         Some(())
     },
-    show: |config| word(&COMMIT, &config.commit_failure_policy),
+    show: |config| policy_name(&COMMIT, &config.commit_failure_policy),
 };

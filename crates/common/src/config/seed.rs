@@ -1,25 +1,26 @@
-//! Who other nodes are, and what this one is to them: seeds, and what goes together with them.
+//! Seed parsing and validation of the settings that a multi-node cluster requires.
 
 use std::net::{IpAddr, SocketAddr};
 
 use super::Config;
 
-/// Most seeds, as gossip has it.
+/// Matches gossip's limit.
 const SEEDS_MAX: usize = 64;
-/// Longest name that DNS knows.
+/// Maximum length of a DNS name.
 const HOST_CHARS_MAX: usize = 253;
 
-/// A node to ask for the cluster.
+/// A configured node to contact at startup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Seed {
-    /// By its address.
+    /// An IP address and port.
     Address(SocketAddr),
-    /// By a name, which may mean another address every time it is asked for.
+    /// A host name and port. The name may resolve differently on each lookup.
     Name(String, u16),
 }
 
 impl Seed {
-    /// Reads `host` or `host:port`, where `host` is an IP address or a name.
+    /// Parses `host` or `host:port`, where `host` is an IP address or name. `port` is the default
+    /// port.
     #[must_use]
     pub fn parse(text: &str, port: u16) -> Option<Seed> {
         if let Ok(address) = text.parse::<SocketAddr>() {
@@ -38,20 +39,20 @@ impl Seed {
 }
 
 impl Config {
-    /// The seeds; one without a port has this node's own.
+    /// Returns the seeds, using this node's internode port as the default port.
     pub fn parsed_seeds(&self) -> impl Iterator<Item = Seed> + '_ {
         self.seeds.iter().filter_map(|text| Seed::parse(text, self.internode_port))
     }
 }
 
-/// Whether that is an IP address or could be a host's name.
+/// Returns whether `text` is an IP address or a plausible host name.
 pub(super) fn is_host(text: &str) -> bool {
-    let fits = |c: char| c.is_alphanumeric() || matches!(c, '.' | '-' | '_');
+    let is_host_char = |c: char| c.is_alphanumeric() || matches!(c, '.' | '-' | '_');
     text.parse::<IpAddr>().is_ok()
-        || ((1..=HOST_CHARS_MAX).contains(&text.chars().count()) && text.chars().all(fits))
+        || ((1..=HOST_CHARS_MAX).contains(&text.chars().count()) && text.chars().all(is_host_char))
 }
 
-/// Several seeds, with commas between them.
+/// Parses a comma-separated seed list, removing duplicates.
 pub(super) fn parse_list(text: &str) -> Option<Vec<String>> {
     let mut seeds: Vec<String> = Vec::new();
     for seed in text.split(',').map(str::trim).filter(|seed| !seed.is_empty()) {
@@ -63,7 +64,7 @@ pub(super) fn parse_list(text: &str) -> Option<Vec<String>> {
     (seeds.len() <= SEEDS_MAX).then_some(seeds)
 }
 
-/// Refuses a node that others could not reach although it is to be one of several.
+/// Rejects a configuration that has seeds but leaves the node unreachable for its peers.
 pub(super) fn check(config: &Config) -> Result<(), String> {
     if config.seeds.is_empty() {
         return Ok(());
@@ -73,20 +74,17 @@ pub(super) fn check(config: &Config) -> Result<(), String> {
     {
         if port == 0 {
             return Err(format!(
-                "{name} is 0, and cluster.seeds is set: a node among others needs a port that \
-                 they know"
+                "{name} is 0 but cluster.seeds is set: a cluster member needs a fixed port"
             ));
         }
     }
-    let listens =
+    let listen_addresses =
         [config.listen_address, config.internode_address.unwrap_or(config.listen_address)];
-    if config.advertise_address.is_none() && listens.iter().any(IpAddr::is_unspecified) {
-        return Err(
-            "cluster.seeds is set, and the node listens on all addresses of the machine: set \
-             cluster.advertise_address to the address or name that other nodes and drivers reach \
-             it by"
-                .to_owned(),
-        );
+    if config.advertise_address.is_none() && listen_addresses.iter().any(IpAddr::is_unspecified) {
+        return Err("cluster.seeds is set and the node listens on all interfaces: set \
+             cluster.advertise_address to the address or host name that peers and drivers \
+             should use"
+            .to_owned());
     }
     Ok(())
 }
@@ -96,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seeds_are_addresses_or_names_with_a_port_or_without() {
+    fn parses_addresses_and_names_with_optional_port() {
         let seed = |text| Seed::parse(text, 7000);
         let address = |text: &str| Some(Seed::Address(text.parse().unwrap()));
         let name = |host: &str, port| Some(Seed::Name(host.to_owned(), port));
@@ -107,8 +105,8 @@ mod tests {
         assert_eq!(seed("[::1]:7001"), address("[::1]:7001"));
         assert_eq!(seed("node-1.example"), name("node-1.example", 7000));
         assert_eq!(seed("node_1:99"), name("node_1", 99));
-        for wrong in ["", ":7000", "a b", "a:b", "a:0", "10.0.0.1:0", "a:70000", "http://a"] {
-            assert_eq!(seed(wrong), None, "{wrong}");
+        for invalid in ["", ":7000", "a b", "a:b", "a:0", "10.0.0.1:0", "a:70000", "http://a"] {
+            assert_eq!(seed(invalid), None, "{invalid}");
         }
         let mut config = Config::default();
         config.set("cluster.seeds", " a, b:1 ,a, [::1]:7 ").unwrap();
@@ -122,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_among_others_says_where_it_is() {
+    fn seeds_require_reachable_address() {
         let mut config = Config::default();
         config.set("listen.address", "0.0.0.0").unwrap();
         config.check().unwrap();

@@ -1,5 +1,5 @@
-//! The leader of an update of counters: it adds the differences to its own shards, one update of a
-//! partition at a time, and the shards are what is written to all replicas.
+//! The counter leader, which adds deltas to its own shards under the partition lock and replicates
+//! the resulting shards.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -12,38 +12,38 @@ use helenus_storage::model::{
     Cell, CellKind, ColumnId, Entry, LogPosition, MutationBuilder, MutationRef, PartitionKey,
     PositionRange, RowBuilder, RowRef, Slice, TableUpdateRef,
 };
-use helenus_storage::{Cursor, Engine, Read};
+use helenus_storage::{Cursor, Engine, ReadStatus};
 
-use super::message::{Count, encode_error, of_nobody};
-use super::own::OwnCounterId;
+use super::local_id::LocalCounterId;
+use super::message::{CounterMutation, encode_error, unassigned_counter_id};
 use crate::failure;
 use crate::locks::PartitionLocks;
-use crate::partition_rows::{PartitionRows, WantedRows};
-use crate::replica::{catch_up, old_ring};
+use crate::partition_rows::{PartitionRows, RowSelection};
+use crate::replica::{catch_up, stale_ring};
 use crate::requests::Coordinator;
 use crate::workers::Workers;
-use crate::write::{WriteOptions, Written};
+use crate::write::{WriteOptions, WriteStart};
 use helenus_cluster::metadata::Metadata;
 use helenus_common::error::{Error, Result};
-use helenus_internode::{Answer, Failure, Incoming, Received};
+use helenus_internode::{Failure, HandlerOutcome, IncomingMessage, Response};
 
-/// What a leader needs of its node.
+/// Applies counter updates for which this node is the leader.
 pub struct CounterLeader {
-    /// Where its shards are.
+    /// Storage engine that holds the shards.
     pub engine: Engine,
-    /// Who has which partitions.
+    /// Cluster metadata, used for replica placement.
     pub metadata: Arc<Metadata>,
-    /// The same as those of its own clients' updates.
+    /// Partition locks, shared with updates from this node's own clients.
     pub locks: Arc<PartitionLocks>,
-    /// Where shards are read.
+    /// Thread pools that run the read-before-write.
     pub workers: Arc<Workers>,
-    /// Deadlines are on its monotonic time.
+    /// Clock. Deadlines use its monotonic time.
     pub clock: Arc<dyn Clock>,
-    /// Its shards.
-    pub counter_id: Arc<OwnCounterId>,
-    /// Tombstones that reading them may step over.
+    /// Id of this node's shards.
+    pub counter_id: Arc<LocalCounterId>,
+    /// Maximum number of tombstones that the read-before-write may scan.
     pub tombstones_max: u64,
-    /// Writes them to the replicas. The coordinator knows of this leader, so this is weak.
+    /// Replicates the shards. Weak because the coordinator owns this leader.
     pub coordinator: Weak<Coordinator>,
 }
 
@@ -53,139 +53,146 @@ impl std::fmt::Debug for CounterLeader {
     }
 }
 
-/// Why an update was not led.
-enum Refused {
-    /// Nothing was counted; the sender may have to choose another leader.
+/// Reason a forwarded counter update failed.
+enum LeaderError {
+    /// Nothing was applied. The sender may choose another leader.
     Failure(Failure),
-    /// What the client is told.
+    /// An error to relay to the client.
     Client(Error),
 }
 
-impl From<Failure> for Refused {
-    fn from(failure: Failure) -> Refused {
-        Refused::Failure(failure)
+impl From<Failure> for LeaderError {
+    fn from(failure: Failure) -> LeaderError {
+        LeaderError::Failure(failure)
     }
 }
 
-impl From<Error> for Refused {
-    fn from(error: Error) -> Refused {
-        Refused::Client(error)
+impl From<Error> for LeaderError {
+    fn from(error: Error) -> LeaderError {
+        LeaderError::Client(error)
     }
 }
 
 impl CounterLeader {
-    /// Handles one message of `Verb::Count`.
-    pub fn receive(self: &Arc<Self>, message: &Incoming) -> Received {
-        Received::Pending(Box::pin(self.clone().answer(message.clone())))
+    /// Handles a `Verb::CounterMutation` message.
+    pub fn receive(self: &Arc<Self>, message: &IncomingMessage) -> HandlerOutcome {
+        HandlerOutcome::Pending(Box::pin(self.clone().respond(message.clone())))
     }
 
-    async fn answer(self: Arc<Self>, message: Incoming) -> Answer {
-        let result = match self.lead_message(&message).await {
+    async fn respond(self: Arc<Self>, message: IncomingMessage) -> Response {
+        let result = match self.apply_message(&message).await {
             Ok(position) => {
                 let hold_until = position.map(|position| position.0);
-                return Answer { result: Ok(Bytes::new()), hold_until };
+                return Response { result: Ok(Bytes::new()), hold_until };
             }
-            Err(Refused::Failure(failure)) => Err(failure),
-            Err(Refused::Client(error)) => Ok(encode_error(error)),
+            Err(LeaderError::Failure(failure)) => Err(failure),
+            Err(LeaderError::Client(error)) => Ok(encode_error(error)),
         };
-        Answer { result, hold_until: None }
+        Response { result, hold_until: None }
     }
 
-    async fn lead_message(
+    async fn apply_message(
         &self,
-        message: &Incoming,
-    ) -> std::result::Result<Option<LogPosition>, Refused> {
+        message: &IncomingMessage,
+    ) -> std::result::Result<Option<LogPosition>, LeaderError> {
         let malformed = |error: &dyn std::fmt::Display| {
-            Failure::new(failure::MALFORMED, format!("an update of counters: {error}"))
+            Failure::new(failure::MALFORMED, format!("malformed counter mutation: {error}"))
         };
-        let count = Count::decode(&message.payload).map_err(|error| malformed(&error))?;
-        let mutation = MutationRef::parse(count.mutation);
+        let request =
+            CounterMutation::decode(&message.payload).map_err(|error| malformed(&error))?;
+        let mutation = MutationRef::parse(request.mutation);
         let mutation = mutation.map_err(|error| malformed(&error))?;
         mutation.validate().map_err(|error| malformed(&error))?;
-        let left = message.deadline.saturating_sub(self.clock.monotonic());
-        catch_up(&self.metadata, count.placed_at, left).await?;
-        let ring_version = self.metadata.ring_version();
+        let remaining = message.deadline.saturating_sub(self.clock.monotonic());
+        catch_up(&self.metadata, request.placement_epoch, remaining).await?;
+        let ring_version = self.metadata.ring_epoch();
         let coordinator = self.coordinator()?;
-        if !coordinator.leads(mutation.keyspace(), mutation.key().token)? {
-            // Chosen by a ring that is not this node's any more, or its disk is full: somebody else leads.
-            return Err(old_ring(count.placed_at, ring_version).into());
+        if !coordinator.is_counter_leader(mutation.keyspace(), mutation.key().token)? {
+            // The sender used an outdated ring, or the local disk is full. Another replica must
+            // lead.
+            return Err(stale_ring(request.placement_epoch, ring_version).into());
         }
-        Ok(self.lead(&count).await?)
+        Ok(self.apply(&request).await?)
     }
 
     fn coordinator(&self) -> Result<Arc<Coordinator>> {
         self.coordinator.upgrade().ok_or_else(|| Error::server("the node is closed"))
     }
 
-    /// Counts, and writes the shards to the replicas.
-    pub(super) async fn lead(&self, count: &Count<'_>) -> Result<Option<LogPosition>> {
+    /// Applies the deltas to the local shards and replicates the result.
+    pub(super) async fn apply(&self, request: &CounterMutation<'_>) -> Result<Option<LogPosition>> {
         let coordinator = self.coordinator()?;
-        let decided_at = self.metadata.version();
-        let mutation = MutationRef::parse(count.mutation)?;
+        let write_epoch = self.metadata.epoch();
+        let mutation = MutationRef::parse(request.mutation)?;
         let key =
             PartitionKey { token: mutation.key().token, key: Slice::copy(mutation.key().key) };
         let updates = mutation.tables().collect::<std::result::Result<Vec<_>, _>>()?;
         let partitions = updates.iter().map(|update| (update.table().0, &*key.key));
         let guard = self.locks.lock(partitions).await;
-        let mut led = MutationBuilder::new(mutation.keyspace(), key.as_ref());
+        let mut record = MutationBuilder::new(mutation.keyspace(), key.as_ref());
         for update in updates {
-            let before = self.read(&key, &update).await?;
-            let mut shards = Shards { id: self.counter_id.get(), before, raised: BTreeMap::new() };
-            shards.lead(&update, &mut led)?;
+            let previous = self.read(&key, &update).await?;
+            let mut shards =
+                LocalShards { id: self.counter_id.get(), previous, updated: BTreeMap::new() };
+            shards.apply(&update, &mut record)?;
         }
-        let led = led.finish()?;
+        let record = record.finish()?;
         let options = WriteOptions {
-            consistency: count.consistency,
+            consistency: request.consistency,
             kind: WriteType::Counter,
-            made_micros: None,
+            created_micros: None,
             deferred: false,
         };
-        match coordinator.write(&[&led], decided_at, options, Some(guard))? {
-            Written::Here(position) => Ok(Some(position)),
-            Written::Asked(write) => write.outcome().await,
+        match coordinator.write(&[&record], write_epoch, options, Some(guard))? {
+            WriteStart::Local(position) => Ok(Some(position)),
+            WriteStart::Pending(write) => write.outcome().await,
         }
     }
 
-    /// The rows that an update is about, as they are here.
+    /// Reads the local rows that `update` touches.
     async fn read(&self, key: &PartitionKey, update: &TableUpdateRef<'_>) -> Result<PartitionRows> {
-        let mut wanted = WantedRows::default();
+        let mut selection = RowSelection::default();
         for row in update.rows() {
-            wanted.row(row?.0);
+            selection.row(row?.0);
         }
         let now = self.clock.wall_micros().div_euclid(1_000_000);
-        let command = wanted.command(update.table(), key.clone(), now, self.tombstones_max);
+        let command = selection.command(update.table(), key.clone(), now, self.tombstones_max);
         let engine = self.engine.clone();
         let read = self.workers.disk().run(move || {
             let mut rows = PartitionRows::default();
-            let ended = engine.read_blocking(&command, &mut Cursor::new(&command), &mut rows)?;
-            Ok::<_, helenus_storage::Error>((rows, ended))
+            let outcome = engine.read_blocking(&command, &mut Cursor::new(&command), &mut rows)?;
+            Ok::<_, helenus_storage::Error>((rows, outcome))
         });
-        let full = |error: helenus_platform::pool::PoolError| Error::overloaded(error.to_string());
-        match read.await.map_err(full)?? {
-            (rows, Read::Done | Read::Stopped) => Ok(rows),
-            (_, Read::TombstoneLimit) => Err(Error::server(format!(
-                "reading a counter stepped over more than {} tombstones",
+        let overloaded =
+            |error: helenus_platform::pool::PoolError| Error::overloaded(error.to_string());
+        match read.await.map_err(overloaded)?? {
+            (rows, ReadStatus::Done | ReadStatus::Stopped) => Ok(rows),
+            (_, ReadStatus::TombstoneLimit) => Err(Error::server(format!(
+                "counter read scanned more than {} tombstones",
                 self.tombstones_max
             ))),
-            (_, ended) => Err(Error::server(format!("reading a counter ended as {ended:?}"))),
+            (_, outcome) => {
+                Err(Error::server(format!("counter read ended unexpectedly: {outcome:?}")))
+            }
         }
     }
 }
 
-/// A row of a table: none for the static one.
-type At = Option<Vec<u8>>;
+/// Clustering position of a row, or `None` for the static row.
+type RowPosition = Option<Vec<u8>>;
 
-/// The leader's shards of one table's counters.
-struct Shards {
+/// The leader's counter shards in one table.
+struct LocalShards {
     id: CounterId,
-    before: PartitionRows,
-    /// As this update has raised them already.
-    raised: BTreeMap<(At, ColumnId), Shard>,
+    previous: PartitionRows,
+    /// Shards already incremented by this update.
+    updated: BTreeMap<(RowPosition, ColumnId), Shard>,
 }
 
-impl Shards {
-    /// Adds what `update` says to a mutation, with shards of the leader for those of nobody.
-    fn lead(&mut self, update: &TableUpdateRef<'_>, out: &mut MutationBuilder) -> Result<()> {
+impl LocalShards {
+    /// Copies `update` into `out`, replacing unassigned shards with the leader's incremented
+    /// shards.
+    fn apply(&mut self, update: &TableUpdateRef<'_>, out: &mut MutationBuilder) -> Result<()> {
         let table = out.table(update.table());
         table.partition_deletion(update.partition_deletion());
         if let Some(row) = update.static_row() {
@@ -206,45 +213,50 @@ impl Shards {
     }
 
     fn row(&mut self, position: Option<&[u8]>, row: RowRef<'_>) -> Result<Vec<u8>> {
-        let mut led = RowBuilder::new();
+        let mut builder = RowBuilder::new();
         if let Some(liveness) = row.liveness() {
-            led.liveness(liveness);
+            builder.liveness(liveness);
         }
-        led.deletion(row.deletion());
-        if let Some(spelling) = row.spelling() {
-            led.spelling(spelling);
+        builder.deletion(row.deletion());
+        if let Some(original_key) = row.original_key() {
+            builder.original_key(original_key);
         }
         let mut value = Vec::new();
         for entry in row.entries() {
             match entry? {
                 Entry::ColumnDeletion(column, deletion) => {
-                    led.column_deletion(column, deletion);
+                    builder.column_deletion(column, deletion);
                 }
                 Entry::Cell(cell) if cell.kind == CellKind::Counter => {
-                    let Some(added) = counter::find(cell.value, of_nobody())? else {
-                        return Err(Error::invalid("an update of counters that adds nothing"));
+                    let Some(delta) = counter::find(cell.value, unassigned_counter_id())? else {
+                        return Err(Error::invalid("counter update contains no delta"));
                     };
-                    let shard = self.raise(position, cell.column, &added)?;
+                    let shard = self.increment(position, cell.column, &delta)?;
                     value.clear();
                     shard.encode(&mut value);
-                    led.cell(Cell::counter(cell.column, shard.clock, &value));
+                    builder.cell(Cell::counter(cell.column, shard.clock, &value));
                 }
                 Entry::Cell(cell) => {
-                    led.cell(cell);
+                    builder.cell(cell);
                 }
             }
         }
-        Ok(led.finish()?)
+        Ok(builder.finish()?)
     }
 
-    fn raise(&mut self, position: Option<&[u8]>, column: ColumnId, added: &Shard) -> Result<Shard> {
-        let place = (position.map(<[u8]>::to_vec), column);
-        let before = match self.raised.get(&place) {
+    fn increment(
+        &mut self,
+        position: Option<&[u8]>,
+        column: ColumnId,
+        delta: &Shard,
+    ) -> Result<Shard> {
+        let cell_key = (position.map(<[u8]>::to_vec), column);
+        let previous = match self.updated.get(&cell_key) {
             Some(shard) => Some(*shard),
-            None => self.before.shard(position, column, self.id)?,
+            None => self.previous.shard(position, column, self.id)?,
         };
-        let shard = Shard::after(before, self.id, added.count, added.clock);
-        self.raised.insert(place, shard);
+        let shard = Shard::incremented(previous, self.id, delta.count, delta.clock);
+        self.updated.insert(cell_key, shard);
         Ok(shard)
     }
 }

@@ -1,15 +1,15 @@
-//! An update of counters on its way to the replica that leads it ([`Verb::Count`]):
+//! Wire format of a counter update forwarded to its leader ([`Verb::CounterMutation`]):
 //!
 //! ```text
-//! u8 version (1) | u64 LE metadata version that the leader was chosen by | u16 LE consistency level |
+//! u8 version (1) | u64 LE placement epoch | u16 LE consistency level |
 //! mutation (storage)
 //! ```
 //!
-//! [`Verb::Count`]: helenus_internode::Verb
+//! [`Verb::CounterMutation`]: helenus_internode::Verb
 //!
-//! In the mutation, what is to be added to a counter is a shard of nobody ([`of_nobody`]): its
-//! count is the difference, its clock the timestamp. The answer is empty when the level is
-//! fulfilled; otherwise it is the error for the client, a frame of native protocol v5.
+//! Each delta is encoded as an unassigned shard ([`unassigned_counter_id`]) whose count is the
+//! delta and whose clock is the timestamp. The response is empty if the consistency level was met.
+//! Otherwise it is the client error as a native protocol v5 frame.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -24,106 +24,112 @@ use helenus_storage::model::counter::CounterId;
 use helenus_common::error::Error;
 
 const VERSION: u8 = 1;
-const HEAD_BYTES: usize = 11;
+const HEADER_LEN: usize = 11;
 const FRAME_VERSION: ProtocolVersion = ProtocolVersion::V5;
 
-/// The id of shards that no replica has counted yet.
+/// Returns the id of shards that no leader has applied yet.
 #[must_use]
-pub fn of_nobody() -> CounterId {
+pub fn unassigned_counter_id() -> CounterId {
     CounterId { host: [0; 16], generation: 0 }
 }
 
-/// An update of counters of one partition.
+/// A counter update for one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Count<'a> {
-    /// The metadata version that the leader was chosen by.
-    pub placed_at: u64,
-    /// The level.
+pub struct CounterMutation<'a> {
+    /// Metadata epoch at which the leader was chosen.
+    pub placement_epoch: u64,
+    /// Consistency level of the write.
     pub consistency: Consistency,
-    /// The mutation, with shards of nobody.
+    /// Serialized mutation with unassigned shards.
     pub mutation: &'a [u8],
 }
 
-impl<'a> Count<'a> {
-    /// As a payload.
+impl<'a> CounterMutation<'a> {
+    /// Encodes the message payload.
     pub fn encode(&self) -> Bytes {
-        let mut payload = BytesMut::with_capacity(HEAD_BYTES + self.mutation.len());
+        let mut payload = BytesMut::with_capacity(HEADER_LEN + self.mutation.len());
         payload.put_u8(VERSION);
-        payload.put_u64_le(self.placed_at);
+        payload.put_u64_le(self.placement_epoch);
         payload.put_u16_le(self.consistency as u16);
         payload.put_slice(self.mutation);
         payload.freeze()
     }
 
-    /// From a payload; the mutation is not looked at.
+    /// Decodes a payload without validating the mutation.
     ///
     /// # Errors
-    /// Another version, no level, or not enough bytes.
-    pub fn decode(payload: &'a [u8]) -> Result<Count<'a>, CodecError> {
+    ///
+    /// Fails on an unknown version, an invalid consistency level or truncated input.
+    pub fn decode(payload: &'a [u8]) -> Result<CounterMutation<'a>, CodecError> {
         let mut reader = Reader::new(payload);
-        let unknown = reader.error("update of counters of version 1");
+        let invalid = reader.error("counter mutation version 1");
         if reader.u8()? != VERSION {
-            return Err(unknown);
+            return Err(invalid);
         }
-        let (placed_at, level) = (reader.u64_le()?, reader.u16_le()?);
-        let consistency = Consistency::decode(level).map_err(|_| unknown)?;
-        Ok(Count { placed_at, consistency, mutation: reader.rest() })
+        let (placement_epoch, code) = (reader.u64_le()?, reader.u16_le()?);
+        let consistency = Consistency::decode(code).map_err(|_| invalid)?;
+        Ok(CounterMutation { placement_epoch, consistency, mutation: reader.rest() })
     }
 }
 
-/// The answer to an update that failed.
+/// Encodes the response to a failed update.
 pub(super) fn encode_error(error: Error) -> Bytes {
     let mut response = DetachedResponse::new(FRAME_VERSION, 0);
     response.with(|out| out.error(&ErrorBody::from(error)));
     response.finish().0.freeze()
 }
 
-/// What an answer says.
+/// Decodes a leader's response.
 ///
 /// # Errors
-/// The leader's, or that the answer makes no sense.
-pub fn decode_answer(answer: &[u8]) -> Result<(), Error> {
-    if answer.is_empty() {
+///
+/// Returns the leader's error, or a server error if the response is malformed.
+pub fn decode_leader_response(payload: &[u8]) -> Result<(), Error> {
+    if payload.is_empty() {
         return Ok(());
     }
-    let parsed = FrameHeader::parse(answer).zip(answer.get(HEADER_BYTES..));
+    let parsed = FrameHeader::parse(payload).zip(payload.get(HEADER_BYTES..));
     let decoded = parsed.and_then(|(header, body)| {
         let opcode = Opcode::from_byte(header.opcode)?;
         decode_response(FRAME_VERSION, header.flags, opcode, body).ok()
     });
     match decoded.map(|body| body.response) {
         Some(Response::Error(ErrorBody { kind, message })) => Err(Error::new(kind, message)),
-        _ => Err(Error::server("the leader of a counter has answered what makes no sense")),
+        _ => Err(Error::server("malformed response from counter leader")),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use cql_lite::wire::{ErrorKind, Progress, WriteType};
+    use cql_lite::wire::{ErrorKind, ResponseCounts, WriteType};
 
     #[test]
-    fn updates_and_their_answers_arrive_as_they_were_sent() {
-        let count =
-            Count { placed_at: 7, consistency: Consistency::LocalQuorum, mutation: b"mutation" };
-        let payload = count.encode();
-        assert_eq!(Count::decode(&payload).unwrap(), count);
-        assert!(Count::decode(&payload[..10]).is_err());
-        for (at, byte) in [(0, 2), (9, 99)] {
-            let mut wrong = payload.to_vec();
-            wrong[at] = byte;
-            assert!(Count::decode(&wrong).is_err(), "byte {at}");
+    fn counter_mutation_and_response_round_trip() {
+        let request = CounterMutation {
+            placement_epoch: 7,
+            consistency: Consistency::LocalQuorum,
+            mutation: b"mutation",
+        };
+        let payload = request.encode();
+        assert_eq!(CounterMutation::decode(&payload).unwrap(), request);
+        assert!(CounterMutation::decode(&payload[..10]).is_err());
+        for (offset, byte) in [(0, 2), (9, 99)] {
+            let mut corrupted = payload.to_vec();
+            corrupted[offset] = byte;
+            assert!(CounterMutation::decode(&corrupted).is_err(), "byte {offset}");
         }
 
-        assert!(decode_answer(&[]).is_ok());
-        let progress = Progress { consistency: Consistency::Quorum, received: 1, block_for: 2 };
+        assert!(decode_leader_response(&[]).is_ok());
+        let progress =
+            ResponseCounts { consistency: Consistency::Quorum, received: 1, block_for: 2 };
         let write_type = WriteType::Counter;
-        let kind = ErrorKind::WriteTimeout { progress, write_type, contentions: None };
-        let answer = encode_error(Error::new(kind.clone(), "late"));
-        let error = decode_answer(&answer).unwrap_err();
+        let kind = ErrorKind::WriteTimeout { counts: progress, write_type, contentions: None };
+        let response = encode_error(Error::new(kind.clone(), "late"));
+        let error = decode_leader_response(&response).unwrap_err();
         assert_eq!((*error.kind, error.message.as_str()), (kind, "late"));
-        for end in [1, 8, answer.len() - 1] {
-            assert!(decode_answer(&answer[..end]).is_err(), "cut at {end}");
+        for end in [1, 8, response.len() - 1] {
+            assert!(decode_leader_response(&response[..end]).is_err(), "truncated at {end}");
         }
     }
 }

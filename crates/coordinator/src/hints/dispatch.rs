@@ -1,10 +1,10 @@
-//! When which target is sent how many of its hints: a state machine without I/O.
+//! Hint delivery scheduling: an I/O-free state machine.
 //!
-//! The caller says who is up, what was read, delivered or failed, and asks [`HintDispatch::next`]
-//! what to do. A send is a batch: the caller reads about so many bytes of the target's hints
-//! ([`super::HintStore::read`]), sends them, and reports [`HintDispatch::sent`] and then
-//! [`HintDispatch::delivered`] or [`HintDispatch::failed`]. One batch of a target is under way at
-//! a time, so its hints arrive in order, and what is acknowledged has no gaps.
+//! The caller reports liveness and delivery results and polls [`HintDispatch::next`] for work. For
+//! each returned batch it reads roughly that many bytes of the target's hints
+//! ([`super::HintStore::read`]), sends them, calls [`HintDispatch::sent`], and then calls
+//! [`HintDispatch::delivered`] or [`HintDispatch::failed`]. Each target has at most one batch in
+//! flight, so hints arrive in order and acknowledgements have no gaps.
 #![deny(clippy::indexing_slicing)]
 
 use std::collections::BTreeMap;
@@ -12,105 +12,107 @@ use std::time::Duration;
 
 use super::store::HostId;
 
-/// How often the size of a batch is halved, once for each failure in a row.
-const HALVED_MAX: u32 = 7;
+/// The batch size is halved per consecutive failure, at most this many times.
+const BATCH_HALVINGS_MAX: u32 = 7;
 
-/// How fast hints are sent.
+/// Throttling and retry options for hint delivery.
 #[derive(Clone, Copy, Debug)]
 pub struct DispatchOptions {
-    /// Bytes a second, of all targets together: each of those that have hints gets an equal share.
+    /// Total throughput, shared equally among targets that have hints.
     pub bytes_per_second: u64,
-    /// About the bytes of one batch.
+    /// Approximate batch size in bytes.
     pub batch_bytes: u64,
-    /// Batches under way, of all targets together.
-    pub outstanding_max: usize,
-    /// How long a target is left alone after a failure; doubles with each that follows.
+    /// Maximum number of batches in flight across all targets.
+    pub in_flight_max: usize,
+    /// Initial backoff after a failure. Doubles with each consecutive failure.
     pub retry_after: Duration,
-    /// The longest that a target is left alone.
+    /// Maximum backoff.
     pub retry_after_max: Duration,
 }
 
 impl Default for DispatchOptions {
-    /// Cassandra's throttle of 1 MiB a second.
+    /// Uses Cassandra's default throttle of 1 MiB/s.
     fn default() -> DispatchOptions {
         DispatchOptions {
             bytes_per_second: 1 << 20,
             batch_bytes: 128 << 10,
-            outstanding_max: 8,
+            in_flight_max: 8,
             retry_after: Duration::from_secs(1),
-            // Whoever has had a full disk for hours is to have its hints soon after there is room.
+            // Short, so that a target whose disk was full for hours gets its hints soon after it
+            // recovers.
             retry_after_max: Duration::from_secs(10),
         }
     }
 }
 
-/// A batch that is to be read and sent.
+/// A batch of hints to read and send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Send {
-    /// To whom.
+pub struct ScheduledBatch {
+    /// Destination node.
     pub target: HostId,
-    /// About this many bytes.
+    /// Approximate size limit in bytes.
     pub bytes_max: u64,
 }
 
-/// Decides which hints are sent when. Times are of one monotonic clock.
+/// Schedules hint delivery. All times come from one monotonic clock.
 #[derive(Debug)]
 pub struct HintDispatch {
     options: DispatchOptions,
-    targets: BTreeMap<HostId, Target>,
-    /// The target that was served last: the next one comes after it.
+    targets: BTreeMap<HostId, TargetState>,
+    /// The last target served, for round-robin ordering.
     last: Option<HostId>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Target {
+struct TargetState {
     is_up: bool,
-    /// There may be hints for it.
+    /// Whether hints may be stored for the target.
     has_hints: bool,
-    is_under_way: bool,
-    /// It is not sent anything before this.
+    is_in_flight: bool,
+    /// Earliest time of the next batch.
     not_before: Duration,
     failures: u32,
-    /// What is sent goes the other of two ways: each failure changes it.
-    is_on_other_way: bool,
+    /// Toggled by each failure.
+    uses_alternate_route: bool,
 }
 
 impl HintDispatch {
-    /// One that knows of nobody.
+    /// Creates a scheduler with no targets.
     pub fn new(options: DispatchOptions) -> HintDispatch {
         HintDispatch { options, targets: BTreeMap::new(), last: None }
     }
 
-    /// There are hints for the target: some were found at the start, or flushed.
-    pub fn has_hints(&mut self, target: HostId) {
+    /// Records that hints for `target` were found at startup or flushed.
+    pub fn mark_has_hints(&mut self, target: HostId) {
         self.targets.entry(target).or_default().has_hints = true;
     }
 
-    /// The target is up.
-    pub fn up(&mut self, target: HostId, now: Duration) {
+    /// Records that `target` is up.
+    pub fn mark_up(&mut self, target: HostId, now: Duration) {
         let state = self.targets.entry(target).or_default();
         if !state.is_up {
             (state.is_up, state.failures, state.not_before) = (true, 0, now);
-            state.is_on_other_way = false;
+            state.uses_alternate_route = false;
         }
     }
 
-    /// The target is down. A batch that is under way will still be reported.
-    pub fn down(&mut self, target: HostId) {
+    /// Records that `target` is down. A batch in flight must still be reported.
+    pub fn mark_down(&mut self, target: HostId) {
         self.targets.entry(target).or_default().is_up = false;
     }
 
-    /// Whether a batch for the target, should there be two ways to have it taken, is to go the second:
-    /// not taken on one, it is tried on the other, and what works is kept to.
-    pub fn is_on_other_way(&self, target: HostId) -> bool {
-        self.targets.get(&target).is_some_and(|state| state.is_on_other_way)
+    /// Returns whether the next batch should take the alternate route, if there is one.
+    ///
+    /// Each failure switches routes, and a route that works is kept.
+    pub fn uses_alternate_route(&self, target: HostId) -> bool {
+        self.targets.get(&target).is_some_and(|state| state.uses_alternate_route)
     }
 
-    /// What to send now, in order of the targets' ids, beginning behind the one served last. Each
-    /// must be reported.
-    pub fn next(&mut self, now: Duration) -> Vec<Send> {
-        let under_way = self.targets.values().filter(|target| target.is_under_way).count();
-        let room = self.options.outstanding_max.saturating_sub(under_way);
+    /// Returns the batches to send now, round-robin by host id. The caller must report the result
+    /// of each.
+    pub fn next(&mut self, now: Duration) -> Vec<ScheduledBatch> {
+        let in_flight = self.targets.values().filter(|target| target.is_in_flight).count();
+        let free_slots = self.options.in_flight_max.saturating_sub(in_flight);
         let last = self.last;
         let after = self.targets.iter().filter(|(id, _)| last.is_none_or(|last| **id > last));
         let before = self.targets.iter().filter(|(id, _)| last.is_some_and(|last| **id <= last));
@@ -118,72 +120,75 @@ impl HintDispatch {
             .chain(before)
             .filter(|(_, target)| target.is_ready() && target.not_before <= now)
             .map(|(id, _)| *id)
-            .take(room)
+            .take(free_slots)
             .collect();
-        let mut sends = Vec::with_capacity(due.len());
+        let mut batches = Vec::with_capacity(due.len());
         for id in due {
             self.last = Some(id);
             let Some(target) = self.targets.get_mut(&id) else { continue };
-            target.is_under_way = true;
-            // A target may be able to take less at a time, or nothing: then a try is to cost little.
-            let bytes_max = self.options.batch_bytes >> target.failures.min(HALVED_MAX);
-            sends.push(Send { target: id, bytes_max: bytes_max.max(1) });
+            target.is_in_flight = true;
+            // Shrink the batch: the target may accept a smaller one, and a failed probe should be
+            // cheap.
+            let bytes_max = self.options.batch_bytes >> target.failures.min(BATCH_HALVINGS_MAX);
+            batches.push(ScheduledBatch { target: id, bytes_max: bytes_max.max(1) });
         }
-        sends
+        batches
     }
 
-    /// When `next` has something to do again if nothing is reported before; none if nothing will.
+    /// Returns when `next` will have work if no further events occur, or `None` if it never will.
     pub fn wake_at(&self) -> Option<Duration> {
-        let under_way = self.targets.values().filter(|target| target.is_under_way).count();
-        if under_way >= self.options.outstanding_max {
+        let in_flight = self.targets.values().filter(|target| target.is_in_flight).count();
+        if in_flight >= self.options.in_flight_max {
             return None;
         }
         let ready = self.targets.values().filter(|target| target.is_ready());
         ready.map(|target| target.not_before).min()
     }
 
-    /// So many bytes were read and sent to the target; with 0, there was nothing left to send, and
-    /// the batch is over.
+    /// Records that `bytes` were sent to `target`. Zero means that no hints remain and completes
+    /// the batch.
     pub fn sent(&mut self, target: HostId, bytes: u64, now: Duration) {
-        let pause = self.pause(bytes);
+        let throttle_delay = self.throttle_delay(bytes);
         let Some(state) = self.targets.get_mut(&target) else { return };
         if bytes == 0 {
-            (state.has_hints, state.is_under_way) = (false, false);
+            (state.has_hints, state.is_in_flight) = (false, false);
         }
-        state.not_before = state.not_before.max(now).saturating_add(pause);
+        state.not_before = state.not_before.max(now).saturating_add(throttle_delay);
     }
 
-    /// The target has taken the batch.
+    /// Records that `target` acknowledged its batch.
     pub fn delivered(&mut self, target: HostId) {
         if let Some(state) = self.targets.get_mut(&target) {
-            (state.is_under_way, state.failures) = (false, 0);
+            (state.is_in_flight, state.failures) = (false, 0);
         }
     }
 
-    /// The target has not taken the batch, or not been heard of: it is sent again, so the caller
-    /// must let the store go back ([`super::HintStore::rewind`]).
+    /// Records that the batch was rejected or timed out.
+    ///
+    /// It will be sent again, so the caller must call [`super::HintStore::rewind`].
     pub fn failed(&mut self, target: HostId, now: Duration) {
         let DispatchOptions { retry_after, retry_after_max, .. } = self.options;
         if let Some(state) = self.targets.get_mut(&target) {
             let wait = retry_after.saturating_mul(1 << state.failures.min(16));
             state.failures = state.failures.saturating_add(1);
-            state.is_on_other_way = !state.is_on_other_way;
-            (state.is_under_way, state.has_hints) = (false, true);
+            state.uses_alternate_route = !state.uses_alternate_route;
+            (state.is_in_flight, state.has_hints) = (false, true);
             state.not_before = state.not_before.max(now.saturating_add(wait.min(retry_after_max)));
         }
     }
 
-    /// How long a target's share of the throughput takes for so many bytes.
-    fn pause(&self, bytes: u64) -> Duration {
-        let busy = self.targets.values().filter(|target| target.is_up && target.has_hints).count();
-        let rate = self.options.bytes_per_second.max(1) as f64 / busy.max(1) as f64;
+    /// Returns the time needed to send `bytes` at one target's share of the throughput.
+    fn throttle_delay(&self, bytes: u64) -> Duration {
+        let active_targets =
+            self.targets.values().filter(|target| target.is_up && target.has_hints).count();
+        let rate = self.options.bytes_per_second.max(1) as f64 / active_targets.max(1) as f64;
         Duration::try_from_secs_f64(bytes as f64 / rate).unwrap_or(Duration::MAX)
     }
 }
 
-impl Target {
+impl TargetState {
     fn is_ready(&self) -> bool {
-        self.is_up && self.has_hints && !self.is_under_way
+        self.is_up && self.has_hints && !self.is_in_flight
     }
 }
 
@@ -203,63 +208,63 @@ mod tests {
         let options = DispatchOptions {
             bytes_per_second: 1000,
             batch_bytes: 100,
-            outstanding_max: 2,
+            in_flight_max: 2,
             ..DispatchOptions::default()
         };
         let mut dispatch = HintDispatch::new(options);
-        [A, B, C].into_iter().for_each(|target| dispatch.has_hints(target));
+        [A, B, C].into_iter().for_each(|target| dispatch.mark_has_hints(target));
         dispatch
     }
 
-    fn targets(sends: &[Send]) -> Vec<HostId> {
-        sends.iter().map(|send| send.target).collect()
+    fn targets(batches: &[ScheduledBatch]) -> Vec<HostId> {
+        batches.iter().map(|batch| batch.target).collect()
     }
 
     #[test]
-    fn only_who_is_up_is_sent_and_only_so_many_at_once_by_turns() {
+    fn sends_round_robin_to_live_targets_within_in_flight_limit() {
         let mut dispatch = dispatch();
         assert_eq!(dispatch.next(at(0)), []);
         assert_eq!(dispatch.wake_at(), None);
-        [A, B, C].into_iter().for_each(|target| dispatch.up(target, at(5)));
+        [A, B, C].into_iter().for_each(|target| dispatch.mark_up(target, at(5)));
         assert_eq!(dispatch.wake_at(), Some(at(5)));
         assert_eq!(targets(&dispatch.next(at(5))), [A, B]);
         assert_eq!(dispatch.next(at(5)), []);
         dispatch.sent(A, 100, at(5));
         dispatch.delivered(A);
         assert_eq!(targets(&dispatch.next(at(10_000))), [C]);
-        dispatch.down(A);
+        dispatch.mark_down(A);
         dispatch.sent(B, 0, at(10_000));
         assert_eq!(dispatch.next(at(20_000)), []);
     }
 
     #[test]
-    fn targets_share_the_throughput() {
+    fn targets_share_throughput() {
         let mut dispatch = dispatch();
-        dispatch.up(A, at(0));
-        dispatch.up(B, at(0));
+        dispatch.mark_up(A, at(0));
+        dispatch.mark_up(B, at(0));
         let mut sent = BTreeMap::<HostId, u64>::new();
         for ms in 0..20_000 {
-            for Send { target, bytes_max } in dispatch.next(at(ms)) {
+            for ScheduledBatch { target, bytes_max } in dispatch.next(at(ms)) {
                 *sent.entry(target).or_default() += bytes_max;
                 dispatch.sent(target, bytes_max, at(ms));
                 dispatch.delivered(target);
             }
         }
         let all: u64 = sent.values().sum();
-        assert!((19_000..=20_400).contains(&all), "{all} bytes in 20 s of 1000 a second");
+        assert!((19_000..=20_400).contains(&all), "sent {all} bytes in 20 s at 1000 bytes/s");
         assert!(sent[&A].abs_diff(sent[&B]) <= 100, "{sent:?}");
     }
 
     #[test]
-    fn a_target_that_fails_is_tried_less_and_less() {
+    fn failures_back_off_and_shrink_batches() {
         let mut dispatch = dispatch();
-        dispatch.up(A, at(0));
+        dispatch.mark_up(A, at(0));
         let (mut waits, mut sizes) = (Vec::new(), Vec::new());
         let mut now = at(0);
         for _ in 0..8 {
-            let sends = dispatch.next(now);
-            assert_eq!(targets(&sends), [A]);
-            sizes.push(sends[0].bytes_max);
+            let batches = dispatch.next(now);
+            assert_eq!(targets(&batches), [A]);
+            sizes.push(batches[0].bytes_max);
             dispatch.failed(A, now);
             let next = dispatch.wake_at().unwrap();
             waits.push((next - now).as_secs());
@@ -267,30 +272,30 @@ mod tests {
         }
         assert_eq!(waits, [1, 2, 4, 8, 10, 10, 10, 10]);
         assert_eq!(sizes, [100, 50, 25, 12, 6, 3, 1, 1]);
-        // Coming up again, it is tried at once.
-        dispatch.down(A);
-        dispatch.up(A, now);
+        // A target that comes back up is retried immediately.
+        dispatch.mark_down(A);
+        dispatch.mark_up(A, now);
         assert_eq!(targets(&dispatch.next(now)), [A]);
         dispatch.sent(A, 0, now);
         assert_eq!(dispatch.wake_at(), None);
     }
 
     #[test]
-    fn what_is_not_taken_on_one_way_is_tried_on_the_other() {
+    fn failure_switches_route() {
         let mut dispatch = dispatch();
-        dispatch.up(A, at(0));
-        let mut ways = vec![dispatch.is_on_other_way(A)];
-        for is_taken in [false, true, true, false, false] {
-            if is_taken {
+        dispatch.mark_up(A, at(0));
+        let mut routes = vec![dispatch.uses_alternate_route(A)];
+        for is_delivered in [false, true, true, false, false] {
+            if is_delivered {
                 dispatch.delivered(A)
             } else {
                 dispatch.failed(A, at(0))
             }
-            ways.push(dispatch.is_on_other_way(A));
+            routes.push(dispatch.uses_alternate_route(A));
         }
-        assert_eq!(ways, [false, true, true, true, false, true]);
-        dispatch.down(A);
-        dispatch.up(A, at(0));
-        assert!(!dispatch.is_on_other_way(A));
+        assert_eq!(routes, [false, true, true, true, false, true]);
+        dispatch.mark_down(A);
+        dispatch.mark_up(A, at(0));
+        assert!(!dispatch.uses_alternate_route(A));
     }
 }

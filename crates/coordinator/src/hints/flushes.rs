@@ -1,25 +1,25 @@
-//! Which flushes of the hints have begun, ended and succeeded.
+//! Tracks the progress and outcome of hint flushes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Counts flushes, of which one worker makes one after the other.
+/// Numbers the flushes that a single worker runs sequentially.
 #[derive(Debug, Default)]
-pub(super) struct Flushes {
-    begun: AtomicU64,
+pub(super) struct FlushTracker {
+    started: AtomicU64,
     ended: AtomicU64,
-    /// The last one that succeeded.
+    /// Number of the last successful flush.
     succeeded: AtomicU64,
 }
 
-impl Flushes {
-    /// The first one that has all that was taken before this call: one that has begun may have passed
-    /// it.
+impl FlushTracker {
+    /// Returns the first flush guaranteed to include all hints accepted so far. A flush in progress
+    /// may have missed some.
     pub(super) fn next(&self) -> u64 {
-        self.begun.load(Ordering::SeqCst) + 1
+        self.started.load(Ordering::SeqCst) + 1
     }
 
     pub(super) fn begin(&self) -> u64 {
-        self.begun.fetch_add(1, Ordering::SeqCst) + 1
+        self.started.fetch_add(1, Ordering::SeqCst) + 1
     }
 
     pub(super) fn end(&self, number: u64, has_succeeded: bool) {
@@ -29,9 +29,9 @@ impl Flushes {
         self.ended.store(number, Ordering::SeqCst);
     }
 
-    /// Whether this flush or a later one has succeeded; none as long as it has not ended.
+    /// Returns whether this flush or a later one succeeded, or `None` if it has not ended.
     pub(super) fn has_succeeded(&self, number: u64) -> Option<bool> {
-        // Before `succeeded`, which is written first.
+        // Load before `succeeded`, which is stored first.
         let has_ended = self.ended.load(Ordering::SeqCst) >= number;
         match self.succeeded.load(Ordering::SeqCst) >= number {
             true => Some(true),
@@ -45,17 +45,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flush_that_is_under_way_has_not_failed() {
-        let flushes = Flushes::default();
+    fn flush_in_progress_is_not_reported_as_failed() {
+        let flushes = FlushTracker::default();
         let first = flushes.begin();
-        let wanted = flushes.next();
+        let awaited = flushes.next();
         flushes.end(first, true);
-        assert_eq!(flushes.has_succeeded(wanted), None);
+        assert_eq!(flushes.has_succeeded(awaited), None);
         let second = flushes.begin();
-        assert_eq!((second, flushes.has_succeeded(wanted)), (wanted, None));
+        assert_eq!((second, flushes.has_succeeded(awaited)), (awaited, None));
         flushes.end(second, false);
-        assert_eq!(flushes.has_succeeded(wanted), Some(false));
+        assert_eq!(flushes.has_succeeded(awaited), Some(false));
         flushes.end(flushes.begin(), true);
-        assert_eq!(flushes.has_succeeded(wanted), Some(true));
+        assert_eq!(flushes.has_succeeded(awaited), Some(true));
     }
 }

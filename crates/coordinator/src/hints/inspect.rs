@@ -1,63 +1,68 @@
-//! A file of hints as text, for `helenus inspect`.
+//! Text dump of a hint file for `helenus inspect`.
 
 use std::path::Path;
 
 use helenus_platform::disk::Disk;
 use helenus_storage::model::MutationRef;
 
-use super::format::{Found, HEADER_BYTES, Header, HintFileError, HintHead, find};
+use super::format::{HEADER_BYTES, Header, HintFileError, HintHeader, HintRecord, read_record};
 
-/// A file larger than this is not read: it holds no hints of ours.
+/// Larger files cannot be valid hint files and are not read.
 const FILE_BYTES_MAX: u64 = 1 << 30;
 
-/// Describes a file of hints; every hint of it if `each`.
+/// Describes a hint file, listing every hint if `verbose` is set.
 ///
 /// # Errors
-/// Names the place when the file is damaged or newer, after telling what comes before.
+///
+/// Fails if the file is unreadable, corrupt or of a newer version. Records before the error are
+/// still described.
 pub fn inspect(
     disk: &dyn Disk,
     path: &Path,
-    each: bool,
+    verbose: bool,
     line: &mut dyn FnMut(&str),
 ) -> Result<(), HintFileError> {
-    let failed = |source| HintFileError::Io { what: "reading", path: path.to_owned(), source };
-    let corrupt = |offset: usize, what| HintFileError::Corrupt {
+    let io_error =
+        |source| HintFileError::Io { operation: "reading", path: path.to_owned(), source };
+    let corrupt = |offset: usize, reason| HintFileError::Corrupt {
         path: path.to_owned(),
         offset: offset as u64,
-        what,
+        reason,
     };
-    let file = disk.open(path).map_err(failed)?;
-    let length = file.len().map_err(failed)?;
+    let file = disk.open(path).map_err(io_error)?;
+    let length = file.len().map_err(io_error)?;
     if length > FILE_BYTES_MAX {
-        return Err(corrupt(0, "the file is larger than any of hints"));
+        return Err(corrupt(0, "file is too large to be a hint file"));
     }
     let mut bytes = vec![0; length as usize];
-    file.read_exact_at(0, &mut bytes).map_err(failed)?;
+    file.read_exact_at(0, &mut bytes).map_err(io_error)?;
     let Some((header, salt)) = Header::decode(path, &bytes)? else {
-        line("a file of hints that ends inside its header: nobody was promised anything");
+        line("hint file with a truncated header; it contains no durable hints");
         return Ok(());
     };
     let target = uuid::Uuid::from_bytes(header.target.0);
     line(&format!("hints for host {target}, file {}, {length} bytes", header.sequence));
     let (mut count, mut offset) = (0_u64, HEADER_BYTES);
     loop {
-        match find(&bytes, offset, salt) {
-            Found::Hint { head, mutation, end } => {
+        match read_record(&bytes, offset, salt) {
+            HintRecord::Hint { header, mutation, end } => {
                 count += 1;
-                if each {
-                    line(&format!("  at {offset}: {}", describe(&head, mutation)));
+                if verbose {
+                    line(&format!("  at {offset}: {}", describe(&header, mutation)));
                 }
                 offset = end;
             }
-            Found::Damaged { .. } => {
-                return Err(corrupt(offset, "a hint's checksum is wrong"));
+            HintRecord::Corrupt { .. } => {
+                return Err(corrupt(offset, "hint checksum mismatch"));
             }
-            Found::Lost { is_damage: true } => return Err(corrupt(offset, "no hint stands there")),
-            Found::Lost { is_damage: false } => {
+            HintRecord::Unreadable { is_corruption: true } => {
+                return Err(corrupt(offset, "invalid hint header"));
+            }
+            HintRecord::Unreadable { is_corruption: false } => {
                 line(&format!("  {count} hints, then a torn tail at {offset}"));
                 return Ok(());
             }
-            Found::End => {
+            HintRecord::End => {
                 line(&format!("  {count} hints"));
                 return Ok(());
             }
@@ -65,9 +70,9 @@ pub fn inspect(
     }
 }
 
-fn describe(head: &HintHead, mutation: &[u8]) -> String {
+fn describe(header: &HintHeader, mutation: &[u8]) -> String {
     let bytes = mutation.len();
-    let what = match MutationRef::parse(mutation) {
+    let summary = match MutationRef::parse(mutation) {
         Err(error) => format!("not a mutation: {error}"),
         Ok(mutation) => {
             let tables: Vec<String> = mutation
@@ -85,6 +90,6 @@ fn describe(head: &HintHead, mutation: &[u8]) -> String {
             )
         }
     };
-    let HintHead { created_micros, decided_at, .. } = head;
-    format!("made at {created_micros} µs, metadata version {decided_at}, {bytes} bytes: {what}")
+    let HintHeader { created_micros, write_epoch, .. } = header;
+    format!("created at {created_micros} µs, epoch {write_epoch}, {bytes} bytes: {summary}")
 }

@@ -1,33 +1,33 @@
-//! Hints: mutations kept for replicas that are away, and given to them when they are back.
+//! Hinted handoff: stores mutations for replicas that are down and delivers them when they return.
 //!
-//! [`HintStore`] keeps them in append-only files by target (`format` draws them); it does its I/O
-//! when it is told to, so its caller needs a worker that may wait. [`HintDispatch`] decides which
-//! target is sent how much, and when; it does nothing itself.
+//! [`HintStore`] keeps hints in append-only files per target (see `format`). Its I/O is
+//! synchronous, so it must be driven from a thread that may block. [`HintDispatch`] is an I/O-free
+//! state machine that schedules delivery.
 //!
-//! A hint that was taken survives `kill -9` and a power cut once [`HintStore::flush`] has returned,
-//! which is to be called at least every second; what was taken since the last call may be lost,
-//! since the coordinator's client was promised nothing by a hint. A hint is delivered at least
-//! once: after a restart those of the oldest file of a target may come again.
+//! An accepted hint survives `kill -9` and power loss once [`HintStore::flush`] returns, which must
+//! be called at least once per second. Hints accepted since the last flush may be lost, because a
+//! hint promises nothing to the client. Delivery is at least once: after a restart, hints in a
+//! target's oldest file may be sent again.
 
-mod absences;
 mod dispatch;
 mod flushes;
 mod format;
-mod hand_over;
+mod hint_window;
 mod inspect;
-mod moved;
+mod redirect;
 mod service;
 mod store;
 #[cfg(test)]
 mod tests;
+mod transfer;
 
-pub use absences::{Absences, describe_absence};
-pub use dispatch::{DispatchOptions, HintDispatch, Send};
+pub use dispatch::{DispatchOptions, HintDispatch, ScheduledBatch};
 pub use format::HintFileError;
+pub use hint_window::{DowntimeTracker, describe_downtime_marker};
 pub use inspect::inspect;
-pub(super) use service::Graces;
-pub use service::{Counts, Hints, HintsWorld};
+pub(super) use service::SchemaGcGrace;
+pub use service::{HintStats, Hints, HintsContext};
 pub use store::{
-    Hint, HintBatch, HintCounts, HintCursor, HintError, HintOptions, HintStore, HostId, NewHint,
-    SmallestGrace, Taken,
+    AcceptResult, GcGraceLookup, Hint, HintBacklog, HintBatch, HintCursor, HintError, HintOptions,
+    HintStore, HostId, NewHint,
 };

@@ -1,5 +1,5 @@
-//! Hints at work: a worker that writes what was taken once a second, and brings it to those who
-//! are back.
+//! The hints service: a worker that flushes accepted hints once per second and delivers them to
+//! live targets.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -15,140 +15,144 @@ use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::Signal;
 use helenus_storage::model::MutationRef;
 
-use super::absences::Absences;
 use super::dispatch::{DispatchOptions, HintDispatch};
-use super::flushes::Flushes;
+use super::flushes::FlushTracker;
+use super::hint_window::DowntimeTracker;
 use super::store::{
-    Hint, HintCounts, HintCursor, HintStore, HostId, NewHint, SmallestGrace, Taken,
+    AcceptResult, GcGraceLookup, Hint, HintBacklog, HintCursor, HintStore, HostId, NewHint,
 };
-use super::{hand_over, moved};
+use super::{redirect, transfer};
 use crate::mutation_message::{self, MutationMessage};
 use crate::requests::Coordinator;
-use crate::{batch_log, failure};
+use crate::{batchlog, failure};
 use helenus_cluster::members::MemberState;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::transport::Liveness;
 use helenus_common::error::{Error, Result};
-use helenus_internode::{Internode, Request, RequestError, Responses, Target, Verb};
+use helenus_internode::{Internode, Request, RequestError, ResponseCallback, Target, Verb};
 use helenus_schema::Schema;
 
-/// How often what was taken is written.
-const FLUSH_EVERY: Duration = Duration::from_secs(1);
-/// How long the target of a batch may take to acknowledge all of it.
+const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
+/// Time allowed for a target to acknowledge a whole batch.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What hints need of the node.
-pub struct HintsWorld {
-    /// Time.
+/// Dependencies of the hints service.
+pub struct HintsContext {
+    /// Wall and monotonic time.
     pub clock: Arc<dyn Clock>,
-    /// Sleeps.
+    /// Timers and task spawning.
     pub runtime: Arc<dyn Runtime>,
-    /// Who the members are, and how long what their tables say may be needed.
+    /// Cluster membership and each table's `gc_grace_seconds`.
     pub metadata: Arc<Metadata>,
-    /// Who is up.
+    /// Peer liveness.
     pub liveness: Arc<dyn Liveness>,
-    /// The way to them.
+    /// Internode messaging.
     pub internode: Arc<Internode>,
-    /// Knows who has what, and writes what this node is to have. It knows of these hints, so this is weak.
+    /// Resolves replicas and applies redirected hints locally. Weak because the coordinator owns
+    /// this service.
     pub coordinator: Weak<Coordinator>,
 }
 
-/// Hints of a node, taken, kept and delivered.
+/// Accepts, stores and delivers a node's hints.
 pub struct Hints {
-    // Fixed.
+    // Immutable.
     pub(super) store: HintStore,
-    pub(super) world: HintsWorld,
-    pub(super) own: [u8; 16],
-    // Synchronised by themselves.
+    pub(super) context: HintsContext,
+    pub(super) local_host: [u8; 16],
+    // Internally synchronized.
     work: Signal,
     stopping: AtomicBool,
-    /// An operator has switched it off: nothing is taken, and what is kept is still delivered.
+    /// Set by an operator. No new hints are accepted, but stored ones are still delivered.
     disabled: AtomicBool,
-    /// Somebody waits for a flush.
-    flush_wanted: AtomicBool,
-    flushes: Flushes,
+    flush_requested: AtomicBool,
+    flushes: FlushTracker,
     flush_ended: Signal,
-    counts: Counts,
-    absences: Absences,
-    delivered: Mutex<Vec<Delivered>>,
-    /// Hints that were sent and are not acknowledged yet.
-    under_way: AtomicU64,
-    /// Up to where hints of a target were given to other replicas, and who had what then: a batch that is sent
-    /// again does not give them a second time.
-    moved: Mutex<BTreeMap<HostId, (HintCursor, moved::Ownership)>>,
-    /// Batches that others were given to keep.
-    pub(super) turns: AtomicU64,
+    stats: HintStats,
+    downtime: DowntimeTracker,
+    delivery_results: Mutex<Vec<DeliveryResult>>,
+    /// Hints sent but not yet acknowledged.
+    in_flight: AtomicU64,
+    /// Per target, the cursor up to which hints were redirected and the ownership at that time.
+    /// Prevents a retried batch from redirecting them twice.
+    redirected: Mutex<BTreeMap<HostId, (HintCursor, redirect::OwnershipVersion)>>,
+    /// Round-robin counter for choosing transfer peers.
+    pub(super) transfer_cursor: AtomicU64,
 }
 
-/// What has been counted since the start.
+/// Hint counters since startup.
 #[derive(Debug, Default)]
-pub struct Counts {
-    /// Hints taken.
-    pub taken: AtomicU64,
-    /// Hints not taken: the window is over, too many, too large, or an operator wants none.
-    pub refused: AtomicU64,
+pub struct HintStats {
+    /// Hints accepted.
+    pub accepted: AtomicU64,
+    /// Hints rejected: hint window exceeded, store full, too large, or hinted handoff disabled.
+    pub rejected: AtomicU64,
     /// Hints acknowledged by their targets.
     pub delivered: AtomicU64,
-    /// Batches that were not.
+    /// Batches that were not fully acknowledged.
     pub failed_batches: AtomicU64,
-    /// Hints that were passed over because they are too old or their tables are gone.
+    /// Hints skipped because they expired or their tables were dropped.
     pub expired: AtomicU64,
 }
 
-struct Delivered {
+struct DeliveryResult {
     target: HostId,
     cursor: HintCursor,
     hints: u64,
-    all: bool,
+    succeeded: bool,
 }
 
-/// A batch on its way.
-pub(super) struct Batch {
+/// A batch of hints awaiting acknowledgement.
+pub(super) struct InFlightBatch {
     hints: Weak<Hints>,
     pub(super) target: HostId,
     cursor: HintCursor,
     count: u64,
-    left: AtomicU64,
+    remaining: AtomicU64,
     failed: AtomicBool,
 }
 
-impl Responses for Batch {
+impl ResponseCallback for InFlightBatch {
     fn respond(&self, _tag: u32, response: std::result::Result<Bytes, RequestError>) {
-        let is_lost = match &response {
+        let needs_retry = match &response {
             Ok(_) => false,
-            // Its table was dropped there: nothing that could be delivered.
+            // The table was dropped on the target, so there is nothing to deliver.
             Err(RequestError::Failed(failed)) if failed.code == failure::UNKNOWN_TABLE => false,
-            Err(error) if failure::is_for_good(error) => {
-                // The others must not wait for it.
-                tracing::warn!(%error, "a hint is given up: its target will never take it");
+            Err(error) if failure::is_permanent(error) => {
+                // Do not block the remaining hints.
+                tracing::warn!(%error, "dropping hint permanently rejected by its target");
                 false
             }
             Err(_) => true,
         };
-        self.failed.fetch_or(is_lost, Ordering::SeqCst);
-        self.one_less();
+        self.failed.fetch_or(needs_retry, Ordering::SeqCst);
+        self.complete_one();
     }
 }
 
-impl Batch {
-    fn one_less(&self) {
-        if self.left.fetch_sub(1, Ordering::SeqCst) != 1 {
+impl InFlightBatch {
+    fn complete_one(&self) {
+        if self.remaining.fetch_sub(1, Ordering::SeqCst) != 1 {
             return;
         }
         let Some(hints) = self.hints.upgrade() else { return };
-        let all = !self.failed.load(Ordering::SeqCst);
+        let succeeded = !self.failed.load(Ordering::SeqCst);
         let (target, cursor, count) = (self.target, self.cursor, self.count);
-        hints.under_way.fetch_sub(count, Ordering::Relaxed);
-        lock(&hints.delivered).push(Delivered { target, cursor, hints: count, all });
+        hints.in_flight.fetch_sub(count, Ordering::Relaxed);
+        lock(&hints.delivery_results).push(DeliveryResult {
+            target,
+            cursor,
+            hints: count,
+            succeeded,
+        });
         hints.work.notify_all();
     }
 }
 
-/// The graces of a schema's tables.
-pub(crate) struct Graces(pub(crate) Arc<Schema>);
+/// Looks up `gc_grace_seconds` in a schema.
+pub(crate) struct SchemaGcGrace(pub(crate) Arc<Schema>);
 
-impl SmallestGrace for Graces {
+impl GcGraceLookup for SchemaGcGrace {
     fn smallest_grace_seconds(&self, mutation: &[u8]) -> Option<i64> {
         let mutation = MutationRef::parse(mutation).ok()?;
         let mut smallest = None;
@@ -156,7 +160,7 @@ impl SmallestGrace for Graces {
             let table = self.0.table_by_id(update.ok()?.table());
             let Some(table) = table else { continue };
             let grace = i64::from(table.options.gc_grace_seconds);
-            smallest = Some(smallest.map_or(grace, |known: i64| known.min(grace)));
+            smallest = Some(smallest.map_or(grace, |current: i64| current.min(grace)));
         }
         smallest
     }
@@ -168,97 +172,109 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl std::fmt::Debug for Hints {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("Hints").field("counts", &self.counts).finish_non_exhaustive()
+        formatter.debug_struct("Hints").field("counts", &self.stats).finish_non_exhaustive()
     }
 }
 
 impl Hints {
-    /// The hints of node `own` in an open store, and who of the others is away.
-    pub fn new(store: HintStore, absences: Absences, own: [u8; 16], world: HintsWorld) -> Hints {
+    /// Creates the service for node `local_host` from an open store.
+    pub fn new(
+        store: HintStore,
+        downtime: DowntimeTracker,
+        local_host: [u8; 16],
+        context: HintsContext,
+    ) -> Hints {
         Hints {
             store,
-            world,
-            own,
+            context,
+            local_host,
             work: Signal::new(),
             stopping: AtomicBool::new(false),
             disabled: AtomicBool::new(false),
-            flush_wanted: AtomicBool::new(false),
-            flushes: Flushes::default(),
+            flush_requested: AtomicBool::new(false),
+            flushes: FlushTracker::default(),
             flush_ended: Signal::new(),
-            counts: Counts::default(),
-            absences,
-            delivered: Mutex::default(),
-            under_way: AtomicU64::new(0),
-            moved: Mutex::default(),
-            turns: AtomicU64::new(0),
+            stats: HintStats::default(),
+            downtime,
+            delivery_results: Mutex::default(),
+            in_flight: AtomicU64::new(0),
+            redirected: Mutex::default(),
+            transfer_cursor: AtomicU64::new(0),
         }
     }
 
-    /// Takes a hint; whether it is sure to be kept, as far as anything is here.
-    pub fn take(&self, target: [u8; 16], hint: &NewHint<'_>) -> bool {
-        let down_for = self.absences.lasts(&HostId(target), self.now());
-        let metadata = &self.world.metadata;
-        // Without a grace it would be too old at once.
-        let lasts = || Graces(metadata.schema()).smallest_grace_seconds(hint.mutation) != Some(0);
-        self.take_by(|| {
+    /// Accepts a hint for `target`. Returns whether it is guaranteed to be retained.
+    pub fn accept(&self, target: [u8; 16], hint: &NewHint<'_>) -> bool {
+        let down_for = self.downtime.down_for(&HostId(target), self.now());
+        let metadata = &self.context.metadata;
+        // With `gc_grace_seconds = 0` the hint would expire immediately.
+        let has_grace =
+            || SchemaGcGrace(metadata.schema()).smallest_grace_seconds(hint.mutation) != Some(0);
+        self.accept_with(|| {
             self.is_enabled()
-                && lasts()
-                && self.store.take(HostId(target), hint, down_for) == Taken::Yes
+                && has_grace()
+                && self.store.accept(HostId(target), hint, down_for) == AcceptResult::Accepted
         })
     }
 
-    /// Keeps a hint that was taken before for another target, however long this one has been away. False if
-    /// there is no room for it now.
-    pub(super) fn keep(&self, target: [u8; 16], hint: &NewHint<'_>) -> bool {
-        let is_kept = self.store.take(HostId(target), hint, Duration::ZERO) == Taken::Yes;
-        let count = if is_kept { &self.counts.taken } else { &self.counts.refused };
+    /// Stores a redirected hint, ignoring the hint window. Returns `false` if the store is full.
+    pub(super) fn store_redirected(&self, target: [u8; 16], hint: &NewHint<'_>) -> bool {
+        let is_stored =
+            self.store.accept(HostId(target), hint, Duration::ZERO) == AcceptResult::Accepted;
+        let count = if is_stored { &self.stats.accepted } else { &self.stats.rejected };
         count.fetch_add(1, Ordering::Relaxed);
-        is_kept
+        is_stored
     }
 
-    /// What of a batch was for others they have now.
-    pub(super) fn have_moved(&self, batch: &Batch, by: moved::Ownership) {
-        lock(&self.moved).insert(batch.target, (batch.cursor, by));
+    /// Records that the batch's redirected hints are stored for their new replicas.
+    pub(super) fn mark_redirected(
+        &self,
+        batch: &InFlightBatch,
+        ownership: redirect::OwnershipVersion,
+    ) {
+        lock(&self.redirected).insert(batch.target, (batch.cursor, ownership));
     }
 
-    fn has_moved(&self, batch: &Batch, by: moved::Ownership) -> bool {
-        let moved = lock(&self.moved).get(&batch.target).copied();
-        moved.is_some_and(|(until, then)| batch.cursor <= until && by == then)
+    fn is_redirected(&self, batch: &InFlightBatch, ownership: redirect::OwnershipVersion) -> bool {
+        let redirected = lock(&self.redirected).get(&batch.target).copied();
+        redirected.is_some_and(|(until, recorded)| batch.cursor <= until && ownership == recorded)
     }
 
-    /// Takes a hint in this way, and counts it; whether it is sure to be kept.
-    pub fn take_by(&self, take: impl FnOnce() -> bool) -> bool {
-        let is_taken = take();
-        let count = if is_taken { &self.counts.taken } else { &self.counts.refused };
+    /// Accepts a hint by calling `accept` and updates the stats. Returns whether the hint is
+    /// guaranteed to be retained.
+    pub fn accept_with(&self, accept: impl FnOnce() -> bool) -> bool {
+        let is_accepted = accept();
+        let count = if is_accepted { &self.stats.accepted } else { &self.stats.rejected };
         count.fetch_add(1, Ordering::Relaxed);
-        // Looked at last: whoever has left a moment later may not have handed it over.
-        is_taken && !batch_log::is_closed(&self.world.metadata.state(), &self.own)
+        // Check last: a leaving node that has finished its transfer may not transfer this hint.
+        is_accepted && !batchlog::is_closed(&self.context.metadata.state(), &self.local_host)
     }
 
-    /// Takes hints from now on, or none. Until the node is restarted; then it takes them.
+    /// Enables or disables accepting hints. A restart enables it again.
     pub fn set_enabled(&self, enabled: bool) {
         self.disabled.store(!enabled, Ordering::SeqCst);
     }
 
-    /// Whether hints are taken.
+    /// Returns whether new hints are accepted.
     pub fn is_enabled(&self) -> bool {
         !self.disabled.load(Ordering::Relaxed)
     }
 
-    /// Waits until what was taken before survives a power cut.
+    /// Waits until all hints accepted so far are durable.
     ///
     /// # Errors
-    /// The disk refused.
-    pub async fn flushed(&self) -> Result<()> {
-        let wanted = self.flushes.next();
+    ///
+    /// Fails if the flush fails or the service is stopping.
+    pub async fn wait_for_flush(&self) -> Result<()> {
+        let awaited = self.flushes.next();
         loop {
             let epoch = self.flush_ended.epoch();
-            match self.flushes.has_succeeded(wanted) {
+            match self.flushes.has_succeeded(awaited) {
                 Some(true) => return Ok(()),
                 None if !self.is_stopping() => {}
                 _ => {
-                    let what = "a hint could not be written; the log has the reason";
-                    return Err(Error::server(what));
+                    let message = "failed to write a hint; see the log for details";
+                    return Err(Error::server(message));
                 }
             }
             self.flush_soon();
@@ -266,41 +282,42 @@ impl Hints {
         }
     }
 
-    /// Has the worker write what was taken.
+    /// Wakes the worker to flush.
     pub(super) fn flush_soon(&self) {
-        self.flush_wanted.store(true, Ordering::SeqCst);
+        self.flush_requested.store(true, Ordering::SeqCst);
         self.work.notify_all();
     }
 
     pub(super) fn now(&self) -> Duration {
-        self.world.clock.monotonic()
+        self.context.clock.monotonic()
     }
 
-    /// What is kept for whom.
-    pub fn kept(&self) -> BTreeMap<[u8; 16], HintCounts> {
-        self.store.counts().into_iter().map(|(host, counts)| (host.0, counts)).collect()
+    /// Returns the stored and pending hints per target.
+    pub fn backlog(&self) -> BTreeMap<[u8; 16], HintBacklog> {
+        self.store.backlog().into_iter().map(|(host, stats)| (host.0, stats)).collect()
     }
 
-    /// What has been counted.
-    pub fn counts(&self) -> &Counts {
-        &self.counts
+    /// Returns the counters since startup.
+    pub fn stats(&self) -> &HintStats {
+        &self.stats
     }
 
-    /// Hints that were sent and are not acknowledged yet.
-    pub fn under_way(&self) -> u64 {
-        self.under_way.load(Ordering::Relaxed)
+    /// Returns the number of hints sent but not yet acknowledged.
+    pub fn in_flight(&self) -> u64 {
+        self.in_flight.load(Ordering::Relaxed)
     }
 
-    /// Forgets all hints of a target, or of all.
+    /// Deletes all hints for `target`, or for all targets if `None`.
     ///
     /// # Errors
-    /// The disk refused.
+    ///
+    /// Fails if a hint file cannot be removed.
     pub fn truncate(&self, target: Option<[u8; 16]>) -> Result<()> {
-        let done = self.store.truncate(target.map(HostId));
-        done.map_err(|error| Error::server(format!("cannot remove hints: {error}")))
+        let result = self.store.truncate(target.map(HostId));
+        result.map_err(|error| Error::server(format!("cannot remove hints: {error}")))
     }
 
-    /// Ends the worker, which writes what was taken first.
+    /// Stops the worker after a final flush.
     pub fn stop(&self) {
         self.stopping.store(true, Ordering::SeqCst);
         self.work.notify_all();
@@ -310,90 +327,91 @@ impl Hints {
         self.stopping.load(Ordering::SeqCst)
     }
 
-    /// The worker: on a thread that may wait for the disk. Ends when the hints are stopped.
+    /// Runs the worker until it is stopped. Blocks on disk I/O.
     pub async fn run(self: Arc<Self>) {
         let mut dispatch = HintDispatch::new(DispatchOptions::default());
-        self.store.counts().keys().for_each(|target| dispatch.has_hints(*target));
-        let mut next_flush = self.world.clock.monotonic() + FLUSH_EVERY;
-        let mut is_complaining = false;
+        self.store.backlog().keys().for_each(|target| dispatch.mark_has_hints(*target));
+        let mut next_flush = self.context.clock.monotonic() + FLUSH_INTERVAL;
+        let mut error_logged = false;
         loop {
             let epoch = self.work.epoch();
-            let now = self.world.clock.monotonic();
-            let is_last = self.is_stopping();
-            let state = self.world.metadata.state();
-            self.look_around(&state, &mut dispatch, now);
-            if now >= next_flush || is_last || self.flush_wanted.swap(false, Ordering::SeqCst) {
-                self.flush(&mut dispatch, &mut is_complaining);
-                next_flush = now + FLUSH_EVERY;
+            let now = self.context.clock.monotonic();
+            let is_final = self.is_stopping();
+            let state = self.context.metadata.state();
+            self.update_liveness(&state, &mut dispatch, now);
+            if now >= next_flush || is_final || self.flush_requested.swap(false, Ordering::SeqCst) {
+                self.flush(&mut dispatch, &mut error_logged);
+                next_flush = now + FLUSH_INTERVAL;
             }
-            if is_last {
+            if is_final {
                 return;
             }
-            self.take_deliveries(&mut dispatch, now);
+            self.process_delivery_results(&mut dispatch, now);
             for send in dispatch.next(now) {
                 self.send(&mut dispatch, send.target, send.bytes_max, now);
             }
             let until = dispatch.wake_at().map_or(next_flush, |at| at.min(next_flush));
             let pause = until.saturating_sub(now).max(Duration::from_millis(1));
-            let mut sleep = self.world.runtime.sleep(pause);
-            let mut moved = pin!(self.work.wait_past(epoch));
-            poll_fn(|context| match moved.as_mut().poll(context) {
+            let mut sleep = self.context.runtime.sleep(pause);
+            let mut notified = pin!(self.work.wait_past(epoch));
+            poll_fn(|cx| match notified.as_mut().poll(cx) {
                 Poll::Ready(()) => Poll::Ready(()),
-                Poll::Pending => sleep.as_mut().poll(context),
+                Poll::Pending => sleep.as_mut().poll(cx),
             })
             .await;
         }
     }
 
-    /// Who is up, who is down since when, and who has left.
-    fn look_around(&self, state: &ClusterState, dispatch: &mut HintDispatch, now: Duration) {
-        // Then others take what is for those who are down.
-        let leaves = hand_over::leaves(state, &self.own);
-        for member in state.members.all().filter(|member| member.host_id != self.own) {
+    /// Updates downtime tracking and the scheduler from membership and liveness.
+    fn update_liveness(&self, state: &ClusterState, dispatch: &mut HintDispatch, now: Duration) {
+        // A leaving node transfers hints for down targets to peers, so those targets are scheduled
+        // too.
+        let is_leaving = transfer::is_leaving(state, &self.local_host);
+        for member in state.members.all().filter(|member| member.host_id != self.local_host) {
             let target = HostId(member.host_id);
             if member.state == MemberState::Left {
-                self.absences.end(&target);
-                // What was for it others get.
-                dispatch.up(target, now);
-            } else if self.world.liveness.is_up(&member.host_id) {
-                self.absences.end(&target);
-                dispatch.up(target, now);
+                self.downtime.clear(&target);
+                // Its hints are redirected to the current replicas.
+                dispatch.mark_up(target, now);
+            } else if self.context.liveness.is_up(&member.host_id) {
+                self.downtime.clear(&target);
+                dispatch.mark_up(target, now);
             } else {
-                self.absences.goes_on(target, now);
-                match leaves {
-                    true => dispatch.up(target, now),
-                    false => dispatch.down(target),
+                self.downtime.record_down(target, now);
+                match is_leaving {
+                    true => dispatch.mark_up(target, now),
+                    false => dispatch.mark_down(target),
                 }
             }
         }
     }
 
-    fn flush(&self, dispatch: &mut HintDispatch, is_complaining: &mut bool) {
+    fn flush(&self, dispatch: &mut HintDispatch, error_logged: &mut bool) {
         let number = self.flushes.begin();
-        let flushed = self.store.flush();
-        self.flushes.end(number, flushed.is_ok());
-        match flushed {
-            Ok(()) => *is_complaining = false,
-            Err(error) if !*is_complaining => {
-                tracing::error!(%error, "cannot write hints; they are kept in memory meanwhile");
-                *is_complaining = true;
+        let result = self.store.flush();
+        self.flushes.end(number, result.is_ok());
+        match result {
+            Ok(()) => *error_logged = false,
+            Err(error) if !*error_logged => {
+                tracing::error!(%error, "failed to flush hints, keeping them in memory");
+                *error_logged = true;
             }
             Err(_) => {}
         }
         self.flush_ended.notify_all();
-        self.store.counts().keys().for_each(|target| dispatch.has_hints(*target));
+        self.store.backlog().keys().for_each(|target| dispatch.mark_has_hints(*target));
     }
 
-    fn take_deliveries(&self, dispatch: &mut HintDispatch, now: Duration) {
-        let delivered = std::mem::take(&mut *lock(&self.delivered));
-        for Delivered { target, cursor, hints, all } in delivered {
-            if !all {
-                self.counts.failed_batches.fetch_add(1, Ordering::Relaxed);
+    fn process_delivery_results(&self, dispatch: &mut HintDispatch, now: Duration) {
+        let delivered = std::mem::take(&mut *lock(&self.delivery_results));
+        for DeliveryResult { target, cursor, hints, succeeded } in delivered {
+            if !succeeded {
+                self.stats.failed_batches.fetch_add(1, Ordering::Relaxed);
                 self.store.rewind(target);
                 dispatch.failed(target, now);
                 continue;
             }
-            self.counts.delivered.fetch_add(hints, Ordering::Relaxed);
+            self.stats.delivered.fetch_add(hints, Ordering::Relaxed);
             if let Err(error) = self.store.acknowledge(target, cursor) {
                 tracing::warn!(%error, "cannot remove delivered hints");
             }
@@ -401,7 +419,7 @@ impl Hints {
         }
     }
 
-    /// Sends the next batch of a target.
+    /// Sends the next batch for `target`.
     fn send(
         self: &Arc<Self>,
         dispatch: &mut HintDispatch,
@@ -409,10 +427,10 @@ impl Hints {
         bytes_max: u64,
         now: Duration,
     ) {
-        // Writing what was taken may have lasted.
-        let state = self.world.metadata.state();
-        let graces = Graces(state.schema.clone());
-        let wall = self.world.clock.wall_micros();
+        // Reload the state: the preceding flush may have been slow.
+        let state = self.context.metadata.state();
+        let graces = SchemaGcGrace(state.schema.clone());
+        let wall = self.context.clock.wall_micros();
         let batch = match self.store.read(target, bytes_max, wall, &graces) {
             Ok(batch) => batch,
             Err(error) => {
@@ -420,96 +438,104 @@ impl Hints {
                 return dispatch.failed(target, now);
             }
         };
-        for damage in &batch.damage {
-            tracing::error!(%damage, lost_bytes = batch.damaged_bytes, "hints are damaged");
+        for corruption in &batch.corruptions {
+            tracing::error!(%corruption, lost_bytes = batch.corrupt_bytes, "skipping corrupt hints");
         }
-        self.counts.expired.fetch_add(batch.expired, Ordering::Relaxed);
+        self.stats.expired.fetch_add(batch.expired, Ordering::Relaxed);
         if batch.hints.is_empty() {
-            // Nothing of what was passed over is to be looked at again.
+            // Acknowledge skipped hints so that they are not read again.
             if let Err(error) = self.store.acknowledge(target, batch.cursor) {
-                tracing::warn!(%error, "cannot remove hints that are done");
+                tracing::warn!(%error, "cannot remove expired or delivered hints");
             }
             return dispatch.sent(target, 0, now);
         }
-        let leaves = hand_over::leaves(&state, &self.own);
-        // Who is up may yet take nothing, because its disk is full.
-        let is_up = self.world.liveness.is_up(&target.0) && !dispatch.is_on_other_way(target);
-        let is_kept_on = leaves && !is_up;
-        let member = match is_kept_on {
-            true => self.heir(&state, target),
+        let is_leaving = transfer::is_leaving(&state, &self.local_host);
+        // A live target may still reject hints, for example on a full disk.
+        let is_up =
+            self.context.liveness.is_up(&target.0) && !dispatch.uses_alternate_route(target);
+        let is_transfer = is_leaving && !is_up;
+        let member = match is_transfer {
+            true => self.next_transfer_peer(&state, target),
             false => state.members.get(&target.0),
         };
         let Some(member) = member else {
             self.store.rewind(target);
             return dispatch.failed(target, now);
         };
-        // Who leaves is in a hurry.
-        let paid = |hint: &Hint| if leaves { 1 } else { hint.mutation.len() as u64 };
-        let bytes = batch.hints.iter().map(paid).sum();
+        // A leaving node effectively bypasses the throttle.
+        let throttle_cost = |hint: &Hint| if is_leaving { 1 } else { hint.mutation.len() as u64 };
+        let bytes = batch.hints.iter().map(throttle_cost).sum();
         let count = batch.hints.len() as u64;
-        let under_way = Arc::new(Batch {
+        let in_flight_batch = Arc::new(InFlightBatch {
             hints: Arc::downgrade(self),
             target,
             cursor: batch.cursor,
             count,
-            // One more, so that it does not end before all are sent.
-            left: AtomicU64::new(count + 1),
+            // The extra count keeps the batch open until every hint is sent.
+            remaining: AtomicU64::new(count + 1),
             failed: AtomicBool::new(false),
         });
-        self.under_way.fetch_add(count, Ordering::Relaxed);
+        self.in_flight.fetch_add(count, Ordering::Relaxed);
         let address = Target { address: member.internode_address, host_id: Some(member.host_id) };
-        let deadline = self.world.internode.deadline(DELIVERY_TIMEOUT);
-        let coordinator = self.world.coordinator.upgrade().filter(|_| !is_kept_on);
-        let have_moved = self.has_moved(&under_way, moved::ownership(&state));
-        let mut moved = Vec::new();
+        let deadline = self.context.internode.deadline(DELIVERY_TIMEOUT);
+        let coordinator = self.context.coordinator.upgrade().filter(|_| !is_transfer);
+        let already_redirected =
+            self.is_redirected(&in_flight_batch, redirect::ownership_version(&state));
+        let mut redirected = Vec::new();
         for hint in batch.hints {
-            let elsewhere = coordinator
-                .as_ref()
-                .and_then(|coordinator| moved::replicas_of_now(coordinator, &state, target, &hint));
-            if let Some(replicas) = elsewhere {
-                match have_moved {
-                    true => under_way.respond(0, Ok(Bytes::new())),
-                    false => moved.push((hint, replicas)),
+            let new_replicas = coordinator.as_ref().and_then(|coordinator| {
+                redirect::redirect_targets(coordinator, &state, target, &hint)
+            });
+            if let Some(replicas) = new_replicas {
+                match already_redirected {
+                    true => in_flight_batch.respond(0, Ok(Bytes::new())),
+                    false => redirected.push((hint, replicas)),
                 }
                 continue;
             }
-            let (verb, payload) = match is_kept_on {
-                true => (Verb::HintStore, hand_over::encode(target, &hint.as_new())),
-                false => (Verb::HintedMutation, delivery(&state, &hint)),
+            let (verb, payload) = match is_transfer {
+                true => (Verb::HintStore, transfer::encode(target, &hint.as_new())),
+                false => (Verb::HintedMutation, encode_delivery(&state, &hint)),
             };
             let request = Request { verb, payload, deadline, trace: None };
-            let sent = self.world.internode.request_with(&address, request, under_way.clone(), 0);
+            let sent = self.context.internode.request_with_callback(
+                &address,
+                request,
+                in_flight_batch.clone(),
+                0,
+            );
             if let Err(error) = sent {
-                under_way.respond(0, Err(error));
+                in_flight_batch.respond(0, Err(error));
             }
         }
-        if let Some(coordinator) = coordinator.filter(|_| !moved.is_empty()) {
-            let batch = under_way.clone();
-            let passed_on = moved::pass_on(self.clone(), coordinator, moved, batch, state);
-            self.world.runtime.spawn("moved hints", Box::pin(passed_on));
+        if let Some(coordinator) = coordinator.filter(|_| !redirected.is_empty()) {
+            let batch = in_flight_batch.clone();
+            let redirect_task =
+                redirect::redirect_hints(self.clone(), coordinator, redirected, batch, state);
+            self.context.runtime.spawn("redirect hints", Box::pin(redirect_task));
         }
         dispatch.sent(target, bytes, now);
-        under_way.one_less();
+        in_flight_batch.complete_one();
     }
 }
 
-/// The payload that gives a target its hint, placed by the ring as it is now.
-pub(super) fn delivery(state: &ClusterState, hint: &Hint) -> Bytes {
-    let left = without_dropped(state, hint);
+/// Encodes the payload that delivers a hint, with the current placement epoch.
+pub(super) fn encode_delivery(state: &ClusterState, hint: &Hint) -> Bytes {
+    let filtered = without_dropped(state, hint);
     mutation_message::encode(&MutationMessage {
-        placed_at: state.needed_version(),
-        decided_at: hint.decided_at,
-        mutation: left.as_ref().unwrap_or(&hint.mutation),
+        placement_epoch: state.required_epoch(),
+        write_epoch: hint.write_epoch,
+        mutation: filtered.as_ref().unwrap_or(&hint.mutation),
     })
 }
 
-/// The mutation without what it says of tables that were dropped since, if it says something of others: a
-/// replica takes all of it or nothing.
+/// Returns the mutation without updates to dropped tables, if it has both those and others. A
+/// replica applies a mutation atomically and would reject all of it.
 fn without_dropped(state: &ClusterState, hint: &Hint) -> Option<Vec<u8>> {
     let is_dropped = |table| state.schema.table_by_id(table).is_none();
     let mutation = MutationRef::parse(&hint.mutation).ok()?;
     let mut tables = mutation.tables().flatten();
-    if state.version < hint.decided_at || !tables.any(|update| is_dropped(update.table())) {
+    if state.epoch < hint.write_epoch || !tables.any(|update| is_dropped(update.table())) {
         return None;
     }
     mutation.without(is_dropped).ok()?

@@ -1,4 +1,4 @@
-//! The files of hints: taking, writing, reading in order, forgetting what was delivered.
+//! Hint file storage: buffering, flushing, ordered reads and removal after delivery.
 #![deny(clippy::indexing_slicing)]
 
 use std::collections::{BTreeMap, VecDeque};
@@ -10,31 +10,31 @@ use helenus_platform::disk::{Disk, File};
 use helenus_platform::random::Random;
 
 use super::format::{
-    Found, HEADER_BYTES, HINT_HEAD_BYTES, HINT_OVERHEAD_BYTES, Header, HintFileError, HintHead,
-    MUTATION_BYTES_MAX, find, put_hint,
+    HEADER_BYTES, HINT_HEADER_BYTES, HINT_OVERHEAD_BYTES, Header, HintFileError, HintHeader,
+    HintRecord, MUTATION_BYTES_MAX, put_hint, read_record,
 };
 
-/// A node, by the id that it was born with.
+/// A node's permanent identifier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HostId(pub [u8; 16]);
 
-/// What a store may use.
+/// Location and limits of a hint store.
 #[derive(Clone, Debug)]
 pub struct HintOptions {
-    /// Where the files are: `hints/` of the data directory.
+    /// The `hints/` subdirectory of the data directory.
     pub dir: PathBuf,
-    /// For a target that has been away for longer, no hints are taken.
+    /// Hint window: hints are rejected for a target that has been down for longer.
     pub window: Duration,
-    /// Bytes of hints kept for one target, written or not.
+    /// Maximum bytes of hints per target, flushed or not.
     pub target_bytes_max: u64,
-    /// Bytes of hints taken and not yet written, of all targets.
+    /// Maximum bytes of unflushed hints across all targets.
     pub pending_bytes_max: u64,
-    /// A file that has grown past this is not added to.
+    /// Size at which a file is closed and a new one started.
     pub file_bytes_max: u64,
 }
 
 impl HintOptions {
-    /// Cassandra's window of three hours, and sizes for a node of moderate load.
+    /// Returns Cassandra's three-hour hint window and size limits for moderate load.
     pub fn new(dir: PathBuf) -> HintOptions {
         HintOptions {
             dir,
@@ -46,149 +46,150 @@ impl HintOptions {
     }
 }
 
-/// What became of a hint.
+/// Result of offering a hint to the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Taken {
-    /// It is kept, and survives a power cut once the next [`HintStore::flush`] has returned.
-    Yes,
-    /// The target has been away for longer than the window.
-    WindowOver,
-    /// The target has all the hints that it may have, or too many are waiting to be written.
+pub enum AcceptResult {
+    /// The hint is buffered and becomes durable with the next [`HintStore::flush`].
+    Accepted,
+    /// The target has been down for longer than the hint window.
+    WindowExpired,
+    /// The per-target limit or the limit on unflushed hints is reached.
     Full,
-    /// No mutation is so large.
+    /// The mutation exceeds the maximum mutation size.
     TooLarge,
 }
 
-/// How long what a mutation says may still be needed.
-pub trait SmallestGrace {
-    /// The smallest `gc_grace_seconds` of the tables that the mutation writes to; none if there is
-    /// no such table any more. A hint that is older is not delivered: what it deleted or overwrote
-    /// may have been forgotten elsewhere.
+/// Provides the `gc_grace_seconds` that bounds a hint's lifetime.
+pub trait GcGraceLookup {
+    /// Returns the smallest `gc_grace_seconds` of the mutation's tables, or `None` if all were
+    /// dropped.
+    ///
+    /// Older hints are not delivered, because tombstones that shadow them may have been purged.
     fn smallest_grace_seconds(&self, mutation: &[u8]) -> Option<i64>;
 }
 
-/// A mutation that is to become a hint.
+/// A mutation to store as a hint.
 #[derive(Clone, Copy, Debug)]
 pub struct NewHint<'a> {
-    /// Its bytes.
+    /// Serialized mutation.
     pub mutation: &'a [u8],
-    /// When it was made, microseconds since the epoch.
+    /// Creation time in microseconds since the Unix epoch.
     pub created_micros: i64,
-    /// The metadata version at which it was decided on: what it says of a table that was truncated
-    /// later is nobody's any more.
-    pub decided_at: u64,
+    /// Metadata epoch at which the mutation was created. Updates to tables truncated later are
+    /// discarded.
+    pub write_epoch: u64,
 }
 
-/// A hint that is to be delivered.
+/// A stored hint awaiting delivery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hint {
-    /// When the mutation was made, microseconds since the epoch.
+    /// Creation time in microseconds since the Unix epoch.
     pub created_micros: i64,
-    /// The metadata version at which it was decided on.
-    pub decided_at: u64,
-    /// Its bytes.
+    /// Metadata epoch at which the mutation was created.
+    pub write_epoch: u64,
+    /// Serialized mutation.
     pub mutation: Vec<u8>,
 }
 
 impl Hint {
     pub(super) fn as_new(&self) -> NewHint<'_> {
-        let Hint { created_micros, decided_at, ref mutation } = *self;
-        NewHint { mutation, created_micros, decided_at }
+        let Hint { created_micros, write_epoch, ref mutation } = *self;
+        NewHint { mutation, created_micros, write_epoch }
     }
 }
 
-/// A place in the hints of one target: file and offset.
+/// A position in one target's hints: file sequence number and offset.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HintCursor {
     sequence: u64,
     offset: u64,
 }
 
-/// The next hints of a target, in the order in which they were taken.
+/// The next hints for a target, in the order they were accepted.
 #[derive(Debug, Default)]
 pub struct HintBatch {
-    /// The hints; none if there are no more.
+    /// The hints. Empty if none remain.
     pub hints: Vec<Hint>,
-    /// What [`HintStore::acknowledge`] is told when all of them have been delivered.
+    /// Cursor to pass to [`HintStore::acknowledge`] once all hints are delivered.
     pub cursor: HintCursor,
-    /// Hints that were passed over because they are too old or their tables are gone.
+    /// Hints skipped because they expired or their tables were dropped.
     pub expired: u64,
-    /// What could not be read, for the log: damage that cost hints which had been synced.
-    pub damage: Vec<HintFileError>,
-    /// Bytes that were passed over because of that.
-    pub damaged_bytes: u64,
+    /// Corruption that destroyed synced hints, for the caller to log.
+    pub corruptions: Vec<HintFileError>,
+    /// Bytes skipped due to corruption.
+    pub corrupt_bytes: u64,
 }
 
-/// What is kept for one target.
+/// The stored and unflushed hints of one target.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct HintCounts {
-    /// Files.
+pub struct HintBacklog {
+    /// Number of hint files.
     pub files: u64,
-    /// Their bytes.
+    /// Total size of the files in bytes.
     pub bytes: u64,
-    /// Hints that are not written yet.
+    /// Number of unflushed hints.
     pub pending: u64,
-    /// Their bytes.
+    /// Size of the unflushed hints in bytes.
     pub pending_bytes: u64,
-    /// When the oldest file was begun, microseconds since the epoch: the time of its first hint.
+    /// Creation time of the oldest file's first hint, in microseconds since the Unix epoch.
     pub oldest_micros: Option<i64>,
-    /// The same of the newest file.
+    /// Creation time of the newest file's first hint, in microseconds since the Unix epoch.
     pub newest_micros: Option<i64>,
 }
 
-/// Why the store could not do what was asked.
+/// An error returned by [`HintStore`].
 pub type HintError = HintFileError;
 
 type Result<T, E = HintError> = std::result::Result<T, E>;
 
-/// Hints of all targets. Taking one never waits for the disk; everything else does.
+/// Stores hints for all targets. Accepting a hint never blocks on disk I/O; all other methods may.
 pub struct HintStore {
-    // Fixed after open.
+    // Immutable after open.
     disk: Arc<dyn Disk>,
     random: Arc<dyn Random>,
     options: HintOptions,
-    // Locked in this order, or alone.
-    files: Mutex<Files>,
-    pending: Mutex<Pending>,
+    // Lock order: `files`, then `pending`.
+    files: Mutex<HintFiles>,
+    pending: Mutex<PendingHints>,
 }
 
 #[derive(Default)]
-struct Pending {
-    targets: BTreeMap<HostId, Queue>,
-    /// Of all targets; what is being written is still counted.
+struct PendingHints {
+    targets: BTreeMap<HostId, PendingQueue>,
+    /// Total across all targets, including hints being flushed.
     bytes: u64,
 }
 
 #[derive(Default)]
-struct Queue {
+struct PendingQueue {
     hints: Vec<Hint>,
     bytes: u64,
     stored_bytes: u64,
 }
 
 #[derive(Default)]
-struct Files {
+struct HintFiles {
     next_sequence: u64,
-    targets: BTreeMap<HostId, Target>,
+    targets: BTreeMap<HostId, TargetFiles>,
 }
 
 #[derive(Default)]
-struct Target {
+struct TargetFiles {
     /// Oldest first; the last one may be `open`.
     files: VecDeque<HintFile>,
     open: Option<OpenFile>,
     read: HintCursor,
     acknowledged: HintCursor,
-    /// The file that is being read.
-    loaded: Option<Loaded>,
+    /// The file currently being read.
+    loaded: Option<LoadedFile>,
 }
 
 struct HintFile {
     sequence: u64,
     path: PathBuf,
     bytes: u64,
-    /// The time of its first hint; none if that cannot be read.
-    begun_micros: Option<i64>,
+    /// Creation time of the first hint, or `None` if it is unreadable.
+    first_hint_micros: Option<i64>,
 }
 
 struct OpenFile {
@@ -197,18 +198,18 @@ struct OpenFile {
     end: u64,
 }
 
-struct Loaded {
+struct LoadedFile {
     sequence: u64,
     bytes: Vec<u8>,
-    /// None of a file whose header is not there.
+    /// `None` if the header is missing or corrupt.
     salt: Option<u32>,
 }
 
 fn io<'p>(
-    what: &'static str,
+    operation: &'static str,
     path: &'p Path,
 ) -> impl FnOnce(std::io::Error) -> HintFileError + use<'p> {
-    move |source| HintFileError::Io { what, path: path.to_owned(), source }
+    move |source| HintFileError::Io { operation, path: path.to_owned(), source }
 }
 
 fn hint_bytes(mutation: &[u8]) -> u64 {
@@ -216,10 +217,11 @@ fn hint_bytes(mutation: &[u8]) -> u64 {
 }
 
 impl HintStore {
-    /// Opens the directory, making it if there is none; the one above must exist.
+    /// Opens the store, creating its directory if needed. The parent directory must exist.
     ///
     /// # Errors
-    /// The disk refused, or a file is of a newer version.
+    ///
+    /// Fails on I/O errors or if a file has a newer format version.
     pub fn open(
         disk: Arc<dyn Disk>,
         random: Arc<dyn Random>,
@@ -230,21 +232,21 @@ impl HintStore {
         if let Some(parent) = dir.parent() {
             disk.sync_dir(parent).map_err(io("syncing", parent))?;
         }
-        let mut files = Files::default();
-        let mut pending = Pending::default();
+        let mut files = HintFiles::default();
+        let mut pending = PendingHints::default();
         for entry in disk.list(dir).map_err(io("listing", dir))? {
             let Some((target, sequence)) = parse_name(&entry.name) else { continue };
             let path = dir.join(&entry.name);
             let file = disk.open(&path).map_err(io("opening", &path))?;
-            let mut head = vec![0; (HEADER_BYTES + HINT_HEAD_BYTES).min(entry.len as usize)];
+            let mut head = vec![0; (HEADER_BYTES + HINT_HEADER_BYTES).min(entry.len as usize)];
             file.read_exact_at(0, &mut head).map_err(io("reading", &path))?;
-            let begun_micros = match Header::decode(&path, &head) {
-                Err(error @ HintFileError::Newer { .. }) => return Err(error),
-                // Damage is found, and told, when the file is read.
+            let first_hint_micros = match Header::decode(&path, &head) {
+                Err(error @ HintFileError::UnsupportedVersion { .. }) => return Err(error),
+                // Corruption is reported when the file is read.
                 Err(_) | Ok(None) => None,
                 Ok(Some((_, salt))) => {
                     let first = head.get(HEADER_BYTES..).unwrap_or_default();
-                    HintHead::decode(first, salt).map(|first| first.created_micros)
+                    HintHeader::decode(first, salt).map(|first| first.created_micros)
                 }
             };
             files.next_sequence = files.next_sequence.max(sequence.saturating_add(1));
@@ -253,7 +255,7 @@ impl HintStore {
                 sequence,
                 path,
                 bytes,
-                begun_micros,
+                first_hint_micros,
             });
             pending.targets.entry(target).or_default().stored_bytes += bytes;
         }
@@ -261,36 +263,37 @@ impl HintStore {
         Ok(HintStore { disk, random, options, files, pending })
     }
 
-    /// Takes a hint for a target that has been away for `down_for`.
-    pub fn take(&self, target: HostId, hint: &NewHint<'_>, down_for: Duration) -> Taken {
-        let NewHint { mutation, created_micros, decided_at } = *hint;
+    /// Buffers a hint for a target that has been down for `down_for`.
+    pub fn accept(&self, target: HostId, hint: &NewHint<'_>, down_for: Duration) -> AcceptResult {
+        let NewHint { mutation, created_micros, write_epoch } = *hint;
         if down_for > self.options.window {
-            return Taken::WindowOver;
+            return AcceptResult::WindowExpired;
         }
         if mutation.len() > MUTATION_BYTES_MAX {
-            return Taken::TooLarge;
+            return AcceptResult::TooLarge;
         }
         let bytes = hint_bytes(mutation);
         let mut pending = self.pending();
         let queue = pending.targets.entry(target).or_default();
-        let kept = queue.stored_bytes + queue.bytes;
-        if kept + bytes > self.options.target_bytes_max
+        let used_bytes = queue.stored_bytes + queue.bytes;
+        if used_bytes + bytes > self.options.target_bytes_max
             || pending.bytes + bytes > self.options.pending_bytes_max
         {
-            return Taken::Full;
+            return AcceptResult::Full;
         }
         let queue = pending.targets.entry(target).or_default();
-        queue.hints.push(Hint { created_micros, decided_at, mutation: mutation.to_owned() });
+        queue.hints.push(Hint { created_micros, write_epoch, mutation: mutation.to_owned() });
         queue.bytes += bytes;
         pending.bytes += bytes;
-        Taken::Yes
+        AcceptResult::Accepted
     }
 
-    /// Writes and syncs what was taken. To be called at least every second.
+    /// Writes and syncs buffered hints. Must be called at least once per second.
     ///
     /// # Errors
-    /// The disk refused for some target: what was not written is kept, and written by a later
-    /// call, to another file. The other targets' hints are written all the same.
+    ///
+    /// Fails if writing for any target fails. Its unwritten hints stay buffered and go to a new
+    /// file on a later call. Other targets are still flushed.
     pub fn flush(&self) -> Result<()> {
         let mut files = self.files();
         let targets: Vec<HostId> = self.pending().targets.keys().copied().collect();
@@ -304,11 +307,11 @@ impl HintStore {
             let mut result = Ok(());
             while written < hints.len() && result.is_ok() {
                 let rest = hints.get(written..).unwrap_or_default();
-                match self.write_some(&mut files, target, rest) {
+                match self.write_hints(&mut files, target, rest) {
                     Ok(0) => break,
                     Ok(count) => written += count,
                     Err(error) => {
-                        // What became of its last bytes is not known: nothing more goes there.
+                        // The state of the file's tail is unknown, so stop appending to it.
                         let entry = files.targets.entry(target).or_default();
                         entry.open = None;
                         result = Err(error);
@@ -317,35 +320,36 @@ impl HintStore {
             }
             let unwritten = hints.split_off(written);
             let mut pending = self.pending();
-            let gone: u64 = hints.iter().map(|hint| hint_bytes(&hint.mutation)).sum();
-            pending.bytes = pending.bytes.saturating_sub(gone);
+            let freed_bytes: u64 = hints.iter().map(|hint| hint_bytes(&hint.mutation)).sum();
+            pending.bytes = pending.bytes.saturating_sub(freed_bytes);
             let queue = pending.targets.entry(target).or_default();
-            queue.bytes = queue.bytes.saturating_sub(gone);
+            queue.bytes = queue.bytes.saturating_sub(freed_bytes);
             queue.hints.splice(0..0, unwritten);
-            let kept = files.targets.get(&target).map_or(0, Target::bytes);
-            queue.stored_bytes = kept;
+            let used_bytes = files.targets.get(&target).map_or(0, TargetFiles::bytes);
+            queue.stored_bytes = used_bytes;
             outcome = outcome.and(result);
         }
         outcome
     }
 
-    /// Writes as many hints as fit into the target's open file, and syncs them; at least one.
-    fn write_some(&self, files: &mut Files, target: HostId, hints: &[Hint]) -> Result<usize> {
+    /// Writes and syncs as many hints as fit in the target's open file, and at least one.
+    fn write_hints(&self, files: &mut HintFiles, target: HostId, hints: &[Hint]) -> Result<usize> {
         let is_new = self.open_file(files, target)?;
-        let files_of = files.targets.entry(target).or_default();
-        let (Some(open), Some(last)) = (&mut files_of.open, files_of.files.back_mut()) else {
+        let target_files = files.targets.entry(target).or_default();
+        let (Some(open), Some(last)) = (&mut target_files.open, target_files.files.back_mut())
+        else {
             return Ok(0);
         };
         let mut out = Vec::new();
         let mut count = 0;
-        if last.begun_micros.is_none() {
-            last.begun_micros = hints.first().map(|hint| hint.created_micros);
+        if last.first_hint_micros.is_none() {
+            last.first_hint_micros = hints.first().map(|hint| hint.created_micros);
         }
         for hint in hints {
             if count > 0 && open.end + out.len() as u64 >= self.options.file_bytes_max {
                 break;
             }
-            // All that stands in the file had been synced when this was written.
+            // Everything already in the file has been synced.
             put_hint(&mut out, open.salt, open.end, &hint.as_new());
             count += 1;
         }
@@ -358,101 +362,110 @@ impl HintStore {
         open.end += out.len() as u64;
         last.bytes = open.end;
         if open.end >= self.options.file_bytes_max {
-            files_of.open = None;
+            target_files.open = None;
         }
         Ok(count)
     }
 
-    /// Makes sure that the target has an open file; whether it is new.
-    fn open_file(&self, files: &mut Files, target: HostId) -> Result<bool> {
-        let files_of = files.targets.entry(target).or_default();
-        if files_of.open.is_some() {
+    /// Ensures that the target has an open file. Returns whether one was created.
+    fn open_file(&self, files: &mut HintFiles, target: HostId) -> Result<bool> {
+        let target_files = files.targets.entry(target).or_default();
+        if target_files.open.is_some() {
             return Ok(false);
         }
         let sequence = files.next_sequence;
         files.next_sequence = sequence.saturating_add(1);
-        let header = Header { target, sequence, drawn: self.random.next_u64() as u32 };
+        let header = Header { target, sequence, nonce: self.random.next_u64() as u32 };
         let path = self.options.dir.join(file_name(target, sequence));
         let file = self.disk.create(&path).map_err(io("creating", &path))?;
         let (bytes, salt) = header.encode();
         let end = bytes.len() as u64;
-        files_of.files.push_back(HintFile {
+        target_files.files.push_back(HintFile {
             sequence,
             path: path.clone(),
             bytes: end,
-            begun_micros: None,
+            first_hint_micros: None,
         });
         file.write_all_at(0, &bytes).map_err(io("writing", &path))?;
-        files_of.open = Some(OpenFile { file, salt, end });
+        target_files.open = Some(OpenFile { file, salt, end });
         Ok(true)
     }
 
-    /// The next hints for a target, of about `bytes_max` bytes; those that have not been flushed
-    /// are not among them. `now_micros` is microseconds since the epoch.
+    /// Reads about `bytes_max` bytes of the target's next flushed hints.
+    ///
+    /// `now_micros` is in microseconds since the Unix epoch.
     ///
     /// # Errors
-    /// The disk refused; the same is tried again by the next call.
+    ///
+    /// Fails on I/O errors. The next call retries from the same position.
     pub fn read(
         &self,
         target: HostId,
         bytes_max: u64,
         now_micros: i64,
-        grace: &dyn SmallestGrace,
+        grace: &dyn GcGraceLookup,
     ) -> Result<HintBatch> {
         let mut files = self.files();
         let mut batch = HintBatch::default();
         let Some(target) = files.targets.get_mut(&target) else { return Ok(batch) };
-        let (mut bytes, begun) = (0, target.read);
+        let (mut bytes, start_cursor) = (0, target.read);
         while bytes < bytes_max {
             match self.load(target) {
                 Ok(true) => {}
-                Err(error) if target.read == begun => return Err(error),
-                // What was read before an error is told; the next read meets it again.
+                Err(error) if target.read == start_cursor => return Err(error),
+                // Return the hints read so far. The next call hits the error again.
                 Ok(false) | Err(_) => break,
             }
-            let Target { loaded: Some(loaded), read, files, .. } = target else { break };
+            let TargetFiles { loaded: Some(loaded), read, files, .. } = target else { break };
             let path = files.iter().find(|file| file.sequence == loaded.sequence);
             let path = path.map(|file| file.path.clone()).unwrap_or_default();
             let offset = read.offset as usize;
-            let found = match loaded.salt {
-                Some(salt) => find(&loaded.bytes, offset, salt),
-                None => Found::Lost { is_damage: loaded.bytes.len() >= HEADER_BYTES },
+            let record = match loaded.salt {
+                Some(salt) => read_record(&loaded.bytes, offset, salt),
+                None => {
+                    HintRecord::Unreadable { is_corruption: loaded.bytes.len() >= HEADER_BYTES }
+                }
             };
-            let damaged =
-                |what| HintFileError::Corrupt { path: path.clone(), offset: offset as u64, what };
-            match found {
-                Found::Hint { head, mutation, end } => {
+            let corrupt = |reason| HintFileError::Corrupt {
+                path: path.clone(),
+                offset: offset as u64,
+                reason,
+            };
+            match record {
+                HintRecord::Hint { header: head, mutation, end } => {
                     read.offset = end as u64;
                     if is_expired(head.created_micros, mutation, now_micros, grace) {
                         batch.expired += 1;
                         continue;
                     }
                     bytes += hint_bytes(mutation);
-                    let HintHead { created_micros, decided_at, .. } = head;
+                    let HintHeader { created_micros, write_epoch, .. } = head;
                     let mutation = mutation.to_owned();
-                    batch.hints.push(Hint { created_micros, decided_at, mutation });
+                    batch.hints.push(Hint { created_micros, write_epoch, mutation });
                 }
-                Found::Damaged { end } => {
+                HintRecord::Corrupt { end } => {
                     read.offset = end as u64;
-                    batch.damage.push(damaged("a hint's checksum is wrong; it is left out"));
-                    batch.damaged_bytes += (end - offset) as u64;
+                    batch.corruptions.push(corrupt("hint checksum mismatch; skipping the hint"));
+                    batch.corrupt_bytes += (end - offset) as u64;
                 }
-                Found::Lost { is_damage } => {
-                    if is_damage {
-                        batch.damage.push(damaged("no hint; the rest of the file is left out"));
-                        batch.damaged_bytes += (loaded.bytes.len() - offset) as u64;
+                HintRecord::Unreadable { is_corruption } => {
+                    if is_corruption {
+                        batch
+                            .corruptions
+                            .push(corrupt("invalid hint header; skipping the rest of the file"));
+                        batch.corrupt_bytes += (loaded.bytes.len() - offset) as u64;
                     }
                     target.next_file();
                 }
-                Found::End => target.next_file(),
+                HintRecord::End => target.next_file(),
             }
         }
         batch.cursor = target.read;
         Ok(batch)
     }
 
-    /// Has the file in memory that is to be read next; false if there is none.
-    fn load(&self, target: &mut Target) -> Result<bool> {
+    /// Loads the next file to read into memory. Returns `false` if there is none.
+    fn load(&self, target: &mut TargetFiles) -> Result<bool> {
         let next = target.files.iter().find(|file| file.sequence >= target.read.sequence);
         let Some(file) = next else {
             target.loaded = None;
@@ -461,15 +474,15 @@ impl HintStore {
         if target.loaded.as_ref().is_some_and(|loaded| loaded.sequence == file.sequence) {
             return Ok(true);
         }
-        // A file that is being read is not added to.
+        // Never append to a file that is being read.
         if target.files.back().is_some_and(|last| last.sequence == file.sequence) {
             target.open = None;
         }
         let path = &file.path;
         let opened = self.disk.open(path).map_err(io("opening", path))?;
         let length = opened.len().map_err(io("reading", path))?;
-        let most = self.options.file_bytes_max + (2 * MUTATION_BYTES_MAX) as u64;
-        let mut bytes = vec![0; length.min(most) as usize];
+        let length_max = self.options.file_bytes_max + (2 * MUTATION_BYTES_MAX) as u64;
+        let mut bytes = vec![0; length.min(length_max) as usize];
         opened.read_exact_at(0, &mut bytes).map_err(io("reading", path))?;
         let salt = match Header::decode(path, &bytes) {
             Ok(header) => header.map(|(_, salt)| salt),
@@ -481,30 +494,33 @@ impl HintStore {
             let offset = if salt.is_some() { HEADER_BYTES as u64 } else { 0 };
             target.read = HintCursor { sequence, offset };
         }
-        target.loaded = Some(Loaded { sequence, bytes, salt });
+        target.loaded = Some(LoadedFile { sequence, bytes, salt });
         Ok(true)
     }
 
-    /// All hints before `cursor` have been delivered: files that hold no others are removed.
+    /// Marks all hints before `cursor` as delivered and removes fully delivered files.
     ///
     /// # Errors
-    /// The disk refused to remove a file; its hints may be delivered again after a restart.
+    ///
+    /// Fails if a file cannot be removed. Its hints may be redelivered after a restart.
     pub fn acknowledge(&self, target: HostId, cursor: HintCursor) -> Result<()> {
         let mut files = self.files();
-        let Some(files_of) = files.targets.get_mut(&target) else { return Ok(()) };
-        files_of.acknowledged = files_of.acknowledged.max(cursor.min(files_of.read));
+        let Some(target_files) = files.targets.get_mut(&target) else { return Ok(()) };
+        target_files.acknowledged = target_files.acknowledged.max(cursor.min(target_files.read));
         let mut outcome = Ok(());
-        let keep = files_of.acknowledged.sequence;
-        while let Some(file) = files_of.files.pop_front_if(|file| file.sequence < keep) {
+        let first_retained = target_files.acknowledged.sequence;
+        while let Some(file) =
+            target_files.files.pop_front_if(|file| file.sequence < first_retained)
+        {
             outcome = outcome.and(self.disk.remove(&file.path).map_err(io("removing", &file.path)));
         }
         if let Some(queue) = self.pending().targets.get_mut(&target) {
-            queue.stored_bytes = files_of.bytes();
+            queue.stored_bytes = target_files.bytes();
         }
         outcome
     }
 
-    /// Reading goes back to behind what was acknowledged, after a delivery that failed.
+    /// Resets the read position to the last acknowledged cursor after a failed delivery.
     pub fn rewind(&self, target: HostId) {
         if let Some(target) = self.files().targets.get_mut(&target) {
             target.read = target.acknowledged;
@@ -512,21 +528,22 @@ impl HintStore {
         }
     }
 
-    /// Forgets all hints of a target, or of all.
+    /// Deletes all hints for `target`, or for all targets if `None`.
     ///
     /// # Errors
-    /// The disk refused to remove a file; it comes back with a restart.
+    ///
+    /// Fails if a file cannot be removed. Its hints reappear after a restart.
     pub fn truncate(&self, target: Option<HostId>) -> Result<()> {
         let mut files = self.files();
-        let is_meant = |id: &HostId| target.is_none_or(|target| target == *id);
+        let is_selected = |id: &HostId| target.is_none_or(|target| target == *id);
         {
             let mut pending = self.pending();
-            let queues = pending.targets.extract_if(.., |id, _| is_meant(id));
-            let gone: u64 = queues.map(|(_, queue)| queue.bytes).sum();
-            pending.bytes = pending.bytes.saturating_sub(gone);
+            let queues = pending.targets.extract_if(.., |id, _| is_selected(id));
+            let freed_bytes: u64 = queues.map(|(_, queue)| queue.bytes).sum();
+            pending.bytes = pending.bytes.saturating_sub(freed_bytes);
         }
         let mut outcome = Ok(());
-        for (_, target) in files.targets.extract_if(.., |id, _| is_meant(id)) {
+        for (_, target) in files.targets.extract_if(.., |id, _| is_selected(id)) {
             for file in target.files {
                 let removed = self.disk.remove(&file.path).map_err(io("removing", &file.path));
                 outcome = outcome.and(removed);
@@ -536,40 +553,40 @@ impl HintStore {
         outcome.and(self.disk.sync_dir(dir).map_err(io("syncing", dir)))
     }
 
-    /// What is kept for each target that anything is kept for.
-    pub fn counts(&self) -> BTreeMap<HostId, HintCounts> {
-        let mut counts: BTreeMap<HostId, HintCounts> = BTreeMap::new();
+    /// Returns the backlog of each target that has hints.
+    pub fn backlog(&self) -> BTreeMap<HostId, HintBacklog> {
+        let mut backlog: BTreeMap<HostId, HintBacklog> = BTreeMap::new();
         for (id, target) in &self.files().targets {
-            let count = counts.entry(*id).or_default();
+            let count = backlog.entry(*id).or_default();
             count.files = target.files.len() as u64;
             count.bytes = target.bytes();
-            count.oldest_micros = target.files.iter().find_map(|file| file.begun_micros);
-            count.newest_micros = target.files.iter().rev().find_map(|file| file.begun_micros);
+            count.oldest_micros = target.files.iter().find_map(|file| file.first_hint_micros);
+            count.newest_micros = target.files.iter().rev().find_map(|file| file.first_hint_micros);
         }
         for (id, queue) in &self.pending().targets {
-            let count = counts.entry(*id).or_default();
+            let count = backlog.entry(*id).or_default();
             count.pending = queue.hints.len() as u64;
             count.pending_bytes = queue.bytes;
         }
-        counts.retain(|_, count| *count != HintCounts::default());
-        counts
+        backlog.retain(|_, count| *count != HintBacklog::default());
+        backlog
     }
 
-    fn files(&self) -> MutexGuard<'_, Files> {
+    fn files(&self) -> MutexGuard<'_, HintFiles> {
         self.files.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn pending(&self) -> MutexGuard<'_, Pending> {
+    fn pending(&self) -> MutexGuard<'_, PendingHints> {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Target {
+impl TargetFiles {
     fn bytes(&self) -> u64 {
         self.files.iter().map(|file| file.bytes).sum()
     }
 
-    /// The file that is being read has nothing more.
+    /// Advances the read position to the next file.
     fn next_file(&mut self) {
         self.loaded = None;
         self.read = HintCursor { sequence: self.read.sequence.saturating_add(1), offset: 0 };
@@ -580,7 +597,7 @@ fn is_expired(
     created_micros: i64,
     mutation: &[u8],
     now_micros: i64,
-    grace: &dyn SmallestGrace,
+    grace: &dyn GcGraceLookup,
 ) -> bool {
     let age = now_micros.saturating_sub(created_micros) / 1_000_000;
     grace.smallest_grace_seconds(mutation).is_none_or(|grace| age >= grace)
@@ -591,7 +608,7 @@ fn file_name(target: HostId, sequence: u64) -> String {
     format!("{target}-{sequence:016x}.hints")
 }
 
-/// Target and sequence number of a name that we give.
+/// Parses a hint file name into its target and sequence number.
 fn parse_name(name: &str) -> Option<(HostId, u64)> {
     let (target, sequence) = name.strip_suffix(".hints")?.split_once('-')?;
     let target = u128::from_str_radix(target, 16).ok()?.to_be_bytes();

@@ -1,11 +1,11 @@
-//! The store on a disk with faults: power cuts, damage, bounds.
+//! Hint store tests on a faulty disk: power loss, corruption and limits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_platform::disk::{CutOptions, Disk, FaultyDisk};
+use helenus_platform::disk::{Disk, FaultyDisk, PowerCutOptions};
 use helenus_platform::random::{Random, SeededRandom};
 
 use super::*;
@@ -14,10 +14,10 @@ const A: HostId = HostId([0xa1; 16]);
 const B: HostId = HostId([0xb2; 16]);
 const NOW: i64 = 1_700_000_000_000_000;
 
-/// Ten days, whatever the mutation; none of what begins with an `x`.
+/// Reports a grace of ten days, or a dropped table for mutations that start with `x`.
 struct TenDays;
 
-impl SmallestGrace for TenDays {
+impl GcGraceLookup for TenDays {
     fn smallest_grace_seconds(&self, mutation: &[u8]) -> Option<i64> {
         (mutation.first() != Some(&b'x')).then_some(10 * 86_400)
     }
@@ -27,12 +27,12 @@ fn options() -> HintOptions {
     HintOptions { file_bytes_max: 300, ..HintOptions::new(PathBuf::from("/data/hints")) }
 }
 
-fn new(mutation: &[u8], created_micros: i64) -> NewHint<'_> {
-    NewHint { mutation, created_micros, decided_at: 9 }
+fn new_hint(mutation: &[u8], created_micros: i64) -> NewHint<'_> {
+    NewHint { mutation, created_micros, write_epoch: 9 }
 }
 
 fn open_with(disk: &FaultyDisk, options: HintOptions) -> HintStore {
-    // The node has made its data directory durable before.
+    // A real node makes its data directory durable first.
     disk.create_dir_all(Path::new("/data")).unwrap();
     disk.sync_dir(Path::new("/")).unwrap();
     let random = Arc::new(SeededRandom::new(3));
@@ -43,8 +43,11 @@ fn open(disk: &FaultyDisk) -> HintStore {
     open_with(disk, options())
 }
 
-fn take(store: &HintStore, target: HostId, mutation: &[u8]) {
-    assert_eq!(store.take(target, &new(mutation, NOW), Duration::ZERO), Taken::Yes);
+fn accept(store: &HintStore, target: HostId, mutation: &[u8]) {
+    assert_eq!(
+        store.accept(target, &new_hint(mutation, NOW), Duration::ZERO),
+        AcceptResult::Accepted
+    );
 }
 
 fn read(store: &HintStore, target: HostId, bytes: u64) -> HintBatch {
@@ -56,26 +59,26 @@ fn texts(batch: &HintBatch) -> Vec<String> {
 }
 
 #[test]
-fn hints_come_in_order_and_go_when_acknowledged() {
+fn hints_are_read_in_order_and_removed_when_acknowledged() {
     let disk = FaultyDisk::new(1);
     let store = open(&disk);
     for n in 0..40 {
-        take(&store, A, format!("hint {n:02}").as_bytes());
+        accept(&store, A, format!("hint {n:02}").as_bytes());
         if n % 7 == 0 {
             store.flush().unwrap();
         }
     }
-    take(&store, B, b"other");
-    assert_eq!(store.counts()[&A].pending, 4);
+    accept(&store, B, b"other");
+    assert_eq!(store.backlog()[&A].pending, 4);
     store.flush().unwrap();
-    let counts = store.counts()[&A];
-    assert!(counts.files > 3 && counts.pending == 0, "{counts:?}");
+    let backlog = store.backlog()[&A];
+    assert!(backlog.files > 3 && backlog.pending == 0, "{backlog:?}");
 
     let first = read(&store, A, 100);
     let second = read(&store, A, 100);
     assert_eq!(texts(&first), ["hint 00", "hint 01", "hint 02"]);
     assert_eq!(texts(&second), ["hint 03", "hint 04", "hint 05"]);
-    // The second was not delivered: it comes again.
+    // The second batch was not acknowledged, so it is read again.
     store.acknowledge(A, first.cursor).unwrap();
     store.rewind(A);
     let mut seen = Vec::new();
@@ -90,99 +93,112 @@ fn hints_come_in_order_and_go_when_acknowledged() {
     }
     let expected: Vec<String> = (3..40).map(|n| format!("hint {n:02}")).collect();
     assert_eq!(seen, expected);
-    assert_eq!(store.counts().keys().collect::<Vec<_>>(), [&B]);
+    assert_eq!(store.backlog().keys().collect::<Vec<_>>(), [&B]);
     store.truncate(Some(B)).unwrap();
-    assert!(store.counts().is_empty());
+    assert!(store.backlog().is_empty());
     assert_eq!(disk.list(Path::new("/data/hints")).unwrap(), []);
 }
 
 #[test]
-fn the_window_the_sizes_and_the_grace_are_kept() {
+fn enforces_window_size_limits_and_gc_grace() {
     let disk = FaultyDisk::new(2);
-    let bounds = HintOptions { target_bytes_max: 400, pending_bytes_max: 300, ..options() };
-    let store = open_with(&disk, bounds.clone());
-    let late = bounds.window + Duration::from_secs(1);
-    assert_eq!(store.take(A, &new(b"late", NOW), late), Taken::WindowOver);
-    assert_eq!(store.take(A, &new(&[0; 250], NOW), bounds.window), Taken::Yes);
-    assert_eq!(store.take(B, &new(&[0; 50], NOW), Duration::ZERO), Taken::Full, "not yet written");
+    let limits = HintOptions { target_bytes_max: 400, pending_bytes_max: 300, ..options() };
+    let store = open_with(&disk, limits.clone());
+    let late = limits.window + Duration::from_secs(1);
+    assert_eq!(store.accept(A, &new_hint(b"late", NOW), late), AcceptResult::WindowExpired);
+    assert_eq!(store.accept(A, &new_hint(&[0; 250], NOW), limits.window), AcceptResult::Accepted);
+    assert_eq!(
+        store.accept(B, &new_hint(&[0; 50], NOW), Duration::ZERO),
+        AcceptResult::Full,
+        "unflushed limit"
+    );
     store.flush().unwrap();
-    assert_eq!(store.take(B, &new(&[0; 50], NOW), Duration::ZERO), Taken::Yes);
-    assert_eq!(store.take(A, &new(&[0; 150], NOW), Duration::ZERO), Taken::Full, "of one target");
+    assert_eq!(store.accept(B, &new_hint(&[0; 50], NOW), Duration::ZERO), AcceptResult::Accepted);
+    assert_eq!(
+        store.accept(A, &new_hint(&[0; 150], NOW), Duration::ZERO),
+        AcceptResult::Full,
+        "per-target limit"
+    );
     let old = NOW - 11 * 86_400 * 1_000_000;
-    assert_eq!(store.take(B, &new(b"old", old), Duration::ZERO), Taken::Yes);
-    assert_eq!(store.take(B, &new(b"x: of a dropped table", NOW), Duration::ZERO), Taken::Yes);
+    assert_eq!(store.accept(B, &new_hint(b"old", old), Duration::ZERO), AcceptResult::Accepted);
+    assert_eq!(
+        store.accept(B, &new_hint(b"x: dropped table", NOW), Duration::ZERO),
+        AcceptResult::Accepted
+    );
     store.flush().unwrap();
     drop(store);
-    // What was kept before a restart counts.
-    let store = open_with(&disk, bounds);
-    assert_eq!(store.take(A, &new(&[0; 150], NOW), Duration::ZERO), Taken::Full);
+    // Hints stored before a restart count toward the limit.
+    let store = open_with(&disk, limits);
+    assert_eq!(store.accept(A, &new_hint(&[0; 150], NOW), Duration::ZERO), AcceptResult::Full);
     let batch = read(&store, B, u64::MAX);
     assert_eq!((batch.hints.len(), batch.expired), (1, 2));
     store.truncate(None).unwrap();
-    assert_eq!(store.take(A, &new(&[0; 150], NOW), Duration::ZERO), Taken::Yes);
+    assert_eq!(store.accept(A, &new_hint(&[0; 150], NOW), Duration::ZERO), AcceptResult::Accepted);
 }
 
 #[test]
-fn a_failing_disk_loses_nothing_that_was_taken() {
+fn failed_flush_loses_no_accepted_hints() {
     let disk = FaultyDisk::new(3);
     let store = open(&disk);
-    take(&store, A, b"one");
+    accept(&store, A, b"one");
     store.flush().unwrap();
-    take(&store, A, b"two");
+    accept(&store, A, b"two");
     disk.fail_sync(true);
     assert!(store.flush().is_err());
     disk.fail_sync(false);
-    take(&store, A, b"three");
+    accept(&store, A, b"three");
     store.flush().unwrap();
-    disk.power_cut(CutOptions { torn: true, reorder: true });
+    disk.power_cut(PowerCutOptions { torn: true, reorder: true });
     let texts = texts(&read(&open(&disk), A, u64::MAX));
-    // "two" may be there twice: its first writing is a torn tail or not.
+    // "two" may appear twice, depending on whether its first write survived.
     let unique: BTreeSet<&str> = texts.iter().map(String::as_str).collect();
     assert_eq!(unique, BTreeSet::from(["one", "three", "two"]));
 }
 
-/// What a run with power cuts must keep: hints that were flushed and whose delivery was not
-/// acknowledged come, each once between two restarts, in order; nothing else comes but what was
-/// taken.
-fn run(seed: u64) {
+/// Checks that, across power losses, flushed and unacknowledged hints are read in order and once
+/// per restart, and that only accepted hints are read.
+fn run_power_loss_scenario(seed: u64) {
     let random = SeededRandom::new(seed);
     let disk = FaultyDisk::new(seed);
     let mut store = open(&disk);
-    // By target: number of each hint taken, in order.
+    // Hint numbers per target, in order.
     let mut flushed: BTreeMap<HostId, Vec<u32>> = BTreeMap::new();
-    let mut taken: BTreeMap<HostId, Vec<u32>> = BTreeMap::new();
+    let mut accepted: BTreeMap<HostId, Vec<u32>> = BTreeMap::new();
     let mut delivered: BTreeSet<u32> = BTreeSet::new();
-    let mut this_run: BTreeMap<u32, u32> = BTreeMap::new();
+    let mut deliveries_since_restart: BTreeMap<u32, u32> = BTreeMap::new();
     let mut next = 0;
     for _ in 0..300 {
-        let target = if random.chance(0.5) { A } else { B };
+        let target = if random.next_bool(0.5) { A } else { B };
         match random.below(100) {
             0..=44 => {
                 let filler = "=".repeat(random.below(90) as usize);
-                take(&store, target, format!("{next} {filler}").as_bytes());
-                taken.entry(target).or_default().push(next);
+                accept(&store, target, format!("{next} {filler}").as_bytes());
+                accepted.entry(target).or_default().push(next);
                 next += 1;
             }
             45..=64 => {
                 store.flush().unwrap();
-                for (target, numbers) in &mut taken {
+                for (target, numbers) in &mut accepted {
                     flushed.entry(*target).or_default().append(numbers);
                 }
             }
             65..=89 => {
                 let batch = read(&store, target, 1 + random.below(400));
-                assert!(batch.damage.is_empty(), "seed {seed}: {:?}", batch.damage);
+                assert!(batch.corruptions.is_empty(), "seed {seed}: {:?}", batch.corruptions);
                 let numbers: Vec<u32> = texts(&batch)
                     .iter()
                     .map(|text| text.split(' ').next().unwrap().parse().unwrap())
                     .collect();
                 assert!(numbers.is_sorted(), "seed {seed}: {numbers:?}");
-                if random.chance(0.7) {
+                if random.next_bool(0.7) {
                     store.acknowledge(target, batch.cursor).unwrap();
                     for number in &numbers {
-                        let times = this_run.entry(*number).or_default();
+                        let times = deliveries_since_restart.entry(*number).or_default();
                         *times += 1;
-                        assert_eq!(*times, 1, "seed {seed}: {number} after its acknowledgement");
+                        assert_eq!(
+                            *times, 1,
+                            "seed {seed}: hint {number} redelivered after acknowledgement"
+                        );
                     }
                     delivered.extend(numbers);
                 } else {
@@ -190,42 +206,42 @@ fn run(seed: u64) {
                 }
             }
             _ => {
-                if random.chance(0.5) {
-                    disk.power_cut(CutOptions {
-                        torn: random.chance(0.5),
-                        reorder: random.chance(0.5),
+                if random.next_bool(0.5) {
+                    disk.power_cut(PowerCutOptions {
+                        torn: random.next_bool(0.5),
+                        reorder: random.next_bool(0.5),
                     });
                 } else {
                     disk.crash_process();
                 }
-                taken.clear();
-                this_run.clear();
+                accepted.clear();
+                deliveries_since_restart.clear();
                 store = open(&disk);
             }
         }
     }
     store.flush().unwrap();
-    for (target, numbers) in taken {
+    for (target, numbers) in accepted {
         flushed.entry(target).or_default().extend(numbers);
     }
     for (target, numbers) in flushed {
-        let left: BTreeSet<u32> = texts(&read(&store, target, u64::MAX))
+        let remaining: BTreeSet<u32> = texts(&read(&store, target, u64::MAX))
             .iter()
             .map(|text| text.split(' ').next().unwrap().parse().unwrap())
             .collect();
         for number in numbers {
-            let is_known = delivered.contains(&number) || left.contains(&number);
-            assert!(is_known, "seed {seed}: hint {number} was flushed and is lost");
+            let is_retained = delivered.contains(&number) || remaining.contains(&number);
+            assert!(is_retained, "seed {seed}: hint {number} was flushed and is lost");
         }
     }
 }
 
 #[test]
-fn what_was_flushed_survives_power_cuts_until_it_is_delivered() {
-    (0..200).for_each(run);
+fn flushed_hints_survive_power_loss_until_delivered() {
+    (0..200).for_each(run_power_loss_scenario);
 }
 
-/// The one file that a store has made, and its bytes.
+/// Returns the path and contents of the store's only file.
 fn only_file(disk: &FaultyDisk) -> (PathBuf, Vec<u8>) {
     let dir = Path::new("/data/hints");
     let entries = disk.list(dir).unwrap();
@@ -237,13 +253,13 @@ fn only_file(disk: &FaultyDisk) -> (PathBuf, Vec<u8>) {
 }
 
 #[test]
-fn a_flipped_bit_costs_what_it_hits_and_is_named() {
+fn bit_flip_is_detected_and_reported() {
     let hints = ["first", "second", "third"];
     let bytes = {
         let disk = FaultyDisk::new(5);
         let store = open(&disk);
         for hint in hints {
-            take(&store, A, hint.as_bytes());
+            accept(&store, A, hint.as_bytes());
             store.flush().unwrap();
         }
         only_file(&disk).1
@@ -253,27 +269,30 @@ fn a_flipped_bit_costs_what_it_hits_and_is_named() {
         let disk = FaultyDisk::new(5);
         let store = open(&disk);
         for hint in hints {
-            take(&store, A, hint.as_bytes());
+            accept(&store, A, hint.as_bytes());
             store.flush().unwrap();
         }
         drop(store);
-        let (path, same) = only_file(&disk);
-        assert_eq!(same, bytes);
+        let (path, rewritten) = only_file(&disk);
+        assert_eq!(rewritten, bytes);
         disk.flip_bit(&path, bit as u64).unwrap();
         let random = Arc::new(SeededRandom::new(3));
         let opened = HintStore::open(Arc::new(disk.for_process()), random, options());
         let Ok(store) = opened else {
-            assert!(matches!(opened, Err(HintFileError::Newer { .. })));
+            assert!(matches!(opened, Err(HintFileError::UnsupportedVersion { .. })));
             continue;
         };
         let batch = store.read(A, u64::MAX, NOW, &TenDays).unwrap();
-        let found = texts(&batch);
-        assert!(found.len() < 3, "bit {bit} went unnoticed");
-        assert!(found.iter().all(|hint| hints.contains(&hint.as_str())), "bit {bit}: {found:?}");
-        // Of the last hint nobody can tell damage from a tail that was never synced.
+        let recovered = texts(&batch);
+        assert!(recovered.len() < 3, "bit {bit} went unnoticed");
+        assert!(
+            recovered.iter().all(|hint| hints.contains(&hint.as_str())),
+            "bit {bit}: {recovered:?}"
+        );
+        // In the last hint, corruption is indistinguishable from a torn tail.
         if bit / 8 < third {
-            assert_eq!(batch.damage.len(), 1, "bit {bit}");
-            assert!(batch.damaged_bytes > 0);
+            assert_eq!(batch.corruptions.len(), 1, "bit {bit}");
+            assert!(batch.corrupt_bytes > 0);
         }
     }
 }
@@ -281,7 +300,7 @@ fn a_flipped_bit_costs_what_it_hits_and_is_named() {
 const DOCUMENT: &str = include_str!("../../../../docs/format/hints.md");
 
 #[test]
-fn the_file_is_what_its_document_says() {
+fn file_matches_format_document() {
     let (_, rest) = DOCUMENT.split_once("```hex\n").unwrap();
     let (dump, _) = rest.split_once("```").unwrap();
     let mut bytes = Vec::new();
@@ -289,9 +308,9 @@ fn the_file_is_what_its_document_says() {
         let hex = line.split('|').next().unwrap().split_whitespace();
         bytes.extend(hex.map(|byte| u8::from_str_radix(byte, 16).unwrap()));
     }
-    let header = format::Header { target: A, sequence: 7, drawn: 0x0102_0304 };
+    let header = format::Header { target: A, sequence: 7, nonce: 0x0102_0304 };
     let (mut expected, salt) = header.encode();
-    format::put_hint(&mut expected, salt, 44, &new(b"k1", NOW));
+    format::put_hint(&mut expected, salt, 44, &new_hint(b"k1", NOW));
     assert_eq!(bytes, expected, "{}", hex(&expected));
 }
 
@@ -300,54 +319,57 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn the_age_of_files_is_that_of_their_first_hints_also_after_a_restart() {
+fn file_age_is_first_hint_time_across_restart() {
     let disk = FaultyDisk::new(11);
     let store = open(&disk);
     let long = [b'm'; 300];
     for at in 0..3 {
-        assert_eq!(store.take(A, &new(&long, NOW + at), Duration::ZERO), Taken::Yes);
+        assert_eq!(
+            store.accept(A, &new_hint(&long, NOW + at), Duration::ZERO),
+            AcceptResult::Accepted
+        );
         store.flush().unwrap();
     }
-    let known = store.counts()[&A];
-    assert_eq!(known.files, 3);
-    assert_eq!((known.oldest_micros, known.newest_micros), (Some(NOW), Some(NOW + 2)));
+    let backlog = store.backlog()[&A];
+    assert_eq!(backlog.files, 3);
+    assert_eq!((backlog.oldest_micros, backlog.newest_micros), (Some(NOW), Some(NOW + 2)));
     drop(store);
-    assert_eq!(open(&disk).counts()[&A], known);
+    assert_eq!(open(&disk).backlog()[&A], backlog);
 }
 
 #[test]
-fn inspect_tells_what_is_in_a_file() {
+fn inspect_describes_file_contents() {
     let disk = FaultyDisk::new(9);
     let store = open(&disk);
-    take(&store, A, b"no mutation");
+    accept(&store, A, b"no mutation");
     store.flush().unwrap();
     let (path, _) = only_file(&disk);
     let mut lines = Vec::new();
     inspect(&disk, &path, true, &mut |line| lines.push(line.to_owned())).unwrap();
     assert_eq!(lines.len(), 3, "{lines:?}");
     assert!(lines[0].starts_with("hints for host a1a1a1a1-"), "{lines:?}");
-    assert!(lines[1].contains("made at 1700000000000000"), "{lines:?}");
+    assert!(lines[1].contains("created at 1700000000000000"), "{lines:?}");
     assert_eq!(lines[2], "  1 hints");
 }
 
 #[test]
-fn an_error_between_two_files_costs_no_hint() {
+fn io_error_between_files_loses_no_hints() {
     for calls in 0..12 {
         let disk = FaultyDisk::new(8);
         let store = open(&disk);
-        let taken: Vec<String> = (0..12).map(|number| format!("{number:=>90}")).collect();
-        for hint in &taken {
-            take(&store, A, hint.as_bytes());
+        let accepted: Vec<String> = (0..12).map(|number| format!("{number:=>90}")).collect();
+        for hint in &accepted {
+            accept(&store, A, hint.as_bytes());
             store.flush().unwrap();
         }
         disk.fail_one_call_after(calls, std::io::ErrorKind::Other);
-        let mut told = Vec::new();
+        let mut delivered = Vec::new();
         for _ in 0..3 {
-            // As the sender does: what was read is delivered, and let go of.
+            // Like the service, acknowledge each batch that was read.
             let Ok(batch) = store.read(A, u64::MAX, NOW, &TenDays) else { continue };
-            told.extend(texts(&batch));
+            delivered.extend(texts(&batch));
             store.acknowledge(A, batch.cursor).unwrap();
         }
-        assert_eq!(told, taken, "the call after {calls} failed");
+        assert_eq!(delivered, accepted, "injected failure after {calls} calls");
     }
 }

@@ -1,36 +1,36 @@
-//! Why a read over several replicas has no answer.
+//! Errors of replicated reads.
 
-use cql_lite::wire::{Consistency, ErrorKind, Progress};
+use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts};
 
-use crate::failure::{self, Failed};
+use crate::failure::{self, ReplicaFailure};
 use helenus_common::error::Error;
 
-/// Why a read ended without its answer. Numbers are as Cassandra gives them.
+/// Reason a replicated read failed. Counts follow Cassandra's conventions.
 #[derive(Debug)]
 pub enum ReadError {
-    /// Too few replicas answered in time, or a replica did not acknowledge in time what it lacked.
+    /// Too few replicas responded in time, or a read repair was not acknowledged in time.
     Timeout {
-        /// How many answered.
+        /// Responses received.
         received: usize,
-        /// How many had to.
+        /// Responses required.
         block_for: usize,
-        /// Somebody answered with the data, and not with its digest only.
+        /// Whether any replica returned data rather than a digest.
         data_present: bool,
     },
     /// Too many replicas failed.
     Failure {
-        /// How many answered.
+        /// Responses received.
         received: usize,
-        /// How many had to.
+        /// Responses required.
         block_for: usize,
         /// See `Timeout`.
         data_present: bool,
-        /// Which failed, with the protocol's reasons.
-        failures: Vec<Failed>,
+        /// The failed replicas and their native protocol failure reasons.
+        failures: Vec<ReplicaFailure>,
     },
-    /// Others own the data than the read was planned by, and it could not be planned anew.
-    Unplanned(Error),
-    /// This node's own engine failed, or a replica sent what makes no sense.
+    /// The ring changed and replanning failed.
+    ReplanFailed(Error),
+    /// The local engine failed, or a replica sent a malformed page.
     Engine(helenus_storage::Error),
 }
 
@@ -41,24 +41,27 @@ impl From<helenus_storage::Error> for ReadError {
 }
 
 impl ReadError {
-    /// What the client is told.
+    /// Converts to the client-facing error.
     #[must_use]
     pub fn into_error(self, consistency: Consistency) -> Error {
-        let number = |count: usize| i32::try_from(count).unwrap_or(i32::MAX);
+        let to_i32 = |count: usize| i32::try_from(count).unwrap_or(i32::MAX);
         match self {
             ReadError::Timeout { received, block_for, data_present } => {
-                let (received, block_for) = (number(received), number(block_for));
-                let progress = Progress { consistency, received, block_for };
-                let what = format!("Operation timed out - received only {received} responses.");
-                Error::new(ErrorKind::ReadTimeout { progress, data_present }, what)
+                let (received, block_for) = (to_i32(received), to_i32(block_for));
+                let progress = ResponseCounts { consistency, received, block_for };
+                let message = format!("Operation timed out - received only {received} responses.");
+                Error::new(ErrorKind::ReadTimeout { counts: progress, data_present }, message)
             }
             ReadError::Failure { received, block_for, data_present, failures } => {
-                let (failures, sentence) = failure::told(received, &failures);
-                let (received, block_for) = (number(received), number(block_for));
-                let progress = Progress { consistency, received, block_for };
-                Error::new(ErrorKind::ReadFailure { progress, failures, data_present }, sentence)
+                let (failures, message) = failure::describe_failures(received, &failures);
+                let (received, block_for) = (to_i32(received), to_i32(block_for));
+                let progress = ResponseCounts { consistency, received, block_for };
+                Error::new(
+                    ErrorKind::ReadFailure { counts: progress, failures, data_present },
+                    message,
+                )
             }
-            ReadError::Unplanned(error) => error,
+            ReadError::ReplanFailed(error) => error,
             ReadError::Engine(error) => error.into(),
         }
     }

@@ -1,8 +1,7 @@
-//! How fast nodes answer reads, this one included: whom to ask first, and when to ask another one as
-//! well.
+//! Per-node read latency tracking, used to order replicas and time speculative retries.
 //!
-//! Nothing here takes a lock, except when a node is met for the first time. Counts are not exact
-//! when two answers of one node are recorded at once, which does not matter.
+//! Lock-free except when a node is first seen. Concurrent updates for one node may lose samples,
+//! which is harmless.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,49 +10,48 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 
-/// Four buckets for each power of two of microseconds, up to some two minutes.
+/// Four buckets per power of two microseconds, up to about two minutes.
 const BUCKETS: usize = 108;
-/// Answers by which a node's percentiles are known.
-const KNOWN_FROM: u32 = 20;
-/// Once so many answers are counted, all counts are halved: the newest weigh most.
-const HALVED_AT: u32 = 1024;
-/// The share of a new answer in the mean, as a shift: an eighth.
+/// Samples required before percentiles are used.
+const SAMPLES_MIN: u32 = 20;
+/// Sample count at which all buckets are halved, so that recent samples dominate.
+const DECAY_THRESHOLD: u32 = 1024;
+/// Weight of a new sample in the moving average, as a shift: 1/8.
 const MEAN_SHIFT: u32 = 3;
-/// A node of which nothing was heard for so long may be fast again.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(10);
-/// Nodes whose latencies are below this are alike.
-const ALIKE_MICROS: u64 = 16_000;
-/// A node that has missed a write is read from last for so long, unless it misses another one.
-const BEHIND_FOR: Duration = Duration::from_secs(10);
-/// What a failed request counts as, at least: a single one is enough for a node not to be among those
-/// that are alike, however fast it was.
-const FAILURE_COSTS: Duration = Duration::from_micros(ALIKE_MICROS << MEAN_SHIFT);
+/// A node's score is reset after this long without a sample.
+const SCORE_TTL: Duration = Duration::from_secs(10);
+/// Latencies below this rank equally.
+const LATENCY_FLOOR_MICROS: u64 = 16_000;
+/// A node that missed a write ranks last for this long.
+const STALE_PENALTY_DURATION: Duration = Duration::from_secs(10);
+/// Minimum latency recorded for a failure. One failure lifts any node's mean to the latency floor.
+const FAILURE_PENALTY: Duration = Duration::from_micros(LATENCY_FLOOR_MICROS << MEAN_SHIFT);
 
-/// The delay before another replica is asked as well, while a node's own is not known.
-const DELAY_UNKNOWN: Duration = Duration::from_millis(20);
+/// Speculative retry delay for a node with too few samples.
+const DELAY_DEFAULT: Duration = Duration::from_millis(20);
 const DELAY_MIN: Duration = Duration::from_millis(2);
 
-/// When a spare replica is asked because another one has not answered.
+/// Speculative retry policy: when to contact a spare because a replica has not responded.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Speculation {
-    /// When so many percent of the node's recent answers would have come.
+    /// After this percentile of the node's recent latencies.
     Percentile(f64),
-    /// After this.
+    /// After a fixed delay.
     Fixed(Duration),
-    /// When either would be: what comes first.
-    Earlier(f64, Duration),
-    /// When both would have been: what comes last.
-    Later(f64, Duration),
-    /// At once.
+    /// After the shorter of a percentile and a fixed delay.
+    Min(f64, Duration),
+    /// After the longer of a percentile and a fixed delay.
+    Max(f64, Duration),
+    /// Immediately.
     Always,
     /// Only when a replica fails.
     Never,
 }
 
-/// The latencies of all nodes that were asked.
+/// Read latencies of all contacted nodes.
 #[derive(Default)]
 pub struct Latencies {
-    hosts: ArcSwap<BTreeMap<[u8; 16], Arc<Host>>>,
+    hosts: ArcSwap<BTreeMap<[u8; 16], Arc<HostLatency>>>,
 }
 
 impl std::fmt::Debug for Latencies {
@@ -62,102 +60,101 @@ impl std::fmt::Debug for Latencies {
     }
 }
 
-struct Host {
+struct HostLatency {
     buckets: [AtomicU32; BUCKETS],
     count: AtomicU32,
-    /// Microseconds, decaying.
+    /// Exponential moving average in microseconds.
     mean: AtomicU64,
-    /// What `mean` was when it was last far from this: what order goes by.
-    shown: AtomicU64,
-    /// Microseconds of the monotonic clock at which the last answer came.
-    last: AtomicU64,
-    /// The same clock: until then it counts as behind.
-    behind_until: AtomicU64,
+    /// `mean` with hysteresis, used for ranking.
+    score: AtomicU64,
+    /// Monotonic time of the last sample, in microseconds.
+    last_sample_at: AtomicU64,
+    /// Monotonic time until which the node ranks as stale, in microseconds.
+    stale_until: AtomicU64,
 }
 
 fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
-fn bucket_of(micros: u64) -> usize {
+fn bucket_index(micros: u64) -> usize {
     let micros = micros.max(4);
     let power = micros.ilog2();
     let bucket = (power as usize - 1) * 4 + ((micros >> (power - 2)) & 3) as usize;
     bucket.min(BUCKETS - 1)
 }
 
-/// The longest time that falls into a bucket.
+/// Returns a bucket's inclusive upper bound.
 fn bucket_end(bucket: usize) -> Duration {
     let (power, quarter) = (bucket / 4 + 1, (bucket % 4) as u64);
     Duration::from_micros(((5 + quarter) << power.saturating_sub(2)) - 1)
 }
 
-impl Host {
-    fn new() -> Host {
+impl HostLatency {
+    fn new() -> HostLatency {
         let zero = AtomicU64::default;
         let buckets = std::array::from_fn(|_| AtomicU32::new(0));
-        Host {
+        HostLatency {
             buckets,
             count: AtomicU32::new(0),
             mean: zero(),
-            shown: zero(),
-            last: zero(),
-            behind_until: zero(),
+            score: zero(),
+            last_sample_at: zero(),
+            stale_until: zero(),
         }
     }
 
-    /// Counts an answer for the percentiles.
-    fn count(&self, took: Duration) {
-        let took = micros(took);
-        if let Some(bucket) = self.buckets.get(bucket_of(took)) {
+    /// Adds a sample to the histogram.
+    fn add_sample(&self, latency: Duration) {
+        let latency = micros(latency);
+        if let Some(bucket) = self.buckets.get(bucket_index(latency)) {
             bucket.fetch_add(1, Ordering::Relaxed);
         }
         let count = self.count.fetch_add(1, Ordering::Relaxed) + 1;
-        if count >= HALVED_AT {
-            let mut left = 0;
+        if count >= DECAY_THRESHOLD {
+            let mut remaining = 0;
             for bucket in &self.buckets {
                 let half = bucket.load(Ordering::Relaxed) / 2;
                 bucket.store(half, Ordering::Relaxed);
-                left += half;
+                remaining += half;
             }
-            self.count.store(left, Ordering::Relaxed);
+            self.count.store(remaining, Ordering::Relaxed);
         }
     }
 
-    /// Takes a latency into the mean.
-    fn weigh(&self, took: Duration, now: Duration) {
-        let took = micros(took);
-        let mean = match self.is_forgotten(now) {
-            true => took,
+    fn update_mean(&self, latency: Duration, now: Duration) {
+        let latency = micros(latency);
+        let mean = match self.is_expired(now) {
+            true => latency,
             false => {
                 let mean = self.mean.load(Ordering::Relaxed);
-                mean - (mean >> MEAN_SHIFT) + (took >> MEAN_SHIFT)
+                mean - (mean >> MEAN_SHIFT) + (latency >> MEAN_SHIFT)
             }
         };
         self.mean.store(mean, Ordering::Relaxed);
-        let shown = self.shown.load(Ordering::Relaxed);
-        if mean.abs_diff(shown) > shown / 4 {
-            self.shown.store(mean, Ordering::Relaxed);
+        let score = self.score.load(Ordering::Relaxed);
+        if mean.abs_diff(score) > score / 4 {
+            self.score.store(mean, Ordering::Relaxed);
         }
-        self.last.store(micros(now).max(1), Ordering::Relaxed);
+        self.last_sample_at.store(micros(now).max(1), Ordering::Relaxed);
     }
 
-    fn is_forgotten(&self, now: Duration) -> bool {
-        let last = self.last.load(Ordering::Relaxed);
-        last == 0 || micros(now).saturating_sub(last) > micros(FORGOTTEN_AFTER)
+    fn is_expired(&self, now: Duration) -> bool {
+        let last_sample_at = self.last_sample_at.load(Ordering::Relaxed);
+        last_sample_at == 0 || micros(now).saturating_sub(last_sample_at) > micros(SCORE_TTL)
     }
 
     fn percentile(&self, percent: f64) -> Option<Duration> {
-        if self.count.load(Ordering::Relaxed) < KNOWN_FROM {
+        if self.count.load(Ordering::Relaxed) < SAMPLES_MIN {
             return None;
         }
         let counts = || self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed));
-        let all: u32 = counts().sum();
-        let wanted = f64::from(all) * percent / 100.0;
-        let mut seen = 0.0;
+        let total: u32 = counts().sum();
+        let target_rank = f64::from(total) * percent / 100.0;
+        let mut cumulative = 0.0;
         for (bucket, count) in counts().enumerate() {
-            seen += f64::from(count);
-            if count > 0 && seen >= wanted {
+            cumulative += f64::from(count);
+            if count > 0 && cumulative >= target_rank {
                 return Some(bucket_end(bucket));
             }
         }
@@ -166,37 +163,42 @@ impl Host {
 }
 
 impl Latencies {
-    /// A node answered after so long.
-    pub fn record(&self, host_id: &[u8; 16], took: Duration, now: Duration) {
-        self.with(host_id, |host| {
-            host.count(took);
-            host.weigh(took, now);
+    /// Records the latency of a response.
+    pub fn record(&self, host_id: &[u8; 16], latency: Duration, now: Duration) {
+        self.with_host(host_id, |host| {
+            host.add_sample(latency);
+            host.update_mean(latency, now);
         });
     }
 
-    /// An answer came after so long, when nobody waited for it any more: it counts for the order only. By
-    /// the percentiles, others would be asked the later the slower this node is.
-    pub(super) fn weigh(&self, host_id: &[u8; 16], took: Duration, now: Duration) {
-        self.with(host_id, |host| host.weigh(took, now));
+    /// Records a response that arrived after the read stopped waiting for it.
+    ///
+    /// Affects ranking only. In the histogram it would delay speculation for the very nodes that
+    /// need it.
+    pub(super) fn record_abandoned(&self, host_id: &[u8; 16], latency: Duration, now: Duration) {
+        self.with_host(host_id, |host| host.update_mean(latency, now));
     }
 
-    /// A node failed, or had not answered after so long. The percentiles are those of answers: by
-    /// them others are asked instead, which must not come the later the more it is needed.
-    pub fn record_failure(&self, host_id: &[u8; 16], after: Duration, now: Duration) {
-        self.with(host_id, |host| host.weigh(after.max(FAILURE_COSTS), now));
+    /// Records a failure, or a request still outstanding after `elapsed`.
+    ///
+    /// Affects ranking only. In the histogram it would delay speculation for the very nodes that
+    /// need it.
+    pub fn record_failure(&self, host_id: &[u8; 16], elapsed: Duration, now: Duration) {
+        self.with_host(host_id, |host| host.update_mean(elapsed.max(FAILURE_PENALTY), now));
     }
 
-    /// A node has missed a write, or refuses what it lacks: reads that ask it would find that it differs.
-    pub fn note_behind(&self, host_id: &[u8; 16], now: Duration) {
-        let until = micros(now + BEHIND_FOR);
-        self.with(host_id, |host| host.behind_until.store(until, Ordering::Relaxed));
+    /// Marks a node that missed a write or rejected a read repair, and would therefore cause digest
+    /// mismatches.
+    pub fn mark_stale(&self, host_id: &[u8; 16], now: Duration) {
+        let until = micros(now + STALE_PENALTY_DURATION);
+        self.with_host(host_id, |host| host.stale_until.store(until, Ordering::Relaxed));
     }
 
-    fn with(&self, host_id: &[u8; 16], record: impl Fn(&Host)) {
+    fn with_host(&self, host_id: &[u8; 16], record: impl Fn(&HostLatency)) {
         if let Some(host) = self.hosts.load().get(host_id) {
             return record(host);
         }
-        let host = Arc::new(Host::new());
+        let host = Arc::new(HostLatency::new());
         record(&host);
         self.hosts.rcu(|hosts| {
             let mut hosts = BTreeMap::clone(hosts);
@@ -205,7 +207,7 @@ impl Latencies {
         });
     }
 
-    /// Forgets all nodes but these.
+    /// Drops the statistics of nodes for which `is_member` returns `false`.
     pub fn retain(&self, mut is_member: impl FnMut(&[u8; 16]) -> bool) {
         self.hosts.rcu(|hosts| {
             let mut hosts = BTreeMap::clone(hosts);
@@ -214,19 +216,20 @@ impl Latencies {
         });
     }
 
-    /// What nodes that are equally near are asked by, the least first: who has missed a write comes
-    /// last, then who is slow, by powers of two. Below some milliseconds all are alike: if the fastest
-    /// one was asked for everything, it would be the slowest soon. One of which nothing is known, or
-    /// nothing new, counts as fast.
-    pub fn standing(&self, host_id: &[u8; 16], now: Duration) -> (bool, u32) {
+    /// Returns the sort key for equally close replicas; lower is better.
+    ///
+    /// Stale nodes sort last, and the rest by latency in powers of two. Latencies below the floor
+    /// rank equally, so that the fastest node does not attract all reads. A node without recent
+    /// samples ranks as fast.
+    pub fn rank(&self, host_id: &[u8; 16], now: Duration) -> (bool, u32) {
         let hosts = self.hosts.load();
         let Some(host) = hosts.get(host_id) else { return (false, 0) };
-        let is_behind = host.behind_until.load(Ordering::Relaxed) > micros(now);
-        let shown = if host.is_forgotten(now) { 0 } else { host.shown.load(Ordering::Relaxed) };
-        (is_behind, (shown / ALIKE_MICROS).checked_ilog2().map_or(0, |power| power + 1))
+        let is_stale = host.stale_until.load(Ordering::Relaxed) > micros(now);
+        let score = if host.is_expired(now) { 0 } else { host.score.load(Ordering::Relaxed) };
+        (is_stale, (score / LATENCY_FLOOR_MICROS).checked_ilog2().map_or(0, |power| power + 1))
     }
 
-    /// How long to wait for a node before another one is asked as well; none for ever.
+    /// Returns the speculative retry delay for a node, or `None` if speculation is disabled.
     pub fn delay(
         &self,
         host_id: &[u8; 16],
@@ -237,21 +240,23 @@ impl Latencies {
             Speculation::Never => None,
             Speculation::Always => Some(Duration::ZERO),
             Speculation::Fixed(delay) => Some(delay),
-            Speculation::Percentile(percent) => Some(self.usual(host_id, percent, timeout)),
-            Speculation::Earlier(percent, delay) => {
-                Some(self.usual(host_id, percent, timeout).min(delay))
+            Speculation::Percentile(percent) => {
+                Some(self.percentile_delay(host_id, percent, timeout))
             }
-            Speculation::Later(percent, delay) => {
-                Some(self.usual(host_id, percent, timeout).max(delay))
+            Speculation::Min(percent, delay) => {
+                Some(self.percentile_delay(host_id, percent, timeout).min(delay))
+            }
+            Speculation::Max(percent, delay) => {
+                Some(self.percentile_delay(host_id, percent, timeout).max(delay))
             }
         }
     }
 
-    /// By when so many percent of a node's answers come, within bounds.
-    fn usual(&self, host_id: &[u8; 16], percent: f64, timeout: Duration) -> Duration {
+    /// Returns the node's latency at `percent`, clamped between `DELAY_MIN` and half the timeout.
+    fn percentile_delay(&self, host_id: &[u8; 16], percent: f64, timeout: Duration) -> Duration {
         let hosts = self.hosts.load();
-        let known = hosts.get(host_id).and_then(|host| host.percentile(percent));
-        known.unwrap_or(DELAY_UNKNOWN).max(DELAY_MIN).min(timeout / 2)
+        let measured = hosts.get(host_id).and_then(|host| host.percentile(percent));
+        measured.unwrap_or(DELAY_DEFAULT).max(DELAY_MIN).min(timeout / 2)
     }
 }
 
@@ -268,28 +273,28 @@ mod tests {
 
     fn order(latencies: &Latencies, now: Duration) -> [u8; 3] {
         let mut hosts = [1, 2, 3];
-        hosts.sort_by_cached_key(|host| latencies.standing(&[*host; 16], now));
+        hosts.sort_by_cached_key(|host| latencies.rank(&[*host; 16], now));
         hosts
     }
 
     #[test]
-    fn buckets_lie_within_a_quarter_of_what_they_hold() {
+    fn bucket_error_is_within_a_quarter() {
         for n in [4_u64, 5, 7, 8, 100, 1000, 1023, 1024, 999_999, 60_000_000] {
-            let end = micros(bucket_end(bucket_of(n)));
+            let end = micros(bucket_end(bucket_index(n)));
             assert!(end >= n && end <= n + n / 4 + 1, "{n} in a bucket up to {end}");
         }
-        assert_eq!(bucket_of(u64::MAX), BUCKETS - 1);
+        assert_eq!(bucket_index(u64::MAX), BUCKETS - 1);
     }
 
     #[test]
-    fn the_delay_is_the_percentile_of_recent_answers_within_bounds() {
+    fn delay_is_clamped_percentile_of_recent_samples() {
         let latencies = Latencies::default();
         let delay = |latencies: &Latencies| latencies.delay(&[1; 16], P99, TIMEOUT).unwrap();
-        assert_eq!(delay(&latencies), DELAY_UNKNOWN);
+        assert_eq!(delay(&latencies), DELAY_DEFAULT);
         (0..980).for_each(|_| latencies.record(&[1; 16], millis(5), millis(1)));
         (0..20).for_each(|_| latencies.record(&[1; 16], millis(50), millis(1)));
         assert!(delay(&latencies) >= millis(50) && delay(&latencies) < millis(63));
-        // What was slow once is forgotten.
+        // Old slow samples decay.
         (0..5000).for_each(|_| latencies.record(&[1; 16], millis(1), millis(1)));
         assert_eq!(delay(&latencies), DELAY_MIN);
         (0..5000).for_each(|_| latencies.record(&[1; 16], TIMEOUT, millis(1)));
@@ -302,42 +307,42 @@ mod tests {
     }
 
     #[test]
-    fn of_two_delays_the_earlier_or_the_later_one_counts() {
+    fn min_and_max_policies_pick_shorter_and_longer_delay() {
         let latencies = Latencies::default();
         (0..1000).for_each(|_| latencies.record(&[1; 16], millis(30), millis(1)));
         let delay = |speculation| latencies.delay(&[1; 16], speculation, TIMEOUT).unwrap();
-        let usual = delay(P99);
-        assert!(usual >= millis(30) && usual < millis(38));
-        assert_eq!(delay(Speculation::Earlier(99.0, millis(10))), millis(10));
-        assert_eq!(delay(Speculation::Earlier(99.0, millis(90))), usual);
-        assert_eq!(delay(Speculation::Later(99.0, millis(10))), usual);
-        assert_eq!(delay(Speculation::Later(99.0, millis(90))), millis(90));
+        let p99 = delay(P99);
+        assert!(p99 >= millis(30) && p99 < millis(38));
+        assert_eq!(delay(Speculation::Min(99.0, millis(10))), millis(10));
+        assert_eq!(delay(Speculation::Min(99.0, millis(90))), p99);
+        assert_eq!(delay(Speculation::Max(99.0, millis(10))), p99);
+        assert_eq!(delay(Speculation::Max(99.0, millis(90))), millis(90));
     }
 
     #[test]
     fn order_follows_latency_but_does_not_flap() {
         let latencies = Latencies::default();
-        let at = millis(1000);
-        assert_eq!(order(&latencies, at), [1, 2, 3]);
-        (0..50).for_each(|_| latencies.record(&[1; 16], millis(12), at));
-        (0..50).for_each(|_| latencies.record(&[3; 16], millis(1), at));
-        assert_eq!(order(&latencies, at), [1, 2, 3], "none is slow");
-        (0..50).for_each(|_| latencies.record(&[1; 16], millis(200), at));
-        (0..50).for_each(|_| latencies.record(&[2; 16], millis(40), at));
-        assert_eq!(order(&latencies, at), [3, 2, 1]);
+        let now = millis(1000);
+        assert_eq!(order(&latencies, now), [1, 2, 3]);
+        (0..50).for_each(|_| latencies.record(&[1; 16], millis(12), now));
+        (0..50).for_each(|_| latencies.record(&[3; 16], millis(1), now));
+        assert_eq!(order(&latencies, now), [1, 2, 3], "all below the latency floor");
+        (0..50).for_each(|_| latencies.record(&[1; 16], millis(200), now));
+        (0..50).for_each(|_| latencies.record(&[2; 16], millis(40), now));
+        assert_eq!(order(&latencies, now), [3, 2, 1]);
         for round in 0..200 {
-            latencies.record(&[2; 16], millis(35 + round % 9), at);
-            latencies.record(&[1; 16], millis(180 + round % 50), at);
-            assert_eq!(order(&latencies, at), [3, 2, 1]);
+            latencies.record(&[2; 16], millis(35 + round % 9), now);
+            latencies.record(&[1; 16], millis(180 + round % 50), now);
+            assert_eq!(order(&latencies, now), [3, 2, 1]);
         }
-        latencies.note_behind(&[3; 16], at);
-        assert_eq!(order(&latencies, at), [2, 1, 3], "it is fast, and has missed a write");
+        latencies.mark_stale(&[3; 16], now);
+        assert_eq!(order(&latencies, now), [2, 1, 3], "a fast but stale node ranks last");
         let before = latencies.delay(&[2; 16], P99, TIMEOUT);
-        (0..50).for_each(|_| latencies.record_failure(&[2; 16], millis(900), at));
+        (0..50).for_each(|_| latencies.record_failure(&[2; 16], millis(900), now));
         assert_eq!(latencies.delay(&[2; 16], P99, TIMEOUT), before);
-        assert_eq!(order(&latencies, at), [1, 2, 3]);
-        // After a while each is given another chance.
-        let later = at + FORGOTTEN_AFTER.max(BEHIND_FOR) + millis(1);
+        assert_eq!(order(&latencies, now), [1, 2, 3]);
+        // Scores and stale marks expire.
+        let later = now + SCORE_TTL.max(STALE_PENALTY_DURATION) + millis(1);
         (0..2).for_each(|_| latencies.record(&[1; 16], millis(100), later));
         assert_eq!(order(&latencies, later), [2, 3, 1]);
         latencies.retain(|host| *host == [1; 16]);

@@ -1,18 +1,18 @@
-//! What a replica is asked, and what it answers: the payloads of `Verb::Read`.
+//! Request and response payloads of `Verb::Read`.
 //!
 //! ```text
 //! request: u8     version: 1
-//!          u64    little-endian: the version of the metadata that the read was planned against; a
-//!                 replica applies that first
-//!          u8     what is wanted: 1 the page, 2 its digest; and 16 more if the read goes on, and has
-//!                 been answered by owners of the data before
+//!          u64    little-endian: the placement epoch, which the replica must
+//!                 reach before it reads
+//!          u8     kind: 1 for data, 2 for a digest; plus 16 if this continues a read whose
+//!                 replicas have already confirmed ownership
 //!          the rest: a command, see `storage/src/replica/command_codec.rs`
-//! answer:  u8     1: the rest is a page, see `storage/src/replica/page.rs`
-//!          u8     2: u128, big-endian, the digest of one
+//! reply:   u8     1: the rest is a page, see `storage/src/replica/page.rs`
+//!          u8     2: u128, big-endian, the page digest
 //! ```
 //!
-//! Whatever a command says of `bytes_max`, a page ends once it has [`PAGE_BYTES_MAX`] bytes. Both
-//! sides count on it: where a page ends decides its digest.
+//! A page ends at [`PAGE_BYTES_MAX`] bytes even if the command's `bytes_max` is larger. Both sides
+//! rely on this, because the page boundary determines the digest.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use bytes::Bytes;
@@ -20,128 +20,134 @@ use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_storage::replica::ReplicaCommand;
 use helenus_storage::{Error, ErrorKind};
 
-/// The version of requests that is written.
+/// Format version of read requests.
 pub const READ_MESSAGE_VERSION: u8 = 1;
 
-/// Where pages between nodes end, in bytes. Part of the protocol.
+/// Maximum size of an internode page in bytes. Part of the protocol.
 pub const PAGE_BYTES_MAX: usize = 1 << 20;
 
 const PAGE: u8 = 1;
 const DIGEST: u8 = 2;
-const GOES_ON: u8 = 16;
+const CONTINUATION: u8 = 16;
 
-/// What of a page is wanted.
+/// Whether a replica returns data or a digest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Asked {
-    /// The page itself.
+pub enum ReadKind {
+    /// The page of data.
     Page,
-    /// What stands for it where only equality matters.
+    /// A hash of the page, for comparison only.
     Digest,
 }
 
-/// A read of a replica, as it travels.
+/// A read request sent to a replica.
 #[derive(Debug, Clone)]
 pub struct ReadRequest {
-    /// The replica must have applied this version.
-    pub metadata_version: u64,
-    /// Whether whom it asks is still to be confirmed: a replica refuses it if others own partitions
-    /// since a later version. What is read further was confirmed before, when owners had all that
-    /// was written until then; they still have it.
-    pub is_new: bool,
-    /// What is wanted.
-    pub asked: Asked,
-    /// What is read.
+    /// Metadata epoch that the replica must reach first.
+    pub placement_epoch: u64,
+    /// Whether the replica must validate ownership, and reject the read if it changed after
+    /// `placement_epoch`.
+    ///
+    /// Continuations skip the check. Their replicas had all writes up to the start of the read, and
+    /// still do.
+    pub is_initial: bool,
+    /// Data or digest.
+    pub kind: ReadKind,
+    /// The read to execute.
     pub command: ReplicaCommand,
 }
 
 impl ReadRequest {
-    /// The payload that asks for this.
+    /// Encodes a request payload.
     #[must_use]
     pub fn encode(
-        metadata_version: u64,
-        is_new: bool,
-        asked: Asked,
+        placement_epoch: u64,
+        is_initial: bool,
+        kind: ReadKind,
         command: &ReplicaCommand,
     ) -> Bytes {
         let mut out = Vec::with_capacity(REQUEST_BYTES_TYPICAL);
         out.put_u8(READ_MESSAGE_VERSION);
-        out.put_u64_le(metadata_version);
-        let asked = match asked {
-            Asked::Page => PAGE,
-            Asked::Digest => DIGEST,
+        out.put_u64_le(placement_epoch);
+        let kind = match kind {
+            ReadKind::Page => PAGE,
+            ReadKind::Digest => DIGEST,
         };
-        out.put_u8(if is_new { asked } else { asked | GOES_ON });
+        out.put_u8(if is_initial { kind } else { kind | CONTINUATION });
         command.encode(&mut out);
         out.into()
     }
 
-    /// What the payload of another node asks for, its command within the protocol's bounds.
+    /// Decodes a request and clamps its page size to the protocol limit.
     ///
     /// # Errors
-    /// The payload breaks the layout, or is of a newer version.
+    ///
+    /// Fails if the payload is malformed or has an unsupported version.
     pub fn decode(payload: &[u8]) -> Result<ReadRequest, Error> {
         let mut reader = Reader::new(payload);
         let version = reader.u8()?;
         if version != READ_MESSAGE_VERSION {
             return Err(Error::new(
                 if version > READ_MESSAGE_VERSION { ErrorKind::Newer } else { ErrorKind::Corrupt },
-                format!("a read of version {version}, this is version {READ_MESSAGE_VERSION}"),
+                format!(
+                    "unsupported read request version {version}, expected {READ_MESSAGE_VERSION}"
+                ),
             ));
         }
-        let metadata_version = reader.u64_le()?;
-        let asked = reader.u8()?;
-        let is_new = asked & GOES_ON == 0;
-        let asked = match asked & !GOES_ON {
-            PAGE => Asked::Page,
-            DIGEST => Asked::Digest,
-            _ => return Err(reader.error("what is wanted of a read").into()),
+        let placement_epoch = reader.u64_le()?;
+        let kind = reader.u8()?;
+        let is_initial = kind & CONTINUATION == 0;
+        let kind = match kind & !CONTINUATION {
+            PAGE => ReadKind::Page,
+            DIGEST => ReadKind::Digest,
+            _ => return Err(reader.error("read kind").into()),
         };
         let mut command = ReplicaCommand::decode(reader.rest())?;
         command.bytes_max = command.bytes_max.min(PAGE_BYTES_MAX);
-        Ok(ReadRequest { metadata_version, is_new, asked, command })
+        Ok(ReadRequest { placement_epoch, is_initial, kind, command })
     }
 }
 
-/// Room made at once for a request.
+/// Initial capacity of a request buffer.
 const REQUEST_BYTES_TYPICAL: usize = 128;
 
-/// What a replica answers.
+/// A replica's response to a read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ReadAnswer {
-    /// The bytes of a page, which nobody has looked at.
+pub enum ReadResponse {
+    /// An encoded page, not yet validated.
     Page(Bytes),
-    /// The digest of one.
+    /// The digest of a page.
     Digest(u128),
 }
 
-impl ReadAnswer {
-    /// What the payload of a replica says.
+impl ReadResponse {
+    /// Decodes a response payload.
     ///
     /// # Errors
-    /// It breaks the layout.
-    pub fn decode(payload: &Bytes) -> Result<ReadAnswer, CodecError> {
+    ///
+    /// Fails if the payload is malformed.
+    pub fn decode(payload: &Bytes) -> Result<ReadResponse, CodecError> {
         let mut reader = Reader::new(payload);
         match reader.u8()? {
-            PAGE => Ok(ReadAnswer::Page(payload.slice(reader.position()..))),
+            PAGE => Ok(ReadResponse::Page(payload.slice(reader.position()..))),
             DIGEST => {
                 let digest = reader.u128_be()?;
                 match reader.is_empty() {
-                    true => Ok(ReadAnswer::Digest(digest)),
-                    false => Err(reader.error("the end of a digest")),
+                    true => Ok(ReadResponse::Digest(digest)),
+                    false => Err(reader.error("end of digest")),
                 }
             }
-            _ => Err(CodecError { offset: 0, what: "an answer to a read" }),
+            _ => Err(CodecError { offset: 0, expected: "read response" }),
         }
     }
 }
 
-/// Appends the answer that is a page.
+/// Appends a data response.
 pub fn put_page(out: &mut impl Put, page: &[u8]) {
     out.put_u8(PAGE);
     out.put_bytes(page);
 }
 
-/// Appends the answer that is a digest.
+/// Appends a digest response.
 pub fn put_digest(out: &mut impl Put, digest: u128) {
     out.put_u8(DIGEST);
     out.put_u128_be(digest);
@@ -154,36 +160,36 @@ mod tests {
     use helenus_storage::{Partitions, ReadCommand};
 
     #[test]
-    fn requests_come_back_with_their_pages_bounded() {
+    fn request_round_trips_with_clamped_page_size() {
         let all = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
         let mut command = ReplicaCommand::new(ReadCommand::new(TableId(3), all, 5));
-        for (bytes_max, within) in [(usize::MAX, PAGE_BYTES_MAX), (77, 77)] {
+        for (bytes_max, clamped) in [(usize::MAX, PAGE_BYTES_MAX), (77, 77)] {
             command.bytes_max = bytes_max;
-            let goes_on = ReadRequest::encode(9, false, Asked::Page, &command);
-            assert!(!ReadRequest::decode(&goes_on).unwrap().is_new);
-            let payload = ReadRequest::encode(9, true, Asked::Digest, &command);
+            let continuation = ReadRequest::encode(9, false, ReadKind::Page, &command);
+            assert!(!ReadRequest::decode(&continuation).unwrap().is_initial);
+            let payload = ReadRequest::encode(9, true, ReadKind::Digest, &command);
             let request = ReadRequest::decode(&payload).unwrap();
-            assert_eq!((request.metadata_version, request.asked), (9, Asked::Digest));
-            assert!(request.is_new);
-            let expected = ReplicaCommand { bytes_max: within, ..command.clone() };
+            assert_eq!((request.placement_epoch, request.kind), (9, ReadKind::Digest));
+            assert!(request.is_initial);
+            let expected = ReplicaCommand { bytes_max: clamped, ..command.clone() };
             assert_eq!(format!("{:?}", request.command), format!("{expected:?}"));
             assert!((0..payload.len()).all(|end| ReadRequest::decode(&payload[..end]).is_err()));
-            let mut other = payload.to_vec();
-            other[0] = 2;
-            assert_eq!(ReadRequest::decode(&other).unwrap_err().kind(), ErrorKind::Newer);
-            (other[0], other[9]) = (1, 3);
-            assert_eq!(ReadRequest::decode(&other).unwrap_err().kind(), ErrorKind::Corrupt);
+            let mut corrupted = payload.to_vec();
+            corrupted[0] = 2;
+            assert_eq!(ReadRequest::decode(&corrupted).unwrap_err().kind(), ErrorKind::Newer);
+            (corrupted[0], corrupted[9]) = (1, 3);
+            assert_eq!(ReadRequest::decode(&corrupted).unwrap_err().kind(), ErrorKind::Corrupt);
         }
     }
 
     #[test]
-    fn answers_come_back() {
+    fn response_round_trips() {
         let (mut page, mut digest) = (Vec::new(), Vec::new());
         put_page(&mut page, b"page");
         put_digest(&mut digest, 1 << 100);
-        let decode = |bytes: &[u8]| ReadAnswer::decode(&Bytes::copy_from_slice(bytes));
-        assert_eq!(decode(&page), Ok(ReadAnswer::Page(Bytes::from_static(b"page"))));
-        assert_eq!(decode(&digest), Ok(ReadAnswer::Digest(1 << 100)));
+        let decode = |bytes: &[u8]| ReadResponse::decode(&Bytes::copy_from_slice(bytes));
+        assert_eq!(decode(&page), Ok(ReadResponse::Page(Bytes::from_static(b"page"))));
+        assert_eq!(decode(&digest), Ok(ReadResponse::Digest(1 << 100)));
         assert!((0..digest.len()).all(|end| decode(&digest[..end]).is_err()));
         digest.push(0);
         assert!(decode(&digest).is_err() && decode(&[3, 1]).is_err());

@@ -1,23 +1,23 @@
-//! What reads over several replicas count.
+//! Metrics for replicated reads.
 
 use std::sync::Arc;
 
 use helenus_telemetry::{Counter, Registry};
 
-/// The metrics of all such reads.
+/// Counters shared by all replicated reads.
 #[derive(Debug)]
 pub struct ReadMetrics {
-    /// Replicas had different answers.
-    pub mismatches: Arc<Counter>,
-    /// Mutations sent to replicas that lacked them.
-    pub repairs: Arc<Counter>,
-    /// Repairs that no replica took.
-    pub repairs_lost: Arc<Counter>,
-    /// Spares asked because a replica was late.
-    pub speculations: Arc<Counter>,
-    /// Spares asked because a replica failed.
+    /// Pages on which replicas disagreed.
+    pub digest_mismatches: Arc<Counter>,
+    /// Read repair mutations sent to stale replicas.
+    pub read_repairs: Arc<Counter>,
+    /// Read repairs that no replica accepted.
+    pub read_repair_failures: Arc<Counter>,
+    /// Spares contacted because a replica was slow.
+    pub speculative_retries: Arc<Counter>,
+    /// Spares contacted because a replica failed.
     pub retries: Arc<Counter>,
-    /// Reads that too few replicas answered in time.
+    /// Reads that timed out waiting for replicas.
     pub timeouts: Arc<Counter>,
     /// Reads for which too many replicas failed.
     pub failures: Arc<Counter>,
@@ -28,30 +28,30 @@ impl ReadMetrics {
     pub fn new(registry: &Registry) -> Arc<ReadMetrics> {
         let counter = |name, help| registry.counter(name, help, Vec::new());
         Arc::new(ReadMetrics {
-            mismatches: counter(
+            digest_mismatches: counter(
                 "helenus_read_digest_mismatches_total",
-                "Pages of reads over several replicas on which these differed.",
+                "Pages of replicated reads with a digest mismatch.",
             ),
-            repairs: counter(
+            read_repairs: counter(
                 "helenus_read_repairs_total",
-                "Mutations that reads sent to replicas which lacked them.",
+                "Read repair mutations sent to stale replicas.",
             ),
-            repairs_lost: counter(
+            read_repair_failures: counter(
                 "helenus_read_repairs_lost_total",
-                "Mutations for which a read found no replica that took them: it was planned again, or \
-                 failed.",
+                "Read repair mutations that no replica accepted. The read was replanned \
+                 or failed.",
             ),
-            speculations: counter(
+            speculative_retries: counter(
                 "helenus_read_speculations_total",
-                "Further replicas asked because one was late.",
+                "Speculative retries sent because a replica was slow.",
             ),
             retries: counter(
                 "helenus_read_retries_total",
-                "Further replicas asked because one failed.",
+                "Read retries sent because a replica failed.",
             ),
             timeouts: counter(
                 "helenus_read_timeouts_total",
-                "Reads that too few replicas answered in time.",
+                "Reads that timed out waiting for replica responses.",
             ),
             failures: counter(
                 "helenus_read_failures_total",

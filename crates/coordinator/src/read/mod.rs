@@ -1,45 +1,45 @@
-//! Reads over several replicas.
+//! Coordinator side of reads from multiple replicas.
 //!
 //! ```text
-//! ReplicatedRead  parts in order, repairs, the end             replicated.rs
-//!   Replan        what is left, if others own the data now     replan.rs
-//!   PartRead      one part: pages into a Reconciliation         part.rs
-//!     Round       who was asked for a page, who has answered    round.rs
-//!     OwnRead     this node's own page                          own.rs
-//!   Caller        sends requests, knows the time                caller.rs
-//!     Arrivals    answers come in here                          arrivals.rs
-//!   Width         how many parts are asked for at once          width.rs
-//! Latencies       whom to ask first, when to ask another        latency.rs
+//! ReplicatedRead       runs parts in order, awaits read repair   replicated.rs
+//!   Replanner          replans the rest after a ring change      replan.rs
+//!   ReadExecutor       reconciles the pages of one part          executor.rs
+//!     Round            requests and responses for one page       round.rs
+//!     LocalRead        reads the local replica's page            local.rs
+//!   ReadContext        sends requests, tracks the deadline       context.rs
+//!     ResponseQueue    collects responses                        response_queue.rs
+//!   ConcurrencyFactor  number of parts read concurrently         concurrency.rs
+//! Latencies            replica ordering and speculative retry    latency.rs
 //! ```
 //!
-//! A part is read from as many replicas as the level needs. One of them is asked for a page and
-//! the others for its digest. While digests agree, one page stands for all. When they do not, the
-//! replicas are asked for that page again, this time with all columns: the pages are merged, and
-//! each replica is sent what it lacks before the read ends, so that no later read at a quorum sees
-//! less (blocking read repair). From then on this part goes on in pages.
+//! A read is split into *parts*: keys or token ranges that share replicas. Each part is read from
+//! as many replicas as the consistency level requires. One returns a page of data and the others a
+//! digest. On a digest mismatch, the page is requested again from all of them with all columns and
+//! reconciled. Stale replicas are updated before the read completes, which keeps quorum reads
+//! monotonic (blocking read repair). The rest of that part uses full pages.
 //!
-//! Who is about to receive the partition may have copied it already, and is sent the same. Nobody waits for
-//! that: a hint brings what is lost of a write that had begun, as it does elsewhere.
+//! Pending replicas may already have streamed the partition, so they receive read repairs too. The
+//! read does not wait for them: as with any write, a hint covers a loss.
 //!
-//! While a part waits, the first pages of those behind it are asked for, as many as the rows so far
-//! say will be needed. They are told, merged and repaired in their turn.
+//! While a part waits, the first pages of later parts are prefetched, as many as the rows seen so
+//! far suggest. They are reconciled, repaired and emitted in order.
 //!
-//! A replica that fails or is late is replaced by a spare one wherever the read is. What the read
-//! has told by then is on the others, and what the one that is gone lacked is sent to its
-//! successor; so every row that is told is on as many replicas as the level needs.
+//! A spare can replace a failed or slow replica at any point. Rows already emitted are on the other
+//! replicas, and repairs for the replaced replica go to its substitute, so every emitted row is on
+//! as many replicas as the consistency level requires.
 
-mod arrivals;
-mod caller;
+mod concurrency;
+mod context;
 mod error;
+mod executor;
 mod latency;
+mod local;
 mod message;
 mod metrics;
-mod own;
-mod part;
 mod replan;
 mod replicated;
+mod response_queue;
 mod round;
-mod width;
 
 use std::sync::Arc;
 
@@ -47,120 +47,121 @@ use cql_lite::wire::Consistency;
 use helenus_platform::clock::Clock;
 use helenus_platform::runtime::Runtime;
 use helenus_storage::model::{KeyspaceId, Token};
-use helenus_storage::replica::Place;
-use helenus_storage::{Begun, Engine, ReadCommand};
+use helenus_storage::replica::PagingPosition;
+use helenus_storage::{Engine, ReadCommand, ReadTracker};
 
 use crate::workers::Workers;
 use helenus_internode::{Internode, Target};
 
-pub use arrivals::Arrived;
 pub use error::ReadError;
 pub use latency::{Latencies, Speculation};
 pub use message::{
-    Asked, PAGE_BYTES_MAX, READ_MESSAGE_VERSION, ReadAnswer, ReadRequest, put_digest, put_page,
+    PAGE_BYTES_MAX, READ_MESSAGE_VERSION, ReadKind, ReadRequest, ReadResponse, put_digest, put_page,
 };
 pub use metrics::ReadMetrics;
 pub use replicated::{ReadStep, ReplicatedRead};
+pub use response_queue::ReadReady;
 
-/// What reads need of the node.
+/// Node services used by replicated reads.
 #[derive(Clone)]
-pub struct ReadWorld {
-    /// This node's own data.
+pub struct ReadServices {
+    /// Local storage engine.
     pub engine: Engine,
-    /// Reaches the other nodes.
+    /// Internode messaging.
     pub internode: Arc<Internode>,
-    /// Deadlines are on its monotonic time.
+    /// Clock. Deadlines use its monotonic time.
     pub clock: Arc<dyn Clock>,
-    /// Wakes a read that waits too long for a replica.
+    /// Timers for speculative retries and deadlines.
     pub runtime: Arc<dyn Runtime>,
-    /// Read what is not in memory.
+    /// Thread pools for local reads that need disk I/O.
     pub workers: Arc<Workers>,
-    /// How fast the nodes are, this one included.
+    /// Read latencies of all nodes, including this one.
     pub latencies: Arc<Latencies>,
-    /// What all reads count.
+    /// Metrics shared by all reads.
     pub metrics: Arc<ReadMetrics>,
 }
 
-impl std::fmt::Debug for ReadWorld {
+impl std::fmt::Debug for ReadServices {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str("ReadWorld")
+        formatter.write_str("ReadServices")
     }
 }
 
-/// A replica that may be asked.
+/// A replica that a read may contact.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Contact {
-    /// Which.
+    /// The replica's host id.
     pub host_id: [u8; 16],
-    /// Where it is.
+    /// Internode endpoint.
     pub target: Target,
-    /// It is this node.
+    /// Whether the replica is this node.
     pub is_self: bool,
 }
 
-/// Who is asked for one part of a read.
+/// The candidate replicas for one part of a read.
 #[derive(Debug, Clone)]
 pub struct Contacts {
-    /// In order of preference. Any `block_for` of them must be enough for the level: the first
-    /// ones are asked, the rest are spares.
+    /// Replicas in order of preference. Any `block_for` of them must satisfy the consistency level.
+    /// The first `block_for` are contacted and the rest are spares.
     pub replicas: Vec<Contact>,
-    /// How many must answer; at least one.
+    /// Number of responses required; at least one.
     pub block_for: usize,
 }
 
-/// One part of a read: some keys, or one range of tokens, and who has it.
+/// One part of a read: a set of keys or a token range, and its replicas.
 #[derive(Debug, Clone)]
-pub struct Part {
-    /// What is read.
+pub struct ReadPart {
+    /// The command restricted to this part.
     pub command: ReadCommand,
-    /// Who has it.
+    /// Replicas to read from.
     pub contacts: Contacts,
 }
 
-/// Says who is asked, once more, when others own partitions than a read was planned by.
+/// Replans a read after the ring has changed.
 pub trait Planner: Send + Sync + std::fmt::Debug {
-    /// The version of the metadata that is known now.
-    fn version(&self) -> u64;
+    /// Returns the current placement epoch.
+    fn epoch(&self) -> u64;
 
-    /// Those that are up and receive the partitions of this token, to have them later.
-    fn receivers(&self, keyspace: KeyspaceId, token: Token) -> Vec<Contact>;
+    /// Returns the live replicas that are streaming the range containing `token`.
+    fn pending_replicas(&self, keyspace: KeyspaceId, token: Token) -> Vec<Contact>;
 
-    /// The parts that read the same as these commands, one after the other, and the version of the
-    /// metadata that they were planned against.
+    /// Splits `commands` into ordered parts and returns them with their placement epoch.
     ///
     /// # Errors
-    /// Too few replicas are up, or the keyspace has gone.
+    ///
+    /// Fails if too few replicas are up or the keyspace was dropped.
     fn plan(
         &self,
         keyspace: KeyspaceId,
-        level: Consistency,
+        consistency: Consistency,
         commands: Vec<ReadCommand>,
-    ) -> helenus_common::error::Result<(Vec<Part>, u64)>;
+    ) -> helenus_common::error::Result<(Vec<ReadPart>, u64)>;
 }
 
-/// What is the same for all parts of a read.
+/// Options shared by all parts of a read.
 #[derive(Debug, Clone)]
 pub struct ReadOptions {
     /// The keyspace of the table.
     pub keyspace: KeyspaceId,
-    /// Where an earlier page of the read ended. Parts before it are passed over.
-    pub from: Option<Place>,
-    /// Live rows that the client wants: replicas' pages have as many.
+    /// Paging position to resume from. Earlier parts are skipped.
+    pub from: Option<PagingPosition>,
+    /// Live rows requested by the client, used as the replica page size.
     pub rows_hint: u64,
-    /// The version of the metadata that the read was planned against.
-    pub metadata_version: u64,
-    /// By then everything must have come; on the clock's monotonic time.
+    /// Metadata epoch at which the read was planned.
+    pub placement_epoch: u64,
+    /// Deadline for all responses, in monotonic time.
     pub deadline: std::time::Duration,
-    /// When spares are asked.
+    /// Speculative retry policy.
     pub speculation: Speculation,
-    /// Who plans again, and for which level. Without, a read by a ring that is gone fails.
+    /// Planner and consistency level for replanning. Without one, a read planned on a stale ring
+    /// fails.
     pub planner: Option<(Arc<dyn Planner>, Consistency)>,
-    /// The caller counts tombstones and time page by page, and is let do so after each
-    /// ([`ReplicatedRead::begin_page`]).
+    /// Whether to yield after each page, so that the caller can reset the tombstone count and
+    /// deadline ([`ReplicatedRead::begin_page`]).
     pub by_page: bool,
-    /// Of a read that this node has begun alone, and counted.
-    pub begun: Begun,
-    /// The first step is part of a turn, after which the caller announces what goes to others
-    /// (`Internode::announce`).
+    /// Statistics already recorded if the read started as a local one.
+    pub accounting: ReadTracker,
+    /// Whether the first step runs inside a connection turn, after which the caller flushes
+    /// outbound requests (`Internode::flush`).
     pub deferred: bool,
 }

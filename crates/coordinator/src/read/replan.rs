@@ -1,67 +1,70 @@
-//! A read that was planned by a ring that is gone: replicas refuse it, and what is left of it is
-//! planned once more, when this node has heard of the new owners too.
+//! Replanning after a ring change.
+//!
+//! Replicas reject a read planned on a stale ring. The remainder is planned again once this node
+//! has observed the new owners.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
 use helenus_storage::ReadCommand;
-use helenus_storage::replica::Place;
+use helenus_storage::replica::PagingPosition;
 
-use super::caller::Caller;
-use super::part::PartRead;
-use super::{Part, Planner, ReadError};
+use super::context::ReadContext;
+use super::executor::ReadExecutor;
+use super::{Planner, ReadError, ReadPart};
 
-/// How often it is looked whether this node has heard of the change.
-pub(super) const PLAN_AGAIN: Duration = Duration::from_millis(10);
+/// Interval for polling whether this node has observed the ring change.
+pub(super) const REPLAN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-type Parts = Box<dyn Iterator<Item = Part> + Send>;
+type Parts = Box<dyn Iterator<Item = ReadPart> + Send>;
 
-/// See the file's head.
-pub(super) struct Replan {
+/// Replans the remainder of a read that replicas rejected as stale.
+pub(super) struct Replanner {
     planner: Option<(Arc<dyn Planner>, Consistency)>,
-    /// The part that was refused, and where it began.
-    refused: Option<(ReadCommand, Option<Place>)>,
+    /// The rejected part and its starting position.
+    rejected: Option<(ReadCommand, Option<PagingPosition>)>,
 }
 
-impl Replan {
-    pub(super) fn new(planner: Option<(Arc<dyn Planner>, Consistency)>) -> Replan {
-        Replan { planner, refused: None }
+impl Replanner {
+    pub(super) fn new(planner: Option<(Arc<dyn Planner>, Consistency)>) -> Replanner {
+        Replanner { planner, rejected: None }
     }
 
-    /// Whether a part that has failed is to be planned anew.
-    pub(super) fn wants(&mut self, part: &PartRead) -> bool {
+    /// Returns whether a failed part should be replanned.
+    pub(super) fn should_replan(&mut self, part: &ReadExecutor) -> bool {
         if self.planner.is_some() {
-            self.refused = part.to_plan_anew();
+            self.rejected = part.replan_request();
         }
         self.is_due()
     }
 
-    /// Whether something was refused.
+    /// Returns whether a rejected part is waiting to be replanned.
     pub(super) fn is_due(&self) -> bool {
-        self.refused.is_some()
+        self.rejected.is_some()
     }
 
-    /// The parts from the refused one on, and where the first one begins; none as long as this node
-    /// has not heard of anything newer than the read was planned by. Those behind the refused one are
-    /// `ahead`, of which nothing has been told, and then `rest`.
-    pub(super) fn parts(
+    /// Replans the rejected part, then `prefetched` (which has emitted nothing), then `rest`.
+    ///
+    /// Returns the new parts and the starting position, or `None` until this node has a newer epoch
+    /// than the original plan.
+    pub(super) fn replan(
         &mut self,
-        caller: &mut Caller,
-        ahead: impl Iterator<Item = ReadCommand>,
+        context: &mut ReadContext,
+        prefetched: impl Iterator<Item = ReadCommand>,
         rest: &mut Parts,
-    ) -> Result<Option<(Parts, Option<Place>)>, ReadError> {
-        let Some((planner, level)) = &self.planner else { return Ok(None) };
-        if planner.version() <= caller.metadata_version {
+    ) -> Result<Option<(Parts, Option<PagingPosition>)>, ReadError> {
+        let Some((planner, consistency)) = &self.planner else { return Ok(None) };
+        if planner.epoch() <= context.placement_epoch {
             return Ok(None);
         }
-        let Some((command, from)) = self.refused.take() else { return Ok(None) };
+        let Some((command, from)) = self.rejected.take() else { return Ok(None) };
         let mut commands = vec![command];
-        commands.extend(ahead.chain(rest.map(|part| part.command)));
-        let planned = planner.plan(caller.keyspace, *level, commands);
-        let (parts, version) = planned.map_err(ReadError::Unplanned)?;
-        caller.metadata_version = version;
-        caller.world.metrics.retries.increment();
+        commands.extend(prefetched.chain(rest.map(|part| part.command)));
+        let planned = planner.plan(context.keyspace, *consistency, commands);
+        let (parts, epoch) = planned.map_err(ReadError::ReplanFailed)?;
+        context.placement_epoch = epoch;
+        context.services.metrics.retries.increment();
         Ok(Some((Box::new(parts.into_iter()), from)))
     }
 }

@@ -1,35 +1,35 @@
-//! A read over several replicas as its caller sees it: steps that never wait.
+//! The public interface of a replicated read: a non-blocking step function.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use helenus_platform::runtime::BoxFuture;
 use helenus_storage::model::{LogPosition, PartitionKey, RowRef};
-use helenus_storage::replica::Place;
+use helenus_storage::replica::PagingPosition;
 use helenus_storage::{Budget, Flow, Partitions, ReadCommand, Sink};
 
-use super::arrivals::{Arrival, Arrived};
-use super::caller::Caller;
-use super::part::{PartRead, PartStep};
-use super::replan::{PLAN_AGAIN, Replan};
-use super::width::Width;
-use super::{PAGE_BYTES_MAX, Part, ReadError, ReadOptions, ReadWorld};
+use super::concurrency::ConcurrencyFactor;
+use super::context::ReadContext;
+use super::executor::{PartStep, ReadExecutor};
+use super::replan::{REPLAN_POLL_INTERVAL, Replanner};
+use super::response_queue::{ReadReady, ReplicaResponse};
+use super::{PAGE_BYTES_MAX, ReadError, ReadOptions, ReadPart, ReadServices};
 
-/// Bytes that the first pages of all parts ahead have together, at most, but for the last row of each.
-const AHEAD_BYTES_MAX: usize = 2 << 20;
+/// Total size limit for the first pages of all prefetched parts, excluding each page's last row.
+const PREFETCH_BYTES_MAX: usize = 2 << 20;
 
-/// How a step of a read ended.
+/// Outcome of one step of a read.
 pub enum ReadStep {
-    /// Everything that the parts name has been told.
+    /// All rows have been emitted.
     Done,
-    /// The sink said `Flow::Stop`.
+    /// The sink returned `Flow::Stop`.
     Stopped,
-    /// The budget is spent: step again when there is time.
+    /// The work budget is exhausted. Step again later.
     Yield,
-    /// This node stepped over more tombstones than the command allows.
+    /// The local replica exceeded the command's tombstone limit.
     TombstoneLimit,
-    /// Await this, hand what it gives to `waited`, then step again. Dropping it loses nothing.
-    Wait(BoxFuture<'static, Arrived>),
+    /// Await this future, pass its output to `waited`, then step again. Cancel safe.
+    Wait(BoxFuture<'static, ReadReady>),
 }
 
 impl std::fmt::Debug for ReadStep {
@@ -44,24 +44,23 @@ impl std::fmt::Debug for ReadStep {
     }
 }
 
-/// A read in progress. Dropping it drops the interest in what still comes.
+/// A read in progress. Dropping it discards outstanding responses.
 pub struct ReplicatedRead {
-    caller: Caller,
-    parts: Box<dyn Iterator<Item = Part> + Send>,
-    /// The part that is read, or has been read last.
-    part: Option<PartRead>,
-    /// Those behind it of which the first pages have been asked for.
-    ahead: VecDeque<PartRead>,
-    width: Width,
-    /// Where the read goes on, until the part has come in which that is.
-    from: Option<Place>,
-    /// All has been told, or the sink has enough.
-    end: Option<End>,
-    is_part_over: bool,
-    /// The partition that was told last.
+    context: ReadContext,
+    parts: Box<dyn Iterator<Item = ReadPart> + Send>,
+    /// The active or most recently finished part.
+    part: Option<ReadExecutor>,
+    /// Later parts whose first pages have been requested.
+    prefetched: VecDeque<ReadExecutor>,
+    concurrency: ConcurrencyFactor,
+    /// Paging position to resume from, until the part containing it is reached.
+    from: Option<PagingPosition>,
+    /// Set once all rows are emitted or the sink stops.
+    end: Option<ReadEnd>,
+    is_part_done: bool,
+    /// The last partition emitted.
     partition: Option<PartitionKey>,
-    /// Plans what is left once more, if others own the data than the parts say.
-    replan: Replan,
+    replanner: Replanner,
 }
 
 impl std::fmt::Debug for ReplicatedRead {
@@ -71,46 +70,46 @@ impl std::fmt::Debug for ReplicatedRead {
 }
 
 #[derive(Clone, Copy)]
-enum End {
+enum ReadEnd {
     Done,
     Stopped,
 }
 
 impl ReplicatedRead {
-    /// A read before its first step. `parts` come in the order in which they are told, each when
-    /// the one before is done.
+    /// Creates a read that emits `parts` sequentially in the given order.
     pub fn new(
-        world: Arc<ReadWorld>,
-        parts: impl IntoIterator<Item = Part, IntoIter: Send + 'static>,
+        services: Arc<ReadServices>,
+        parts: impl IntoIterator<Item = ReadPart, IntoIter: Send + 'static>,
         options: ReadOptions,
     ) -> ReplicatedRead {
         ReplicatedRead {
-            caller: Caller::new(world, &options),
+            context: ReadContext::new(services, &options),
             parts: Box::new(parts.into_iter()),
             part: None,
-            ahead: VecDeque::new(),
-            width: Width::new(options.rows_hint),
+            prefetched: VecDeque::new(),
+            concurrency: ConcurrencyFactor::new(options.rows_hint),
             from: options.from,
             end: None,
-            is_part_over: true,
+            is_part_done: true,
             partition: None,
-            replan: Replan::new(options.planner),
+            replanner: Replanner::new(options.planner),
         }
     }
 
-    /// Goes on without waiting. Like [`helenus_storage::Engine::read`], it tells the sink live
-    /// rows.
+    /// Advances without waiting and emits live rows to `sink`, like
+    /// [`helenus_storage::Engine::read`].
     ///
     /// # Errors
-    /// Too few replicas answer; see [`ReadError`]. The read is over then.
+    ///
+    /// Returns a [`ReadError`], which ends the read, if too few replicas respond.
     pub fn step(
         &mut self,
         sink: &mut dyn Sink,
         budget: &mut Budget,
     ) -> Result<ReadStep, ReadError> {
         let step = self.try_step(sink, budget);
-        self.caller.deferred = false;
-        let metrics = &self.caller.world.metrics;
+        self.context.deferred = false;
+        let metrics = &self.context.services.metrics;
         match &step {
             Err(ReadError::Timeout { .. }) => metrics.timeouts.increment(),
             Err(ReadError::Failure { .. }) => metrics.failures.increment(),
@@ -125,159 +124,166 @@ impl ReplicatedRead {
         budget: &mut Budget,
     ) -> Result<ReadStep, ReadError> {
         loop {
-            self.deliver();
-            if let Some(step) = self.wait_for_repairs()? {
+            self.dispatch_responses();
+            if let Some(step) = self.wait_for_read_repairs()? {
                 return Ok(step);
             }
             if let Some(end) = self.end {
                 return Ok(match end {
-                    End::Done => ReadStep::Done,
-                    End::Stopped => ReadStep::Stopped,
+                    ReadEnd::Done => ReadStep::Done,
+                    ReadEnd::Stopped => ReadStep::Stopped,
                 });
             }
-            if let Some(part) = self.part.as_ref().filter(|_| self.replan.is_due()) {
-                if self.caller.now() >= self.caller.deadline {
-                    return Err(part.timed_out());
+            if let Some(part) = self.part.as_ref().filter(|_| self.replanner.is_due()) {
+                if self.context.now() >= self.context.deadline {
+                    return Err(part.timeout_error());
                 }
-                // What still comes was asked of the wrong ones.
-                self.caller.take_arrived();
-                let ahead = self.ahead.iter().map(PartRead::command);
-                let planned = self.replan.parts(&mut self.caller, ahead, &mut self.parts)?;
+                // Discard responses to the stale plan.
+                self.context.take_responses();
+                let prefetched = self.prefetched.iter().map(ReadExecutor::command);
+                let planned =
+                    self.replanner.replan(&mut self.context, prefetched, &mut self.parts)?;
                 let Some((parts, from)) = planned else {
-                    return Ok(self.wait(Some(self.caller.now() + PLAN_AGAIN)));
+                    return Ok(self.wait(Some(self.context.now() + REPLAN_POLL_INTERVAL)));
                 };
-                self.ahead.clear();
-                (self.parts, self.from, self.is_part_over) = (parts, from, true);
+                self.prefetched.clear();
+                (self.parts, self.from, self.is_part_done) = (parts, from, true);
             }
-            if self.is_part_over && !self.next_part() {
-                self.end = Some(End::Done);
+            if self.is_part_done && !self.next_part() {
+                self.end = Some(ReadEnd::Done);
                 continue;
             }
             let Some(part) = &mut self.part else { continue };
-            if self.caller.now() >= self.caller.deadline {
-                return Err(part.timed_out());
+            if self.context.now() >= self.context.deadline {
+                return Err(part.timeout_error());
             }
-            let (partition, rows) = (&mut self.partition, &mut self.width.rows);
-            let mut watched = Watched { sink, partition, rows };
-            let step = match part.step(&mut self.caller, &mut watched, budget) {
-                Err(_) if self.replan.wants(part) => continue,
+            let (partition, rows) = (&mut self.partition, &mut self.concurrency.rows);
+            let mut tracking = TrackingSink { sink, partition, rows };
+            let step = match part.step(&mut self.context, &mut tracking, budget) {
+                Err(_) if self.replanner.should_replan(part) => continue,
                 step => step?,
             };
             match step {
                 PartStep::Done => {
-                    self.is_part_over = true;
-                    self.width.parts += 1;
+                    self.is_part_done = true;
+                    self.concurrency.parts += 1;
                 }
                 PartStep::Stopped => {
-                    self.is_part_over = true;
-                    self.end = Some(End::Stopped);
-                    self.ahead.clear();
+                    self.is_part_done = true;
+                    self.end = Some(ReadEnd::Stopped);
+                    self.prefetched.clear();
                 }
                 PartStep::Yield => return Ok(ReadStep::Yield),
                 PartStep::TombstoneLimit => return Ok(ReadStep::TombstoneLimit),
-                PartStep::Waits => {
-                    self.begin_ahead()?;
-                    let (ahead, caller) = (&mut self.ahead, &mut self.caller);
-                    if !ahead.iter_mut().all(|part| part.go_ahead(caller, budget)) {
+                PartStep::Pending => {
+                    self.start_prefetch()?;
+                    let (prefetched, context) = (&mut self.prefetched, &mut self.context);
+                    if !prefetched.iter_mut().all(|part| part.advance_prefetch(context, budget)) {
                         return Ok(ReadStep::Yield);
                     }
-                    if self.caller.has_unsent() {
+                    if self.context.has_send_failures() {
                         continue;
                     }
-                    let parts = self.part.iter().chain(&self.ahead);
-                    let look_again_at =
-                        parts.filter_map(|part| part.look_again_at(self.caller.deadline)).min();
-                    return Ok(self.wait(look_again_at));
+                    let parts = self.part.iter().chain(&self.prefetched);
+                    let wakeup =
+                        parts.filter_map(|part| part.next_wakeup(self.context.deadline)).min();
+                    return Ok(self.wait(wakeup));
                 }
             }
         }
     }
 
-    /// At the end, waits until what replicas lacked has been acknowledged.
-    fn wait_for_repairs(&mut self) -> Result<Option<ReadStep>, ReadError> {
-        if let Some(part) = self.part.as_ref().filter(|_| self.caller.is_repair_lost) {
-            return Err(part.repair_lost());
+    /// Waits for outstanding read repairs once the read has ended.
+    fn wait_for_read_repairs(&mut self) -> Result<Option<ReadStep>, ReadError> {
+        if let Some(part) = self.part.as_ref().filter(|_| self.context.has_read_repair_failed) {
+            return Err(part.read_repair_error());
         }
-        Ok((self.end.is_some() && self.caller.has_repairs()).then(|| self.wait(None)))
+        Ok((self.end.is_some() && self.context.has_pending_read_repairs()).then(|| self.wait(None)))
     }
 
-    /// Hands answers to the parts that have asked. What nobody waits for any more is dropped.
-    fn deliver(&mut self) {
-        for (tag, arrival) in self.caller.take_arrived() {
-            let mut parts = self.part.iter_mut().chain(&mut self.ahead);
-            match (parts.find(|part| part.has_asked(tag)), arrival) {
-                (Some(part), Arrival::Answer(response)) => {
-                    part.arrived(tag, response, &mut self.caller);
+    /// Routes responses to their parts and drops those that are no longer needed.
+    fn dispatch_responses(&mut self) {
+        for (tag, reply) in self.context.take_responses() {
+            let mut parts = self.part.iter_mut().chain(&mut self.prefetched);
+            match (parts.find(|part| part.owns_request(tag)), reply) {
+                (Some(part), ReplicaResponse::Remote(response)) => {
+                    part.on_response(tag, response, &mut self.context);
                 }
-                (Some(part), Arrival::Own(back)) => part.own_back(tag, back, &mut self.caller),
-                (None, Arrival::Own(Ok(own))) => own.came_too_late(&self.caller.world),
+                (Some(part), ReplicaResponse::Local(result)) => {
+                    part.on_local_result(tag, result, &mut self.context)
+                }
+                (None, ReplicaResponse::Local(Ok(local))) => {
+                    local.record_abandoned(&self.context.services)
+                }
                 (None, _) => {}
             }
         }
     }
 
-    /// Goes on to the next part that has something to tell.
+    /// Activates the next part. Returns `false` if there is none.
     fn next_part(&mut self) -> bool {
-        let next = self.ahead.pop_front().or_else(|| self.new_part(PAGE_BYTES_MAX));
+        let next = self.prefetched.pop_front().or_else(|| self.new_part(PAGE_BYTES_MAX));
         let Some(mut part) = next else { return false };
-        part.come_up(&mut self.caller);
+        part.activate(&mut self.context);
         self.part = Some(part);
-        self.is_part_over = false;
+        self.is_part_done = false;
         true
     }
 
-    fn new_part(&mut self, bytes_max: usize) -> Option<PartRead> {
+    fn new_part(&mut self, bytes_max: usize) -> Option<ReadExecutor> {
         let from = &self.from;
-        let is_wanted = |part: &Part| from.as_ref().is_none_or(|from| is_in(from, &part.command));
-        let part = self.parts.find(is_wanted)?;
-        Some(PartRead::new(part, self.from.take(), bytes_max, &self.caller))
+        let is_resume_part = |part: &ReadPart| {
+            from.as_ref().is_none_or(|from| contains_position(from, &part.command))
+        };
+        let part = self.parts.find(is_resume_part)?;
+        Some(ReadExecutor::new(part, self.from.take(), bytes_max, &self.context))
     }
 
-    /// Asks for the first pages of as many parts as will be needed.
-    fn begin_ahead(&mut self) -> Result<(), ReadError> {
-        let wanted = self.width.parts_ahead();
-        while self.ahead.len() < wanted {
-            let bytes_max = (AHEAD_BYTES_MAX / wanted).min(PAGE_BYTES_MAX);
+    /// Prefetches as many parts as the concurrency factor suggests.
+    fn start_prefetch(&mut self) -> Result<(), ReadError> {
+        let prefetch_count = self.concurrency.prefetch_count();
+        while self.prefetched.len() < prefetch_count {
+            let bytes_max = (PREFETCH_BYTES_MAX / prefetch_count).min(PAGE_BYTES_MAX);
             let Some(mut part) = self.new_part(bytes_max) else { return Ok(()) };
-            part.begin(&mut self.caller)?;
-            self.ahead.push_back(part);
+            part.start_prefetch(&mut self.context)?;
+            self.prefetched.push_back(part);
         }
         Ok(())
     }
 
     fn wait(&self, until: Option<std::time::Duration>) -> ReadStep {
-        let caller = &self.caller;
-        let left = until.map(|until| until.saturating_sub(caller.now()));
-        let timer = left.map(|left| caller.world.runtime.sleep(left));
-        ReadStep::Wait(caller.arrivals.wait(timer))
+        let context = &self.context;
+        let remaining = until.map(|until| until.saturating_sub(context.now()));
+        let timer = remaining.map(|remaining| context.services.runtime.sleep(remaining));
+        ReadStep::Wait(context.responses.wait(timer))
     }
 
-    /// Takes what a wait has given.
-    pub fn waited(&mut self, _arrived: Arrived) {}
+    /// Accepts the output of a [`ReadStep::Wait`] future.
+    pub fn waited(&mut self, _ready: ReadReady) {}
 
-    /// The answer must be held until this node's log has come here.
-    pub fn newest(&self) -> LogPosition {
-        self.caller.newest
+    /// Returns the commit log position that the client response must wait for.
+    pub fn hold_until(&self) -> LogPosition {
+        self.context.hold_until
     }
 
-    /// Tombstones that this node stepped over.
+    /// Returns the number of tombstones scanned locally.
     pub fn tombstones(&self) -> u64 {
-        self.caller.tombstones
+        self.context.tombstones
     }
 
-    /// Counts tombstones and time from here on, as if a new page began.
+    /// Resets the tombstone count and the deadline for a new page.
     pub fn begin_page(&mut self) {
-        self.caller.begin_page();
+        self.context.begin_page();
     }
 
-    /// The partition that was told last.
+    /// Returns the last partition emitted.
     pub fn partition(&self) -> Option<&PartitionKey> {
         self.partition.as_ref()
     }
 }
 
-/// Whether the read of this command is where an earlier page ended.
-fn is_in(from: &Place, command: &ReadCommand) -> bool {
+/// Returns whether `command` covers the paging position `from`.
+fn contains_position(from: &PagingPosition, command: &ReadCommand) -> bool {
     match &command.partitions {
         Partitions::One(key) => *key == from.key,
         Partitions::Many(keys) => keys.contains(&from.key),
@@ -287,14 +293,14 @@ fn is_in(from: &Place, command: &ReadCommand) -> bool {
     }
 }
 
-/// Notes which partition is told, and counts rows.
-struct Watched<'a> {
+/// A sink adapter that records the current partition and counts rows.
+struct TrackingSink<'a> {
     sink: &'a mut dyn Sink,
     partition: &'a mut Option<PartitionKey>,
     rows: &'a mut u64,
 }
 
-impl Sink for Watched<'_> {
+impl Sink for TrackingSink<'_> {
     fn partition(&mut self, key: &PartitionKey, static_row: Option<RowRef<'_>>) -> Flow {
         *self.partition = Some(key.clone());
         self.sink.partition(key, static_row)

@@ -1,32 +1,32 @@
-//! One round of a part: the pages that are wanted, who was asked for them, and who has answered.
-//! It decides; `part.rs` acts.
+//! Bookkeeping for one round of page requests. It evaluates the responses, and `executor.rs` acts
+//! on the result.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use helenus_storage::model::Slice;
-use helenus_storage::replica::{Wanted, digest};
+use helenus_storage::replica::{PageRequest, digest};
 
-use super::ReadAnswer;
+use super::ReadResponse;
 use crate::failure;
 use helenus_internode::{Failure, RequestError};
 
-/// What an asked replica has answered.
+/// State of one replica request.
 #[derive(Debug)]
-pub(super) enum Got {
-    Nothing,
+pub(super) enum RequestState {
+    Pending,
     Page(Slice),
     Digest(u128),
-    /// It failed, or will not answer in time.
-    Failure,
+    /// The replica failed or timed out.
+    Failed,
 }
 
-impl Got {
-    /// What another node's answer says.
-    pub(super) fn read(answer: &Bytes) -> Result<Got, RequestError> {
-        match ReadAnswer::decode(answer) {
-            Ok(ReadAnswer::Page(page)) => Ok(Got::Page(Slice::copy(&page))),
-            Ok(ReadAnswer::Digest(digest)) => Ok(Got::Digest(digest)),
+impl RequestState {
+    /// Decodes a remote replica's response.
+    pub(super) fn from_response(payload: &Bytes) -> Result<RequestState, RequestError> {
+        match ReadResponse::decode(payload) {
+            Ok(ReadResponse::Page(page)) => Ok(RequestState::Page(Slice::copy(&page))),
+            Ok(ReadResponse::Digest(digest)) => Ok(RequestState::Digest(digest)),
             Err(error) => {
                 Err(RequestError::Failed(Failure::new(failure::MALFORMED, error.to_string())))
             }
@@ -36,136 +36,157 @@ impl Got {
 
 /// One request of a round.
 #[derive(Debug)]
-pub(super) struct Ask {
+pub(super) struct ReplicaPageRequest {
     pub(super) tag: u32,
-    /// Which of the part's contacts.
+    /// Index into the part's contacts.
     pub(super) contact: usize,
-    /// For which input of the merge; with one page for all, for whom it stands in.
+    /// The merge input that this request serves. In a digest round, the input that it substitutes
+    /// for.
     pub(super) input: usize,
     pub(super) sent_at: Duration,
-    /// When a spare is asked as well; none once that is done, or if it never is.
-    pub(super) late_at: Option<Duration>,
-    pub(super) got: Got,
+    /// Time of the speculative retry. `None` if it was already sent or is disabled.
+    pub(super) speculate_at: Option<Duration>,
+    pub(super) state: RequestState,
 }
 
-/// See the file's head.
+/// The requests for one page from each merge input.
 #[derive(Debug)]
 pub(super) struct Round {
-    /// All inputs want the same page: one is asked for it and the others for its digest.
-    pub(super) is_shared: bool,
-    pub(super) wants: Vec<Wanted>,
-    pub(super) asks: Vec<Ask>,
+    /// Whether all inputs need the same page, so that one returns data and the others digests.
+    pub(super) uses_digests: bool,
+    pub(super) needed_pages: Vec<PageRequest>,
+    pub(super) requests: Vec<ReplicaPageRequest>,
 }
 
-/// How a round stands.
+/// Status of a round.
 #[derive(Debug)]
-pub(super) enum Standing {
-    /// Answers are missing that may still come.
-    Open,
-    /// Enough replicas have the same: the contacts that take part from here on, and the page.
-    Agreed(Vec<usize>, Slice),
-    /// These replicas differ.
-    Differ(Vec<usize>),
-    /// Every page is there: for each want, the contact that it is from and the page.
+pub(super) enum RoundStatus {
+    /// Required responses are still outstanding.
+    Waiting,
+    /// Enough replicas agree. Holds those contacts and the page.
+    Matched(Vec<usize>, Slice),
+    /// These replicas disagree.
+    Mismatch(Vec<usize>),
+    /// All pages arrived. Holds the contact and page for each needed page.
     Pages(Vec<(usize, Slice)>),
-    /// Too few can answer any more; so many have.
-    Hopeless(usize),
+    /// The consistency level can no longer be met. Holds the number of responses received.
+    Failed(usize),
 }
 
 impl Round {
-    pub(super) fn new(wants: Vec<Wanted>, is_shared: bool) -> Round {
-        Round { is_shared, wants, asks: Vec::new() }
+    pub(super) fn new(needed_pages: Vec<PageRequest>, uses_digests: bool) -> Round {
+        Round { uses_digests, needed_pages, requests: Vec::new() }
     }
 
-    /// How it stands, if so many must answer.
-    pub(super) fn standing(&self, block_for: usize) -> Standing {
-        match self.is_shared {
-            true => self.shared_standing(block_for),
-            false => self.pages_standing(block_for),
+    /// Evaluates the round, given that `block_for` responses are required.
+    pub(super) fn status(&self, block_for: usize) -> RoundStatus {
+        match self.uses_digests {
+            true => self.digest_status(block_for),
+            false => self.pages_status(block_for),
         }
     }
 
-    fn shared_standing(&self, block_for: usize) -> Standing {
-        let is_there = |ask: &&Ask| matches!(ask.got, Got::Page(_) | Got::Digest(_));
-        let there = self.asks.iter().filter(is_there).count();
-        let open = self.asks.iter().filter(|ask| matches!(ask.got, Got::Nothing)).count();
-        if there < block_for {
-            return if there + open < block_for {
-                Standing::Hopeless(there)
+    fn digest_status(&self, block_for: usize) -> RoundStatus {
+        let has_responded = |request: &&ReplicaPageRequest| {
+            matches!(request.state, RequestState::Page(_) | RequestState::Digest(_))
+        };
+        let received = self.requests.iter().filter(has_responded).count();
+        let pending = self
+            .requests
+            .iter()
+            .filter(|request| matches!(request.state, RequestState::Pending))
+            .count();
+        if received < block_for {
+            return if received + pending < block_for {
+                RoundStatus::Failed(received)
             } else {
-                Standing::Open
+                RoundStatus::Waiting
             };
         }
-        // At most `block_for - 1` digests are asked for, so one of so many answers is a page.
-        let page = self.asks.iter().find_map(|ask| match &ask.got {
-            Got::Page(page) => Some((ask.contact, page)),
+        // At most `block_for - 1` digests are requested, so one of these responses is a page.
+        let page = self.requests.iter().find_map(|request| match &request.state {
+            RequestState::Page(page) => Some((request.contact, page)),
             _ => None,
         });
-        let Some((owner, page)) = page else { return Standing::Hopeless(there) };
-        let others = self.asks.iter().filter(is_there).filter(|ask| ask.contact != owner);
-        let others: Vec<&Ask> = others.take(block_for - 1).collect();
+        let Some((data_replica, page)) = page else { return RoundStatus::Failed(received) };
+        let others = self
+            .requests
+            .iter()
+            .filter(has_responded)
+            .filter(|request| request.contact != data_replica);
+        let others: Vec<&ReplicaPageRequest> = others.take(block_for - 1).collect();
         let expected = digest(page);
-        let is_same = |ask: &&Ask| match &ask.got {
-            Got::Page(other) => other == page,
-            Got::Digest(other) => *other == expected,
-            Got::Nothing | Got::Failure => false,
+        let is_same = |request: &&ReplicaPageRequest| match &request.state {
+            RequestState::Page(other) => other == page,
+            RequestState::Digest(other) => *other == expected,
+            RequestState::Pending | RequestState::Failed => false,
         };
         let are_same = others.iter().all(is_same);
-        let contacts = std::iter::once(owner).chain(others.iter().map(|ask| ask.contact)).collect();
+        let contacts = std::iter::once(data_replica)
+            .chain(others.iter().map(|request| request.contact))
+            .collect();
         match are_same {
-            true => Standing::Agreed(contacts, page.clone()),
-            false => Standing::Differ(contacts),
+            true => RoundStatus::Matched(contacts, page.clone()),
+            false => RoundStatus::Mismatch(contacts),
         }
     }
 
-    fn pages_standing(&self, block_for: usize) -> Standing {
-        let mut pages = Vec::with_capacity(self.wants.len());
-        let mut is_hopeless = false;
-        for want in &self.wants {
-            let asks = || self.asks.iter().filter(|ask| ask.input == want.replica);
-            let page = asks().find_map(|ask| match &ask.got {
-                Got::Page(page) => Some((ask.contact, page.clone())),
+    fn pages_status(&self, block_for: usize) -> RoundStatus {
+        let mut pages = Vec::with_capacity(self.needed_pages.len());
+        let mut has_failed = false;
+        for needed in &self.needed_pages {
+            let requests =
+                || self.requests.iter().filter(|request| request.input == needed.replica);
+            let page = requests().find_map(|request| match &request.state {
+                RequestState::Page(page) => Some((request.contact, page.clone())),
                 _ => None,
             });
             match page {
                 Some(page) => pages.push(page),
-                None => is_hopeless |= !asks().any(|ask| matches!(ask.got, Got::Nothing)),
+                None => {
+                    has_failed |=
+                        !requests().any(|request| matches!(request.state, RequestState::Pending))
+                }
             }
         }
-        let missing = self.wants.len() - pages.len();
-        match (missing, is_hopeless) {
-            (0, _) => Standing::Pages(pages),
-            (_, true) => Standing::Hopeless(block_for.saturating_sub(missing)),
-            (_, false) => Standing::Open,
+        let missing = self.needed_pages.len() - pages.len();
+        match (missing, has_failed) {
+            (0, _) => RoundStatus::Pages(pages),
+            (_, true) => RoundStatus::Failed(block_for.saturating_sub(missing)),
+            (_, false) => RoundStatus::Waiting,
         }
     }
 
-    /// How many have answered, for an error.
+    /// Returns the response count to report in an error.
     pub(super) fn received(&self, block_for: usize) -> usize {
-        match self.is_shared {
+        match self.uses_digests {
             true => {
-                let is_there = |ask: &&Ask| matches!(ask.got, Got::Page(_) | Got::Digest(_));
-                self.asks.iter().filter(is_there).count()
+                let has_responded = |request: &&ReplicaPageRequest| {
+                    matches!(request.state, RequestState::Page(_) | RequestState::Digest(_))
+                };
+                self.requests.iter().filter(has_responded).count()
             }
             false => {
-                let has_page = |want: &&Wanted| {
-                    let mut asks = self.asks.iter().filter(|ask| ask.input == want.replica);
-                    asks.any(|ask| matches!(ask.got, Got::Page(_)))
+                let has_page = |needed: &&PageRequest| {
+                    let mut requests =
+                        self.requests.iter().filter(|request| request.input == needed.replica);
+                    requests.any(|request| matches!(request.state, RequestState::Page(_)))
                 };
-                let there = self.wants.iter().filter(has_page).count();
-                block_for.saturating_sub(self.wants.len() - there)
+                let received = self.needed_pages.iter().filter(has_page).count();
+                block_for.saturating_sub(self.needed_pages.len() - received)
             }
         }
     }
 
-    /// Whether a page has come.
+    /// Returns whether any data response has arrived.
     pub(super) fn has_page(&self) -> bool {
-        self.asks.iter().any(|ask| matches!(ask.got, Got::Page(_)))
+        self.requests.iter().any(|request| matches!(request.state, RequestState::Page(_)))
     }
 
-    /// When the first of those that are waited for is late.
-    pub(super) fn late_at(&self) -> Option<Duration> {
-        let open = self.asks.iter().filter(|ask| matches!(ask.got, Got::Nothing));
-        open.filter_map(|ask| ask.late_at).min()
+    /// Returns the earliest speculative retry time among pending requests.
+    pub(super) fn next_speculation(&self) -> Option<Duration> {
+        let pending =
+            self.requests.iter().filter(|request| matches!(request.state, RequestState::Pending));
+        pending.filter_map(|request| request.speculate_at).min()
     }
 }

@@ -1,4 +1,4 @@
-//! Replicas that are silent, fail or forget, while a read is under way.
+//! Replicas that hang, fail or drop writes during a read.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,152 +8,158 @@ use helenus_platform::random::Random;
 use helenus_storage::model::PartitionBound;
 use helenus_storage::{Partitions, ReadCommand};
 
-use crate::lab::{Lab, Mood};
+use crate::fixture::{Fixture, ReplicaBehavior};
 use crate::ops::WIDE;
-use crate::quorum::{Ask, Cluster, setting};
+use crate::quorum::{ReadSpec, TestCluster, env_or};
 
 const KEYS: u64 = 5;
 
-fn all(cluster: &Cluster) -> ReadCommand {
+fn full_scan(cluster: &TestCluster) -> ReadCommand {
     let all = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
-    ReadCommand::new(WIDE, all, cluster.lab.seconds())
+    ReadCommand::new(WIDE, all, cluster.fixture.seconds())
 }
 
-/// Nodes of which each lacks something, but every write is on two of three.
-async fn filled(lab: &Arc<Lab>, seed: u64) -> Cluster {
-    let mut cluster = Cluster::new(lab, seed, 3).await;
+/// Returns three nodes that each miss some writes, with every write on at least two.
+async fn divergent_cluster(fixture: &Arc<Fixture>, seed: u64) -> TestCluster {
+    let mut cluster = TestCluster::new(fixture, seed, 3).await;
     for _ in 0..60 {
-        let lacks = cluster.random.below(4);
-        cluster.write(KEYS, 7 & !(1 << lacks)).await;
+        let skipped = cluster.random.below(4);
+        cluster.write(KEYS, 7 & !(1 << skipped)).await;
     }
     cluster
 }
 
-/// One node is in a bad mood at a time, and not for long; a read at a quorum notices nothing.
+/// Quorum reads are unaffected while one replica at a time misbehaves.
 #[test]
-fn any_single_replica_may_fail_at_any_time() {
-    let (mut late, mut failed) = (0, 0);
-    let first = setting("HELENUS_READS_SEED", 0);
-    for seed in first..first + setting("HELENUS_READS_RUNS", 20) {
-        let lab = Lab::new(seed);
-        let shared = lab.clone();
-        let (speculations, retries) = lab.run(async move {
-            let mut cluster = filled(&shared, seed).await;
+fn quorum_read_tolerates_one_faulty_replica() {
+    let (mut total_speculations, mut total_retries) = (0, 0);
+    let first = env_or("HELENUS_READS_SEED", 0);
+    for seed in first..first + env_or("HELENUS_READS_RUNS", 20) {
+        let fixture = Fixture::new(seed);
+        let shared = fixture.clone();
+        let (speculations, retries) = fixture.run(async move {
+            let mut cluster = divergent_cluster(&shared, seed).await;
             for _ in 0..40 {
-                if cluster.random.chance(0.5) {
-                    let lacks = cluster.random.below(4);
-                    cluster.write(KEYS, 7 & !(1 << lacks)).await;
+                if cluster.random.next_bool(0.5) {
+                    let skipped = cluster.random.below(4);
+                    cluster.write(KEYS, 7 & !(1 << skipped)).await;
                 }
-                if cluster.random.chance(0.1) {
-                    cluster.shuffle_files();
+                if cluster.random.next_bool(0.1) {
+                    cluster.flush_or_compact();
                 }
                 let op = cluster.read_op(KEYS);
                 let (command, expected) = (cluster.command(&op), cluster.expected(&op));
-                let order = cluster.order();
-                let ask = cluster.random_ask(&order, 2);
-                let ask = Ask { timeout: Duration::from_secs(60), ..ask };
-                // Its own answer does not come over the network.
-                let others = order.iter().filter(|node| **node != ask.coordinator);
+                let order = cluster.random_order();
+                let spec = cluster.random_spec(&order, 2);
+                let spec = ReadSpec { timeout: Duration::from_secs(60), ..spec };
+                // The coordinator's local read does not use the network.
+                let others = order.iter().filter(|node| **node != spec.coordinator);
                 let others: Vec<usize> = others.copied().collect();
-                let bad = others[cluster.random.below(2) as usize];
-                let change = || {
-                    let mood = match cluster.random.below(4) {
-                        0 => Mood::Silent,
-                        1 => Mood::Failing,
-                        _ => Mood::Well,
+                let faulty = others[cluster.random.below(2) as usize];
+                let change_behavior = || {
+                    let behavior = match cluster.random.below(4) {
+                        0 => ReplicaBehavior::HangReads,
+                        1 => ReplicaBehavior::FailReads,
+                        _ => ReplicaBehavior::Healthy,
                     };
-                    cluster.nodes[bad].serving.set_mood(mood);
+                    cluster.nodes[faulty].handler.set_behavior(behavior);
                 };
-                let found = cluster.read(&command, &ask, change).await;
-                let found = found.unwrap_or_else(|error| panic!("seed {seed}: {error:?} {ask:?}"));
-                assert_eq!(found, expected, "seed {seed}: {ask:?} {command:#?}");
-                cluster.nodes[bad].serving.set_mood(Mood::Well);
+                let actual = cluster.read(&command, &spec, change_behavior).await;
+                let actual =
+                    actual.unwrap_or_else(|error| panic!("seed {seed}: {error:?} {spec:?}"));
+                assert_eq!(actual, expected, "seed {seed}: {spec:?} {command:#?}");
+                cluster.nodes[faulty].handler.set_behavior(ReplicaBehavior::Healthy);
             }
-            let sum = |of: fn(&crate::lab::Node) -> u64| cluster.nodes.iter().map(of).sum::<u64>();
+            let sum = |metric: fn(&crate::fixture::TestNode) -> u64| {
+                cluster.nodes.iter().map(metric).sum::<u64>()
+            };
             (
-                sum(|node| node.world.metrics.speculations.get()),
-                sum(|node| node.world.metrics.retries.get()),
+                sum(|node| node.services.metrics.speculative_retries.get()),
+                sum(|node| node.services.metrics.retries.get()),
             )
         });
-        late += speculations;
-        failed += retries;
+        total_speculations += speculations;
+        total_retries += retries;
     }
-    assert!(late > 50 && failed > 50, "{late} spares for late ones, {failed} for failed ones");
+    assert!(
+        total_speculations > 50 && total_retries > 50,
+        "{total_speculations} speculative retries, {total_retries} retries after failures"
+    );
 }
 
 #[test]
-fn a_silent_replica_costs_one_delay_and_then_nothing() {
-    let lab = Lab::new(7);
-    let shared = lab.clone();
-    lab.run(async move {
-        let lab = shared;
-        let cluster = filled(&lab, 7).await;
-        let command = all(&cluster);
-        // Everybody has everything, and connections are open.
-        cluster.read(&command, &Ask::new(0, &[0, 1, 2], 3), || {}).await.unwrap();
-        let ask = Ask::new(0, &[1, 2, 0], 2);
-        let began = lab.now();
-        let expected = cluster.read(&command, &ask, || {}).await.unwrap();
-        let well = lab.now() - began;
+fn hung_replica_costs_one_speculation_delay() {
+    let fixture = Fixture::new(7);
+    let shared = fixture.clone();
+    fixture.run(async move {
+        let fixture = shared;
+        let cluster = divergent_cluster(&fixture, 7).await;
+        let command = full_scan(&cluster);
+        // Repair all replicas and open the connections.
+        cluster.read(&command, &ReadSpec::new(0, &[0, 1, 2], 3), || {}).await.unwrap();
+        let spec = ReadSpec::new(0, &[1, 2, 0], 2);
+        let started = fixture.now();
+        let expected = cluster.read(&command, &spec, || {}).await.unwrap();
+        let healthy = fixture.now() - started;
 
-        cluster.nodes[1].serving.set_mood(Mood::Silent);
-        let began = lab.now();
-        let found = cluster.read(&command, &ask, || {}).await.unwrap();
-        let silent = lab.now() - began;
-        assert_eq!(found, expected);
+        cluster.nodes[1].handler.set_behavior(ReplicaBehavior::HangReads);
+        let started = fixture.now();
+        let actual = cluster.read(&command, &spec, || {}).await.unwrap();
+        let silent = fixture.now() - started;
+        assert_eq!(actual, expected);
         let delay = Duration::from_millis(20);
-        assert!(silent >= delay && silent < well + delay * 2, "{silent:?}, {well:?} before");
+        assert!(silent >= delay && silent < healthy + delay * 2, "{silent:?}, {healthy:?} before");
 
-        // By what is known by now, the silent one is the spare.
-        let standing = |node| {
-            let host_id = crate::lab::contact(node, 0).host_id;
-            cluster.nodes[0].world.latencies.standing(&host_id, lab.now())
+        // The hung replica now ranks last.
+        let rank = |node| {
+            let host_id = crate::fixture::contact(node, 0).host_id;
+            cluster.nodes[0].services.latencies.rank(&host_id, fixture.now())
         };
-        assert!(standing(2) < standing(1));
+        assert!(rank(2) < rank(1));
 
-        let patient = Ask { speculation: Speculation::Never, ..ask };
-        let late = cluster.read(&command, &patient, || {}).await;
-        assert!(matches!(late, Err(ReadError::Timeout { received: 1, block_for: 2, .. })));
+        let no_speculation = ReadSpec { speculation: Speculation::Never, ..spec };
+        let result = cluster.read(&command, &no_speculation, || {}).await;
+        assert!(matches!(result, Err(ReadError::Timeout { received: 1, block_for: 2, .. })));
     });
 }
 
 #[test]
-fn errors_have_the_numbers_of_what_happened() {
-    let lab = Lab::new(8);
-    let shared = lab.clone();
-    lab.run(async move {
-        let lab = shared;
-        let cluster = filled(&lab, 8).await;
-        let command = all(&cluster);
-        let moods = |moods: [Mood; 3]| {
-            for (node, mood) in cluster.nodes.iter().zip(moods) {
-                node.serving.set_mood(mood);
+fn errors_report_response_counts() {
+    let fixture = Fixture::new(8);
+    let shared = fixture.clone();
+    fixture.run(async move {
+        let fixture = shared;
+        let cluster = divergent_cluster(&fixture, 8).await;
+        let command = full_scan(&cluster);
+        let behaviors = |behaviors: [ReplicaBehavior; 3]| {
+            for (node, behavior) in cluster.nodes.iter().zip(behaviors) {
+                node.handler.set_behavior(behavior);
             }
         };
-        use Mood::{Failing, Forgetful, Silent, Well};
-        // Who is asked for the page is asked first; node 0 asks itself for it.
+        use ReplicaBehavior::{DropWrites, FailReads, HangReads, Healthy};
+        // The first contact gets the data request, unless the coordinator (node 0) is a contact.
         for (state, contacts, block_for, expected) in [
-            ([Well, Silent, Silent], &[0, 1, 2][..], 2, "timeout 1/2 data"),
-            ([Well, Silent, Silent], &[0, 1, 2], 3, "timeout 1/3 data"),
-            ([Well, Well, Silent], &[2, 1], 2, "timeout 1/2 no data"),
-            ([Well, Well, Silent], &[1, 2], 2, "timeout 1/2 data"),
-            ([Well, Failing, Failing], &[0, 1, 2], 2, "failure 1/2 data of 2"),
-            ([Well, Failing, Silent], &[1, 2], 2, "failure 0/2 no data of 1"),
-            ([Well, Failing, Silent], &[0, 1, 2], 3, "failure 1/3 data of 1"),
-            ([Well, Failing, Well], &[1], 1, "failure 0/1 no data of 1"),
-            ([Well, Forgetful, Well], &[0, 1], 2, "timeout 1/2 data"),
+            ([Healthy, HangReads, HangReads], &[0, 1, 2][..], 2, "timeout 1/2 data"),
+            ([Healthy, HangReads, HangReads], &[0, 1, 2], 3, "timeout 1/3 data"),
+            ([Healthy, Healthy, HangReads], &[2, 1], 2, "timeout 1/2 no data"),
+            ([Healthy, Healthy, HangReads], &[1, 2], 2, "timeout 1/2 data"),
+            ([Healthy, FailReads, FailReads], &[0, 1, 2], 2, "failure 1/2 data of 2"),
+            ([Healthy, FailReads, HangReads], &[1, 2], 2, "failure 0/2 no data of 1"),
+            ([Healthy, FailReads, HangReads], &[0, 1, 2], 3, "failure 1/3 data of 1"),
+            ([Healthy, FailReads, Healthy], &[1], 1, "failure 0/1 no data of 1"),
+            ([Healthy, DropWrites, Healthy], &[0, 1], 2, "timeout 1/2 data"),
         ] {
-            moods(state);
-            let ask = Ask::new(0, contacts, block_for);
-            let began = lab.now();
-            let data = |is_there| if is_there { "data" } else { "no data" };
-            let seen = match cluster.read(&command, &ask, || {}).await {
+            behaviors(state);
+            let spec = ReadSpec::new(0, contacts, block_for);
+            let started = fixture.now();
+            let data = |is_present| if is_present { "data" } else { "no data" };
+            let seen = match cluster.read(&command, &spec, || {}).await {
                 Err(ReadError::Timeout { received, block_for, data_present }) => {
-                    assert!(lab.now() - began >= ask.timeout, "{state:?}");
+                    assert!(fixture.now() - started >= spec.timeout, "{state:?}");
                     format!("timeout {received}/{block_for} {}", data(data_present))
                 }
                 Err(ReadError::Failure { received, block_for, data_present, failures }) => {
-                    assert!(lab.now() - began < ask.timeout / 4, "{state:?}");
+                    assert!(fixture.now() - started < spec.timeout / 4, "{state:?}");
                     let count = failures.len();
                     format!("failure {received}/{block_for} {} of {count}", data(data_present))
                 }
@@ -164,63 +170,66 @@ fn errors_have_the_numbers_of_what_happened() {
     });
 }
 
-/// What a replica lacks and does not take goes to the one that was not asked: whoever is asked later
-/// tells the same.
+/// A rejected read repair goes to the spare, which keeps later quorum reads monotonic.
 #[test]
-fn a_replica_with_a_full_disk_fails_no_read_and_hides_nothing_that_was_told() {
+fn read_repair_uses_spare_when_replica_disk_is_full() {
     let mut repaired = 0;
     for seed in 0..20 {
-        let lab = Lab::new(seed);
-        let shared = lab.clone();
-        repaired += lab.run(async move {
-            let mut cluster = Cluster::new(&shared, seed, 3).await;
+        let fixture = Fixture::new(seed);
+        let shared = fixture.clone();
+        repaired += fixture.run(async move {
+            let mut cluster = TestCluster::new(&shared, seed, 3).await;
             for _ in 0..60 {
-                // The last node knows nothing that the others do not.
-                let told = [1, 2, 3, 7][cluster.random.below(4) as usize];
-                cluster.write(KEYS, told).await;
+                // Node 2 has no write that the others lack.
+                let node_mask = [1, 2, 3, 7][cluster.random.below(4) as usize];
+                cluster.write(KEYS, node_mask).await;
             }
-            let command = all(&cluster);
-            let expected = cluster.together(&command, &[0, 1, 2]);
-            cluster.nodes[1].serving.set_mood(Mood::Full);
-            // Answers wait for the log.
-            let ask = Ask { timeout: Duration::from_secs(10), ..Ask::new(0, &[0, 1, 2], 2) };
-            let found = cluster.read(&command, &ask, || {}).await.unwrap();
-            assert_eq!(found, expected, "seed {seed}");
+            let command = full_scan(&cluster);
+            let expected = cluster.reconciled(&command, &[0, 1, 2]);
+            cluster.nodes[1].handler.set_behavior(ReplicaBehavior::RejectWrites);
+            // Responses wait for the commit log.
+            let spec =
+                ReadSpec { timeout: Duration::from_secs(10), ..ReadSpec::new(0, &[0, 1, 2], 2) };
+            let actual = cluster.read(&command, &spec, || {}).await.unwrap();
+            assert_eq!(actual, expected, "seed {seed}");
             for pair in [[0, 1], [0, 2], [1, 2]] {
-                assert_eq!(cluster.together(&command, &pair), expected, "seed {seed}: {pair:?}");
+                assert_eq!(cluster.reconciled(&command, &pair), expected, "seed {seed}: {pair:?}");
             }
-            // With nobody else to have it, nothing is told that could be untold.
+            // Without a spare, the read fails rather than return data that a later read could miss.
             cluster.write(KEYS, 1).await;
-            let missing = cluster.together(&command, &[0]) != cluster.together(&command, &[1]);
-            let found = cluster.read(&command, &Ask::new(0, &[0, 1], 2), || {}).await;
-            assert!(!missing || matches!(found, Err(ReadError::Timeout { .. })), "seed {seed}");
-            cluster.nodes[0].world.metrics.repairs.get()
+            let missing = cluster.reconciled(&command, &[0]) != cluster.reconciled(&command, &[1]);
+            let actual = cluster.read(&command, &ReadSpec::new(0, &[0, 1], 2), || {}).await;
+            assert!(!missing || matches!(actual, Err(ReadError::Timeout { .. })), "seed {seed}");
+            cluster.nodes[0].services.metrics.read_repairs.get()
         });
     }
-    assert!(repaired > 20, "the test proves less than it says: {repaired} repairs");
+    assert!(repaired > 20, "too few read repairs to be meaningful: {repaired}");
 }
 
-/// Each of two replicas that refuse has a stand-in of its own: else what was told would be on too few.
+/// Each rejecting replica needs its own spare, or the result would be on too few replicas.
 #[test]
-fn of_five_replicas_two_with_a_full_disk_hide_nothing_that_was_told() {
+fn read_repair_uses_distinct_spares_for_two_full_disks() {
     for seed in 0..10 {
-        let lab = Lab::new(seed);
-        let shared = lab.clone();
-        lab.run(async move {
-            let mut cluster = Cluster::new(&shared, seed, 5).await;
+        let fixture = Fixture::new(seed);
+        let shared = fixture.clone();
+        fixture.run(async move {
+            let mut cluster = TestCluster::new(&shared, seed, 5).await;
             for _ in 0..20 {
                 cluster.write(KEYS, 1).await;
             }
-            let command = all(&cluster);
-            let expected = cluster.together(&command, &[0]);
+            let command = full_scan(&cluster);
+            let expected = cluster.reconciled(&command, &[0]);
             for full in [1, 2] {
-                cluster.nodes[full].serving.set_mood(Mood::Full);
+                cluster.nodes[full].handler.set_behavior(ReplicaBehavior::RejectWrites);
             }
-            let ask = Ask { timeout: Duration::from_secs(10), ..Ask::new(0, &[0, 1, 2, 3, 4], 3) };
-            let found = cluster.read(&command, &ask, || {}).await.unwrap();
-            assert_eq!(found, expected, "seed {seed}");
-            assert_eq!(cluster.together(&command, &[1, 2, 3]), expected, "seed {seed}");
-            assert_eq!(cluster.together(&command, &[1, 2, 4]), expected, "seed {seed}");
+            let spec = ReadSpec {
+                timeout: Duration::from_secs(10),
+                ..ReadSpec::new(0, &[0, 1, 2, 3, 4], 3)
+            };
+            let actual = cluster.read(&command, &spec, || {}).await.unwrap();
+            assert_eq!(actual, expected, "seed {seed}");
+            assert_eq!(cluster.reconciled(&command, &[1, 2, 3]), expected, "seed {seed}");
+            assert_eq!(cluster.reconciled(&command, &[1, 2, 4]), expected, "seed {seed}");
         });
     }
 }

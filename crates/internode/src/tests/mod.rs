@@ -1,12 +1,12 @@
-//! Nodes that talk over a simulated network: real connections, on simulated time, from a seed.
+//! Internode tests over a seeded, simulated network and clock.
 
+mod backpressure;
 mod bad_input;
 mod deadlines;
-mod holding;
-mod loss;
-mod pressure;
+mod held_responses;
+mod messaging;
 mod real;
-mod talking;
+mod reconnect;
 
 use std::future::Future;
 use std::io;
@@ -38,65 +38,76 @@ fn address(node: u8) -> SocketAddr {
     SocketAddr::new(ip(node), PORT)
 }
 
-fn own(node: u8) -> Own {
-    Own { cluster_id: Some(CLUSTER), host_id: [node; 16], address: address(node), feature_level: 1 }
+fn identity(node: u8) -> NodeIdentity {
+    NodeIdentity {
+        cluster_id: Some(CLUSTER),
+        host_id: [node; 16],
+        address: address(node),
+        feature_level: 1,
+    }
 }
 
 fn target(node: u8) -> Target {
     Target { address: address(node), host_id: Some([node; 16]) }
 }
 
-/// What a test's node does with a message.
-type Does = Box<dyn Fn(Incoming, &mut ReplyWriter<'_>) -> Received + Send + Sync>;
+/// A test node's message handling logic.
+type HandlerFn =
+    Box<dyn Fn(IncomingMessage, &mut ResponseWriter<'_>) -> HandlerOutcome + Send + Sync>;
 
-/// Notes what comes, and does what the test wants.
+/// Records incoming messages and delegates to a closure.
 struct TestHandler {
-    does: Does,
-    seen: Mutex<Vec<(Peer, Incoming)>>,
+    handler_fn: HandlerFn,
+    received: Mutex<Vec<(Peer, IncomingMessage)>>,
     watermark: AtomicU64,
-    moved: Signal,
+    watermark_signal: Signal,
     failure: Mutex<Option<Failure>>,
-    asked_to_write: Mutex<Vec<Position>>,
+    write_requests: Mutex<Vec<Position>>,
 }
 
 impl TestHandler {
-    fn new(does: Does) -> Arc<Self> {
+    fn new(handler_fn: HandlerFn) -> Arc<Self> {
         Arc::new(TestHandler {
-            does,
-            seen: Mutex::default(),
+            handler_fn,
+            received: Mutex::default(),
             watermark: AtomicU64::new(0),
-            moved: Signal::new(),
+            watermark_signal: Signal::new(),
             failure: Mutex::default(),
-            asked_to_write: Mutex::default(),
+            write_requests: Mutex::default(),
         })
     }
 
-    /// Answers with what was asked.
+    /// Returns a handler that echoes the payload.
     fn echo() -> Arc<Self> {
         Self::new(Box::new(|message, reply| {
             reply.put_bytes(&message.payload);
-            if message.is_request { Received::NOW } else { Received::Nothing }
+            if message.is_request { HandlerOutcome::RESPONDED } else { HandlerOutcome::NoResponse }
         }))
     }
 
-    fn seen(&self) -> Vec<Incoming> {
-        self.seen.lock().unwrap().iter().map(|(_, message)| message.clone()).collect()
+    fn received(&self) -> Vec<IncomingMessage> {
+        self.received.lock().unwrap().iter().map(|(_, message)| message.clone()).collect()
     }
 
     fn payloads(&self) -> Vec<Bytes> {
-        self.seen().into_iter().map(|message| message.payload).collect()
+        self.received().into_iter().map(|message| message.payload).collect()
     }
 
-    fn move_watermark(&self, to: Position) {
+    fn set_watermark(&self, to: Position) {
         self.watermark.store(to, Ordering::SeqCst);
-        self.moved.notify_all();
+        self.watermark_signal.notify_all();
     }
 }
 
 impl MessageHandler for TestHandler {
-    fn receive(&self, from: &Peer, message: Incoming, reply: &mut ReplyWriter<'_>) -> Received {
-        self.seen.lock().unwrap().push((from.clone(), message.clone()));
-        (self.does)(message, reply)
+    fn receive(
+        &self,
+        from: &Peer,
+        message: IncomingMessage,
+        reply: &mut ResponseWriter<'_>,
+    ) -> HandlerOutcome {
+        self.received.lock().unwrap().push((from.clone(), message.clone()));
+        (self.handler_fn)(message, reply)
     }
 
     fn watermark(&self) -> Position {
@@ -104,11 +115,11 @@ impl MessageHandler for TestHandler {
     }
 
     fn write_out(&self, position: Position) {
-        self.asked_to_write.lock().unwrap().push(position);
+        self.write_requests.lock().unwrap().push(position);
     }
 
     fn watermark_signal(&self) -> &Signal {
-        &self.moved
+        &self.watermark_signal
     }
 
     fn failure(&self) -> Option<Failure> {
@@ -116,8 +127,8 @@ impl MessageHandler for TestHandler {
     }
 }
 
-/// A cluster in a bottle.
-struct Lab {
+/// A simulated runtime, clock and network.
+struct Fixture {
     runtime: SimRuntime,
     clock: Arc<ManualClock>,
     network: SimNetwork,
@@ -131,12 +142,12 @@ struct TestNode {
     writes: Arc<AtomicUsize>,
 }
 
-impl Lab {
+impl Fixture {
     fn new(seed: u64) -> Arc<Self> {
         let clock = Arc::new(ManualClock::new(0));
         let runtime = SimRuntime::new(seed, clock.clone());
         let network = SimNetwork::new(seed, Arc::new(runtime.clone()), clock.clone());
-        Arc::new(Lab { runtime, clock, network, seed })
+        Arc::new(Fixture { runtime, clock, network, seed })
     }
 
     fn run<T: Send + 'static>(&self, test: impl Future<Output = T> + Send + 'static) -> T {
@@ -151,42 +162,52 @@ impl Lab {
         self.clock.monotonic()
     }
 
-    /// A node that does not listen.
-    fn silent(&self, own: Own, limits: Limits, handler: Arc<TestHandler>) -> TestNode {
+    /// Creates a node that does not listen.
+    fn unbound_node(
+        &self,
+        identity: NodeIdentity,
+        limits: Limits,
+        handler: Arc<TestHandler>,
+    ) -> TestNode {
         let metrics = InternodeMetrics::new(&helenus_telemetry::Registry::new());
         let writes = Arc::new(AtomicUsize::new(0));
-        let host = self.network.host(own.address.ip());
-        let network = Counted { network: Arc::new(host), writes: writes.clone() };
-        // Lives of one node differ.
-        let seed = self.seed ^ u64::from(own.host_id[0]) << 32 ^ self.runtime.polls() << 40;
-        let world = World {
+        let host = self.network.host(identity.address.ip());
+        let network = CountingNetwork { network: Arc::new(host), writes: writes.clone() };
+        // Give each restart of a node a different instance id.
+        let seed = self.seed ^ u64::from(identity.host_id[0]) << 32 ^ self.runtime.polls() << 40;
+        let platform = Platform {
             network: Arc::new(network),
             runtime: Arc::new(self.runtime.clone()),
             clock: self.clock.clone(),
             random: Arc::new(SeededRandom::new(seed)),
         };
-        let internode = Internode::new(world, own, limits, metrics.clone());
+        let internode = Internode::new(platform, identity, limits, metrics.clone());
         TestNode { internode, handler, metrics, writes }
     }
 
-    async fn node_as(&self, own: Own, limits: Limits, handler: Arc<TestHandler>) -> TestNode {
-        let node = self.silent(own, limits, handler.clone());
-        node.internode.listen(own.address, handler).await.unwrap();
+    async fn node_with(
+        &self,
+        identity: NodeIdentity,
+        limits: Limits,
+        handler: Arc<TestHandler>,
+    ) -> TestNode {
+        let node = self.unbound_node(identity, limits, handler.clone());
+        node.internode.listen(identity.address, handler).await.unwrap();
         node
     }
 
-    /// A member that echoes.
+    /// Starts a cluster member with an echo handler.
     async fn node(&self, number: u8) -> TestNode {
-        self.node_as(own(number), Limits::default(), TestHandler::echo()).await
+        self.node_with(identity(number), Limits::default(), TestHandler::echo()).await
     }
 }
 
 impl TestNode {
-    fn request(&self, to: u8, verb: Verb, payload: &[u8]) -> Response {
+    fn request(&self, to: u8, verb: Verb, payload: &[u8]) -> ResponseFuture {
         self.request_within(to, verb, payload, 2000)
     }
 
-    fn request_within(&self, to: u8, verb: Verb, payload: &[u8], millis: u64) -> Response {
+    fn request_within(&self, to: u8, verb: Verb, payload: &[u8], millis: u64) -> ResponseFuture {
         let deadline = self.internode.deadline(Duration::from_millis(millis));
         let payload = Bytes::copy_from_slice(payload);
         let request = Request { verb, payload, deadline, trace: None };
@@ -197,12 +218,12 @@ impl TestNode {
         self.internode.send(&target(to), verb, Bytes::copy_from_slice(payload))
     }
 
-    /// The only lane, or the one of this channel.
-    fn lane(&self, channel: Channel) -> ConnectionView {
-        let is_it = |view: &ConnectionView| {
-            view.direction == Direction::Outbound && view.channel == channel
+    /// Returns the first outbound connection on `channel`.
+    fn outbound(&self, channel: Channel) -> ConnectionInfo {
+        let is_match = |info: &ConnectionInfo| {
+            info.direction == Direction::Outbound && info.channel == channel
         };
-        self.internode.connections().into_iter().find(is_it).unwrap()
+        self.internode.connections().into_iter().find(is_match).unwrap()
     }
 }
 
@@ -211,17 +232,17 @@ fn ok(bytes: &[u8]) -> Result<Bytes, RequestError> {
 }
 
 /// Counts writes.
-struct Counted {
+struct CountingNetwork {
     network: Arc<dyn Network>,
     writes: Arc<AtomicUsize>,
 }
 
-impl Network for Counted {
+impl Network for CountingNetwork {
     fn bind(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
         Box::pin(async move {
             let listener = self.network.bind(address).await?;
             let writes = self.writes.clone();
-            Ok(Box::new(CountedListener { listener, writes }) as Box<dyn Listener>)
+            Ok(Box::new(CountingListener { listener, writes }) as Box<dyn Listener>)
         })
     }
 
@@ -229,17 +250,17 @@ impl Network for Counted {
         Box::pin(async move {
             let stream = self.network.connect(address).await?;
             let writes = self.writes.clone();
-            Ok(Box::new(CountedStream { stream, writes }) as Box<dyn Stream>)
+            Ok(Box::new(CountingStream { stream, writes }) as Box<dyn Stream>)
         })
     }
 }
 
-struct CountedListener {
+struct CountingListener {
     listener: Box<dyn Listener>,
     writes: Arc<AtomicUsize>,
 }
 
-impl Listener for CountedListener {
+impl Listener for CountingListener {
     fn local_addr(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()
     }
@@ -250,17 +271,17 @@ impl Listener for CountedListener {
     ) -> Poll<io::Result<(Box<dyn Stream>, SocketAddr)>> {
         let writes = self.writes.clone();
         self.listener.poll_accept(context).map_ok(|(stream, from)| {
-            (Box::new(CountedStream { stream, writes }) as Box<dyn Stream>, from)
+            (Box::new(CountingStream { stream, writes }) as Box<dyn Stream>, from)
         })
     }
 }
 
-struct CountedStream {
+struct CountingStream {
     stream: Box<dyn Stream>,
     writes: Arc<AtomicUsize>,
 }
 
-impl Stream for CountedStream {
+impl Stream for CountingStream {
     fn poll_read(
         &mut self,
         context: &mut Context<'_>,

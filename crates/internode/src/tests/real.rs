@@ -1,4 +1,4 @@
-//! Over the machine's own network; and the example in the documentation.
+//! Tests over real TCP, and the example in the format documentation.
 
 use helenus_platform::clock::RealClock;
 use helenus_platform::codec::Reader;
@@ -7,22 +7,22 @@ use helenus_platform::random::RealRandom;
 use helenus_platform::runtime::TokioRuntime;
 
 use super::*;
-use crate::frame::{FrameWriter, Next, next_frame};
-use crate::message::{self, Head, Message, Messages};
+use crate::frame::{Decoded, FrameWriter, next_frame};
+use crate::message::{self, Message, MessageHeader, MessageReader};
 
 fn real_node(runtime: &Arc<TokioRuntime>, number: u8, limits: Limits) -> Internode {
-    let world = World {
+    let platform = Platform {
         network: Arc::new(TokioNetwork),
         runtime: runtime.clone(),
         clock: Arc::new(RealClock::new()),
         random: Arc::new(RealRandom::new().unwrap()),
     };
     let metrics = InternodeMetrics::new(&helenus_telemetry::Registry::new());
-    Internode::new(world, own(number), limits, metrics)
+    Internode::new(platform, identity(number), limits, metrics)
 }
 
 #[test]
-fn nodes_talk_over_tcp() {
+fn requests_round_trip_over_tcp() {
     let runtime = Arc::new(TokioRuntime::new(2).unwrap());
     for compression in [false, true] {
         let limits = Limits { compression, ..Limits::default() };
@@ -50,10 +50,13 @@ fn nodes_talk_over_tcp() {
             for (payload, response) in all {
                 assert_eq!(response.await, Ok(payload.into()));
             }
-            assert_eq!(large.await.map(|answer| answer.len()), Ok(10 << 20));
+            assert_eq!(large.await.map(|reply| reply.len()), Ok(10 << 20));
             b.close().await;
-            let gone = a.request(&target, request(Vec::new())).await;
-            assert!(matches!(gone, Err(RequestError::Unreachable { .. })), "{gone:?}");
+            let after_close = a.request(&target, request(Vec::new())).await;
+            assert!(
+                matches!(after_close, Err(RequestError::Unreachable { .. })),
+                "{after_close:?}"
+            );
             a.close().await;
         });
     }
@@ -61,7 +64,7 @@ fn nodes_talk_over_tcp() {
 
 const DOCUMENT: &str = include_str!("../../../../docs/format/internode.md");
 
-/// The bytes of the dump in the document, each line checked against its own field.
+/// Parses the document's hex dump, checking each line against its annotation.
 fn dump() -> BytesMut {
     let (_, rest) = DOCUMENT.split_once("```hex\n").unwrap();
     let (dump, _) = rest.split_once("```").unwrap();
@@ -74,7 +77,7 @@ fn dump() -> BytesMut {
         all.extend_from_slice(&bytes);
         let (name, value) = field.split_once(" = ").expect(line);
         let mut reader = Reader::new(&bytes);
-        let said = match name.split(' ').next().unwrap() {
+        let actual = match name.split(' ').next().unwrap() {
             "u8" => u64::from(reader.u8().unwrap()),
             "u16_be" => u64::from(reader.u16_be().unwrap()),
             "u32_be" => u64::from(reader.u32_be().unwrap()),
@@ -87,26 +90,26 @@ fn dump() -> BytesMut {
             }
             other => panic!("unknown type {other}: {line}"),
         };
-        assert!(reader.is_empty(), "bytes are left over: {line}");
+        assert!(reader.is_empty(), "trailing bytes: {line}");
         let expected = match value.strip_prefix("0x") {
             Some(hex) => u64::from_str_radix(hex, 16),
             None => value.parse(),
         };
-        assert_eq!(Ok(said), expected, "{line}");
+        assert_eq!(Ok(actual), expected, "{line}");
     }
     all
 }
 
 #[test]
-fn the_example_in_the_document_is_a_conversation() {
+fn documented_example_matches_encoding() {
     let id = |hex: u128| -> [u8; 16] {
         let mut bytes = Vec::new();
         bytes.put_u128_be(hex);
         bytes.try_into().unwrap()
     };
-    let hello = Introduction::Hello(Hello {
-        versions: Versions { lowest: 1, highest: 1 },
-        own: Own {
+    let hello = Handshake::Hello(Hello {
+        versions: VersionRange { lowest: 1, highest: 1 },
+        identity: NodeIdentity {
             cluster_id: Some(id(0xc1c1_c1c1_c1c1_4c1c_8c1c_c1c1_c1c1_c1c1)),
             host_id: id(0x0123_4567_89ab_4def_8011_2233_4455_6677),
             address: "10.0.0.1:7000".parse().unwrap(),
@@ -117,7 +120,7 @@ fn the_example_in_the_document_is_a_conversation() {
         channel: Channel::Normal as u8,
         lz4: true,
     });
-    let head = |verb: Verb, id, trace| Head {
+    let header = |verb: Verb, id, trace| MessageHeader {
         verb: verb as u8,
         id,
         remaining: Duration::from_secs(2),
@@ -125,29 +128,35 @@ fn the_example_in_the_document_is_a_conversation() {
         relays: Vec::new(),
     };
     let trace = Some(id(0xaaaa_aaaa_aaaa_4aaa_8aaa_aaaa_aaaa_aaaa));
-    let work = [
-        Message::Work(head(Verb::Mutation, Some(5), None), Bytes::from_static(b"row")),
-        Message::Work(head(Verb::Truncate, None, trace), Bytes::from_static(b"t")),
+    let requests = [
+        Message::Request(header(Verb::Mutation, Some(5), None), Bytes::from_static(b"row")),
+        Message::Request(header(Verb::Truncate, None, trace), Bytes::from_static(b"t")),
     ];
-    let answers = [
-        Message::Answer(5, Ok(Bytes::new())),
-        Message::Answer(6, Err(Failure::new(100, "no such table"))),
+    let responses = [
+        Message::Response(5, Ok(Bytes::new())),
+        Message::Response(6, Err(Failure::new(100, "no such table"))),
     ];
     let mut bytes = BytesMut::new();
     hello.encode(&mut bytes);
     let mut writer = FrameWriter::new(true);
-    for message in work.iter().chain(&answers) {
+    for message in requests.iter().chain(&responses) {
         match message {
-            Message::Work(head, payload) => message::put_work(writer.begin(), head, payload),
-            Message::Answer(id, Ok(_)) => {
-                let start = message::begin_answer(writer.begin(), *id);
-                message::end_answer(writer.begin(), start);
+            Message::Request(header, payload) => {
+                message::put_request(writer.begin(), header, payload)
             }
-            Message::Answer(id, Err(failure)) => message::put_failure(writer.begin(), *id, failure),
-            Message::Part(id, part) => message::put_answer_part(writer.begin(), *id, part, false),
+            Message::Response(id, Ok(_)) => {
+                let start = message::begin_response(writer.begin(), *id);
+                message::end_response(writer.begin(), start);
+            }
+            Message::Response(id, Err(failure)) => {
+                message::put_failure(writer.begin(), *id, failure)
+            }
+            Message::Fragment(id, part) => {
+                message::put_response_fragment(writer.begin(), *id, part, false)
+            }
         }
         writer.end();
-        if message == &work[1] {
+        if message == &requests[1] {
             writer.finish();
         }
     }
@@ -156,10 +165,10 @@ fn the_example_in_the_document_is_a_conversation() {
     let hex: Vec<String> = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     let mut dumped = dump();
     assert_eq!(dumped, bytes, "{}", hex.join(" "));
-    assert_eq!(Introduction::take(&mut dumped), Ok(Some(hello)));
-    for expected in [&work, &answers] {
-        let Ok(Next::Body(body)) = next_frame(&mut dumped, 1000) else { panic!("no frame") };
-        let mut messages = Messages::new(body);
+    assert_eq!(Handshake::decode(&mut dumped), Ok(Some(hello)));
+    for expected in [&requests, &responses] {
+        let Ok(Decoded::Body(body)) = next_frame(&mut dumped, 1000) else { panic!("no frame") };
+        let mut messages = MessageReader::new(body);
         for message in expected {
             assert_eq!(messages.next(), Ok(Some(message.clone())));
         }

@@ -1,22 +1,22 @@
-//! What the commands do.
+//! Admin command execution.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use helenus_gossip::{Key, Value as GossipValue};
+use helenus_gossip::{StateKey, Value as GossipValue};
 use helenus_storage::model::{LogPosition, TableId};
 use helenus_storage::{ErrorKind, JobKind};
 use serde_json::{Value, json};
 
-use super::protocol::{Command, Scope};
+use super::protocol::{Command, TableSelection};
 use crate::Node;
 use crate::background::wait;
 use helenus_common::error::{Error, Result};
 use helenus_schema::{Schema, Table, TableSource};
 
-/// How often a command that waits looks whether what it waits for can still come.
-pub(super) const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// Interval at which a waiting command checks for completion, failure or shutdown.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 fn is_stored(table: &&Arc<Table>) -> bool {
     table.source == TableSource::Stored
@@ -26,27 +26,27 @@ pub(super) fn no_keyspace(name: &str) -> Error {
     Error::invalid(format!("Keyspace [{name}] does not exist."))
 }
 
-fn tables_of(schema: &Schema, keyspace: &str) -> Result<Vec<Arc<Table>>> {
-    let known = schema.keyspace(keyspace).ok_or_else(|| no_keyspace(keyspace))?;
-    Ok(known.tables.values().filter(is_stored).cloned().collect())
+fn keyspace_tables(schema: &Schema, keyspace: &str) -> Result<Vec<Arc<Table>>> {
+    let definition = schema.keyspace(keyspace).ok_or_else(|| no_keyspace(keyspace))?;
+    Ok(definition.tables.values().filter(is_stored).cloned().collect())
 }
 
-pub(super) fn table_of(schema: &Schema, keyspace: &str, name: &str) -> Result<Arc<Table>> {
+pub(super) fn resolve_table(schema: &Schema, keyspace: &str, name: &str) -> Result<Arc<Table>> {
     schema.keyspace(keyspace).ok_or_else(|| no_keyspace(keyspace))?;
     let table = schema.table(keyspace, name).filter(is_stored).cloned();
     table.ok_or_else(|| Error::invalid(format!("Unknown keyspace/cf pair ({keyspace}.{name})")))
 }
 
-/// The stored tables that `names` mean: keyspaces, or `keyspace.table`.
-fn named(schema: &Schema, names: &[String]) -> Result<Vec<Arc<Table>>> {
+/// Resolves keyspace and `keyspace.table` names to stored tables. An empty list selects all.
+fn resolve_names(schema: &Schema, names: &[String]) -> Result<Vec<Arc<Table>>> {
     if names.is_empty() {
         return Ok(schema.tables().values().filter(is_stored).cloned().collect());
     }
     let mut tables = Vec::new();
     for name in names {
         match name.split_once('.') {
-            Some((keyspace, table)) => tables.push(table_of(schema, keyspace, table)?),
-            None => tables.extend(tables_of(schema, name)?),
+            Some((keyspace, table)) => tables.push(resolve_table(schema, keyspace, table)?),
+            None => tables.extend(keyspace_tables(schema, name)?),
         }
     }
     tables.sort_by_key(|table| table.id);
@@ -54,12 +54,12 @@ fn named(schema: &Schema, names: &[String]) -> Result<Vec<Arc<Table>>> {
     Ok(tables)
 }
 
-fn scoped(schema: &Schema, scope: &Scope) -> Result<Vec<Arc<Table>>> {
+fn resolve_scope(schema: &Schema, scope: &TableSelection) -> Result<Vec<Arc<Table>>> {
     match &scope.keyspace {
-        None => named(schema, &[]),
-        Some(keyspace) if scope.tables.is_empty() => tables_of(schema, keyspace),
+        None => resolve_names(schema, &[]),
+        Some(keyspace) if scope.tables.is_empty() => keyspace_tables(schema, keyspace),
         Some(keyspace) => {
-            scope.tables.iter().map(|table| table_of(schema, keyspace, table)).collect()
+            scope.tables.iter().map(|table| resolve_table(schema, keyspace, table)).collect()
         }
     }
 }
@@ -78,12 +78,12 @@ fn json(value: impl serde::Serialize) -> Result<Value> {
 }
 
 impl Node {
-    /// Carries out a command; what takes long is waited for without holding a thread.
-    pub(super) async fn carry_out(&self, command: Command) -> Result<Value> {
-        if self.shared.is_starting.load(Ordering::SeqCst) && !command.only_looks() {
+    /// Executes an admin command. Long-running commands wait asynchronously.
+    pub(super) async fn execute_admin_command(&self, command: Command) -> Result<Value> {
+        if self.shared.is_starting.load(Ordering::SeqCst) && !command.is_read_only() {
             return Err(Error::server(
-                "the node does not serve yet: `helenus netstats` shows what it receives, and \
-                 `helenus ready` when it is ready for this",
+                "the node is still starting: run `helenus netstats` for streaming \
+                 progress and `helenus ready` to check readiness",
             ));
         }
         let schema = self.metadata().schema();
@@ -104,18 +104,18 @@ impl Node {
             Command::ListPendingHints => json(self.pending_hints()?),
             Command::TruncateHints { target } => {
                 let truncate = move |node: &Node| node.truncate_hints(target.as_deref());
-                json(self.on_pool(truncate).await?)
+                json(self.run_blocking(truncate).await?)
             }
             Command::Ready => json(self.readiness().map_err(Error::server)?),
             Command::Info => json(self.info()),
             Command::Flush(scope) => {
-                for table in scoped(&schema, &scope)? {
+                for table in resolve_scope(&schema, &scope)? {
                     self.flush_table(Some(table.id)).await?;
                 }
                 Ok(Value::Null)
             }
             Command::Compact { scope, tokens } => {
-                for table in scoped(&schema, &scope)? {
+                for table in resolve_scope(&schema, &scope)? {
                     self.flush_table(Some(table.id)).await?;
                     self.compact_table(table.id, tokens).await?;
                 }
@@ -128,13 +128,15 @@ impl Node {
             Command::CompactionStats => json(self.compaction_stats(&schema)),
             Command::StopCompaction => json(self.stop_compactions()?),
             Command::SetCompactionThroughput { bytes_per_second } => {
-                tracing::info!(bytes_per_second, "compactions write at another rate");
+                tracing::info!(bytes_per_second, "compaction throughput changed");
                 self.engine().set_compaction_rate(bytes_per_second);
                 Ok(Value::Null)
             }
-            Command::Verify(scope) => json(self.verify_tables(&scoped(&schema, &scope)?).await?),
+            Command::Verify(scope) => {
+                json(self.verify_tables(&resolve_scope(&schema, &scope)?).await?)
+            }
             Command::Drain => {
-                tracing::info!("draining: no requests are served until the node is restarted");
+                tracing::info!("draining; requests are rejected until restart");
                 self.drain().await?;
                 Ok(Value::Null)
             }
@@ -147,17 +149,17 @@ impl Node {
                 Ok(Value::Null)
             }
             Command::TableStats { names } => {
-                let tables = named(&schema, &names)?;
-                json(self.on_pool(move |node| node.table_figures(&tables)).await?)
+                let tables = resolve_names(&schema, &names)?;
+                json(self.run_blocking(move |node| node.table_stats_reports(&tables)).await?)
             }
             Command::TableHistograms { names } => {
-                json(self.table_histograms(&named(&schema, &names)?))
+                json(self.table_histograms(&resolve_names(&schema, &names)?))
             }
-            Command::SetAside { files } => {
-                json(self.on_pool(move |node| node.set_aside(&files)).await?)
+            Command::Quarantine { files } => {
+                json(self.run_blocking(move |node| node.quarantine(&files)).await?)
             }
             Command::Snapshot { tag, names } => {
-                let millis = self.world().clock.wall_micros() / 1000;
+                let millis = self.platform().clock.wall_micros() / 1000;
                 let tag = tag.unwrap_or_else(|| millis.to_string());
                 while !self.try_snapshot(&tag, names.clone()).await? {
                     self.check_running()?;
@@ -165,23 +167,23 @@ impl Node {
                 Ok(json!(tag))
             }
             Command::ListSnapshots => {
-                json(self.on_pool(|node| node.shared.snapshots.list()).await?)
+                json(self.run_blocking(|node| node.shared.snapshots.list()).await?)
             }
             Command::ClearSnapshot { tag } => {
                 let clear = move |node: &Node| node.shared.snapshots.clear(tag.as_deref());
-                json(self.on_pool(clear).await?)
+                json(self.run_blocking(clear).await?)
             }
         }
     }
 
-    /// Does what waits for the disk on a thread that may.
-    async fn on_pool<T: Send + 'static>(
+    /// Runs blocking work on the disk pool.
+    async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Node) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let node = self.clone();
-        let done = self.workers().disk().run(move || work(&node)).await;
-        done.unwrap_or_else(|error| Err(Error::server(error.to_string())))
+        let result = self.workers().disk().run(move || work(&node)).await;
+        result.unwrap_or_else(|error| Err(Error::server(error.to_string())))
     }
 
     pub(super) fn check_running(&self) -> Result<()> {
@@ -194,21 +196,21 @@ impl Node {
         }
     }
 
-    /// Flushes what was written so far to a table, or to all.
+    /// Flushes all previous writes to `table`, or to all tables if `None`.
     async fn flush_table(&self, table: Option<TableId>) -> Result<()> {
         let engine = self.engine();
         let failures = engine.metrics().flush_failures.get();
         let Some(position) = unless_dropped(engine.flush(table))? else { return Ok(()) };
-        self.flushed_to(table, position, failures).await
+        self.await_flush(table, position, failures).await
     }
 
-    async fn flushed_to(
+    async fn await_flush(
         &self,
         table: Option<TableId>,
         position: LogPosition,
         failures: u64,
     ) -> Result<()> {
-        let (engine, runtime) = (self.engine(), self.world().runtime.as_ref());
+        let (engine, runtime) = (self.engine(), self.platform().runtime.as_ref());
         let signal = engine.work_signal(JobKind::Flush);
         loop {
             let epoch = signal.epoch();
@@ -217,93 +219,96 @@ impl Node {
             }
             self.check_running()?;
             if engine.metrics().flush_failures.get() > failures {
-                let what = "a flush failed and will be tried again; the log says why";
-                return Err(Error::server(what));
+                let message = "flush failed and will be retried; see the node's log";
+                return Err(Error::server(message));
             }
-            wait(runtime, LOOK_EVERY, signal, epoch).await;
+            wait(runtime, POLL_INTERVAL, signal, epoch).await;
         }
     }
 
-    /// Reads every byte of the tables' SSTables; how many there are.
+    /// Verifies the tables' SSTables in full and returns their number.
     async fn verify_tables(&self, tables: &[Arc<Table>]) -> Result<usize> {
-        let (engine, runtime) = (self.engine(), self.world().runtime.as_ref());
+        let (engine, runtime) = (self.engine(), self.platform().runtime.as_ref());
         let mut files = 0;
         for table in tables {
             files += engine.table_files(table.id).len();
             unless_dropped(engine.verify(table.id))?;
             while engine.is_verifying(table.id) {
                 self.check_running()?;
-                runtime.sleep(LOOK_EVERY).await;
+                runtime.sleep(POLL_INTERVAL).await;
             }
         }
-        let damages = engine.damages().into_iter();
-        let ours = damages.filter(|damage| tables.iter().any(|table| table.id == damage.table));
-        let found: Vec<String> =
-            ours.map(|damage| format!("  {}: {}", damage.path.display(), damage.why)).collect();
-        if found.is_empty() {
+        let corruptions = engine.corrupt_sstables().into_iter();
+        let relevant = corruptions
+            .filter(|corruption| tables.iter().any(|table| table.id == corruption.table));
+        let details: Vec<String> = relevant
+            .map(|corruption| format!("  {}: {}", corruption.path.display(), corruption.cause))
+            .collect();
+        if details.is_empty() {
             return Ok(files);
         }
         Err(Error::server(format!(
-            "{} of {files} SSTables are damaged; put them back from a copy, or give them up with \
-             `helenus setaside`:\n{}",
-            found.len(),
-            found.join("\n")
+            "{} of {files} SSTables are corrupt; restore them from a backup or remove \
+             them from service with `helenus quarantine`:\n{}",
+            details.len(),
+            details.join("\n")
         )))
     }
 
-    /// Waits for the disk.
-    pub(crate) fn set_aside(&self, files: &[String]) -> Result<Vec<String>> {
-        // Before anything is missing.
-        self.renew_counters().map_err(|error| Error::server(error.to_string()))?;
-        let mut kept = Vec::with_capacity(files.len());
+    /// Quarantines the given SSTables and returns their new paths. Blocks on disk I/O.
+    pub(crate) fn quarantine(&self, files: &[String]) -> Result<Vec<String>> {
+        // Renew the counter id before any counter shards are lost.
+        self.renew_counter_id().map_err(|error| Error::server(error.to_string()))?;
+        let mut paths = Vec::with_capacity(files.len());
         for file in files {
-            let path = self.engine().set_aside(file)?.display().to_string();
+            let path = self.engine().quarantine(file)?.display().to_string();
             tracing::warn!(
                 file,
-                kept = path,
-                "a damaged SSTable was set aside: what only it held is missing from its table"
+                moved_to = path,
+                "quarantined corrupt SSTable; data stored only in it is missing from the \
+                 table"
             );
-            kept.push(path);
+            paths.push(path);
         }
-        Ok(kept)
+        Ok(paths)
     }
 
-    /// Refuses requests from now on, and flushes until nothing is left in memory.
+    /// Rejects all further requests and flushes every memtable.
     pub async fn drain(&self) -> Result<()> {
         let engine = self.engine();
         engine.drain();
         if let Some(gossip) = self.gossip() {
-            // Drivers of other nodes leave it alone.
-            gossip.say(Key::CLIENT_ADDRESS, GossipValue::from(&b""[..]));
+            // Withdraw the client address so that drivers stop routing to this node.
+            gossip.set_state(StateKey::CLIENT_ADDRESS, GossipValue::from(&b""[..]));
         }
-        // A write may have been under way: only when nothing is left is it over.
+        // In-flight writes may still reach a memtable, so repeat until all are empty.
         let all = LogPosition(u64::MAX);
         while !engine.is_flushed(None, all) {
             let failures = engine.metrics().flush_failures.get();
             let position = engine.flush(None)?;
-            self.flushed_to(None, position, failures).await?;
+            self.await_flush(None, position, failures).await?;
         }
-        tracing::info!("drained: everything is in SSTables");
+        tracing::info!("drained; all memtables flushed");
         Ok(())
     }
 
     /// Takes a snapshot. Returns `false`, leaving nothing on disk, if a concurrent DROP or TRUNCATE
     /// discarded a memtable that the snapshot needed.
     async fn try_snapshot(&self, tag: &str, names: Vec<String>) -> Result<bool> {
-        let owned = tag.to_string();
+        let owned_tag = tag.to_string();
         let begin = move |node: &Node| {
-            // No table comes or goes between the schema that is kept and the files that are.
-            node.metadata().held(|state| {
-                let tables = named(&state.schema, &names)?;
-                Ok((node.shared.snapshots.begin(state, &owned, &tables)?, tables, state.version))
+            // Hold the metadata so that the saved schema matches the set of tables in the snapshot.
+            node.metadata().with_apply_paused(|state| {
+                let tables = resolve_names(&state.schema, &names)?;
+                Ok((node.shared.snapshots.begin(state, &owned_tag, &tables)?, tables, state.epoch))
             })
         };
-        let (taking, tables, version) = self.on_pool(begin).await?;
-        let files = self.shared.snapshots.flushed(&taking).await;
+        let (snapshot, tables, version) = self.run_blocking(begin).await?;
+        let files = self.shared.snapshots.await_flushes(&snapshot).await;
         let finish = move |node: &Node| {
-            let Err(error) = node.shared.snapshots.finish(taking, files) else { return Ok(true) };
+            let Err(error) = node.shared.snapshots.finish(snapshot, files) else { return Ok(true) };
             // The engine applies a change before it is published, so wait for the applier.
-            let interrupted = node.metadata().held(|state| {
+            let interrupted = node.metadata().with_apply_paused(|state| {
                 tables.iter().any(|table| {
                     state.schema.table_by_id(table.id).is_none()
                         || state.truncated_at(table.id) > version
@@ -311,10 +316,10 @@ impl Node {
             });
             if interrupted { Ok(false) } else { Err(error) }
         };
-        let taken = self.on_pool(finish).await?;
-        if taken {
-            tracing::info!(snapshot = tag, "took a snapshot");
+        let created = self.run_blocking(finish).await?;
+        if created {
+            tracing::info!(snapshot = tag, "snapshot created");
         }
-        Ok(taken)
+        Ok(created)
     }
 }

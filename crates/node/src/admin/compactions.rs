@@ -1,4 +1,4 @@
-//! Compactions as an operator asks for them, watches them and stops them.
+//! Admin commands that start, inspect and stop compactions.
 
 use std::collections::BTreeMap;
 
@@ -8,37 +8,37 @@ use helenus_storage::compaction::Reason;
 use helenus_storage::model::{TableId, Token};
 use serde::{Deserialize, Serialize};
 
-use super::commands::{LOOK_EVERY, unless_dropped};
+use super::commands::{POLL_INTERVAL, unless_dropped};
 use crate::Node;
-use crate::views::task_id;
+use crate::virtual_tables::task_id;
 use helenus_common::error::{Error, Result};
 use helenus_schema::Schema;
 
-/// What is being compacted (`nodetool compactionstats`).
+/// Compaction statistics (`nodetool compactionstats`).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct CompactionStats {
-    /// Compactions that there can be at a time.
+    /// Maximum number of concurrent compactions.
     pub concurrent_compactors: u64,
-    /// Bytes a second that all of them together may write; none: as many as they can.
+    /// Combined write rate limit in bytes per second, or `None` if unlimited.
     pub compaction_throughput: Option<u64>,
-    /// Compactions that are waiting to be done, estimated, by `keyspace.table`.
+    /// Estimated number of pending compactions, by `keyspace.table`.
     pub pending_tasks: BTreeMap<String, u64>,
-    /// Since the start of the node.
+    /// Compactions completed since startup.
     pub compactions_completed: u64,
-    /// Those that failed; they are tried again.
+    /// Compactions that failed. They are retried.
     pub compactions_failed: u64,
-    /// Those that somebody stopped.
+    /// Compactions stopped by an operator.
     pub compactions_stopped: u64,
-    /// Bytes of SSTables that they read.
+    /// SSTable bytes read by compactions.
     pub bytes_compacted: u64,
-    /// Those that are being carried out.
+    /// Compactions in progress.
     pub active: Vec<ActiveCompaction>,
 }
 
-/// A compaction that is being carried out.
+/// A compaction in progress.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ActiveCompaction {
-    /// As in `system_views.sstable_tasks`.
+    /// The task id, as in `system_views.sstable_tasks`.
     pub id: String,
     /// `compaction`, `major compaction`, `tombstone compaction` or `cleanup`.
     pub compaction_type: String,
@@ -46,22 +46,22 @@ pub struct ActiveCompaction {
     pub keyspace: String,
     /// The table.
     pub table: String,
-    /// How many SSTables are merged.
+    /// Number of input SSTables.
     pub sstables: u64,
-    /// Bytes of them that are done, estimated.
+    /// Estimated input bytes processed.
     pub completed: u64,
-    /// Bytes of them.
+    /// Total input bytes.
     pub total: u64,
-    /// Seconds that it will take from now on, estimated; none if it has hardly begun.
+    /// Estimated time remaining, or `None` if it is too early to estimate.
     pub remaining_seconds: Option<f64>,
 }
 
-/// Cassandra's name for a compaction that runs for this reason.
-pub(crate) fn kind(reason: Reason) -> &'static str {
+/// Returns Cassandra's compaction type name for `reason`.
+pub(crate) fn compaction_type(reason: Reason) -> &'static str {
     match reason {
         Reason::Tombstones => "tombstone compaction",
         Reason::Request => "major compaction",
-        Reason::Discarded => "cleanup",
+        Reason::Cleanup => "cleanup",
         _ => "compaction",
     }
 }
@@ -73,17 +73,17 @@ impl Node {
             let pending = engine.table_stats(table.id)?.compactions_pending;
             (pending > 0).then(|| (format!("{}.{}", table.keyspace, table.name), pending))
         });
-        let active = |one: RunningCompaction| {
-            let table = schema.tables().get(&one.table)?;
+        let active = |compaction: RunningCompaction| {
+            let table = schema.tables().get(&compaction.table)?;
             Some(ActiveCompaction {
-                id: print_uuid(&task_id(&one)),
-                compaction_type: kind(one.reason).to_owned(),
+                id: print_uuid(&task_id(&compaction)),
+                compaction_type: compaction_type(compaction.reason).to_owned(),
                 keyspace: table.keyspace.clone(),
                 table: table.name.clone(),
-                sstables: one.sstables as u64,
-                completed: one.bytes_done,
-                total: one.bytes,
-                remaining_seconds: one.left.map(|left| left.as_secs_f64()),
+                sstables: compaction.sstables as u64,
+                completed: compaction.bytes_done,
+                total: compaction.bytes,
+                remaining_seconds: compaction.remaining.map(|remaining| remaining.as_secs_f64()),
             })
         };
         CompactionStats {
@@ -98,14 +98,14 @@ impl Node {
         }
     }
 
-    /// Merges the SSTables of a table, or those with such tokens, and waits for it.
+    /// Runs a major compaction of `table`, optionally limited to a token range, and waits for it.
     pub(super) async fn compact_table(
         &self,
         table: TableId,
         tokens: Option<(i64, i64)>,
     ) -> Result<()> {
         let engine = self.engine();
-        self.compacted(|| {
+        self.await_compactions(|| {
             unless_dropped(match tokens {
                 None => engine.compact(table),
                 Some((after, to)) => engine.compact_tokens(table, Token(after), Token(to)),
@@ -115,41 +115,41 @@ impl Node {
         .await
     }
 
-    /// Merges these SSTables, and waits for it.
+    /// Compacts the given SSTables and waits for completion.
     pub(super) async fn compact_files(&self, files: &[String]) -> Result<()> {
-        self.compacted(|| Ok(self.engine().compact_files(files)?)).await
+        self.await_compactions(|| Ok(self.engine().compact_files(files)?)).await
     }
 
-    /// Waits for the compactions of tables that `ask` asks for.
-    async fn compacted(&self, ask: impl FnOnce() -> Result<Vec<TableId>>) -> Result<()> {
-        let (engine, runtime) = (self.engine(), self.world().runtime.as_ref());
-        let before = engine.compactions_ended_early();
-        let tables = ask()?;
+    /// Calls `submit` and waits for the compactions of the tables that it returns.
+    async fn await_compactions(&self, submit: impl FnOnce() -> Result<Vec<TableId>>) -> Result<()> {
+        let (engine, runtime) = (self.engine(), self.platform().runtime.as_ref());
+        let before = engine.aborted_compactions();
+        let tables = submit()?;
         loop {
-            let is_over = !tables.iter().any(|table| engine.is_compacting(*table));
-            let now = engine.compactions_ended_early();
+            let is_done = !tables.iter().any(|table| engine.is_compacting(*table));
+            let now = engine.aborted_compactions();
             for table in &tables {
                 let (Some(before), Some(now)) = (before.get(table), now.get(table)) else {
                     continue;
                 };
                 if now.failed > before.failed {
-                    return Err(Error::server("a compaction failed; the log says why"));
+                    return Err(Error::server("compaction failed; see the node's log"));
                 }
                 if now.stopped > before.stopped {
                     return Err(Error::server("the compaction was stopped"));
                 }
             }
-            if is_over {
+            if is_done {
                 return Ok(());
             }
             self.check_running()?;
-            runtime.sleep(LOOK_EVERY).await;
+            runtime.sleep(POLL_INTERVAL).await;
         }
     }
 
     pub(super) fn stop_compactions(&self) -> Result<usize> {
         let stopped = self.engine().stop_compactions(None)?;
-        tracing::warn!(stopped, "compactions were stopped; they begin again after a minute");
+        tracing::warn!(stopped, "compactions stopped; resuming in one minute");
         Ok(stopped)
     }
 }

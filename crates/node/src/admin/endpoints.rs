@@ -1,29 +1,29 @@
-//! Which nodes have a partition (`getendpoints`).
+//! Replica lookup for a partition key (`getendpoints`).
 
 use cql_lite::types::partition_key::compose;
 use cql_lite::types::text::{parse, print_uuid};
 use helenus_platform::murmur3;
 use serde::{Deserialize, Serialize};
 
-use super::commands::table_of;
+use super::commands::resolve_table;
 use crate::Node;
 use helenus_common::error::{Error, Result};
 use helenus_schema::Table;
 
-/// A node that has a partition, or is about to.
+/// A natural or pending replica of a partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoint {
-    /// Where other nodes reach it.
+    /// The internode IP address.
     pub address: String,
-    /// The port there.
+    /// The internode port.
     pub port: u16,
-    /// Its id.
+    /// The host id.
     pub host_id: String,
-    /// It is being sent the partition, and is not read from yet.
+    /// Whether this is a pending replica, which does not serve reads yet.
     pub pending: bool,
 }
 
-/// The components of a key as nodetool takes it: between colons, of which `\:` is none.
+/// Splits a composite key at colons, as nodetool does. `\:` is a literal colon.
 fn components(text: &str) -> Vec<String> {
     let mut parts = vec![String::new()];
     let mut chars = text.chars().peekable();
@@ -41,16 +41,16 @@ fn components(text: &str) -> Vec<String> {
     parts
 }
 
-/// The partition key that `text` means.
-fn key_of(table: &Table, text: &str) -> Result<Vec<u8>> {
+/// Parses `text` into a serialized partition key.
+fn parse_partition_key(table: &Table, text: &str) -> Result<Vec<u8>> {
     let columns = &table.partition_key;
-    // A key of one column may have colons in it, as a timestamp or an address does.
+    // A single-column key is not split, since timestamps and addresses contain colons.
     let parts = if columns.len() == 1 { vec![text.to_owned()] } else { components(text) };
     if parts.len() != columns.len() {
         let names: Vec<&str> = columns.iter().map(|column| column.name.as_str()).collect();
         return Err(Error::invalid(format!(
-            "the key of {}.{} has {} components ({}), and {} were given: put a colon between them, \
-             and \\: for a colon in one of them",
+            "the partition key of {}.{} has {} components ({}), but {} were given: \
+             separate them with colons and write a literal colon as \\:",
             table.keyspace,
             table.name,
             columns.len(),
@@ -59,8 +59,9 @@ fn key_of(table: &Table, text: &str) -> Result<Vec<u8>> {
         )));
     }
     let values = columns.iter().zip(&parts).map(|(column, part)| {
-        parse(&column.ty, part)
-            .map_err(|error| Error::invalid(format!("{} of the key: {error}", column.name)))
+        parse(&column.ty, part).map_err(|error| {
+            Error::invalid(format!("invalid key component {}: {error}", column.name))
+        })
     });
     let values = values.collect::<Result<Vec<_>>>()?;
     let borrowed: Vec<&[u8]> = values.iter().map(Vec::as_slice).collect();
@@ -68,7 +69,7 @@ fn key_of(table: &Table, text: &str) -> Result<Vec<u8>> {
 }
 
 impl Node {
-    /// The replicas of a partition, then those that are about to be.
+    /// Returns the natural replicas of a partition, followed by its pending replicas.
     pub(super) fn endpoints(
         &self,
         keyspace: &str,
@@ -76,18 +77,18 @@ impl Node {
         key: &str,
     ) -> Result<Vec<Endpoint>> {
         let state = self.metadata().state();
-        let table = table_of(&state.schema, keyspace, table)?;
-        let token = murmur3::token(&key_of(&table, key)?);
-        let found = state.schema.keyspace(keyspace);
-        let id = found.ok_or_else(|| super::commands::no_keyspace(keyspace))?.id;
+        let table = resolve_table(&state.schema, keyspace, table)?;
+        let token = murmur3::token(&parse_partition_key(&table, key)?);
+        let definition = state.schema.keyspace(keyspace);
+        let id = definition.ok_or_else(|| super::commands::no_keyspace(keyspace))?.id;
         let placement = self.services().coordinator.placement(&state, id)?;
         let replicas = placement.replicas(token);
-        let natural = replicas.natural.iter().map(|number| (number, false));
-        let is_new = |number: &u16| !replicas.natural.contains(number);
-        let receiving: Vec<_> = replicas.receiving().filter(is_new).collect();
-        let pending = receiving.iter().map(|number| (number, true));
-        let endpoint = |(number, pending): (&u16, bool)| {
-            let node = placement.node(*number)?;
+        let natural = replicas.natural.iter().map(|index| (index, false));
+        let is_pending = |index: &u16| !replicas.natural.contains(index);
+        let receiving: Vec<_> = replicas.receiving().filter(is_pending).collect();
+        let pending = receiving.iter().map(|index| (index, true));
+        let endpoint = |(index, pending): (&u16, bool)| {
+            let node = placement.node(*index)?;
             Some(Endpoint {
                 address: node.target.address.ip().to_string(),
                 port: node.target.address.port(),
@@ -104,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_taken_apart_at_colons() {
+    fn splits_key_at_unescaped_colons() {
         assert_eq!(components("a:b"), ["a", "b"]);
         assert_eq!(components(r"10\:30:x"), ["10:30", "x"]);
         assert_eq!(components(r"a\b:"), [r"a\b", ""]);

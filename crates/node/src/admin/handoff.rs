@@ -1,4 +1,4 @@
-//! Hints as an operator sees them, and what can be done about them.
+//! Admin commands for hinted handoff.
 
 use std::sync::Arc;
 
@@ -10,41 +10,45 @@ use helenus_cluster::members::Member;
 use helenus_common::error::{Error, Result};
 use helenus_coordinator::hints::Hints;
 
-/// What is kept for a member that was away (`nodetool listpendinghints`).
+/// Hints stored for one node (`nodetool listpendinghints`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingHints {
-    /// The member.
+    /// The target's host id.
     pub host_id: String,
-    /// Where other nodes reach it.
+    /// The target's internode address.
     pub address: String,
-    /// Its rack.
+    /// The target's rack.
     pub rack: String,
-    /// Its data centre.
+    /// The target's data center.
     pub datacenter: String,
     /// `UP` or `DOWN`.
     pub status: String,
-    /// Files of hints.
+    /// Number of hint files.
     pub total_files: u64,
-    /// Their bytes.
+    /// Total size of the hint files.
     pub bytes: u64,
-    /// Hints that are not written yet, and their bytes.
+    /// Number of hints not yet written to disk.
     pub pending: u64,
-    /// See `pending`.
+    /// Size of the hints not yet written to disk.
     pub pending_bytes: u64,
-    /// When the newest file was begun, microseconds since the epoch; none if nothing is written.
+    /// Creation time of the newest file in microseconds since the Unix epoch, or `None` if there
+    /// are no files.
     pub newest_micros: Option<i64>,
-    /// When the oldest one was.
+    /// Creation time of the oldest file, in the same unit.
     pub oldest_micros: Option<i64>,
 }
 
 impl Node {
-    /// Hints, or why there are none.
+    /// Returns the hint service, or an error on a standalone node.
     fn handoff(&self) -> Result<&Arc<Hints>> {
-        let alone = || Error::invalid("this node does not listen to others, and keeps no hints");
-        self.hints().ok_or_else(alone)
+        let standalone = || {
+            Error::invalid(
+                "hinted handoff is unavailable: internode messaging is disabled on this node",
+            )
+        };
+        self.hints().ok_or_else(standalone)
     }
 
-    /// Whether hints are taken.
     pub(super) fn is_handoff_enabled(&self) -> Result<bool> {
         Ok(self.handoff()?.is_enabled())
     }
@@ -52,55 +56,58 @@ impl Node {
     pub(super) fn set_handoff(&self, enabled: bool) -> Result<()> {
         self.handoff()?.set_enabled(enabled);
         match enabled {
-            true => tracing::info!("hints are taken again"),
+            true => tracing::info!("hinted handoff enabled"),
             false => tracing::warn!(
-                "no more hints are taken: what a node that is away misses, it is not sent"
+                "hinted handoff disabled: writes missed by down replicas will not be replayed"
             ),
         }
         Ok(())
     }
 
-    /// Forgets the hints of the member with this address or host id, or of all. Waits for the
-    /// disk.
+    /// Deletes the hints for the member with the given address or host id, or for all members.
+    /// Blocks on disk I/O.
     pub(super) fn truncate_hints(&self, target: Option<&str>) -> Result<()> {
         let hints = self.handoff()?;
         let host_id = match target {
             None => None,
-            Some(name) => Some(self.member_named(name)?),
+            Some(name) => Some(self.resolve_member(name)?),
         };
         hints.truncate(host_id)?;
-        tracing::warn!(target = target.unwrap_or("all"), "an operator has removed hints");
+        tracing::warn!(
+            target = target.unwrap_or("hints truncated by operator"),
+            "an operator has removed hints"
+        );
         Ok(())
     }
 
-    /// The member with this host id or address.
-    pub(crate) fn member_named(&self, name: &str) -> Result<[u8; 16]> {
+    /// Resolves an address or host id to a member's host id.
+    pub(crate) fn resolve_member(&self, name: &str) -> Result<[u8; 16]> {
         let state = self.metadata().state();
-        let is_meant = |member: &&Arc<Member>| {
+        let is_match = |member: &&Arc<Member>| {
             let address = member.internode_address;
             name == print_uuid(&member.host_id)
                 || name == address.to_string()
                 || name == address.ip().to_string()
         };
-        let mut found = state.members.present().filter(is_meant);
-        match (found.next(), found.next()) {
+        let mut matches = state.members.active().filter(is_match);
+        match (matches.next(), matches.next()) {
             (Some(member), None) => Ok(member.host_id),
             (None, _) => Err(Error::invalid(format!(
                 "no member has the address or host id {name}; `helenus status` lists them"
             ))),
             (Some(_), Some(_)) => Err(Error::invalid(format!(
-                "several members have the address {name}: give it with its port, or the host id"
+                "several members have the address {name}: add the port or use the host id"
             ))),
         }
     }
 
     pub(super) fn pending_hints(&self) -> Result<Vec<PendingHints>> {
-        let kept = self.handoff()?.kept();
+        let stored = self.handoff()?.backlog();
         let state = self.metadata().state();
-        let row = |(host_id, counts): ([u8; 16], helenus_coordinator::hints::HintCounts)| {
+        let row = |(host_id, counts): ([u8; 16], helenus_coordinator::hints::HintBacklog)| {
             let member = state.members.get(&host_id);
-            let text = |shown: fn(&Member) -> String| {
-                member.map_or_else(|| "?".to_owned(), |member| shown(member))
+            let text = |format: fn(&Member) -> String| {
+                member.map_or_else(|| "?".to_owned(), |member| format(member))
             };
             PendingHints {
                 host_id: print_uuid(&host_id),
@@ -116,6 +123,6 @@ impl Node {
                 oldest_micros: counts.oldest_micros,
             }
         };
-        Ok(kept.into_iter().map(row).collect())
+        Ok(stored.into_iter().map(row).collect())
     }
 }

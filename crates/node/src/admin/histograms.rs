@@ -1,38 +1,39 @@
-//! How large the partitions of a table are, and how its reads and writes go: `tablehistograms`, and
-//! the lines about it in `tablestats`.
+//! Per-table latency and partition size histograms, for `tablehistograms` and `tablestats`.
 
 use std::sync::Arc;
 
-use helenus_platform::counts::Counts;
+use helenus_platform::histogram::BucketCounts;
 use serde::{Deserialize, Serialize};
 
 use super::Percentiles;
 use crate::Node;
 use helenus_schema::Table;
 
-/// The distributions of a table (`nodetool tablehistograms`). Latencies and SSTables are those of the
-/// last minutes; partitions are counted in every SSTable that has them.
+/// Table histograms (`nodetool tablehistograms`).
+///
+/// Latencies and SSTables per read cover the last few minutes. A partition is counted once for each
+/// SSTable that contains it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct TableHistograms {
-    /// Its keyspace.
+    /// The keyspace name.
     pub keyspace: String,
-    /// Its name.
+    /// The table name.
     pub table: String,
-    /// SSTables that a read of one partition looks at.
+    /// SSTables accessed per partition read.
     pub sstables_per_read: Percentiles,
-    /// Microseconds that the engine takes for a write.
+    /// Local write latency in microseconds.
     pub write_latency: Percentiles,
-    /// Microseconds that it takes for a read of named partitions.
+    /// Local partition read latency in microseconds.
     pub read_latency: Percentiles,
-    /// Bytes of partitions.
+    /// Partition size in bytes.
     pub partition_size: Percentiles,
-    /// Cells of partitions.
+    /// Cells per partition.
     pub cell_count: Percentiles,
 }
 
-/// The distribution of numbers that are to be divided by `unit`.
-pub(super) fn percentiles(counts: &Counts, unit: f64) -> Percentiles {
-    let at = |share| counts.quantile(share) as f64 / unit;
+/// Returns the percentiles of `counts`, with values divided by `unit`.
+pub(super) fn percentiles(counts: &BucketCounts, unit: f64) -> Percentiles {
+    let at = |quantile| counts.quantile(quantile) as f64 / unit;
     Percentiles {
         count: counts.count(),
         p50: at(0.5),
@@ -40,8 +41,8 @@ pub(super) fn percentiles(counts: &Counts, unit: f64) -> Percentiles {
         p95: at(0.95),
         p98: at(0.98),
         p99: at(0.99),
-        min: counts.least() as f64 / unit,
-        max: counts.largest() as f64 / unit,
+        min: counts.min() as f64 / unit,
+        max: counts.max() as f64 / unit,
     }
 }
 
@@ -52,15 +53,21 @@ impl Node {
             let latencies = engine.table_latencies(table.id)?;
             let stats = engine.table_stats(table.id)?;
             let sizes = engine.partition_sizes(table.id)?;
-            // Of what fades only the shape is known, and how many there were of all.
-            let of =
-                |counts: &Counts, unit, count| Percentiles { count, ..percentiles(counts, unit) };
+            // A decaying histogram only preserves the distribution, so report the lifetime count.
+            let summarize = |counts: &BucketCounts, unit, count| Percentiles {
+                count,
+                ..percentiles(counts, unit)
+            };
             Some(TableHistograms {
                 keyspace: table.keyspace.clone(),
                 table: table.name.clone(),
-                sstables_per_read: of(&latencies.sstables_per_read.weights, 1.0, stats.reads),
-                write_latency: of(&latencies.write.weights, 1e3, stats.writes),
-                read_latency: of(&latencies.read.weights, 1e3, stats.reads),
+                sstables_per_read: summarize(
+                    &latencies.sstables_per_read.weights,
+                    1.0,
+                    stats.reads,
+                ),
+                write_latency: summarize(&latencies.write.weights, 1e3, stats.writes),
+                read_latency: summarize(&latencies.read.weights, 1e3, stats.reads),
                 partition_size: percentiles(&sizes.bytes, 1.0),
                 cell_count: percentiles(&sizes.cells, 1.0),
             })

@@ -1,17 +1,16 @@
-//! The members of the cluster as this node sees them: `status`, `ring`, `describecluster`,
-//! `gossipinfo`.
+//! Cluster membership commands: `status`, `ring`, `describecluster` and `gossipinfo`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cql_lite::types::text::print_uuid;
-use helenus_gossip::NodeView;
+use helenus_gossip::EndpointView;
 use serde::{Deserialize, Serialize};
 
 use super::commands::no_keyspace;
 use crate::Node;
-use crate::gossip_states::{said, schema_of};
-use helenus_cluster::gossiping::host_number;
+use crate::gossip_states::{application_states, schema_version_at};
+use helenus_cluster::gossip_service::gossip_host_id;
 use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::ring::{ReplicaMap, Ring, Strategy, TokenRange};
 use helenus_cluster::state::ClusterState;
@@ -19,41 +18,42 @@ use helenus_common::PARTITIONER;
 use helenus_common::error::Result;
 use helenus_schema::{Keyspace, KeyspaceKind};
 
-/// A node among the cluster's (`nodetool status`).
+/// The status of one member (`nodetool status`).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// Its data centre.
+    /// The data center.
     pub datacenter: String,
-    /// Up or down, then normal, joining, leaving or (of this node alone) drained: `UN`, `DN`, `UJ`.
+    /// Liveness (`U`p or `D`own) followed by state (`N`ormal, `J`oining, `L`eaving or, for the
+    /// local node only, `D`rained), such as `UN`.
     pub status: String,
-    /// Where other nodes reach it.
+    /// The internode IP address.
     pub address: String,
-    /// The port there.
+    /// The internode port.
     pub port: u16,
-    /// Where clients reach it, with the port.
+    /// The native protocol address and port.
     pub native_address: String,
-    /// Bytes of its SSTables; of another node, as it said last.
+    /// Total SSTable size in bytes. For a peer, the last gossiped value.
     pub load: Option<u64>,
-    /// How many tokens it has.
+    /// Number of tokens.
     pub tokens: usize,
-    /// What it owns, in percent: the part of a keyspace's rows that it has a replica of, if
-    /// `effective`, otherwise its share of the ring. None if no keyspace is asked for and they
-    /// are replicated differently.
+    /// Ownership in percent: the share of a keyspace replicated on this node if `effective`,
+    /// otherwise its share of the ring. `None` if no keyspace was given and the keyspaces differ in
+    /// replication.
     pub owns: Option<f64>,
-    /// See `owns`.
+    /// Whether `owns` takes replication into account.
     pub effective: bool,
-    /// Its id.
+    /// The host id.
     pub host_id: String,
-    /// Its rack.
+    /// The rack.
     pub rack: String,
-    /// SSTables of which something is known to be damaged; [`super::NodeInfo`] names them.
+    /// Number of SSTables known to be corrupt. [`super::NodeInfo`] lists them.
     #[serde(default)]
-    pub damaged_sstables: usize,
-    /// The disk of this node, which answers, is full: it refuses writes until there is room.
+    pub corrupt_sstables: usize,
+    /// Whether the disk is full and writes are rejected. Only reported for the local node.
     #[serde(default)]
     pub disk_full: bool,
-    /// Whether it votes on the metadata: a majority of those that do must be up to change the
-    /// schema.
+    /// Whether the node is a voter in the metadata Raft group. Schema changes require a majority of
+    /// voters to be up.
     #[serde(default)]
     pub votes: bool,
 }
@@ -61,147 +61,148 @@ pub struct NodeStatus {
 /// One token of the ring (`nodetool ring`).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RingToken {
-    /// Its owner's data centre.
+    /// The owner's data center.
     pub datacenter: String,
-    /// Where other nodes reach its owner.
+    /// The owner's internode IP address.
     pub address: String,
-    /// The port there.
+    /// The owner's internode port.
     pub port: u16,
-    /// Its owner's rack.
+    /// The owner's rack.
     pub rack: String,
     /// `Up` or `Down`.
     pub status: String,
-    /// `Normal`, `Leaving`, or, of this node alone, `Drained`.
+    /// `Normal`, `Leaving` or, for the local node only, `Drained`.
     pub state: String,
-    /// Bytes of its owner's SSTables.
+    /// The owner's total SSTable size in bytes.
     pub load: Option<u64>,
-    /// What its owner has; see [`NodeStatus::owns`].
+    /// The owner's ownership in percent; see [`NodeStatus::owns`].
     pub owns: Option<f64>,
-    /// The token; the range that ends with it is its owner's.
+    /// The token, which is the end of a range that the node owns.
     pub token: i64,
 }
 
-/// The cluster (`nodetool describecluster`).
+/// A description of the cluster (`nodetool describecluster`).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "they are named as nodetool names them")]
+#[expect(missing_docs, reason = "fields are named as in nodetool")]
 pub struct ClusterDescription {
     pub name: String,
     pub id: String,
     pub partitioner: String,
-    /// Addresses by schema version; `UNREACHABLE` for those that are down, and `metadata version
-    /// N` for those that have a schema which this node does not.
+    /// Addresses by schema version. Down nodes are listed under `UNREACHABLE`, and nodes with a
+    /// schema unknown to this node under `metadata epoch N`.
     pub schema_versions: BTreeMap<String, Vec<String>>,
-    /// Addresses by the version of their programs.
+    /// Addresses by Helenus version.
     pub database_versions: BTreeMap<String, Vec<String>>,
     pub members: Vec<DescribedMember>,
-    /// The version of the metadata that this node has applied.
-    pub metadata_version: u64,
-    /// The term of the group that keeps the metadata.
+    /// The metadata epoch that this node has applied.
+    pub metadata_epoch: u64,
+    /// The current term of the metadata Raft group.
     pub term: u64,
-    /// The host id of who leads it, as far as this node knows.
+    /// The host id of the metadata leader, if known.
     pub leader: Option<String>,
-    /// The level at which nodes write what others may read.
+    /// The cluster's feature level, which selects the disk and wire formats that nodes write.
     pub feature_level: u32,
-    /// Replication by keyspace, of those that clients made.
+    /// Replication options by user keyspace.
     pub keyspaces: BTreeMap<String, BTreeMap<String, String>>,
 }
 
 /// A member in a [`ClusterDescription`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct DescribedMember {
-    /// Where other nodes reach it.
+    /// The internode address.
     pub address: String,
-    /// Its id.
+    /// The host id.
     pub host_id: String,
-    /// Its data centre.
+    /// The data center.
     pub datacenter: String,
-    /// Whether this node sees it up.
+    /// Whether this node considers the member up.
     pub up: bool,
     /// `joining`, `normal` or `leaving`.
     pub state: String,
-    /// What it is to the group that keeps the metadata: `leader`, `voter` or `learner`.
+    /// The role in the metadata Raft group: `leader`, `voter` or `learner`.
     pub role: String,
-    /// The version of the metadata that it said last.
-    pub metadata_version: Option<u64>,
-    /// By how many milliseconds its clock is ahead of this node's, as measured within the last
-    /// minute or two; none of this node itself, and where there was no answer.
-    pub clock_ahead_ms: Option<i64>,
-    /// The highest feature level that its program supports.
+    /// The last metadata epoch that the member reported.
+    pub metadata_epoch: Option<u64>,
+    /// Offset of the member's clock from the local clock in milliseconds, measured within the last
+    /// two minutes. `None` for the local node and for members that did not respond.
+    pub clock_skew_ms: Option<i64>,
+    /// The highest feature level that the member supports.
     pub feature_level: u32,
 }
 
-/// What gossip knows of a node (`nodetool gossipinfo`).
+/// The gossip endpoint state of a node (`nodetool gossipinfo`).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct GossipInfo {
-    /// Where other nodes reach it; empty if it has not said so.
+    /// The internode address, or empty if the node has not published one.
     pub address: String,
-    /// Its id.
+    /// The host id.
     pub host_id: String,
-    /// Whether this node sees it up.
+    /// Whether this node considers the endpoint up.
     pub up: bool,
-    /// Its life.
+    /// The gossip generation.
     pub generation: u64,
-    /// The version of its newest heartbeat.
+    /// The latest heartbeat version.
     pub heartbeat: u64,
-    /// How suspicious its silence is; none of this node, and of those that have left.
+    /// The failure detector's phi value. `None` for the local node and for nodes that have left.
     pub phi: Option<f64>,
-    /// How long nothing was heard of it, in milliseconds.
+    /// Milliseconds since the last heartbeat.
     pub silent_ms: u64,
-    /// What it says.
+    /// The application states.
     pub states: Vec<GossipState>,
 }
 
-/// A thing that a node says of itself.
+/// One gossip application state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GossipState {
-    /// Cassandra's name for it, if there is one.
+    /// The name, matching Cassandra's where one exists.
     pub name: String,
-    /// When it was said, in the node's own counting.
+    /// The version assigned by the publishing node.
     pub version: u64,
-    /// What.
+    /// The formatted value.
     pub value: String,
 }
 
-/// What members own.
+/// Token ownership per member.
 struct Ownership {
-    /// By host id, in percent; none if nothing sensible can be said.
+    /// Percentages by host id, or `None` if keyspaces differ in replication.
     shares: Option<BTreeMap<[u8; 16], f64>>,
     is_effective: bool,
 }
 
-/// What each member of a ring has of it, in percent.
-fn percents(ring: &Ring, shares: &[f64]) -> BTreeMap<[u8; 16], f64> {
+/// Converts ring shares to percentages keyed by host id.
+fn ownership_percentages(ring: &Ring, shares: &[f64]) -> BTreeMap<[u8; 16], f64> {
     let members = ring.members().iter().zip(shares);
     members.map(|(member, share)| (member.host_id, share * 100.0)).collect()
 }
 
-fn by_address(state: &ClusterState) -> Vec<&Arc<Member>> {
-    let mut members: Vec<_> = state.members.present().collect();
+fn members_by_address(state: &ClusterState) -> Vec<&Arc<Member>> {
+    let mut members: Vec<_> = state.members.active().collect();
     members.sort_by_key(|member| member.internode_address);
     members
 }
 
-fn made_by_clients(state: &ClusterState) -> impl Iterator<Item = &Arc<Keyspace>> {
+fn user_keyspaces(state: &ClusterState) -> impl Iterator<Item = &Arc<Keyspace>> {
     state.schema.keyspaces().values().filter(|keyspace| keyspace.kind == KeyspaceKind::User)
 }
 
 impl Ownership {
-    /// Of a keyspace; of none, what all keyspaces have in common, as nodetool does.
-    fn of(state: &ClusterState, keyspace: Option<&str>) -> Result<Ownership> {
+    /// Computes ownership for `keyspace` or, like nodetool, for the replication strategy common to
+    /// all keyspaces.
+    fn for_keyspace(state: &ClusterState, keyspace: Option<&str>) -> Result<Ownership> {
         let ring = &state.ring;
         let strategy = match keyspace {
             Some(name) => {
-                let found = state.schema.keyspace(name).ok_or_else(|| no_keyspace(name))?;
-                Some(Strategy::parse(&found.options.replication)?)
+                let definition = state.schema.keyspace(name).ok_or_else(|| no_keyspace(name))?;
+                Some(Strategy::parse(&definition.options.replication)?)
             }
             None => {
                 let mut all = Vec::new();
-                for keyspace in made_by_clients(state) {
+                for keyspace in user_keyspaces(state) {
                     all.push(Strategy::parse(&keyspace.options.replication)?);
                 }
                 match all.split_first() {
                     None => None,
-                    Some((first, rest)) if rest.iter().all(|one| one == first) => {
+                    Some((first, rest)) if rest.iter().all(|entry| entry == first) => {
                         Some(first.clone())
                     }
                     Some(_) => return Ok(Ownership { shares: None, is_effective: false }),
@@ -209,36 +210,37 @@ impl Ownership {
             }
         };
         let shares = match &strategy {
-            None => ring.owned_shares(),
-            Some(strategy) => ReplicaMap::new(ring.clone(), strategy, None).shares(),
+            None => ring.primary_ownership(),
+            Some(strategy) => ReplicaMap::new(ring.clone(), strategy, None).effective_ownership(),
         };
-        let shares = Some(percents(ring, &shares));
+        let shares = Some(ownership_percentages(ring, &shares));
         Ok(Ownership { shares, is_effective: strategy.is_some() })
     }
 
-    /// Who has no tokens on the ring yet owns nothing.
+    /// A member without tokens on the ring owns 0%.
     fn share(&self, host_id: &[u8; 16]) -> Option<f64> {
         Some(self.shares.as_ref()?.get(host_id).copied().unwrap_or(0.0))
     }
 }
 
 impl Node {
-    /// Every member that has not left, by address.
+    /// Returns the status of every member that has not left, sorted by address.
     pub(super) fn status(&self, keyspace: Option<&str>) -> Result<Vec<NodeStatus>> {
-        let own = self.identity().host_id;
+        let local_id = self.identity().host_id;
         let state = self.metadata().state();
-        let owned = Ownership::of(&state, keyspace)?;
+        let ownership = Ownership::for_keyspace(&state, keyspace)?;
         let view = self.gossip().map(|gossip| gossip.view());
         let status = |member: &Arc<Member>| {
-            let is_own = member.host_id == own;
-            let heard = view.as_ref().and_then(|view| view.get(host_number(&member.host_id)));
+            let is_local = member.host_id == local_id;
+            let endpoint_state =
+                view.as_ref().and_then(|view| view.get(gossip_host_id(&member.host_id)));
             let is_up = self.liveness().is_up(&member.host_id);
-            let drained = is_own && self.engine().is_drained();
+            let drained = is_local && self.engine().is_drained();
             let letter = match member.state {
                 _ if drained => 'D',
-                MemberState::Arriving | MemberState::Joining => 'J',
+                MemberState::Registered | MemberState::Joining => 'J',
                 MemberState::Normal => 'N',
-                MemberState::Leaving | MemberState::Released | MemberState::Left => 'L',
+                MemberState::Leaving | MemberState::LeftRing | MemberState::Left => 'L',
             };
             NodeStatus {
                 datacenter: member.data_center.clone(),
@@ -246,24 +248,24 @@ impl Node {
                 address: member.internode_address.ip().to_string(),
                 port: member.internode_address.port(),
                 native_address: member.cql_address.to_string(),
-                load: match is_own {
+                load: match is_local {
                     true => Some(self.load()),
-                    false => heard.and_then(|node| node.load),
+                    false => endpoint_state.and_then(|node| node.load),
                 },
                 tokens: member.tokens.len(),
-                owns: owned.share(&member.host_id),
-                effective: owned.is_effective,
+                owns: ownership.share(&member.host_id),
+                effective: ownership.is_effective,
                 host_id: print_uuid(&member.host_id),
                 rack: member.rack.clone(),
-                damaged_sstables: if is_own { self.engine().damages().len() } else { 0 },
-                disk_full: is_own && self.engine().disk_full().is_some(),
+                corrupt_sstables: if is_local { self.engine().corrupt_sstables().len() } else { 0 },
+                disk_full: is_local && self.engine().disk_full().is_some(),
                 votes: member.voter,
             }
         };
-        Ok(by_address(&state).into_iter().map(status).collect())
+        Ok(members_by_address(&state).into_iter().map(status).collect())
     }
 
-    /// All tokens in their order, with what their owners have of the ring, or of a keyspace.
+    /// Returns all tokens in ring order, with their owners' share of the ring or of `keyspace`.
     pub(super) fn ring_tokens(&self, keyspace: Option<&str>) -> Result<Vec<RingToken>> {
         let ring = self.ring();
         let nodes = self.status(keyspace)?;
@@ -292,31 +294,32 @@ impl Node {
     }
 
     pub(super) fn describe_cluster(&self) -> ClusterDescription {
-        let (state, standing) = (self.metadata().state(), self.metadata().standing());
-        let own = self.identity().host_id;
+        let (state, raft_status) = (self.metadata().state(), self.metadata().raft_status());
+        let local_id = self.identity().host_id;
         let view = self.gossip().map(|gossip| gossip.view());
         let mut schema_versions: BTreeMap<String, Vec<String>> = BTreeMap::new();
         let mut database_versions: BTreeMap<String, Vec<String>> = BTreeMap::new();
         let mut members = Vec::new();
         let skews = self.shared.clock_skews.all();
-        for member in by_address(&state) {
-            let is_own = member.host_id == own;
-            let heard = view.as_ref().and_then(|view| view.get(host_number(&member.host_id)));
+        for member in members_by_address(&state) {
+            let is_local = member.host_id == local_id;
+            let endpoint_state =
+                view.as_ref().and_then(|view| view.get(gossip_host_id(&member.host_id)));
             let up = self.liveness().is_up(&member.host_id);
-            let version = match is_own {
-                true => Some(state.version),
-                false => heard.and_then(|node| node.metadata_version),
+            let version = match is_local {
+                true => Some(state.epoch),
+                false => endpoint_state.and_then(|node| node.metadata_epoch),
             };
             let schema = match version {
-                Some(version) if up => schema_of(&state, version)
-                    .unwrap_or_else(|| format!("metadata version {version}")),
+                Some(version) if up => schema_version_at(&state, version)
+                    .unwrap_or_else(|| format!("metadata epoch {version}")),
                 _ => "UNREACHABLE".to_owned(),
             };
             let address = member.internode_address.to_string();
             schema_versions.entry(schema).or_default().push(address.clone());
-            let release = match is_own {
+            let release = match is_local {
                 true => Some(env!("CARGO_PKG_VERSION").to_owned()),
-                false => heard.and_then(|node| release_of(node, &state)),
+                false => endpoint_state.and_then(|node| release_version(node, &state)),
             };
             let release = release.unwrap_or_else(|| "unknown".to_owned());
             database_versions.entry(release).or_default().push(address.clone());
@@ -327,13 +330,13 @@ impl Node {
                 up,
                 state: member.state.to_string(),
                 role: match member.voter {
-                    _ if standing.leader == Some(member.host_id) => "leader",
+                    _ if raft_status.leader == Some(member.host_id) => "leader",
                     true => "voter",
                     false => "learner",
                 }
                 .to_owned(),
-                metadata_version: version,
-                clock_ahead_ms: skews.get(&member.host_id).map(|micros| micros / 1000),
+                metadata_epoch: version,
+                clock_skew_ms: skews.get(&member.host_id).map(|micros| micros / 1000),
                 feature_level: member.feature_level,
             });
         }
@@ -347,48 +350,47 @@ impl Node {
             schema_versions,
             database_versions,
             members,
-            metadata_version: state.version,
-            term: standing.term,
-            leader: standing.leader.map(|host_id| print_uuid(&host_id)),
+            metadata_epoch: state.epoch,
+            term: raft_status.term,
+            leader: raft_status.leader.map(|host_id| print_uuid(&host_id)),
             feature_level: state.feature_level,
-            keyspaces: made_by_clients(&state).map(replication).collect(),
+            keyspaces: user_keyspaces(&state).map(replication).collect(),
         }
     }
 
-    /// All nodes that gossip knows, those that have left among them.
+    /// Returns all gossip endpoint states, including those of nodes that have left.
     pub(super) fn gossip_info(&self) -> Vec<GossipInfo> {
-        let Some(heard) = self.shared.heard.get() else { return Vec::new() };
-        let (state, pulses) = (self.metadata().state(), heard.pulses());
-        let info = |node: &NodeView| {
-            let pulse = pulses.iter().find(|pulse| pulse.host == node.host);
-            let states = said(node, &state).into_iter();
-            let silence = pulse.map_or(0, |pulse| pulse.silence.as_millis());
+        let Some(reader) = self.shared.gossip_reader.get() else { return Vec::new() };
+        let (state, heartbeats) = (self.metadata().state(), reader.heartbeats());
+        let info = |node: &EndpointView| {
+            let heartbeat = heartbeats.iter().find(|heartbeat| heartbeat.host == node.host);
+            let states = application_states(node, &state).into_iter();
+            let silence = heartbeat.map_or(0, |heartbeat| heartbeat.silence.as_millis());
             GossipInfo {
                 address: node.address.map(|address| address.to_string()).unwrap_or_default(),
                 host_id: node.host.to_string(),
                 up: node.up,
                 generation: node.generation.0,
-                heartbeat: pulse.map_or(0, |pulse| pulse.heartbeat),
-                phi: pulse.and_then(|pulse| pulse.phi),
+                heartbeat: heartbeat.map_or(0, |heartbeat| heartbeat.heartbeat),
+                phi: heartbeat.and_then(|heartbeat| heartbeat.phi),
                 silent_ms: u64::try_from(silence).unwrap_or(u64::MAX),
                 states: states
-                    .map(|one| GossipState {
-                        name: one.name,
-                        version: one.version,
-                        value: one.value,
+                    .map(|entry| GossipState {
+                        name: entry.name,
+                        version: entry.version,
+                        value: entry.value,
                     })
                     .collect(),
             }
         };
-        let view = heard.view();
-        let mut nodes: Vec<&NodeView> = view.nodes().collect();
+        let view = reader.view();
+        let mut nodes: Vec<&EndpointView> = view.nodes().collect();
         nodes.sort_by_key(|node| node.address);
         nodes.into_iter().map(info).collect()
     }
 }
 
-/// The version of a node's program.
-fn release_of(node: &NodeView, state: &ClusterState) -> Option<String> {
-    let said = said(node, state);
-    said.into_iter().find(|one| one.name == "RELEASE_VERSION").map(|one| one.value)
+fn release_version(node: &EndpointView, state: &ClusterState) -> Option<String> {
+    let states = application_states(node, state);
+    states.into_iter().find(|entry| entry.name == "RELEASE_VERSION").map(|entry| entry.value)
 }

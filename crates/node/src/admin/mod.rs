@@ -1,14 +1,13 @@
-//! The admin socket: how the commands of an operator reach a running node. Only programs of the
-//! user who runs the node can connect.
+//! The admin socket, which serves operator commands. Only the user that runs the node can connect.
 
 mod commands;
 mod compactions;
 mod endpoints;
-mod figures;
 mod handoff;
 mod histograms;
 mod members;
 pub mod protocol;
+mod stats;
 #[cfg(test)]
 mod tests;
 mod traffic;
@@ -24,36 +23,36 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use helenus_platform::net::{Listener, Stream, accept_until, write_all};
-use helenus_platform::stop::Stop;
+use helenus_platform::stop::StopFlag;
 
 use super::Node;
-pub(super) use compactions::kind;
+pub(super) use compactions::compaction_type;
 pub use compactions::{ActiveCompaction, CompactionStats};
 pub use endpoints::Endpoint;
-pub use figures::{DamagedSsTable, NodeInfo, TableFigures};
 pub use handoff::PendingHints;
 pub use histograms::TableHistograms;
 pub use members::{
     ClusterDescription, DescribedMember, GossipInfo, GossipState, NodeStatus, RingToken,
 };
 use protocol::{REQUEST_BYTES_MAX, Request, Response, VERSION};
+pub use stats::{CorruptSsTable, NodeInfo, TableStatsReport};
 pub use traffic::{NetStats, Percentiles, PoolStats, ProxyHistograms};
 
-/// How long a client may take to say what it wants.
+/// Time allowed for a client to send its request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Commands at a time.
+/// Maximum number of concurrent commands.
 const COMMANDS_MAX: usize = 16;
 
-/// The admin socket of a node; it ends, and its path goes, when this is dropped.
+/// A node's admin socket. Dropping it stops the listener and removes the socket file.
 pub struct AdminSocket {
-    shared: Arc<Shared>,
+    shared: Arc<AdminState>,
     path: PathBuf,
 }
 
-struct Shared {
+struct AdminState {
     node: Node,
-    commands: AtomicUsize,
-    stop: Stop,
+    in_flight: AtomicUsize,
+    stop: StopFlag,
 }
 
 impl std::fmt::Debug for AdminSocket {
@@ -63,135 +62,139 @@ impl std::fmt::Debug for AdminSocket {
 }
 
 impl AdminSocket {
-    /// Takes commands for `node` through the listener that `bind` opens on the node's socket.
-    /// What an earlier run has left there is removed: the directory is locked by this process.
+    /// Starts serving admin commands for `node` on the listener created by `bind`.
+    ///
+    /// Removes any stale socket file first, which is safe because this process holds the directory
+    /// lock.
     ///
     /// # Errors
-    /// Those of the network.
+    ///
+    /// Fails if the stale file cannot be removed or `bind` fails.
     pub fn start(
         node: &Node,
         bind: impl FnOnce(&std::path::Path) -> io::Result<Box<dyn Listener>>,
     ) -> io::Result<AdminSocket> {
         let path = protocol::socket_path(&node.config().data_dir);
-        let disk = &node.world().disk;
+        let disk = &node.platform().disk;
         if disk.exists(&path)? {
             disk.remove(&path)?;
         }
         let listener = bind(&path)?;
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(AdminState {
             node: node.clone(),
-            commands: AtomicUsize::new(0),
-            stop: Stop::default(),
+            in_flight: AtomicUsize::new(0),
+            stop: StopFlag::default(),
         });
-        node.world().runtime.spawn("admin", Box::pin(accept(listener, shared.clone())));
+        node.platform().runtime.spawn("admin", Box::pin(accept(listener, shared.clone())));
         Ok(AdminSocket { shared, path })
     }
 }
 
 impl Drop for AdminSocket {
     fn drop(&mut self) {
-        self.shared.stop.raise();
-        // The next start removes it too.
-        drop(self.shared.node.world().disk.remove(&self.path));
+        self.shared.stop.trigger();
+        // Errors are ignored: the next start removes a stale socket file.
+        drop(self.shared.node.platform().disk.remove(&self.path));
     }
 }
 
-async fn accept(listener: Box<dyn Listener>, shared: Arc<Shared>) {
-    let runtime = shared.node.world().runtime.clone();
-    let each = |stream, _| {
-        let command = UnderWay::begin(&shared);
+async fn accept(listener: Box<dyn Listener>, shared: Arc<AdminState>) {
+    let runtime = shared.node.platform().runtime.clone();
+    let on_accept = |stream, _| {
+        let command = InFlightCommand::begin(&shared);
         runtime.spawn("admin-command", Box::pin(command.serve(stream)));
     };
-    accept_until(listener, "the admin socket", &shared.stop, &*runtime, each).await;
+    accept_until(listener, "the admin socket", &shared.stop, &*runtime, on_accept).await;
 }
 
-/// One command, counted as long as it lives.
-struct UnderWay {
-    shared: Arc<Shared>,
-    is_one_too_many: bool,
+/// A command that counts toward `COMMANDS_MAX` until dropped.
+struct InFlightCommand {
+    shared: Arc<AdminState>,
+    is_over_limit: bool,
 }
 
-impl UnderWay {
-    fn begin(shared: &Arc<Shared>) -> Self {
-        let is_one_too_many = shared.commands.fetch_add(1, Ordering::SeqCst) >= COMMANDS_MAX;
-        UnderWay { shared: shared.clone(), is_one_too_many }
+impl InFlightCommand {
+    fn begin(shared: &Arc<AdminState>) -> Self {
+        let is_over_limit = shared.in_flight.fetch_add(1, Ordering::SeqCst) >= COMMANDS_MAX;
+        InFlightCommand { shared: shared.clone(), is_over_limit }
     }
 
     async fn serve(self, mut stream: Box<dyn Stream>) {
         let response = match self.request(&mut *stream).await {
-            Ok(request) => self.answer(request).await,
-            Err(problem) => failed(problem),
+            Ok(request) => self.respond(request).await,
+            Err(message) => error_response(message),
         };
         let mut line = serde_json::to_vec(&response).unwrap_or_default();
         line.push(b'\n');
-        // Whether it arrives is the business of who asked.
+        // Write errors are ignored: the client may have disconnected.
         if write_all(&mut *stream, &line).await.is_ok() {
             drop(poll_fn(|context| stream.poll_shutdown(context)).await);
         }
     }
 
     async fn request(&self, stream: &mut dyn Stream) -> Result<Request, String> {
-        if self.is_one_too_many {
-            return Err(format!("{COMMANDS_MAX} commands are under way already"));
+        if self.is_over_limit {
+            return Err(format!("too many concurrent admin commands (limit {COMMANDS_MAX})"));
         }
-        let mut late = self.shared.node.world().runtime.sleep(REQUEST_TIMEOUT);
+        let mut timeout = self.shared.node.platform().runtime.sleep(REQUEST_TIMEOUT);
         let mut read = pin!(read_line(stream, REQUEST_BYTES_MAX));
-        let line = poll_fn(|context| match late.as_mut().poll(context) {
+        let line = poll_fn(|context| match timeout.as_mut().poll(context) {
             Poll::Ready(()) => Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
             Poll::Pending => read.as_mut().poll(context),
         });
         let line = line.await.map_err(|error| format!("reading the request: {error}"))?;
-        // The version first: what a later one says need not be understood otherwise.
+        // Check the version first, since a newer request may not deserialize.
         let value: serde_json::Value =
-            serde_json::from_slice(&line).map_err(|error| format!("not a request: {error}"))?;
+            serde_json::from_slice(&line).map_err(|error| format!("malformed request: {error}"))?;
         let version = value.get("version").and_then(serde_json::Value::as_u64);
         if version != Some(u64::from(VERSION)) {
             return Err(format!(
-                "the node speaks version {VERSION} of the admin protocol, not {}: use the \
-                 command that belongs to it",
+                "the node supports admin protocol version {VERSION}, not {}: use a \
+                 matching helenus binary",
                 version.map_or("none".to_string(), |version| version.to_string())
             ));
         }
-        serde_json::from_value(value).map_err(|error| format!("not a request: {error}"))
+        serde_json::from_value(value).map_err(|error| format!("malformed request: {error}"))
     }
 
-    async fn answer(&self, request: Request) -> Response {
-        match self.shared.node.carry_out(request.command).await {
+    async fn respond(&self, request: Request) -> Response {
+        match self.shared.node.execute_admin_command(request.command).await {
             Ok(result) => Response { version: VERSION, result: Some(result), error: None },
-            Err(error) => failed(error.to_string()),
+            Err(error) => error_response(error.to_string()),
         }
     }
 }
 
-impl Drop for UnderWay {
+impl Drop for InFlightCommand {
     fn drop(&mut self) {
-        self.shared.commands.fetch_sub(1, Ordering::SeqCst);
+        self.shared.in_flight.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
-fn failed(error: String) -> Response {
+fn error_response(error: String) -> Response {
     Response { version: VERSION, result: None, error: Some(error) }
 }
 
-/// Reads up to the end of the first line, which has at most `bytes_max` with its end.
+/// Reads one line of at most `bytes_max` bytes, including the newline.
 ///
 /// # Errors
-/// `InvalidData` for a longer one, `UnexpectedEof` if there is none.
+///
+/// Returns `InvalidData` if the line is too long, or `UnexpectedEof` if the stream ends first.
 pub async fn read_line(stream: &mut dyn Stream, bytes_max: usize) -> io::Result<BytesMut> {
     let mut line = BytesMut::new();
     loop {
-        let begin = line.len();
-        let room = (bytes_max - begin).min(64 << 10);
-        if room == 0 {
-            let text = format!("a line of more than {bytes_max} bytes");
+        let start = line.len();
+        let remaining = (bytes_max - start).min(64 << 10);
+        if remaining == 0 {
+            let text = format!("line exceeds {bytes_max} bytes");
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
-        if poll_fn(|context| stream.poll_read(context, &mut line, room)).await? == 0 {
+        if poll_fn(|context| stream.poll_read(context, &mut line, remaining)).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        let new = line.get(begin..).unwrap_or_default();
+        let new = line.get(start..).unwrap_or_default();
         if let Some(end) = new.iter().position(|byte| *byte == b'\n') {
-            line.truncate(begin + end);
+            line.truncate(start + end);
             return Ok(line);
         }
     }

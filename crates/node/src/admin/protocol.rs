@@ -1,4 +1,4 @@
-//! What is said over the admin socket: one line of JSON each way, then it is closed.
+//! The admin protocol: one JSON request line and one JSON response line per connection.
 //!
 //! ```text
 //! -> {"version":1,"command":"flush","keyspace":"shop","tables":["orders"]}
@@ -6,162 +6,163 @@
 //! <- {"version":1,"error":"..."}
 //! ```
 //!
-//! A request has at most [`REQUEST_BYTES_MAX`], an answer at most [`RESPONSE_BYTES_MAX`]. A node
-//! answers a version that it does not speak with an error that says which it does.
+//! Requests are limited to [`REQUEST_BYTES_MAX`] and responses to [`RESPONSE_BYTES_MAX`]. A request
+//! with an unsupported version receives an error that names the supported one.
 
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-/// The version of what is said.
+/// The protocol version.
 pub const VERSION: u32 = 1;
-/// Longest request, its line end included.
+/// Maximum request size, including the newline.
 pub const REQUEST_BYTES_MAX: usize = 64 << 10;
-/// Longest answer.
+/// Maximum response size.
 pub const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
-/// Where the socket of the node on `data_dir` is.
+/// Returns the path of the admin socket in `data_dir`.
 #[must_use]
 pub fn socket_path(data_dir: &Path) -> PathBuf {
     data_dir.join("admin.sock")
 }
 
-/// A request.
+/// An admin request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
     /// See [`VERSION`].
     pub version: u32,
-    /// What to do.
+    /// The command to execute.
     #[serde(flatten)]
     pub command: Command,
 }
 
-/// What a node can be asked to do.
+/// An admin command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "command", rename_all = "lowercase")]
 pub enum Command {
-    /// The node among the cluster's; answers a list of [`super::NodeStatus`].
+    /// Returns a [`super::NodeStatus`] for each member.
     Status {
-        /// What is owned counts the replicas of this keyspace; none: of all, if they are alike.
+        /// The keyspace for effective ownership. If `None`, all keyspaces, provided they are
+        /// replicated identically.
         keyspace: Option<String>,
     },
-    /// The tokens of all nodes; answers a list of [`super::RingToken`].
+    /// Returns a [`super::RingToken`] for each token in the ring.
     Ring {
-        /// As for [`Command::Status`].
+        /// See [`Command::Status`].
         keyspace: Option<String>,
     },
-    /// The node; answers [`super::NodeInfo`].
+    /// Returns [`super::NodeInfo`].
     Info,
-    /// The cluster; answers [`super::ClusterDescription`].
+    /// Returns a [`super::ClusterDescription`].
     DescribeCluster,
-    /// What gossip knows; answers a list of [`super::GossipInfo`].
+    /// Returns [`super::GossipInfo`] for each known endpoint.
     GossipInfo,
-    /// Who has a partition; answers a list of [`super::Endpoint`].
+    /// Returns an [`super::Endpoint`] for each replica of a partition.
     GetEndpoints {
         /// The keyspace.
         keyspace: String,
         /// The table.
         table: String,
-        /// The partition key, its components with colons between them.
+        /// The partition key, with components separated by colons.
         key: String,
     },
-    /// What goes between nodes; answers [`super::NetStats`].
+    /// Returns streaming and internode statistics as [`super::NetStats`].
     NetStats,
-    /// What waits inside of the node; answers [`super::PoolStats`].
+    /// Returns thread pool statistics as [`super::PoolStats`].
     TpStats,
-    /// How long clients' requests took; answers [`super::ProxyHistograms`].
+    /// Returns coordinator latencies as [`super::ProxyHistograms`].
     ProxyHistograms,
-    /// Whether hints are taken; answers a boolean.
+    /// Returns whether hinted handoff is enabled.
     StatusHandoff,
-    /// Takes hints from now on.
+    /// Enables hinted handoff.
     EnableHandoff,
-    /// Takes no more hints until the node is restarted; what is kept is still delivered.
+    /// Stops storing new hints until re-enabled or restarted. Stored hints are still delivered.
     DisableHandoff,
-    /// What is kept for members that were away; answers a list of [`super::PendingHints`].
+    /// Returns [`super::PendingHints`] for each node with stored hints.
     ListPendingHints,
-    /// Removes hints.
+    /// Deletes stored hints.
     TruncateHints {
-        /// Of the member with this address or host id; none: of all.
+        /// The address or host id of the hints' target, or `None` for all.
         target: Option<String>,
     },
-    /// Whether the node serves clients as a member of its cluster: answers a sentence, or fails
-    /// with one.
+    /// Checks that the node serves clients as a cluster member. Both the result and the error are a
+    /// status message.
     Ready,
-    /// Writes memtables to SSTables, and waits for it.
-    Flush(Scope),
-    /// Merges the SSTables of each table, and waits for it.
+    /// Flushes memtables and waits for completion.
+    Flush(TableSelection),
+    /// Runs a major compaction of each table and waits for completion.
     Compact {
-        /// Which tables.
+        /// The tables to compact.
         #[serde(flatten)]
-        scope: Scope,
-        /// Only SSTables with partitions whose tokens are above the first and up to the second.
+        scope: TableSelection,
+        /// Limits the compaction to SSTables that overlap the token range `(start, end]`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         tokens: Option<(i64, i64)>,
     },
-    /// Merges these SSTables, those of each table by themselves, and waits for it.
+    /// Compacts the given SSTables, grouped by table, and waits for completion.
     CompactFiles {
-        /// Their paths, or the names of their files.
+        /// SSTable paths or file names.
         files: Vec<String>,
     },
-    /// What is being compacted; answers [`super::CompactionStats`].
+    /// Returns [`super::CompactionStats`].
     CompactionStats,
-    /// Stops what is being compacted; answers how many compactions these were.
+    /// Stops the running compactions and returns their number.
     StopCompaction,
-    /// Says how fast compactions may write until the node is restarted.
+    /// Sets the compaction rate limit until the next restart.
     SetCompactionThroughput {
-        /// 0 is as fast as they can.
+        /// The limit; 0 is unlimited.
         bytes_per_second: u64,
     },
-    /// Reads every byte of the SSTables of each table, and waits for it; answers how many there
-    /// are, or fails and names those that are damaged.
-    Verify(Scope),
-    /// Takes no more requests, and flushes everything.
+    /// Verifies the SSTables of each table in full. Returns their number, or an error that lists
+    /// the corrupt ones.
+    Verify(TableSelection),
+    /// Stops accepting requests and flushes all memtables.
     Drain,
-    /// Leaves the cluster for good, and waits for it.
+    /// Decommissions this node and waits for completion.
     Decommission {
-        /// Also if a keyspace cannot keep all its replicas.
+        /// Proceeds even if fewer nodes remain than a keyspace's replication factor.
         force: bool,
     },
-    /// Removes another node that is lost and owns nothing.
+    /// Removes a dead node that owns no ranges.
     RemoveNode {
-        /// Its address or host id.
+        /// The node's address or host id.
         target: String,
     },
-    /// Answers a list of [`super::TableFigures`].
+    /// Returns a [`super::TableStatsReport`] for each table.
     TableStats {
-        /// Keyspaces, and tables as `keyspace.table`; none: all.
+        /// Keyspace or `keyspace.table` names. Empty selects all.
         names: Vec<String>,
     },
-    /// Answers a list of [`super::TableHistograms`].
+    /// Returns [`super::TableHistograms`] for each table.
     TableHistograms {
-        /// Keyspaces, and tables as `keyspace.table`; none: all.
+        /// Keyspace or `keyspace.table` names. Empty selects all.
         names: Vec<String>,
     },
-    /// Takes damaged SSTables out of their tables; answers where their files are now.
-    SetAside {
-        /// Their paths, or the names of their files.
+    /// Quarantines corrupt SSTables and returns their new paths.
+    Quarantine {
+        /// SSTable paths or file names.
         files: Vec<String>,
     },
-    /// Takes a snapshot; answers its tag.
+    /// Takes a snapshot and returns its tag.
     Snapshot {
-        /// Its name; none: the time in milliseconds.
+        /// The snapshot name. Defaults to the current time in milliseconds.
         tag: Option<String>,
-        /// Keyspaces, and tables as `keyspace.table`; none: all.
+        /// Keyspace or `keyspace.table` names. Empty selects all.
         names: Vec<String>,
     },
-    /// Answers a list of [`super::super::ListedSnapshot`].
+    /// Returns a list of [`super::super::ListedSnapshot`].
     ListSnapshots,
-    /// Removes a snapshot, or all; answers which.
+    /// Deletes snapshots and returns their tags.
     ClearSnapshot {
-        /// Which; none: all.
+        /// The snapshot to delete, or `None` for all.
         tag: Option<String>,
     },
 }
 
 impl Command {
-    /// Whether it only looks: what else there is, is refused by a node that does not serve yet.
+    /// Returns whether the command is read-only. A starting node rejects all other commands.
     #[must_use]
-    pub fn only_looks(&self) -> bool {
+    pub fn is_read_only(&self) -> bool {
         match self {
             Command::Status { .. }
             | Command::Ring { .. }
@@ -191,31 +192,31 @@ impl Command {
             | Command::Drain
             | Command::Decommission { .. }
             | Command::RemoveNode { .. }
-            | Command::SetAside { .. }
+            | Command::Quarantine { .. }
             | Command::Snapshot { .. }
             | Command::ClearSnapshot { .. } => false,
         }
     }
 }
 
-/// Some tables.
+/// A selection of tables.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Scope {
-    /// Of this keyspace; none: of all.
+pub struct TableSelection {
+    /// The keyspace, or `None` for all keyspaces.
     pub keyspace: Option<String>,
-    /// These; none: all.
+    /// Tables in the keyspace. Empty selects all.
     pub tables: Vec<String>,
 }
 
-/// An answer: a result or an error.
+/// An admin response: either a result or an error.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Response {
     /// See [`VERSION`].
     pub version: u32,
-    /// What was asked for.
+    /// The command's result, on success.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub result: Option<serde_json::Value>,
-    /// Why it could not be done.
+    /// The error message, on failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
@@ -225,10 +226,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_documented_lines_are_what_is_said() {
+    fn documented_request_round_trips() {
         let line = r#"{"version":1,"command":"flush","keyspace":"shop","tables":["orders"]}"#;
         let request: Request = serde_json::from_str(line).unwrap();
-        let scope = Scope { keyspace: Some("shop".into()), tables: vec!["orders".into()] };
+        let scope = TableSelection { keyspace: Some("shop".into()), tables: vec!["orders".into()] };
         assert_eq!(request, Request { version: 1, command: Command::Flush(scope) });
         assert_eq!(serde_json::to_string(&request).unwrap(), line);
         assert!(serde_json::from_str::<Request>(r#"{"version":1,"command":"explode"}"#).is_err());

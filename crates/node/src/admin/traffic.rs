@@ -1,5 +1,5 @@
-//! What goes between nodes, what waits inside of this one, and how long clients' requests take:
-//! `netstats`, `tpstats`, `proxyhistograms`.
+//! Internode, thread pool and coordinator latency statistics: `netstats`, `tpstats` and
+//! `proxyhistograms`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
@@ -9,166 +9,166 @@ use serde::{Deserialize, Serialize};
 
 use super::histograms::percentiles;
 use crate::Node;
-use crate::cluster::own_state;
+use crate::cluster::local_state;
 use helenus_common::error::Result;
-use helenus_internode::{Channel, ConnectionState, ConnectionView, Direction, VerbFigures};
+use helenus_internode::{Channel, ConnectionInfo, ConnectionState, Direction, VerbStats};
 use helenus_schema::KeyspaceKind;
-use helenus_telemetry::{Snapshot, Work};
+use helenus_telemetry::{HistogramSnapshot, OperationType};
 
-/// `nodetool netstats`.
+/// Streaming, read repair and internode statistics (`nodetool netstats`).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct NetStats {
     /// `JOINING`, `NORMAL`, `LEAVING`, or `DECOMMISSIONED`.
     pub mode: String,
-    /// Data that members are to receive because the ring or a replication changes.
-    pub moves: Vec<Moving>,
-    /// How far this node is with its part of them.
-    pub receiving: Option<Receiving>,
-    /// What others have copied from this node for theirs.
-    pub sending: Vec<Sending>,
-    /// Pages of reads over several replicas on which these differed, so that the read waited for
-    /// its repair.
+    /// Range movements in progress anywhere in the cluster.
+    pub moves: Vec<RangeMovement>,
+    /// Progress of this node's inbound streaming.
+    pub receiving: Option<InboundStreamStats>,
+    /// Data streamed from this node to peers.
+    pub sending: Vec<OutboundStreamStats>,
+    /// Result pages with a digest mismatch that required a blocking read repair.
     pub read_repair_blocking: u64,
-    /// Mutations sent to replicas that lacked them.
+    /// Read repair mutations sent to stale replicas.
     pub read_repair_mutations: u64,
-    /// All channels, whichever node they go to.
+    /// Per-channel totals across all peers.
     pub channels: Vec<ChannelStats>,
-    /// Every connection to a member, and from one.
+    /// All inbound and outbound connections.
     pub connections: Vec<ConnectionStats>,
 }
 
-/// A keyspace's ranges on their way to a member.
+/// The ranges of one keyspace that are moving to one member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Moving {
+pub struct RangeMovement {
     /// The keyspace.
     pub keyspace: String,
-    /// Who is to have them.
+    /// The address of the pending replica.
     pub to: String,
-    /// Who has them.
+    /// The addresses of the current replicas.
     pub from: Vec<String>,
-    /// How many.
+    /// Number of ranges.
     pub ranges: usize,
-    /// Whether the member has said that it has everything.
+    /// Whether the pending replica has reported streaming as complete.
     pub received: bool,
 }
 
-/// What this node receives.
+/// Progress of inbound streaming.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Receiving {
-    /// Ranges of tables that there are.
-    pub parts: usize,
-    /// Those that are here.
-    pub done: usize,
+pub struct InboundStreamStats {
+    /// Total number of per-table ranges to stream.
+    pub ranges_total: usize,
+    /// Number of ranges completed.
+    pub ranges_done: usize,
     /// Bytes received so far.
     pub bytes: u64,
-    /// The table of the part that is being received, as `keyspace.table`.
+    /// The table being streamed, as `keyspace.table`.
     pub table: Option<String>,
-    /// Why it does not go on, if it does not.
-    pub waits_for: Option<String>,
+    /// The reason streaming is blocked, if it is.
+    pub blocked_on: Option<String>,
 }
 
-/// What a member has copied from this node.
+/// Data streamed from this node to one peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sending {
-    /// Who.
+pub struct OutboundStreamStats {
+    /// The peer's address.
     pub to: String,
-    /// Bytes, since the last change of the ring.
+    /// Bytes streamed since the last ring change.
     pub bytes: u64,
 }
 
-/// The messages of a channel.
+/// Outbound message totals for one channel.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChannelStats {
-    /// Its name.
+    /// The channel name.
     pub channel: String,
-    /// Messages that wait to be sent, and requests that wait for answers.
+    /// Queued messages plus requests awaiting a response.
     pub pending: u64,
-    /// Messages that were sent.
+    /// Messages sent.
     pub completed: u64,
-    /// Messages that were given up.
+    /// Messages dropped.
     pub dropped: u64,
 }
 
-/// A connection, or the place of one.
+/// Statistics for one internode connection, whether or not it is established.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConnectionStats {
-    /// The other node.
+    /// The peer's address.
     pub address: String,
-    /// Its host id, if that is known.
+    /// The peer's host id, if known.
     pub host_id: Option<String>,
-    /// `out`: this node sends requests there; `in`: the other sends them here.
+    /// `out` if this node sends requests on it, `in` if the peer does.
     pub direction: String,
     /// `urgent`, `normal`, `large` or `bulk`.
     pub channel: String,
     /// `up`, `paused`, `connecting`, `idle` or `down`.
     pub state: String,
-    /// Why there is none, if it is down.
-    pub why: Option<String>,
-    /// Messages that wait to be sent, and their bytes.
+    /// The reason the connection is down, if it is.
+    pub reason: Option<String>,
+    /// Messages queued for sending.
     pub queued: usize,
-    /// See `queued`.
+    /// Size of the queued messages.
     pub queued_bytes: usize,
-    /// Requests that wait for an answer.
+    /// Requests awaiting a response.
     pub pending: usize,
-    /// Messages that were sent, and their bytes on the wire.
+    /// Messages sent.
     pub sent: u64,
-    /// See `sent`.
+    /// Bytes sent on the wire.
     pub sent_bytes: u64,
-    /// Messages that were received, and their bytes on the wire.
+    /// Messages received.
     pub received: u64,
-    /// See `received`.
+    /// Bytes received on the wire.
     pub received_bytes: u64,
-    /// Messages that were given up before they were sent.
+    /// Messages dropped before they were sent.
     pub dropped: u64,
-    /// Requests that had no answer by their deadline.
+    /// Requests that timed out.
     pub timeouts: u64,
-    /// How often it was opened.
+    /// Number of times the connection was established.
     pub opened: u64,
 }
 
-/// `nodetool tpstats`.
+/// Thread pool and dropped message statistics (`nodetool tpstats`).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct PoolStats {
-    /// Who works, and on what.
+    /// Task counts per pool.
     pub pools: Vec<PoolRow>,
-    /// Messages between nodes that were given up, by what they are about.
+    /// Dropped internode messages by verb.
     pub dropped: BTreeMap<String, u64>,
-    /// How long messages to other nodes waited before they were sent, in microseconds.
-    pub waited: BTreeMap<String, Percentiles>,
+    /// Outbound queue wait time by verb, in microseconds.
+    pub queue_wait: BTreeMap<String, Percentiles>,
 }
 
-/// Work of one kind.
+/// Task counts for one pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PoolRow {
-    /// Its name.
+    /// The pool name.
     pub pool: String,
-    /// Pieces that are being done.
+    /// Running tasks.
     pub active: u64,
-    /// Pieces that wait.
+    /// Queued tasks.
     pub pending: u64,
-    /// Pieces that were done.
+    /// Completed tasks.
     pub completed: u64,
-    /// Who cannot go on now because there is too much.
+    /// Clients currently blocked by backpressure.
     pub blocked: u64,
-    /// Pieces that were refused because there was too much.
+    /// Tasks rejected because of overload.
     pub all_time_blocked: u64,
 }
 
-/// How long requests of the last minutes took, in microseconds, and how many there were since the start
-/// (`nodetool proxyhistograms`).
+/// Coordinator latencies in microseconds (`nodetool proxyhistograms`).
+///
+/// Percentiles cover the last few minutes, counts the time since startup.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ProxyHistograms {
-    /// Reads of named partitions.
+    /// Partition reads.
     pub read: Percentiles,
-    /// Reads of ranges.
+    /// Range reads.
     pub range: Percentiles,
     /// Writes.
     pub write: Percentiles,
 }
 
-/// A distribution; every figure is a bound of a bucket, at most a half above the real one.
+/// A distribution summary. Each value is a bucket bound, at most 50% above the true value.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "they say it")]
+#[expect(missing_docs, reason = "field names are self-explanatory")]
 pub struct Percentiles {
     pub count: u64,
     pub p50: f64,
@@ -181,11 +181,11 @@ pub struct Percentiles {
 }
 
 impl Percentiles {
-    fn of(snapshot: &Snapshot) -> Percentiles {
+    fn from_snapshot(snapshot: &HistogramSnapshot) -> Percentiles {
         let count = snapshot.count();
-        // JSON has no infinity; the last bound is 34 s.
+        // JSON cannot represent infinity. The highest finite bucket bound is 34 s.
         let micros = |seconds: f64| (seconds * 1e6).min(1e9);
-        let at = |share| if count == 0 { 0.0 } else { micros(snapshot.quantile(share)) };
+        let at = |quantile| if count == 0 { 0.0 } else { micros(snapshot.quantile(quantile)) };
         Percentiles {
             count,
             p50: at(0.5),
@@ -193,19 +193,19 @@ impl Percentiles {
             p95: at(0.95),
             p98: at(0.98),
             p99: at(0.99),
-            min: micros(snapshot.least()),
+            min: micros(snapshot.min()),
             max: at(1.0),
         }
     }
 }
 
-fn connection(view: ConnectionView) -> ConnectionStats {
-    let (state, why) = match view.state {
+fn connection_stats(view: ConnectionInfo) -> ConnectionStats {
+    let (state, reason) = match view.state {
         ConnectionState::Up => ("up", None),
         ConnectionState::Paused => ("paused", None),
         ConnectionState::Connecting => ("connecting", None),
         ConnectionState::Idle => ("idle", None),
-        ConnectionState::Down(why) => ("down", Some(why.to_string())),
+        ConnectionState::Down(reason) => ("down", Some(reason.to_string())),
     };
     let direction = match view.direction {
         Direction::Outbound => "out",
@@ -217,7 +217,7 @@ fn connection(view: ConnectionView) -> ConnectionStats {
         direction: direction.to_owned(),
         channel: view.channel.name().to_owned(),
         state: state.to_owned(),
-        why,
+        reason,
         queued: view.queued,
         queued_bytes: view.queued_bytes,
         pending: view.pending,
@@ -234,61 +234,64 @@ fn connection(view: ConnectionView) -> ConnectionStats {
 fn channels(connections: &[ConnectionStats]) -> Vec<ChannelStats> {
     let stats = |channel: Channel| {
         let name = channel.name();
-        let mut all =
+        let mut totals =
             ChannelStats { channel: name.to_owned(), pending: 0, completed: 0, dropped: 0 };
-        let sent = connections.iter().filter(|one| one.direction == "out" && one.channel == name);
-        for one in sent {
-            all.pending += (one.queued + one.pending) as u64;
-            all.completed += one.sent;
-            all.dropped += one.dropped;
+        let sent = connections
+            .iter()
+            .filter(|connection| connection.direction == "out" && connection.channel == name);
+        for connection in sent {
+            totals.pending += (connection.queued + connection.pending) as u64;
+            totals.completed += connection.sent;
+            totals.dropped += connection.dropped;
         }
-        all
+        totals
     };
     Channel::ALL.map(stats).into()
 }
 
 impl Node {
     pub(super) fn net_stats(&self) -> Result<NetStats> {
-        let views = self.internode().map_or_else(Vec::new, |internode| internode.connections());
-        let mut connections: Vec<ConnectionStats> = views.into_iter().map(connection).collect();
+        let snapshots = self.internode().map_or_else(Vec::new, |internode| internode.connections());
+        let mut connections: Vec<ConnectionStats> =
+            snapshots.into_iter().map(connection_stats).collect();
         connections.sort_by(|a, b| {
             (&a.address, &b.direction, &a.channel).cmp(&(&b.address, &a.direction, &b.channel))
         });
         let reads = self.services().coordinator.peers().map(|peers| peers.reads.metrics.clone());
-        let state = own_state(self).map(|state| state.to_string().to_uppercase());
+        let state = local_state(self).map(|state| state.to_string().to_uppercase());
         Ok(NetStats {
             mode: match state.as_deref() {
                 None => "JOINING".to_owned(),
                 Some("LEFT") => "DECOMMISSIONED".to_owned(),
                 Some(state) => state.to_owned(),
             },
-            moves: self.moves()?,
-            receiving: self.move_progress().map(|progress| Receiving {
-                parts: progress.parts,
-                done: progress.done,
+            moves: self.range_movements()?,
+            receiving: self.stream_progress().map(|progress| InboundStreamStats {
+                ranges_total: progress.parts,
+                ranges_done: progress.done,
                 bytes: progress.bytes,
                 table: progress.table.map(|(keyspace, table)| format!("{keyspace}.{table}")),
-                waits_for: progress.waits_for,
+                blocked_on: progress.blocked_on,
             }),
             sending: self.sending(),
-            read_repair_blocking: reads.as_ref().map_or(0, |reads| reads.mismatches.get()),
-            read_repair_mutations: reads.as_ref().map_or(0, |reads| reads.repairs.get()),
+            read_repair_blocking: reads.as_ref().map_or(0, |reads| reads.digest_mismatches.get()),
+            read_repair_mutations: reads.as_ref().map_or(0, |reads| reads.read_repairs.get()),
             channels: channels(&connections),
             connections,
         })
     }
 
-    fn sending(&self) -> Vec<Sending> {
+    fn sending(&self) -> Vec<OutboundStreamStats> {
         let state = self.metadata().state();
-        let copied = self.copied().into_iter().filter_map(|(host, bytes)| {
+        let streams = self.bytes_streamed_by_peer().into_iter().filter_map(|(host, bytes)| {
             let to = state.members.get(&host)?.internode_address.to_string();
-            Some(Sending { to, bytes })
+            Some(OutboundStreamStats { to, bytes })
         });
-        copied.collect()
+        streams.collect()
     }
 
-    /// All data that is on its way in the cluster.
-    fn moves(&self) -> Result<Vec<Moving>> {
+    /// Returns all range movements in progress in the cluster.
+    fn range_movements(&self) -> Result<Vec<RangeMovement>> {
         let state = self.metadata().state();
         let mut moves = Vec::new();
         for keyspace in state.schema.keyspaces().values() {
@@ -307,13 +310,13 @@ impl Node {
             let address = |number| Some(placement.node(number)?.target.address.to_string());
             for (number, (ranges, from)) in targets {
                 let Some(node) = placement.node(number) else { continue };
-                let received = state.received.get(&node.host_id);
-                moves.push(Moving {
+                let received = state.streamed_epochs.get(&node.host_id);
+                moves.push(RangeMovement {
                     keyspace: keyspace.name.clone(),
                     to: node.target.address.to_string(),
                     from: from.into_iter().filter_map(address).collect(),
                     ranges,
-                    received: received.is_some_and(|version| *version >= state.ring_version),
+                    received: received.is_some_and(|version| *version >= state.ring_epoch),
                 });
             }
         }
@@ -335,19 +338,19 @@ impl Node {
             all_time_blocked: 0,
         };
         let mut pools = Vec::new();
-        if let Some(serving) = self.shared.serving.get() {
-            let figures = serving.figures();
+        if let Some(serving) = self.shared.server_metrics.get() {
+            let server_stats = serving.stats();
             pools.push(PoolRow {
-                blocked: figures.paused,
-                all_time_blocked: figures.overloaded,
-                ..row("Native-Transport-Requests", figures.apart, 0, figures.completed)
+                blocked: server_stats.paused,
+                all_time_blocked: server_stats.overloaded,
+                ..row("Native-Transport-Requests", server_stats.deferred, 0, server_stats.completed)
             });
         }
-        for (name, pool) in self.workers().figures() {
+        for (name, pool) in self.workers().stats() {
             let name = if name == "disk" { "DiskReads" } else { "LongRequests" };
             pools.push(PoolRow {
-                all_time_blocked: pool.refused,
-                ..row(name, pool.active, pool.waiting as u64, pool.completed)
+                all_time_blocked: pool.rejected,
+                ..row(name, pool.active, pool.pending as u64, pool.completed)
             });
         }
         let flushes = stats().map(|stats| stats.memtables.saturating_sub(1)).sum();
@@ -355,36 +358,43 @@ impl Node {
         let waiting = stats().map(|stats| stats.compactions_pending).sum();
         pools.push(row("Compaction", compacting, waiting, metrics.compactions.get()));
         if let Some(hints) = self.hints() {
-            let pending = hints.kept().values().map(|kept| kept.pending).sum();
-            let delivered = hints.counts().delivered.load(Relaxed);
-            let refused = hints.counts().refused.load(Relaxed);
-            let hints = row("HintedHandoff", hints.under_way(), pending, delivered);
-            pools.push(PoolRow { all_time_blocked: refused, ..hints });
+            let pending = hints.backlog().values().map(|stored| stored.pending).sum();
+            let delivered = hints.stats().delivered.load(Relaxed);
+            let rejected = hints.stats().rejected.load(Relaxed);
+            let hints = row("HintedHandoff", hints.in_flight(), pending, delivered);
+            pools.push(PoolRow { all_time_blocked: rejected, ..hints });
         }
-        if let Some(counts) = self.move_counts() {
-            let progress = self.move_progress().unwrap_or_default();
-            let left = (progress.parts - progress.done.min(progress.parts)) as u64;
-            let active = u64::from(left > 0);
-            pools.push(row("RangeMoves", active, left - active, counts.parts.load(Relaxed)));
+        if let Some(counts) = self.stream_counts() {
+            let progress = self.stream_progress().unwrap_or_default();
+            let remaining = (progress.parts - progress.done.min(progress.parts)) as u64;
+            let active = u64::from(remaining > 0);
+            pools.push(row("Streaming", active, remaining - active, counts.parts.load(Relaxed)));
         }
         let verbs = self.internode().map_or_else(Vec::new, |internode| internode.by_verb());
-        let name = |figures: &VerbFigures| figures.verb.name().to_owned();
+        let name = |server_stats: &VerbStats| server_stats.verb.name().to_owned();
         PoolStats {
             pools,
             dropped: verbs.iter().map(|verb| (name(verb), verb.dropped)).collect(),
-            waited: verbs.iter().map(|verb| (name(verb), Percentiles::of(&verb.waited))).collect(),
+            queue_wait: verbs
+                .iter()
+                .map(|verb| (name(verb), Percentiles::from_snapshot(&verb.queue_time)))
+                .collect(),
         }
     }
 
     pub(super) fn proxy_histograms(&self) -> ProxyHistograms {
-        let now = self.world().clock.monotonic();
-        let of = |work| {
-            let serving = self.shared.serving.get();
+        let now = self.platform().clock.monotonic();
+        let summarize = |work| {
+            let serving = self.shared.server_metrics.get();
             let count = serving.map_or(0, |serving| serving.latency(work).count());
-            // Of what fades only the shape is known, and how many there were of all.
-            let recent = self.shared.latencies.of_all(work, now);
+            // A decaying histogram only preserves the distribution, so report the lifetime count.
+            let recent = self.shared.latencies.aggregate(work, now);
             Percentiles { count, ..percentiles(&recent, 1e3) }
         };
-        ProxyHistograms { read: of(Work::Read), range: of(Work::Range), write: of(Work::Write) }
+        ProxyHistograms {
+            read: summarize(OperationType::Read),
+            range: summarize(OperationType::Range),
+            write: summarize(OperationType::Write),
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Where the node is reached, and where its seeds are.
+//! Resolution of the node's advertised addresses and its seeds.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -8,45 +8,45 @@ use helenus_platform::net::Network;
 use helenus_platform::runtime::Runtime;
 
 use crate::OpenError;
-use helenus_cluster::wait::within;
+use helenus_cluster::wait::with_timeout;
 use helenus_common::config::{Config, Seed};
 
-/// How long a name may take to become an address.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The port that nodes have unless they are told another one.
+/// The default internode port.
 const INTERNODE_PORT: u16 = 7000;
 
-/// Where others reach a node.
+/// A node's advertised addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Addresses {
-    /// Other nodes.
+    /// The address for peers.
     pub(crate) internode: SocketAddr,
-    /// Clients.
+    /// The address for clients.
     pub(crate) clients: SocketAddr,
 }
 
 impl Addresses {
-    /// As far as the configuration says it; `advertised` instead of what the node listens on.
-    pub(crate) fn of(config: &Config, advertised: Option<IpAddr>) -> Addresses {
-        let named = config.advertise_address.as_ref().and_then(|host| host.parse().ok());
-        let reached = |listens: IpAddr| match advertised.or(named) {
+    /// Derives the addresses from `config` without DNS lookups. `advertised` overrides the listen
+    /// addresses.
+    pub(crate) fn from_config(config: &Config, advertised: Option<IpAddr>) -> Addresses {
+        let configured = config.advertise_address.as_ref().and_then(|host| host.parse().ok());
+        let effective = |listen_ip: IpAddr| match advertised.or(configured) {
             Some(ip) => ip,
-            None if listens.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
-            None => listens,
+            None if listen_ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
+            None => listen_ip,
         };
         let internode = config.internode_address.unwrap_or(config.listen_address);
-        // A node that stays alone is still told apart by an address, as Cassandra's nodes are.
+        // As in Cassandra, even a standalone node is identified by an internode address.
         let port = if config.internode_port == 0 { INTERNODE_PORT } else { config.internode_port };
         Addresses {
-            internode: SocketAddr::new(reached(internode), port),
-            clients: SocketAddr::new(reached(config.listen_address), config.cql_port),
+            internode: SocketAddr::new(effective(internode), port),
+            clients: SocketAddr::new(effective(config.listen_address), config.cql_port),
         }
     }
 
-    /// As [`Addresses::of`], after asking what the advertised name means, or, where the node
-    /// listens on all addresses, what the machine's own is.
-    pub(super) async fn find(
+    /// Like [`Addresses::from_config`], but resolves the advertised host name or, when listening on
+    /// all interfaces, detects the machine's address.
+    pub(super) async fn resolve(
         config: &Config,
         network: &dyn Network,
         runtime: &Arc<dyn Runtime>,
@@ -54,20 +54,19 @@ impl Addresses {
         let internode = config.internode_address.unwrap_or(config.listen_address);
         let advertised = match &config.advertise_address {
             Some(host) => {
-                let found = resolve(network, runtime, host).await.map_err(|error| {
+                let resolved = resolve(network, runtime, host).await.map_err(|error| {
                     OpenError::Cluster(format!(
-                        "cluster.advertise_address is '{host}', and that name is no address of \
-                         the node: {error}"
+                        "cannot resolve cluster.advertise_address '{host}': {error}"
                     ))
                 })?;
-                choose(&found, internode)
+                choose(&resolved, internode)
             }
             None if internode.is_unspecified() || config.listen_address.is_unspecified() => {
-                network.own_address()
+                network.local_ip()
             }
             None => None,
         };
-        Ok(Addresses::of(config, advertised))
+        Ok(Addresses::from_config(config, advertised))
     }
 }
 
@@ -76,32 +75,32 @@ async fn resolve(
     runtime: &Arc<dyn Runtime>,
     host: &str,
 ) -> Result<Vec<IpAddr>, String> {
-    let found = within(runtime, Some(RESOLVE_TIMEOUT), network.resolve(host.to_owned())).await;
-    let found =
-        found.ok_or("nobody answers who knows names")?.map_err(|error| error.to_string())?;
-    if found.is_empty() { Err("it has no address".to_owned()) } else { Ok(found) }
+    let resolved =
+        with_timeout(runtime, Some(RESOLVE_TIMEOUT), network.resolve(host.to_owned())).await;
+    let resolved = resolved.ok_or("DNS lookup timed out")?.map_err(|error| error.to_string())?;
+    if resolved.is_empty() { Err("no addresses found".to_owned()) } else { Ok(resolved) }
 }
 
-/// One of several addresses of a host, such that every node chooses the same: the lowest one, of
-/// the kind that this node has.
-fn choose(found: &[IpAddr], own: IpAddr) -> Option<IpAddr> {
-    let alike = found.iter().filter(|ip| ip.is_ipv4() == own.is_ipv4()).min();
-    alike.or(found.iter().min()).copied()
+/// Picks one of a host's addresses deterministically: the lowest, preferring this node's address
+/// family.
+fn choose(resolved: &[IpAddr], local: IpAddr) -> Option<IpAddr> {
+    let same_family = resolved.iter().filter(|ip| ip.is_ipv4() == local.is_ipv4()).min();
+    same_family.or(resolved.iter().min()).copied()
 }
 
-/// The seeds as they are now.
+/// The result of resolving the configured seeds.
 #[derive(Debug, Default)]
 pub(super) struct Seeds {
     pub(super) addresses: Vec<SocketAddr>,
-    /// Those whose names mean nothing now, and why.
-    pub(super) unknown: Vec<String>,
+    /// Error messages for the seeds that failed to resolve.
+    pub(super) unresolved: Vec<String>,
 }
 
 impl Seeds {
-    /// Asks for every name. A name that means this node is this node's advertised address.
-    pub(super) async fn find(
+    /// Resolves every seed. A name that resolves to this node maps to its advertised address.
+    pub(super) async fn resolve(
         config: &Config,
-        own: &Addresses,
+        local: &Addresses,
         network: &dyn Network,
         runtime: &Arc<dyn Runtime>,
     ) -> Seeds {
@@ -110,15 +109,15 @@ impl Seeds {
             let address = match seed {
                 Seed::Address(address) => Ok(address),
                 Seed::Name(host, port) => {
-                    let named = resolve(network, runtime, &host).await;
-                    let own = own.internode;
-                    let chosen = named.map(|found| match found.contains(&own.ip()) {
-                        true => Some(own.ip()),
-                        false => choose(&found, own.ip()),
+                    let lookup = resolve(network, runtime, &host).await;
+                    let local = local.internode;
+                    let chosen = lookup.map(|resolved| match resolved.contains(&local.ip()) {
+                        true => Some(local.ip()),
+                        false => choose(&resolved, local.ip()),
                     });
                     match chosen {
                         Ok(Some(ip)) => Ok(SocketAddr::new(ip, port)),
-                        Ok(None) => Err(format!("{host}: it has no address")),
+                        Ok(None) => Err(format!("{host}: no addresses found")),
                         Err(error) => Err(format!("{host}: {error}")),
                     }
                 }
@@ -126,7 +125,7 @@ impl Seeds {
             match address {
                 Ok(address) if !seeds.addresses.contains(&address) => seeds.addresses.push(address),
                 Ok(_) => {}
-                Err(unknown) => seeds.unknown.push(unknown),
+                Err(unresolved) => seeds.unresolved.push(unresolved),
             }
         }
         seeds
@@ -138,28 +137,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_reached_where_it_says_or_where_it_listens() {
+    fn advertised_address_overrides_listen_address() {
         let mut config = Config::default();
-        let reached = |config: &Config, own: Option<&str>| {
-            let addresses = Addresses::of(config, own.map(|ip| ip.parse().unwrap()));
+        let effective = |config: &Config, detected: Option<&str>| {
+            let addresses = Addresses::from_config(config, detected.map(|ip| ip.parse().unwrap()));
             [addresses.internode.to_string(), addresses.clients.to_string()]
         };
-        assert_eq!(reached(&config, None), ["127.0.0.1:7000", "127.0.0.1:9042"]);
+        assert_eq!(effective(&config, None), ["127.0.0.1:7000", "127.0.0.1:9042"]);
         config.set("listen.internode_address", "10.0.0.1").unwrap();
-        assert_eq!(reached(&config, None), ["10.0.0.1:7000", "127.0.0.1:9042"]);
+        assert_eq!(effective(&config, None), ["10.0.0.1:7000", "127.0.0.1:9042"]);
         config.set("cluster.advertise_address", "192.0.2.7").unwrap();
-        assert_eq!(reached(&config, None), ["192.0.2.7:7000", "192.0.2.7:9042"]);
-        let everywhere = Config {
+        assert_eq!(effective(&config, None), ["192.0.2.7:7000", "192.0.2.7:9042"]);
+        let wildcard = Config {
             listen_address: "0.0.0.0".parse().unwrap(),
             internode_port: 7001,
             ..Config::default()
         };
-        assert_eq!(reached(&everywhere, Some("10.9.9.9")), ["10.9.9.9:7001", "10.9.9.9:9042"]);
-        assert_eq!(reached(&everywhere, None), ["127.0.0.1:7001", "127.0.0.1:9042"]);
+        assert_eq!(effective(&wildcard, Some("10.9.9.9")), ["10.9.9.9:7001", "10.9.9.9:9042"]);
+        assert_eq!(effective(&wildcard, None), ["127.0.0.1:7001", "127.0.0.1:9042"]);
     }
 
     #[test]
-    fn of_several_addresses_every_node_chooses_the_same() {
+    fn address_choice_is_deterministic() {
         let ips = |texts: &[&str]| texts.iter().map(|ip| ip.parse().unwrap()).collect::<Vec<_>>();
         let v4 = "127.0.0.1".parse().unwrap();
         assert_eq!(choose(&ips(&["::1", "10.0.0.2", "10.0.0.1"]), v4), ips(&["10.0.0.1"]).pop());

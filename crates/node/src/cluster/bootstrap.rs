@@ -1,63 +1,57 @@
-//! From being taken in to owning ranges.
+//! Bootstrap: takes a registered node through joining to normal.
 
 use std::time::Duration;
 
-use super::start::{await_others, own_state};
+use super::start::{await_peers, local_state};
 use crate::Node;
 use helenus_cluster::members::MemberState;
-use helenus_cluster::wait::within;
+use helenus_cluster::wait::with_timeout;
 
-/// How long something may take before it is said what is waited for.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// Before the cluster is asked again what it has not agreed to.
-const PAUSE: Duration = Duration::from_secs(1);
+const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// Delay before retrying a failed state transition.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Whether a member in this state, or one that has not heard of itself yet, is still to own ranges.
-pub(super) fn is_on_its_way(state: Option<MemberState>) -> bool {
-    matches!(state, None | Some(MemberState::Arriving | MemberState::Joining))
+/// Returns whether a member in `state` has yet to own ranges. `None` means it is not in the local
+/// metadata yet.
+pub(super) fn needs_bootstrap(state: Option<MemberState>) -> bool {
+    matches!(state, None | Some(MemberState::Registered | MemberState::Joining))
 }
 
-/// Waits for the cluster's metadata, and until this node has received the data of its ranges and
-/// owns them, which its mover sees to. Done at once for a node that owns them already.
+/// Waits until the node has the cluster metadata, and the range movement driver has streamed its
+/// ranges and made it normal. Returns immediately if it already owns them.
 pub(super) async fn become_normal(node: &Node) {
-    let (metadata, runtime) = (node.metadata(), &node.world().runtime);
+    let (metadata, runtime) = (node.metadata(), &node.platform().runtime);
     loop {
         let epoch = metadata.signal().epoch();
-        let state = own_state(node);
-        if !is_on_its_way(state) {
+        let state = local_state(node);
+        if !needs_bootstrap(state) {
             return;
         }
-        if state == Some(MemberState::Arriving) {
-            // From then on writes wait for this node, so it has to be up for all who send them.
-            await_others(node).await;
-            let own = node.identity().host_id;
-            if let Err(error) = metadata.set_member_state(own, MemberState::Joining).await {
-                tracing::info!(%error, "waiting: the cluster has not agreed that the node is there");
-                runtime.sleep(PAUSE).await;
+        if state == Some(MemberState::Registered) {
+            // Writes wait for a joining node, so all coordinators must see it as up first.
+            await_peers(node).await;
+            let local_id = node.identity().host_id;
+            if let Err(error) = metadata.set_member_state(local_id, MemberState::Joining).await {
+                tracing::info!(%error, "failed to enter joining state, retrying");
+                runtime.sleep(RETRY_DELAY).await;
             }
             continue;
         }
-        let moved = metadata.signal().wait_past(epoch);
-        if within(runtime, Some(PATIENCE), moved).await.is_some() {
+        let changed = metadata.signal().wait_past(epoch);
+        if with_timeout(runtime, Some(PROGRESS_LOG_INTERVAL), changed).await.is_some() {
             continue;
         }
-        match (state, node.move_progress()) {
+        match (state, node.stream_progress()) {
             (None, _) => {
-                tracing::info!("waiting: the leader of the cluster has not sent its metadata yet");
+                tracing::info!("waiting for metadata from the leader");
             }
             (_, Some(progress)) => {
                 let (parts, done, bytes) = (progress.parts, progress.done, progress.bytes);
-                let why = progress.waits_for.unwrap_or_default();
-                tracing::info!(
-                    parts,
-                    done,
-                    bytes,
-                    why,
-                    "waiting: receiving the data of its ranges"
-                );
+                let blocked_on = progress.blocked_on.unwrap_or_default();
+                tracing::info!(parts, done, bytes, blocked_on, "bootstrap streaming in progress");
             }
             (_, None) => {
-                tracing::info!("waiting: for the cluster to agree that the node has joined")
+                tracing::info!("waiting for the cluster to commit the join")
             }
         }
     }

@@ -1,32 +1,31 @@
-//! A node among others: how it finds them, founds a cluster with them or joins theirs, and what it
-//! does as a member.
+//! Cluster membership of a node: discovery, cluster initialization, bootstrap and decommission.
 //!
 //! ```text
 //! Node::start (start.rs)
-//!   directory has an identity    engine, listen, ask seeds and members whether anything speaks
-//!                                against coming back, announce
-//!   empty, no seeds              found a cluster of one, listen
-//!   empty, seeds (forming.rs)    listen, shadow rounds until founding.rs says Found or Join
+//!   directory has an identity    open the engine, listen, check for conflicts in a shadow
+//!                                round, announce
+//!   empty, no seeds              initialize a single-node cluster, listen
+//!   empty, seeds (discovery.rs)  listen, run shadow rounds, then initialize or join a cluster
 //! then, as a member
 //!   bootstrap.rs                 from Joining to Normal
-//!   watch.rs                     a task: what the node says of itself, who is gone, and what
-//!                                drivers are told (tell_clients.rs)
+//!   watch.rs                     publishes application states, tracks departed nodes and
+//!                                notifies drivers (topology_events.rs)
 //! ```
 
 mod addresses;
 mod bootstrap;
 mod clock_skew;
-mod connected;
 mod decommission;
-mod forming;
+mod discovery;
+mod messaging;
 mod start;
-mod tell_clients;
 #[cfg(test)]
 mod tests;
+mod topology_events;
 mod watch;
 
 pub(crate) use addresses::Addresses;
 pub(super) use clock_skew::ClockSkews;
-pub(super) use connected::Connected;
-pub(super) use start::own_state;
-pub use watch::Doom;
+pub(super) use messaging::Messaging;
+pub(super) use start::local_state;
+pub use watch::ShutdownReason;

@@ -1,4 +1,4 @@
-//! Starting a node that others can reach.
+//! Startup of a node with networking.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -6,323 +6,341 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cql_lite::types::text::print_uuid;
-use helenus_gossip::state::{Status, number_value};
-use helenus_gossip::{ClusterId, Conflict, Key, ShadowReport, Value};
+use helenus_gossip::state::{Status, encode_u64};
+use helenus_gossip::{ClusterId, Conflict, ShadowReport, StateKey, Value};
 use helenus_platform::net::Network;
 use helenus_platform::runtime::BoxFuture;
 
 use super::addresses::Seeds;
-use super::watch::Doom;
-use super::{Addresses, Connected, bootstrap, clock_skew, forming, watch};
-use crate::open::{Held, found, hold, prepare_empty, read_metadata, unless_writable};
-use crate::{Node, OpenError, World};
-use helenus_cluster::gossiping::Announcement;
+use super::watch::ShutdownReason;
+use super::{Addresses, Messaging, bootstrap, clock_skew, discovery, watch};
+use crate::open::{
+    LockedDirectory, explain_write_denied, init_cluster, lock_directory, prepare_empty,
+    read_metadata,
+};
+use crate::{Node, OpenError, Platform};
+use helenus_cluster::gossip_service::Announcement;
 use helenus_cluster::identity::Identity;
 use helenus_cluster::members::{FEATURE_LEVEL, MemberState};
 use helenus_cluster::transport::NoTransport;
-use helenus_cluster::wait::within;
+use helenus_cluster::wait::with_timeout;
 use helenus_common::config::Config;
-use helenus_internode::{ConnectionState, ConnectionView, Direction, Request, Target, Verb};
+use helenus_internode::{ConnectionInfo, ConnectionState, Direction, Request, Target, Verb};
 
-/// How long a node that comes back waits for what others know of it.
-const RETURN_ROUND: Duration = Duration::from_secs(2);
-/// How many such rounds there are while others say that somebody else has this node's host id.
-const COPY_ROUNDS: usize = 8;
-/// How long it waits for the metadata of the others before it serves with its own.
-const CURRENT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a node waits to hear of the other members before it serves.
-const OTHERS_TIMEOUT: Duration = Duration::from_secs(3);
-/// After this time those who have not been heard of are greeted again.
-const GREETING_PAUSE: Duration = Duration::from_millis(250);
-/// How long another node has to show that it is where this one says it is.
+/// Shadow round timeout for a restarting member.
+const REJOIN_ROUND_TIMEOUT: Duration = Duration::from_secs(2);
+/// Number of shadow rounds to attempt while peers report that this host id is in use.
+const HOST_ID_CONFLICT_ROUNDS: usize = 8;
+/// Time to wait for the latest metadata before serving with the local copy.
+const METADATA_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time to wait for peers to be marked up before serving.
+const PEER_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
+const GOSSIP_RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// Time allowed for a conflicting node to respond at this node's address.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often, and how far apart, it is looked whether old connections have ended.
-const OLD_CONNECTION_LOOKS: usize = 50;
-const OLD_CONNECTION_LOOK: Duration = Duration::from_millis(2);
-/// The most addresses that gossip begins with.
+const STALE_CONNECTION_POLLS: usize = 50;
+const STALE_CONNECTION_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Maximum number of initial gossip contacts.
 const SEEDS_MAX: usize = helenus_gossip::SEEDS_MAX;
 
 impl Node {
-    /// Opens the data directory that `config` names as [`Node::open`] does, and makes the node a
-    /// member of its cluster: an empty directory is founded or joins, as the seeds have it. Ready
-    /// when the node can serve. Waits for seeds as long as that takes; dropping the future gives
-    /// up. Its polls block on the disk, so it is not for a thread that runs tasks.
+    /// Opens the data directory like [`Node::open`] and joins the cluster.
+    ///
+    /// With an empty directory, the seeds determine whether the node initializes a cluster or joins
+    /// one. Completes when the node can serve requests. Waits for seeds indefinitely; drop the
+    /// future to cancel. Polling blocks on disk I/O, so do not run it on an executor thread.
     ///
     /// # Errors
-    /// Name the file or the address and say what to do.
+    ///
+    /// Returns an [`OpenError`] that names the file or address and the remedy.
     pub fn start(
-        world: World,
+        platform: Platform,
         network: Arc<dyn Network>,
         config: Config,
     ) -> BoxFuture<'static, Result<Node, OpenError>> {
-        Node::start_watched(world, network, config, |_| {})
+        Node::start_with_callback(platform, network, config, |_| {})
     }
 
-    /// As [`Node::start`]; `opened` is given the node as soon as an operator can look at it, which
-    /// may be long before it serves: while it receives the data of its ranges.
+    /// Like [`Node::start`], but calls `on_open` as soon as the node can accept admin commands.
+    /// During bootstrap, that is long before it serves clients.
     ///
     /// # Errors
-    /// As [`Node::start`].
-    pub fn start_watched(
-        world: World,
+    ///
+    /// See [`Node::start`].
+    pub fn start_with_callback(
+        platform: Platform,
         network: Arc<dyn Network>,
         config: Config,
-        opened: impl FnOnce(&Node) + Send + 'static,
+        on_open: impl FnOnce(&Node) + Send + 'static,
     ) -> BoxFuture<'static, Result<Node, OpenError>> {
         Box::pin(async move {
             let dir = config.data_dir.clone();
-            let started = start(world, network, config, Box::new(opened)).await;
-            let started = started.map_err(|error| unless_writable(&dir, error))?;
+            let started = start(platform, network, config, Box::new(on_open)).await;
+            let started = started.map_err(|error| explain_write_denied(&dir, error))?;
             started.shared.is_starting.store(false, Ordering::SeqCst);
             Ok(started)
         })
     }
 
-    /// Says goodbye to the other nodes and closes the connections to them. To be called when
-    /// clients are gone.
-    pub async fn retire(&self) {
-        if let Some(connected) = self.shared.connected.get() {
-            connected.gossip.stop().await;
-            connected.internode.close().await;
+    /// Announces shutdown through gossip and closes all internode connections. Call this after
+    /// clients have disconnected.
+    pub async fn stop_messaging(&self) {
+        if let Some(messaging) = self.shared.messaging.get() {
+            messaging.gossip.stop().await;
+            messaging.internode.close().await;
         }
     }
 
-    /// Ready when the node must end: it has left, others say so, or its disk has failed.
-    pub async fn doomed(&self) -> Doom {
-        watch::doomed(self).await
+    /// Completes when the node must shut down: it was decommissioned or removed, or its disk
+    /// failed.
+    pub async fn await_shutdown_reason(&self) -> ShutdownReason {
+        watch::await_shutdown_reason(self).await
     }
 
-    /// Addresses of the other members, as the metadata have them.
-    fn other_members(&self) -> Vec<SocketAddr> {
-        let own = self.identity().host_id;
+    /// Returns the internode addresses of the other members.
+    fn peer_addresses(&self) -> Vec<SocketAddr> {
+        let local_id = self.identity().host_id;
         let state = self.metadata().state();
-        let others = state.members.present().filter(|member| member.host_id != own);
-        others.map(|member| member.internode_address).collect()
+        let peers = state.members.active().filter(|member| member.host_id != local_id);
+        peers.map(|member| member.internode_address).collect()
     }
 }
 
-/// Called once, with a node that an operator can look at.
-type Opened = Box<dyn FnOnce(&Node) + Send>;
+/// Called once the node can accept admin commands.
+type OnOpen = Box<dyn FnOnce(&Node) + Send>;
 
 async fn start(
-    world: World,
+    platform: Platform,
     network: Arc<dyn Network>,
     config: Config,
-    opened: Opened,
+    on_open: OnOpen,
 ) -> Result<Node, OpenError> {
-    let own = Addresses::find(&config, network.as_ref(), &world.runtime).await?;
-    let (held, identity) = hold(&world, &config)?;
-    let founded = match identity {
-        Some(identity) => read_metadata(&world, &config, identity)?,
+    let addresses = Addresses::resolve(&config, network.as_ref(), &platform.runtime).await?;
+    let (lock, identity) = lock_directory(&platform, &config)?;
+    let directory = match identity {
+        Some(identity) => read_metadata(&platform, &config, identity)?,
         None if config.seeds.is_empty() => {
-            prepare_empty(&world, &config)?;
-            found(&world, &config, &own, None)?
+            prepare_empty(&platform, &config)?;
+            init_cluster(&platform, &config, &addresses, None)?
         }
         None => {
-            let host_id = forming::host_id(&world, &config)?;
-            let connected =
-                Connected::listen(&world, network, &config, &own, host_id, None).await?;
-            let founded = forming::form(&world, &config, &own, &connected, host_id).await?;
-            let seeds = Seeds::find(&config, &own, connected.network.as_ref(), &world.runtime);
+            let host_id = discovery::host_id(&platform, &config)?;
+            let messaging =
+                Messaging::listen(&platform, network, &config, &addresses, host_id, None).await?;
+            let directory =
+                discovery::discover(&platform, &config, &addresses, &messaging, host_id).await?;
+            let seeds =
+                Seeds::resolve(&config, &addresses, messaging.network.as_ref(), &platform.runtime);
             let seeds = seeds.await.addresses;
-            let held = Held { at: world.clock.monotonic(), ..held };
-            let node = Node::assemble(world, config, held, founded, own)?;
-            return or_close(&node, take_part(&node, connected, seeds, opened)).await;
+            let lock = LockedDirectory { started_at: platform.clock.monotonic(), ..lock };
+            let node = Node::assemble(platform, config, lock, directory, addresses)?;
+            return close_on_error(&node, join_cluster(&node, messaging, seeds, on_open)).await;
         }
     };
-    let node = Node::assemble(world, config, held, founded, own)?;
-    or_close(&node, come_back(&node, network, opened)).await
+    let node = Node::assemble(platform, config, lock, directory, addresses)?;
+    close_on_error(&node, rejoin(&node, network, on_open)).await
 }
 
-/// The node, once `rest` of its start is done; closed if that fails.
-async fn or_close(
+/// Awaits the rest of startup and closes the node if it fails.
+async fn close_on_error(
     node: &Node,
-    rest: impl Future<Output = Result<(), OpenError>>,
+    startup: impl Future<Output = Result<(), OpenError>>,
 ) -> Result<Node, OpenError> {
-    match rest.await {
+    match startup.await {
         Ok(()) => Ok(node.clone()),
         Err(error) => {
-            if let Err(closing) = node.close().await {
-                tracing::warn!(error = %closing, "could not stop cleanly");
+            if let Err(close_error) = node.close().await {
+                tracing::warn!(error = %close_error, "clean shutdown failed");
             }
             Err(error)
         }
     }
 }
 
-/// A node that has an identity: asks others whether anything speaks against its coming back.
-async fn come_back(
-    node: &Node,
-    network: Arc<dyn Network>,
-    opened: Opened,
-) -> Result<(), OpenError> {
-    let (world, config, own) = (node.world(), node.config(), &node.shared.own);
-    let others = node.other_members();
+/// Restarts an existing member, after checking for conflicts in a shadow round.
+async fn rejoin(node: &Node, network: Arc<dyn Network>, on_open: OnOpen) -> Result<(), OpenError> {
+    let (platform, config, addresses) = (node.platform(), node.config(), &node.shared.addresses);
+    let peers = node.peer_addresses();
     let Identity { host_id, cluster_id, .. } = node.identity();
-    let is_alone = config.seeds.is_empty() && others.is_empty();
-    check_place(node, others.is_empty())?;
+    let is_standalone = config.seeds.is_empty() && peers.is_empty();
+    check_location(node, peers.is_empty())?;
     if config.internode_port == 0 {
-        if !is_alone {
+        if !is_standalone {
             return Err(OpenError::Cluster(
-                "the node is one of several members of its cluster, and listen.internode_port is \
-                 0: set it to the port that the others know"
+                "listen.internode_port is 0 but the node belongs to a multi-node cluster: \
+                 set it to the port that its peers use"
                     .to_owned(),
             ));
         }
-        node.begin(Arc::new(NoTransport));
-        node.measure(network.as_ref()).await;
-        opened(node);
+        node.start_services(Arc::new(NoTransport));
+        node.start_metrics(network.as_ref()).await;
+        on_open(node);
         return Ok(());
     }
-    let listening = Connected::listen(world, network, config, own, host_id, Some(cluster_id));
-    let connected = match listening.await {
-        Ok(connected) => connected,
-        Err(error) if is_alone => {
-            tracing::warn!("no other node can join this one: {error}");
-            node.begin(Arc::new(NoTransport));
-            opened(node);
+    let listening =
+        Messaging::listen(platform, network, config, addresses, host_id, Some(cluster_id));
+    let messaging = match listening.await {
+        Ok(messaging) => messaging,
+        Err(error) if is_standalone => {
+            tracing::warn!("running standalone, other nodes cannot join: {error}");
+            node.start_services(Arc::new(NoTransport));
+            on_open(node);
             return Ok(());
         }
         Err(error) => return Err(error),
     };
-    let seeds = Seeds::find(config, own, connected.network.as_ref(), &world.runtime).await;
-    let mut asked = seeds.addresses;
-    asked.extend(others);
-    asked.retain(|address| *address != own.internode);
-    asked.sort_unstable();
-    asked.dedup();
-    asked.truncate(SEEDS_MAX);
-    if !asked.is_empty() {
+    let seeds =
+        Seeds::resolve(config, addresses, messaging.network.as_ref(), &platform.runtime).await;
+    let mut targets = seeds.addresses;
+    targets.extend(peers);
+    targets.retain(|address| *address != addresses.internode);
+    targets.sort_unstable();
+    targets.dedup();
+    targets.truncate(SEEDS_MAX);
+    if !targets.is_empty() {
         let generation = node.identity().gossip_generation;
         for round in 1.. {
-            let round_of_all = asked.clone();
-            let asking = connected.gossip.shadow_round(round_of_all, generation, RETURN_ROUND);
-            if let Some(report) = asking.await {
-                check(node, &connected, &report).await?;
-                renew_counters(node, &report)?;
+            let round_targets = targets.clone();
+            let shadow_round =
+                messaging.gossip.shadow_round(round_targets, generation, REJOIN_ROUND_TIMEOUT);
+            if let Some(report) = shadow_round.await {
+                check_conflicts(node, &messaging, &report).await?;
+                renew_counter_id_if_stale(node, &report)?;
             }
-            // A node that has moved, and was cut off before, is believed once its old connections
-            // are silent for long enough.
-            match connected.is_copied() {
-                Some(why) if round >= COPY_ROUNDS => return Err(OpenError::Cluster(why)),
-                Some(why) => tracing::info!("waiting: {why}"),
+            // If the node changed address after a network partition, peers accept it once its old
+            // connections have been idle for long enough.
+            match messaging.host_id_conflict() {
+                Some(reason) if round >= HOST_ID_CONFLICT_ROUNDS => {
+                    return Err(OpenError::Cluster(reason));
+                }
+                Some(reason) => tracing::info!("waiting: {reason}"),
                 None => break,
             }
         }
     }
-    take_part(node, connected, asked, opened).await
+    join_cluster(node, messaging, targets, on_open).await
 }
 
-/// Refuses another data centre or rack than the one that the other members' replicas are placed by.
-fn check_place(node: &Node, is_alone: bool) -> Result<(), OpenError> {
+/// Rejects a change of data center or rack in a multi-node cluster, since replica placement depends
+/// on them.
+fn check_location(node: &Node, is_standalone: bool) -> Result<(), OpenError> {
     let (config, state) = (node.config(), node.metadata().state());
-    let Some(known) = state.members.get(&node.identity().host_id) else { return Ok(()) };
-    let (was, is) = ((&known.data_center, &known.rack), (&config.data_center, &config.rack));
-    if is_alone || was == is {
+    let Some(member) = state.members.get(&node.identity().host_id) else { return Ok(()) };
+    let (registered, configured) =
+        ((&member.data_center, &member.rack), (&config.data_center, &config.rack));
+    if is_standalone || registered == configured {
         return Ok(());
     }
     Err(OpenError::Cluster(format!(
-        "this node is a member in data centre {}, rack {}, by which its cluster places data, and is \
-         configured for data centre {}, rack {}: set data_center and rack back; to move it, \
-         decommission it and let it join with an empty directory",
-        was.0, was.1, is.0, is.1
+        "this node is registered in data center {}, rack {}, but configured for data \
+         center {}, rack {}: restore data_center and rack, or decommission the node and \
+         rejoin with an empty data directory",
+        registered.0, registered.1, configured.0, configured.1
     )))
 }
 
-/// Refuses to come back where something speaks against it.
-async fn check(node: &Node, connected: &Connected, report: &ShadowReport) -> Result<(), OpenError> {
+/// Fails if the shadow round shows that the node must not rejoin.
+async fn check_conflicts(
+    node: &Node,
+    messaging: &Messaging,
+    report: &ShadowReport,
+) -> Result<(), OpenError> {
     let identity = node.identity();
-    let own = ClusterId(u128::from_be_bytes(identity.cluster_id));
+    let cluster_id = ClusterId(u128::from_be_bytes(identity.cluster_id));
     let host_id = print_uuid(&identity.host_id);
-    let refuse = |why: String| Err(OpenError::Cluster(why));
-    let clusters = report.answers.iter().filter_map(|answer| answer.cluster_id);
+    let reject = |reason: String| Err(OpenError::Cluster(reason));
+    let clusters = report.responses.iter().filter_map(|response| response.cluster_id);
     let clusters: Vec<ClusterId> = clusters.collect();
-    match clusters.iter().find(|other| **other != own) {
-        // One node that is wrong here does not keep a cluster from starting again. Nobody listens to it.
-        Some(other) if clusters.contains(&own) => {
-            tracing::warn!("cluster.seeds belong to different clusters, {own} and {other}");
+    match clusters.iter().find(|other| **other != cluster_id) {
+        // One misconfigured seed must not prevent a cluster restart. Its gossip is ignored.
+        Some(other) if clusters.contains(&cluster_id) => {
+            tracing::warn!("cluster.seeds belong to different clusters, {cluster_id} and {other}");
         }
-        // Who is silent may be of its own cluster.
+        // Fail only if every seed responded, since an unresponsive one may belong to our cluster.
         Some(other)
-            if report.answers.len() >= report.seeds
-                && report.answers.iter().any(|answer| !answer.in_shadow) =>
+            if report.responses.len() >= report.seeds
+                && report.responses.iter().any(|response| !response.in_shadow) =>
         {
-            return refuse(format!(
-                "the data directory belongs to cluster {own}, and cluster.seeds to cluster {other}: \
-                 list seeds of its own cluster, or give the node an empty directory to join the other"
+            return reject(format!(
+                "the data directory belongs to cluster {cluster_id}, but cluster.seeds belong to \
+                 cluster {other}: fix the seed list, or start with an empty data \
+                 directory to join that cluster"
             ));
         }
-        Some(other) => tracing::warn!("cluster.seeds names a node of another cluster, {other}"),
+        Some(other) => tracing::warn!("cluster.seeds includes a node of another cluster, {other}"),
         None => {}
     }
     for conflict in &report.conflicts {
         match conflict {
-            Conflict::Gone { .. } => {
-                return refuse(format!(
-                    "the node {host_id} has left its cluster, or was removed: it can join again \
-                     with an empty data directory"
+            Conflict::Departed { .. } => {
+                return reject(format!(
+                    "node {host_id} has left its cluster or was removed: it can only \
+                     rejoin with an empty data directory"
                 ));
             }
             Conflict::Generation { known, address } => {
-                let place = address.map_or_else(String::new, |at| format!(" at {at}"));
-                return refuse(format!(
-                    "the cluster knows a later life of the node {host_id}{place} ({known}; this \
-                     one would be {}): the data directory was copied, or the clock was set back; \
-                     start the newest copy only, with the right time",
+                let location = address.map_or_else(String::new, |at| format!(" at {at}"));
+                return reject(format!(
+                    "the cluster has seen a newer generation of node {host_id}{location} \
+                     ({known}, local generation {}): the data directory was copied or the \
+                     clock was set back; start only the newest copy, with a correct \
+                     clock",
                     identity.gossip_generation
                 ));
             }
-            Conflict::Address { host } if is_there(node, connected, host.0.to_be_bytes()).await => {
-                return refuse(format!(
+            Conflict::Address { host }
+                if responds_at_local_address(node, messaging, host.0.to_be_bytes()).await =>
+            {
+                return reject(format!(
                     "another node, {host}, is up at {}: set cluster.advertise_address and \
-                     listen.internode_port to what is this node's own",
-                    node.shared.own.internode
+                     listen.internode_port to this node's own address",
+                    node.shared.addresses.internode
                 ));
             }
-            // It was there once.
+            // A previous occupant of the address.
             _ => {}
         }
     }
     Ok(())
 }
 
-/// Others may know more of what this node has counted than its directory does, if that is an older
-/// copy. Counted on from there, the same shards would replace theirs, and the difference be gone.
-fn renew_counters(node: &Node, report: &ShadowReport) -> Result<(), OpenError> {
-    let known = report.own_life.map_or(0, |life| life.0);
+/// Renews the counter id if the data directory is an outdated copy. Peers may hold newer shards for
+/// the old id, which further increments would overwrite.
+fn renew_counter_id_if_stale(node: &Node, report: &ShadowReport) -> Result<(), OpenError> {
+    let known = report.known_generation.map_or(0, |generation| generation.0);
     if known <= node.identity().announced_generation {
         return Ok(());
     }
     tracing::warn!(
-        "the data directory is older than what others know of this node: what it was the only one to \
-         have since then is gone"
+        "the data directory is older than this node's last known generation; unreplicated \
+         writes since then are lost"
     );
-    node.renew_counters().map_err(OpenError::Identity)
+    node.renew_counter_id().map_err(OpenError::Identity)
 }
 
-/// Whether the node of that host id answers at this node's address.
-async fn is_there(node: &Node, connected: &Connected, host_id: [u8; 16]) -> bool {
-    let target = Target { address: node.shared.own.internode, host_id: Some(host_id) };
-    let deadline = connected.internode.deadline(PING_TIMEOUT);
+/// Returns whether the node with `host_id` responds at this node's address.
+async fn responds_at_local_address(node: &Node, messaging: &Messaging, host_id: [u8; 16]) -> bool {
+    let target = Target { address: node.shared.addresses.internode, host_id: Some(host_id) };
+    let deadline = messaging.internode.deadline(PING_TIMEOUT);
     let ping = Request { verb: Verb::Ping, payload: Vec::new().into(), deadline, trace: None };
-    let answer = connected.internode.request(&target, ping);
-    let answer = within(&node.world().runtime, Some(PING_TIMEOUT), answer).await;
-    matches!(answer, Some(Ok(_)))
+    let response = messaging.internode.request(&target, ping);
+    let response = with_timeout(&node.platform().runtime, Some(PING_TIMEOUT), response).await;
+    matches!(response, Some(Ok(_)))
 }
 
-/// Becomes a member among the others, and goes on until the node can serve.
-async fn take_part(
+/// Announces the node through gossip and waits until it can serve requests.
+async fn join_cluster(
     node: &Node,
-    connected: Connected,
+    messaging: Messaging,
     mut seeds: Vec<SocketAddr>,
-    opened: Opened,
+    on_open: OnOpen,
 ) -> Result<(), OpenError> {
     let shared = &node.shared;
     let identity = node.identity();
-    seeds.extend(node.other_members());
+    seeds.extend(node.peer_addresses());
     seeds.sort_unstable();
     seeds.dedup();
-    seeds.retain(|address| *address != shared.own.internode);
+    seeds.retain(|address| *address != shared.addresses.internode);
     seeds.truncate(SEEDS_MAX);
     if identity.announced_generation < identity.gossip_generation {
         let announced = shared.identity.update(|identity| {
@@ -334,75 +352,77 @@ async fn take_part(
         cluster_id: identity.cluster_id,
         generation: identity.gossip_generation,
         seeds,
-        values: values(node),
+        values: initial_application_states(node),
     };
-    connected.internode.set_cluster(identity.cluster_id);
-    await_new_connections(node, &connected).await;
-    connected.messages.set_engine(node.engine().clone());
-    connected.messages.set_metadata(shared.services.metadata.clone());
-    let transport = connected.transport();
-    drop(shared.liveness.set(connected.gossip.liveness()));
-    drop(shared.heard.set(connected.gossip.reader()));
-    let connected = shared.connected.get_or_init(|| connected);
-    let announced = connected.gossip.announce(announcement).await;
+    messaging.internode.set_cluster(identity.cluster_id);
+    await_stale_connections_closed(node, &messaging).await;
+    messaging.messages.set_engine(node.engine().clone());
+    messaging.messages.set_metadata(shared.services.metadata.clone());
+    let transport = messaging.transport();
+    drop(shared.liveness.set(messaging.gossip.liveness()));
+    drop(shared.gossip_reader.set(messaging.gossip.reader()));
+    let messaging = shared.messaging.get_or_init(|| messaging);
+    let announced = messaging.gossip.announce(announcement).await;
     announced.map_err(|error| OpenError::Cluster(error.to_string()))?;
-    node.begin(transport);
-    node.spawn_counted("cluster watch", watch::run);
-    node.spawn_counted("clock skew", clock_skew::run);
-    node.replicate(connected)?;
+    node.start_services(transport);
+    node.spawn_tracked("cluster watch", watch::run);
+    node.spawn_tracked("clock skew", clock_skew::run);
+    node.start_replication(messaging)?;
     shared.is_starting.store(true, Ordering::SeqCst);
-    node.measure(connected.network.as_ref()).await;
-    opened(node);
-    if bootstrap::is_on_its_way(own_state(node)) {
+    node.start_metrics(messaging.network.as_ref()).await;
+    on_open(node);
+    if bootstrap::needs_bootstrap(local_state(node)) {
         bootstrap::become_normal(node).await;
-    } else if !node.other_members().is_empty() {
-        await_current(node).await;
+    } else if !node.peer_addresses().is_empty() {
+        await_metadata_catch_up(node).await;
     }
-    await_others(node).await;
+    await_peers(node).await;
     Ok(())
 }
 
-/// Waits a while until this node and the others have heard of one another, so that no client is told
-/// that replicas are missing which are only not known yet, whichever node it asks.
-pub(super) async fn await_others(node: &Node) {
+/// Waits, with a timeout, until this node and its peers see each other as up, so that no
+/// coordinator reports replicas as unavailable merely because gossip has not converged.
+pub(super) async fn await_peers(node: &Node) {
     let Some(gossip) = node.gossip() else { return };
-    let (own, runtime) = (node.identity().host_id, &node.world().runtime);
+    let (local_id, runtime) = (node.identity().host_id, &node.platform().runtime);
     let wait = async {
         loop {
-            let heard = gossip.moved().epoch();
+            let epoch = gossip.changed().epoch();
             let state = node.metadata().state();
-            // Who is about to come greets this node itself.
-            let is_there = |state| state != MemberState::Arriving;
-            let others = state.members.present().filter(|m| m.host_id != own && is_there(m.state));
-            let unheard = others.filter(|member| !node.liveness().is_up(&member.host_id));
-            let unheard: Vec<SocketAddr> = unheard.map(|member| member.internode_address).collect();
-            if unheard.is_empty() {
+            // A newly registered node contacts this one itself.
+            let has_joined = |state| state != MemberState::Registered;
+            let peers =
+                state.members.active().filter(|m| m.host_id != local_id && has_joined(m.state));
+            let down = peers.filter(|member| !node.liveness().is_up(&member.host_id));
+            let down: Vec<SocketAddr> = down.map(|member| member.internode_address).collect();
+            if down.is_empty() {
                 return;
             }
-            gossip.greet(unheard);
-            within(runtime, Some(GREETING_PAUSE), gossip.moved().wait_past(heard)).await;
+            gossip.greet(down);
+            with_timeout(runtime, Some(GOSSIP_RETRY_INTERVAL), gossip.changed().wait_past(epoch))
+                .await;
         }
     };
-    // Who has not been heard of by then is probably down.
-    within(runtime, Some(OTHERS_TIMEOUT), wait).await;
+    // Peers that are not up by the timeout are probably down.
+    with_timeout(runtime, Some(PEER_WAIT_TIMEOUT), wait).await;
 }
 
-/// Waits until connections that were opened before the node was a member have ended, which takes a
-/// moment: what is written to them is lost.
-async fn await_new_connections(node: &Node, connected: &Connected) {
-    let is_old = |connection: &ConnectionView| {
+/// Waits briefly for connections opened before the node became a member to close. Messages written
+/// to them would be lost.
+async fn await_stale_connections_closed(node: &Node, messaging: &Messaging) {
+    let is_stale = |connection: &ConnectionInfo| {
         connection.direction == Direction::Outbound && connection.state == ConnectionState::Up
     };
-    for _ in 0..OLD_CONNECTION_LOOKS {
-        if !connected.internode.connections().iter().any(is_old) {
+    for _ in 0..STALE_CONNECTION_POLLS {
+        if !messaging.internode.connections().iter().any(is_stale) {
             return;
         }
-        node.world().runtime.sleep(OLD_CONNECTION_LOOK).await;
+        node.platform().runtime.sleep(STALE_CONNECTION_POLL_INTERVAL).await;
     }
 }
 
-/// Where this node is in its life, as far as its metadata know.
-pub(crate) fn own_state(node: &Node) -> Option<MemberState> {
+/// Returns this node's member state according to its local metadata.
+pub(crate) fn local_state(node: &Node) -> Option<MemberState> {
     if node.metadata().has_left() {
         return Some(MemberState::Left);
     }
@@ -410,58 +430,62 @@ pub(crate) fn own_state(node: &Node) -> Option<MemberState> {
     state.members.get(&node.identity().host_id).map(|member| member.state)
 }
 
-/// What gossip calls the state of a member.
+/// Maps a member state to its gossip status.
 pub(super) fn status(state: Option<MemberState>) -> Status {
     match state {
-        None | Some(MemberState::Arriving | MemberState::Joining) => Status::Joining,
+        None | Some(MemberState::Registered | MemberState::Joining) => Status::Joining,
         Some(MemberState::Normal) => Status::Normal,
-        Some(MemberState::Leaving | MemberState::Released) => Status::Leaving,
+        Some(MemberState::Leaving | MemberState::LeftRing) => Status::Leaving,
         Some(MemberState::Left) => Status::Left,
     }
 }
 
-/// What the node says of itself from the beginning.
-fn values(node: &Node) -> Vec<(Key, Value)> {
+fn initial_application_states(node: &Node) -> Vec<(StateKey, Value)> {
     let config = node.config();
     let text = |text: &str| Value::from(text.as_bytes());
     vec![
-        (Key::STATUS, status(own_state(node)).value()),
-        (Key::DATA_CENTRE, text(&config.data_center)),
-        (Key::RACK, text(&config.rack)),
-        (Key::FEATURE_LEVEL, number_value(u64::from(FEATURE_LEVEL))),
-        (Key::METADATA_VERSION, number_value(node.metadata().state().version)),
-        (Key::NEEDED_VERSION, number_value(node.metadata().state().needed_version())),
-        (Key::RELEASE, text(env!("CARGO_PKG_VERSION"))),
+        (StateKey::STATUS, status(local_state(node)).to_value()),
+        (StateKey::DATA_CENTER, text(&config.data_center)),
+        (StateKey::RACK, text(&config.rack)),
+        (StateKey::FEATURE_LEVEL, encode_u64(u64::from(FEATURE_LEVEL))),
+        (StateKey::METADATA_EPOCH, encode_u64(node.metadata().state().epoch)),
+        (StateKey::REQUIRED_EPOCH, encode_u64(node.metadata().state().required_epoch())),
+        (StateKey::RELEASE_VERSION, text(env!("CARGO_PKG_VERSION"))),
     ]
 }
 
-/// Waits until this node has the metadata that the others have, for a while: those that it has
-/// are good enough to read and write by, and the others may be the ones that are missing.
-async fn await_current(node: &Node) {
-    let (metadata, runtime) = (node.metadata(), &node.world().runtime);
+/// Waits, with a timeout, until this node's metadata is as recent as its peers'. The local copy is
+/// sufficient for reads and writes, and the peers may be down.
+async fn await_metadata_catch_up(node: &Node) {
+    let (metadata, runtime) = (node.metadata(), &node.platform().runtime);
     let Some(gossip) = node.gossip() else { return };
-    let own = node.identity().host_id;
+    let local_id = node.identity().host_id;
     let is_current = || {
         let view = gossip.view();
-        let others = view.nodes().filter(|other| other.up && other.host.0.to_be_bytes() != own);
-        let known: Vec<u64> = others.filter_map(|other| other.metadata_version).collect();
-        let newest = known.iter().max();
-        metadata.standing().leader.is_some()
-            && newest.is_some_and(|newest| metadata.state().version >= *newest)
+        let peers = view.nodes().filter(|other| other.up && other.host.0.to_be_bytes() != local_id);
+        let epochs: Vec<u64> = peers.filter_map(|other| other.metadata_epoch).collect();
+        let newest = epochs.iter().max();
+        metadata.raft_status().leader.is_some()
+            && newest.is_some_and(|newest| metadata.state().epoch >= *newest)
     };
     let wait = async {
         loop {
-            let (moved, seen) = (metadata.signal().epoch(), gossip.moved().epoch());
+            let (metadata_epoch, gossip_epoch) =
+                (metadata.signal().epoch(), gossip.changed().epoch());
             if is_current() {
                 return;
             }
-            watch::any(&[(metadata.signal(), moved), (gossip.moved(), seen)]).await;
+            watch::wait_any(&[
+                (metadata.signal(), metadata_epoch),
+                (gossip.changed(), gossip_epoch),
+            ])
+            .await;
         }
     };
-    if within(runtime, Some(CURRENT_TIMEOUT), wait).await.is_none() {
+    if with_timeout(runtime, Some(METADATA_CATCH_UP_TIMEOUT), wait).await.is_none() {
         tracing::warn!(
-            "no majority of the members that vote on the metadata can be reached: serving with \
-             the schema that this node has; changes of the schema fail until they are back"
+            "no metadata quorum is reachable; serving with the local schema, schema \
+             changes will fail"
         );
     }
 }
@@ -474,8 +498,8 @@ mod tests {
     use helenus_cluster::identity::Identity;
 
     #[test]
-    fn the_least_generation_is_one_that_gossip_takes() {
-        let mut identity = Identity::found(&SeededRandom::new(1));
+    fn next_generation_increases_within_gossip_limit() {
+        let mut identity = Identity::generate(&SeededRandom::new(1));
         for clock in [-5_000_000, 0, 0, 1_700_000_000_000_000, 1_600_000_000_000_000] {
             let before = identity.gossip_generation;
             let next = identity.next_generation(clock);

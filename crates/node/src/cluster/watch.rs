@@ -1,114 +1,125 @@
-//! What follows from news of others, as long as the node lives: it says of itself what has changed,
-//! lets go of who has left, and tells drivers.
+//! Reacts to metadata and gossip changes: publishes this node's application states, forgets
+//! departed nodes and notifies drivers.
 
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use helenus_gossip::Key;
-use helenus_gossip::state::number_value;
+use helenus_gossip::StateKey;
+use helenus_gossip::state::encode_u64;
 use helenus_platform::signal::Signal;
 
-use super::start::{own_state, status};
-use super::tell_clients::Told;
+use super::start::{local_state, status};
+use super::topology_events::NotifiedState;
 use crate::Node;
-use helenus_cluster::gossiping::host_number;
+use helenus_cluster::gossip_service::gossip_host_id;
 use helenus_cluster::members::MemberState;
-use helenus_cluster::wait::within;
+use helenus_cluster::wait::with_timeout;
 
-/// Why a node must end.
+/// The reason a node must shut down.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Doom {
-    /// It has left its cluster.
+pub enum ShutdownReason {
+    /// The node was decommissioned.
     Left,
-    /// For this reason: it was removed, somebody else has its identity, or its disk has failed.
+    /// The node was removed, another process uses its host id, or its disk failed. Holds the error
+    /// message.
     Failed(String),
 }
 
-/// How long a node that has left still answers its operator.
-const LAST_WORDS: Duration = Duration::from_millis(500);
-/// How often the node says how much data it holds.
-const LOAD_EVERY: Duration = Duration::from_secs(30);
+/// Time for which a decommissioned node keeps serving admin commands.
+const SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
+const LOAD_PUBLISH_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Waits until one of the signals has moved past its epoch.
-pub(super) async fn any(signals: &[(&Signal, u64)]) {
+/// Waits until any of the signals advances past its epoch.
+pub(super) async fn wait_any(signals: &[(&Signal, u64)]) {
     let mut waits: Vec<_> =
         signals.iter().map(|(signal, epoch)| Box::pin(signal.wait_past(*epoch))).collect();
     poll_fn(|context| {
-        let is_over = waits.iter_mut().any(|wait| Pin::new(wait).poll(context).is_ready());
-        if is_over { Poll::Ready(()) } else { Poll::Pending }
+        let is_signaled = waits.iter_mut().any(|wait| Pin::new(wait).poll(context).is_ready());
+        if is_signaled { Poll::Ready(()) } else { Poll::Pending }
     })
     .await;
 }
 
-/// The task.
+/// Runs until the node stops.
 pub(super) async fn run(node: Node) {
     let (metadata, stopped) = (node.metadata(), &node.shared.stopped);
     let (Some(gossip), Some(internode)) = (node.gossip(), node.internode()) else { return };
-    let runtime = &node.world().runtime;
-    let own = node.identity().host_id;
-    let (mut load_at, mut version, mut told) = (Duration::ZERO, None, Told::default());
+    let runtime = &node.platform().runtime;
+    let local_id = node.identity().host_id;
+    let (mut next_load_publish, mut version, mut notified) =
+        (Duration::ZERO, None, NotifiedState::default());
     loop {
-        let epochs = (metadata.signal().epoch(), gossip.moved().epoch(), stopped.epoch());
+        let epochs = (metadata.signal().epoch(), gossip.changed().epoch(), stopped.epoch());
         if node.is_stopping() {
             return;
         }
         let state = metadata.state();
-        if version != Some(state.version) {
-            version = Some(state.version);
-            gossip.say(Key::STATUS, status(own_state(&node)).value());
-            gossip.say(Key::METADATA_VERSION, number_value(state.version));
-            gossip.say(Key::NEEDED_VERSION, number_value(state.needed_version()));
+        if version != Some(state.epoch) {
+            version = Some(state.epoch);
+            gossip.set_state(StateKey::STATUS, status(local_state(&node)).to_value());
+            gossip.set_state(StateKey::METADATA_EPOCH, encode_u64(state.epoch));
+            gossip.set_state(StateKey::REQUIRED_EPOCH, encode_u64(state.required_epoch()));
             for member in state.members.all().filter(|m| m.state == MemberState::Left) {
-                gossip.gone(&member.host_id);
-                internode.forget(member.host_id);
+                gossip.mark_removed(&member.host_id);
+                internode.disconnect(member.host_id);
             }
         }
         let view = gossip.view();
-        for member in state.members.present() {
-            let heard = view.get(host_number(&member.host_id)).filter(|heard| heard.up);
-            if let Some(address) = heard.and_then(|heard| heard.address) {
-                metadata.note_address(member.host_id, address);
+        for member in state.members.active() {
+            let endpoint_state = view
+                .get(gossip_host_id(&member.host_id))
+                .filter(|endpoint_state| endpoint_state.up);
+            if let Some(address) = endpoint_state.and_then(|endpoint_state| endpoint_state.address)
+            {
+                metadata.update_address(member.host_id, address);
             }
         }
-        for event in told.news(&own, &state, &view) {
+        for event in notified.diff(&local_id, &state, &view) {
             node.events().publish(event);
         }
-        let now = node.world().clock.monotonic();
-        if now >= load_at {
-            gossip.say(Key::LOAD, number_value(node.load()));
-            load_at = now + LOAD_EVERY;
+        let now = node.platform().clock.monotonic();
+        if now >= next_load_publish {
+            gossip.set_state(StateKey::LOAD, encode_u64(node.load()));
+            next_load_publish = now + LOAD_PUBLISH_INTERVAL;
         }
         let signals =
-            [(metadata.signal(), epochs.0), (gossip.moved(), epochs.1), (stopped, epochs.2)];
-        within(runtime, Some(load_at.saturating_sub(now)), any(&signals)).await;
+            [(metadata.signal(), epochs.0), (gossip.changed(), epochs.1), (stopped, epochs.2)];
+        with_timeout(runtime, Some(next_load_publish.saturating_sub(now)), wait_any(&signals))
+            .await;
     }
 }
 
-/// Ready when the node must end.
-pub(super) async fn doomed(node: &Node) -> Doom {
-    let (metadata, unmoved) = (node.metadata(), Signal::new());
+/// Completes when the node must shut down.
+pub(super) async fn await_shutdown_reason(node: &Node) -> ShutdownReason {
+    let (metadata, never_signaled) = (node.metadata(), Signal::new());
     let (gossip, faults) = (node.gossip(), &node.shared.faults);
-    let heard = gossip.map_or(&unmoved, |gossip| gossip.moved());
+    let gossip_changed = gossip.map_or(&never_signaled, |gossip| gossip.changed());
     loop {
-        let epochs = (metadata.signal().epoch(), heard.epoch(), faults.moved().epoch());
+        let epochs = (metadata.signal().epoch(), gossip_changed.epoch(), faults.changed().epoch());
         let is_removed = gossip.is_some_and(|gossip| gossip.is_removed());
-        let leaves = matches!(own_state(node), Some(MemberState::Leaving | MemberState::Released));
-        if is_removed && leaves {
-            metadata.note_left();
+        let is_leaving =
+            matches!(local_state(node), Some(MemberState::Leaving | MemberState::LeftRing));
+        if is_removed && is_leaving {
+            metadata.mark_left();
         }
-        if own_state(node) == Some(MemberState::Left) {
-            // Whoever has asked for it is told first.
-            node.world().runtime.sleep(LAST_WORDS).await;
-            return Doom::Left;
+        if local_state(node) == Some(MemberState::Left) {
+            // Let the decommission command send its response first.
+            node.platform().runtime.sleep(SHUTDOWN_GRACE).await;
+            return ShutdownReason::Left;
         }
-        if let Some(why) = gossip.and_then(|gossip| gossip.fatal()) {
-            return Doom::Failed(why.to_owned());
+        if let Some(reason) = gossip.and_then(|gossip| gossip.fatal_error()) {
+            return ShutdownReason::Failed(reason.to_owned());
         }
-        if let Some(why) = faults.fatal() {
-            return Doom::Failed(why.to_owned());
+        if let Some(reason) = faults.fatal() {
+            return ShutdownReason::Failed(reason.to_owned());
         }
-        any(&[(metadata.signal(), epochs.0), (heard, epochs.1), (faults.moved(), epochs.2)]).await;
+        wait_any(&[
+            (metadata.signal(), epochs.0),
+            (gossip_changed, epochs.1),
+            (faults.changed(), epochs.2),
+        ])
+        .await;
     }
 }

@@ -1,11 +1,11 @@
-//! `manifest.json` of a snapshot: what belongs to it. A snapshot counts once this file is there.
+//! A snapshot's `manifest.json`, which lists its contents. Writing it commits the snapshot.
 //!
 //! ```text
 //! {"crc32": "0123abcd", "manifest": {"version": 1, "tag": ..., "tables": [...], ...}}
 //! ```
 //!
-//! The checksum is the CRC-32 of the text of the value of `manifest`, as it stands in the file.
-//! SSTables, IDENTITY and the metadata log carry checksums of their own.
+//! The checksum is the CRC-32 of the `manifest` value's exact text in the file. SSTables, IDENTITY
+//! and the metadata log have their own checksums.
 #![deny(clippy::indexing_slicing)]
 
 use std::path::{Component, Path};
@@ -19,37 +19,37 @@ use helenus_common::error::{Error, Result};
 
 pub(super) const NAME: &str = "manifest.json";
 const VERSION: u32 = 1;
-/// Far more than the names of all files of a node.
+/// Generously above the size needed to list all files of a node.
 const FILE_BYTES_MAX: u64 = 256 << 20;
 
-/// What belongs to a snapshot, and where it comes from.
+/// The contents and origin of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Manifest {
-    /// Of this format.
+    /// The manifest format version.
     pub(crate) version: u32,
     pub(crate) tag: String,
-    /// When it was taken, for people.
+    /// The creation time in ISO 8601 format.
     pub(crate) created_at: String,
-    /// When it was taken, microseconds since the epoch.
+    /// The creation time in microseconds since the Unix epoch.
     pub(crate) created_at_micros: i64,
-    /// The version of the program that took it.
+    /// The Helenus version that took the snapshot.
     pub(crate) program: String,
     pub(crate) host_id: String,
-    /// Position of the commit log that it is of.
+    /// The commit log position that the snapshot covers.
     pub(crate) position: u64,
     /// CRC-32 of `schema.cql`.
     pub(crate) schema_crc32: u32,
     pub(crate) tables: Vec<ManifestTable>,
 }
 
-/// One table's part.
+/// The files of one table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ManifestTable {
     pub(crate) keyspace: String,
     pub(crate) table: String,
-    /// The id that its SSTables carry.
+    /// The table id stored in its SSTables.
     pub(crate) id: u32,
-    /// Where its SSTables are, below the snapshot's directory.
+    /// The SSTable directory, relative to the snapshot directory.
     pub(crate) directory: String,
     pub(crate) files: Vec<ManifestFile>,
 }
@@ -83,7 +83,7 @@ impl Manifest {
         }
     }
 
-    /// Writes it, durably and all at once.
+    /// Writes the manifest atomically and durably.
     pub(super) fn store(&self, disk: &dyn Disk, dir: &Path) -> Result<()> {
         let body = serde_json::to_string_pretty(self)
             .map_err(|error| Error::server(format!("snapshot {}: {error}", self.tag)))?;
@@ -104,23 +104,25 @@ impl Manifest {
     pub(crate) fn load(disk: &dyn Disk, dir: &Path) -> Result<Manifest> {
         let path = dir.join(NAME);
         let bytes = super::read(disk, &path, FILE_BYTES_MAX)?;
-        let damaged = |what: &str| Error::server(format!("{} is damaged: {what}", path.display()));
+        let corrupt =
+            |detail: &str| Error::server(format!("{} is corrupt: {detail}", path.display()));
         let envelope: Envelope<'_> =
-            serde_json::from_slice(&bytes).map_err(|error| damaged(&error.to_string()))?;
+            serde_json::from_slice(&bytes).map_err(|error| corrupt(&error.to_string()))?;
         let body = envelope.manifest.get();
         if format!("{:08x}", crc32(body.as_bytes())) != envelope.crc32 {
-            return Err(damaged("its checksum is wrong"));
+            return Err(corrupt("checksum mismatch"));
         }
         let manifest: Manifest =
-            serde_json::from_str(body).map_err(|error| damaged(&error.to_string()))?;
+            serde_json::from_str(body).map_err(|error| corrupt(&error.to_string()))?;
         if manifest.version > VERSION {
             return Err(Error::server(format!(
-                "{} has format version {}, this program reads up to {VERSION}: use the newer one",
+                "{} has format version {}, but this program reads up to {VERSION}: use a \
+                 newer version",
                 path.display(),
                 manifest.version
             )));
         }
-        let inside = |name: &str| {
+        let is_relative_path = |name: &str| {
             let mut parts = Path::new(name).components();
             !name.is_empty() && parts.all(|part| matches!(part, Component::Normal(_)))
         };
@@ -129,8 +131,8 @@ impl Manifest {
             files.chain([table.directory.as_str()])
         });
         for name in names {
-            if !inside(name) {
-                return Err(damaged(&format!("'{name}' leads out of the snapshot")));
+            if !is_relative_path(name) {
+                return Err(corrupt(&format!("path '{name}' escapes the snapshot directory")));
             }
         }
         Ok(manifest)
@@ -155,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_noticed_or_says_nothing_else() {
+    fn flipped_bits_are_detected_or_harmless() {
         let disk = MemoryDisk::new();
         let dir = Path::new("/s");
         disk.create_dir_all(dir).unwrap();
@@ -165,16 +167,16 @@ mod tests {
         let mut bytes = vec![0; file.len().unwrap() as usize];
         file.read_exact_at(0, &mut bytes).unwrap();
         for bit in 0..bytes.len() * 8 {
-            let mut damaged = bytes.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            file.write_all_at(0, &damaged).unwrap();
-            // White space around the values may change.
+            let mut corrupt = bytes.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            file.write_all_at(0, &corrupt).unwrap();
+            // Whitespace outside the checksummed value may change.
             assert!(Manifest::load(&disk, dir).map_or(true, |read| read == manifest()));
         }
     }
 
     #[test]
-    fn names_that_lead_elsewhere_are_refused() {
+    fn paths_outside_snapshot_are_rejected() {
         let disk = MemoryDisk::new();
         for (index, name) in ["../x", "/etc/passwd", "", "a/../../b"].into_iter().enumerate() {
             let dir = Path::new("/s").join(index.to_string());
@@ -183,7 +185,7 @@ mod tests {
             manifest.tables[0].directory = name.into();
             manifest.store(&disk, &dir).unwrap();
             let error = Manifest::load(&disk, &dir).unwrap_err().to_string();
-            assert!(error.contains("leads out of"), "{error}");
+            assert!(error.contains("escapes the snapshot"), "{error}");
         }
     }
 }

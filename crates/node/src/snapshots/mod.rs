@@ -1,14 +1,15 @@
-//! Snapshots of a node: taking, listing, removing them; [`mod@restore`] is the way back.
+//! Creating, listing and deleting snapshots. See [`mod@restore`] for restoring them.
 //!
 //! ```text
-//! snapshots/<tag>/manifest.json                 written last: the snapshot counts      manifest.rs
-//! snapshots/<tag>/schema.cql                    the schema, for people and for another cluster
+//! snapshots/<tag>/manifest.json                 written last: commits the snapshot     manifest.rs
+//! snapshots/<tag>/schema.cql                    the schema as a CQL script
 //! snapshots/<tag>/IDENTITY                      the node's identity at that time
 //! snapshots/<tag>/metadata/                     the schema with its ids, as a metadata log
-//! snapshots/<tag>/<keyspace>/<table>-<id>/      the SSTables, as further names of the files
+//! snapshots/<tag>/<keyspace>/<table>-<id>/      hard links to the SSTables
 //! ```
 //!
-//! A directory without a manifest is half made, or half removed; the next start removes it.
+//! A directory without a manifest is partly created or partly deleted, and is removed on the next
+//! start.
 
 pub(crate) mod manifest;
 mod restore;
@@ -36,10 +37,12 @@ use helenus_schema::Table;
 use manifest::{Manifest, ManifestFile, ManifestTable};
 pub use restore::restore;
 
-/// Says what is in a snapshot, by its manifest at `path`. Waits for the disk.
+/// Describes the snapshot whose manifest is at `path`, one `line` call per output line. Blocks on
+/// disk I/O.
 ///
 /// # Errors
-/// A damaged or newer manifest is named.
+///
+/// Fails if the manifest is corrupt or has a newer format.
 pub fn inspect_snapshot(disk: &dyn Disk, path: &Path, line: &mut dyn FnMut(&str)) -> Result<()> {
     let manifest = Manifest::load(disk, path.parent().unwrap_or(Path::new(".")))?;
     line(&format!("snapshot {} of host {}", manifest.tag, manifest.host_id));
@@ -68,15 +71,15 @@ pub(crate) struct Snapshots {
     pub(super) dir: PathBuf,
 }
 
-/// A snapshot that waits for its last flush.
-pub(crate) struct Taking {
+/// A snapshot that is waiting for its flushes.
+pub(crate) struct PendingSnapshot {
     snapshot: helenus_storage::Snapshot,
     manifest: Manifest,
     dir: PathBuf,
 }
 
 #[cfg(test)]
-impl Taking {
+impl PendingSnapshot {
     pub(super) fn poll(&self) -> Option<helenus_storage::Result<Vec<SnapshotFile>>> {
         self.snapshot.poll()
     }
@@ -91,16 +94,16 @@ pub struct ListedSnapshot {
     pub keyspace_name: String,
     /// The table.
     pub column_family_name: String,
-    /// Bytes that only the snapshot keeps from being freed.
+    /// Bytes not shared with live SSTables, which deleting the snapshot would free.
     pub true_size: u64,
-    /// Bytes of all its files.
+    /// Total size of the table's files in the snapshot.
     pub size_on_disk: u64,
-    /// When it was taken.
+    /// The time at which the snapshot was taken.
     pub creation_time: String,
 }
 
-fn io(what: &str, path: &Path, error: &std::io::Error) -> Error {
-    Error::server(format!("snapshot: {what} {}: {error}", path.display()))
+fn io(operation: &str, path: &Path, error: &std::io::Error) -> Error {
+    Error::server(format!("snapshot: {operation} {}: {error}", path.display()))
 }
 
 fn read(disk: &dyn Disk, path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
@@ -108,7 +111,7 @@ fn read(disk: &dyn Disk, path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
         let file = disk.open(path)?;
         let len = file.len()?;
         if len > bytes_max {
-            return Err(std::io::Error::other(format!("{len} bytes are far too many")));
+            return Err(std::io::Error::other(format!("file is too large ({len} bytes)")));
         }
         let mut bytes = vec![0; usize::try_from(len).unwrap_or(0)];
         file.read_exact_at(0, &mut bytes).map(|()| bytes)
@@ -116,17 +119,17 @@ fn read(disk: &dyn Disk, path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
     read().map_err(|error| io("cannot read", path, &error))
 }
 
-/// Whether a tag can be the name of a directory, everywhere.
+/// Checks that `tag` is a portable directory name.
 fn check_tag(tag: &str) -> Result<()> {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.');
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.');
     if tag.is_empty()
         || tag.len() > TAG_CHARS_MAX
         || tag.starts_with('.')
-        || !tag.chars().all(is_plain)
+        || !tag.chars().all(is_allowed)
     {
         return Err(Error::invalid(format!(
-            "'{tag}' cannot be the name of a snapshot: 1 to {TAG_CHARS_MAX} of letters, digits, \
-             _, - and ., not beginning with a dot"
+            "invalid snapshot name '{tag}': use 1 to {TAG_CHARS_MAX} letters, digits, \
+             '_', '-' or '.', not starting with a dot"
         )));
     }
     Ok(())
@@ -137,25 +140,25 @@ impl Snapshots {
         self.dir.join("snapshots")
     }
 
-    /// Begins a snapshot of `tables`, which the schema of `state` has: switches their memtables. Waits for the
-    /// disk.
+    /// Starts a snapshot of `tables`, which must be in the schema of `state`, by switching their
+    /// memtables. Blocks on disk I/O.
     pub(crate) fn begin(
         &self,
         state: &ClusterState,
         tag: &str,
         tables: &[Arc<Table>],
-    ) -> Result<Taking> {
+    ) -> Result<PendingSnapshot> {
         check_tag(tag)?;
         let dir = self.root().join(tag);
         let disk = self.disk.as_ref();
-        if disk.exists(&dir).map_err(|error| io("cannot look for", &dir, &error))? {
+        if disk.exists(&dir).map_err(|error| io("cannot access", &dir, &error))? {
             return Err(Error::invalid(format!("Snapshot {tag} already exists.")));
         }
-        let begun = self.begin_in(state, tag, tables, &dir);
-        if begun.is_err() {
+        let result = self.begin_in(state, tag, tables, &dir);
+        if result.is_err() {
             self.remove(&dir);
         }
-        begun
+        result
     }
 
     fn begin_in(
@@ -164,28 +167,29 @@ impl Snapshots {
         tag: &str,
         tables: &[Arc<Table>],
         dir: &Path,
-    ) -> Result<Taking> {
+    ) -> Result<PendingSnapshot> {
         let disk = self.disk.as_ref();
-        let make = |path: &Path| {
+        let create_dir = |path: &Path| {
             disk.create_dir_all(path).map_err(|error| io("cannot create", path, &error))
         };
-        make(dir)?;
+        create_dir(dir)?;
         let identity = self.identity.get();
         let mut manifest = Manifest::new(tag);
         manifest.host_id = print_uuid(&identity.host_id);
         manifest.created_at_micros = self.clock.wall_micros();
         manifest.created_at = print_timestamp_iso(manifest.created_at_micros / 1000);
-        // Whoever comes back from here has not stopped cleanly.
-        let metadata_version = state.version;
-        let mut identity = Identity { stopped_cleanly: false, metadata_version, ..identity };
-        if state.members.present().count() > 1 {
-            // It comes back alone, with metadata that goes its own way: a cluster of its own, or the
-            // others would take it for the member that it was.
+        // A node restored from this snapshot must behave as after a crash.
+        let metadata_version = state.epoch;
+        let mut identity =
+            Identity { stopped_cleanly: false, metadata_epoch: metadata_version, ..identity };
+        if state.members.active().count() > 1 {
+            // A restored node starts alone and its metadata diverges. A new cluster id keeps its
+            // former peers from accepting it as the original member.
             identity.cluster_id = self.random.uuid_v4();
         }
         identity.store(disk, dir).map_err(|error| Error::server(error.to_string()))?;
         let metadata = dir.join("metadata");
-        make(&metadata)?;
+        create_dir(&metadata)?;
         let (cluster_id, host_id) = (identity.cluster_id, identity.host_id);
         Metadata::export(state, &self.disk, &metadata, cluster_id, host_id)?;
         let script = helenus_query::schema_script(&state.schema);
@@ -195,7 +199,7 @@ impl Snapshots {
         for table in tables {
             let directory = format!("{}/{}-{}", table.keyspace, table.name, hex(&table.uuid));
             let path = dir.join(&directory);
-            make(&path)?;
+            create_dir(&path)?;
             targets.push((table.id, path));
             manifest.tables.push(ManifestTable {
                 keyspace: table.keyspace.clone(),
@@ -207,7 +211,7 @@ impl Snapshots {
         }
         let snapshot = self.engine.begin_snapshot(&targets)?;
         manifest.position = snapshot.position().0;
-        Ok(Taking { snapshot, manifest, dir: dir.to_path_buf() })
+        Ok(PendingSnapshot { snapshot, manifest, dir: dir.to_path_buf() })
     }
 
     fn write(&self, path: &Path, bytes: &[u8]) -> Result<()> {
@@ -220,38 +224,45 @@ impl Snapshots {
     }
 
     /// Waits for the flushes that a snapshot needs.
-    pub(crate) async fn flushed(&self, taking: &Taking) -> Result<Vec<SnapshotFile>> {
+    pub(crate) async fn await_flushes(
+        &self,
+        pending: &PendingSnapshot,
+    ) -> Result<Vec<SnapshotFile>> {
         let signal = self.engine.work_signal(JobKind::Flush);
         loop {
             let epoch = signal.epoch();
-            if let Some(files) = taking.snapshot.poll() {
+            if let Some(files) = pending.snapshot.poll() {
                 return files.map_err(Error::from);
             }
             signal.wait_past(epoch).await;
         }
     }
 
-    /// Makes a snapshot of which everything is linked count, or removes it. Waits for the disk.
-    pub(crate) fn finish(&self, taking: Taking, files: Result<Vec<SnapshotFile>>) -> Result<()> {
-        let dir = taking.dir.clone();
-        let finished = files.and_then(|files| self.finish_in(taking, files));
+    /// Commits a snapshot whose files are all linked, or removes it on failure. Blocks on disk I/O.
+    pub(crate) fn finish(
+        &self,
+        pending: PendingSnapshot,
+        files: Result<Vec<SnapshotFile>>,
+    ) -> Result<()> {
+        let dir = pending.dir.clone();
+        let finished = files.and_then(|files| self.finish_in(pending, files));
         if finished.is_err() {
             self.remove(&dir);
         }
         finished
     }
 
-    fn finish_in(&self, taking: Taking, files: Vec<SnapshotFile>) -> Result<()> {
-        let Taking { mut manifest, dir, .. } = taking;
-        let mut of: BTreeMap<TableId, Vec<ManifestFile>> = BTreeMap::new();
+    fn finish_in(&self, pending: PendingSnapshot, files: Vec<SnapshotFile>) -> Result<()> {
+        let PendingSnapshot { mut manifest, dir, .. } = pending;
+        let mut files_by_table: BTreeMap<TableId, Vec<ManifestFile>> = BTreeMap::new();
         for file in files {
             let name = file.path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-            let file_of = ManifestFile { name: name.to_string(), bytes: file.bytes };
-            of.entry(file.table).or_default().push(file_of);
+            let entry = ManifestFile { name: name.to_string(), bytes: file.bytes };
+            files_by_table.entry(file.table).or_default().push(entry);
         }
         let mut parents = vec![dir.clone(), self.root(), self.dir.clone()];
         for table in &mut manifest.tables {
-            table.files = of.remove(&TableId(table.id)).unwrap_or_default();
+            table.files = files_by_table.remove(&TableId(table.id)).unwrap_or_default();
             parents.insert(0, dir.join(&table.keyspace));
         }
         parents.dedup();
@@ -261,85 +272,85 @@ impl Snapshots {
         manifest.store(self.disk.as_ref(), &dir)
     }
 
-    /// A snapshot that TRUNCATE or DROP takes first, of those tables that hold anything. Waits
-    /// for the disk, and for flushes.
-    pub(crate) fn take_before(
+    /// Snapshots the non-empty `tables` before a TRUNCATE or DROP. Blocks on disk I/O and flushes.
+    pub(crate) fn auto_snapshot(
         &self,
-        what: &str,
+        operation: &str,
         state: &ClusterState,
         name: &str,
         tables: &[Arc<Table>],
     ) -> Result<()> {
-        let holds_anything = |table: &&Arc<Table>| {
+        let has_data = |table: &&Arc<Table>| {
             let is_flushed = self.engine.is_flushed(Some(table.id), LogPosition(u64::MAX));
             !is_flushed || self.engine.table_stats(table.id).is_some_and(|s| s.sstables > 0)
         };
-        let tables: Vec<Arc<Table>> = tables.iter().filter(holds_anything).cloned().collect();
+        let tables: Vec<Arc<Table>> = tables.iter().filter(has_data).cloned().collect();
         if tables.is_empty() {
             return Ok(());
         }
         let mut millis = self.clock.wall_micros() / 1000;
         while self
             .disk
-            .exists(&self.root().join(format!("{what}-{millis}-{name}")))
+            .exists(&self.root().join(format!("{operation}-{millis}-{name}")))
             .unwrap_or(false)
         {
             millis += 1;
         }
-        let tag = format!("{what}-{millis}-{name}");
-        let taken = self.begin(state, &tag, &tables).and_then(|taking| {
-            let files = block_on(self.flushed(&taking));
-            self.finish(taking, files)
+        let tag = format!("{operation}-{millis}-{name}");
+        let result = self.begin(state, &tag, &tables).and_then(|pending| {
+            let files = block_on(self.await_flushes(&pending));
+            self.finish(pending, files)
         });
-        taken.map_err(|error| {
+        result.map_err(|error| {
             Error::server(format!(
-                "nothing was changed: the snapshot that snapshot.auto asks for failed: {error}; \
-                 mend that (free space if the disk is full, for instance with `helenus \
-                 clearsnapshot`), or restart the node with --set snapshot.auto=false"
+                "nothing was changed: the automatic snapshot (snapshot.auto) failed: \
+                 {error}; fix the cause (if the disk is full, free space with `helenus \
+                 clearsnapshot`) or restart the node with --set snapshot.auto=false"
             ))
         })?;
-        tracing::info!(snapshot = tag, "rows that are about to go are kept in a snapshot");
+        tracing::info!(snapshot = tag, "automatic snapshot created");
         Ok(())
     }
 
-    /// Removes a directory that does not count; what cannot be removed, the next start removes.
+    /// Removes an incomplete snapshot. On failure, the next start removes it.
     fn remove(&self, dir: &Path) {
         if self.disk.exists(dir).unwrap_or(false)
             && let Err(error) = self.disk.remove_dir_all(dir)
         {
-            tracing::warn!(dir = %dir.display(), %error, "cannot remove a half-made snapshot");
+            tracing::warn!(dir = %dir.display(), %error, "failed to remove incomplete snapshot");
         }
     }
 
-    /// Removes what an interrupted run has left; called before any snapshot is taken.
+    /// Removes snapshots left incomplete by a previous run. Must be called before any snapshot is
+    /// taken.
     pub(super) fn remove_unfinished(&self) {
         for (dir, is_finished) in self.dirs().unwrap_or_default() {
             if !is_finished {
-                tracing::info!(dir = %dir.display(), "removing a half-made snapshot");
+                tracing::info!(dir = %dir.display(), "removing incomplete snapshot");
                 self.remove(&dir);
             }
         }
     }
 
-    /// The directories of all snapshots, and whether each counts.
+    /// Returns every snapshot directory and whether it is complete.
     fn dirs(&self) -> Result<Vec<(PathBuf, bool)>> {
         let (disk, root) = (self.disk.as_ref(), self.root());
-        let failed = |error| io("cannot look into", &root, &error);
-        if !disk.exists(&root).map_err(failed)? {
+        let list_error = |error| io("cannot list", &root, &error);
+        if !disk.exists(&root).map_err(list_error)? {
             return Ok(Vec::new());
         }
         let mut dirs = Vec::new();
-        for entry in disk.list(&root).map_err(failed)? {
+        for entry in disk.list(&root).map_err(list_error)? {
             let dir = root.join(&entry.name);
             if entry.is_dir {
-                let is_finished = disk.exists(&dir.join(manifest::NAME)).map_err(failed)?;
+                let is_finished = disk.exists(&dir.join(manifest::NAME)).map_err(list_error)?;
                 dirs.push((dir, is_finished));
             }
         }
         Ok(dirs)
     }
 
-    /// Every table of every snapshot. Waits for the disk.
+    /// Lists every table of every snapshot. Blocks on disk I/O.
     pub(crate) fn list(&self) -> Result<Vec<ListedSnapshot>> {
         let mut listed = Vec::new();
         for (dir, is_finished) in self.dirs()? {
@@ -366,7 +377,8 @@ impl Snapshots {
         Ok(listed)
     }
 
-    /// Removes the snapshot `tag`, or all; says which. Waits for the disk.
+    /// Deletes the snapshot `tag`, or all snapshots, and returns the deleted tags. Blocks on disk
+    /// I/O.
     pub(crate) fn clear(&self, tag: Option<&str>) -> Result<Vec<String>> {
         let disk = self.disk.as_ref();
         let mut cleared = Vec::new();
@@ -376,10 +388,11 @@ impl Snapshots {
             else {
                 continue;
             };
-            // Without its manifest it does not count, so half of it is never taken for a whole.
+            // Delete the manifest first, so that a partly deleted snapshot never looks complete.
             let manifest = dir.join(manifest::NAME);
-            let gone = disk.remove(&manifest).and_then(|()| disk.sync_dir(&dir));
-            gone.and_then(|()| disk.remove_dir_all(&dir))
+            let uncommitted = disk.remove(&manifest).and_then(|()| disk.sync_dir(&dir));
+            uncommitted
+                .and_then(|()| disk.remove_dir_all(&dir))
                 .map_err(|error| io("cannot remove", &dir, &error))?;
             cleared.push(name);
         }

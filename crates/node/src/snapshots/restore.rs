@@ -1,4 +1,4 @@
-//! From a snapshot to a data directory that a node can open.
+//! Restores a snapshot into a data directory.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,41 +16,42 @@ use helenus_cluster::metadata::Metadata;
 use helenus_common::error::{Error, Result};
 use helenus_schema::{Schema, TableSource};
 
-/// Larger than any file of a metadata log.
+/// Larger than any metadata log file.
 const METADATA_BYTES_MAX: u64 = 1 << 30;
 const SCHEMA_BYTES_MAX: u64 = 1 << 30;
 
-/// What was restored.
+/// A summary of a restored snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Restored {
+pub struct RestoreSummary {
     /// The snapshot's tag.
     pub tag: String,
-    /// When it was taken.
+    /// The time at which the snapshot was taken.
     pub created_at: String,
-    /// Tables that have rows.
+    /// Number of tables with data.
     pub tables: usize,
-    /// SSTables.
+    /// Number of SSTables.
     pub files: usize,
-    /// Bytes of them.
+    /// Total size of the SSTables.
     pub bytes: u64,
 }
 
-/// Makes `data_dir`, which must be empty or missing, the data directory of the node that took the
-/// snapshot in `snapshot`, as it was then. Every byte is read and checked before it counts: the
-/// identity comes last, and a directory without one is refused. Files are linked where the file
-/// system can. Waits for the disk.
+/// Restores `snapshot` into `data_dir`, which must be empty or missing.
+///
+/// Every file is verified in full. The identity is written last, so a node will not open a partly
+/// restored directory. Files are hard-linked where the file system allows. Blocks on disk I/O.
 ///
 /// # Errors
-/// Names the file that is missing or damaged, or says what is in the way.
+///
+/// Fails if a file is missing or corrupt, or if `data_dir` is locked or not empty.
 pub fn restore(
     disk: &Arc<dyn Disk>,
     clock: &Arc<dyn Clock>,
     random: &Arc<dyn Random>,
     snapshot: &Path,
     data_dir: &Path,
-) -> Result<Restored> {
+) -> Result<RestoreSummary> {
     let manifest = Manifest::load(disk.as_ref(), snapshot)?;
-    check_whole(disk.as_ref(), snapshot, &manifest)?;
+    check_complete(disk.as_ref(), snapshot, &manifest)?;
     let identity = Identity::load(disk.as_ref(), snapshot)
         .map_err(|error| Error::server(error.to_string()))?
         .ok_or_else(|| Error::server(format!("{} has no IDENTITY", snapshot.display())))?;
@@ -61,8 +62,8 @@ pub fn restore(
     let entries = disk.list(data_dir).map_err(|error| io("cannot list", data_dir, &error))?;
     if let Some(entry) = entries.iter().find(|entry| entry.name != "LOCK") {
         return Err(Error::invalid(format!(
-            "{} is not empty, it holds '{}': restore into an empty directory, then put it in the \
-             place of the old one",
+            "{} is not empty, it contains '{}': restore into an empty directory, then \
+             replace the old one with it",
             data_dir.display(),
             entry.name
         )));
@@ -73,7 +74,7 @@ pub fn restore(
     disk.sync_dir(data_dir).map_err(|error| io("cannot sync", data_dir, &error))?;
     identity.store(disk.as_ref(), data_dir).map_err(|error| Error::server(error.to_string()))?;
     let files: Vec<_> = manifest.tables.iter().flat_map(|table| &table.files).collect();
-    Ok(Restored {
+    Ok(RestoreSummary {
         tag: manifest.tag.clone(),
         created_at: manifest.created_at.clone(),
         tables: manifest.tables.iter().filter(|table| !table.files.is_empty()).count(),
@@ -82,21 +83,21 @@ pub fn restore(
     })
 }
 
-/// Every file is there with its length; what is in SSTables is checked when they are taken over.
-fn check_whole(disk: &dyn Disk, snapshot: &Path, manifest: &Manifest) -> Result<()> {
+/// Checks that every file exists with the expected length. SSTable contents are verified on import.
+fn check_complete(disk: &dyn Disk, snapshot: &Path, manifest: &Manifest) -> Result<()> {
     let schema = snapshot.join(SCHEMA);
     if crc32(&read(disk, &schema, SCHEMA_BYTES_MAX)?) != manifest.schema_crc32 {
-        let text = format!("{} is damaged: its checksum is wrong", schema.display());
-        return Err(Error::server(text));
+        let message = format!("{} is corrupt: checksum mismatch", schema.display());
+        return Err(Error::server(message));
     }
     for table in &manifest.tables {
         for file in &table.files {
-            let path = path_of(snapshot, table, &file.name);
+            let path = sstable_path(snapshot, table, &file.name);
             let len = disk.open(&path).and_then(|file| file.len());
             let len = len.map_err(|error| io("cannot read", &path, &error))?;
             if len != file.bytes {
                 return Err(Error::server(format!(
-                    "{} has {len} bytes, and {} in the manifest",
+                    "{} has {len} bytes, but the manifest records {}",
                     path.display(),
                     file.bytes
                 )));
@@ -106,7 +107,7 @@ fn check_whole(disk: &dyn Disk, snapshot: &Path, manifest: &Manifest) -> Result<
     Ok(())
 }
 
-fn path_of(snapshot: &Path, table: &ManifestTable, name: &str) -> PathBuf {
+fn sstable_path(snapshot: &Path, table: &ManifestTable, name: &str) -> PathBuf {
     snapshot.join(&table.directory).join(name)
 }
 
@@ -131,13 +132,14 @@ fn copy_metadata(
     }
     disk.sync_dir(&to).map_err(|error| io("cannot sync", &to, &error))?;
     Ok({
-        let version = identity.metadata_version;
+        let version = identity.metadata_epoch;
         let (cluster_id, host_id) = (identity.cluster_id, identity.host_id);
         Metadata::open(disk.clone(), clock.clone(), &to, cluster_id, host_id, version)?.schema()
     })
 }
 
-/// Every stored table of the schema, with its files; those that were not in the snapshot are empty.
+/// Returns every stored table of the schema with its files. Tables absent from the snapshot have
+/// none.
 fn tables(
     schema: &Schema,
     manifest: &Manifest,
@@ -147,16 +149,16 @@ fn tables(
         manifest.tables.iter().find(|table| schema.table_by_id(TableId(table.id)).is_none())
     {
         return Err(Error::server(format!(
-            "the snapshot has files of {}.{} (id {}), of which its schema knows nothing",
+            "the snapshot has files for {}.{} (id {}), which is not in its schema",
             unknown.keyspace, unknown.table, unknown.id
         )));
     }
     let stored = schema.tables().values().filter(|table| table.source == TableSource::Stored);
     Ok(stored
         .map(|table| {
-            let part = manifest.tables.iter().find(|part| part.id == table.id.0);
-            let files = part.into_iter().flat_map(|part| {
-                part.files.iter().map(move |file| path_of(snapshot, part, &file.name))
+            let entry = manifest.tables.iter().find(|entry| entry.id == table.id.0);
+            let files = entry.into_iter().flat_map(|entry| {
+                entry.files.iter().map(move |file| sstable_path(snapshot, entry, &file.name))
             });
             let keyspace = schema.keyspace(&table.keyspace).map_or(KeyspaceId(0), |k| k.id);
             (table.id, keyspace, files.collect())

@@ -1,87 +1,89 @@
-//! How far a node goes when its disk fails it, as `disk_failure_policy` and
-//! `commit_failure_policy` say.
+//! Tests for `disk_failure_policy` and `commit_failure_policy`.
 
 use std::time::Duration;
 
-use super::lived::files;
+use super::populated_directory::files;
 use super::*;
 use helenus_common::config::{CommitFailurePolicy, DiskFailurePolicy};
 
-/// What became of a node.
+/// The state of a node after a failure.
 #[derive(Debug, PartialEq, Eq)]
-enum Fate {
-    Serves,
-    ServesNobody,
-    MustEnd,
+enum Outcome {
+    Serving,
+    Stopped,
+    Exiting,
 }
 
-fn fate(lab: &Lab, node: &Node) -> Fate {
-    lab.runtime.run_for(Duration::from_secs(3));
+fn outcome(fixture: &Fixture, node: &Node) -> Outcome {
+    fixture.runtime.run_for(Duration::from_secs(3));
     match (node.shared.faults.fatal(), node.engine().is_drained()) {
-        (Some(why), _) => {
-            let doomed = node.clone();
-            let doom = lab.runtime.block_on(1000, async move { doomed.doomed().await }).unwrap();
-            assert_eq!(doom, Doom::Failed(why.to_owned()));
-            Fate::MustEnd
+        (Some(message), _) => {
+            let handle = node.clone();
+            let reason = fixture
+                .runtime
+                .block_on(1000, async move { handle.await_shutdown_reason().await })
+                .unwrap();
+            assert_eq!(reason, ShutdownReason::Failed(message.to_owned()));
+            Outcome::Exiting
         }
-        (None, true) => Fate::ServesNobody,
-        (None, false) => Fate::Serves,
+        (None, true) => Outcome::Stopped,
+        (None, false) => Outcome::Serving,
     }
 }
 
 #[test]
-fn a_log_that_cannot_be_synced_has_the_consequences_that_are_configured() {
+fn commit_log_sync_failure_follows_policy() {
     for (commit_failure_policy, expected) in [
-        (CommitFailurePolicy::StopCommit, Fate::Serves),
-        (CommitFailurePolicy::Stop, Fate::ServesNobody),
-        (CommitFailurePolicy::Die, Fate::MustEnd),
+        (CommitFailurePolicy::StopCommit, Outcome::Serving),
+        (CommitFailurePolicy::Stop, Outcome::Stopped),
+        (CommitFailurePolicy::Die, Outcome::Exiting),
     ] {
-        let lab = Lab::new();
+        let fixture = Fixture::new();
         let config = Config { commit_failure_policy, ..Config::default() };
-        let node = lab.open_with(config).unwrap();
+        let node = fixture.open_with(config).unwrap();
         fill(&node);
-        assert_eq!(fate(&lab, &node), Fate::Serves);
-        lab.disk.fail_sync(true);
+        assert_eq!(outcome(&fixture, &node), Outcome::Serving);
+        fixture.disk.fail_sync(true);
         drop(run(&node, "INSERT INTO k.t (k) VALUES (10)"));
-        assert_eq!(fate(&lab, &node), expected, "{commit_failure_policy:?}");
+        assert_eq!(outcome(&fixture, &node), expected, "{commit_failure_policy:?}");
         assert!(run(&node, "INSERT INTO k.t (k) VALUES (11)").is_err());
     }
 }
 
 #[test]
-fn a_damaged_sstable_has_the_consequences_that_are_configured() {
+fn sstable_corruption_follows_policy() {
     for (disk_failure_policy, expected) in [
-        (DiskFailurePolicy::Ignore, Fate::Serves),
-        (DiskFailurePolicy::Stop, Fate::Serves),
-        (DiskFailurePolicy::StopParanoid, Fate::ServesNobody),
-        (DiskFailurePolicy::Die, Fate::MustEnd),
+        (DiskFailurePolicy::Ignore, Outcome::Serving),
+        (DiskFailurePolicy::Stop, Outcome::Serving),
+        (DiskFailurePolicy::StopParanoid, Outcome::Stopped),
+        (DiskFailurePolicy::Die, Outcome::Exiting),
     ] {
-        let lab = Lab::new();
+        let fixture = Fixture::new();
         let config = Config { disk_failure_policy, block_cache_bytes: 0, ..Config::default() };
-        let node = lab.open_with(config).unwrap();
+        let node = fixture.open_with(config).unwrap();
         fill(&node);
         node.engine().flush(None).unwrap();
-        assert_eq!(fate(&lab, &node), Fate::Serves);
-        for (path, _) in files(&lab.disk, Path::new("/data/engine/tables")) {
-            lab.disk.flip_bit(&path, 130 * 8).unwrap();
+        assert_eq!(outcome(&fixture, &node), Outcome::Serving);
+        for (path, _) in files(&fixture.disk, Path::new("/data/engine/tables")) {
+            fixture.disk.flip_bit(&path, 130 * 8).unwrap();
         }
         assert!(run(&node, "SELECT * FROM k.t").is_err());
-        assert_eq!(fate(&lab, &node), expected, "{disk_failure_policy:?}");
+        assert_eq!(outcome(&fixture, &node), expected, "{disk_failure_policy:?}");
     }
 }
 
 #[test]
-fn a_disk_that_refuses_to_read_stops_a_node_that_is_to_stop() {
-    let lab = Lab::new();
+fn read_error_triggers_stop_policy() {
+    let fixture = Fixture::new();
     let disk_failure_policy = DiskFailurePolicy::Stop;
     let config = Config { disk_failure_policy, block_cache_bytes: 0, ..Config::default() };
-    let node = lab.open_with(config).unwrap();
+    let node = fixture.open_with(config).unwrap();
     fill(&node);
     node.engine().flush(None).unwrap();
-    assert_eq!(fate(&lab, &node), Fate::Serves);
-    lab.disk.fail_one_call_after(0, std::io::ErrorKind::Other);
+    assert_eq!(outcome(&fixture, &node), Outcome::Serving);
+    fixture.disk.fail_one_call_after(0, std::io::ErrorKind::Other);
     assert!(run(&node, "SELECT * FROM k.t").is_err());
-    assert_eq!(fate(&lab, &node), Fate::ServesNobody);
-    let why = node.readiness().unwrap_err();
-    assert!(why.contains("its disk failed: /data/engine/tables/"), "{why}");
+    assert_eq!(outcome(&fixture, &node), Outcome::Stopped);
+    let message = node.readiness().unwrap_err();
+    assert!(message.contains("disk failure: /data/engine/tables/"), "{message}");
 }

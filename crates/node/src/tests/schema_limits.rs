@@ -1,57 +1,59 @@
-//! Definitions that are too large for the metadata log: what became an entry that nobody can read
-//! would keep every member from starting again.
+//! Definitions too large for the metadata log are rejected. An undecodable entry would prevent
+//! every member from restarting.
 
 use super::*;
 
-fn refused(node: &Node, text: &str, why: &str) {
-    let shown = text.get(..80).unwrap_or(text);
-    match run(node, text) {
-        Ok(_) => panic!("{shown}… is carried out"),
+fn assert_rejected(node: &Node, cql: &str, expected: &str) {
+    let prefix = cql.get(..80).unwrap_or(cql);
+    match run(node, cql) {
+        Ok(_) => panic!("{prefix}… was accepted"),
         Err(error) => {
-            assert_eq!(*error.kind, cql_lite::wire::ErrorKind::Invalid, "{shown}…: {error}");
-            assert!(error.message.contains(why), "{shown}…: {error}");
+            assert_eq!(*error.kind, cql_lite::wire::ErrorKind::Invalid, "{prefix}…: {error}");
+            assert!(error.message.contains(expected), "{prefix}…: {error}");
         }
     }
 }
 
 #[test]
-fn what_could_not_be_read_back_is_refused_and_changes_nothing() {
-    let lab = Lab::new();
-    let node = lab.open().unwrap();
+fn oversized_definitions_are_rejected() {
+    let fixture = Fixture::new();
+    let node = fixture.open().unwrap();
     fill(&node);
     let long = "x".repeat(1_100_000);
-    refused(
+    assert_rejected(
         &node,
         &format!("CREATE TABLE k.a (k int PRIMARY KEY) WITH comment = '{long}'"),
         "limit",
     );
-    refused(&node, &format!("ALTER TABLE k.t ADD {long} int"), "limit");
+    assert_rejected(&node, &format!("ALTER TABLE k.t ADD {long} int"), "limit");
     let parts = vec!["int"; 33_000].join(", ");
-    refused(&node, &format!("CREATE TYPE k.a (x tuple<{parts}>)"), "limit");
+    assert_rejected(&node, &format!("CREATE TYPE k.a (x tuple<{parts}>)"), "limit");
 
-    // Each is twice the one before.
+    // Each type is twice the size of the previous one.
     run(&node, "CREATE TYPE k.d0 (a int, b int)").unwrap();
     let double = |n: usize| {
         let inner = n - 1;
         format!("CREATE TYPE k.d{n} (a frozen<d{inner}>, b frozen<d{inner}>)")
     };
-    let last = (1..40).find(|n| run(&node, &double(*n)).is_err()).expect("there is an end");
-    refused(&node, &double(last), "more than 65536 parts");
+    let last =
+        (1..40).find(|n| run(&node, &double(*n)).is_err()).expect("the size limit is reached");
+    assert_rejected(&node, &double(last), "more than 65536 parts");
     let columns: Vec<String> = (0..60).map(|n| format!("c{n} frozen<d{}>", last - 1)).collect();
     let table = format!("CREATE TABLE k.wide (k int PRIMARY KEY, {})", columns.join(", "));
-    refused(&node, &table, "too many types in their types");
+    assert_rejected(&node, &table, "too many nested types");
 
-    // Each is one deeper.
+    // Each type is nested deeper than the previous one.
     run(&node, "CREATE TYPE k.n0 (a int)").unwrap();
     let nest = |n: usize| format!("CREATE TYPE k.n{n} (a frozen<list<frozen<n{}>>>)", n - 1);
-    let last = (1..200).find(|n| run(&node, &nest(*n)).is_err()).expect("there is an end");
-    refused(&node, &nest(last), "more than 64 levels deep");
+    let last =
+        (1..200).find(|n| run(&node, &nest(*n)).is_err()).expect("the depth limit is reached");
+    assert_rejected(&node, &nest(last), "more than 64 levels deep");
     let deepest = format!("CREATE TABLE k.deep (k int PRIMARY KEY, v frozen<n{}>)", last - 1);
     run(&node, &deepest).unwrap();
 
     run(&node, "CREATE TABLE k.after (k int PRIMARY KEY)").unwrap();
-    lab.close(node);
-    let node = lab.open().unwrap();
+    fixture.close(node);
+    let node = fixture.open().unwrap();
     assert_eq!(row_count(&node, "t"), 10);
     run(&node, "INSERT INTO k.after (k) VALUES (1)").unwrap();
 }

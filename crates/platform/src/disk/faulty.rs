@@ -1,13 +1,13 @@
-//! A disk that fails on demand, and forgets what was not synced.
+//! An in-memory disk with fault injection that loses unsynced data.
 //!
-//! It keeps each file and each name in three states: what the process sees, what the platter
-//! has, and the changes between. [`FaultyDisk::power_cut`] drops changes, in ways a real device
-//! does; [`FaultyDisk::crash_process`] drops none, as `kill -9` does. The model is as harsh as
-//! POSIX allows: syncing a file does not make its name durable, only syncing its directory does,
-//! and a directory whose own name was not synced is lost with everything in it.
+//! For each file and directory entry it tracks the cached state, the durable state and the changes
+//! between them. [`FaultyDisk::power_cut`] drops changes as a real device may;
+//! [`FaultyDisk::crash_process`] drops none, like `kill -9`. The model is as harsh as POSIX allows:
+//! syncing a file does not make its name durable, only syncing its directory does, and a directory
+//! whose own entry was not synced is lost with all its contents.
 //!
-//! What it does not model: sectors that hold neither the old nor the new bytes, reads that
-//! return other bytes at different times, and a cache that forgets what a failed sync lost.
+//! Not modeled: sectors that hold neither the old nor the new bytes, reads that return different
+//! bytes at different times, and cache eviction of data lost by a failed sync.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -20,12 +20,12 @@ use crate::random::{Random as _, SeededRandom};
 
 mod control;
 mod inode;
-mod names;
+mod namespace;
 
-pub use control::{Call, CutOptions};
-use control::{Faults, Injected};
+pub use control::{CallKind, PowerCutOptions};
+use control::{Faults, InjectedError};
 use inode::Inode;
-use names::Names;
+use namespace::Namespace;
 
 type Shared<T> = Arc<Mutex<T>>;
 
@@ -34,122 +34,122 @@ fn locked<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 struct State {
-    names: Names<Shared<Inode>>,
+    namespace: Namespace<Shared<Inode>>,
     locks: BTreeMap<PathBuf, String>,
     faults: Faults,
     random: SeededRandom,
 }
 
 impl State {
-    /// As much of the room as this read fills.
-    fn room_for_a_read<'a>(&self, out: &'a mut [u8]) -> &'a mut [u8] {
-        let short = self.faults.short;
-        if short == 0.0 || out.is_empty() || !self.random.chance(short) {
+    /// Returns the prefix of `out` to fill, which is shorter if a short read is injected.
+    fn shorten_read<'a>(&self, out: &'a mut [u8]) -> &'a mut [u8] {
+        let probability = self.faults.short_read_probability;
+        if probability == 0.0 || out.is_empty() || !self.random.next_bool(probability) {
             return out;
         }
-        let most = 1 + self.random.below(out.len() as u64) as usize;
-        out.get_mut(..most).unwrap_or_default()
+        let max_len = 1 + self.random.below(out.len() as u64) as usize;
+        out.get_mut(..max_len).unwrap_or_default()
     }
 }
 
-/// A file system in memory with faults on demand; clones share it.
+/// An in-memory file system with fault injection. Clones share their state.
 ///
-/// A clone goes on working after a crash, as a harness wants it; what a process under test gets
-/// is better made by [`FaultyDisk::for_process`], which dies with the process.
+/// A clone keeps working after a crash, which suits a test harness. Give the process under test a
+/// handle from [`FaultyDisk::for_process`] instead.
 #[derive(Clone)]
 pub struct FaultyDisk {
     state: Shared<State>,
-    /// The life of the process that holds this value; `None` for the harness.
-    life: Option<u64>,
+    /// The generation of the process that holds this handle; `None` for the harness.
+    generation: Option<u64>,
 }
 
 impl FaultyDisk {
-    /// An empty, healthy disk; `seed` decides whatever is left to chance.
+    /// Creates an empty, healthy disk. `seed` drives all random choices.
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        FaultyDisk::with(Names::default(), seed)
+        FaultyDisk::from_namespace(Namespace::default(), seed)
     }
 
-    fn with(names: Names<Shared<Inode>>, seed: u64) -> Self {
+    fn from_namespace(namespace: Namespace<Shared<Inode>>, seed: u64) -> Self {
         let faults = Faults::default();
         let random = SeededRandom::new(seed);
-        let state = State { names, locks: BTreeMap::new(), faults, random };
-        FaultyDisk { state: Arc::new(Mutex::new(state)), life: None }
+        let state = State { namespace, locks: BTreeMap::new(), faults, random };
+        FaultyDisk { state: Arc::new(Mutex::new(state)), generation: None }
     }
 
-    /// An independent copy of everything stored, with a seed of its own and no faults.
+    /// Returns an independent copy of the contents, with its own seed and no faults.
     #[must_use]
     pub fn fork(&self, seed: u64) -> Self {
         let mut copies: HashMap<*const Mutex<Inode>, Shared<Inode>> = HashMap::new();
-        let names = locked(&self.state).names.map(|file| {
+        let namespace = locked(&self.state).namespace.map(|file| {
             let copy = || Arc::new(Mutex::new(locked(file).clone()));
             copies.entry(Arc::as_ptr(file)).or_insert_with(copy).clone()
         });
-        FaultyDisk::with(names, seed)
+        FaultyDisk::from_namespace(namespace, seed)
     }
 
-    /// A handle that stops working at the next crash, as a process would.
+    /// Returns a handle that stops working at the next crash.
     #[must_use]
     pub fn for_process(&self) -> Self {
-        let life = locked(&self.state).faults.life;
-        FaultyDisk { state: self.state.clone(), life: Some(life) }
+        let generation = locked(&self.state).faults.generation;
+        FaultyDisk { state: self.state.clone(), generation: Some(generation) }
     }
 
-    /// Cuts the power and brings it back. Files, locks and process handles of before are dead;
-    /// planned faults are forgotten; of what was not synced, `options` say what may survive.
-    pub fn power_cut(&self, options: CutOptions) {
+    /// Simulates a power cycle. Invalidates open files, locks and process handles, and clears
+    /// scheduled faults. `options` determine which unsynced changes may survive.
+    pub fn power_cut(&self, options: PowerCutOptions) {
         let state = &mut *locked(&self.state);
-        state.names.cut_power(options, &state.random);
-        // A file with several names is cut once.
+        state.namespace.cut_power(options, &state.random);
+        // Process hard-linked files only once.
         let mut seen: Vec<*const Mutex<Inode>> = Vec::new();
-        for (_, file) in state.names.durable.files() {
+        for (_, file) in state.namespace.durable.files() {
             if !seen.contains(&Arc::as_ptr(file)) {
                 seen.push(Arc::as_ptr(file));
                 locked(file).cut_power(options, &state.random);
             }
         }
         state.locks.clear();
-        state.faults.next_life();
-        state.faults.forget_plans();
+        state.faults.next_generation();
+        state.faults.clear_scheduled();
     }
 
-    /// Kills the process as `kill -9` does: what was written stays, what was open is dead.
-    /// Planned faults are still to come; power that a planned cut took is on again.
+    /// Simulates `kill -9`: written data stays, and open handles are invalidated. Scheduled faults
+    /// remain, and power is restored if a scheduled cut had fired.
     pub fn crash_process(&self) {
         let state = &mut *locked(&self.state);
         state.locks.clear();
-        state.faults.next_life();
+        state.faults.next_generation();
     }
 
-    /// Flips one bit of a file, counted from its first byte's lowest bit.
+    /// Flips one bit of a file. Bit 0 is the least significant bit of the first byte.
     pub fn flip_bit(&self, path: &Path, bit: u64) -> io::Result<()> {
-        let file = locked(&self.state).names.cached.file(path)?;
+        let file = locked(&self.state).namespace.cached.file(path)?;
         locked(&file).flip_bit(bit)
     }
 
-    /// Counts a call, and fails it if a fault is due.
-    fn enter(&self, call: Call) -> io::Result<Entered<'_>> {
-        let slow = locked(&self.state).faults.slow.clone();
-        if let Some(slow) = slow {
-            slow(call);
+    /// Counts a call and determines whether a fault is due.
+    fn begin_call(&self, call: CallKind) -> io::Result<ActiveCall<'_>> {
+        let delay_hook = locked(&self.state).faults.delay_hook.clone();
+        if let Some(delay_hook) = delay_hook {
+            delay_hook(call);
         }
         let mut state = locked(&self.state);
-        let injected = state.faults.enter(call, self.life)?;
-        Ok(Entered { state, injected })
+        let injected = state.faults.begin_call(call, self.generation)?;
+        Ok(ActiveCall { state, injected })
     }
 
-    /// As `enter`, for calls that do nothing at all when they fail.
-    fn enter_whole(&self, call: Call) -> io::Result<MutexGuard<'_, State>> {
-        let entered = self.enter(call)?;
-        match entered.injected {
-            Some(Injected(kind)) => Err(injected_error(kind)),
-            None => Ok(entered.state),
+    /// Like `begin_call`, for calls that have no effect when they fail.
+    fn begin_atomic_call(&self, call: CallKind) -> io::Result<MutexGuard<'_, State>> {
+        let active = self.begin_call(call)?;
+        match active.injected {
+            Some(InjectedError(kind)) => Err(injected_error(kind)),
+            None => Ok(active.state),
         }
     }
 
     fn open_as(&self, path: &Path, writable: bool) -> io::Result<Arc<dyn File>> {
-        let state = self.enter_whole(Call::Look)?;
-        let inode = state.names.cached.file(path)?;
+        let state = self.begin_atomic_call(CallKind::Lookup)?;
+        let inode = state.namespace.cached.file(path)?;
         if writable {
             state.faults.check_writable()?;
         }
@@ -158,30 +158,30 @@ impl FaultyDisk {
 
     fn handle(&self, state: &State, inode: Shared<Inode>, writable: bool) -> Arc<dyn File> {
         let mut disk = self.clone();
-        disk.life = Some(state.faults.life);
+        disk.generation = Some(state.faults.generation);
         Arc::new(FaultyFile { disk, inode, writable })
     }
 }
 
-/// A call under way.
-struct Entered<'a> {
+/// A call in progress.
+struct ActiveCall<'a> {
     state: MutexGuard<'a, State>,
-    /// The fault that the call is to fail with.
-    injected: Option<Injected>,
+    /// The fault to fail the call with.
+    injected: Option<InjectedError>,
 }
 
 fn injected_error(kind: io::ErrorKind) -> io::Error {
-    io::Error::new(kind, "a fault planned by the test")
+    io::Error::new(kind, "injected fault")
 }
 
 impl Disk for FaultyDisk {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        let mut state = self.enter_whole(Call::Name)?;
-        state.names.cached.check_absent(path)?;
+        let mut state = self.begin_atomic_call(CallKind::Namespace)?;
+        state.namespace.cached.check_absent(path)?;
         state.faults.check_writable()?;
-        state.faults.check_room()?;
+        state.faults.check_space()?;
         let inode = Arc::new(Mutex::new(Inode::default()));
-        state.names.set(vec![(path.to_path_buf(), Some(Node::File(inode.clone())))]);
+        state.namespace.set(vec![(path.to_path_buf(), Some(Node::File(inode.clone())))]);
         Ok(self.handle(&state, inode, true))
     }
 
@@ -194,102 +194,111 @@ impl Disk for FaultyDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut state = self.enter_whole(Call::Name)?;
-        let inode = state.names.cached.file(from)?;
-        state.names.cached.check_place(to)?;
+        let mut state = self.begin_atomic_call(CallKind::Namespace)?;
+        let inode = state.namespace.cached.file(from)?;
+        state.namespace.cached.check_file_target(to)?;
         state.faults.check_writable()?;
         let put = (to.to_path_buf(), Some(Node::File(inode)));
-        state.names.set(vec![(from.to_path_buf(), None), put]);
+        state.namespace.set(vec![(from.to_path_buf(), None), put]);
         Ok(())
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        let mut state = self.enter_whole(Call::Name)?;
-        state.names.cached.file(path)?;
+        let mut state = self.begin_atomic_call(CallKind::Namespace)?;
+        state.namespace.cached.file(path)?;
         state.faults.check_writable()?;
-        state.names.set(vec![(path.to_path_buf(), None)]);
+        state.namespace.set(vec![(path.to_path_buf(), None)]);
         Ok(())
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
-        Ok(self.enter_whole(Call::Look)?.names.cached.exists(path))
+        Ok(self.begin_atomic_call(CallKind::Lookup)?.namespace.cached.exists(path))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<Entry>> {
-        self.enter_whole(Call::Look)?.names.cached.list(dir, |file| locked(file).len())
+        self.begin_atomic_call(CallKind::Lookup)?
+            .namespace
+            .cached
+            .list(dir, |file| locked(file).len())
     }
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        let mut state = self.enter_whole(Call::Name)?;
-        for missing in state.names.cached.missing_dirs(dir)? {
+        let mut state = self.begin_atomic_call(CallKind::Namespace)?;
+        for missing in state.namespace.cached.missing_dirs(dir)? {
             state.faults.check_writable()?;
-            state.faults.check_room()?;
-            state.names.set(vec![(missing, Some(Node::Dir))]);
+            state.faults.check_space()?;
+            state.namespace.set(vec![(missing, Some(Node::Dir))]);
         }
         Ok(())
     }
 
     fn remove_dir_all(&self, dir: &Path) -> io::Result<()> {
-        let mut state = self.enter_whole(Call::Name)?;
-        state.names.cached.check_dir(dir)?;
+        let mut state = self.begin_atomic_call(CallKind::Namespace)?;
+        state.namespace.cached.check_dir(dir)?;
         state.faults.check_writable()?;
-        let mut gone: Vec<PathBuf> =
-            state.names.cached.below(dir).map(|(path, _)| path.clone()).collect();
-        gone.reverse();
-        gone.push(dir.to_path_buf());
-        for path in gone {
-            state.names.set(vec![(path, None)]);
+        let mut removed: Vec<PathBuf> =
+            state.namespace.cached.descendants(dir).map(|(path, _)| path.clone()).collect();
+        removed.reverse();
+        removed.push(dir.to_path_buf());
+        for path in removed {
+            state.namespace.set(vec![(path, None)]);
         }
         Ok(())
     }
 
     fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut state = self.enter_whole(Call::Name)?;
-        let inode = state.names.cached.file(from)?;
-        state.names.cached.check_absent(to)?;
+        let mut state = self.begin_atomic_call(CallKind::Namespace)?;
+        let inode = state.namespace.cached.file(from)?;
+        state.namespace.cached.check_absent(to)?;
         state.faults.check_writable()?;
-        state.names.set(vec![(to.to_path_buf(), Some(Node::File(inode)))]);
+        state.namespace.set(vec![(to.to_path_buf(), Some(Node::File(inode)))]);
         Ok(())
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        // A failed sync leaves the names as they were: they may yet survive, or not.
-        let mut state = self.enter_whole(Call::SyncDir)?;
-        state.names.cached.check_dir(dir)?;
-        state.names.sync(dir);
+        // A failed sync leaves the changes pending: they may or may not survive.
+        let mut state = self.begin_atomic_call(CallKind::SyncDir)?;
+        state.namespace.cached.check_dir(dir)?;
+        state.namespace.sync(dir);
         Ok(())
     }
 
     fn lock(&self, path: &Path, owner: &str) -> Result<Box<dyn DiskLock>, LockError> {
-        let failed = |held_by, source| LockError { path: path.to_path_buf(), held_by, source };
-        let mut state = self.enter_whole(Call::Name).map_err(|error| failed(None, Some(error)))?;
+        let lock_error = |held_by, source| LockError { path: path.to_path_buf(), held_by, source };
+        let mut state = self
+            .begin_atomic_call(CallKind::Namespace)
+            .map_err(|error| lock_error(None, Some(error)))?;
         if let Some(holder) = state.locks.get(path) {
-            return Err(failed(Some(holder.clone()), None));
+            return Err(lock_error(Some(holder.clone()), None));
         }
-        state.names.cached.check_place(path).map_err(|error| failed(None, Some(error)))?;
-        state.faults.check_writable().map_err(|error| failed(None, Some(error)))?;
-        if !state.names.cached.exists(path) {
+        state
+            .namespace
+            .cached
+            .check_file_target(path)
+            .map_err(|error| lock_error(None, Some(error)))?;
+        state.faults.check_writable().map_err(|error| lock_error(None, Some(error)))?;
+        if !state.namespace.cached.exists(path) {
             let inode = Arc::new(Mutex::new(Inode::default()));
-            state.names.set(vec![(path.to_path_buf(), Some(Node::File(inode)))]);
+            state.namespace.set(vec![(path.to_path_buf(), Some(Node::File(inode)))]);
         }
         state.locks.insert(path.to_path_buf(), owner.to_owned());
-        let life = state.faults.life;
-        Ok(Box::new(FaultyLock { disk: self.clone(), life, path: path.to_path_buf() }))
+        let generation = state.faults.generation;
+        Ok(Box::new(FaultyLock { disk: self.clone(), generation, path: path.to_path_buf() }))
     }
 
     fn free_bytes(&self, _path: &Path) -> io::Result<u64> {
-        let state = self.enter_whole(Call::Look)?;
-        let free = state.faults.free_bytes.unwrap_or(FREE_BYTES);
-        Ok(if state.faults.check_room().is_ok() { free } else { 0 })
+        let state = self.begin_atomic_call(CallKind::Lookup)?;
+        let free = state.faults.free_bytes.unwrap_or(DEFAULT_FREE_BYTES);
+        Ok(if state.faults.check_space().is_ok() { free } else { 0 })
     }
 }
 
-/// What a disk that is not full says it has left: a tebibyte.
-const FREE_BYTES: u64 = 1 << 40;
+/// Free space reported by a disk that is not full: 1 TiB.
+const DEFAULT_FREE_BYTES: u64 = 1 << 40;
 
 struct FaultyLock {
     disk: FaultyDisk,
-    life: u64,
+    generation: u64,
     path: PathBuf,
 }
 
@@ -302,7 +311,7 @@ impl DiskLock for FaultyLock {
 impl Drop for FaultyLock {
     fn drop(&mut self) {
         let mut state = locked(&self.disk.state);
-        if state.faults.life == self.life {
+        if state.faults.generation == self.generation {
             state.locks.remove(&self.path);
         }
     }
@@ -315,61 +324,61 @@ struct FaultyFile {
 }
 
 impl FaultyFile {
-    fn enter_writing(&self) -> io::Result<Entered<'_>> {
-        let entered = self.disk.enter(Call::Write)?;
+    fn begin_write(&self) -> io::Result<ActiveCall<'_>> {
+        let active = self.disk.begin_call(CallKind::Write)?;
         if !self.writable {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
-        entered.state.faults.check_writable()?;
-        Ok(entered)
+        active.state.faults.check_writable()?;
+        Ok(active)
     }
 
-    /// Writes some of the first `most` bytes, as a write does that fails on its way.
-    fn write_some(&self, state: &State, offset: u64, bytes: &[u8], most: u64) {
-        let written = state.random.below(most.saturating_add(1)) as usize;
+    /// Writes a random prefix of at most `max_len` bytes, simulating a write that fails midway.
+    fn write_partial(&self, state: &State, offset: u64, bytes: &[u8], max_len: u64) {
+        let written = state.random.below(max_len.saturating_add(1)) as usize;
         let part = bytes.get(..written).unwrap_or(bytes);
-        // The range was checked by the caller or is about to be refused there.
+        // An invalid range is reported by the caller.
         let _ = locked(&self.inode).write_at(offset, part);
     }
 }
 
 impl File for FaultyFile {
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<usize> {
-        let state = self.disk.enter_whole(Call::Read)?;
-        let room = state.room_for_a_read(out);
-        locked(&self.inode).read_at(offset, room)
+        let state = self.disk.begin_atomic_call(CallKind::Read)?;
+        let buffer = state.shorten_read(out);
+        locked(&self.inode).read_at(offset, buffer)
     }
 
     fn try_read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<Option<usize>> {
-        let state = self.disk.enter_whole(Call::Read)?;
-        if state.random.chance(state.faults.cold) {
+        let state = self.disk.begin_atomic_call(CallKind::Read)?;
+        if state.random.next_bool(state.faults.cache_miss_probability) {
             return Ok(None);
         }
-        let room = state.room_for_a_read(out);
-        locked(&self.inode).read_at(offset, room).map(Some)
+        let buffer = state.shorten_read(out);
+        locked(&self.inode).read_at(offset, buffer).map(Some)
     }
 
     fn write_all_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let Entered { state, injected } = self.enter_writing()?;
-        if let Some(Injected(kind)) = injected {
-            self.write_some(&state, offset, bytes, bytes.len() as u64);
+        let ActiveCall { state, injected } = self.begin_write()?;
+        if let Some(InjectedError(kind)) = injected {
+            self.write_partial(&state, offset, bytes, bytes.len() as u64);
             return Err(injected_error(kind));
         }
         let end = offset.checked_add(bytes.len() as u64).ok_or(io::ErrorKind::InvalidInput)?;
-        let room = locked(&self.inode).room(offset, end);
-        if room < bytes.len() as u64
-            && let Err(full) = state.faults.check_room()
+        let allocated = locked(&self.inode).allocated_in(offset, end);
+        if allocated < bytes.len() as u64
+            && let Err(full) = state.faults.check_space()
         {
-            self.write_some(&state, offset, bytes, room);
+            self.write_partial(&state, offset, bytes, allocated);
             return Err(full);
         }
         locked(&self.inode).write_at(offset, bytes)
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let Entered { state, injected } = self.disk.enter(Call::Sync)?;
+        let ActiveCall { state, injected } = self.disk.begin_call(CallKind::Sync)?;
         match injected {
-            Some(Injected(kind)) => {
+            Some(InjectedError(kind)) => {
                 locked(&self.inode).fail_sync(&state.random);
                 Err(injected_error(kind))
             }
@@ -381,26 +390,26 @@ impl File for FaultyFile {
     }
 
     fn len(&self) -> io::Result<u64> {
-        let _state = self.disk.enter_whole(Call::Look)?;
+        let _state = self.disk.begin_atomic_call(CallKind::Lookup)?;
         Ok(locked(&self.inode).len())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let entered = self.enter_writing()?;
-        match entered.injected {
-            Some(Injected(kind)) => Err(injected_error(kind)),
+        let active = self.begin_write()?;
+        match active.injected {
+            Some(InjectedError(kind)) => Err(injected_error(kind)),
             None => locked(&self.inode).set_len(len),
         }
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
-        let Entered { state, injected } = self.enter_writing()?;
-        if let Some(Injected(kind)) = injected {
+        let ActiveCall { state, injected } = self.begin_write()?;
+        if let Some(InjectedError(kind)) = injected {
             return Err(injected_error(kind));
         }
         let mut inode = locked(&self.inode);
-        if inode.room(0, len) < len {
-            state.faults.check_room()?;
+        if inode.allocated_in(0, len) < len {
+            state.faults.check_space()?;
         }
         inode.allocate(len)
     }

@@ -1,7 +1,7 @@
-//! A file system in memory: quick, shared by its clones, with no faults and no durability.
+//! A fast in-memory file system without faults or durability.
 //!
-//! It knows the same errors as the real one where callers depend on them: a missing parent
-//! directory, a name that exists, a file that was opened only for reading.
+//! It returns the same errors as a real one where callers depend on them: a missing parent
+//! directory, an existing name, or a write to a read-only handle.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,10 +11,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use super::tree::{Node, Tree};
 use super::{Disk, DiskLock, Entry, File, LockError};
 
-type Bytes = Arc<RwLock<Content>>;
+type SharedContent = Arc<RwLock<Content>>;
 
-/// A file's bytes up to the last one that was written; those behind it, up to `len`, are zeros and
-/// take no memory, so that room that is only reserved costs nothing.
+/// A file's contents. Bytes between the end of `written` and `len` are implicit zeros, so
+/// preallocation uses no memory.
 #[derive(Default)]
 struct Content {
     written: Vec<u8>,
@@ -50,39 +50,39 @@ impl Content {
 }
 
 #[derive(Default)]
-struct Names {
-    tree: Tree<Bytes>,
+struct Namespace {
+    tree: Tree<SharedContent>,
     locks: BTreeMap<PathBuf, String>,
 }
 
-/// A file system in memory; clones share it.
+/// An in-memory file system. Clones share their state.
 #[derive(Clone, Default)]
 pub struct MemoryDisk {
-    names: Arc<Mutex<Names>>,
+    namespace: Arc<Mutex<Namespace>>,
 }
 
 impl MemoryDisk {
-    /// An empty file system: only `/` and the empty path exist, as directories.
+    /// Creates an empty file system, in which only `/` and the empty path exist as directories.
     #[must_use]
     pub fn new() -> Self {
         MemoryDisk::default()
     }
 
-    fn names(&self) -> MutexGuard<'_, Names> {
-        self.names.lock().unwrap_or_else(PoisonError::into_inner)
+    fn namespace(&self) -> MutexGuard<'_, Namespace> {
+        self.namespace.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn open_as(&self, path: &Path, writable: bool) -> io::Result<Arc<dyn File>> {
-        let bytes = self.names().tree.file(path)?;
+        let bytes = self.namespace().tree.file(path)?;
         Ok(Arc::new(MemoryFile { bytes, writable }))
     }
 }
 
 impl Disk for MemoryDisk {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        let tree = &mut self.names().tree;
+        let tree = &mut self.namespace().tree;
         tree.check_absent(path)?;
-        let bytes = Bytes::default();
+        let bytes = SharedContent::default();
         tree.set(path, Some(Node::File(bytes.clone())));
         Ok(Arc::new(MemoryFile { bytes, writable: true }))
     }
@@ -96,31 +96,31 @@ impl Disk for MemoryDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let tree = &mut self.names().tree;
+        let tree = &mut self.namespace().tree;
         let bytes = tree.file(from)?;
-        tree.check_place(to)?;
+        tree.check_file_target(to)?;
         tree.set(from, None);
         tree.set(to, Some(Node::File(bytes)));
         Ok(())
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        let tree = &mut self.names().tree;
+        let tree = &mut self.namespace().tree;
         tree.file(path)?;
         tree.set(path, None);
         Ok(())
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
-        Ok(self.names().tree.exists(path))
+        Ok(self.namespace().tree.exists(path))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<Entry>> {
-        self.names().tree.list(dir, |bytes| read(bytes).len as u64)
+        self.namespace().tree.list(dir, |bytes| read(bytes).len as u64)
     }
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        let tree = &mut self.names().tree;
+        let tree = &mut self.namespace().tree;
         for missing in tree.missing_dirs(dir)? {
             tree.set(&missing, Some(Node::Dir));
         }
@@ -128,9 +128,9 @@ impl Disk for MemoryDisk {
     }
 
     fn remove_dir_all(&self, dir: &Path) -> io::Result<()> {
-        let tree = &mut self.names().tree;
+        let tree = &mut self.namespace().tree;
         tree.check_dir(dir)?;
-        let below: Vec<PathBuf> = tree.below(dir).map(|(path, _)| path.clone()).collect();
+        let below: Vec<PathBuf> = tree.descendants(dir).map(|(path, _)| path.clone()).collect();
         for path in &below {
             tree.set(path, None);
         }
@@ -139,7 +139,7 @@ impl Disk for MemoryDisk {
     }
 
     fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let tree = &mut self.names().tree;
+        let tree = &mut self.namespace().tree;
         let bytes = tree.file(from)?;
         tree.check_absent(to)?;
         tree.set(to, Some(Node::File(bytes)));
@@ -147,20 +147,20 @@ impl Disk for MemoryDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.names().tree.check_dir(dir)
+        self.namespace().tree.check_dir(dir)
     }
 
     fn lock(&self, path: &Path, owner: &str) -> Result<Box<dyn DiskLock>, LockError> {
-        let failed = |held_by, source| LockError { path: path.to_path_buf(), held_by, source };
-        let mut names = self.names();
-        if let Some(holder) = names.locks.get(path) {
-            return Err(failed(Some(holder.clone()), None));
+        let lock_error = |held_by, source| LockError { path: path.to_path_buf(), held_by, source };
+        let mut namespace = self.namespace();
+        if let Some(holder) = namespace.locks.get(path) {
+            return Err(lock_error(Some(holder.clone()), None));
         }
-        names.tree.check_place(path).map_err(|error| failed(None, Some(error)))?;
-        if !names.tree.exists(path) {
-            names.tree.set(path, Some(Node::File(Bytes::default())));
+        namespace.tree.check_file_target(path).map_err(|error| lock_error(None, Some(error)))?;
+        if !namespace.tree.exists(path) {
+            namespace.tree.set(path, Some(Node::File(SharedContent::default())));
         }
-        names.locks.insert(path.to_path_buf(), owner.to_owned());
+        namespace.locks.insert(path.to_path_buf(), owner.to_owned());
         Ok(Box::new(MemoryLock { disk: self.clone(), path: path.to_path_buf() }))
     }
 
@@ -182,37 +182,36 @@ impl DiskLock for MemoryLock {
 
 impl Drop for MemoryLock {
     fn drop(&mut self) {
-        self.disk.names().locks.remove(&self.path);
+        self.disk.namespace().locks.remove(&self.path);
     }
 }
 
 struct MemoryFile {
-    bytes: Bytes,
+    bytes: SharedContent,
     writable: bool,
 }
 
-fn read(bytes: &Bytes) -> std::sync::RwLockReadGuard<'_, Content> {
+fn read(bytes: &SharedContent) -> std::sync::RwLockReadGuard<'_, Content> {
     bytes.read().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl MemoryFile {
-    fn change(&self, change: impl FnOnce(&mut Content)) -> io::Result<()> {
+    fn modify(&self, modify: impl FnOnce(&mut Content)) -> io::Result<()> {
         if !self.writable {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
-        change(&mut self.bytes.write().unwrap_or_else(PoisonError::into_inner));
+        modify(&mut self.bytes.write().unwrap_or_else(PoisonError::into_inner));
         Ok(())
     }
 }
 
-/// A length or offset as an index into memory.
-fn index(n: u64) -> io::Result<usize> {
+fn to_index(n: u64) -> io::Result<usize> {
     usize::try_from(n).map_err(|_| io::ErrorKind::InvalidInput.into())
 }
 
 impl File for MemoryFile {
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<usize> {
-        Ok(read(&self.bytes).read_at(index(offset)?, out))
+        Ok(read(&self.bytes).read_at(to_index(offset)?, out))
     }
 
     fn try_read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<Option<usize>> {
@@ -220,9 +219,9 @@ impl File for MemoryFile {
     }
 
     fn write_all_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let start = index(offset)?;
+        let start = to_index(offset)?;
         let end = start.checked_add(bytes.len()).ok_or(io::ErrorKind::InvalidInput)?;
-        self.change(|content| content.write_at(start, end, bytes))
+        self.modify(|content| content.write_at(start, end, bytes))
     }
 
     fn sync_data(&self) -> io::Result<()> {
@@ -234,13 +233,13 @@ impl File for MemoryFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let len = index(len)?;
-        self.change(|content| content.set_len(len))
+        let len = to_index(len)?;
+        self.modify(|content| content.set_len(len))
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
-        let len = index(len)?;
-        self.change(|content| content.len = content.len.max(len))
+        let len = to_index(len)?;
+        self.modify(|content| content.len = content.len.max(len))
     }
 
     fn drop_cache(&self, _offset: u64, _len: u64) {}

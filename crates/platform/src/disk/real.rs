@@ -1,9 +1,9 @@
-//! The machine's file system.
+//! The operating system's file system.
 //!
-//! `sync_data` is fdatasync. `try_read_at` is `preadv2(RWF_NOWAIT)` on Linux: it answers from the
-//! page cache or not at all; elsewhere, and on file systems that do not know the flag, it always
-//! answers `None`, so the caller fetches the block on a thread that may wait.
-#![expect(clippy::disallowed_methods, reason = "the real half of the disk seam")]
+//! `sync_data` is fdatasync. On Linux, `try_read_at` is `preadv2(RWF_NOWAIT)`, which reads only
+//! from the page cache. On other systems, and on file systems without that flag, it always returns
+//! `None`, so the caller reads the block on a thread that may block.
+#![expect(clippy::disallowed_methods, reason = "this module implements the Disk trait")]
 
 use std::fs::{self, OpenOptions, TryLockError};
 use std::io::{self, Read as _, Write as _};
@@ -13,36 +13,36 @@ use std::sync::Arc;
 
 use super::{Disk, DiskLock, Entry, File, LockError};
 
-/// Longest note of a lock's holder that is read back, in bytes.
-const LOCK_NOTE_BYTES_MAX: u64 = 256;
+/// Maximum number of bytes read from a lock file to identify its holder.
+const LOCK_OWNER_BYTES_MAX: u64 = 256;
 
-/// The machine's file system.
+/// A [`Disk`] backed by the operating system.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RealDisk;
 
 impl RealDisk {
-    /// The machine's file system.
+    /// Creates a handle to the file system.
     #[must_use]
     pub fn new() -> Self {
         RealDisk
     }
 }
 
-fn shared(file: io::Result<fs::File>) -> io::Result<Arc<dyn File>> {
+fn wrap_file(file: io::Result<fs::File>) -> io::Result<Arc<dyn File>> {
     Ok(Arc::new(RealFile(file?)))
 }
 
 impl Disk for RealDisk {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        shared(OpenOptions::new().read(true).write(true).create_new(true).open(path))
+        wrap_file(OpenOptions::new().read(true).write(true).create_new(true).open(path))
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        shared(fs::File::open(path))
+        wrap_file(fs::File::open(path))
     }
 
     fn open_write(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        shared(OpenOptions::new().read(true).write(true).open(path))
+        wrap_file(OpenOptions::new().read(true).write(true).open(path))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -63,13 +63,13 @@ impl Disk for RealDisk {
             let entry = entry?;
             let metadata = match entry.metadata() {
                 Ok(metadata) => metadata,
-                // Removed between the listing and the question.
+                // The entry was removed after the directory was listed.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 Err(error) => return Err(error),
             };
             let name = entry.file_name().into_string().map_err(|name| {
-                let text = format!("a file name in {} is not UTF-8: {name:?}", dir.display());
-                io::Error::new(io::ErrorKind::InvalidData, text)
+                let message = format!("a file name in {} is not UTF-8: {name:?}", dir.display());
+                io::Error::new(io::ErrorKind::InvalidData, message)
             })?;
             let is_dir = metadata.is_dir();
             entries.push(Entry { name, len: if is_dir { 0 } else { metadata.len() }, is_dir });
@@ -95,24 +95,27 @@ impl Disk for RealDisk {
     }
 
     fn lock(&self, path: &Path, owner: &str) -> Result<Box<dyn DiskLock>, LockError> {
-        let failed = |held_by, source| LockError { path: path.to_path_buf(), held_by, source };
+        let lock_error = |held_by, source| LockError { path: path.to_path_buf(), held_by, source };
         let opened =
             OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path);
-        let mut file = opened.map_err(|error| failed(None, Some(error)))?;
+        let mut file = opened.map_err(|error| lock_error(None, Some(error)))?;
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
-                let mut note = String::new();
-                // A holder that has not written its note yet, or wrote no text, stays unnamed.
-                let read = file.take(LOCK_NOTE_BYTES_MAX).read_to_string(&mut note);
-                let note = note.trim().to_owned();
-                return Err(failed((read.is_ok() && !note.is_empty()).then_some(note), None));
+                let mut holder = String::new();
+                // The holder may not have written its name yet, or may have written non-text.
+                let read = file.take(LOCK_OWNER_BYTES_MAX).read_to_string(&mut holder);
+                let holder = holder.trim().to_owned();
+                return Err(lock_error(
+                    (read.is_ok() && !holder.is_empty()).then_some(holder),
+                    None,
+                ));
             }
-            Err(TryLockError::Error(error)) => return Err(failed(None, Some(error))),
+            Err(TryLockError::Error(error)) => return Err(lock_error(None, Some(error))),
         }
-        let note = format!("{owner} (pid {})\n", std::process::id());
-        let noted = file.set_len(0).and_then(|()| file.write_all(note.as_bytes()));
-        noted.map_err(|error| failed(None, Some(error)))?;
+        let holder = format!("{owner} (pid {})\n", std::process::id());
+        let result = file.set_len(0).and_then(|()| file.write_all(holder.as_bytes()));
+        result.map_err(|error| lock_error(None, Some(error)))?;
         Ok(Box::new(RealLock { path: path.to_path_buf(), _file: file }))
     }
 
@@ -122,7 +125,7 @@ impl Disk for RealDisk {
     }
 }
 
-/// The lock lives as long as the open file does; the system lets go when the process dies.
+/// Held while the file is open. The kernel releases it when the process dies.
 struct RealLock {
     path: PathBuf,
     _file: fs::File,
@@ -151,7 +154,7 @@ impl File for RealFile {
         let mut parts = [io::IoSliceMut::new(out)];
         match preadv2(&self.0, &mut parts, offset, ReadWriteFlags::NOWAIT) {
             Ok(n) => Ok(Some(n)),
-            // AGAIN: not in the cache. OPNOTSUPP, NOSYS, INVAL: the flag or call is not known.
+            // AGAIN: not cached. OPNOTSUPP, NOSYS, INVAL: the flag or system call is unsupported.
             Err(Errno::AGAIN | Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => Ok(None),
             Err(error) => Err(error.into()),
         }
@@ -187,7 +190,7 @@ impl File for RealFile {
         }
         match fallocate(&self.0, FallocateFlags::empty(), 0, len) {
             Ok(()) => Ok(()),
-            // The file system cannot reserve: growing is what is left.
+            // The file system cannot preallocate, so just extend the file.
             Err(Errno::OPNOTSUPP | Errno::NOSYS) => grow(&self.0, len),
             Err(error) => Err(error.into()),
         }
@@ -202,7 +205,7 @@ impl File for RealFile {
         #[cfg(target_os = "linux")]
         {
             use rustix::fs::{Advice, fadvise};
-            // Only a hint: a failure changes nothing that a caller could see.
+            // Only a hint, so failures are ignored.
             let length = std::num::NonZeroU64::new(len);
             let _ = fadvise(&self.0, offset, length, Advice::DontNeed);
         }

@@ -1,6 +1,4 @@
-//! The names of a file system in memory: what exists, what is a directory, what stands where.
-//!
-//! Shared by the disks that live in memory; `F` is what they keep for a file.
+//! The directory tree shared by the in-memory disks. `F` is their file representation.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,16 +6,16 @@ use std::path::{Path, PathBuf};
 
 use super::Entry;
 
-/// What a name stands for.
+/// A directory or file.
 #[derive(Debug, Clone)]
 pub(super) enum Node<F> {
     Dir,
     File(F),
 }
 
-/// Names and what they stand for. `/` and the empty path are always directories.
+/// Maps paths to nodes. `/` and the empty path are always directories.
 ///
-/// Paths order by component, so everything below a directory follows it without a gap.
+/// Paths sort by component, so a directory's descendants follow it contiguously.
 #[derive(Debug, Clone)]
 pub(super) struct Tree<F>(BTreeMap<PathBuf, Node<F>>);
 
@@ -53,23 +51,23 @@ impl<F: Clone> Tree<F> {
         }
     }
 
-    /// Checks that a file may be put under `path`, replacing a file of that name.
-    pub(super) fn check_place(&self, path: &Path) -> io::Result<()> {
+    /// Checks that a file can be created or replaced at `path`.
+    pub(super) fn check_file_target(&self, path: &Path) -> io::Result<()> {
         if self.is_dir(path) {
             return Err(io::ErrorKind::IsADirectory.into());
         }
         path.parent().map_or(Ok(()), |parent| self.check_dir(parent))
     }
 
-    /// Checks that `path` is free and its parent a directory.
+    /// Checks that `path` does not exist and its parent is a directory.
     pub(super) fn check_absent(&self, path: &Path) -> io::Result<()> {
         if self.exists(path) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
-        self.check_place(path)
+        self.check_file_target(path)
     }
 
-    /// Puts a node under a name, or takes the name away; no check is made.
+    /// Inserts or removes a node without validation.
     pub(super) fn set(&mut self, path: &Path, node: Option<Node<F>>) {
         match node {
             Some(node) => drop(self.0.insert(path.to_path_buf(), node)),
@@ -80,7 +78,7 @@ impl<F: Clone> Tree<F> {
     pub(super) fn list(&self, dir: &Path, len: impl Fn(&F) -> u64) -> io::Result<Vec<Entry>> {
         self.check_dir(dir)?;
         let mut entries = Vec::new();
-        for (path, node) in self.below(dir).filter(|(path, _)| path.parent() == Some(dir)) {
+        for (path, node) in self.descendants(dir).filter(|(path, _)| path.parent() == Some(dir)) {
             let Some(name) = path.file_name().and_then(|name| name.to_str()) else { continue };
             let (len, is_dir) = match node {
                 Node::Dir => (0, true),
@@ -92,8 +90,8 @@ impl<F: Clone> Tree<F> {
         Ok(entries)
     }
 
-    /// Everything strictly below `dir`, in order of path.
-    pub(super) fn below<'a>(
+    /// Iterates over the descendants of `dir` in path order.
+    pub(super) fn descendants<'a>(
         &'a self,
         dir: &'a Path,
     ) -> impl Iterator<Item = (&'a PathBuf, &'a Node<F>)> {
@@ -102,29 +100,29 @@ impl<F: Clone> Tree<F> {
             .take_while(move |(path, _)| path.starts_with(dir))
     }
 
-    /// The directories that are missing for `dir` to exist, uppermost first.
+    /// Returns the directories to create for `dir` to exist, outermost first.
     pub(super) fn missing_dirs(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
         let mut missing = Vec::new();
-        for part in dir.ancestors().filter(|part| !is_root(part)) {
-            match self.0.get(part) {
+        for ancestor in dir.ancestors().filter(|ancestor| !is_root(ancestor)) {
+            match self.0.get(ancestor) {
                 Some(Node::Dir) => {}
                 Some(Node::File(_)) => return Err(io::ErrorKind::NotADirectory.into()),
-                None => missing.push(part.to_path_buf()),
+                None => missing.push(ancestor.to_path_buf()),
             }
         }
         missing.reverse();
         Ok(missing)
     }
 
-    /// Takes away every name whose directory does not exist.
+    /// Removes every entry whose parent directory does not exist.
     pub(super) fn drop_orphans(&mut self) {
-        let mut kept = Tree::default();
+        let mut reachable = Tree::default();
         for (path, node) in std::mem::take(&mut self.0) {
-            if path.parent().is_none_or(|parent| kept.is_dir(parent)) {
-                kept.0.insert(path, node);
+            if path.parent().is_none_or(|parent| reachable.is_dir(parent)) {
+                reachable.0.insert(path, node);
             }
         }
-        *self = kept;
+        *self = reachable;
     }
 
     pub(super) fn files(&self) -> impl Iterator<Item = (&PathBuf, &F)> {
@@ -134,7 +132,7 @@ impl<F: Clone> Tree<F> {
         })
     }
 
-    /// The same names, each file replaced by what `replace` makes of it.
+    /// Returns a copy with every file mapped through `replace`.
     pub(super) fn map(&self, mut replace: impl FnMut(&F) -> F) -> Self {
         let copy = |(path, node): (&PathBuf, &Node<F>)| {
             let node = match node {

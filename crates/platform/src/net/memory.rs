@@ -1,4 +1,4 @@
-//! A network inside one process: listeners in a table, connections as pairs of bounded buffers.
+//! An in-process network: a table of listeners, with each connection a pair of bounded pipes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -11,18 +11,18 @@ use bytes::BytesMut;
 use super::{Listener, Network, Stream};
 use crate::runtime::BoxFuture;
 
-/// What one direction of a connection holds before the writer has to wait.
+/// Bytes buffered per direction before the writer blocks.
 const PIPE_BYTES_MAX: usize = 64 << 10;
-/// Connections that wait to be accepted.
+/// Maximum number of connections waiting to be accepted.
 const BACKLOG_MAX: usize = 128;
 
 #[derive(Default)]
 struct Pipe {
     bytes: VecDeque<u8>,
-    /// The writer is gone or has said that it is done.
-    ended: bool,
-    /// The reader is gone.
-    abandoned: bool,
+    /// The writer was dropped or shut down.
+    write_closed: bool,
+    /// The reader was dropped.
+    read_closed: bool,
     reader: Option<Waker>,
     writer: Option<Waker>,
 }
@@ -41,12 +41,12 @@ fn wake(waker: Option<Waker>) {
 
 #[derive(Default)]
 struct Backlog {
-    waiting: VecDeque<(MemoryStream, SocketAddr)>,
+    pending: VecDeque<(MemoryStream, SocketAddr)>,
     acceptor: Option<Waker>,
     closed: bool,
 }
 
-/// The network; clones are the same one.
+/// An in-process network. Clones share their state.
 #[derive(Clone, Default)]
 pub struct MemoryNetwork {
     listeners: Shared<BTreeMap<SocketAddr, Shared<Backlog>>>,
@@ -60,7 +60,7 @@ impl std::fmt::Debug for MemoryNetwork {
 }
 
 impl MemoryNetwork {
-    /// A network with nobody on it.
+    /// Creates a network without listeners.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -69,7 +69,7 @@ impl MemoryNetwork {
     fn free_port(&self) -> u16 {
         let mut next = lock(&self.next_port);
         *next = next.wrapping_add(1).max(1);
-        // Above the ports that programs are configured with.
+        // Stay above commonly configured ports.
         next.saturating_add(32_768)
     }
 }
@@ -94,20 +94,20 @@ impl Network for MemoryNetwork {
         Box::pin(async move {
             let backlog = lock(&self.listeners).get(&address).cloned();
             let backlog = backlog.ok_or(io::ErrorKind::ConnectionRefused)?;
-            let (there, back) = (Shared::<Pipe>::default(), Shared::<Pipe>::default());
-            let ours = MemoryStream { input: back.clone(), output: there.clone() };
-            let theirs = MemoryStream { input: there, output: back };
+            let (outbound, inbound) = (Shared::<Pipe>::default(), Shared::<Pipe>::default());
+            let client = MemoryStream { input: inbound.clone(), output: outbound.clone() };
+            let server = MemoryStream { input: outbound, output: inbound };
             let from = SocketAddr::new(address.ip(), self.free_port());
             let acceptor = {
                 let mut backlog = lock(&backlog);
-                if backlog.closed || backlog.waiting.len() >= BACKLOG_MAX {
+                if backlog.closed || backlog.pending.len() >= BACKLOG_MAX {
                     return Err(io::ErrorKind::ConnectionRefused.into());
                 }
-                backlog.waiting.push_back((theirs, from));
+                backlog.pending.push_back((server, from));
                 backlog.acceptor.take()
             };
             wake(acceptor);
-            Ok(Box::new(ours) as Box<dyn Stream>)
+            Ok(Box::new(client) as Box<dyn Stream>)
         })
     }
 }
@@ -127,7 +127,7 @@ impl Listener for MemoryListener {
         context: &mut Context<'_>,
     ) -> Poll<io::Result<(Box<dyn Stream>, SocketAddr)>> {
         let mut backlog = lock(&self.backlog);
-        match backlog.waiting.pop_front() {
+        match backlog.pending.pop_front() {
             Some((stream, from)) => Poll::Ready(Ok((Box::new(stream), from))),
             None => {
                 backlog.acceptor = Some(context.waker().clone());
@@ -139,12 +139,12 @@ impl Listener for MemoryListener {
 
 impl Drop for MemoryListener {
     fn drop(&mut self) {
-        let refused = {
+        let unaccepted = {
             let mut backlog = lock(&self.backlog);
             backlog.closed = true;
-            std::mem::take(&mut backlog.waiting)
+            std::mem::take(&mut backlog.pending)
         };
-        drop(refused);
+        drop(unaccepted);
     }
 }
 
@@ -162,7 +162,7 @@ impl Stream for MemoryStream {
     ) -> Poll<io::Result<usize>> {
         let mut pipe = lock(&self.input);
         if pipe.bytes.is_empty() {
-            if pipe.ended {
+            if pipe.write_closed {
                 return Poll::Ready(Ok(0));
             }
             pipe.reader = Some(context.waker().clone());
@@ -178,15 +178,15 @@ impl Stream for MemoryStream {
 
     fn poll_write(&mut self, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let mut pipe = lock(&self.output);
-        if pipe.abandoned || pipe.ended {
+        if pipe.read_closed || pipe.write_closed {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
-        let room = PIPE_BYTES_MAX.saturating_sub(pipe.bytes.len());
-        if room == 0 && !bytes.is_empty() {
+        let capacity = PIPE_BYTES_MAX.saturating_sub(pipe.bytes.len());
+        if capacity == 0 && !bytes.is_empty() {
             pipe.writer = Some(context.waker().clone());
             return Poll::Pending;
         }
-        let count = room.min(bytes.len());
+        let count = capacity.min(bytes.len());
         pipe.bytes.extend(bytes.iter().take(count));
         let reader = pipe.reader.take();
         drop(pipe);
@@ -197,7 +197,7 @@ impl Stream for MemoryStream {
     fn poll_shutdown(&mut self, _context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let reader = {
             let mut pipe = lock(&self.output);
-            pipe.ended = true;
+            pipe.write_closed = true;
             pipe.reader.take()
         };
         wake(reader);
@@ -209,12 +209,12 @@ impl Drop for MemoryStream {
     fn drop(&mut self) {
         let reader = {
             let mut pipe = lock(&self.output);
-            pipe.ended = true;
+            pipe.write_closed = true;
             pipe.reader.take()
         };
         let writer = {
             let mut pipe = lock(&self.input);
-            pipe.abandoned = true;
+            pipe.read_closed = true;
             pipe.writer.take()
         };
         wake(reader);
@@ -231,7 +231,7 @@ mod tests {
     use crate::runtime::{Runtime, SimRuntime};
 
     #[test]
-    fn bytes_arrive_in_order_and_a_slow_reader_stops_the_writer() {
+    fn delivers_in_order_with_backpressure() {
         let runtime = SimRuntime::new(3, Arc::new(ManualClock::new(0)));
         let network = MemoryNetwork::new();
         let address: SocketAddr = "127.0.0.1:0".parse().unwrap();
@@ -262,12 +262,12 @@ mod tests {
     }
 
     #[test]
-    fn nobody_listening_is_refused() {
+    fn connect_without_listener_fails() {
         let runtime = SimRuntime::new(3, Arc::new(ManualClock::new(0)));
         let network = MemoryNetwork::new();
-        let refused = runtime.block_on(100, async move {
+        let error = runtime.block_on(100, async move {
             network.connect("127.0.0.1:9".parse().unwrap()).await.err().map(|e| e.kind())
         });
-        assert_eq!(refused, Ok(Some(io::ErrorKind::ConnectionRefused)));
+        assert_eq!(error, Ok(Some(io::ErrorKind::ConnectionRefused)));
     }
 }

@@ -1,17 +1,17 @@
-//! The network of a simulated cluster: every host has an IP address and its own [`Network`] view;
-//! bytes take time, links are cut and healed in one direction or both, connections are reset, and
-//! a host's sockets die at once. Everything that is left to chance comes from one seed.
+//! A simulated cluster network. Each host has an IP address and its own [`Network`] handle. It
+//! models latency, one-way and two-way partitions, connection resets and host crashes, with all
+//! randomness derived from one seed.
 //!
-//! It behaves as TCP does where that matters to whoever stands above it:
-//! - Bytes arrive whole and in order, each write after a delay drawn from its link's [`Delays`].
-//! - A cut link loses nothing that was written: it arrives after the link has healed. Until then
-//!   the writer fills its buffer and waits, and hears of nothing.
-//! - Connecting over a cut link is tried again after 1, 2, 4, … seconds, and times out after
+//! It follows TCP wherever callers can observe the difference:
+//! - Bytes arrive intact and in order, each write after a delay sampled from the link's
+//!   [`Latency`].
+//! - A cut link loses no data, which arrives after the link heals. Meanwhile the writer fills its
+//!   buffer and blocks without an error.
+//! - A connect over a cut link retries after 1, 2, 4, … seconds and fails after
 //!   [`CONNECT_TIMEOUT`].
-//! - Closing a connection with unread bytes, or writing to one that the other side has closed,
-//!   resets it. So does [`SimNetwork::kill`], as the kernel does for a process that dies. A
-//!   machine that loses power is cut off with [`SimNetwork::isolate`] and then killed: nobody
-//!   hears of it.
+//! - Closing a connection with unread bytes, or writing after the peer has closed, resets it. So
+//!   does [`SimNetwork::kill`], as the kernel does when a process dies. To simulate a silent power
+//!   loss, call [`SimNetwork::isolate`] before killing the host.
 
 mod connection;
 mod stream;
@@ -32,75 +32,74 @@ use crate::clock::Clock;
 use crate::random::{Random, SeededRandom};
 use crate::runtime::{BoxFuture, Runtime};
 
-/// How long a connection is tried for when nobody answers.
+/// Time after which a connect over a cut link fails.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(127);
-/// When it is tried for the second time.
+/// Delay before the first connect retry.
 const CONNECT_RETRY: Duration = Duration::from_secs(1);
-/// Connections that wait to be accepted.
+/// Maximum number of connections waiting to be accepted.
 const BACKLOG_MAX: usize = 128;
-/// Where ports begin that nobody chose.
-const FREE_PORT_MIN: u16 = 32_768;
+const EPHEMERAL_PORT_MIN: u16 = 32_768;
 
-/// How long bytes are on their way: evenly drawn, with a few that take much longer.
+/// A link's latency distribution: uniform, with occasional spikes.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Delays {
-    /// The least.
+pub struct Latency {
+    /// The minimum latency.
     pub min: Duration,
-    /// The most of ordinary bytes.
+    /// The maximum latency without a spike.
     pub max: Duration,
-    /// How likely a write is late, 0 to 1.
-    pub late_chance: f64,
-    /// The most that a late one takes on top.
-    pub late_max: Duration,
+    /// The probability that a write sees a spike, from 0 to 1.
+    pub spike_probability: f64,
+    /// The maximum extra latency of a spike.
+    pub spike_max: Duration,
 }
 
-impl Default for Delays {
-    /// One data centre: 50 to 300 microseconds, none late.
+impl Default for Latency {
+    /// Latency within a data center: 50 to 300 microseconds, without spikes.
     fn default() -> Self {
-        Delays {
+        Latency {
             min: Duration::from_micros(50),
             max: Duration::from_micros(300),
-            late_chance: 0.0,
-            late_max: Duration::ZERO,
+            spike_probability: 0.0,
+            spike_max: Duration::ZERO,
         }
     }
 }
 
-impl Delays {
-    fn draw(&self, random: &dyn Random) -> Duration {
-        let up_to = |most: Duration| {
-            let nanos = u64::try_from(most.as_nanos()).unwrap_or(u64::MAX);
+impl Latency {
+    fn sample(&self, random: &dyn Random) -> Duration {
+        let up_to = |max: Duration| {
+            let nanos = u64::try_from(max.as_nanos()).unwrap_or(u64::MAX);
             Duration::from_nanos(random.below(nanos.saturating_add(1)))
         };
-        let ordinary = self.min + up_to(self.max.saturating_sub(self.min));
-        if self.late_chance > 0.0 && random.chance(self.late_chance) {
-            return ordinary + up_to(self.late_max);
+        let base = self.min + up_to(self.max.saturating_sub(self.min));
+        if self.spike_probability > 0.0 && random.next_bool(self.spike_probability) {
+            return base + up_to(self.spike_max);
         }
-        ordinary
+        base
     }
 }
 
-/// One direction between two hosts.
+/// A directed link from one host to another.
 type Direction = (IpAddr, IpAddr);
 
 #[derive(Default)]
 struct Host {
-    /// Counts deaths: what belongs to an earlier life is dead.
-    life: u64,
+    /// Incremented on every kill, which invalidates handles from earlier generations.
+    generation: u64,
     last_port: u16,
 }
 
 struct Backlog {
-    waiting: VecDeque<SimStream>,
+    pending: VecDeque<SimStream>,
     acceptor: Option<Waker>,
-    /// Distinguishes listeners that followed one another on one address.
+    /// Distinguishes successive listeners on the same address.
     id: u64,
 }
 
-struct World {
-    delays: Delays,
-    delays_of: BTreeMap<Direction, Delays>,
-    /// Since when.
+struct NetworkState {
+    latency: Latency,
+    link_latency: BTreeMap<Direction, Latency>,
+    /// The cut links and the time at which each was cut.
     cut: BTreeMap<Direction, Duration>,
     hosts: BTreeMap<IpAddr, Host>,
     listeners: BTreeMap<SocketAddr, Backlog>,
@@ -109,13 +108,13 @@ struct World {
     random: SeededRandom,
 }
 
-impl World {
+impl NetworkState {
     fn delay(&self, direction: Direction) -> Duration {
-        self.delays_of.get(&direction).unwrap_or(&self.delays).draw(&self.random)
+        self.link_latency.get(&direction).unwrap_or(&self.latency).sample(&self.random)
     }
 
-    fn is_alive(&self, ip: IpAddr, life: u64) -> bool {
-        self.hosts.get(&ip).is_some_and(|host| host.life == life)
+    fn is_alive(&self, ip: IpAddr, generation: u64) -> bool {
+        self.hosts.get(&ip).is_some_and(|host| host.generation == generation)
     }
 
     fn next_id(&mut self) -> u64 {
@@ -123,21 +122,21 @@ impl World {
         self.last_id
     }
 
-    fn free_port(&mut self, ip: IpAddr) -> u16 {
+    fn ephemeral_port(&mut self, ip: IpAddr) -> u16 {
         let host = self.hosts.entry(ip).or_default();
-        host.last_port = host.last_port.wrapping_add(1) % FREE_PORT_MIN;
-        FREE_PORT_MIN + host.last_port
+        host.last_port = host.last_port.wrapping_add(1) % EPHEMERAL_PORT_MIN;
+        EPHEMERAL_PORT_MIN + host.last_port
     }
 
-    /// What was on its way when the link was cut sets out again.
-    fn heal(&mut self, direction: Direction, now: Duration, woken: &mut Vec<Waker>) {
+    /// Heals a link and retransmits the data that was in flight when it was cut.
+    fn heal(&mut self, direction: Direction, now: Duration, wakers: &mut Vec<Waker>) {
         let Some(since) = self.cut.remove(&direction) else { return };
-        let delays = *self.delays_of.get(&direction).unwrap_or(&self.delays);
+        let latency = *self.link_latency.get(&direction).unwrap_or(&self.latency);
         for connection in self.connections.values_mut() {
-            for side in [Side::Opener, Side::Acceptor] {
+            for side in [Side::Client, Side::Server] {
                 if connection.direction(side) == direction {
-                    let again = now + delays.draw(&self.random);
-                    connection.resend(side, since, again, woken);
+                    let redeliver_at = now + latency.sample(&self.random);
+                    connection.retransmit(side, since, redeliver_at, wakers);
                 }
             }
         }
@@ -145,26 +144,29 @@ impl World {
 }
 
 struct Shared {
-    world: Mutex<World>,
+    state: Mutex<NetworkState>,
     runtime: Arc<dyn Runtime>,
     clock: Arc<dyn Clock>,
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, World> {
-        self.world.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, NetworkState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes the world, and then wakes whom that concerns.
-    fn change<T>(&self, change: impl FnOnce(&mut World, Duration, &mut Vec<Waker>) -> T) -> T {
-        let (now, mut woken) = (self.clock.monotonic(), Vec::new());
-        let result = change(&mut self.lock(), now, &mut woken);
-        woken.into_iter().for_each(Waker::wake);
+    /// Mutates the state, then wakes the affected tasks outside the lock.
+    fn update<T>(
+        &self,
+        update: impl FnOnce(&mut NetworkState, Duration, &mut Vec<Waker>) -> T,
+    ) -> T {
+        let (now, mut wakers) = (self.clock.monotonic(), Vec::new());
+        let result = update(&mut self.lock(), now, &mut wakers);
+        wakers.into_iter().for_each(Waker::wake);
         result
     }
 }
 
-/// The network; clones are the same one.
+/// A simulated network. Clones share their state.
 #[derive(Clone)]
 pub struct SimNetwork {
     shared: Arc<Shared>,
@@ -172,23 +174,23 @@ pub struct SimNetwork {
 
 impl std::fmt::Debug for SimNetwork {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let world = self.shared.lock();
+        let state = self.shared.lock();
         formatter
             .debug_struct("SimNetwork")
-            .field("listeners", &world.listeners.keys().collect::<Vec<_>>())
-            .field("connections", &world.connections.len())
-            .field("cut", &world.cut)
+            .field("listeners", &state.listeners.keys().collect::<Vec<_>>())
+            .field("connections", &state.connections.len())
+            .field("cut", &state.cut)
             .finish()
     }
 }
 
 impl SimNetwork {
-    /// A network without hosts, on `runtime`'s time.
+    /// Creates a network without hosts that uses `runtime` for timers.
     #[must_use]
     pub fn new(seed: u64, runtime: Arc<dyn Runtime>, clock: Arc<dyn Clock>) -> Self {
-        let world = World {
-            delays: Delays::default(),
-            delays_of: BTreeMap::new(),
+        let state = NetworkState {
+            latency: Latency::default(),
+            link_latency: BTreeMap::new(),
             cut: BTreeMap::new(),
             hosts: BTreeMap::new(),
             listeners: BTreeMap::new(),
@@ -196,37 +198,37 @@ impl SimNetwork {
             last_id: 0,
             random: SeededRandom::new(seed),
         };
-        SimNetwork { shared: Arc::new(Shared { world: Mutex::new(world), runtime, clock }) }
+        SimNetwork { shared: Arc::new(Shared { state: Mutex::new(state), runtime, clock }) }
     }
 
-    /// The network as the host with this address sees it, until the host is killed.
+    /// Returns the network handle of the host at `ip`, valid until the host is killed.
     #[must_use]
     pub fn host(&self, ip: IpAddr) -> SimHost {
-        let life = self.shared.lock().hosts.entry(ip).or_default().life;
-        SimHost { shared: self.shared.clone(), ip, life }
+        let generation = self.shared.lock().hosts.entry(ip).or_default().generation;
+        SimHost { shared: self.shared.clone(), ip, generation }
     }
 
-    /// From now on, bytes take so long wherever nothing else was said.
-    pub fn set_delays(&self, delays: Delays) {
-        self.shared.lock().delays = delays;
+    /// Sets the latency of all links that have no override.
+    pub fn set_latency(&self, latency: Latency) {
+        self.shared.lock().latency = latency;
     }
 
-    /// From now on, bytes from one host to the other take so long.
-    pub fn set_delays_between(&self, from: IpAddr, to: IpAddr, delays: Delays) {
-        self.shared.lock().delays_of.insert((from, to), delays);
+    /// Overrides the latency of the directed link from `from` to `to`.
+    pub fn set_link_latency(&self, from: IpAddr, to: IpAddr, latency: Latency) {
+        self.shared.lock().link_latency.insert((from, to), latency);
     }
 
-    /// Nothing gets from one host to the other any more; the other direction stays as it is.
+    /// Blocks traffic from `from` to `to`. The reverse direction is unaffected.
     pub fn cut(&self, from: IpAddr, to: IpAddr) {
-        self.shared.change(|world, now, _| *world.cut.entry((from, to)).or_insert(now));
+        self.shared.update(|state, now, _| *state.cut.entry((from, to)).or_insert(now));
     }
 
     /// Undoes [`SimNetwork::cut`].
     pub fn heal(&self, from: IpAddr, to: IpAddr) {
-        self.shared.change(|world, now, woken| world.heal((from, to), now, woken));
+        self.shared.update(|state, now, wakers| state.heal((from, to), now, wakers));
     }
 
-    /// Nothing gets across between hosts of `left` and hosts of `right`.
+    /// Blocks all traffic between the hosts in `left` and those in `right`.
     pub fn partition(&self, left: &[IpAddr], right: &[IpAddr]) {
         for (one, other) in left.iter().flat_map(|l| right.iter().map(move |r| (*l, *r))) {
             self.cut(one, other);
@@ -234,7 +236,7 @@ impl SimNetwork {
         }
     }
 
-    /// Nothing gets to or from this host, of all hosts that there are now.
+    /// Blocks all traffic between this host and every existing host.
     pub fn isolate(&self, ip: IpAddr) {
         let others: Vec<IpAddr> = self.shared.lock().hosts.keys().copied().collect();
         let others: Vec<IpAddr> = others.into_iter().filter(|other| *other != ip).collect();
@@ -243,126 +245,129 @@ impl SimNetwork {
 
     /// Heals every link.
     pub fn heal_all(&self) {
-        self.shared.change(|world, now, woken| {
-            let cut: Vec<Direction> = world.cut.keys().copied().collect();
-            cut.into_iter().for_each(|direction| world.heal(direction, now, woken));
+        self.shared.update(|state, now, wakers| {
+            let cut: Vec<Direction> = state.cut.keys().copied().collect();
+            cut.into_iter().for_each(|direction| state.heal(direction, now, wakers));
         });
     }
 
-    /// Resets every connection between the two hosts; both sides hear of it at once.
+    /// Resets every connection between the two hosts. Both sides observe it immediately.
     pub fn reset(&self, one: IpAddr, other: IpAddr) {
-        self.shared.change(|world, _, woken| {
-            for connection in world.connections.values_mut() {
-                let between = connection.direction(Side::Opener);
+        self.shared.update(|state, _, wakers| {
+            for connection in state.connections.values_mut() {
+                let between = connection.direction(Side::Client);
                 if between == (one, other) || between == (other, one) {
-                    connection.reset_now(woken);
+                    connection.reset_now(wakers);
                 }
             }
         });
     }
 
-    /// Closes every socket of the host, as the kernel does when a process dies: its views fail
-    /// from now on, and those it was connected to are told by a reset. [`SimNetwork::host`] gives
-    /// a view to its next life.
+    /// Closes all sockets of the host, as the kernel does when a process dies. Its existing handles
+    /// fail, and its peers receive a reset. Call [`SimNetwork::host`] for a new handle.
     pub fn kill(&self, ip: IpAddr) {
-        let unaccepted = self.shared.change(|world, now, woken| {
-            world.hosts.entry(ip).or_default().life += 1;
+        let unaccepted = self.shared.update(|state, now, wakers| {
+            state.hosts.entry(ip).or_default().generation += 1;
             let mut unaccepted = Vec::new();
             let dead: Vec<SocketAddr> =
-                world.listeners.keys().copied().filter(|address| address.ip() == ip).collect();
+                state.listeners.keys().copied().filter(|address| address.ip() == ip).collect();
             for address in dead {
-                let Some(backlog) = world.listeners.remove(&address) else { continue };
-                woken.extend(backlog.acceptor);
-                unaccepted.extend(backlog.waiting);
+                let Some(backlog) = state.listeners.remove(&address) else { continue };
+                wakers.extend(backlog.acceptor);
+                unaccepted.extend(backlog.pending);
             }
-            let World { connections, delays, delays_of, random, .. } = world;
+            let NetworkState { connections, latency, link_latency, random, .. } = state;
             for connection in connections.values_mut() {
-                for side in connection.sides_of(ip) {
+                for side in connection.sides_on(ip) {
                     let direction = connection.direction(side);
-                    let delay = delays_of.get(&direction).unwrap_or(delays).draw(random);
-                    connection.kill(side, now + delay, woken);
+                    let delay = link_latency.get(&direction).unwrap_or(latency).sample(random);
+                    connection.kill(side, now + delay, wakers);
                 }
             }
             unaccepted
         });
-        // Dropped outside of the lock, which their drop takes.
+        // Drop outside the lock, which their destructors take.
         drop(unaccepted);
     }
 
-    /// How many connections exist, those included of which one side is closed.
+    /// Returns the number of connections, including half-closed ones.
     #[must_use]
     pub fn connections(&self) -> usize {
         self.shared.lock().connections.len()
     }
 }
 
-/// The network as one host sees it.
+/// One host's handle to a [`SimNetwork`].
 #[derive(Clone)]
 pub struct SimHost {
     shared: Arc<Shared>,
     ip: IpAddr,
-    life: u64,
+    generation: u64,
 }
 
 impl std::fmt::Debug for SimHost {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let mut fields = formatter.debug_struct("SimHost");
-        fields.field("ip", &self.ip).field("life", &self.life).finish_non_exhaustive()
+        fields.field("ip", &self.ip).field("generation", &self.generation).finish_non_exhaustive()
     }
 }
 
-fn dead() -> io::Error {
+fn host_killed_error() -> io::Error {
     io::Error::new(io::ErrorKind::ConnectionAborted, "the host was killed")
 }
 
 impl SimHost {
     fn check_alive(&self) -> io::Result<()> {
-        if self.shared.lock().is_alive(self.ip, self.life) { Ok(()) } else { Err(dead()) }
+        if self.shared.lock().is_alive(self.ip, self.generation) {
+            Ok(())
+        } else {
+            Err(host_killed_error())
+        }
     }
 
-    /// Puts a new connection into the listener's backlog, and gives this side of it.
+    /// Adds a connection to the listener's backlog and returns the client side.
     fn open(&self, address: SocketAddr) -> io::Result<SimStream> {
-        self.shared.change(|world, _, woken| {
-            let has_room =
-                world.listeners.get(&address).is_some_and(|b| b.waiting.len() < BACKLOG_MAX);
-            if !has_room {
+        self.shared.update(|state, _, wakers| {
+            let has_capacity =
+                state.listeners.get(&address).is_some_and(|b| b.pending.len() < BACKLOG_MAX);
+            if !has_capacity {
                 return Err(io::ErrorKind::ConnectionRefused.into());
             }
-            let from = SocketAddr::new(self.ip, world.free_port(self.ip));
-            let id = world.next_id();
-            world.connections.insert(id, Connection::new(from, address));
+            let from = SocketAddr::new(self.ip, state.ephemeral_port(self.ip));
+            let id = state.next_id();
+            state.connections.insert(id, Connection::new(from, address));
             let stream = |side| SimStream::new(self.shared.clone(), id, side, from);
-            if let Some(backlog) = world.listeners.get_mut(&address) {
-                backlog.waiting.push_back(stream(Side::Acceptor));
-                woken.extend(backlog.acceptor.take());
+            if let Some(backlog) = state.listeners.get_mut(&address) {
+                backlog.pending.push_back(stream(Side::Server));
+                wakers.extend(backlog.acceptor.take());
             }
-            Ok(stream(Side::Opener))
+            Ok(stream(Side::Client))
         })
     }
 
     async fn connect_to(&self, address: SocketAddr) -> io::Result<Box<dyn Stream>> {
-        let (there, back) = ((self.ip, address.ip()), (address.ip(), self.ip));
-        let end = self.shared.clock.monotonic() + CONNECT_TIMEOUT;
-        let mut pause = CONNECT_RETRY;
+        let (outbound, inbound) = ((self.ip, address.ip()), (address.ip(), self.ip));
+        let deadline = self.shared.clock.monotonic() + CONNECT_TIMEOUT;
+        let mut backoff = CONNECT_RETRY;
         loop {
             self.check_alive()?;
-            let ways = {
-                let world = self.shared.lock();
-                let is_cut = world.cut.contains_key(&there) || world.cut.contains_key(&back);
-                (!is_cut).then(|| (world.delay(there), world.delay(back)))
+            let delays = {
+                let state = self.shared.lock();
+                let is_cut = state.cut.contains_key(&outbound) || state.cut.contains_key(&inbound);
+                (!is_cut).then(|| (state.delay(outbound), state.delay(inbound)))
             };
-            if let Some((to, from)) = ways {
+            if let Some((to, from)) = delays {
                 self.shared.runtime.sleep(to).await;
                 let opened = self.open(address);
                 self.shared.runtime.sleep(from).await;
                 self.check_alive()?;
                 return opened.map(|stream| Box::new(stream) as Box<dyn Stream>);
             }
-            if self.shared.clock.monotonic() + pause > end {
+            if self.shared.clock.monotonic() + backoff > deadline {
                 return Err(io::ErrorKind::TimedOut.into());
             }
-            self.shared.runtime.sleep(pause).await;
-            pause *= 2;
+            self.shared.runtime.sleep(backoff).await;
+            backoff *= 2;
         }
     }
 }
@@ -377,16 +382,16 @@ impl Network for SimHost {
             if address.ip() != self.ip {
                 return Err(io::ErrorKind::AddrNotAvailable.into());
             }
-            let mut world = self.shared.lock();
+            let mut state = self.shared.lock();
             if address.port() == 0 {
-                address.set_port(world.free_port(self.ip));
+                address.set_port(state.ephemeral_port(self.ip));
             }
-            if world.listeners.contains_key(&address) {
+            if state.listeners.contains_key(&address) {
                 return Err(io::ErrorKind::AddrInUse.into());
             }
-            let id = world.next_id();
-            let backlog = Backlog { waiting: VecDeque::new(), acceptor: None, id };
-            world.listeners.insert(address, backlog);
+            let id = state.next_id();
+            let backlog = Backlog { pending: VecDeque::new(), acceptor: None, id };
+            state.listeners.insert(address, backlog);
             Ok(Box::new(SimListener { host: self.clone(), address, id }) as Box<dyn Listener>)
         })
     }
@@ -411,14 +416,14 @@ impl Listener for SimListener {
         &mut self,
         context: &mut Context<'_>,
     ) -> Poll<io::Result<(Box<dyn Stream>, SocketAddr)>> {
-        let mut world = self.host.shared.lock();
-        let Some(backlog) = world.listeners.get_mut(&self.address).filter(|b| b.id == self.id)
+        let mut state = self.host.shared.lock();
+        let Some(backlog) = state.listeners.get_mut(&self.address).filter(|b| b.id == self.id)
         else {
-            return Poll::Ready(Err(dead()));
+            return Poll::Ready(Err(host_killed_error()));
         };
-        match backlog.waiting.pop_front() {
+        match backlog.pending.pop_front() {
             Some(stream) => {
-                let from = stream.opener();
+                let from = stream.client_address();
                 Poll::Ready(Ok((Box::new(stream), from)))
             }
             None => {
@@ -432,9 +437,9 @@ impl Listener for SimListener {
 impl Drop for SimListener {
     fn drop(&mut self) {
         let backlog = {
-            let mut world = self.host.shared.lock();
-            let is_ours = world.listeners.get(&self.address).is_some_and(|b| b.id == self.id);
-            if is_ours { world.listeners.remove(&self.address) } else { None }
+            let mut state = self.host.shared.lock();
+            let is_current = state.listeners.get(&self.address).is_some_and(|b| b.id == self.id);
+            if is_current { state.listeners.remove(&self.address) } else { None }
         };
         drop(backlog);
     }

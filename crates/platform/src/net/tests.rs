@@ -1,4 +1,4 @@
-//! One suite for every network.
+//! Contract tests shared by all [`Network`] implementations.
 
 use std::future::poll_fn;
 use std::io;
@@ -16,10 +16,10 @@ async fn connected(network: &dyn Network) -> (Box<dyn Stream>, Box<dyn Stream>) 
     let mut listener = network.bind(LOCAL).await.unwrap();
     let address = listener.local_addr().unwrap();
     assert_ne!(address.port(), 0);
-    let near = network.connect(address).await.unwrap();
-    let (far, from) = accept(&mut *listener).await;
+    let client = network.connect(address).await.unwrap();
+    let (server, from) = accept(&mut *listener).await;
     assert_ne!(from, address);
-    (near, far)
+    (client, server)
 }
 
 async fn accept(listener: &mut dyn Listener) -> (Box<dyn Stream>, SocketAddr) {
@@ -37,23 +37,23 @@ async fn read_to_end(stream: &mut dyn Stream, max: usize) -> BytesMut {
     }
 }
 
-async fn contract(network: &dyn Network) {
-    let (mut near, mut far) = connected(network).await;
-    write_all(&mut *near, b"hello").await.unwrap();
-    write_all(&mut *far, b"answer").await.unwrap();
-    poll_fn(|context| near.poll_shutdown(context)).await.unwrap();
-    assert_eq!(&read_to_end(&mut *far, 3).await[..], b"hello");
-    drop(far);
-    assert_eq!(&read_to_end(&mut *near, 100).await[..], b"answer");
+async fn check_contract(network: &dyn Network) {
+    let (mut client, mut server) = connected(network).await;
+    write_all(&mut *client, b"hello").await.unwrap();
+    write_all(&mut *server, b"reply").await.unwrap();
+    poll_fn(|context| client.poll_shutdown(context)).await.unwrap();
+    assert_eq!(&read_to_end(&mut *server, 3).await[..], b"hello");
+    drop(server);
+    assert_eq!(&read_to_end(&mut *client, 100).await[..], b"reply");
 
-    // A writer that nobody reads stops, and goes on when somebody does.
-    let (mut near, mut far) = connected(network).await;
+    // A writer blocks when the buffer is full, and all written bytes are delivered.
+    let (mut client, mut server) = connected(network).await;
     let bytes = vec![7_u8; 1 << 20];
     let mut written = 0;
     let mut full = false;
     while !full {
         let step =
-            poll_fn(|context| std::task::Poll::Ready(near.poll_write(context, &bytes))).await;
+            poll_fn(|context| std::task::Poll::Ready(client.poll_write(context, &bytes))).await;
         match step {
             std::task::Poll::Ready(count) => written += count.unwrap(),
             std::task::Poll::Pending => full = true,
@@ -61,61 +61,61 @@ async fn contract(network: &dyn Network) {
     }
     let mut buffer = BytesMut::new();
     while buffer.len() < written {
-        poll_fn(|context| far.poll_read(context, &mut buffer, 1 << 20)).await.unwrap();
+        poll_fn(|context| server.poll_read(context, &mut buffer, 1 << 20)).await.unwrap();
     }
     assert_eq!(buffer.len(), written);
 
-    // Nobody listens any more on an address whose listener is gone.
+    // Dropping a listener closes its address.
     let listener = network.bind(LOCAL).await.unwrap();
     let address = listener.local_addr().unwrap();
     assert!(network.bind(address).await.is_err());
     drop(listener);
-    let refused = network.connect(address).await.err().unwrap();
-    assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
+    let error = network.connect(address).await.err().unwrap();
+    assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
 }
 
 #[test]
-fn the_real_network_keeps_the_contract() {
-    TokioRuntime::new(1).unwrap().block_on(contract(&TokioNetwork));
+fn tokio_network_satisfies_contract() {
+    TokioRuntime::new(1).unwrap().block_on(check_contract(&TokioNetwork));
 }
 
-/// Whether the system will ask if the other side is still there, for each end of the connections
-/// with `port` on one side: a timer runs though nothing is under way.
+/// Returns, for each established socket with `port` on either end, whether its keepalive timer is
+/// running.
 #[cfg(target_os = "linux")]
-#[expect(clippy::disallowed_methods, reason = "asks the system, not the database's disk")]
-fn asked_after(port: u16) -> Vec<bool> {
+#[expect(clippy::disallowed_methods, reason = "reads procfs, not database files")]
+fn keepalive_timers(port: u16) -> Vec<bool> {
     const ESTABLISHED: &str = "01";
     let port = format!(":{port:04X}");
     let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
     let lines = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-    let ours = lines.filter(|line| {
+    let matching = lines.filter(|line| {
         (line[1].ends_with(&port) || line[2].ends_with(&port)) && line[3] == ESTABLISHED
     });
-    ours.map(|line| line[5].starts_with("02:")).collect()
+    matching.map(|line| line[5].starts_with("02:")).collect()
 }
 
 #[cfg(target_os = "linux")]
 #[test]
-fn the_system_finds_out_that_the_other_side_vanished() {
+fn keepalive_is_enabled_on_both_ends() {
     TokioRuntime::new(1).unwrap().block_on(async {
         let mut listener = TokioNetwork.bind(LOCAL).await.unwrap();
         let address = listener.local_addr().unwrap();
-        let _near = TokioNetwork.connect(address).await.unwrap();
-        let _far = accept(&mut *listener).await;
-        assert_eq!(asked_after(address.port()), [true, true]);
+        let _client = TokioNetwork.connect(address).await.unwrap();
+        let _server = accept(&mut *listener).await;
+        assert_eq!(keepalive_timers(address.port()), [true, true]);
     });
 }
 
 #[test]
-fn the_network_in_memory_keeps_the_contract() {
-    crate::runtime::real::block_on(contract(&MemoryNetwork::new()));
+fn memory_network_satisfies_contract() {
+    crate::runtime::real::block_on(check_contract(&MemoryNetwork::new()));
 }
 
 #[test]
-fn the_simulated_network_keeps_the_contract() {
+fn simulated_network_satisfies_contract() {
     let clock = std::sync::Arc::new(ManualClock::new(0));
     let runtime = SimRuntime::new(1, clock.clone());
     let network = SimNetwork::new(1, std::sync::Arc::new(runtime.clone()), clock);
     let host = network.host(LOCAL.ip());
-    runtime.block_on(100_000, async move { contract(&host).await }).unwrap();
+    runtime.block_on(100_000, async move { check_contract(&host).await }).unwrap();
 }

@@ -1,8 +1,8 @@
-//! Tasks on tokio, workers on threads. A worker's thread runs its future with a small executor
-//! that parks; sleeping inside a worker is a timed park, so it is exact to the scheduler's
-//! precision where tokio's timer rounds up to a millisecond.
+//! The production runtime: tasks on tokio and workers on dedicated threads. A worker runs its
+//! future on a small parking executor. Its sleeps are timed parks, so they have the scheduler's
+//! precision rather than tokio's millisecond granularity.
 
-#![expect(clippy::disallowed_methods, reason = "this is the real half of the runtime seam")]
+#![expect(clippy::disallowed_methods, reason = "this module implements the Runtime trait")]
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -17,12 +17,12 @@ use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 
 use super::{BoxFuture, Runtime};
-use crate::fork::{ForkJoin, Piece, Threads};
+use crate::fork::{ForkJob, ForkJoin, Threads};
 
-/// The runtime of a real process.
+/// A [`Runtime`] backed by tokio.
 pub struct TokioRuntime {
     handle: Handle,
-    /// Present when this value started tokio itself, not when it borrows an application's.
+    /// `None` if the tokio runtime belongs to the application.
     owned: Option<tokio::runtime::Runtime>,
     workers: Mutex<Vec<JoinHandle<()>>>,
 }
@@ -34,7 +34,7 @@ impl std::fmt::Debug for TokioRuntime {
 }
 
 impl TokioRuntime {
-    /// Starts tokio with `threads` threads for tasks.
+    /// Starts a tokio runtime with `threads` executor threads.
     pub fn new(threads: usize) -> io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(threads.max(1))
@@ -48,26 +48,27 @@ impl TokioRuntime {
         })
     }
 
-    /// Uses a tokio runtime that the application already has.
-    pub fn borrowed(handle: Handle) -> Self {
+    /// Wraps the application's existing tokio runtime.
+    pub fn from_handle(handle: Handle) -> Self {
         TokioRuntime { handle, owned: None, workers: Mutex::new(Vec::new()) }
     }
 
-    /// Uses the tokio runtime that the calling code runs in, or starts one with `threads` threads
-    /// where there is none.
+    /// Uses the current tokio runtime, or starts one with `threads` threads if there is none.
     pub fn current_or_new(threads: usize) -> io::Result<Self> {
-        Handle::try_current().map_or_else(|_| Self::new(threads), |here| Ok(Self::borrowed(here)))
+        Handle::try_current()
+            .map_or_else(|_| Self::new(threads), |current| Ok(Self::from_handle(current)))
     }
 
-    /// A runtime on the same tokio with workers of its own. It must not outlive this one.
+    /// Returns a runtime that shares this tokio runtime but tracks its own workers. It must not
+    /// outlive `self`.
     #[must_use]
-    pub fn sharing(&self) -> Self {
-        Self::borrowed(self.handle.clone())
+    pub fn child(&self) -> Self {
+        Self::from_handle(self.handle.clone())
     }
 
-    /// Polls `future` with this runtime's context around it, so that it finds tokio's timers and
-    /// sockets wherever it is polled.
-    pub fn within<F: Future>(&self, future: F) -> impl Future<Output = F::Output> {
+    /// Wraps `future` so that it enters this runtime's context on every poll and can use tokio's
+    /// timers and sockets from any executor.
+    pub fn with_context<F: Future>(&self, future: F) -> impl Future<Output = F::Output> {
         let handle = self.handle.clone();
         let mut future = Box::pin(future);
         std::future::poll_fn(move |context| {
@@ -76,26 +77,26 @@ impl TokioRuntime {
         })
     }
 
-    /// Runs `future` on the calling thread until it is done, with tokio's context around it.
+    /// Runs `future` to completion on the calling thread, within tokio's context.
     pub fn block_on<F: Future>(&self, future: F) -> F::Output {
         self.handle.block_on(future)
     }
 
-    /// Waits for every worker that was started. Call it after telling them to stop.
+    /// Joins all workers. Signal them to stop first.
     pub fn join_workers(&self) {
         loop {
             let worker = self.lock_workers().pop();
             let Some(worker) = worker else { return };
-            // A worker that panicked has said so on its own; there is nobody else to tell.
+            // The panic hook has already reported any panic.
             let _ = worker.join();
         }
     }
 
-    /// Whether the calling thread is one of the workers, which cannot wait for their own end.
+    /// Returns whether the calling thread is a worker, which must not join itself.
     #[must_use]
     pub fn is_worker(&self) -> bool {
-        let here = thread::current().id();
-        self.lock_workers().iter().any(|worker| worker.thread().id() == here)
+        let current = thread::current().id();
+        self.lock_workers().iter().any(|worker| worker.thread().id() == current)
     }
 
     fn lock_workers(&self) -> std::sync::MutexGuard<'_, Vec<JoinHandle<()>>> {
@@ -103,10 +104,10 @@ impl TokioRuntime {
     }
 }
 
-/// Ready when the process is asked to stop: by SIGTERM, or by SIGINT as Ctrl-C sends it. From this
-/// call on, and not from the first poll, these do not end the process by themselves. Must be called
-/// inside tokio.
-pub fn stop_requested() -> io::Result<impl Future<Output = ()>> {
+/// Returns a future that completes on SIGTERM or SIGINT (Ctrl-C). The handlers are installed by
+/// this call rather than on first poll, and replace the default termination. Must be called within
+/// tokio.
+pub fn shutdown_signal() -> io::Result<impl Future<Output = ()>> {
     use tokio::signal::unix::{SignalKind, signal};
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -118,19 +119,19 @@ pub fn stop_requested() -> io::Result<impl Future<Output = ()>> {
     })
 }
 
-/// Ctrl-C, for a program that cancels what it does instead of ending. From the first value on,
-/// the signal does not end the process by itself any more.
+/// A stream of Ctrl-C signals, for programs that cancel the current operation instead of exiting.
+/// Once one is created, SIGINT no longer terminates the process.
 #[derive(Debug)]
 pub struct Interrupts(tokio::signal::unix::Signal);
 
 impl Interrupts {
-    /// Begins to listen; must be called inside tokio.
+    /// Installs the signal handler. Must be called within tokio.
     pub fn new() -> io::Result<Self> {
         use tokio::signal::unix::{SignalKind, signal};
         signal(SignalKind::interrupt()).map(Interrupts)
     }
 
-    /// Ready when the signal has come since the last time.
+    /// Polls for a signal received since the previous one.
     pub fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<()> {
         self.0.poll_recv(context).map(|_| ())
     }
@@ -138,7 +139,7 @@ impl Interrupts {
 
 impl Drop for TokioRuntime {
     fn drop(&mut self) {
-        // Never waits: the last reference may well be dropped inside one of its own tasks.
+        // Do not block: the last reference may be dropped inside one of this runtime's tasks.
         if let Some(runtime) = self.owned.take() {
             runtime.shutdown_background();
         }
@@ -146,11 +147,11 @@ impl Drop for TokioRuntime {
 }
 
 impl ForkJoin for TokioRuntime {
-    fn width(&self) -> usize {
-        Threads.width()
+    fn parallelism(&self) -> usize {
+        Threads.parallelism()
     }
 
-    fn fork_join(&self, name: &'static str, pieces: Vec<Piece<'_>>) {
+    fn fork_join(&self, name: &'static str, pieces: Vec<ForkJob<'_>>) {
         Threads.fork_join(name, pieces);
     }
 }
@@ -170,7 +171,7 @@ impl Runtime for TokioRuntime {
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
         Box::pin(Sleep {
-            id: NEXT_SLEEP.fetch_add(1, Ordering::Relaxed),
+            id: NEXT_SLEEP_ID.fetch_add(1, Ordering::Relaxed),
             deadline: Instant::now() + duration,
             handle: self.handle.clone(),
             timer: None,
@@ -178,16 +179,16 @@ impl Runtime for TokioRuntime {
     }
 }
 
-/// What the calling thread gets of a busy core beside one of usual priority: about a quarter.
+/// Gives about a quarter of the CPU share of a normal-priority thread on a contended core.
 const BACKGROUND_NICE: i32 = 6;
 
-/// Lowers the priority of the calling thread. On Linux niceness belongs to a thread; elsewhere it
-/// would be the whole process that becomes slower.
+/// Lowers the calling thread's priority. Linux only: elsewhere niceness applies to the whole
+/// process.
 fn lower_priority(name: &'static str) {
     if cfg!(target_os = "linux")
         && let Err(error) = rustix::process::setpriority_process(None, BACKGROUND_NICE)
     {
-        tracing::debug!(worker = name, %error, "cannot lower the priority of a thread");
+        tracing::debug!(worker = name, %error, "failed to lower thread priority");
     }
 }
 
@@ -199,7 +200,7 @@ impl TokioRuntime {
         prepare: impl FnOnce() + Send + 'static,
     ) {
         let handle = self.handle.clone();
-        // Held until the thread is in the list, so that it finds itself there.
+        // Hold the lock until the thread is listed, so that `is_worker` is accurate from its start.
         let mut workers = self.lock_workers();
         let started = thread::Builder::new().name(name.to_owned()).spawn(move || {
             prepare();
@@ -211,13 +212,13 @@ impl TokioRuntime {
                 workers.retain(|worker| !worker.is_finished());
                 workers.push(worker);
             }
-            // The future is dropped: whoever waits for it sees its channel or guard close.
-            Err(error) => tracing::error!(worker = name, %error, "cannot start a thread"),
+            // The future is dropped, so its waiters see their channel or guard close.
+            Err(error) => tracing::error!(worker = name, %error, "failed to spawn thread"),
         }
     }
 }
 
-/// Sleeps by the executor that polls it: a parked worker's own list, or tokio's timer.
+/// A sleep that uses the timer of the executor that polls it: the worker's timer list, or tokio's.
 struct Sleep {
     id: u64,
     deadline: Instant,
@@ -259,7 +260,7 @@ impl Future for Sleep {
 
 impl Drop for Sleep {
     fn drop(&mut self) {
-        // Fails only while the thread ends, when nobody parks on the list any more.
+        // Fails only during thread exit, when the list is no longer used.
         let _ = TIMERS.try_with(|timers| {
             if let Ok(mut timers) = timers.try_borrow_mut()
                 && let Some(timers) = timers.as_mut()
@@ -270,20 +271,20 @@ impl Drop for Sleep {
     }
 }
 
-/// A sleeping future of a [`block_on`].
+/// A pending sleep within [`block_on`].
 struct Timer {
     id: u64,
     deadline: Instant,
     waker: Waker,
 }
 
-static NEXT_SLEEP: AtomicU64 = AtomicU64::new(0);
+static NEXT_SLEEP_ID: AtomicU64 = AtomicU64::new(0);
 
 thread_local! {
-    /// The sleeping futures of this thread's [`block_on`]; `None` outside of one.
+    /// The pending sleeps of this thread's [`block_on`]; `None` outside of it.
     static TIMERS: RefCell<Option<Vec<Timer>>> = const { RefCell::new(None) };
-    /// Used by one [`block_on`] after the other. A waker of an earlier one that is called late makes
-    /// the present one look at its future once more than it must.
+    /// Reused across [`block_on`] calls. A late wake-up from an earlier call causes only a spurious
+    /// poll.
     static PARKER: Cell<Option<Arc<Parker>>> = const { Cell::new(None) };
 }
 
@@ -352,22 +353,22 @@ mod tests {
     use crate::channel::bounded;
 
     #[test]
-    fn workers_and_tasks_sleep_and_talk() {
+    fn workers_and_tasks_sleep_and_communicate() {
         let runtime = Arc::new(TokioRuntime::new(1).unwrap());
         let (sender, mut receiver) = bounded(1);
         let from_worker = sender.clone();
         let inner = runtime.clone();
-        let nap = async move {
+        let sleeper = async move {
             inner.sleep(Duration::from_micros(300)).await;
             let _ = from_worker.send("worker").await;
         };
-        runtime.spawn_worker("test-worker", Box::pin(nap));
+        runtime.spawn_worker("test-worker", Box::pin(sleeper));
         let inner = runtime.clone();
-        let nap = async move {
+        let sleeper = async move {
             inner.sleep(Duration::from_millis(2)).await;
             let _ = sender.send("task").await;
         };
-        runtime.spawn("test-task", Box::pin(nap));
+        runtime.spawn("test-task", Box::pin(sleeper));
         let mut seen = vec![block_on(receiver.recv()), block_on(receiver.recv())];
         seen.sort();
         assert_eq!(seen, [Some("task"), Some("worker")]);
@@ -376,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sleep_is_not_shorter_than_asked() {
+    fn sleep_never_returns_early() {
         let runtime = TokioRuntime::new(1).unwrap();
         let start = Instant::now();
         block_on(runtime.sleep(Duration::from_millis(3)));

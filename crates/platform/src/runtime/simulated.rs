@@ -1,12 +1,12 @@
-//! A runtime on simulated time: one thread, an order of execution drawn from a seed, and a hash
-//! over everything that ran, so that two runs can be compared.
+//! A deterministic single-threaded runtime on simulated time. The execution order derives from a
+//! seed, and a trace hash allows two runs to be compared.
 //!
-//! Which ready task runs next is a draw; every poll takes a drawn few microseconds; when nothing
-//! is ready, time jumps to the next timer. Workers are tasks like others: what they do on a
-//! simulated disk does not block.
+//! The next ready task is chosen at random, and each poll takes a few random microseconds. When no
+//! task is ready, time jumps to the next timer. Workers are ordinary tasks, since a simulated disk
+//! never blocks.
 //!
-//! The processes of a simulated cluster are [`SimGroup`]s of tasks: one is killed, paused or slow
-//! while the others go on.
+//! Each process of a simulated cluster is a [`SimGroup`] of tasks, which can be killed, paused or
+//! slowed independently.
 
 mod group;
 #[cfg(test)]
@@ -23,19 +23,19 @@ pub use self::group::SimGroup;
 use self::group::{Group, ROOT};
 use super::{BoxFuture, Runtime};
 use crate::clock::{Clock, ManualClock};
-use crate::fork::{ForkJoin, Piece, run_drawn};
+use crate::fork::{ForkJob, ForkJoin, run_interleaved};
 use crate::random::{Random, SeededRandom};
 
-/// Pieces that forked work is cut into.
-const FORK_WIDTH: usize = 3;
-/// The most that one poll takes, in nanoseconds of simulated time.
+/// The parallelism reported to fork-join callers.
+const FORK_PARALLELISM: usize = 3;
+/// Maximum random duration of one poll, in simulated nanoseconds.
 const POLL_NANOS_MAX: u64 = 4_000;
 
-/// Ids of tasks that can run now, in the order in which they became ready.
+/// Ids of the runnable tasks, in the order in which they became ready.
 #[derive(Default)]
-struct Ready(Mutex<Vec<u64>>);
+struct ReadyQueue(Mutex<Vec<u64>>);
 
-impl Ready {
+impl ReadyQueue {
     fn lock(&self) -> MutexGuard<'_, Vec<u64>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -50,7 +50,7 @@ impl Ready {
 
 struct TaskWaker {
     task: u64,
-    ready: Arc<Ready>,
+    ready: Arc<ReadyQueue>,
 }
 
 impl Wake for TaskWaker {
@@ -63,8 +63,8 @@ struct Task {
     name: &'static str,
     group: u64,
     is_worker: bool,
-    /// Until when a slow disk holds up a worker that could run.
-    held_until: Option<Duration>,
+    /// The end of a simulated slow-disk delay for a runnable worker.
+    delayed_until: Option<Duration>,
     /// Taken out while it is polled.
     future: Option<BoxFuture<'static, ()>>,
 }
@@ -72,12 +72,12 @@ struct Task {
 #[derive(Default)]
 struct State {
     tasks: BTreeMap<u64, Task>,
-    /// All but the tasks that belong to none.
+    /// All groups except [`ROOT`].
     groups: BTreeMap<u64, Group>,
     timers: BTreeMap<(Duration, u64), Waker>,
-    next: u64,
-    /// The group of the task that is polled now.
-    running: u64,
+    last_id: u64,
+    /// The group of the task being polled.
+    current_group: u64,
     trace: u64,
     polls: u64,
 }
@@ -85,7 +85,7 @@ struct State {
 struct Inner {
     clock: Arc<ManualClock>,
     random: SeededRandom,
-    ready: Arc<Ready>,
+    ready: Arc<ReadyQueue>,
     state: Mutex<State>,
 }
 
@@ -103,10 +103,10 @@ impl Inner {
     ) {
         let task = {
             let mut state = self.lock();
-            state.next += 1;
-            let task = state.next;
-            let (held_until, future) = (None, Some(future));
-            state.tasks.insert(task, Task { name, group, is_worker, held_until, future });
+            state.last_id += 1;
+            let task = state.last_id;
+            let (delayed_until, future) = (None, Some(future));
+            state.tasks.insert(task, Task { name, group, is_worker, delayed_until, future });
             task
         };
         self.ready.push(task);
@@ -121,30 +121,30 @@ impl Inner {
         Waker::from(Arc::new(TaskWaker { task, ready: self.ready.clone() }))
     }
 
-    fn fork_join(&self, pieces: Vec<Piece<'_>>) {
-        run_drawn(&self.random, pieces, |number| {
+    fn fork_join(&self, jobs: Vec<ForkJob<'_>>) {
+        run_interleaved(&self.random, jobs, |job_index| {
             let mut state = self.lock();
-            state.trace = mix(state.trace, number);
+            state.trace = mix(state.trace, job_index);
         });
     }
 
-    /// Whether the task can run now. If not, it becomes ready again when it can.
+    /// Returns whether the task may run now. If not, arranges for it to become ready later.
     fn may_run(&self, state: &mut State, task: u64, now: Duration) -> bool {
         let Some(entry) = state.tasks.get_mut(&task) else { return false };
         let Some(group) = state.groups.get_mut(&entry.group) else { return true };
         if group.is_paused {
-            group.held.insert(task);
+            group.parked.insert(task);
             return false;
         }
-        match entry.held_until {
+        match entry.delayed_until {
             Some(until) if until > now => return false,
-            Some(_) => entry.held_until = None,
+            Some(_) => entry.delayed_until = None,
             None if entry.is_worker && !group.worker_delay_max.is_zero() => {
                 let nanos = u64::try_from(group.worker_delay_max.as_nanos()).unwrap_or(u64::MAX);
                 let until = now + Duration::from_nanos(1 + self.random.below(nanos));
-                entry.held_until = Some(until);
-                state.next += 1;
-                state.timers.insert((until, state.next), self.waker(task));
+                entry.delayed_until = Some(until);
+                state.last_id += 1;
+                state.timers.insert((until, state.last_id), self.waker(task));
                 return false;
             }
             None => {}
@@ -153,7 +153,7 @@ impl Inner {
     }
 }
 
-/// The runtime; clones are the same one.
+/// A simulated runtime. Clones share their state.
 #[derive(Clone)]
 pub struct SimRuntime {
     inner: Arc<Inner>,
@@ -172,7 +172,7 @@ impl std::fmt::Debug for SimRuntime {
 }
 
 impl SimRuntime {
-    /// A runtime that moves `clock` and draws its order from `seed`.
+    /// Creates a runtime that advances `clock` and derives its schedule from `seed`.
     #[must_use]
     pub fn new(seed: u64, clock: Arc<ManualClock>) -> Self {
         let random = SeededRandom::new(seed);
@@ -180,39 +180,40 @@ impl SimRuntime {
         Self { inner: Arc::new(Inner { clock, random, ready, state }) }
     }
 
-    /// Runs until `future` is ready, with everything else that was spawned beside it.
+    /// Runs all spawned tasks until `future` completes.
     ///
     /// # Errors
-    /// [`Stuck`] if nothing can run any more and no timer is left, or after `polls_max` polls.
+    ///
+    /// Returns [`Stalled`] if no task is ready and no timer is pending, or after `polls_max` polls.
     pub fn block_on<T: Send + 'static>(
         &self,
         polls_max: u64,
         future: impl Future<Output = T> + Send + 'static,
-    ) -> Result<T, Stuck> {
-        let answer = Arc::new(Mutex::new(None));
-        let place = answer.clone();
+    ) -> Result<T, Stalled> {
+        let result = Arc::new(Mutex::new(None));
+        let slot = result.clone();
         self.spawn(
             "block_on",
             Box::pin(async move {
                 let value = future.await;
-                *place.lock().unwrap_or_else(PoisonError::into_inner) = Some(value);
+                *slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(value);
             }),
         );
-        let end = self.polls() + polls_max;
+        let poll_limit = self.polls() + polls_max;
         loop {
-            if let Some(value) = answer.lock().unwrap_or_else(PoisonError::into_inner).take() {
+            if let Some(value) = result.lock().unwrap_or_else(PoisonError::into_inner).take() {
                 return Ok(value);
             }
-            if self.polls() >= end || !self.step() {
-                return Err(Stuck);
+            if self.polls() >= poll_limit || !self.step() {
+                return Err(Stalled);
             }
         }
     }
 
-    /// Runs everything until simulated time has moved by `duration`, or nothing is left to run.
+    /// Runs tasks until simulated time has advanced by `duration` or nothing is left to run.
     pub fn run_for(&self, duration: Duration) {
-        let end = self.inner.clock.monotonic() + duration;
-        while self.inner.clock.monotonic() < end && self.step() {}
+        let poll_limit = self.inner.clock.monotonic() + duration;
+        while self.inner.clock.monotonic() < poll_limit && self.step() {}
     }
 
     /// Drops every task and timer, as `kill -9` does.
@@ -220,20 +221,20 @@ impl SimRuntime {
         let dropped = {
             let mut state = self.inner.lock();
             self.inner.ready.lock().clear();
-            state.groups.values_mut().for_each(|group| group.held.clear());
+            state.groups.values_mut().for_each(|group| group.parked.clear());
             (std::mem::take(&mut state.tasks), std::mem::take(&mut state.timers))
         };
-        // Outside the lock: what a task owns may come back to this runtime when it is dropped.
+        // Drop outside the lock: a task's destructors may call into this runtime.
         drop(dropped);
     }
 
-    /// A hash over which tasks ran when, and over what was given to [`Self::record`].
+    /// Returns a hash of the schedule and of all events passed to [`Self::record`].
     #[must_use]
     pub fn trace_hash(&self) -> u64 {
         self.inner.lock().trace
     }
 
-    /// Makes an event part of the trace.
+    /// Adds an event to the trace hash.
     pub fn record(&self, event: &[u8]) {
         let mut state = self.inner.lock();
         for byte in event {
@@ -241,20 +242,21 @@ impl SimRuntime {
         }
     }
 
-    /// The name of the group of the task that is polled now, if it has one: whose log line it is.
+    /// Returns the group name of the task being polled, if any. Used to attribute log messages.
     #[must_use]
-    pub fn running(&self) -> Option<String> {
+    pub fn current_group_name(&self) -> Option<String> {
         let state = self.inner.lock();
-        state.groups.get(&state.running).map(|group| group.name.clone())
+        state.groups.get(&state.current_group).map(|group| group.name.clone())
     }
 
-    /// How often a task has been polled.
+    /// Returns the total number of polls.
     #[must_use]
     pub fn polls(&self) -> u64 {
         self.inner.lock().polls
     }
 
-    /// Polls one ready task, or moves time to the next timer; false if there is neither.
+    /// Polls one ready task or advances time to the next timer. Returns `false` if neither is
+    /// possible.
     fn step(&self) -> bool {
         let inner = &self.inner;
         let task = {
@@ -267,7 +269,7 @@ impl SimRuntime {
             ready.remove(usize::try_from(index).unwrap_or(0))
         };
         let now = inner.clock.monotonic();
-        let taken = {
+        let polled_future = {
             let mut state = inner.lock();
             if !inner.may_run(&mut state, task, now) {
                 return true;
@@ -276,19 +278,19 @@ impl SimRuntime {
             let (name, group) = (entry.name, entry.group);
             let future = entry.future.take();
             state.polls += 1;
-            state.running = group;
+            state.current_group = group;
             state.trace = mix(state.trace, task);
             state.trace = mix(state.trace, now.as_nanos() as u64);
             state.trace = name.bytes().fold(state.trace, |hash, byte| mix(hash, u64::from(byte)));
             future
         };
-        let Some(mut future) = taken else { return true };
+        let Some(mut future) = polled_future else { return true };
         let waker = inner.waker(task);
         let done = future.as_mut().poll(&mut Context::from_waker(&waker)).is_ready();
         inner.clock.advance(Duration::from_nanos(1_000 + inner.random.below(POLL_NANOS_MAX)));
         let finished = {
             let mut state = inner.lock();
-            state.running = ROOT;
+            state.current_group = ROOT;
             if done {
                 state.tasks.remove(&task);
                 Some(future)
@@ -327,17 +329,17 @@ impl SimRuntime {
     }
 }
 
-/// Nothing could run any more, or not within the polls allowed.
+/// The simulation ran out of runnable tasks or exceeded its poll limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Stuck;
+pub struct Stalled;
 
-impl std::fmt::Display for Stuck {
+impl std::fmt::Display for Stalled {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str("the simulation cannot go on: no task is ready and no timer is set")
+        formatter.write_str("simulation stalled: no task is ready and no timer is set")
     }
 }
 
-impl std::error::Error for Stuck {}
+impl std::error::Error for Stalled {}
 
 /// One round of a multiply-and-rotate hash.
 fn mix(hash: u64, value: u64) -> u64 {
@@ -345,12 +347,12 @@ fn mix(hash: u64, value: u64) -> u64 {
 }
 
 impl ForkJoin for SimRuntime {
-    fn width(&self) -> usize {
-        FORK_WIDTH
+    fn parallelism(&self) -> usize {
+        FORK_PARALLELISM
     }
 
-    fn fork_join(&self, _name: &'static str, pieces: Vec<Piece<'_>>) {
-        self.inner.fork_join(pieces);
+    fn fork_join(&self, _name: &'static str, jobs: Vec<ForkJob<'_>>) {
+        self.inner.fork_join(jobs);
     }
 }
 
@@ -383,8 +385,8 @@ impl Future for Sleep {
         }
         let mut state = self.inner.lock();
         let timer = self.timer.unwrap_or_else(|| {
-            state.next += 1;
-            state.next
+            state.last_id += 1;
+            state.last_id
         });
         state.timers.insert((self.until, timer), context.waker().clone());
         drop(state);

@@ -1,5 +1,5 @@
-//! What every disk promises, run over each of them.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! The [`Disk`] contract, run against every implementation.
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -40,15 +40,15 @@ macro_rules! disk_contract {
 
 disk_contract! {
     written_bytes_are_read,
-    a_gap_and_room_reserved_read_as_zeros,
-    names_exist_once,
-    open_modes_are_kept,
+    gaps_and_preallocated_space_read_as_zeros,
+    create_is_exclusive,
+    read_only_handle_rejects_writes,
     rename_replaces_and_keeps_handles,
-    a_link_is_the_same_file,
+    hard_link_shares_contents,
     lists_are_sorted,
-    trees_go_whole,
-    errors_are_named,
-    a_lock_is_exclusive_and_names_its_holder,
+    remove_dir_all_is_recursive,
+    invalid_paths_fail,
+    lock_is_exclusive_and_names_holder,
 }
 
 fn kind<T>(result: std::io::Result<T>) -> ErrorKind {
@@ -80,7 +80,7 @@ fn written_bytes_are_read(disk: &dyn Disk, root: &Path) {
     assert!(disk.free_bytes(root).unwrap() > 0);
 }
 
-fn a_gap_and_room_reserved_read_as_zeros(disk: &dyn Disk, root: &Path) {
+fn gaps_and_preallocated_space_read_as_zeros(disk: &dyn Disk, root: &Path) {
     let file = disk.create(&root.join("a")).unwrap();
     assert!(file.is_empty().unwrap());
     file.write_all_at(3, b"x").unwrap();
@@ -97,7 +97,7 @@ fn a_gap_and_room_reserved_read_as_zeros(disk: &dyn Disk, root: &Path) {
     assert_eq!(&out[..4], b"\0\0\0\0");
 }
 
-fn names_exist_once(disk: &dyn Disk, root: &Path) {
+fn create_is_exclusive(disk: &dyn Disk, root: &Path) {
     let path = root.join("a");
     assert!(!disk.exists(&path).unwrap());
     assert_eq!(kind(disk.open(&path)), ErrorKind::NotFound);
@@ -110,14 +110,14 @@ fn names_exist_once(disk: &dyn Disk, root: &Path) {
     assert_eq!(kind(disk.remove(&path)), ErrorKind::NotFound);
 }
 
-fn open_modes_are_kept(disk: &dyn Disk, root: &Path) {
+fn read_only_handle_rejects_writes(disk: &dyn Disk, root: &Path) {
     let path = root.join("a");
     disk.create(&path).unwrap().write_all_at(0, b"abc").unwrap();
-    let reading = disk.open(&path).unwrap();
-    assert!(reading.write_all_at(0, b"x").is_err());
+    let reader = disk.open(&path).unwrap();
+    assert!(reader.write_all_at(0, b"x").is_err());
     disk.open_write(&path).unwrap().write_all_at(1, b"x").unwrap();
     let mut out = [0; 3];
-    reading.read_exact_at(0, &mut out).unwrap();
+    reader.read_exact_at(0, &mut out).unwrap();
     assert_eq!(&out, b"axc");
 }
 
@@ -135,7 +135,7 @@ fn rename_replaces_and_keeps_handles(disk: &dyn Disk, root: &Path) {
     assert_eq!(file.len().unwrap(), 1);
 }
 
-fn a_link_is_the_same_file(disk: &dyn Disk, root: &Path) {
+fn hard_link_shares_contents(disk: &dyn Disk, root: &Path) {
     let (a, b) = (root.join("a"), root.join("b"));
     let file = disk.create(&a).unwrap();
     disk.hard_link(&a, &b).unwrap();
@@ -159,7 +159,7 @@ fn lists_are_sorted(disk: &dyn Disk, root: &Path) {
     assert_eq!(listed.len(), 4);
 }
 
-fn trees_go_whole(disk: &dyn Disk, root: &Path) {
+fn remove_dir_all_is_recursive(disk: &dyn Disk, root: &Path) {
     let tree = root.join("t");
     disk.create_dir_all(&tree.join("x/y")).unwrap();
     disk.create_dir_all(&tree.join("x/y")).unwrap();
@@ -171,7 +171,7 @@ fn trees_go_whole(disk: &dyn Disk, root: &Path) {
     assert!(disk.exists(&root.join("t2")).unwrap());
 }
 
-fn errors_are_named(disk: &dyn Disk, root: &Path) {
+fn invalid_paths_fail(disk: &dyn Disk, root: &Path) {
     assert_eq!(kind(disk.create(&root.join("no/file"))), ErrorKind::NotFound);
     assert_eq!(kind(disk.list(&root.join("no"))), ErrorKind::NotFound);
     assert_eq!(kind(disk.sync_dir(&root.join("no"))), ErrorKind::NotFound);
@@ -181,15 +181,15 @@ fn errors_are_named(disk: &dyn Disk, root: &Path) {
     assert!(disk.create_dir_all(&file.join("below")).is_err());
 }
 
-fn a_lock_is_exclusive_and_names_its_holder(disk: &dyn Disk, root: &Path) {
+fn lock_is_exclusive_and_names_holder(disk: &dyn Disk, root: &Path) {
     let path = root.join("LOCK");
-    let held = disk.lock(&path, "helenus test").unwrap();
-    assert_eq!(held.path(), path);
-    let refused = disk.lock(&path, "somebody else").err().unwrap();
-    assert!(refused.source.is_none());
-    let text = refused.to_string();
+    let guard = disk.lock(&path, "helenus test").unwrap();
+    assert_eq!(guard.path(), path);
+    let error = disk.lock(&path, "another process").err().unwrap();
+    assert!(error.source.is_none());
+    let text = error.to_string();
     assert!(text.contains("in use by helenus test"), "{text}");
-    drop(held);
-    disk.lock(&path, "somebody else").unwrap();
+    drop(guard);
+    disk.lock(&path, "another process").unwrap();
     assert!(disk.lock(&root.join("no/LOCK"), "x").err().unwrap().source.is_some());
 }

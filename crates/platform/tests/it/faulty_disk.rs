@@ -1,5 +1,5 @@
-//! What the faulty disk forgets, keeps and refuses: the harness that other proofs stand on.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! Tests of the faulty disk's crash and fault model, on which the durability tests rely.
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -7,20 +7,20 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use helenus_platform::disk::faulty::Call;
-use helenus_platform::disk::{CutOptions, Disk, FaultyDisk, File};
+use helenus_platform::disk::faulty::CallKind;
+use helenus_platform::disk::{Disk, FaultyDisk, File, PowerCutOptions};
 
-const CLEAN: CutOptions = CutOptions { torn: false, reorder: false };
-const TORN: CutOptions = CutOptions { torn: true, reorder: false };
-const REORDER: CutOptions = CutOptions { torn: false, reorder: true };
-const WORST: CutOptions = CutOptions { torn: true, reorder: true };
+const CLEAN: PowerCutOptions = PowerCutOptions { torn: false, reorder: false };
+const TORN: PowerCutOptions = PowerCutOptions { torn: true, reorder: false };
+const REORDER: PowerCutOptions = PowerCutOptions { torn: false, reorder: true };
+const WORST: PowerCutOptions = PowerCutOptions { torn: true, reorder: true };
 
 fn path(name: &str) -> &Path {
     Path::new(name)
 }
 
-/// A disk with a synced directory `/d` and in it a synced, empty file `/d/f`.
-fn prepared(seed: u64) -> (FaultyDisk, Arc<dyn File>) {
+/// Returns a disk with a synced directory `/d` containing a synced, empty file `/d/f`.
+fn setup(seed: u64) -> (FaultyDisk, Arc<dyn File>) {
     let disk = FaultyDisk::new(seed);
     disk.create_dir_all(path("/d")).unwrap();
     disk.sync_dir(path("/")).unwrap();
@@ -42,19 +42,19 @@ fn names(disk: &FaultyDisk) -> Vec<String> {
 }
 
 #[test]
-fn a_clean_cut_keeps_what_was_synced_and_nothing_else() {
-    let (disk, file) = prepared(1);
+fn clean_cut_keeps_only_synced_data() {
+    let (disk, file) = setup(1);
     file.write_all_at(0, b"synced").unwrap();
     file.sync_data().unwrap();
     file.write_all_at(3, b"lost and longer").unwrap();
     disk.power_cut(CLEAN);
     assert_eq!(contents(&disk, "/d/f"), b"synced");
-    assert!(file.read_at(0, &mut [0]).is_err(), "an old handle is dead");
+    assert!(file.read_at(0, &mut [0]).is_err(), "handles must be invalid after a power cut");
 }
 
 #[test]
-fn a_killed_process_loses_nothing_written() {
-    let (disk, file) = prepared(1);
+fn process_crash_keeps_written_data() {
+    let (disk, file) = setup(1);
     let process = disk.for_process();
     file.write_all_at(0, b"written").unwrap();
     disk.create(path("/d/new")).unwrap();
@@ -63,14 +63,14 @@ fn a_killed_process_loses_nothing_written() {
     assert_eq!(names(&disk), ["f", "new"]);
     assert!(process.exists(path("/d/f")).is_err());
     assert!(file.write_all_at(0, b"x").is_err());
-    // It was written, not synced: power takes it.
+    // The data was never synced, so a power cut loses it.
     disk.power_cut(CLEAN);
     assert_eq!(contents(&disk, "/d/f"), b"");
 }
 
 #[test]
-fn a_name_needs_its_directory_synced() {
-    let (disk, _) = prepared(1);
+fn create_requires_directory_sync() {
+    let (disk, _) = setup(1);
     let new = disk.create(path("/d/new")).unwrap();
     new.write_all_at(0, b"bytes").unwrap();
     new.sync_data().unwrap();
@@ -84,8 +84,8 @@ fn a_name_needs_its_directory_synced() {
 }
 
 #[test]
-fn removing_and_renaming_need_it_too() {
-    let (disk, file) = prepared(1);
+fn remove_and_rename_require_directory_sync() {
+    let (disk, file) = setup(1);
     file.write_all_at(0, b"x").unwrap();
     file.sync_data().unwrap();
     disk.rename(path("/d/f"), path("/d/g")).unwrap();
@@ -100,8 +100,8 @@ fn removing_and_renaming_need_it_too() {
 }
 
 #[test]
-fn a_directory_needs_its_parent_synced() {
-    let (disk, _) = prepared(1);
+fn new_directory_requires_parent_sync() {
+    let (disk, _) = setup(1);
     disk.create_dir_all(path("/d/sub")).unwrap();
     disk.create(path("/d/sub/x")).unwrap();
     disk.sync_dir(path("/d/sub")).unwrap();
@@ -114,7 +114,7 @@ fn unsynced_names_survive_in_order_or_in_any_combination() {
     let outcomes = |options| {
         let mut seen = BTreeSet::new();
         for seed in 0..200 {
-            let (disk, _) = prepared(seed);
+            let (disk, _) = setup(seed);
             disk.create(path("/d/1")).unwrap();
             disk.remove(path("/d/f")).unwrap();
             disk.create(path("/d/2")).unwrap();
@@ -127,18 +127,19 @@ fn unsynced_names_survive_in_order_or_in_any_combination() {
     assert_eq!(outcomes(REORDER), ["", "1", "1 2", "1 2 f", "1 f", "2", "2 f", "f"]);
 }
 
-/// Cuts in the middle of two unsynced writes of three sectors each, `1`s and then `2`s.
-fn torn_sectors(options: CutOptions) -> BTreeSet<String> {
+/// Returns the outcomes of a power cut after two unsynced three-sector writes, of `1`s and then
+/// `2`s.
+fn torn_sectors(options: PowerCutOptions) -> BTreeSet<String> {
     let mut seen = BTreeSet::new();
     for seed in 0..400 {
-        let (disk, file) = prepared(seed);
+        let (disk, file) = setup(seed);
         file.write_all_at(0, &[b'1'; 1536]).unwrap();
         file.write_all_at(1536, &[b'2'; 1536]).unwrap();
         disk.power_cut(options);
         let bytes = contents(&disk, "/d/f");
         assert_eq!(bytes.len() % 512, 0);
         let sectors = bytes.chunks(512).map(|sector| {
-            assert!(sector.iter().all(|byte| *byte == sector[0]), "a sector is whole");
+            assert!(sector.iter().all(|byte| *byte == sector[0]), "sectors must be atomic");
             if sector[0] == 0 { '.' } else { char::from(sector[0]) }
         });
         seen.insert(sectors.collect());
@@ -147,7 +148,7 @@ fn torn_sectors(options: CutOptions) -> BTreeSet<String> {
 }
 
 #[test]
-fn a_torn_tail_ends_at_a_sector() {
+fn torn_tail_ends_at_sector_boundary() {
     let expected = ["", "1", "11", "111", "1112", "11122", "111222"];
     assert!(torn_sectors(TORN).iter().eq(expected));
 }
@@ -162,10 +163,10 @@ fn reordering_keeps_later_writes_without_earlier_ones() {
 }
 
 #[test]
-fn a_sector_is_never_newer_than_itself() {
+fn writes_to_one_sector_survive_in_order() {
     // The second write of a sector cannot survive without the first.
     for seed in 0..200 {
-        let (disk, file) = prepared(seed);
+        let (disk, file) = setup(seed);
         file.write_all_at(0, b"first").unwrap();
         file.write_all_at(5, b"second").unwrap();
         disk.power_cut(WORST);
@@ -176,17 +177,21 @@ fn a_sector_is_never_newer_than_itself() {
 }
 
 #[test]
-fn a_failed_sync_loses_bytes_that_a_later_sync_does_not_bring_back() {
+fn later_sync_does_not_recover_failed_sync() {
     let mut lost = 0;
     for seed in 0..20 {
-        let (disk, file) = prepared(seed);
+        let (disk, file) = setup(seed);
         file.write_all_at(0, b"bytes").unwrap();
         disk.fail_sync(true);
         assert!(file.sync_data().is_err());
         assert!(disk.sync_dir(path("/d")).is_err());
         disk.fail_sync(false);
         file.sync_data().unwrap();
-        assert_eq!(contents(&disk, "/d/f"), b"bytes", "the cache still shows them");
+        assert_eq!(
+            contents(&disk, "the data must remain in the cache"),
+            b"bytes",
+            "the cache still shows them"
+        );
         disk.power_cut(CLEAN);
         lost += usize::from(contents(&disk, "/d/f").is_empty());
     }
@@ -194,16 +199,16 @@ fn a_failed_sync_loses_bytes_that_a_later_sync_does_not_bring_back() {
 }
 
 #[test]
-fn power_goes_at_the_nth_sync_and_stays_off() {
-    let (disk, file) = prepared(1);
+fn power_fails_at_nth_sync_and_stays_off() {
+    let (disk, file) = setup(1);
     assert_eq!(disk.syncs(), 3);
     disk.cut_at_sync(5);
     file.write_all_at(0, b"a").unwrap();
     file.sync_data().unwrap();
     file.write_all_at(1, b"b").unwrap();
-    assert!(!disk.is_off());
+    assert!(!disk.is_powered_off());
     assert!(file.sync_data().is_err());
-    assert!(disk.is_off());
+    assert!(disk.is_powered_off());
     assert!(disk.exists(path("/d/f")).is_err());
     disk.power_cut(CLEAN);
     assert_eq!(contents(&disk, "/d/f"), b"a");
@@ -211,11 +216,11 @@ fn power_goes_at_the_nth_sync_and_stays_off() {
 }
 
 #[test]
-fn a_full_disk_takes_only_what_it_has_room_for() {
-    let (disk, file) = prepared(1);
+fn full_disk_accepts_writes_only_to_allocated_blocks() {
+    let (disk, file) = setup(1);
     file.allocate(1024).unwrap();
     disk.set_full(true);
-    // Room is given by whole blocks.
+    // Space is allocated in whole blocks.
     file.write_all_at(0, &[1; 4096]).unwrap();
     assert_eq!(file.write_all_at(4000, &[2; 100]).unwrap_err().kind(), ErrorKind::StorageFull);
     assert_eq!(file.len().unwrap(), 4096);
@@ -228,8 +233,8 @@ fn a_full_disk_takes_only_what_it_has_room_for() {
 }
 
 #[test]
-fn calls_fail_when_planned() {
-    let (disk, file) = prepared(1);
+fn scheduled_call_failures_fire() {
+    let (disk, file) = setup(1);
     disk.fail_one_call_after(1, ErrorKind::TimedOut);
     file.write_all_at(0, b"a").unwrap();
     assert_eq!(file.write_all_at(0, b"b").unwrap_err().kind(), ErrorKind::TimedOut);
@@ -245,8 +250,8 @@ fn calls_fail_when_planned() {
 }
 
 #[test]
-fn a_bit_flips_for_good() {
-    let (disk, file) = prepared(1);
+fn bit_flip_survives_power_cut() {
+    let (disk, file) = setup(1);
     file.write_all_at(0, b"ab").unwrap();
     file.sync_data().unwrap();
     disk.flip_bit(path("/d/f"), 9).unwrap();
@@ -257,15 +262,15 @@ fn a_bit_flips_for_good() {
 }
 
 #[test]
-fn cold_reads_would_wait_and_slow_calls_are_told() {
-    let (disk, file) = prepared(1);
-    disk.set_cold(1.0);
+fn cache_misses_and_delay_hook_are_injected() {
+    let (disk, file) = setup(1);
+    disk.set_cache_miss_probability(1.0);
     assert_eq!(file.try_read_at(0, &mut [0]).unwrap(), None);
     let count = Arc::new(AtomicUsize::new(0));
-    let counted = count.clone();
-    disk.slow(Some(Arc::new(move |call| {
-        if call == Call::Sync {
-            counted.fetch_add(1, Ordering::SeqCst);
+    let hook_count = count.clone();
+    disk.set_delay_hook(Some(Arc::new(move |call| {
+        if call == CallKind::Sync {
+            hook_count.fetch_add(1, Ordering::SeqCst);
         }
     })));
     file.sync_data().unwrap();
@@ -274,11 +279,11 @@ fn cold_reads_would_wait_and_slow_calls_are_told() {
 }
 
 #[test]
-fn what_is_read_only_is_read_and_not_changed() {
-    let (disk, file) = prepared(1);
+fn read_only_disk_rejects_modifications() {
+    let (disk, file) = setup(1);
     file.write_all_at(0, b"kept").unwrap();
     disk.set_read_only(true);
-    let refused = [
+    let results = [
         file.write_all_at(0, b"lost"),
         file.set_len(0),
         file.allocate(9),
@@ -291,8 +296,8 @@ fn what_is_read_only_is_read_and_not_changed() {
         disk.create_dir_all(path("/d/e")),
         disk.lock(path("/d/LOCK"), "me").map(drop).map_err(|error| error.source.unwrap()),
     ];
-    for (index, answer) in refused.into_iter().enumerate() {
-        assert_eq!(answer.unwrap_err().kind(), ErrorKind::ReadOnlyFilesystem, "{index}");
+    for (index, result) in results.into_iter().enumerate() {
+        assert_eq!(result.unwrap_err().kind(), ErrorKind::ReadOnlyFilesystem, "{index}");
     }
     disk.create_dir_all(path("/d")).unwrap();
     assert_eq!(contents(&disk, "/d/f"), b"kept");
@@ -302,21 +307,21 @@ fn what_is_read_only_is_read_and_not_changed() {
 }
 
 #[test]
-fn a_lock_ends_with_its_process() {
-    let (disk, _) = prepared(1);
-    let held = disk.lock(path("/d/LOCK"), "first").unwrap();
+fn crash_releases_lock() {
+    let (disk, _) = setup(1);
+    let first = disk.lock(path("/d/LOCK"), "first").unwrap();
     assert!(disk.lock(path("/d/LOCK"), "second").is_err());
     disk.crash_process();
     let second = disk.lock(path("/d/LOCK"), "second").unwrap();
-    drop(held);
+    drop(first);
     assert!(disk.lock(path("/d/LOCK"), "third").is_err());
     drop(second);
 }
 
 #[test]
-fn the_same_seed_loses_the_same() {
+fn data_loss_is_deterministic() {
     let run = |seed| {
-        let (disk, file) = prepared(seed);
+        let (disk, file) = setup(seed);
         for i in 0..50u64 {
             file.write_all_at(i * 700, &[i as u8; 700]).unwrap();
         }

@@ -1,4 +1,4 @@
-//! Integration tests of the platform: contracts that every implementation of a seam keeps.
+//! Integration tests of the platform crate: contracts that every implementation must satisfy.
 
 mod disk_contract;
 mod faulty_disk;

@@ -22,7 +22,7 @@ pub(super) fn without_user_types(ty: &CqlType) -> CqlType {
     expanded.canonical()
 }
 
-/// Whether a column that was dropped with type `old` can be added again with type `new`.
+/// Returns whether a column dropped with type `old` can be added again with type `new`.
 pub(super) fn can_readd(new: &CqlType, old: &CqlType) -> bool {
     new.is_multi_cell() == old.is_multi_cell()
         && preserves(&without_user_types(new), &without_user_types(old), Guarantee::Layout)

@@ -13,7 +13,7 @@ use helenus_schema::{
 
 use super::{DdlContext, DdlPlan, check_modifiable, properties, replication};
 
-const NAMES: [&str; 2] = ["durable_writes", "replication"];
+const PROPERTY_NAMES: [&str; 2] = ["durable_writes", "replication"];
 
 pub(super) fn create(
     schema: &Schema,
@@ -25,21 +25,22 @@ pub(super) fn create(
         // Unlike other statements, this one needs no permission on the keyspace itself.
         check_modifiable(schema, name).map_err(|error| Error::invalid(error.message))?;
     }
-    let given = checked_properties(&statement.properties)?;
-    let Some(map) = given.map("replication")? else {
+    let specified = checked_properties(&statement.properties)?;
+    let Some(map) = specified.map("replication")? else {
         return Err(Error::invalid("Missing mandatory option 'replication'"));
     };
     if schema.keyspace(name).is_some() {
         if statement.if_not_exists {
-            return Ok(DdlPlan::nothing());
+            return Ok(DdlPlan::no_op());
         }
         let kind = ErrorKind::AlreadyExists { keyspace: name.to_owned(), table: String::new() };
         return Err(Error::new(kind, format!("Cannot add existing keyspace \"{name}\"")));
     }
     let mut guard = DefinitionGuard::new(context.limits);
-    guard.one_keyspace_more(schema, name)?;
+    guard.check_new_keyspace(schema, name)?;
     let replication = replication::normalize(context, name, map, None, &mut guard)?;
-    let options = KeyspaceOptions { replication, durable_writes: durable_writes(&given, true)? };
+    let options =
+        KeyspaceOptions { replication, durable_writes: durable_writes(&specified, true)? };
     let change = Change::PutKeyspace(KeyspaceDefinition {
         id: schema.next_keyspace_id(),
         name: name.to_owned(),
@@ -59,17 +60,17 @@ pub(super) fn alter(
     if !system::is_replicated(name) {
         check_modifiable(schema, name)?;
     }
-    let given = checked_properties(&statement.properties)?;
+    let specified = checked_properties(&statement.properties)?;
     let Some(keyspace) = schema.keyspace(name) else {
         return missing(name, statement.if_exists);
     };
     let mut options = keyspace.options.clone();
     let mut guard = DefinitionGuard::new(context.limits);
-    if let Some(map) = given.map("replication")?.filter(|map| !map.is_empty()) {
+    if let Some(map) = specified.map("replication")?.filter(|map| !map.is_empty()) {
         let previous = Some(&keyspace.options.replication);
         options.replication = replication::normalize(context, name, map, previous, &mut guard)?;
     }
-    options.durable_writes = durable_writes(&given, options.durable_writes)?;
+    options.durable_writes = durable_writes(&specified, options.durable_writes)?;
     let change = Change::PutKeyspace(KeyspaceDefinition {
         id: keyspace.id,
         name: name.to_owned(),
@@ -97,21 +98,24 @@ pub(super) fn drop(
 
 /// Applies the checks that do not depend on whether the keyspace exists.
 fn checked_properties(list: &[Property]) -> Result<Properties> {
-    let given = properties(list)?;
-    given.check_names(&NAMES)?;
-    if given.map("replication")?.is_some_and(|map| !map.is_empty() && !map.contains_key("class")) {
-        return Err(StrategyError::NoClass.into());
+    let specified = properties(list)?;
+    specified.check_names(&PROPERTY_NAMES)?;
+    if specified
+        .map("replication")?
+        .is_some_and(|map| !map.is_empty() && !map.contains_key("class"))
+    {
+        return Err(StrategyError::MissingClass.into());
     }
-    Ok(given)
+    Ok(specified)
 }
 
 fn missing(name: &str, if_exists: bool) -> Result<DdlPlan> {
     if if_exists {
-        return Ok(DdlPlan::nothing());
+        return Ok(DdlPlan::no_op());
     }
     Err(Error::invalid(format!("Keyspace '{name}' doesn't exist")))
 }
 
-fn durable_writes(given: &Properties, otherwise: bool) -> Result<bool> {
-    Ok(given.boolean("durable_writes")?.unwrap_or(otherwise))
+fn durable_writes(specified: &Properties, default: bool) -> Result<bool> {
+    Ok(specified.boolean("durable_writes")?.unwrap_or(default))
 }

@@ -1,7 +1,7 @@
-//! DDL statements become schema changes: a pure function of the schema, the statement and the
-//! little that comes from outside (time, a fresh uuid, the data centres there are).
+//! DDL planning: a pure function from the schema, a statement and a [`DdlContext`] to schema
+//! changes.
 //!
-//! The caller proposes the changes to the metadata log; if another entry was faster, it plans
+//! The caller proposes the changes to the metadata log. If another entry commits first, it plans
 //! again against the newer schema (decision D6).
 
 mod dropped_type;
@@ -25,30 +25,31 @@ use helenus_schema::{Change, Keyspace, KeyspaceKind, Properties, Property, Schem
 /// Cassandra's limit.
 const KEYSPACE_NAME_CHARS_MAX: usize = 48;
 
-/// What a plan needs besides schema and statement.
+/// The inputs to DDL planning other than the schema and statement.
 #[derive(Debug, Clone)]
 pub struct DdlContext<'a> {
-    /// The keyspace in use, for names without one.
+    /// The session's keyspace, for unqualified names.
     pub keyspace: Option<&'a str>,
-    /// A write timestamp above all that this node has assigned, in microseconds since the epoch.
+    /// A write timestamp greater than any this node has assigned, in microseconds since the Unix
+    /// epoch.
     pub now: i64,
-    /// Becomes the uuid of a table that is created; fresh for every plan.
+    /// The id for a newly created table. Must be fresh for every plan.
     pub uuid: [u8; 16],
-    /// Nodes of every data centre.
+    /// The node count of each data center.
     pub datacenters: &'a BTreeMap<String, usize>,
-    /// How much the schema may hold, and what may be changed.
+    /// Guardrails on schema size and permitted changes.
     pub limits: &'a Limits,
 }
 
-/// What a DDL statement comes to.
+/// The result of planning a DDL statement.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct DdlPlan {
-    /// In an order that applies; empty if there is nothing to do (`IF NOT EXISTS`).
+    /// The changes in application order; empty for a no-op (`IF NOT EXISTS`).
     pub changes: Vec<Change>,
-    /// What clients are told when the changes are applied: the RESULT of kind 5 and the event.
-    /// None if there is nothing to do: the answer is then VOID.
+    /// The SCHEMA_CHANGE result and event to send once the changes are applied. `None` for a no-op,
+    /// which returns VOID.
     pub event: Option<SchemaChange>,
-    /// Sentences for the client.
+    /// Warnings for the client.
     pub warnings: Vec<String>,
 }
 
@@ -68,12 +69,12 @@ impl DdlPlan {
         DdlPlan { changes: vec![change], event: Some(event), warnings: Vec::new() }
     }
 
-    fn nothing() -> DdlPlan {
+    fn no_op() -> DdlPlan {
         DdlPlan::default()
     }
 }
 
-/// Whether a statement changes the schema (or would, if its feature were supported).
+/// Returns whether a statement is DDL, including unsupported DDL.
 pub fn is_ddl(statement: &Statement) -> bool {
     use Statement as S;
     !matches!(
@@ -105,9 +106,12 @@ pub fn plan(schema: &Schema, context: &DdlContext<'_>, statement: &Statement) ->
     }
 }
 
-/// The keyspace that a name is in.
-pub(crate) fn keyspace_of<'a>(name: &'a QualifiedName, in_use: Option<&'a str>) -> Result<&'a str> {
-    match (&name.keyspace, in_use) {
+/// Returns the keyspace of `name`, defaulting to the session's.
+pub(crate) fn resolve_keyspace<'a>(
+    name: &'a QualifiedName,
+    current_keyspace: Option<&'a str>,
+) -> Result<&'a str> {
+    match (&name.keyspace, current_keyspace) {
         (Some(keyspace), _) => Ok(keyspace.as_str()),
         (None, Some(keyspace)) => Ok(keyspace),
         (None, None) => Err(Error::invalid(
@@ -117,7 +121,7 @@ pub(crate) fn keyspace_of<'a>(name: &'a QualifiedName, in_use: Option<&'a str>) 
     }
 }
 
-/// Refuses changes to the node's own keyspaces.
+/// Rejects changes to system and virtual keyspaces, and invalid keyspace names.
 fn check_modifiable(schema: &Schema, name: &str) -> Result<()> {
     match schema.keyspace(name).map(|keyspace| keyspace.kind) {
         Some(KeyspaceKind::System | KeyspaceKind::Virtual) => {
@@ -143,7 +147,7 @@ fn existing_keyspace<'a>(schema: &'a Schema, name: &str) -> Result<&'a Keyspace>
         .ok_or_else(|| Error::invalid(format!("Keyspace '{name}' doesn't exist")))
 }
 
-/// The properties of a statement by name.
+/// Collects a statement's properties by name.
 fn properties<'a>(list: impl IntoIterator<Item = &'a ast::Property>) -> Result<Properties> {
     let mut properties = Properties::default();
     for property in list {

@@ -3,41 +3,41 @@
 use std::collections::BTreeMap;
 
 use crate::guardrails::definition::DefinitionGuard;
-use helenus_cluster::ring::{PACKAGE, StrategyError, replication_factor};
+use helenus_cluster::ring::{PACKAGE, StrategyError, parse_replication_factor};
 use helenus_common::error::{Error, Result};
 
 use super::DdlContext;
 
 const SIMPLE: &str = "SimpleStrategy";
-const TOPOLOGY: &str = "NetworkTopologyStrategy";
+const NETWORK_TOPOLOGY: &str = "NetworkTopologyStrategy";
 const EVERYWHERE: &str = "EverywhereStrategy";
 const LOCAL: &str = "LocalStrategy";
-const FACTOR: &str = "replication_factor";
-const DEFAULT_FACTOR: &str = "1";
+const REPLICATION_FACTOR: &str = "replication_factor";
+const DEFAULT_REPLICATION_FACTOR: &str = "1";
 
-/// The option as it is kept: full class name, data centres written out.
-/// `previous`: what the keyspace had before, for an ALTER.
+/// Returns the stored form of the option: a fully qualified class and explicit data centers. For an
+/// ALTER, `previous` is the keyspace's current option.
 pub(super) fn normalize(
     context: &DdlContext<'_>,
     keyspace: &str,
-    given: &BTreeMap<String, String>,
+    specified: &BTreeMap<String, String>,
     previous: Option<&BTreeMap<String, String>>,
     guard: &mut DefinitionGuard<'_>,
 ) -> Result<BTreeMap<String, String>> {
-    let mut options = given.clone();
-    let class = options.remove("class").ok_or(StrategyError::NoClass)?;
-    let short = class.strip_prefix(PACKAGE).unwrap_or(&class).to_owned();
-    if options.is_empty() && [SIMPLE, TOPOLOGY].contains(&short.as_str()) {
-        let inherited = previous.and_then(|previous| previous.get(FACTOR));
-        let factor = inherited.map_or(DEFAULT_FACTOR, String::as_str);
-        options.insert(FACTOR.to_owned(), factor.to_owned());
+    let mut options = specified.clone();
+    let class = options.remove("class").ok_or(StrategyError::MissingClass)?;
+    let short_name = class.strip_prefix(PACKAGE).unwrap_or(&class).to_owned();
+    if options.is_empty() && [SIMPLE, NETWORK_TOPOLOGY].contains(&short_name.as_str()) {
+        let inherited = previous.and_then(|previous| previous.get(REPLICATION_FACTOR));
+        let factor = inherited.map_or(DEFAULT_REPLICATION_FACTOR, String::as_str);
+        options.insert(REPLICATION_FACTOR.to_owned(), factor.to_owned());
     }
-    match short.as_str() {
+    match short_name.as_str() {
         SIMPLE => {
-            guard.simple_strategy()?;
-            simple(context, keyspace, &options, guard)?;
+            guard.check_simple_strategy()?;
+            validate_simple(context, keyspace, &options, guard)?;
         }
-        TOPOLOGY => options = topology(context, keyspace, options, previous, guard)?,
+        NETWORK_TOPOLOGY => options = expand_topology(context, keyspace, options, previous, guard)?,
         EVERYWHERE => check_known(&options, &[], EVERYWHERE, keyspace)?,
         LOCAL => {
             return Err(Error::invalid(
@@ -46,22 +46,24 @@ pub(super) fn normalize(
         }
         _ => {
             let name = if class.contains('.') { class } else { format!("{PACKAGE}{class}") };
-            return Err(StrategyError::Unknown(name).into());
+            return Err(StrategyError::UnknownClass(name).into());
         }
     }
-    options.insert("class".to_owned(), format!("{PACKAGE}{short}"));
+    options.insert("class".to_owned(), format!("{PACKAGE}{short_name}"));
     Ok(options)
 }
 
-fn simple(
+fn validate_simple(
     context: &DdlContext<'_>,
     keyspace: &str,
     options: &BTreeMap<String, String>,
     guard: &mut DefinitionGuard<'_>,
 ) -> Result<()> {
-    check_known(options, &[FACTOR], SIMPLE, keyspace)?;
-    let factor = replication_factor(options.get(FACTOR).ok_or(StrategyError::NoFactor)?)?;
-    guard.replicas(keyspace, factor)?;
+    check_known(options, &[REPLICATION_FACTOR], SIMPLE, keyspace)?;
+    let factor = parse_replication_factor(
+        options.get(REPLICATION_FACTOR).ok_or(StrategyError::MissingReplicationFactor)?,
+    )?;
+    guard.check_replication_factor(keyspace, factor)?;
     let nodes: usize = context.datacenters.values().sum();
     if factor > nodes {
         guard.warn(format!(
@@ -72,20 +74,20 @@ fn simple(
     Ok(())
 }
 
-fn topology(
+fn expand_topology(
     context: &DdlContext<'_>,
     keyspace: &str,
     mut options: BTreeMap<String, String>,
     previous: Option<&BTreeMap<String, String>>,
     guard: &mut DefinitionGuard<'_>,
 ) -> Result<BTreeMap<String, String>> {
-    // `replication_factor` stands for every data centre that is not named itself. On ALTER it
-    // keeps what a data centre had, so that a changed default never removes replicas unasked.
-    if let Some(text) = options.remove(FACTOR) {
-        replication_factor(&text)?;
+    // `replication_factor` is the default for data centers that are not listed. On ALTER, existing
+    // factors are kept, so that changing the default never removes replicas implicitly.
+    if let Some(text) = options.remove(REPLICATION_FACTOR) {
+        parse_replication_factor(&text)?;
         for name in context.datacenters.keys() {
-            let before = previous.and_then(|previous| previous.get(name));
-            options.entry(name.clone()).or_insert_with(|| before.unwrap_or(&text).clone());
+            let previous_factor = previous.and_then(|previous| previous.get(name));
+            options.entry(name.clone()).or_insert_with(|| previous_factor.unwrap_or(&text).clone());
         }
     }
     options.retain(|_, factor| factor != "0");
@@ -93,13 +95,16 @@ fn topology(
         return Err(Error::config("Configuration for at least one datacenter must be present"));
     }
     let known: Vec<&str> = context.datacenters.keys().map(String::as_str).collect();
-    check_known(&options, &known, TOPOLOGY, keyspace).map_err(|error| {
-        let there = known.join(", ");
-        Error::config(format!("{}: the data centers of this cluster are {there}", error.message))
+    check_known(&options, &known, NETWORK_TOPOLOGY, keyspace).map_err(|error| {
+        let available = known.join(", ");
+        Error::config(format!(
+            "{}: the data centers of this cluster are {available}",
+            error.message
+        ))
     })?;
     for (datacenter, text) in &options {
-        let factor = replication_factor(text)?;
-        guard.replicas(keyspace, factor)?;
+        let factor = parse_replication_factor(text)?;
+        guard.check_replication_factor(keyspace, factor)?;
         let nodes = context.datacenters.get(datacenter).copied().unwrap_or_default();
         if factor > nodes {
             guard.warn(format!(

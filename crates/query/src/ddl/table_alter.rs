@@ -15,19 +15,19 @@ use helenus_schema::{Change, Column, ColumnKind, DroppedColumn, Properties, Sche
 
 use super::dropped_type::{can_readd, without_user_types};
 use super::table_create::{check_bare_udt, check_mask};
-use super::{DdlContext, DdlPlan, check_modifiable, keyspace_of, properties, unsupported};
+use super::{DdlContext, DdlPlan, check_modifiable, properties, resolve_keyspace, unsupported};
 
 pub(super) fn alter(
     schema: &Schema,
     context: &DdlContext<'_>,
     statement: &AlterTable,
 ) -> Result<DdlPlan> {
-    let keyspace = keyspace_of(&statement.table, context.keyspace)?;
+    let keyspace = resolve_keyspace(&statement.table, context.keyspace)?;
     let name = statement.table.name.as_str();
     check_modifiable(schema, keyspace)?;
     let Some(old) = schema.table(keyspace, name) else {
         if statement.if_exists {
-            return Ok(DdlPlan::nothing());
+            return Ok(DdlPlan::no_op());
         }
         return Err(Error::invalid(format!("Table '{keyspace}.{name}' doesn't exist")));
     };
@@ -35,7 +35,7 @@ pub(super) fn alter(
     let mut guard = DefinitionGuard::new(context.limits);
     let mut warnings = Vec::new();
     if changes_columns(&statement.alteration) {
-        guard.alter_columns()?;
+        guard.check_alter_columns()?;
     }
     match &statement.alteration {
         TableAlteration::ColumnType { .. } => {
@@ -48,7 +48,7 @@ pub(super) fn alter(
             for column in columns {
                 add_column(schema, &mut table, column, *if_not_exists, &mut guard)?;
             }
-            guard.columns(name, table.columns().count())?;
+            guard.check_columns(name, table.columns().count())?;
         }
         TableAlteration::Drop { if_exists, columns, timestamp } => {
             let dropped_at = timestamp.unwrap_or(context.now);
@@ -66,18 +66,21 @@ pub(super) fn alter(
             return Err(Error::unsupported("COMPACT STORAGE"));
         }
         TableAlteration::Properties(list) => {
-            let mut given = properties(list)?;
-            guard.properties(&mut given)?;
-            set_options(&mut table, &given)?;
-            if ["compaction", "compression", "default_time_to_live"].iter().any(|p| given.has(p)) {
-                guard.options(&table.options)?;
+            let mut specified = properties(list)?;
+            guard.check_properties(&mut specified)?;
+            set_options(&mut table, &specified)?;
+            if ["compaction", "compression", "default_time_to_live"]
+                .iter()
+                .any(|p| specified.has(p))
+            {
+                guard.check_options(&table.options)?;
             }
-            warnings = table.options.warnings(&given);
+            warnings = table.options.warnings(&specified);
         }
     }
     warnings.splice(0..0, guard.into_warnings());
     if table == **old {
-        return Ok(DdlPlan { warnings, ..DdlPlan::nothing() });
+        return Ok(DdlPlan { warnings, ..DdlPlan::no_op() });
     }
     let change = Change::PutTable(Arc::new(table));
     let plan = DdlPlan::table(change, SchemaChangeKind::Updated, keyspace, name);
@@ -91,7 +94,7 @@ fn changes_columns(alteration: &TableAlteration) -> bool {
     )
 }
 
-/// `keyspace.table` as Cassandra shows it in messages.
+/// Formats `keyspace.table` as in Cassandra's messages.
 fn full_name(table: &Table) -> String {
     format!("{}.{}", maybe_quote(&table.keyspace), maybe_quote(&table.name))
 }
@@ -125,7 +128,7 @@ fn add_column(
     check_mask(definition)?;
     let name = definition.name.as_str();
     let ty = type_name::resolve(schema, &table.keyspace, &definition.type_name)?;
-    guard.vectors(&format!("Column {name}"), &ty)?;
+    guard.check_vectors(&format!("Column {name}"), &ty)?;
     if table.column(name).is_some() {
         if if_not_exists {
             return Ok(());
@@ -154,7 +157,7 @@ fn add_column(
         )));
     }
     let former_id = table.dropped.get(name).map(|dropped| dropped.column.id);
-    let id = former_id.unwrap_or_else(|| table.take_column_id());
+    let id = former_id.unwrap_or_else(|| table.allocate_column_id());
     let name = name.to_owned();
     table.insert_column(Column { id, name, ty, kind, position: 0, descending: false });
     Ok(())
@@ -264,11 +267,11 @@ fn rename_column(
     Ok(())
 }
 
-fn set_options(table: &mut Table, given: &Properties) -> Result<()> {
-    if given.has("id") {
+fn set_options(table: &mut Table, specified: &Properties) -> Result<()> {
+    if specified.has("id") {
         return Err(Error::config("Cannot alter table id."));
     }
-    table.options = table.options.clone().with(given)?;
+    table.options = table.options.clone().with(specified)?;
     if table.counter && table.options.default_time_to_live > 0 {
         return Err(Error::invalid("Cannot set default_time_to_live on a table with counters"));
     }

@@ -16,14 +16,14 @@ use helenus_schema::{
 };
 
 use super::{
-    DdlContext, DdlPlan, check_modifiable, existing_keyspace, is_valid_name, keyspace_of,
-    properties,
+    DdlContext, DdlPlan, check_modifiable, existing_keyspace, is_valid_name, properties,
+    resolve_keyspace,
 };
 
 /// Cassandra's limit: `<name>-<uuid>`, the table's directory in a snapshot, fits 255 bytes.
 const NAME_CHARS_MAX: usize = 222;
 
-/// The id of a table's first column; 0 stays free.
+/// The id of a table's first column; 0 is reserved.
 const FIRST_COLUMN_ID: u32 = 1;
 
 pub(super) fn create(
@@ -31,14 +31,14 @@ pub(super) fn create(
     context: &DdlContext<'_>,
     statement: &CreateTable,
 ) -> Result<DdlPlan> {
-    let keyspace = keyspace_of(&statement.table, context.keyspace)?;
+    let keyspace = resolve_keyspace(&statement.table, context.keyspace)?;
     let name = statement.table.name.as_str();
-    let key = PrimaryKeyNames::of(statement, name)?;
+    let key = PrimaryKeyNames::from_statement(statement, name)?;
     check_modifiable(schema, keyspace)?;
     let tables = &existing_keyspace(schema, keyspace)?.tables;
     if tables.contains_key(name) {
         if statement.if_not_exists {
-            return Ok(DdlPlan::nothing());
+            return Ok(DdlPlan::no_op());
         }
         let kind =
             ErrorKind::AlreadyExists { keyspace: keyspace.to_owned(), table: name.to_owned() };
@@ -48,23 +48,25 @@ pub(super) fn create(
         ));
     }
     let mut guard = DefinitionGuard::new(context.limits);
-    let mut given = given_properties(statement)?;
-    guard.properties(&mut given)?;
-    guard.columns(name, statement.columns.len())?;
-    guard.one_table_more(schema, name)?;
-    let options = TableOptions::new(&given)?;
-    guard.options(&options)?;
+    let mut specified = specified_properties(statement)?;
+    guard.check_properties(&mut specified)?;
+    guard.check_columns(name, statement.columns.len())?;
+    guard.check_new_table(schema, name)?;
+    let options = TableOptions::new(&specified)?;
+    guard.check_options(&options)?;
     let types = column_types(schema, keyspace, statement, name)?;
     for column in &statement.columns {
         let column = column.name.as_str();
-        types.get(column).map_or(Ok(()), |ty| guard.vectors(&format!("Column {column}"), ty))?;
+        types
+            .get(column)
+            .map_or(Ok(()), |ty| guard.check_vectors(&format!("Column {column}"), ty))?;
     }
     check_key(&key, &types, statement, name)?;
     let descending = clustering_order(statement, &key.clustering, name)?;
     let counter = check_kinds(statement, &key, &types, &options)?;
     let mut table = Table {
         id: schema.next_table_id(),
-        uuid: table_uuid(&given, context)?,
+        uuid: table_uuid(&specified, context)?,
         keyspace: keyspace.to_owned(),
         name: name.to_owned(),
         partition_key: Vec::new(),
@@ -78,7 +80,7 @@ pub(super) fn create(
         source: TableSource::Stored,
     };
     let mut warnings = guard.into_warnings();
-    warnings.extend(table.options.warnings(&given));
+    warnings.extend(table.options.warnings(&specified));
     add_columns(&mut table, statement, &key, types, &descending);
     check_name(keyspace, name)?;
     let change = Change::PutTable(Arc::new(table));
@@ -86,14 +88,14 @@ pub(super) fn create(
     Ok(DdlPlan { warnings, ..plan })
 }
 
-/// The names of the primary key, wherever it was written.
+/// The primary key column names, whether declared inline or in a PRIMARY KEY clause.
 struct PrimaryKeyNames<'a> {
     partition: Vec<&'a Identifier>,
     clustering: Vec<&'a Identifier>,
 }
 
 impl<'a> PrimaryKeyNames<'a> {
-    fn of(statement: &'a CreateTable, name: &str) -> Result<PrimaryKeyNames<'a>> {
+    fn from_statement(statement: &'a CreateTable, name: &str) -> Result<PrimaryKeyNames<'a>> {
         let mut keys: Vec<PrimaryKeyNames<'a>> = Vec::new();
         for column in statement.columns.iter().filter(|column| column.primary_key) {
             keys.push(PrimaryKeyNames { partition: vec![&column.name], clustering: Vec::new() });
@@ -107,7 +109,7 @@ impl<'a> PrimaryKeyNames<'a> {
                 "Multiple PRIMARY KEY specified for table '{name}' (exactly one required)"
             )));
         }
-        // The missing letter is Cassandra's.
+        // The typo matches Cassandra's message.
         keys.pop().ok_or_else(|| {
             Error::invalid(format!(
                 "No PRIMARY KEY specifed for table '{name}' (exactly one required)"
@@ -124,7 +126,7 @@ impl<'a> PrimaryKeyNames<'a> {
     }
 }
 
-fn given_properties(statement: &CreateTable) -> Result<Properties> {
+fn specified_properties(statement: &CreateTable) -> Result<Properties> {
     if statement.options.iter().any(|option| matches!(option, TableOption::CompactStorage(_))) {
         return Err(Error::unsupported("COMPACT STORAGE"));
     }
@@ -134,16 +136,16 @@ fn given_properties(statement: &CreateTable) -> Result<Properties> {
     }))
 }
 
-fn table_uuid(given: &Properties, context: &DdlContext<'_>) -> Result<[u8; 16]> {
-    let Some(text) = given.text("id")? else { return Ok(context.uuid) };
+fn table_uuid(specified: &Properties, context: &DdlContext<'_>) -> Result<[u8; 16]> {
+    let Some(text) = specified.text("id")? else { return Ok(context.uuid) };
     let digits: Vec<u8> = text.bytes().filter(|byte| *byte != b'-').collect();
     let hex = std::str::from_utf8(&digits).unwrap_or_default();
     if hex.len() != 32 || !hex.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return Err(Error::config("Invalid table id"));
     }
     let mut uuid = [0; 16];
-    for (at, byte) in uuid.iter_mut().enumerate() {
-        let pair = hex.get(2 * at..2 * at + 2).unwrap_or_default();
+    for (index, byte) in uuid.iter_mut().enumerate() {
+        let pair = hex.get(2 * index..2 * index + 2).unwrap_or_default();
         *byte = u8::from_str_radix(pair, 16).map_err(|_| Error::config("Invalid table id"))?;
     }
     Ok(uuid)
@@ -183,7 +185,7 @@ pub(super) fn check_mask(column: &ColumnDefinition) -> Result<()> {
     Ok(())
 }
 
-/// A UDT that is stored field by field may not hold collections stored element by element.
+/// Rejects a non-frozen UDT that contains non-frozen collections.
 pub(super) fn check_bare_udt(ty: &CqlType, suffix: &str) -> Result<()> {
     if let CqlType::Udt(udt) = ty
         && udt.fields.iter().any(|(_, field)| field.is_multi_cell())
@@ -214,9 +216,9 @@ fn check_key(
             )));
         }
         if ty.is_multi_cell() {
-            let what = if ty.is_collection() { "collection" } else { "user-defined" };
+            let kind = if ty.is_collection() { "collection" } else { "user-defined" };
             return Err(Error::invalid(format!(
-                "Invalid non-frozen {what} type {ty} for PRIMARY KEY column '{column}'"
+                "Invalid non-frozen {kind} type {ty} for PRIMARY KEY column '{column}'"
             )));
         }
         if ty.is_counter() {
@@ -238,7 +240,7 @@ fn check_key(
     Ok(())
 }
 
-/// Which clustering columns descend.
+/// Returns, for each clustering column, whether it is descending.
 fn clustering_order(
     statement: &CreateTable,
     clustering: &[&Identifier],
@@ -258,13 +260,13 @@ fn clustering_order(
         }
     }
     let is_clustering = |name: &str| clustering.iter().any(|column| column.as_str() == name);
-    let others: Vec<&str> =
+    let non_clustering: Vec<&str> =
         order.iter().map(|(name, _)| *name).filter(|name| !is_clustering(name)).collect();
-    if !others.is_empty() {
+    if !non_clustering.is_empty() {
         return Err(Error::invalid(format!(
             "Only clustering key columns can be defined in CLUSTERING ORDER directive: [{}] are \
              not clustering columns",
-            others.join(", ")
+            non_clustering.join(", ")
         )));
     }
     for ((ordered, _), column) in order.iter().zip(clustering) {
@@ -280,11 +282,11 @@ fn clustering_order(
         }
         return Err(Error::invalid(format!("Missing CLUSTERING ORDER for column {column}")));
     }
-    let direction = |at: usize| order.get(at).is_some_and(|(_, descending)| *descending);
+    let direction = |index: usize| order.get(index).is_some_and(|(_, descending)| *descending);
     Ok((0..clustering.len()).map(direction).collect())
 }
 
-/// Checks statics and counters; returns whether this is a counter table.
+/// Validates static and counter columns. Returns whether this is a counter table.
 fn check_kinds(
     statement: &CreateTable,
     key: &PrimaryKeyNames<'_>,
@@ -325,7 +327,7 @@ fn add_columns(
             let Some(ty) = types.get(name.as_str()) else { continue };
             let descending = kind == ColumnKind::Clustering
                 && descending.get(position).copied().unwrap_or_default();
-            let id = table.take_column_id();
+            let id = table.allocate_column_id();
             let name = name.as_str().to_owned();
             table.insert_column(Column { id, name, ty: ty.clone(), kind, position, descending });
         }
@@ -336,7 +338,7 @@ fn add_columns(
         }
         let is_static = statement.columns.iter().any(|c| c.is_static && c.name.as_str() == name);
         let kind = if is_static { ColumnKind::Static } else { ColumnKind::Regular };
-        let id = table.take_column_id();
+        let id = table.allocate_column_id();
         let name = name.to_owned();
         table.insert_column(Column { id, name, ty, kind, position: 0, descending: false });
     }

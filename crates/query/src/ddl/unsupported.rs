@@ -7,7 +7,7 @@ use cql_lite::ast::{QualifiedName, Statement};
 use helenus_common::error::{Error, Result};
 use helenus_schema::Schema;
 
-use super::{DdlContext, DdlPlan, check_modifiable, keyspace_of};
+use super::{DdlContext, DdlPlan, check_modifiable, resolve_keyspace};
 
 pub(super) fn masking() -> Error {
     Error::unsupported("Dynamic data masking")
@@ -19,8 +19,8 @@ pub(super) fn plan(
     statement: &Statement,
 ) -> Result<DdlPlan> {
     let absent = |if_exists: bool, feature: &str, name: &QualifiedName| {
-        check_modifiable(schema, keyspace_of(name, context.keyspace)?)?;
-        if if_exists { Ok(DdlPlan::nothing()) } else { Err(Error::unsupported(feature)) }
+        check_modifiable(schema, resolve_keyspace(name, context.keyspace)?)?;
+        if if_exists { Ok(DdlPlan::no_op()) } else { Err(Error::unsupported(feature)) }
     };
     match statement {
         Statement::CreateFunction(_) => Err(Error::unsupported("CREATE FUNCTION")),

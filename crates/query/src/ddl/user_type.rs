@@ -1,7 +1,7 @@
 //! CREATE, ALTER and DROP TYPE.
 //!
-//! Definitions carry the types they use in full, so a type that changes changes every definition
-//! that uses it: types in which it nests, and tables.
+//! Definitions embed the types they use, so altering a type also rewrites every type and table that
+//! uses it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,19 +17,19 @@ use crate::type_name;
 use helenus_common::error::{Error, Result};
 use helenus_schema::{Change, Column, Keyspace, Schema, Table};
 
-use super::{DdlContext, DdlPlan, check_modifiable, existing_keyspace, keyspace_of};
+use super::{DdlContext, DdlPlan, check_modifiable, existing_keyspace, resolve_keyspace};
 
 pub(super) fn create(
     schema: &Schema,
     context: &DdlContext<'_>,
     statement: &CreateType,
 ) -> Result<DdlPlan> {
-    let keyspace = keyspace_of(&statement.name, context.keyspace)?;
+    let keyspace = resolve_keyspace(&statement.name, context.keyspace)?;
     let name = statement.name.name.as_str();
     check_modifiable(schema, keyspace)?;
     if existing_keyspace(schema, keyspace)?.types.contains_key(name) {
         if statement.if_not_exists {
-            return Ok(DdlPlan::nothing());
+            return Ok(DdlPlan::no_op());
         }
         return Err(Error::invalid(format!("A user type with name '{name}' already exists")));
     }
@@ -51,9 +51,9 @@ pub(super) fn create(
     let fields: Vec<(String, CqlType)> =
         statement.fields.iter().map(field).collect::<Result<_>>()?;
     let mut guard = DefinitionGuard::new(context.limits);
-    guard.fields(name, fields.len())?;
+    guard.check_fields(name, fields.len())?;
     for (field, ty) in &fields {
-        guard.vectors(&format!("Field {field}"), ty)?;
+        guard.check_vectors(&format!("Field {field}"), ty)?;
     }
     let udt = UdtType { keyspace: keyspace.to_owned(), name: name.to_owned(), fields };
     let change = Change::PutType(Arc::new(udt));
@@ -77,15 +77,15 @@ pub(super) fn alter(
     context: &DdlContext<'_>,
     statement: &AlterType,
 ) -> Result<DdlPlan> {
-    let keyspace_name = keyspace_of(&statement.name, context.keyspace)?;
+    let keyspace_name = resolve_keyspace(&statement.name, context.keyspace)?;
     let name = statement.name.name.as_str();
     check_modifiable(schema, keyspace_name)?;
-    let found = schema
+    let existing = schema
         .keyspace(keyspace_name)
         .and_then(|keyspace| keyspace.types.get(name).map(|udt| (keyspace, udt)));
-    let Some((keyspace, old)) = found else {
+    let Some((keyspace, old)) = existing else {
         if statement.if_exists {
-            return Ok(DdlPlan::nothing());
+            return Ok(DdlPlan::no_op());
         }
         return Err(Error::invalid(format!("Type {keyspace_name}.{name} doesn't exist")));
     };
@@ -101,12 +101,12 @@ pub(super) fn alter(
         }
     };
     if new == **old {
-        return Ok(DdlPlan::nothing());
+        return Ok(DdlPlan::no_op());
     }
     let mut guard = DefinitionGuard::new(context.limits);
     if let Some((field, ty)) = new.fields.get(old.fields.len()) {
-        guard.fields(name, new.fields.len())?;
-        guard.vectors(&format!("Field {field}"), ty)?;
+        guard.check_fields(name, new.fields.len())?;
+        guard.check_vectors(&format!("Field {field}"), ty)?;
     }
     let new = Arc::new(new);
     let first = Change::PutType(Arc::clone(&new));
@@ -117,7 +117,7 @@ pub(super) fn alter(
     Ok(plan)
 }
 
-/// Refuses changes that make a type too large, be it one that only uses the type that changes.
+/// Rejects changes that make any type too large, including dependent types.
 fn check_sizes(changes: &[Change]) -> Result<()> {
     changes.iter().try_for_each(|change| match change {
         Change::PutType(udt) => type_name::check_size(&CqlType::Udt(Arc::clone(udt))),
@@ -128,7 +128,7 @@ fn check_sizes(changes: &[Change]) -> Result<()> {
     })
 }
 
-/// `keyspace.type` as Cassandra shows it in messages.
+/// Formats `keyspace.type` as in Cassandra's messages.
 fn full_name(udt: &UdtType) -> String {
     format!("{}.{}", maybe_quote(&udt.keyspace), maybe_quote(&udt.name))
 }
@@ -143,24 +143,24 @@ fn with_field(
 ) -> Result<UdtType> {
     check_field_type(ty)?;
     let mut new = old.clone();
-    let (field, type_shown) = (field.as_str(), full_name(old));
+    let (field, type_display) = (field.as_str(), full_name(old));
     if old.field(field).is_some() {
         if if_not_exists {
             return Ok(new);
         }
         return Err(Error::invalid(format!(
-            "Cannot add field {field} to type {type_shown}: a field with name {field} already \
+            "Cannot add field {field} to type {type_display}: a field with name {field} already \
              exists"
         )));
     }
     let field_type = type_name::resolve(schema, &keyspace.name, ty)?;
     if field_type.references_udt(&old.keyspace, &old.name) {
         return Err(Error::invalid(format!(
-            "Cannot add new field {field} of type {ty} to user type {type_shown} as it would \
+            "Cannot add new field {field} of type {ty} to user type {type_display} as it would \
              create a circular reference"
         )));
     }
-    let refuse_in = |key: &str, columns: fn(&Table) -> &[Column]| {
+    let reject_if_used_in = |key: &str, columns: fn(&Table) -> &[Column]| {
         let uses = |column: &Column| column.ty.references_udt(&old.keyspace, &old.name);
         let users: Vec<String> = keyspace
             .tables
@@ -172,15 +172,15 @@ fn with_field(
             return Ok(());
         }
         Err(Error::invalid(format!(
-            "Cannot add new field {field} of type {ty} to user type {type_shown} as the type is \
+            "Cannot add new field {field} of type {ty} to user type {type_display} as the type is \
              being used in {key} by the following tables: {}",
             users.join(", ")
         )))
     };
-    refuse_in("partition key", |table| &table.partition_key)?;
+    reject_if_used_in("partition key", |table| &table.partition_key)?;
     if field_type.contains_duration() {
-        // CREATE TABLE refuses such a key, so what DESCRIBE says could not be made again.
-        refuse_in("clustering key", |table| &table.clustering)?;
+        // CREATE TABLE rejects such a key, so the DESCRIBE output could not be replayed.
+        reject_if_used_in("clustering key", |table| &table.clustering)?;
     }
     new.fields.push((field.to_owned(), field_type));
     Ok(new)
@@ -193,11 +193,11 @@ fn with_renamed_fields(
 ) -> Result<UdtType> {
     let mut new = old.clone();
     for (from, to) in renames {
-        let at = old.fields.iter().position(|(name, _)| name == from.as_str());
-        match at.and_then(|at| new.fields.get_mut(at)) {
+        let index = old.fields.iter().position(|(name, _)| name == from.as_str());
+        match index.and_then(|index| new.fields.get_mut(index)) {
             Some(field) => field.0 = to.name.clone(),
             None if if_exists => {}
-            // The missing letter is Cassandra's.
+            // The typo matches Cassandra's message.
             None => {
                 return Err(Error::invalid(format!(
                     "Unkown field {} in user type {}",
@@ -210,7 +210,7 @@ fn with_renamed_fields(
     let mut seen = BTreeSet::new();
     for (name, _) in &new.fields {
         if !seen.insert(name) {
-            // Cassandra's format names the keyspace where it means the type.
+            // Cassandra's message also prints the keyspace instead of the type.
             return Err(Error::invalid(format!(
                 "Duplicate field name {name} in type {}",
                 old.keyspace
@@ -220,7 +220,7 @@ fn with_renamed_fields(
     Ok(new)
 }
 
-/// The changes that carry a new definition of a type into everything that uses it.
+/// Returns the changes that propagate a type's new definition to everything that uses it.
 fn dependents(keyspace: &Keyspace, new: &Arc<UdtType>) -> Vec<Change> {
     let mut changes = Vec::new();
     for udt in keyspace.types.values() {
@@ -260,7 +260,7 @@ fn replace_in_udt(udt: &Arc<UdtType>, new: &Arc<UdtType>) -> Arc<UdtType> {
     Arc::new(UdtType { keyspace: udt.keyspace.clone(), name: udt.name.clone(), fields })
 }
 
-/// A type with every use of a user-defined type replaced by its new definition.
+/// Returns `ty` with every occurrence of the user-defined type replaced by `new`.
 fn replace(ty: &CqlType, new: &Arc<UdtType>) -> CqlType {
     let boxed = |ty: &CqlType| Box::new(replace(ty, new));
     match ty {
@@ -278,13 +278,13 @@ fn replace(ty: &CqlType, new: &Arc<UdtType>) -> CqlType {
 }
 
 pub(super) fn drop(schema: &Schema, context: &DdlContext<'_>, statement: &Drop) -> Result<DdlPlan> {
-    let keyspace_name = keyspace_of(&statement.name, context.keyspace)?;
+    let keyspace_name = resolve_keyspace(&statement.name, context.keyspace)?;
     let name = statement.name.name.as_str();
     check_modifiable(schema, keyspace_name)?;
-    let found = schema.keyspace(keyspace_name).filter(|ks| ks.types.contains_key(name));
-    let Some(keyspace) = found else {
+    let existing = schema.keyspace(keyspace_name).filter(|ks| ks.types.contains_key(name));
+    let Some(keyspace) = existing else {
         if statement.if_exists {
-            return Ok(DdlPlan::nothing());
+            return Ok(DdlPlan::no_op());
         }
         return Err(Error::invalid(format!("Type '{keyspace_name}.{name}' doesn't exist")));
     };
@@ -301,10 +301,10 @@ pub(super) fn drop(schema: &Schema, context: &DdlContext<'_>, statement: &Drop) 
         .filter(|table| table.columns().any(|column| uses(&column.ty)))
         .map(|table| table.name.as_str())
         .collect();
-    for (what, users) in [("user types", types), ("tables", tables)] {
+    for (kind, users) in [("user types", types), ("tables", tables)] {
         if !users.is_empty() {
             return Err(Error::invalid(format!(
-                "Cannot drop user type '{keyspace_name}.{name}' as it is still used by {what} {}",
+                "Cannot drop user type '{keyspace_name}.{name}' as it is still used by {kind} {}",
                 users.join(", ")
             )));
         }

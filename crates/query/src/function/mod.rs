@@ -1,5 +1,6 @@
-//! Calls of functions: which one is meant, and calling it. The functions themselves are
-//! cql-lite's; only `token` needs to know a table.
+//! Function resolution and invocation.
+//!
+//! Native functions live in cql-lite, except `token`, which depends on the table's partition key.
 
 mod term;
 
@@ -17,51 +18,54 @@ use helenus_platform::random::Random;
 
 use helenus_common::error::{Error, ErrorKind, Result};
 
-/// The most bytes that a message quotes of an argument.
+/// Maximum length of an argument quoted in an error message.
 const QUOTED_BYTES_MAX: usize = 1000;
 
-/// An argument as messages quote it: only its beginning, if it is long. It is written down anew for
-/// each call that it is inside of, whether there will be a message or not.
+/// Formats an argument for error messages, truncating it if long.
+///
+/// The bound matters because the argument is formatted once per enclosing call, even if no error
+/// follows.
 pub(crate) fn quoted(argument: &dyn Display) -> String {
-    struct Beginning(String);
-    impl Write for Beginning {
+    struct Prefix(String);
+    impl Write for Prefix {
         fn write_str(&mut self, text: &str) -> fmt::Result {
-            let room = QUOTED_BYTES_MAX.saturating_sub(self.0.len());
-            if text.len() <= room {
+            let remaining = QUOTED_BYTES_MAX.saturating_sub(self.0.len());
+            if text.len() <= remaining {
                 self.0.push_str(text);
                 return Ok(());
             }
-            self.0.push_str(text.get(..text.floor_char_boundary(room)).unwrap_or_default());
+            self.0.push_str(text.get(..text.floor_char_boundary(remaining)).unwrap_or_default());
             Err(fmt::Error)
         }
     }
-    let mut beginning = Beginning(String::new());
-    if write!(beginning, "{argument}").is_err() {
-        beginning.0.push_str("...");
+    let mut prefix = Prefix(String::new());
+    if write!(prefix, "{argument}").is_err() {
+        prefix.0.push_str("...");
     }
-    beginning.0
+    prefix.0
 }
 
-/// What functions may ask: the moment of the request, and chance.
-pub(crate) struct World<'a> {
-    /// Microseconds since the epoch.
+/// The clock and randomness available to native functions.
+pub(crate) struct FunctionContext<'a> {
+    /// Microseconds since the Unix epoch.
     pub(crate) now: i64,
     /// Source of UUIDs.
     pub(crate) random: &'a dyn Random,
 }
 
-impl functions::Environment for World<'_> {
+impl functions::Environment for FunctionContext<'_> {
     fn now_micros(&self) -> i64 {
         self.now
     }
 
     fn timeuuid(&self) -> [u8; 16] {
-        // The moment in microseconds; the tenth of one, the clock sequence and the node by chance.
-        let chance = self.random.next_u64();
-        let ticks = self.now.wrapping_mul(10).wrapping_add((chance % 10) as i64);
+        // The request time has microsecond precision. The 100 ns digit, clock sequence and node id
+        // are random.
+        let entropy = self.random.next_u64();
+        let ticks = self.now.wrapping_mul(10).wrapping_add((entropy % 10) as i64);
         let mut low = [0; 8];
         self.random.fill(&mut low);
-        // The multicast bit marks a node id as made up.
+        // The multicast bit marks the node id as randomly generated.
         low[2] |= 0x01;
         time::timeuuid_at(ticks, low)
     }
@@ -71,17 +75,17 @@ impl functions::Environment for World<'_> {
     }
 }
 
-/// What is called.
+/// A resolved function.
 #[derive(Debug, Clone)]
 pub(crate) enum Function {
-    /// A function of cql-lite.
+    /// A native function implemented in cql-lite.
     Scalar(Arc<ScalarFunction>),
-    /// The token of a partition key of these types.
+    /// `token()` over a partition key with these column types.
     Token(Vec<CqlType>),
 }
 
 impl Function {
-    /// Its name as Cassandra shows it.
+    /// Returns the qualified name, as Cassandra prints it.
     pub(crate) fn name(&self) -> String {
         match self {
             Function::Scalar(function) => format!("system.{}", function.name),
@@ -89,7 +93,7 @@ impl Function {
         }
     }
 
-    /// The types of its arguments.
+    /// Returns the parameter types.
     pub(crate) fn arguments(&self) -> &[CqlType] {
         match self {
             Function::Scalar(function) => &function.arguments,
@@ -97,7 +101,7 @@ impl Function {
         }
     }
 
-    /// The type of its result.
+    /// Returns the result type.
     pub(crate) fn returns(&self) -> &CqlType {
         match self {
             Function::Scalar(function) => &function.returns,
@@ -105,7 +109,7 @@ impl Function {
         }
     }
 
-    /// Calls it.
+    /// Invokes the function.
     pub(crate) fn call(
         &self,
         arguments: &[Option<&[u8]>],
@@ -113,19 +117,18 @@ impl Function {
         random: &dyn Random,
     ) -> Result<Option<Vec<u8>>> {
         match self {
-            Function::Scalar(function) => {
-                function.call(arguments, &World { now, random }).map_err(|error| match error.kind {
-                    ValueErrorKind::Execution => failed(function, error.message),
+            Function::Scalar(function) => function
+                .call(arguments, &FunctionContext { now, random })
+                .map_err(|error| match error.kind {
+                    ValueErrorKind::Execution => function_failure(function, error.message),
                     _ => Error::from(error),
-                })
-            }
+                }),
             Function::Token(_) => token(arguments),
         }
     }
 }
 
-/// A function that failed while it ran.
-fn failed(function: &ScalarFunction, message: String) -> Error {
+fn function_failure(function: &ScalarFunction, message: String) -> Error {
     let kind = ErrorKind::FunctionFailure {
         keyspace: "system".to_owned(),
         function: function.name.clone(),
@@ -144,12 +147,12 @@ fn token(arguments: &[Option<&[u8]>]) -> Result<Option<Vec<u8>>> {
     Ok(Some(bytes))
 }
 
-/// A call of a function with compiled arguments.
+/// A function call with compiled arguments.
 #[derive(Debug, Clone)]
 pub(crate) struct Call<A> {
-    /// What is called.
+    /// The resolved function.
     pub(crate) function: Function,
-    /// Its arguments.
+    /// The compiled arguments.
     pub(crate) arguments: Vec<A>,
 }
 
@@ -180,8 +183,10 @@ pub(crate) fn native_name(name: &ast::QualifiedName) -> Result<&str> {
     }
 }
 
-/// What a call of `name` means. `receiver`: the type that is wanted, if that is known;
-/// `partition_key`: the types of the table's key.
+/// Resolves the overload of `name` for `arguments`.
+///
+/// `receiver` is the expected result type, if known. `partition_key` holds the types of the table's
+/// partition key columns.
 pub(crate) fn resolve(
     name: &str,
     arguments: &[Argument],
@@ -220,13 +225,13 @@ fn resolve_token(arguments: &[Argument], partition_key: &[CqlType]) -> Result<Fu
     Ok(Function::Token(partition_key.to_vec()))
 }
 
-/// Refuses a result that what gets it cannot hold.
-pub(crate) fn check_result(function: &Function, name: &str, wanted: &CqlType) -> Result<()> {
-    if wanted.is_value_compatible_with(function.returns()) {
+/// Checks that the function's result is assignable to the receiver `name`.
+pub(crate) fn check_result(function: &Function, name: &str, expected: &CqlType) -> Result<()> {
+    if expected.is_value_compatible_with(function.returns()) {
         return Ok(());
     }
     Err(Error::invalid(format!(
-        "Type error: cannot assign result of function {} (type {}) to {name} (type {wanted})",
+        "Type error: cannot assign result of function {} (type {}) to {name} (type {expected})",
         function.name(),
         function.returns()
     )))
@@ -237,7 +242,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_beginning_of_a_long_argument_is_quoted() {
+    fn long_argument_is_truncated() {
         assert_eq!(quoted(&"[1, 2]"), "[1, 2]");
         let long = format!("[{}]", "é, ".repeat(1000));
         let quote = quoted(&long);

@@ -65,7 +65,7 @@ impl TermCompiler<'_> {
             }
             ast::Term::Tuple(tuple) => {
                 let types: Option<_> =
-                    self.arguments(&tuple.elements)?.iter().map(Argument::own_type).collect();
+                    self.arguments(&tuple.elements)?.iter().map(Argument::inferred_type).collect();
                 Contextual(types.map(|types| CqlType::Tuple(types).canonical()))
             }
         })
@@ -77,7 +77,7 @@ impl TermCompiler<'_> {
     ) -> Result<Option<Box<CqlType>>> {
         let mut types = Vec::new();
         for element in elements {
-            types.extend(self.argument(element)?.own_type());
+            types.extend(self.argument(element)?.inferred_type());
         }
         Ok(common_type(&types).map(|ty| Box::new(ty.unfrozen().clone())))
     }
@@ -146,7 +146,7 @@ impl TermCompiler<'_> {
         for (index, term) in terms.iter().enumerate() {
             arguments.push(self.compile(term, &parameter(&function, index)?)?);
         }
-        Ok(called(function, arguments, receiver))
+        Ok(call_term(function, arguments, receiver))
     }
 
     /// Compiles a chain of operators.
@@ -167,7 +167,7 @@ impl TermCompiler<'_> {
         let mut left = self.compile(&chain.first, &receiver)?;
         for (function, operand, receiver) in resolved.into_iter().rev() {
             let right = self.compile(operand, &parameter(&function, 1)?)?;
-            left = called(function, vec![left, right], &receiver);
+            left = call_term(function, vec![left, right], &receiver);
         }
         Ok(left)
     }
@@ -181,8 +181,8 @@ fn parameter(function: &Function, index: usize) -> Result<Receiver> {
     }
 }
 
-/// A call whose result is for `receiver`.
-fn called(function: Function, arguments: Vec<Term>, receiver: &Receiver) -> Term {
+/// Builds a call term whose result is converted to the type of `receiver`.
+fn call_term(function: Function, arguments: Vec<Term>, receiver: &Receiver) -> Term {
     let returns = function.returns().clone();
     Term::Call(Box::new(Call { function, arguments })).retyped(&returns, &receiver.ty)
 }

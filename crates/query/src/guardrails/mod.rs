@@ -1,9 +1,10 @@
-//! Guardrails: what the configuration lets a client ask for, in Cassandra's sentences. Past a
-//! warning the answer carries it; past a failure the request is refused.
+//! Guardrails: configurable limits on client requests, reported with Cassandra's messages.
+//! Exceeding a warning threshold adds a client warning. Exceeding a failure threshold rejects the
+//! request.
 //!
-//! `statement` looks at statements before they run, `value` at what they write, `definition` at
-//! changes of the schema; `read` has the words for reads that cost too much. What a request has at
-//! hand anyway (a page's tombstones, a batch's bytes) is compared where it is.
+//! `statement` checks statements before execution, `value` checks written values, `definition`
+//! checks schema changes, and `read` builds the messages for expensive reads. Quantities that
+//! execution already tracks, such as tombstones per page and batch size, are checked in place.
 
 pub(crate) mod definition;
 pub(crate) mod read;
@@ -13,58 +14,58 @@ pub(crate) mod value;
 use helenus_common::config::{Guardrails as Limits, Threshold};
 use helenus_common::error::{Error, Result};
 
-/// The guardrails of a node, with what a request has to ask of them answered beforehand.
+/// A node's guardrail configuration, with precomputed flags for skipping disabled checks.
 #[derive(Debug, Clone, Default)]
 pub struct Guardrails {
-    /// What is configured.
+    /// The configured thresholds and feature switches.
     pub limits: Limits,
-    /// SELECTs have to be looked at.
-    pub(crate) watches_reads: bool,
-    /// Modifications have to be looked at.
-    pub(crate) watches_writes: bool,
-    /// Values have to be looked at.
-    pub(crate) watches_values: bool,
+    /// Whether any `SELECT` guardrail is enabled.
+    pub(crate) checks_reads: bool,
+    /// Whether any modification guardrail is enabled.
+    pub(crate) checks_writes: bool,
+    /// Whether any value guardrail is enabled.
+    pub(crate) checks_values: bool,
 }
 
 impl Guardrails {
-    /// Those of this configuration.
+    /// Creates the guardrails for a configuration.
     #[must_use]
     pub fn new(limits: Limits) -> Guardrails {
         Guardrails {
-            watches_reads: limits.watches_reads(),
-            watches_writes: limits.watches_writes(),
-            watches_values: limits.watches_values(),
+            checks_reads: limits.checks_reads(),
+            checks_writes: limits.checks_writes(),
+            checks_values: limits.checks_values(),
             limits,
         }
     }
 }
 
-/// How a value stands to a threshold that it has passed.
+/// The threshold that a value violated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Passed {
-    /// The client is warned; the threshold.
+pub(crate) enum Violation {
+    /// The warning threshold: the client receives a warning.
     Warning(u64),
-    /// The request is refused; the threshold.
+    /// The failure threshold: the request is rejected.
     Failure(u64),
 }
 
-impl Passed {
-    /// As most sentences name it.
+impl Violation {
+    /// Returns the severity as it appears in messages.
     fn name(self) -> &'static str {
         match self {
-            Passed::Warning(_) => "warning",
-            Passed::Failure(_) => "failure",
+            Violation::Warning(_) => "warning",
+            Violation::Failure(_) => "failure",
         }
     }
 
     fn threshold(self) -> u64 {
         match self {
-            Passed::Warning(threshold) | Passed::Failure(threshold) => threshold,
+            Violation::Warning(threshold) | Violation::Failure(threshold) => threshold,
         }
     }
 }
 
-/// One guardrail: its name, and why it is there if its sentence does not say it.
+/// A named guardrail, with an optional reason that is appended to its messages.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Guardrail {
     name: &'static str,
@@ -76,96 +77,95 @@ impl Guardrail {
         Guardrail { name, reason: None }
     }
 
-    const fn because(name: &'static str, reason: &'static str) -> Guardrail {
+    const fn with_reason(name: &'static str, reason: &'static str) -> Guardrail {
         Guardrail { name, reason: Some(reason) }
     }
 
-    /// The whole sentence.
-    fn violated(self, sentence: &str) -> String {
+    fn format_message(self, message: &str) -> String {
         let name = self.name;
         match self.reason {
-            None => format!("Guardrail {name} violated: {sentence}"),
+            None => format!("Guardrail {name} violated: {message}"),
             Some(reason) => {
-                let space = if sentence.ends_with('.') { " " } else { ". " };
-                format!("Guardrail {name} violated: {sentence}{space}{reason}")
+                let space = if message.ends_with('.') { " " } else { ". " };
+                format!("Guardrail {name} violated: {message}{space}{reason}")
             }
         }
     }
 
-    fn refused(self, sentence: &str) -> Error {
-        Error::invalid(self.violated(sentence))
+    fn error(self, message: &str) -> Error {
+        Error::invalid(self.format_message(message))
     }
 
-    /// Judges a value: a warning, an error, or neither.
+    /// Checks `value` against an upper threshold, returning a warning if there is one.
     #[inline]
     pub(crate) fn at_most(
         self,
         threshold: Threshold,
         value: u64,
-        sentence: impl FnOnce(Passed) -> String,
+        message: impl FnOnce(Violation) -> String,
     ) -> Result<Option<String>> {
-        if !threshold.is_passed(value) {
+        if !threshold.is_exceeded_by(value) {
             return Ok(None);
         }
         if value > threshold.fail() {
-            return Err(self.refused(&sentence(Passed::Failure(threshold.fail()))));
+            return Err(self.error(&message(Violation::Failure(threshold.fail()))));
         }
-        Ok(Some(self.violated(&sentence(Passed::Warning(threshold.warn())))))
+        Ok(Some(self.format_message(&message(Violation::Warning(threshold.warn())))))
     }
 
-    /// Judges a value that should not be small.
+    /// Checks `value` against a lower threshold, returning a warning if there is one.
     fn at_least(
         self,
         threshold: Threshold,
         value: u64,
-        sentence: impl FnOnce(Passed) -> String,
+        message: impl FnOnce(Violation) -> String,
     ) -> Result<Option<String>> {
         let (warn, fail) = (threshold.warn(), threshold.fail());
         if fail != u64::MAX && value < fail {
-            return Err(self.refused(&sentence(Passed::Failure(fail))));
+            return Err(self.error(&message(Violation::Failure(fail))));
         }
-        let warned = warn != u64::MAX && value < warn;
-        Ok(warned.then(|| self.violated(&sentence(Passed::Warning(warn)))))
+        let should_warn = warn != u64::MAX && value < warn;
+        Ok(should_warn.then(|| self.format_message(&message(Violation::Warning(warn)))))
     }
 
-    /// Refuses a feature that is off.
-    fn enabled(self, enabled: bool, feature: &str) -> Result<()> {
-        if enabled {
+    /// Rejects the use of a disabled feature.
+    fn ensure_enabled(self, ensure_enabled: bool, feature: &str) -> Result<()> {
+        if ensure_enabled {
             return Ok(());
         }
-        Err(self.refused(&format!("{feature} is not allowed")))
+        Err(self.error(&format!("{feature} is not allowed")))
     }
 
-    /// Refuses values that are not allowed.
-    fn not_disallowed(self, values: &[&str], disallowed: &[&str], what: &str) -> Result<()> {
-        match common(values, disallowed) {
+    /// Rejects disallowed values.
+    fn reject_disallowed(self, values: &[&str], disallowed: &[&str], subject: &str) -> Result<()> {
+        match format_intersection(values, disallowed) {
             None => Ok(()),
-            Some(found) => Err(self.refused(&format!(
-                "Provided values {found} are not allowed for {what} (disallowed values are: {})",
-                list(disallowed)
+            Some(matches) => Err(self.error(&format!(
+                "Provided values {matches} are not allowed for {subject} (disallowed values are: {})",
+                format_list(disallowed)
             ))),
         }
     }
 
-    /// Warns of values that are not recommended.
-    fn not_warned(self, values: &[&str], warned: &[&str], what: &str) -> Option<String> {
-        let found = common(values, warned)?;
-        Some(self.violated(&format!(
-            "Provided values {found} are not recommended for {what} (warned values are: {})",
-            list(warned)
+    /// Returns a warning if any value is discouraged.
+    fn warn_discouraged(self, values: &[&str], warned: &[&str], subject: &str) -> Option<String> {
+        let matches = format_intersection(values, warned)?;
+        Some(self.format_message(&format!(
+            "Provided values {matches} are not recommended for {subject} (warned values are: {})",
+            format_list(warned)
         )))
     }
 }
 
-/// The values that are in both lists, sorted; none if there are none.
-fn common(values: &[&str], listed: &[&str]) -> Option<String> {
-    let mut found: Vec<&str> =
+/// Formats the sorted intersection of two lists, or returns `None` if it is empty.
+fn format_intersection(values: &[&str], listed: &[&str]) -> Option<String> {
+    let mut matches: Vec<&str> =
         values.iter().copied().filter(|value| listed.contains(value)).collect();
-    found.sort_unstable();
-    found.dedup();
-    (!found.is_empty()).then(|| list(&found))
+    matches.sort_unstable();
+    matches.dedup();
+    (!matches.is_empty()).then(|| format_list(&matches))
 }
 
-fn list(values: &[&str]) -> String {
+fn format_list(values: &[&str]) -> String {
     format!("[{}]", values.join(", "))
 }

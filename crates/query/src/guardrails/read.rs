@@ -1,73 +1,72 @@
-//! Reads that cost more than they may: too many tombstones, too large an answer.
+//! Warnings and errors for reads that scan too many tombstones or return too much data.
 //!
-//! Here the sentences are not those of other guardrails, and the failure is a READ_FAILURE: in
-//! Cassandra it is the replica that gives up.
+//! Unlike other guardrails, these have their own message format and fail with `READ_FAILURE`,
+//! because in Cassandra the replica aborts the read.
 
 use std::sync::Arc;
 
-use cql_lite::wire::{Consistency, ErrorKind, Failures, Progress, failure_reason};
+use cql_lite::wire::{Consistency, ErrorKind, Failures, ResponseCounts, failure_reason};
 use helenus_storage::model::Token;
 
 use crate::services::Services;
 use helenus_common::error::Error;
-use helenus_coordinator::failure::told;
+use helenus_coordinator::failure::describe_failures;
 use helenus_schema::Table;
 
-/// The most characters of a statement that a warning shows, as in Cassandra.
+/// Maximum length of a statement quoted in a warning, as in Cassandra.
 const STATEMENT_CHARS_MAX: usize = 512;
 
-/// This node gave up, and nobody else was asked.
-fn failed(
+/// Builds a `READ_FAILURE` that names this node as the only replica contacted.
+fn local_read_failure(
     services: &Services,
     consistency: Consistency,
     reason: u16,
-    with_data: bool,
+    data_present: bool,
 ) -> ErrorKind {
     ErrorKind::ReadFailure {
-        progress: Progress { consistency, received: 0, block_for: 1 },
+        counts: ResponseCounts { consistency, received: 0, block_for: 1 },
         failures: Failures { count: 1, reasons: vec![(services.address.ip(), reason)] },
-        data_present: with_data,
+        data_present,
     }
 }
 
-/// The error for a page with more tombstones than a read may step over.
+/// Returns the error for a page that exceeds the tombstone failure threshold.
 #[cold]
 pub(crate) fn too_many_tombstones(services: &Services, consistency: Consistency) -> Error {
     let reason = failure_reason::READ_TOO_MANY_TOMBSTONES;
-    let (_, sentence) = told(0, &[(services.address, reason)]);
-    Error::new(failed(services, consistency, reason, false), sentence)
+    let (_, message) = describe_failures(0, &[(services.address, reason)]);
+    Error::new(local_read_failure(services, consistency, reason, false), message)
 }
 
-/// The warning for a page with many tombstones.
+/// Returns the warning for a page that exceeds the tombstone warning threshold.
 #[cold]
-pub(crate) fn many_tombstones(
+pub(crate) fn tombstone_warning(
     rows: u64,
     tombstones: u64,
     statement: &Arc<str>,
     token: Option<Token>,
 ) -> String {
-    let shown: String = statement.chars().take(STATEMENT_CHARS_MAX).collect();
+    let excerpt: String = statement.chars().take(STATEMENT_CHARS_MAX).collect();
     let token = token.map_or_else(|| "none".to_owned(), |token| token.0.to_string());
     format!(
-        "Read {rows} live rows and {tombstones} tombstone cells for query {shown}; token {token} \
+        "Read {rows} live rows and {tombstones} tombstone cells for query {excerpt}; token {token} \
          (see tombstone_warn_threshold)"
     )
 }
 
-/// How the rows of one answer stand to a threshold of their size.
-fn size_sentence(table: &Table, what: &str, threshold: u64, token: Option<Token>) -> String {
-    let with = token.map_or_else(String::new, |token| format!(" with token: {}", token.0));
+fn size_message(table: &Table, severity: &str, threshold: u64, token: Option<Token>) -> String {
+    let suffix = token.map_or_else(String::new, |token| format!(" with token: {}", token.0));
     format!(
-        "Read on table {}.{} has exceeded the size {what} threshold of {} bytes{with}",
+        "Read on table {}.{} has exceeded the size {severity} threshold of {} bytes{suffix}",
         table.keyspace,
         table.name,
-        grouped(threshold)
+        with_thousands_separators(threshold)
     )
 }
 
-/// The error for an answer with more bytes than it may have.
+/// Returns the error for a result that exceeds the size failure threshold.
 #[cold]
-pub(crate) fn too_large(
+pub(crate) fn result_too_large(
     services: &Services,
     consistency: Consistency,
     table: &Table,
@@ -75,19 +74,18 @@ pub(crate) fn too_large(
 ) -> Error {
     let threshold = services.guardrails.limits.coordinator_read_size.fail();
     Error::new(
-        failed(services, consistency, failure_reason::READ_SIZE, true),
-        size_sentence(table, "failure", threshold, token),
+        local_read_failure(services, consistency, failure_reason::READ_SIZE, true),
+        size_message(table, "failure", threshold, token),
     )
 }
 
-/// The warning for a large answer.
+/// Returns the warning for a result that exceeds the size warning threshold.
 #[cold]
-pub(crate) fn large(table: &Table, threshold: u64, token: Option<Token>) -> String {
-    size_sentence(table, "warning", threshold, token)
+pub(crate) fn result_size_warning(table: &Table, threshold: u64, token: Option<Token>) -> String {
+    size_message(table, "warning", threshold, token)
 }
 
-/// A number with commas between its thousands.
-fn grouped(number: u64) -> String {
+fn with_thousands_separators(number: u64) -> String {
     let digits = number.to_string();
     let mut out = String::with_capacity(digits.len() + digits.len() / 3);
     for (index, digit) in digits.chars().enumerate() {
@@ -101,10 +99,13 @@ fn grouped(number: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::grouped;
+    use super::with_thousands_separators;
 
     #[test]
-    fn thousands_have_commas() {
-        assert_eq!([0, 999, 1000, 1_234_567].map(grouped), ["0", "999", "1,000", "1,234,567"]);
+    fn formats_thousands_separators() {
+        assert_eq!(
+            [0, 999, 1000, 1_234_567].map(with_thousands_separators),
+            ["0", "999", "1,000", "1,234,567"]
+        );
     }
 }

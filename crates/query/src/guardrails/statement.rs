@@ -1,4 +1,4 @@
-//! Statements before they run: whether what they say is allowed.
+//! Guardrails that are checked before a statement executes.
 
 use cql_lite::wire::{Consistency, QueryOptions, ResponseWriter};
 
@@ -10,26 +10,26 @@ use helenus_common::config::Guardrails as Limits;
 use helenus_common::error::Result;
 use helenus_schema::{Table, TableSource};
 
-use super::{Guardrail, Passed};
+use super::{Guardrail, Violation};
 
-const ALLOW_FILTERING: Guardrail = Guardrail::because(
+const ALLOW_FILTERING: Guardrail = Guardrail::with_reason(
     "allow_filtering",
     "ALLOW FILTERING can potentially visit all the data in the table and have unpredictable \
      performance.",
 );
 const GROUP_BY: Guardrail = Guardrail::new("group_by");
-const READ_LEVELS: Guardrail = Guardrail::new("read_consistency_levels");
-const WRITE_LEVELS: Guardrail = Guardrail::new("write_consistency_levels");
+const READ_CONSISTENCY_LEVELS: Guardrail = Guardrail::new("read_consistency_levels");
+const WRITE_CONSISTENCY_LEVELS: Guardrail = Guardrail::new("write_consistency_levels");
 const PAGE_SIZE: Guardrail = Guardrail::new("page_size");
 const PARTITION_KEYS: Guardrail = Guardrail::new("partition_keys_in_select");
 const CARTESIAN: Guardrail = Guardrail::new("in_select_cartesian_product");
 const USER_TIMESTAMPS: Guardrail = Guardrail::new("user_timestamps");
 const LIST_OPERATIONS: Guardrail = Guardrail::new("read_before_write_list_operations");
-const MAXIMUM_TIMESTAMP: Guardrail = Guardrail::because(
+const MAXIMUM_TIMESTAMP: Guardrail = Guardrail::with_reason(
     "maximum_timestamp",
     "Timestamps too far in the future can lead to data that can't be easily overwritten",
 );
-const MINIMUM_TIMESTAMP: Guardrail = Guardrail::because(
+const MINIMUM_TIMESTAMP: Guardrail = Guardrail::with_reason(
     "minimum_timestamp",
     "Timestamps too far in the past can cause writes can be unexpectedly lost",
 );
@@ -38,7 +38,7 @@ fn names(levels: &[Consistency]) -> Vec<&'static str> {
     levels.iter().map(|level| level.name()).collect()
 }
 
-/// Looks at a SELECT; called only if something is to be looked at.
+/// Checks a `SELECT`. Called only if a read guardrail is enabled.
 #[cold]
 pub(crate) fn check_select(
     limits: &Limits,
@@ -46,37 +46,38 @@ pub(crate) fn check_select(
     consistency: Consistency,
     writer: &mut ResponseWriter<'_>,
 ) -> Result<()> {
-    let system = plan.table.source != TableSource::Stored;
-    if plan.allow_filtering && !system {
-        ALLOW_FILTERING.enabled(limits.allow_filtering_enabled, "Querying with ALLOW FILTERING")?;
+    let is_system_table = plan.table.source != TableSource::Stored;
+    if plan.allow_filtering && !is_system_table {
+        ALLOW_FILTERING
+            .ensure_enabled(limits.allow_filtering_enabled, "Querying with ALLOW FILTERING")?;
     }
     if plan.has_groups() {
-        GROUP_BY.enabled(limits.group_by_enabled, "GROUP BY functionality")?;
+        GROUP_BY.ensure_enabled(limits.group_by_enabled, "GROUP BY functionality")?;
     }
-    if system {
+    if is_system_table {
         return Ok(());
     }
-    let (what, used) = ("read consistency levels", [consistency.name()]);
+    let (subject, used) = ("read consistency levels", [consistency.name()]);
     let disallowed = names(&limits.read_consistency_levels_disallowed);
-    READ_LEVELS.not_disallowed(&used, &disallowed, what)?;
+    READ_CONSISTENCY_LEVELS.reject_disallowed(&used, &disallowed, subject)?;
     let warned = names(&limits.read_consistency_levels_warned);
-    if let Some(warning) = READ_LEVELS.not_warned(&used, &warned, what) {
+    if let Some(warning) = READ_CONSISTENCY_LEVELS.warn_discouraged(&used, &warned, subject) {
         writer.warn(warning);
     }
     Ok(())
 }
 
-/// Looks at the size of the pages that a client asks for.
+/// Checks the requested page size.
 #[inline]
 pub(crate) fn check_page_size(limits: &Limits, table: &Table, rows: u64) -> Result<Option<String>> {
-    PAGE_SIZE.at_most(limits.page_size, rows, |passed| {
+    PAGE_SIZE.at_most(limits.page_size, rows, |violation| {
         let name = &table.name;
-        match passed {
-            Passed::Warning(threshold) => format!(
+        match violation {
+            Violation::Warning(threshold) => format!(
                 "Query for table {name} with page size {rows} exceeds warning threshold of \
                  {threshold}."
             ),
-            Passed::Failure(threshold) => format!(
+            Violation::Failure(threshold) => format!(
                 "Aborting query for table {name}, page size {rows} exceeds fail threshold of \
                  {threshold}."
             ),
@@ -84,21 +85,21 @@ pub(crate) fn check_page_size(limits: &Limits, table: &Table, rows: u64) -> Resu
     })
 }
 
-/// Looks at the number of partitions that an IN names.
+/// Checks the number of partitions selected by `IN`.
 #[inline]
 pub(crate) fn check_partitions(
     limits: &Limits,
     table: &Table,
     count: u64,
 ) -> Result<Option<String>> {
-    PARTITION_KEYS.at_most(limits.partition_keys_in_select, count, |passed| {
+    PARTITION_KEYS.at_most(limits.partition_keys_in_select, count, |violation| {
         let name = &table.name;
-        match passed {
-            Passed::Warning(threshold) => format!(
+        match violation {
+            Violation::Warning(threshold) => format!(
                 "Query with partition keys in IN clause on table {name}, with number of partition \
                  keys {count} exceeds warning threshold of {threshold}."
             ),
-            Passed::Failure(threshold) => format!(
+            Violation::Failure(threshold) => format!(
                 "Aborting query with partition keys in IN clause on table {name}, number of \
                  partition keys {count} exceeds fail threshold of {threshold}."
             ),
@@ -106,23 +107,24 @@ pub(crate) fn check_partitions(
     })
 }
 
-/// Looks at the number of combinations of values on a partition or clustering key.
+/// Checks the size of the cartesian product of `IN` restrictions on a partition or clustering key.
 #[inline]
 pub(crate) fn check_combinations(limits: &Limits, key: &str, count: u64) -> Result<Option<String>> {
-    CARTESIAN.at_most(limits.in_select_cartesian_product, count, |passed| match passed {
-        Passed::Warning(threshold) => format!(
+    CARTESIAN.at_most(limits.in_select_cartesian_product, count, |violation| match violation {
+        Violation::Warning(threshold) => format!(
             "The cartesian product of the IN restrictions on {key} produces {count} values, this \
              exceeds warning threshold of {threshold}."
         ),
-        Passed::Failure(threshold) => format!(
+        Violation::Failure(threshold) => format!(
             "Aborting query because the cartesian product of the IN restrictions on {key} \
              produces {count} values, this exceeds fail threshold of {threshold}."
         ),
     })
 }
 
-/// Looks at modifications; called only if something is to be looked at. `batch_timestamp` is that
-/// of a batch as a whole, if it has one; `now` is in microseconds.
+/// Checks modification statements. Called only if a write guardrail is enabled.
+///
+/// `batch_timestamp` is the batch-level timestamp, if any. `now` is in microseconds.
 #[cold]
 pub(crate) fn check_modifications(
     services: &Services,
@@ -134,11 +136,11 @@ pub(crate) fn check_modifications(
 ) -> Result<()> {
     let limits = &services.guardrails.limits;
     let serial = options.serial_consistency.unwrap_or(Consistency::Serial);
-    let (what, used) = ("write consistency levels", [options.consistency.name(), serial.name()]);
+    let (subject, used) = ("write consistency levels", [options.consistency.name(), serial.name()]);
     let disallowed = names(&limits.write_consistency_levels_disallowed);
-    WRITE_LEVELS.not_disallowed(&used, &disallowed, what)?;
+    WRITE_CONSISTENCY_LEVELS.reject_disallowed(&used, &disallowed, subject)?;
     let warned = names(&limits.write_consistency_levels_warned);
-    if let Some(warning) = WRITE_LEVELS.not_warned(&used, &warned, what) {
+    if let Some(warning) = WRITE_CONSISTENCY_LEVELS.warn_discouraged(&used, &warned, subject) {
         writer.warn(warning);
     }
     for WriteStatement { plan, bindings } in statements {
@@ -152,7 +154,7 @@ pub(crate) fn check_modifications(
         };
         let Some(timestamp) = timestamp else { continue };
         let feature = "User provided timestamps (USING TIMESTAMP)";
-        USER_TIMESTAMPS.enabled(limits.user_timestamps_enabled, feature)?;
+        USER_TIMESTAMPS.ensure_enabled(limits.user_timestamps_enabled, feature)?;
         check_timestamp(limits, &plan.table, timestamp, now)?.into_iter().for_each(|w| {
             writer.warn(w);
         });
@@ -164,13 +166,13 @@ fn check_lists(limits: &Limits, plan: &ModifyPlan) -> Result<()> {
     if limits.read_before_write_list_operations_enabled {
         return Ok(());
     }
-    let what = plan.operations().find_map(|action| action.read_before_write());
-    what.map_or(Ok(()), |what| {
-        LIST_OPERATIONS.enabled(false, &format!("{what} requiring read before write"))
+    let subject = plan.operations().find_map(|action| action.read_before_write());
+    subject.map_or(Ok(()), |subject| {
+        LIST_OPERATIONS.ensure_enabled(false, &format!("{subject} requiring read before write"))
     })
 }
 
-/// Looks at a client's timestamp, in microseconds; it has at most one warning.
+/// Checks a client timestamp in microseconds. Returns at most one warning.
 fn check_timestamp(
     limits: &Limits,
     table: &Table,
@@ -180,20 +182,20 @@ fn check_timestamp(
     let ahead = u64::try_from(timestamp.saturating_sub(now)).unwrap_or(0);
     let behind = u64::try_from(now.saturating_sub(timestamp)).unwrap_or(0);
     let name = &table.name;
-    let too_late = MAXIMUM_TIMESTAMP.at_most(limits.maximum_timestamp, ahead, |passed| {
-        let latest = now.saturating_add_unsigned(passed.threshold());
+    let too_late = MAXIMUM_TIMESTAMP.at_most(limits.maximum_timestamp, ahead, |violation| {
+        let latest = now.saturating_add_unsigned(violation.threshold());
         format!(
             "The modification to table {name} has a timestamp {timestamp} after the maximum \
              allowable {} threshold {latest}",
-            passed.name()
+            violation.name()
         )
     })?;
-    let too_early = MINIMUM_TIMESTAMP.at_most(limits.minimum_timestamp, behind, |passed| {
-        let earliest = now.saturating_sub_unsigned(passed.threshold());
+    let too_early = MINIMUM_TIMESTAMP.at_most(limits.minimum_timestamp, behind, |violation| {
+        let earliest = now.saturating_sub_unsigned(violation.threshold());
         format!(
             "The modification to table {name} has a timestamp {timestamp} before the minimum \
              allowable {} threshold {earliest}",
-            passed.name()
+            violation.name()
         )
     })?;
     Ok(too_late.or(too_early))

@@ -1,5 +1,6 @@
-//! What a modification writes: sizes of values, and sizes and elements of collections. Only what
-//! the statement brings is looked at, not what is stored already.
+//! Guardrails on written values: value size, collection size and element count.
+//!
+//! Only the statement's own values are checked, not data that is already stored.
 
 use std::cell::RefCell;
 
@@ -15,41 +16,41 @@ const COLUMN_VALUE_SIZE: Guardrail = Guardrail::new("column_value_size");
 const COLLECTION_SIZE: Guardrail = Guardrail::new("collection_size");
 const ITEMS: Guardrail = Guardrail::new("items_per_collection");
 
-/// Most warnings that one request gathers: a batch of many statements could have one for each.
+/// Maximum warnings per request. A large batch could otherwise produce one per statement.
 const WARNINGS_MAX: usize = 64;
 
-/// Looks at values that are written, and gathers the warnings.
+/// Checks written values and collects warnings.
 #[derive(Debug)]
 pub(crate) struct ValueGuard<'a> {
-    /// Set if there is anything to look for.
+    /// `None` if no value guardrail is enabled.
     limits: Option<&'a Limits>,
     warnings: RefCell<Vec<String>>,
 }
 
 impl<'a> ValueGuard<'a> {
-    /// A guard of one request.
+    /// Creates a guard for one request.
     pub(crate) fn new(guardrails: &'a Guardrails) -> ValueGuard<'a> {
-        let limits = guardrails.watches_values.then_some(&guardrails.limits);
+        let limits = guardrails.checks_values.then_some(&guardrails.limits);
         ValueGuard { limits, warnings: RefCell::new(Vec::new()) }
     }
 
-    /// The warnings so far.
+    /// Returns the collected warnings.
     pub(crate) fn into_warnings(self) -> Vec<String> {
         self.warnings.into_inner()
     }
 
-    /// Looks at a value that a column is set to, or that is added to a collection.
+    /// Checks a value that is assigned to a column or added to a collection.
     #[inline]
-    pub(crate) fn whole(&self, column: &Column, value: &[u8]) -> Result<()> {
+    pub(crate) fn check_value(&self, column: &Column, value: &[u8]) -> Result<()> {
         match self.limits {
             None => Ok(()),
-            Some(limits) => self.check_whole(limits, column, value),
+            Some(limits) => self.check_value_slow(limits, column, value),
         }
     }
 
-    /// Looks at one element, key or field.
+    /// Checks one collection element, map key or UDT field.
     #[inline]
-    pub(crate) fn part(&self, column: &Column, value: &[u8]) -> Result<()> {
+    pub(crate) fn check_element(&self, column: &Column, value: &[u8]) -> Result<()> {
         match self.limits {
             None => Ok(()),
             Some(limits) => self.check_size(limits.column_value_size, column, value.len()),
@@ -57,10 +58,10 @@ impl<'a> ValueGuard<'a> {
     }
 
     #[cold]
-    fn check_whole(&self, limits: &Limits, column: &Column, value: &[u8]) -> Result<()> {
+    fn check_value_slow(&self, limits: &Limits, column: &Column, value: &[u8]) -> Result<()> {
         let ty = &column.ty;
-        let Some(Contents { items, bytes }) = contents(ty, value, &|part| {
-            if ty.is_multi_cell() { self.part(column, part) } else { Ok(()) }
+        let Some(CollectionStats { items, bytes }) = measure(ty, value, &|element| {
+            if ty.is_multi_cell() { self.check_element(column, element) } else { Ok(()) }
         })?
         else {
             return self.check_size(limits.column_value_size, column, value.len());
@@ -72,31 +73,31 @@ impl<'a> ValueGuard<'a> {
             return Ok(());
         }
         let name = &column.name;
-        self.warn(ITEMS.at_most(limits.items_per_collection, items, |passed| {
+        self.warn(ITEMS.at_most(limits.items_per_collection, items, |violation| {
             format!(
                 "Detected collection {name} with {items} items, this exceeds the {} threshold of \
                  {}.",
-                passed.name(),
-                passed.threshold()
+                violation.name(),
+                violation.threshold()
             )
         })?);
-        self.warn(COLLECTION_SIZE.at_most(limits.collection_size, bytes, |passed| {
+        self.warn(COLLECTION_SIZE.at_most(limits.collection_size, bytes, |violation| {
             format!(
                 "Detected collection {name} of size {bytes}, this exceeds the {} threshold of {}.",
-                passed.name(),
-                passed.threshold()
+                violation.name(),
+                violation.threshold()
             )
         })?);
         Ok(())
     }
 
     fn check_size(&self, threshold: Threshold, column: &Column, bytes: usize) -> Result<()> {
-        self.warn(COLUMN_VALUE_SIZE.at_most(threshold, bytes as u64, |passed| {
+        self.warn(COLUMN_VALUE_SIZE.at_most(threshold, bytes as u64, |violation| {
             format!(
                 "Value of column '{}' has size {bytes}, this exceeds the {} threshold of {}.",
                 column.name,
-                passed.name(),
-                passed.threshold()
+                violation.name(),
+                violation.threshold()
             )
         })?);
         Ok(())
@@ -111,49 +112,49 @@ impl<'a> ValueGuard<'a> {
     }
 }
 
-/// What a value of several elements consists of.
-struct Contents {
+/// The element count and size of a collection or UDT value.
+struct CollectionStats {
     items: u64,
-    /// Of keys and values, without what frames them.
+    /// Size of keys and values, excluding length prefixes.
     bytes: u64,
 }
 
-/// The contents of a collection, or of a type with fields stored one by one; none for others.
-/// `part` sees every key, value and field.
-fn contents(
+/// Measures a collection or multi-cell UDT, and returns `None` for other types. Calls `visit` with
+/// every key, value and field.
+fn measure(
     ty: &CqlType,
     value: &[u8],
-    part: &dyn Fn(&[u8]) -> Result<()>,
-) -> Result<Option<Contents>> {
-    let mut found = Contents { items: 0, bytes: 0 };
-    let mut take = |items: u64, bytes: &[u8]| {
-        found.items += items;
-        found.bytes += bytes.len() as u64;
-        part(bytes)
+    visit: &dyn Fn(&[u8]) -> Result<()>,
+) -> Result<Option<CollectionStats>> {
+    let mut stats = CollectionStats { items: 0, bytes: 0 };
+    let mut record = |items: u64, bytes: &[u8]| {
+        stats.items += items;
+        stats.bytes += bytes.len() as u64;
+        visit(bytes)
     };
     match ty.unfrozen() {
         CqlType::List(_) => {
             for element in frames::list_elements(value)? {
-                take(1, element?)?;
+                record(1, element?)?;
             }
         }
         CqlType::Set(_) => {
             for element in frames::set_elements(value)? {
-                take(1, element?)?;
+                record(1, element?)?;
             }
         }
         CqlType::Map(..) => {
             for (key, value) in frames::map_entries(value)? {
-                take(1, key)?;
-                take(0, value)?;
+                record(1, key)?;
+                record(0, value)?;
             }
         }
         CqlType::Udt(udt) if ty.is_multi_cell() => {
             for field in frames::udt_fields(value, udt)?.into_iter().flatten() {
-                take(1, field)?;
+                record(1, field)?;
             }
         }
         _ => return Ok(None),
     }
-    Ok(Some(found))
+    Ok(Some(stats))
 }

@@ -1,4 +1,4 @@
-//! The rules of batches.
+//! Batch validation and warnings.
 
 use std::collections::BTreeMap;
 
@@ -11,11 +11,11 @@ use helenus_schema::{ColumnKind, Table};
 use super::condition::Conditions;
 use super::plan::ModifyPlan;
 
-/// Checks which statements stand together.
+/// Checks that the statements may be combined in a batch of this kind.
 pub(crate) fn check(kind: BatchKind, plans: &[&ModifyPlan], batch_timestamp: bool) -> Result<()> {
     let conditional = plans.iter().any(|plan| plan.conditions.is_some());
     let counters = plans.iter().filter(|plan| plan.table.counter).count();
-    let others = plans.len() - counters;
+    let non_counters = plans.len() - counters;
     if batch_timestamp {
         if conditional {
             return Err(Error::invalid("Cannot provide custom timestamp for conditional BATCH"));
@@ -34,10 +34,10 @@ pub(crate) fn check(kind: BatchKind, plans: &[&ModifyPlan], batch_timestamp: boo
             ));
         }
     }
-    if kind == BatchKind::Counter && others > 0 {
+    if kind == BatchKind::Counter && non_counters > 0 {
         return Err(Error::invalid("Cannot include non-counter statement in a counter batch"));
     }
-    if counters > 0 && others > 0 {
+    if counters > 0 && non_counters > 0 {
         return Err(Error::invalid(
             "Counter and non-counter mutations cannot exist in the same batch",
         ));
@@ -54,8 +54,9 @@ pub(crate) fn check(kind: BatchKind, plans: &[&ModifyPlan], batch_timestamp: boo
     Ok(())
 }
 
-/// Warns of logged batches that are given up at once if their coordinator dies.
-pub(super) fn warn_of_short_grace<'t>(
+/// Warns about a logged batch on tables with a `gc_grace_seconds` of 0. Its batchlog entry expires
+/// immediately, so it is not replayed if the coordinator fails.
+pub(super) fn warn_if_zero_gc_grace<'t>(
     batch: Option<BatchKind>,
     tables: &dyn Fn() -> Vec<&'t Table>,
     writer: &mut ResponseWriter<'_>,
@@ -63,12 +64,12 @@ pub(super) fn warn_of_short_grace<'t>(
     if batch != Some(BatchKind::Logged) {
         return;
     }
-    let mut short = tables();
-    short.retain(|table| table.options.gc_grace_seconds == 0);
-    if short.is_empty() {
+    let mut zero_grace = tables();
+    zero_grace.retain(|table| table.options.gc_grace_seconds == 0);
+    if zero_grace.is_empty() {
         return;
     }
-    let (plural, shown) = shown(&short);
+    let (plural, shown) = format_table_names(&zero_grace);
     writer.warn(format!(
         "Executing a LOGGED BATCH on table{plural} {shown}, configured with a gc_grace_seconds of \
          0. The gc_grace_seconds is used to TTL batchlog entries, so setting gc_grace_seconds too \
@@ -77,7 +78,7 @@ pub(super) fn warn_of_short_grace<'t>(
     ));
 }
 
-/// Refuses batches that are too large, and warns of those that may be.
+/// Applies the warning and failure thresholds on batch size and partition count.
 pub(super) fn check_size(
     services: &Services,
     kind: BatchKind,
@@ -96,27 +97,27 @@ pub(super) fn check_size(
     }
     let warn = limits.batch_size.warn();
     if bytes > warn {
-        let (_, tables_shown) = shown(tables);
+        let (_, table_names) = format_table_names(tables);
         writer.warn(format!(
-            "Batch for {tables_shown} is of size {bytes}, exceeding specified threshold of {warn} \
+            "Batch for {table_names} is of size {bytes}, exceeding specified threshold of {warn} \
              by {}.",
             bytes - warn
         ));
     }
-    let most = limits.unlogged_batch_across_partitions;
-    if kind == BatchKind::Unlogged && most.is_passed(partitions as u64) {
-        let (plural, tables_shown) = shown(tables);
+    let threshold = limits.unlogged_batch_across_partitions;
+    if kind == BatchKind::Unlogged && threshold.is_exceeded_by(partitions as u64) {
+        let (plural, table_names) = format_table_names(tables);
         writer.warn(format!(
             "Unlogged batch covering {partitions} partitions detected against table{plural} \
-             {tables_shown}. You should use a logged batch for atomicity, or asynchronous writes \
+             {table_names}. You should use a logged batch for atomicity, or asynchronous writes \
              for performance."
         ));
     }
     Ok(())
 }
 
-/// The full names of tables, each once, and what makes `table` a plural.
-fn shown(tables: &[&Table]) -> (&'static str, String) {
+/// Returns the plural suffix for "table" and the deduplicated list of qualified table names.
+fn format_table_names(tables: &[&Table]) -> (&'static str, String) {
     let name = |table: &&Table| format!("{}.{}", table.keyspace, table.name);
     let mut names: Vec<String> = tables.iter().map(name).collect();
     names.sort_unstable();
@@ -124,7 +125,7 @@ fn shown(tables: &[&Table]) -> (&'static str, String) {
     (if names.len() == 1 { "" } else { "s" }, format!("[{}]", names.join(", ")))
 }
 
-/// Which kinds of conditions the statements of a batch put on each row.
+/// The kind of condition that a batch places on each row.
 #[derive(Debug, Default)]
 pub(super) struct RowConditions(BTreeMap<Option<Vec<u8>>, u8>);
 
@@ -133,7 +134,7 @@ const NOT_EXISTS: u8 = 2;
 const COLUMNS: u8 = 3;
 
 impl RowConditions {
-    /// Adds a statement's conditions; refuses those that contradict one another.
+    /// Adds a statement's conditions, rejecting kinds that conflict on the same row.
     pub(super) fn add(&mut self, position: Option<&[u8]>, conditions: &Conditions) -> Result<()> {
         match conditions {
             Conditions::None => Ok(()),

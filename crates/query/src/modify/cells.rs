@@ -16,17 +16,17 @@ use super::counters::CounterDeltas;
 use super::limits::check_row;
 use super::list_paths::ListPaths;
 use super::operation::{Action, Operation};
-use super::read::{Reads, Scope};
-use super::write::{Times, WriteContext};
+use super::read::{ReadSet, RowScope};
+use super::write::{CellTimes, WriteContext};
 
 /// Adds the cells of one operation to `row`, or its delta to `counters`.
 pub(super) fn apply(
     row: &mut RowBuilder,
     operation: &Operation,
-    times: Times,
+    times: CellTimes,
     context: &WriteContext<'_>,
-    scope: &Scope<'_>,
-    reads: &mut Reads,
+    scope: &RowScope<'_>,
+    reads: &mut ReadSet,
     counters: &mut CounterDeltas,
 ) -> Result<()> {
     let column = &operation.column;
@@ -85,7 +85,7 @@ pub(super) fn apply(
 struct ColumnWriter<'a> {
     row: &'a mut RowBuilder,
     column: &'a Column,
-    times: Times,
+    times: CellTimes,
     context: &'a WriteContext<'a>,
 }
 
@@ -114,7 +114,7 @@ impl ColumnWriter<'_> {
             }
             Bound::Null => self.push(self.tombstone()),
             Bound::Bytes(bytes) => {
-                self.context.guard.whole(self.column, bytes)?;
+                self.context.guard.check_value(self.column, bytes)?;
                 self.row.cell(self.live(bytes));
                 Ok(())
             }
@@ -138,7 +138,7 @@ impl ColumnWriter<'_> {
             let column = &self.column.name;
             Error::invalid(format!("Invalid null or empty operand in addition to {column}"))
         })?;
-        self.context.guard.whole(self.column, &sum)?;
+        self.context.guard.check_value(self.column, &sum)?;
         self.push(self.live(&sum))
     }
 
@@ -146,15 +146,15 @@ impl ColumnWriter<'_> {
     fn set_element(
         &mut self,
         path: &[u8],
-        path_spelling: Option<&[u8]>,
+        original_path: Option<&[u8]>,
         value: &Bound<'_>,
     ) -> Result<()> {
         match value {
             Bound::Unset => Ok(()),
             Bound::Null => self.push(self.tombstone().with_path(path)),
             Bound::Bytes(bytes) => {
-                self.context.guard.part(self.column, bytes)?;
-                self.push(Cell { path_spelling, ..self.live(bytes).with_path(path) })
+                self.context.guard.check_element(self.column, bytes)?;
+                self.push(Cell { original_path, ..self.live(bytes).with_path(path) })
             }
         }
     }
@@ -170,8 +170,8 @@ impl ColumnWriter<'_> {
             Bound::Null => Err(Error::invalid(format!("Invalid null {role}"))),
             Bound::Unset => Err(Error::invalid(format!("Invalid unset {role}"))),
             Bound::Bytes(key) => {
-                self.context.guard.part(self.column, key)?;
-                self.set_element(&path::element(ty, key)?, path::spelling(ty, key), value)
+                self.context.guard.check_element(self.column, key)?;
+                self.set_element(&path::element(ty, key)?, path::original_key(ty, key), value)
             }
         }
     }
@@ -179,7 +179,7 @@ impl ColumnWriter<'_> {
     /// Adds one cell per element of a collection or field of a UDT.
     fn add_elements(&mut self, value: &Bound<'_>, prepend: bool) -> Result<()> {
         let Some(bytes) = value.bytes() else { return Ok(()) };
-        self.context.guard.whole(self.column, bytes)?;
+        self.context.guard.check_value(self.column, bytes)?;
         match &self.column.ty {
             CqlType::List(_) => {
                 let mut paths = ListPaths::new(self.context, prepend);
@@ -207,8 +207,9 @@ impl ColumnWriter<'_> {
     }
 
     fn push_entry(&mut self, key_type: &CqlType, key: &[u8], value: &[u8]) -> Result<()> {
-        let (path, path_spelling) = (path::element(key_type, key)?, path::spelling(key_type, key));
-        self.push(Cell { path_spelling, ..self.live(value).with_path(&path) })
+        let (path, original_path) =
+            (path::element(key_type, key)?, path::original_key(key_type, key));
+        self.push(Cell { original_path, ..self.live(value).with_path(&path) })
     }
 }
 
@@ -233,8 +234,8 @@ fn list_path<'e>(
     if elements.is_empty() {
         return Err(Error::invalid(format!("Attempted to {operation} which is null")));
     }
-    let found = usize::try_from(index).ok().and_then(|index| elements.get(index));
-    found.map(|(path, _)| path.as_slice()).ok_or_else(|| {
+    let element = usize::try_from(index).ok().and_then(|index| elements.get(index));
+    element.map(|(path, _)| path.as_slice()).ok_or_else(|| {
         Error::invalid(format!("List index {index} out of bound, list has size {}", elements.len()))
     })
 }

@@ -1,4 +1,4 @@
-//! IF: what must hold of a row, or of the static row, for a modification to happen.
+//! `IF` conditions on a row or the static row.
 
 use cql_lite::ast::{self, CompareOperator, ConditionPart, InValues, Predicate};
 use cql_lite::types::order::compare;
@@ -9,10 +9,10 @@ use crate::term::{Bound, Environment, Receiver, Term, TermCompiler};
 use helenus_common::error::{Error, Result};
 use helenus_schema::{Column, ColumnKind, Table};
 
-/// What must hold.
+/// The `IF` clause of a modification.
 #[derive(Debug, Clone)]
 pub(crate) enum Conditions {
-    /// Nothing.
+    /// The statement is unconditional.
     None,
     /// IF NOT EXISTS
     NotExists,
@@ -22,25 +22,25 @@ pub(crate) enum Conditions {
     Columns(Vec<Condition>),
 }
 
-/// What must hold of one column.
+/// A condition on one column.
 #[derive(Debug, Clone)]
 pub(crate) struct Condition {
-    /// The column.
+    /// The column under test.
     pub(crate) column: ColumnRef,
     ty: CqlType,
-    part: Part,
-    test: Test,
+    target: Target,
+    test: ConditionTest,
 }
 
 #[derive(Debug, Clone)]
-enum Part {
+enum Target {
     Whole,
     Element(Term),
     Field(usize),
 }
 
 #[derive(Debug, Clone)]
-enum Test {
+enum ConditionTest {
     Compare(CompareOperator, Term),
     In(InTerms),
     Contains(Term),
@@ -73,7 +73,7 @@ impl Conditions {
     }
 }
 
-/// Compiles what stands after IF.
+/// Compiles an `IF` clause.
 pub(super) fn compile(
     compiler: &mut TermCompiler<'_>,
     table: &Table,
@@ -85,7 +85,8 @@ pub(super) fn compile(
         Some(ast::IfClause::Exists) => Conditions::Exists,
         Some(ast::IfClause::Conditions(list)) => {
             check_timestamp(attributes)?;
-            let compiled = list.iter().map(|condition| one(compiler, table, condition));
+            let compiled =
+                list.iter().map(|condition| compile_condition(compiler, table, condition));
             Conditions::Columns(compiled.collect::<Result<_>>()?)
         }
     };
@@ -93,7 +94,7 @@ pub(super) fn compile(
     Ok(conditions)
 }
 
-/// What no conditional statement may have.
+/// Rejects counter tables and custom timestamps, which conditional statements do not support.
 pub(super) fn check_table(table: &Table, attributes: &ast::Attributes) -> Result<()> {
     if table.counter {
         return Err(Error::invalid("Conditional updates are not supported on counter tables"));
@@ -108,7 +109,7 @@ fn check_timestamp(attributes: &ast::Attributes) -> Result<()> {
     Ok(())
 }
 
-fn one(
+fn compile_condition(
     compiler: &mut TermCompiler<'_>,
     table: &Table,
     condition: &ast::Condition,
@@ -117,29 +118,32 @@ fn one(
     if column.ty.is_counter() {
         return Err(Error::invalid("Conditions on counters are not supported"));
     }
-    let (part, ty, name) = part_of(compiler, column, &condition.part)?;
+    let (target, ty, name) = compile_target(compiler, column, &condition.part)?;
     let receiver = Receiver::new(name, ty.clone());
     let test = match &condition.predicate {
         Predicate::Compare { operator, value } => {
             check_durations(*operator, &ty)?;
-            Test::Compare(*operator, compiler.compile(value, &receiver)?)
+            ConditionTest::Compare(*operator, compiler.compile(value, &receiver)?)
         }
         Predicate::In(InValues::List(terms)) => {
             let terms = terms.iter().map(|term| compiler.compile(term, &receiver));
-            Test::In(InTerms::List(terms.collect::<Result<_>>()?))
+            ConditionTest::In(InTerms::List(terms.collect::<Result<_>>()?))
         }
         Predicate::In(InValues::Marker(marker)) => {
             let list = CqlType::List(Box::new(ty.clone())).canonical();
             let list = Receiver::new(format!("in({})", receiver.name), list);
-            Test::In(InTerms::Marker { term: compiler.marker(marker, &list), element: ty.clone() })
+            ConditionTest::In(InTerms::Marker {
+                term: compiler.marker(marker, &list),
+                element: ty.clone(),
+            })
         }
         Predicate::Contains(term) => {
             let receiver = element_receiver(column, false)?;
-            Test::Contains(compiler.compile(term, &receiver)?)
+            ConditionTest::Contains(compiler.compile(term, &receiver)?)
         }
         Predicate::ContainsKey(term) => {
             let receiver = element_receiver(column, true)?;
-            Test::ContainsKey(compiler.compile(term, &receiver)?)
+            ConditionTest::ContainsKey(compiler.compile(term, &receiver)?)
         }
         Predicate::Between { .. } | Predicate::Like(_) | Predicate::IsNotNull => {
             return Err(Error::invalid("Unsupported operator in a condition"));
@@ -151,7 +155,7 @@ fn one(
             column.name
         )));
     }
-    Ok(Condition { column: reference, ty: column.ty.clone(), part, test })
+    Ok(Condition { column: reference, ty: column.ty.clone(), target, test })
 }
 
 fn check_durations(operator: CompareOperator, ty: &CqlType) -> Result<()> {
@@ -159,24 +163,24 @@ fn check_durations(operator: CompareOperator, ty: &CqlType) -> Result<()> {
     if equality || !ty.contains_duration() {
         return Ok(());
     }
-    let what = match ty.unfrozen() {
+    let subject = match ty.unfrozen() {
         CqlType::Duration => "durations",
         CqlType::Tuple(_) => "tuples containing durations",
         CqlType::Udt(_) => "UDTs containing durations",
         _ => "collections containing durations",
     };
-    Err(Error::invalid(format!("Slice conditions are not supported on {what}")))
+    Err(Error::invalid(format!("Slice conditions are not supported on {subject}")))
 }
 
-/// The part of the column that is meant, with its type and the name of its receiver.
-fn part_of(
+/// Resolves the targeted column, element or field, returning its type and receiver name.
+fn compile_target(
     compiler: &mut TermCompiler<'_>,
     column: &Column,
     part: &ConditionPart,
-) -> Result<(Part, CqlType, String)> {
+) -> Result<(Target, CqlType, String)> {
     let name = &column.name;
     match part {
-        ConditionPart::Whole => Ok((Part::Whole, column.ty.clone(), name.clone())),
+        ConditionPart::Whole => Ok((Target::Whole, column.ty.clone(), name.clone())),
         ConditionPart::Element(key) => {
             let (key_receiver, value) = match column.ty.unfrozen() {
                 CqlType::List(element) => {
@@ -197,7 +201,7 @@ fn part_of(
                 }
             };
             let key = compiler.compile(key, &key_receiver)?;
-            Ok((Part::Element(key), (**value).clone(), format!("value({name})")))
+            Ok((Target::Element(key), (**value).clone(), format!("value({name})")))
         }
         ConditionPart::Field(field) => {
             let CqlType::Udt(udt) = column.ty.unfrozen() else {
@@ -207,7 +211,7 @@ fn part_of(
             };
             match udt.field(field.as_str()) {
                 Some((index, ty)) => {
-                    Ok((Part::Field(index), ty.clone(), format!("{name}.{}", field.as_str())))
+                    Ok((Target::Field(index), ty.clone(), format!("{name}.{}", field.as_str())))
                 }
                 None => Err(Error::invalid(format!(
                     "Unknown field {} for column {name}",
@@ -220,7 +224,7 @@ fn part_of(
 
 fn element_receiver(column: &Column, key: bool) -> Result<Receiver> {
     let name = &column.name;
-    let (what, ty) = match (column.ty.unfrozen(), key) {
+    let (subject, ty) = match (column.ty.unfrozen(), key) {
         (CqlType::Map(ty, _), true) => ("key", ty),
         (CqlType::Map(_, ty) | CqlType::List(ty) | CqlType::Set(ty), false) => ("value", ty),
         (_, true) => {
@@ -234,11 +238,11 @@ fn element_receiver(column: &Column, key: bool) -> Result<Receiver> {
             )));
         }
     };
-    Ok(Receiver::new(format!("{what}({name})"), (**ty).clone()))
+    Ok(Receiver::new(format!("{subject}({name})"), (**ty).clone()))
 }
 
-/// A value for a condition; unset has no meaning there.
-fn bound(term: &Term, environment: &Environment<'_>) -> Result<Option<Vec<u8>>> {
+/// Evaluates a condition operand, rejecting unset values.
+fn evaluate_operand(term: &Term, environment: &Environment<'_>) -> Result<Option<Vec<u8>>> {
     match term.evaluate(environment)? {
         Bound::Unset => Err(Error::invalid("Invalid 'unset' value in condition")),
         value => Ok(value.bytes().map(<[u8]>::to_vec)),
@@ -259,40 +263,41 @@ fn in_values(terms: &InTerms, environment: &Environment<'_>) -> Result<Vec<Optio
 }
 
 impl Condition {
-    /// Whether the condition holds of the column's value.
-    pub(crate) fn holds(
+    /// Returns whether the column's current value satisfies the condition.
+    pub(crate) fn is_satisfied_by(
         &self,
         value: Option<&[u8]>,
         environment: &Environment<'_>,
     ) -> Result<bool> {
         let ty = self.ty.unfrozen();
-        let (value, part_type) = match &self.part {
-            Part::Whole => (value.map(<[u8]>::to_vec), ty.clone()),
-            Part::Element(key) => element(ty, value, bound(key, environment)?)?,
-            Part::Field(index) => field(ty, value, *index)?,
+        let (value, target_type) = match &self.target {
+            Target::Whole => (value.map(<[u8]>::to_vec), ty.clone()),
+            Target::Element(key) => element(ty, value, evaluate_operand(key, environment)?)?,
+            Target::Field(index) => field(ty, value, *index)?,
         };
-        // A collection of cells without any is null.
-        let many = matches!(self.part, Part::Whole) && self.ty.is_multi_cell();
+        // An empty multi-cell collection is equivalent to null.
+        let is_multi_cell = matches!(self.target, Target::Whole) && self.ty.is_multi_cell();
         let operand = |value: Option<Vec<u8>>| {
-            value.filter(|bytes| !(many && is_empty_collection(&part_type, bytes)))
+            value.filter(|bytes| !(is_multi_cell && is_empty_collection(&target_type, bytes)))
         };
         match &self.test {
-            Test::Compare(operator, term) => {
-                let other = operand(bound(term, environment)?);
-                compared(*operator, &part_type, value.as_deref(), other.as_deref())
+            ConditionTest::Compare(operator, term) => {
+                let other = operand(evaluate_operand(term, environment)?);
+                evaluate_comparison(*operator, &target_type, value.as_deref(), other.as_deref())
             }
-            Test::In(terms) => {
+            ConditionTest::In(terms) => {
                 let mut others = in_values(terms, environment)?.into_iter().map(operand);
-                Ok(others.any(|other| equal(&part_type, value.as_deref(), other.as_deref())))
+                Ok(others.any(|other| equal(&target_type, value.as_deref(), other.as_deref())))
             }
-            Test::Contains(term) => {
-                let wanted = bound(term, environment)?.ok_or_else(|| null_compared("CONTAINS"))?;
-                contains(&part_type, value.as_deref(), &wanted, false)
+            ConditionTest::Contains(term) => {
+                let needle = evaluate_operand(term, environment)?
+                    .ok_or_else(|| null_comparison_error("CONTAINS"))?;
+                contains(&target_type, value.as_deref(), &needle, false)
             }
-            Test::ContainsKey(term) => {
-                let wanted =
-                    bound(term, environment)?.ok_or_else(|| null_compared("CONTAINS KEY"))?;
-                contains(&part_type, value.as_deref(), &wanted, true)
+            ConditionTest::ContainsKey(term) => {
+                let needle = evaluate_operand(term, environment)?
+                    .ok_or_else(|| null_comparison_error("CONTAINS KEY"))?;
+                contains(&target_type, value.as_deref(), &needle, true)
             }
         }
     }
@@ -302,7 +307,7 @@ fn is_empty_collection(ty: &CqlType, bytes: &[u8]) -> bool {
     matches!(ty, CqlType::List(_) | CqlType::Set(_) | CqlType::Map(..)) && bytes == [0; 4]
 }
 
-fn null_compared(operator: &str) -> Error {
+fn null_comparison_error(operator: &str) -> Error {
     Error::invalid(format!("Invalid comparison with null for operator \"{operator}\""))
 }
 
@@ -314,7 +319,7 @@ fn equal(ty: &CqlType, value: Option<&[u8]>, other: Option<&[u8]>) -> bool {
     }
 }
 
-fn compared(
+fn evaluate_comparison(
     operator: CompareOperator,
     ty: &CqlType,
     value: Option<&[u8]>,
@@ -325,7 +330,7 @@ fn compared(
         CompareOperator::NotEqual => return Ok(!equal(ty, value, other)),
         _ => {}
     }
-    let other = other.ok_or_else(|| null_compared(operator.symbol()))?;
+    let other = other.ok_or_else(|| null_comparison_error(operator.symbol()))?;
     let Some(value) = value else { return Ok(false) };
     let order = compare(ty, value, other);
     Ok(match operator {
@@ -336,9 +341,9 @@ fn compared(
     })
 }
 
-type PartValue = (Option<Vec<u8>>, CqlType);
+type TargetValue = (Option<Vec<u8>>, CqlType);
 
-fn element(ty: &CqlType, value: Option<&[u8]>, key: Option<Vec<u8>>) -> Result<PartValue> {
+fn element(ty: &CqlType, value: Option<&[u8]>, key: Option<Vec<u8>>) -> Result<TargetValue> {
     match ty {
         CqlType::List(element) => {
             let key = key
@@ -347,48 +352,50 @@ fn element(ty: &CqlType, value: Option<&[u8]>, key: Option<Vec<u8>>) -> Result<P
             let index = i32::try_from(crate::number::to_i64(&key)).unwrap_or(-1);
             let index = usize::try_from(index)
                 .map_err(|_| Error::invalid(format!("Invalid negative list index {index}")))?;
-            let found = match value {
+            let entry_value = match value {
                 Some(bytes) => frames::list_elements(bytes)?.nth(index).transpose()?,
                 None => None,
             };
-            Ok((found.map(<[u8]>::to_vec), (**element).clone()))
+            Ok((entry_value.map(<[u8]>::to_vec), (**element).clone()))
         }
         CqlType::Map(key_type, value_type) => {
             let key =
                 key.ok_or_else(|| Error::invalid("Invalid null value for map element access"))?;
             let entries = value.map(frames::map_entries).transpose()?.unwrap_or_default();
-            let mut found = entries.into_iter().filter(|(k, _)| compare(key_type, k, &key).is_eq());
-            let found = found.next().map(|(_, value)| value.to_vec());
-            Ok((found, (**value_type).clone()))
+            let mut entry_value =
+                entries.into_iter().filter(|(k, _)| compare(key_type, k, &key).is_eq());
+            let entry_value = entry_value.next().map(|(_, value)| value.to_vec());
+            Ok((entry_value, (**value_type).clone()))
         }
         other => Ok((None, other.clone())),
     }
 }
 
-fn field(ty: &CqlType, value: Option<&[u8]>, index: usize) -> Result<PartValue> {
+fn field(ty: &CqlType, value: Option<&[u8]>, index: usize) -> Result<TargetValue> {
     let CqlType::Udt(udt) = ty else { return Ok((None, ty.clone())) };
     let field_type = udt.fields.get(index).map_or(CqlType::Empty, |(_, ty)| ty.clone());
     let fields = value.map(|bytes| frames::udt_fields(bytes, udt)).transpose()?;
-    let found = fields.and_then(|fields| fields.get(index).copied().flatten().map(<[u8]>::to_vec));
-    Ok((found, field_type))
+    let field_value =
+        fields.and_then(|fields| fields.get(index).copied().flatten().map(<[u8]>::to_vec));
+    Ok((field_value, field_type))
 }
 
-fn contains(ty: &CqlType, value: Option<&[u8]>, wanted: &[u8], key: bool) -> Result<bool> {
+fn contains(ty: &CqlType, value: Option<&[u8]>, needle: &[u8], key: bool) -> Result<bool> {
     let Some(value) = value else { return Ok(false) };
     match (ty, key) {
         (CqlType::Map(key_type, value_type), _) => {
             let entries = frames::map_entries(value)?;
             Ok(entries.iter().any(|(k, v)| {
                 if key {
-                    compare(key_type, k, wanted).is_eq()
+                    compare(key_type, k, needle).is_eq()
                 } else {
-                    compare(value_type, v, wanted).is_eq()
+                    compare(value_type, v, needle).is_eq()
                 }
             }))
         }
         (CqlType::List(element) | CqlType::Set(element), false) => {
-            for found in frames::list_elements(value)? {
-                if compare(element, found?, wanted).is_eq() {
+            for item in frames::list_elements(value)? {
+                if compare(element, item?, needle).is_eq() {
                     return Ok(true);
                 }
             }

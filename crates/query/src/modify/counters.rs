@@ -10,7 +10,7 @@ use helenus_storage::model::{Cell, ColumnId, KeyspaceId, PartitionKey, RowBuilde
 
 use helenus_common::error::Result;
 
-use super::read::{Reads, Scope};
+use super::read::{ReadSet, RowScope};
 use super::write::MutationSet;
 
 /// A row of a partition; the static row has no position.
@@ -18,7 +18,7 @@ type RowId = (KeyspaceId, TableId, PartitionKey, Option<Vec<u8>>);
 
 #[derive(Debug, Default)]
 struct RowDeltas {
-    spelling: Option<Vec<u8>>,
+    original_key: Option<Vec<u8>>,
     columns: BTreeMap<ColumnId, i64>,
 }
 
@@ -31,34 +31,34 @@ pub(super) struct CounterDeltas {
 }
 
 impl CounterDeltas {
-    pub(super) fn add(&mut self, scope: &Scope<'_>, column: ColumnId, delta: i64) {
+    pub(super) fn add(&mut self, scope: &RowScope<'_>, column: ColumnId, delta: i64) {
         let position = scope.position.map(<[u8]>::to_vec);
         self.bytes += SHARD_BYTES + position.as_ref().map_or(0, Vec::len);
         let id = (scope.keyspace, scope.table, scope.key.clone(), position);
         let row = self.rows.entry(id).or_default();
-        row.spelling = row.spelling.take().max(scope.spelling.map(<[u8]>::to_vec));
+        row.original_key = row.original_key.take().max(scope.original_key.map(<[u8]>::to_vec));
         let sum = row.columns.entry(column).or_default();
         *sum = sum.wrapping_add(delta);
     }
 }
 
 impl MutationSet {
-    /// Writes the shards of `id`: those in `reads` plus the deltas of all statements so far.
+    /// Writes the shards owned by `id`: the stored values in `reads` plus the accumulated deltas.
     pub(super) fn write_counters(
         &mut self,
-        reads: &Reads,
+        reads: &ReadSet,
         id: CounterId,
         timestamp: i64,
     ) -> Result<()> {
         let mut value = Vec::new();
         for ((keyspace, table, key, position), deltas) in std::mem::take(&mut self.counters).rows {
-            let (stored, mut row) = (reads.found(table, &key), RowBuilder::new());
-            if let Some(spelling) = &deltas.spelling {
-                row.spelling(spelling);
+            let (stored, mut row) = (reads.partition_rows(table, &key), RowBuilder::new());
+            if let Some(spelling) = &deltas.original_key {
+                row.original_key(spelling);
             }
             for (column, delta) in deltas.columns {
                 let before = stored.map(|rows| rows.shard(position.as_deref(), column, id));
-                let shard = Shard::after(before.transpose()?.flatten(), id, delta, timestamp);
+                let shard = Shard::incremented(before.transpose()?.flatten(), id, delta, timestamp);
                 value.clear();
                 shard.encode(&mut value);
                 row.cell(Cell::counter(column, shard.clock, &value));

@@ -1,4 +1,4 @@
-//! Checks and plans a DELETE.
+//! Validates and plans `DELETE`.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use super::condition;
 use super::operation::{Operation, compile_deletion};
 use super::plan::{ModifyKind, ModifyPlan, Target, attributes, check_counter_attributes};
 
-/// Plans a DELETE from a table.
+/// Plans a `DELETE`.
 pub(crate) fn prepare(
     compiler: &mut TermCompiler<'_>,
     table: &Arc<Table>,
@@ -26,7 +26,7 @@ pub(crate) fn prepare(
             DeleteTarget::Element { column, .. } | DeleteTarget::Field { column, .. } => column,
         };
         let (reference, column) = find_column(table, name.as_str())?;
-        // For compact tables we might not have.. keys are never deleted alone.
+        // Primary key columns cannot be deleted individually.
         if reference.kind.is_key() {
             return Err(Error::invalid(format!(
                 "Invalid identifier {} for deletion (should not be a PRIMARY KEY part)",
@@ -48,12 +48,12 @@ pub(crate) fn prepare(
     for relation in &statement.relations {
         builder.add(compiler, relation)?;
     }
-    // Without columns it is the rows that are deleted, whatever the conditions are about.
+    // A `DELETE` without a column list removes rows, whichever columns its conditions name.
     let deletes_regular = !regulars.is_empty() || statics.is_empty();
     let only_static = !deletes_regular && !conditions.has_regular();
     let restrictions = builder.finish(only_static, false)?;
     let PartitionRestriction::Keys(partition) = restrictions.partition else {
-        return Err(Error::server("a DELETE names no partition"));
+        return Err(Error::server("DELETE has no partition key restriction"));
     };
     let parts = restrictions.clustering;
     let covered = parts.last().map_or(0, |part| part.end());
@@ -64,17 +64,17 @@ pub(crate) fn prepare(
     } else if complete {
         Target::Rows(parts)
     } else if conditions.is_some() && !only_static {
-        let what = if deletes_regular {
+        let purpose = if deletes_regular {
             "delete non static columns"
         } else {
             "use IF condition on non static columns"
         };
         return Err(Error::invalid(format!(
             "DELETE statements must restrict all PRIMARY KEY columns with equality relations in \
-             order to {what}"
+             order to {purpose}"
         )));
     } else if !regulars.is_empty() {
-        return Err(columns_of_incomplete_rows(table, covered, is_range));
+        return Err(incomplete_clustering_error(table, covered, is_range));
     } else if only_static {
         Target::Static
     } else if parts.is_empty() {
@@ -97,8 +97,8 @@ pub(crate) fn prepare(
     })
 }
 
-/// Columns are deleted from rows, so the rows must be named.
-fn columns_of_incomplete_rows(table: &Table, covered: usize, is_range: bool) -> Error {
+/// Returns the error for a column deletion that does not specify the full clustering key.
+fn incomplete_clustering_error(table: &Table, covered: usize, is_range: bool) -> Error {
     if is_range {
         return Error::invalid("Range deletions are not supported for specific columns");
     }

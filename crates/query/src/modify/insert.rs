@@ -1,4 +1,4 @@
-//! Checks and plans an INSERT.
+//! Validates and plans `INSERT`.
 
 use std::sync::Arc;
 
@@ -14,17 +14,17 @@ use super::condition::{self, Conditions};
 use super::operation::{Action, Operation};
 use super::plan::{ModifyKind, ModifyPlan, Target, attributes};
 
-/// What an INSERT gives to the columns of a table.
-struct Assigned {
+/// The terms that an `INSERT` assigns, grouped by column kind.
+struct Assignments {
     key: Vec<Option<KeyPart>>,
     clustering: Vec<Option<ClusteringPart>>,
     regulars: Vec<Operation>,
     statics: Vec<Operation>,
 }
 
-impl Assigned {
-    fn new(table: &Table) -> Assigned {
-        Assigned {
+impl Assignments {
+    fn new(table: &Table) -> Assignments {
+        Assignments {
             key: vec![None; table.partition_key.len()],
             clustering: vec![None; table.clustering.len()],
             regulars: Vec::new(),
@@ -36,13 +36,13 @@ impl Assigned {
         let operation = |term| Operation { column: column.clone(), action: Action::Set(term) };
         match reference.kind {
             ColumnKind::PartitionKey => {
-                if let Some(place) = self.key.get_mut(reference.index) {
-                    *place = Some(KeyPart::One(term));
+                if let Some(slot) = self.key.get_mut(reference.index) {
+                    *slot = Some(KeyPart::One(term));
                 }
             }
             ColumnKind::Clustering => {
-                if let Some(place) = self.clustering.get_mut(reference.index) {
-                    *place = Some(ClusteringPart::equal(reference.index, term));
+                if let Some(slot) = self.clustering.get_mut(reference.index) {
+                    *slot = Some(ClusteringPart::equal(reference.index, term));
                 }
             }
             ColumnKind::Static => self.statics.push(operation(term)),
@@ -80,7 +80,7 @@ impl Assigned {
         Ok(())
     }
 
-    /// Every column gets what the object says of it.
+    /// Assigns every column from the corresponding key of the JSON object.
     fn add_json(
         &mut self,
         compiler: &mut TermCompiler<'_>,
@@ -111,7 +111,7 @@ impl Assigned {
     }
 }
 
-/// Plans an INSERT into a table.
+/// Plans an `INSERT`.
 pub(crate) fn prepare(
     compiler: &mut TermCompiler<'_>,
     table: &Arc<Table>,
@@ -122,35 +122,35 @@ pub(crate) fn prepare(
             "INSERT statements are not allowed on counter tables, use UPDATE instead",
         ));
     }
-    let mut assigned = Assigned::new(table);
+    let mut assignments = Assignments::new(table);
     match &statement.source {
         InsertSource::Values { columns, values } => {
-            assigned.add_values(compiler, table, columns, values)?;
+            assignments.add_values(compiler, table, columns, values)?;
         }
         InsertSource::Json { value, default } => {
-            assigned.add_json(compiler, table, value, *default)?;
+            assignments.add_json(compiler, table, value, *default)?;
         }
     }
     if statement.if_not_exists {
         condition::check_table(table, &statement.attributes)?;
     }
     let (timestamp, ttl) = attributes(compiler, &statement.attributes)?;
-    let Assigned { key, clustering, mut regulars, mut statics } = assigned;
-    let missing = |given: Vec<&str>| given.join(", ");
-    let unset: Vec<&str> = table
+    let Assignments { key, clustering, mut regulars, mut statics } = assignments;
+    let join_names = |names: Vec<&str>| names.join(", ");
+    let missing_columns: Vec<&str> = table
         .partition_key
         .iter()
         .zip(&key)
         .filter(|(_, part)| part.is_none())
         .map(|(column, _)| column.name.as_str())
         .collect();
-    if !unset.is_empty() {
+    if !missing_columns.is_empty() {
         return Err(Error::invalid(format!(
             "Some partition key parts are missing: {}",
-            missing(unset)
+            join_names(missing_columns)
         )));
     }
-    let unset: Vec<&str> = table
+    let missing_columns: Vec<&str> = table
         .clustering
         .iter()
         .zip(&clustering)
@@ -158,12 +158,13 @@ pub(crate) fn prepare(
         .map(|(column, _)| column.name.as_str())
         .collect();
     // Static columns alone may be inserted without a row.
-    let only_static =
-        regulars.is_empty() && !statics.is_empty() && unset.len() == table.clustering.len();
-    if !unset.is_empty() && !only_static {
+    let only_static = regulars.is_empty()
+        && !statics.is_empty()
+        && missing_columns.len() == table.clustering.len();
+    if !missing_columns.is_empty() && !only_static {
         return Err(Error::invalid(format!(
             "Some clustering keys are missing: {}",
-            missing(unset)
+            join_names(missing_columns)
         )));
     }
     let target = if only_static && !table.clustering.is_empty() {

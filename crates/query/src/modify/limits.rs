@@ -1,5 +1,5 @@
-//! How much one modification may write: what Cassandra refuses, and what would make a small
-//! request grow large in memory.
+//! Size limits on a modification: Cassandra's, plus limits that stop a small request from expanding
+//! in memory.
 
 use cql_lite::types::partition_key;
 use cql_lite::types::text::{cast_text, hex};
@@ -9,41 +9,41 @@ use helenus_storage::model::mutation::MAX_MUTATION_BYTES;
 use helenus_common::error::{Error, Result};
 use helenus_schema::Table;
 
-/// Most of a partition key that an error shows, in bytes of its text.
-const KEY_SHOWN_BYTES_MAX: usize = 256;
+/// Maximum length of a partition key quoted in an error, in bytes of text.
+const QUOTED_KEY_BYTES_MAX: usize = 256;
 
-/// Refuses a request whose mutations have more bytes than one record of the log can hold: a few
-/// bound values, written to every row of a long IN, are far larger than the request was.
+/// Rejects a request whose mutations do not fit in one commit log record. A few bound values,
+/// written to every row of a long `IN`, can far exceed the request's size.
 pub(super) fn check_bytes(table: &Table, key: &[u8], bytes: usize, max: usize) -> Result<()> {
     if bytes <= max {
         return Ok(());
     }
-    let mut shown = partition_text(table, key);
-    shown.truncate(shown.floor_char_boundary(KEY_SHOWN_BYTES_MAX));
+    let mut key_text = partition_text(table, key);
+    key_text.truncate(key_text.floor_char_boundary(QUOTED_KEY_BYTES_MAX));
     Err(Error::invalid(format!(
         "Rejected an oversized mutation ({bytes}/{max}) for keyspace: {}. Top keys are: \
-         {}.{shown}. {WHERE_FROM}",
+         {}.{key_text}. {SIZE_LIMIT_HINT}",
         table.keyspace, table.name
     )))
 }
 
-/// Where the maximum of a mutation comes from.
-const WHERE_FROM: &str = "The maximum is half of commit_log.segment_bytes, and 16777216 for one \
+/// Explains the origin of the mutation size limit.
+const SIZE_LIMIT_HINT: &str = "The maximum is half of commit_log.segment_bytes, and 16777216 for one \
     partition";
 const _: () = assert!(MAX_MUTATION_BYTES == 16_777_216);
 
-/// Refuses a row that is over the maximum already, while its cells are being added.
+/// Rejects an oversized row early, while its cells are still being added.
 #[inline]
 pub(super) fn check_row(row: &RowBuilder, max: usize) -> Result<()> {
     if row.bytes() <= max {
         return Ok(());
     }
     Err(Error::invalid(format!(
-        "Rejected an oversized mutation (a row of over {max} bytes). {WHERE_FROM}"
+        "Rejected an oversized mutation (a row of over {max} bytes). {SIZE_LIMIT_HINT}"
     )))
 }
 
-/// A partition key as text, its components joined by colons.
+/// Formats a partition key with its components joined by colons.
 fn partition_text(table: &Table, key: &[u8]) -> String {
     let parts = partition_key::split(key, table.partition_key.len()).unwrap_or_default();
     let texts = table
@@ -54,16 +54,16 @@ fn partition_text(table: &Table, key: &[u8]) -> String {
     texts.collect::<Vec<_>>().join(":")
 }
 
-/// The most bytes of one clustering value, as Cassandra has it.
+/// Maximum size of one clustering value, as in Cassandra.
 pub(super) const CLUSTERING_BYTES_MAX: usize = 65_535;
 
-/// Refuses a row with a clustering value that is too long; `lengths` are those of all its values.
+/// Rejects a row with an oversized clustering value. `lengths` yields the size of each value.
 pub(super) fn check_clustering(lengths: impl Iterator<Item = usize> + Clone) -> Result<()> {
     if lengths.clone().all(|length| length <= CLUSTERING_BYTES_MAX) {
         return Ok(());
     }
-    let all: usize = lengths.sum();
+    let total: usize = lengths.sum();
     Err(Error::invalid(format!(
-        "Key length of {all} is longer than maximum of {CLUSTERING_BYTES_MAX}"
+        "Key length of {total} is longer than maximum of {CLUSTERING_BYTES_MAX}"
     )))
 }

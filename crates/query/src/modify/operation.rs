@@ -1,4 +1,4 @@
-//! What a modification does to one column.
+//! Column operations of `INSERT`, `UPDATE` and `DELETE`.
 
 use cql_lite::ast::{self, AssignmentOperation};
 use cql_lite::types::CqlType;
@@ -9,53 +9,54 @@ use crate::term::{Receiver, Term, TermCompiler};
 use helenus_common::error::{Error, Result};
 use helenus_schema::{Column, Table};
 
-/// What happens to one column.
+/// An action applied to one column.
 #[derive(Debug, Clone)]
 pub(crate) struct Operation {
-    /// The column.
+    /// The target column.
     pub(crate) column: Column,
-    /// What happens.
+    /// The change to apply.
     pub(crate) action: Action,
 }
 
-/// What happens to a column.
+/// A change to a column.
 #[derive(Debug, Clone)]
 pub(crate) enum Action {
-    /// Its whole value is set; null deletes it.
+    /// Sets the whole value. Null deletes it.
     Set(Term),
-    /// The column is deleted. Unlike `Set` with null, this also deletes elements that have the
-    /// same timestamp.
+    /// Deletes the column. Unlike `Set` with null, this also deletes elements with the same
+    /// timestamp.
     Delete,
-    /// A conditional update adds to a number or appends to a string, using the type's `+`.
+    /// Adds to a number or appends to a string with the type's `+`. Conditional updates only.
     Add(Function, Term),
-    /// Elements are added to a list at its end.
+    /// Appends elements to a list.
     Append(Term),
-    /// Elements are added to a list at its beginning.
+    /// Prepends elements to a list.
     Prepend(Term),
-    /// The element of a list at an index is set; null removes it.
+    /// Sets the list element at an index. Null removes it.
     SetIndex(Term, Term),
-    /// The element of a list at an index is removed.
+    /// Removes the list element at an index.
     RemoveIndex(Term),
-    /// All elements of a list equal to one of these are removed.
+    /// Removes all list elements equal to any of these values.
     RemoveValues(Term),
-    /// Elements are added to a set, or entries to a map.
+    /// Adds set elements or map entries.
     Put(Term),
-    /// Elements of a set, or keys of a map, are removed: the term is a set.
+    /// Removes set elements or map keys. The term is a set.
     RemoveKeys(Term),
-    /// The entry of a map is set; null removes it.
+    /// Sets a map entry. Null removes it.
     SetEntry(Term, Term),
-    /// One element of a set, or one key of a map, is removed.
+    /// Removes one set element or map key.
     RemoveKey(Term),
-    /// A field of a UDT is set; null removes it.
+    /// Sets a UDT field. Null removes it.
     SetField(usize, Term),
-    /// A field of a UDT is removed.
+    /// Removes a UDT field.
     RemoveField(usize),
-    /// A counter is raised, or lowered if true.
+    /// Increments a counter, or decrements it if the flag is set.
     Increment(Term, bool),
 }
 
 impl Action {
-    /// The operation on a list that reads the list before it writes, as guardrails name it.
+    /// Returns the guardrail's description of this action if it is a read-before-write list
+    /// operation.
     pub(crate) fn read_before_write(&self) -> Option<&'static str> {
         match self {
             Action::SetIndex(..) => Some("Setting of list items by index"),
@@ -66,7 +67,7 @@ impl Action {
     }
 
     /// Whether the row must be read first.
-    pub(crate) fn reads(&self) -> bool {
+    pub(crate) fn requires_read(&self) -> bool {
         matches!(
             self,
             Action::SetIndex(..)
@@ -78,13 +79,16 @@ impl Action {
     }
 }
 
-fn invalid_on(what: &str, column: &Column) -> Error {
-    Error::invalid(format!("Invalid operation ({what}) for non collection column {}", column.name))
+fn non_collection_error(expression: &str, column: &Column) -> Error {
+    Error::invalid(format!(
+        "Invalid operation ({expression}) for non collection column {}",
+        column.name
+    ))
 }
 
-fn frozen_on(what: &str, column: &Column) -> Error {
+fn frozen_collection_error(expression: &str, column: &Column) -> Error {
     Error::invalid(format!(
-        "Invalid operation ({what}) for frozen collection column {}",
+        "Invalid operation ({expression}) for frozen collection column {}",
         column.name
     ))
 }
@@ -101,7 +105,7 @@ fn value_receiver(column: &Column, ty: &CqlType) -> Receiver {
     Receiver::new(format!("value({})", column.name), ty.clone())
 }
 
-/// Compiles an assignment of an UPDATE.
+/// Compiles one assignment of an `UPDATE`.
 pub(super) fn compile_assignment(
     compiler: &mut TermCompiler<'_>,
     table: &Table,
@@ -109,7 +113,7 @@ pub(super) fn compile_assignment(
     operation: &AssignmentOperation,
     conditional: bool,
 ) -> Result<Action> {
-    let own = Receiver::new(column.name.clone(), column.ty.clone());
+    let column_receiver = Receiver::new(column.name.clone(), column.ty.clone());
     match operation {
         AssignmentOperation::Set(term) => {
             if table.counter {
@@ -119,19 +123,22 @@ pub(super) fn compile_assignment(
                     column.name
                 )));
             }
-            Ok(Action::Set(compiler.compile(term, &own)?))
+            Ok(Action::Set(compiler.compile(term, &column_receiver)?))
         }
         AssignmentOperation::Add(term) => {
             match arithmetic::operation(Operator::Add, &column.ty, &column.ty) {
-                Some(add) if conditional => {
-                    Ok(Action::Add(Function::Scalar(add.into()), compiler.compile(term, &own)?))
-                }
-                _ => addition(compiler, column, term, &own),
+                Some(add) if conditional => Ok(Action::Add(
+                    Function::Scalar(add.into()),
+                    compiler.compile(term, &column_receiver)?,
+                )),
+                _ => addition(compiler, column, term, &column_receiver),
             }
         }
-        AssignmentOperation::Subtract(term) => subtraction(compiler, column, term, &own),
+        AssignmentOperation::Subtract(term) => {
+            subtraction(compiler, column, term, &column_receiver)
+        }
         AssignmentOperation::Prepend(term) => match &column.ty {
-            CqlType::List(_) => Ok(Action::Prepend(compiler.compile(term, &own)?)),
+            CqlType::List(_) => Ok(Action::Prepend(compiler.compile(term, &column_receiver)?)),
             _ => Err(Error::invalid(format!(
                 "Invalid operation ({0} = {term} + {0}) for non list column {0}",
                 column.name
@@ -139,8 +146,8 @@ pub(super) fn compile_assignment(
         },
         AssignmentOperation::SetElement { key, value } => set_element(compiler, column, key, value),
         AssignmentOperation::SetField { field, value } => {
-            let what = format!("{}.{} = {value}", column.name, field.as_str());
-            let index = field_index(column, field, &what)?;
+            let expression = format!("{}.{} = {value}", column.name, field.as_str());
+            let index = field_index(column, field, &expression)?;
             let ty = field_type(column, index);
             let receiver = Receiver::new(format!("{}.{}", column.name, field.as_str()), ty);
             Ok(Action::SetField(index, compiler.compile(value, &receiver)?))
@@ -161,21 +168,23 @@ fn addition(
     compiler: &mut TermCompiler<'_>,
     column: &Column,
     term: &ast::Term,
-    own: &Receiver,
+    column_receiver: &Receiver,
 ) -> Result<Action> {
-    let what = format!("{0} = {0} + {term}", column.name);
+    let expression = format!("{0} = {0} + {term}", column.name);
     match &column.ty {
-        CqlType::Counter => increment(compiler.compile(term, own)?, false),
-        CqlType::List(_) => Ok(Action::Append(compiler.compile(term, own)?)),
-        CqlType::Set(_) | CqlType::Map(..) => Ok(Action::Put(compiler.compile(term, own)?)),
-        ty if ty.is_collection() => Err(frozen_on(&what, column)),
+        CqlType::Counter => increment(compiler.compile(term, column_receiver)?, false),
+        CqlType::List(_) => Ok(Action::Append(compiler.compile(term, column_receiver)?)),
+        CqlType::Set(_) | CqlType::Map(..) => {
+            Ok(Action::Put(compiler.compile(term, column_receiver)?))
+        }
+        ty if ty.is_collection() => Err(frozen_collection_error(&expression, column)),
         ty if ty.is_tuple() || ty.is_udt() => Err(Error::invalid(format!(
-            "Invalid operation ({what}) for {} column {}",
+            "Invalid operation ({expression}) for {} column {}",
             if ty.is_udt() { "UDT" } else { "tuple" },
             column.name
         ))),
         _ => Err(Error::invalid(format!(
-            "Invalid operation ({what}) for non counter column {}",
+            "Invalid operation ({expression}) for non counter column {}",
             column.name
         ))),
     }
@@ -185,22 +194,22 @@ fn subtraction(
     compiler: &mut TermCompiler<'_>,
     column: &Column,
     term: &ast::Term,
-    own: &Receiver,
+    column_receiver: &Receiver,
 ) -> Result<Action> {
-    let what = format!("{0} = {0} - {term}", column.name);
+    let expression = format!("{0} = {0} - {term}", column.name);
     match &column.ty {
-        CqlType::Counter => increment(compiler.compile(term, own)?, true),
-        CqlType::List(_) => Ok(Action::RemoveValues(compiler.compile(term, own)?)),
-        CqlType::Set(_) => Ok(Action::RemoveKeys(compiler.compile(term, own)?)),
+        CqlType::Counter => increment(compiler.compile(term, column_receiver)?, true),
+        CqlType::List(_) => Ok(Action::RemoveValues(compiler.compile(term, column_receiver)?)),
+        CqlType::Set(_) => Ok(Action::RemoveKeys(compiler.compile(term, column_receiver)?)),
         CqlType::Map(key, _) => {
-            // What is taken off a map is a set of keys.
+            // The operand of a map subtraction is a set of keys.
             let ty = CqlType::Set(key.clone()).canonical();
             let receiver = Receiver::new(column.name.clone(), ty);
             Ok(Action::RemoveKeys(compiler.compile(term, &receiver)?))
         }
-        ty if ty.is_collection() => Err(frozen_on(&what, column)),
+        ty if ty.is_collection() => Err(frozen_collection_error(&expression, column)),
         _ => Err(Error::invalid(format!(
-            "Invalid operation ({what}) for non counter column {}",
+            "Invalid operation ({expression}) for non counter column {}",
             column.name
         ))),
     }
@@ -212,7 +221,7 @@ fn set_element(
     key: &ast::Term,
     value: &ast::Term,
 ) -> Result<Action> {
-    let what = format!("{}[{key}] = {value}", column.name);
+    let expression = format!("{}[{key}] = {value}", column.name);
     match &column.ty {
         CqlType::List(element) => {
             let index = compiler.compile(key, &list_index(column))?;
@@ -225,15 +234,15 @@ fn set_element(
             Ok(Action::SetEntry(key, value))
         }
         CqlType::Set(_) => Err(Error::invalid(format!(
-            "Invalid operation ({what}) for set column {}",
+            "Invalid operation ({expression}) for set column {}",
             column.name
         ))),
-        ty if ty.is_collection() => Err(frozen_on(&what, column)),
-        _ => Err(invalid_on(&what, column)),
+        ty if ty.is_collection() => Err(frozen_collection_error(&expression, column)),
+        _ => Err(non_collection_error(&expression, column)),
     }
 }
 
-fn field_index(column: &Column, field: &ast::Identifier, what: &str) -> Result<usize> {
+fn field_index(column: &Column, field: &ast::Identifier, expression: &str) -> Result<usize> {
     match &column.ty {
         CqlType::Udt(udt) => match udt.field(field.as_str()) {
             Some((index, _)) => Ok(index),
@@ -244,11 +253,11 @@ fn field_index(column: &Column, field: &ast::Identifier, what: &str) -> Result<u
             ))),
         },
         ty if ty.is_udt() => Err(Error::invalid(format!(
-            "Invalid operation ({what}) for frozen UDT column {}",
+            "Invalid operation ({expression}) for frozen UDT column {}",
             column.name
         ))),
         _ => Err(Error::invalid(format!(
-            "Invalid operation ({what}) for non-UDT column {}",
+            "Invalid operation ({expression}) for non-UDT column {}",
             column.name
         ))),
     }
@@ -261,7 +270,7 @@ fn field_type(column: &Column, index: usize) -> CqlType {
     }
 }
 
-/// Compiles the deletion of a column or of a part of one.
+/// Compiles the deletion of a column, collection element or UDT field.
 pub(super) fn compile_deletion(
     compiler: &mut TermCompiler<'_>,
     column: &Column,

@@ -1,4 +1,4 @@
-//! A planned modification.
+//! Execution plans of modification statements.
 
 use std::sync::Arc;
 
@@ -13,23 +13,23 @@ use helenus_schema::Table;
 use super::condition::Conditions;
 use super::operation::{Action, Operation};
 
-/// What is modified in the partitions that a statement names.
+/// The data that a statement modifies within each selected partition.
 #[derive(Debug, Clone)]
 pub(crate) enum Target {
-    /// The rows with these clustering values: every clustering column is fixed.
+    /// Individual rows. Every clustering column is restricted.
     Rows(Vec<ClusteringPart>),
-    /// The rows in a range; only deletions.
+    /// A range of rows. Deletions only.
     Range(Vec<ClusteringPart>),
-    /// Whole partitions; only deletions.
+    /// The whole partition. Deletions only.
     Partition,
     /// Only static columns.
     Static,
 }
 
-/// How a modification treats what is there already.
+/// The type of a modification statement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ModifyKind {
-    /// Creates the row: it lives even if all its columns are null.
+    /// Writes row liveness, so the row exists even if all its columns are null.
     Insert,
     /// Changes columns.
     Update,
@@ -42,7 +42,7 @@ pub(crate) enum ModifyKind {
 pub(crate) struct ModifyPlan {
     /// The table.
     pub(crate) table: Arc<Table>,
-    /// Which statement.
+    /// The statement type.
     pub(crate) kind: ModifyKind,
     /// USING TIMESTAMP.
     pub(crate) timestamp: Option<Term>,
@@ -50,22 +50,22 @@ pub(crate) struct ModifyPlan {
     pub(crate) ttl: Option<Term>,
     /// The partition key's components.
     pub(crate) partition: Vec<KeyPart>,
-    /// What in the partitions.
+    /// The modified data within each partition.
     pub(crate) target: Target,
-    /// What happens to regular columns, by column id.
+    /// Operations on regular columns, sorted by column id.
     pub(crate) regulars: Vec<Operation>,
-    /// What happens to static columns, by column id.
+    /// Operations on static columns, sorted by column id.
     pub(crate) statics: Vec<Operation>,
-    /// What must hold for it to happen.
+    /// The `IF` clause.
     pub(crate) conditions: Conditions,
 }
 
-/// Compiles `USING TIMESTAMP … AND TTL …`, the markers in the order of the text.
+/// Compiles `USING TIMESTAMP … AND TTL …`, registering bind markers in textual order.
 pub(crate) fn attributes(
     compiler: &mut TermCompiler<'_>,
     attributes: &ast::Attributes,
 ) -> Result<(Option<Term>, Option<Term>)> {
-    // Every attribute is compiled, also one that is written twice: its markers are markers.
+    // Compile repeated attributes too, so that their bind markers are registered.
     let (mut timestamp, mut ttl) = (None, None);
     for attribute in &attributes.list {
         match attribute {
@@ -81,7 +81,7 @@ pub(crate) fn attributes(
     Ok((timestamp, ttl))
 }
 
-/// Counter tables take increments and nothing that has a time of its own.
+/// Rejects custom timestamps and TTLs on counter tables.
 pub(super) fn check_counter_attributes(table: &Table, attributes: &ast::Attributes) -> Result<()> {
     if !table.counter {
         return Ok(());
@@ -97,21 +97,21 @@ pub(super) fn check_counter_attributes(table: &Table, attributes: &ast::Attribut
 
 impl ModifyPlan {
     /// Whether rows must be read before they are written.
-    pub(crate) fn reads(&self) -> bool {
-        self.conditions.is_some() || self.operations().any(Action::reads)
+    pub(crate) fn requires_read(&self) -> bool {
+        self.conditions.is_some() || self.operations().any(Action::requires_read)
     }
 
-    /// Everything that happens to columns.
+    /// Returns the actions on regular and static columns.
     pub(crate) fn operations(&self) -> impl Iterator<Item = &Action> {
         self.regulars.iter().chain(&self.statics).map(|operation| &operation.action)
     }
 
-    /// Whether it has an IF.
+    /// Returns whether the statement has an `IF` clause.
     pub(crate) fn is_conditional(&self) -> bool {
         self.conditions.is_some()
     }
 
-    /// Whether it has conditions on the row that it names, and not only on static columns.
+    /// Returns whether the statement has conditions on its row, and not only on static columns.
     pub(crate) fn has_row_conditions(&self) -> bool {
         self.conditions.is_some() && !self.is_static() && !self.conditions.only_static()
     }
@@ -141,7 +141,7 @@ impl ModifyPlan {
         }
     }
 
-    /// Whether only static columns, and conditions on them, are concerned.
+    /// Returns whether the statement and its conditions involve only static columns.
     pub(crate) fn is_static(&self) -> bool {
         matches!(self.target, Target::Static)
     }

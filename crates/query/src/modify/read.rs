@@ -1,5 +1,4 @@
-//! What modifications read before they write: the rows that conditions, counters and places in
-//! lists are about.
+//! Read-before-write: fetches the rows needed by conditions, counters and list operations.
 
 use std::collections::BTreeMap;
 
@@ -8,130 +7,139 @@ use helenus_platform::runtime::BoxFuture;
 use helenus_storage::model::{
     Cell, ColumnId, Entry, KeyspaceId, LogPosition, PartitionKey, RowBuilder, RowRef, TableId,
 };
-use helenus_storage::{Begun, BlockList, Budget, Cursor, Partitions, Read, ReadCommand};
+use helenus_storage::{
+    BlockList, Budget, Cursor, Partitions, ReadCommand, ReadStatus, ReadTracker,
+};
 
 use crate::services::Services;
 use crate::source::{Source, SourceRead};
 use helenus_common::error::{Error, Result};
-use helenus_coordinator::read::Arrived;
-use helenus_coordinator::{PartitionRows, ReadRequested, WantedRows};
+use helenus_coordinator::read::ReadReady;
+use helenus_coordinator::{PartitionRows, ReadParams, RowSelection};
 
-/// Each operation that reads a column merges the row's stored and pending cells again. This bounds
-/// the resulting quadratic work of a request, beyond one pass over the rows that it read.
+/// Each operation that reads a column re-merges the row's stored and pending cells. This bounds the
+/// resulting quadratic work per request, beyond one pass over the rows read.
 const MERGED_BYTES_MAX: usize = 32 << 20;
 
-/// All rows that a request reads before it writes.
+/// The rows that a request reads before it writes.
 #[derive(Default)]
-pub(crate) struct Reads {
-    wanted: BTreeMap<(TableId, PartitionKey), WantedRows>,
-    found: BTreeMap<(TableId, PartitionKey), PartitionRows>,
-    /// The level at which replicas are read; none to read this node alone.
-    level: Option<Consistency>,
-    /// The read under way.
+pub(crate) struct ReadSet {
+    pending: BTreeMap<(TableId, PartitionKey), RowSelection>,
+    results: BTreeMap<(TableId, PartitionKey), PartitionRows>,
+    /// The consistency level for replica reads, or `None` to read only locally.
+    consistency: Option<Consistency>,
+    /// The read in progress.
     current: Option<(ReadCommand, Source, PartitionRows)>,
-    newest: LogPosition,
+    newest_position: LogPosition,
     read_bytes: usize,
     merged_bytes: usize,
 }
 
-/// How reading ended.
-pub(crate) enum ReadOn {
+/// The outcome of one read step.
+pub(crate) enum ReadProgress {
     Complete,
     Yield,
     NeedsBlocks(BlockList),
     TombstoneLimit,
-    /// For other nodes.
-    Wait(BoxFuture<'static, Arrived>),
+    /// Waiting for replica responses.
+    Wait(BoxFuture<'static, ReadReady>),
 }
 
-impl std::fmt::Debug for ReadOn {
+impl std::fmt::Debug for ReadProgress {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str("ReadOn")
+        formatter.write_str("ReadProgress")
     }
 }
 
-impl Reads {
-    /// Has the replicas read at this level, as a SELECT would, and not this node alone.
-    pub(crate) fn ask_replicas(&mut self, level: Consistency) {
-        self.level = Some(level);
+impl ReadSet {
+    /// Reads from replicas at `consistency`, like a `SELECT`, instead of only locally.
+    pub(crate) fn read_from_replicas(&mut self, consistency: Consistency) {
+        self.consistency = Some(consistency);
     }
 
-    fn want(&mut self, table: TableId, key: &PartitionKey) -> &mut WantedRows {
-        self.wanted.entry((table, key.clone())).or_default()
+    fn selection_mut(&mut self, table: TableId, key: &PartitionKey) -> &mut RowSelection {
+        self.pending.entry((table, key.clone())).or_default()
     }
 
-    /// Asks for the static row of a partition, and for its first row.
-    pub(crate) fn want_partition(&mut self, table: TableId, key: &PartitionKey, first_row: bool) {
-        let wanted = self.want(table, key);
+    /// Requests a partition's static row and, optionally, its first row.
+    pub(crate) fn request_partition(
+        &mut self,
+        table: TableId,
+        key: &PartitionKey,
+        first_row: bool,
+    ) {
+        let selection = self.selection_mut(table, key);
         if first_row {
-            wanted.first_row();
+            selection.first_row();
         }
     }
 
-    /// Asks for a row.
-    pub(crate) fn want_row(&mut self, table: TableId, key: &PartitionKey, position: &[u8]) {
-        self.want(table, key).row(position);
+    /// Requests a row.
+    pub(crate) fn request_row(&mut self, table: TableId, key: &PartitionKey, position: &[u8]) {
+        self.selection_mut(table, key).row(position);
     }
 
-    /// The partitions that are read.
+    /// Returns the table id and key of each partition that has not been read yet.
     pub(crate) fn partitions(&self) -> impl Iterator<Item = (u32, &[u8])> {
-        self.wanted.keys().map(|(table, key)| (table.0, &*key.key))
+        self.pending.keys().map(|(table, key)| (table.0, &*key.key))
     }
 
-    /// The tables and partitions that are to be read.
-    pub(crate) fn wanted(&self) -> impl Iterator<Item = (TableId, &PartitionKey)> {
-        self.wanted.keys().map(|(table, key)| (*table, key))
+    /// Returns the partitions that have not been read yet.
+    pub(crate) fn pending(&self) -> impl Iterator<Item = (TableId, &PartitionKey)> {
+        self.pending.keys().map(|(table, key)| (*table, key))
     }
 
-    /// The newest log position that was looked at.
-    pub(crate) fn newest(&self) -> LogPosition {
-        self.newest
+    /// Returns the newest commit log position that the reads observed.
+    pub(crate) fn newest_position(&self) -> LogPosition {
+        self.newest_position
     }
 
-    /// Reads on, without waiting.
+    /// Advances the reads without blocking.
     pub(crate) fn step(
         &mut self,
         services: &Services,
         now_seconds: i64,
         budget: &mut Budget,
-    ) -> Result<ReadOn> {
+    ) -> Result<ReadProgress> {
         loop {
             if self.current.is_none() {
-                let Some(((table, key), wanted)) = self.wanted.pop_first() else {
-                    return Ok(ReadOn::Complete);
+                let Some(((table, key), selection)) = self.pending.pop_first() else {
+                    return Ok(ReadProgress::Complete);
                 };
-                let most = services.guardrails.limits.tombstone.fail();
-                let command = wanted.command(table, key, now_seconds, most);
-                let source = match self.level {
-                    Some(level) => open(services, &command, level)?,
+                let max_tombstones = services.guardrails.limits.tombstone.fail();
+                let command = selection.command(table, key, now_seconds, max_tombstones);
+                let source = match self.consistency {
+                    Some(consistency) => open(services, &command, consistency)?,
                     None => Source::Stored(Cursor::new(&command)),
                 };
                 self.current = Some((command, source, PartitionRows::default()));
             }
-            let Some((command, source, found)) = &mut self.current else { continue };
-            let level = self.level.unwrap_or(Consistency::One);
-            let read = match source.read(&services.engine, command, found, budget, level)? {
+            let Some((command, source, rows)) = &mut self.current else { continue };
+            let consistency = self.consistency.unwrap_or(Consistency::One);
+            let read = match source.read(&services.engine, command, rows, budget, consistency)? {
                 SourceRead::Ended(read) => read,
-                SourceRead::Wait(arrived) => return Ok(ReadOn::Wait(arrived)),
+                SourceRead::Wait(responses) => return Ok(ReadProgress::Wait(responses)),
             };
             match read {
-                Read::Yield => return Ok(ReadOn::Yield),
-                Read::NeedsBlocks(blocks) => return Ok(ReadOn::NeedsBlocks(blocks)),
-                Read::TombstoneLimit => return Ok(ReadOn::TombstoneLimit),
-                Read::Done | Read::Stopped => {}
+                ReadStatus::Yield => return Ok(ReadProgress::Yield),
+                ReadStatus::NeedsBlocks(blocks) => return Ok(ReadProgress::NeedsBlocks(blocks)),
+                ReadStatus::TombstoneLimit => return Ok(ReadProgress::TombstoneLimit),
+                ReadStatus::Done | ReadStatus::Stopped => {}
             }
-            if let Some((command, source, found)) = self.current.take() {
-                self.newest = self.newest.max(source.newest().unwrap_or(LogPosition::START));
+            if let Some((command, source, rows)) = self.current.take() {
+                self.newest_position = self
+                    .newest_position
+                    .max(source.newest_position().unwrap_or(LogPosition::START));
                 self.read_bytes +=
-                    found.rows.values().chain(&found.static_row).map(Vec::len).sum::<usize>();
+                    rows.rows.values().chain(&rows.static_row).map(Vec::len).sum::<usize>();
                 if let Partitions::One(key) = command.partitions {
-                    self.found.insert((command.table, key), found);
+                    self.results.insert((command.table, key), rows);
                 }
             }
         }
     }
 
-    /// Fetches blocks for the read under way. Waits for the disk.
+    /// Fetches blocks for the current read. Blocks on disk I/O.
     pub(crate) fn fetch(&mut self, services: &Services, blocks: BlockList) -> Result<()> {
         match &mut self.current {
             Some((_, source, _)) => source.fetch(&services.engine, blocks),
@@ -139,28 +147,32 @@ impl Reads {
         }
     }
 
-    /// Takes what other nodes have answered.
-    pub(crate) fn waited(&mut self, arrived: Arrived) {
+    /// Passes replica responses to the current read.
+    pub(crate) fn on_responses(&mut self, responses: ReadReady) {
         if let Some((_, source, _)) = &mut self.current {
-            source.waited(arrived);
+            source.on_responses(responses);
         }
     }
 
-    /// What was found in a partition.
-    pub(crate) fn found(&self, table: TableId, key: &PartitionKey) -> Option<&PartitionRows> {
-        self.found.get(&(table, key.clone()))
+    /// Returns the rows read from a partition.
+    pub(crate) fn partition_rows(
+        &self,
+        table: TableId,
+        key: &PartitionKey,
+    ) -> Option<&PartitionRows> {
+        self.results.get(&(table, key.clone()))
     }
 
-    /// The bytes of a row, or of the static row without a position, if it was found.
-    fn row(&self, scope: &Scope<'_>) -> Option<&[u8]> {
-        self.found(scope.table, scope.key)?.row(scope.position)
+    /// Returns the encoded row, or the static row if `scope` has no position.
+    fn row(&self, scope: &RowScope<'_>) -> Option<&[u8]> {
+        self.partition_rows(scope.table, scope.key)?.row(scope.position)
     }
 
-    /// Returns the paths and values of a column's live cells, in order, as the operations in
-    /// `pending` leave them. The cell of a single-cell column has an empty path.
+    /// Returns the paths and values of a column's live cells, in order, after applying the
+    /// operations in `pending`. The cell of a single-cell column has an empty path.
     pub(crate) fn cells(
         &mut self,
-        scope: &Scope<'_>,
+        scope: &RowScope<'_>,
         column: ColumnId,
         pending: &RowBuilder,
     ) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
@@ -196,35 +208,35 @@ fn live_cells(row: &[u8], column: ColumnId) -> Result<Vec<Cell<'_>>> {
     Ok(cells)
 }
 
-/// Begins to read a partition at a level, where it is.
-fn open(services: &Services, command: &ReadCommand, level: Consistency) -> Result<Source> {
+/// Starts a partition read at `consistency`, either locally or on the replicas.
+fn open(services: &Services, command: &ReadCommand, consistency: Consistency) -> Result<Source> {
     let schema = services.metadata.schema();
     let table = schema.table_by_id(command.table);
-    let found = table.and_then(|table| Some((table, schema.keyspace(&table.keyspace)?)));
-    let (table, keyspace) = found.ok_or_else(|| Error::invalid("the table does not exist"))?;
-    let requested = ReadRequested {
+    let entry = table.and_then(|table| Some((table, schema.keyspace(&table.keyspace)?)));
+    let (table, keyspace) = entry.ok_or_else(|| Error::invalid("the table does not exist"))?;
+    let request = ReadParams {
         keyspace: keyspace.id,
-        consistency: level,
+        consistency,
         speculative_retry: &table.options.speculative_retry,
         from: None,
         by_page: false,
-        begun: Begun::default(),
+        accounting: ReadTracker::default(),
         rows: u64::MAX,
         deferred: false,
     };
-    Ok(match services.coordinator.read(command, requested)? {
+    Ok(match services.coordinator.read(command, request)? {
         Some(read) => Source::Replicas(read),
         None => Source::Stored(Cursor::new(command)),
     })
 }
 
-/// The row that an operation is on; without a position, the static row.
+/// Identifies the row that an operation applies to. No position means the static row.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Scope<'a> {
+pub(crate) struct RowScope<'a> {
     pub(crate) keyspace: KeyspaceId,
     pub(crate) table: TableId,
     pub(crate) key: &'a PartitionKey,
     pub(crate) position: Option<&'a [u8]>,
     /// The original clustering values, if the position does not determine them.
-    pub(crate) spelling: Option<&'a [u8]>,
+    pub(crate) original_key: Option<&'a [u8]>,
 }

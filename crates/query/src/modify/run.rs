@@ -1,7 +1,7 @@
-//! Runs modifications: those that only write at once, those that read first under the locks of
-//! their partitions.
+//! Executes modifications. Blind writes are applied immediately. Read-before-write requests run
+//! under their partition locks.
 
-mod answer;
+mod response;
 
 use std::sync::Arc;
 
@@ -11,88 +11,90 @@ use helenus_storage::model::{KeyspaceId, LogPosition, MutationRef, Token};
 use helenus_storage::{BlockList, Budget};
 
 use crate::bindings::{Bindings, OwnedBindings};
-use crate::execution::{Step, Waited};
+use crate::execution::{Step, WaitOutcome};
 use crate::guardrails::read::too_many_tombstones;
 use crate::guardrails::value::ValueGuard;
 use crate::restriction::slices;
-use crate::run::replicated;
+use crate::run::await_replicas;
 use crate::services::Services;
 use crate::term::Environment;
 use helenus_common::error::{Error, Result};
-use helenus_coordinator::read::Arrived;
-use helenus_coordinator::{PartitionGuard, ReplicatedWrite, WriteOptions, Written};
+use helenus_coordinator::read::ReadReady;
+use helenus_coordinator::{PartitionGuard, ReplicatedWrite, WriteOptions, WriteStart};
 use helenus_schema::{Schema, Table};
 use helenus_telemetry::Trace;
 
-use super::batch::{check_size, warn_of_short_grace};
+use super::batch::{check_size, warn_if_zero_gc_grace};
 use super::condition::Conditions;
 use super::limits::check_bytes;
-use super::place::{count_elsewhere, decided_elsewhere, is_led_elsewhere};
 use super::plan::{ModifyPlan, Target};
-use super::read::{ReadOn, Reads};
-use super::view::View;
+use super::read::{ReadProgress, ReadSet};
+use super::routing::{
+    cas_forwarding_target, forward_to_counter_leader, needs_remote_counter_leader,
+};
+use super::stored_row::StoredRow;
 use super::write::{MutationSet, WriteContext};
 
-/// A statement of a request, with its values.
+/// A modification statement with its bound values.
 #[derive(Debug, Clone)]
 pub(crate) struct WriteStatement<'a> {
     /// The plan.
     pub(crate) plan: Arc<ModifyPlan>,
-    /// The values of its markers.
+    /// The bound values.
     pub(crate) bindings: Bindings<'a>,
 }
 
-/// What all statements of a request share.
+/// Times and consistency level shared by all statements of a request.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct WriteTimes {
-    /// The timestamp of writes that bring none: microseconds.
+pub(crate) struct WriteParams {
+    /// The default write timestamp, in microseconds.
     pub(crate) timestamp: i64,
-    /// The moment of the request: microseconds.
+    /// The request time, in microseconds.
     pub(crate) now: i64,
-    /// The same in seconds, or what the client wants it to be.
+    /// The request time in seconds, unless the client overrides it.
     pub(crate) now_seconds: i64,
-    /// The level that is asked for, which errors name.
+    /// The requested consistency level, which is also reported in errors.
     pub(crate) consistency: Consistency,
 }
 
-/// Modifications that read before they write.
+/// An executing read-before-write request.
 pub(crate) struct ModifyExecution {
     statements: Vec<(Arc<ModifyPlan>, OwnedBindings, KeyspaceId)>,
     batch: Option<BatchKind>,
-    times: WriteTimes,
-    /// The metadata version before anything was read: what was read may not outlive a truncation.
-    decided_at: u64,
-    reads: Reads,
+    times: WriteParams,
+    /// The metadata epoch before the first read. Data read earlier must not survive a truncation.
+    epoch: u64,
+    reads: ReadSet,
     guard: Option<PartitionGuard>,
-    replicas: Replicas,
+    replicas: ReplicationState,
     version: ProtocolVersion,
 }
 
-/// How far the write has come, if it is one for several nodes.
-enum Replicas {
-    /// Not that far, or on this node alone.
-    No,
-    /// They have been asked, and the answer waits for them; with the newest position read.
-    Asked(LogPosition),
-    /// Enough have it, or an error.
-    Answered(Result<Option<LogPosition>>, LogPosition),
+/// The progress of a write to remote replicas.
+enum ReplicationState {
+    /// Not sent yet, or applied only locally.
+    NotStarted,
+    /// Awaiting acknowledgements. Holds the newest commit log position read.
+    Pending(LogPosition),
+    /// Enough replicas acknowledged the write, or it failed.
+    Finished(Result<Option<LogPosition>>, LogPosition),
 }
 
-/// How a request of modifications begins.
-pub(crate) enum Begun {
-    /// It is written, and so is the answer.
+/// The result of starting a modification request.
+pub(crate) enum WriteProgress {
+    /// The mutations were applied and the response was written.
     Done(Option<LogPosition>),
-    /// Replicas have been asked; the answer is not written.
-    Asked(ReplicatedWrite),
-    /// It reads first.
-    Reads(Box<ModifyExecution>),
-    /// Nothing is done: the node that has this partition is to be asked.
-    Elsewhere(KeyspaceId, Token),
+    /// The mutations were sent to replicas. The response has not been written yet.
+    Replicating(ReplicatedWrite),
+    /// The request must read before it writes.
+    NeedsRead(Box<ModifyExecution>),
+    /// Nothing was executed: the request must be forwarded to this partition's replica.
+    Forward(KeyspaceId, Token),
 }
 
-pub(super) fn context<'a>(
+pub(super) fn write_context<'a>(
     environment: &'a Environment<'a>,
-    times: WriteTimes,
+    times: WriteParams,
     services: &'a Services,
     guard: &'a ValueGuard<'a>,
 ) -> WriteContext<'a> {
@@ -107,61 +109,61 @@ pub(super) fn context<'a>(
     }
 }
 
-pub(super) fn keyspace_of(schema: &Schema, table: &Table) -> Result<KeyspaceId> {
+pub(super) fn keyspace_id(schema: &Schema, table: &Table) -> Result<KeyspaceId> {
     match schema.keyspace(&table.keyspace) {
         Some(keyspace) => Ok(keyspace.id),
         None => Err(Error::invalid(format!("keyspace {} does not exist", table.keyspace))),
     }
 }
 
-/// Begins a request of modifications: writes them at once if they need no reads.
+/// Starts a modification request, writing immediately if it needs no reads.
 pub(crate) fn begin(
     services: &Services,
     schema: &Schema,
     statements: &[WriteStatement<'_>],
     batch: Option<BatchKind>,
-    times: WriteTimes,
+    times: WriteParams,
     trace: Option<&Trace>,
     writer: &mut ResponseWriter<'_>,
-) -> Result<Begun> {
-    // Before anything is read.
-    let decided_at = services.metadata.version();
+) -> Result<WriteProgress> {
+    // Capture the epoch before any read.
+    let epoch = services.metadata.epoch();
     let random: &dyn Random = &*services.random;
     let guard = ValueGuard::new(&services.guardrails);
     if let ([statement], None) = (statements, batch)
         && statement.plan.is_simple()
     {
         let environment = Environment::new(&statement.bindings, times.now, random);
-        let keyspace = keyspace_of(schema, &statement.plan.table)?;
-        let context = context(&environment, times, services, &guard);
+        let keyspace = keyspace_id(schema, &statement.plan.table)?;
+        let context = write_context(&environment, times, services, &guard);
         let mutation = statement.plan.write_simple(keyspace, &context)?;
         let options = write_options(&statement.plan, None, times, 1);
-        let write = |one: &[u8]| write_now(services, &[one], decided_at, options, None, trace);
+        let write = |record: &[u8]| write_now(services, &[record], epoch, options, None, trace);
         let written = mutation.as_deref().map(write).transpose()?;
         guard.into_warnings().into_iter().for_each(|warning| writer.warn(warning));
-        return Ok(begun(written, writer));
+        return Ok(complete_blind_write(written, writer));
     }
-    let mut reads = Reads::default();
-    if !statements.iter().any(|statement| statement.plan.reads()) {
+    let mut reads = ReadSet::default();
+    if !statements.iter().any(|statement| statement.plan.requires_read()) {
         let mut mutations = MutationSet::default();
         for statement in statements {
             let environment = Environment::new(&statement.bindings, times.now, random);
-            let keyspace = keyspace_of(schema, &statement.plan.table)?;
-            let context = context(&environment, times, services, &guard);
+            let keyspace = keyspace_id(schema, &statement.plan.table)?;
+            let context = write_context(&environment, times, services, &guard);
             statement.plan.write(keyspace, &context, &mut reads, &mut mutations)?;
         }
         let encoded = finish(services, mutations, batch, writer, &|| tables(statements))?;
-        warn_of_short_grace(batch, &|| tables(statements), writer);
+        warn_if_zero_gc_grace(batch, &|| tables(statements), writer);
         let records: Vec<&[u8]> = encoded.iter().map(Vec::as_slice).collect();
         let written = match (records.as_slice(), statements.first()) {
             ([], _) | (_, None) => None,
             (records, Some(first)) => {
                 let options = write_options(&first.plan, batch, times, records.len());
-                Some(write_now(services, records, decided_at, options, None, trace)?)
+                Some(write_now(services, records, epoch, options, None, trace)?)
             }
         };
         guard.into_warnings().into_iter().for_each(|warning| writer.warn(warning));
-        return Ok(begun(written, writer));
+        return Ok(complete_blind_write(written, writer));
     }
     let conditional = statements.iter().any(|statement| statement.plan.conditions.is_some());
     let mut owned = Vec::with_capacity(statements.len());
@@ -170,10 +172,10 @@ pub(crate) fn begin(
         if conditional {
             check_conditional(&statement.plan, batch.is_some())?;
         }
-        if conditional || statement.plan.reads() {
-            statement.plan.want(&environment, &mut reads)?;
+        if conditional || statement.plan.requires_read() {
+            statement.plan.request_reads(&environment, &mut reads)?;
         }
-        let keyspace = keyspace_of(schema, &statement.plan.table)?;
+        let keyspace = keyspace_id(schema, &statement.plan.table)?;
         owned.push((Arc::clone(&statement.plan), statement.bindings.to_owned(), keyspace));
     }
     if conditional && reads.partitions().count() > 1 {
@@ -181,52 +183,52 @@ pub(crate) fn begin(
     }
     if conditional {
         let now = times.now;
-        if let Some(place) = decided_elsewhere(services, schema, statements, now, &reads)? {
-            return Ok(Begun::Elsewhere(place.0, place.1));
+        if let Some(target) = cas_forwarding_target(services, schema, statements, now, &reads)? {
+            return Ok(WriteProgress::Forward(target.0, target.1));
         }
-    } else if is_led_elsewhere(services, schema, &reads)? {
-        return count_elsewhere(services, schema, statements, batch, times, writer);
+    } else if needs_remote_counter_leader(services, schema, &reads)? {
+        return forward_to_counter_leader(services, schema, statements, batch, times, writer);
     }
     if !conditional && !statements.iter().any(|statement| statement.plan.table.counter) {
-        reads.ask_replicas(read_level(times.consistency)?);
+        reads.read_from_replicas(read_consistency(times.consistency)?);
     }
-    Ok(Begun::Reads(Box::new(ModifyExecution {
+    Ok(WriteProgress::NeedsRead(Box::new(ModifyExecution {
         statements: owned,
         batch,
         times,
-        decided_at,
+        epoch,
         reads,
         guard: None,
-        replicas: Replicas::No,
+        replicas: ReplicationState::NotStarted,
         version: writer.version(),
     })))
 }
 
-/// The level at which a write reads what it depends on: its own.
-fn read_level(level: Consistency) -> Result<Consistency> {
-    match level {
+/// Returns the consistency level for a read-before-write, which is that of the write.
+fn read_consistency(consistency: Consistency) -> Result<Consistency> {
+    match consistency {
         Consistency::Any => {
             Err(Error::invalid("ANY ConsistencyLevel is only supported for writes"))
         }
-        level => Ok(level),
+        consistency => Ok(consistency),
     }
 }
 
-/// Conditional statements name one row, or the static row.
+/// Checks that a conditional statement addresses a single row or the static row.
 fn check_conditional(plan: &ModifyPlan, batch: bool) -> Result<()> {
-    let what = if plan.is_deletion() { "deletions" } else { "updates" };
+    let operation = if plan.is_deletion() { "deletions" } else { "updates" };
     if plan.has_key_in() {
         return Err(Error::invalid(if batch {
             "Batch with conditions cannot span multiple partitions (you cannot use IN on the \
              partition key)"
                 .to_owned()
         } else {
-            format!("IN on the partition key is not supported with conditional {what}")
+            format!("IN on the partition key is not supported with conditional {operation}")
         }));
     }
     if plan.has_clustering_in() {
         return Err(Error::invalid(format!(
-            "IN on the clustering key columns is not supported with conditional {what}"
+            "IN on the clustering key columns is not supported with conditional {operation}"
         )));
     }
     Ok(())
@@ -236,7 +238,7 @@ pub(super) fn tables<'s>(statements: &'s [WriteStatement<'_>]) -> Vec<&'s Table>
     statements.iter().map(|statement| &*statement.plan.table).collect()
 }
 
-/// The mutations as the engine takes them.
+/// Encodes the mutations and checks their size.
 pub(super) fn finish<'t>(
     services: &Services,
     mutations: MutationSet,
@@ -251,40 +253,51 @@ pub(super) fn finish<'t>(
     }
     let bytes: usize = encoded.iter().map(Vec::len).sum();
     if bytes > services.engine.write_bytes_max() {
-        return Err(oversized(services, &encoded, bytes, &tables()));
+        return Err(oversized_error(services, &encoded, bytes, &tables()));
     }
     Ok(encoded)
 }
 
-/// The error for mutations that are too large together; names the largest.
-fn oversized(services: &Services, encoded: &[Vec<u8>], bytes: usize, tables: &[&Table]) -> Error {
+/// Returns the error for mutations whose combined size is too large, naming the largest.
+fn oversized_error(
+    services: &Services,
+    encoded: &[Vec<u8>],
+    bytes: usize,
+    tables: &[&Table],
+) -> Error {
     let max = services.engine.write_bytes_max();
     let largest = encoded.iter().max_by_key(|mutation| mutation.len());
     let largest = largest.and_then(|mutation| MutationRef::parse(mutation).ok());
     let id = largest.and_then(|mutation| mutation.tables().find_map(|t| Some(t.ok()?.table())));
     let table = tables.iter().find(|table| Some(table.id) == id);
-    let refused = largest
+    let error = largest
         .zip(table)
         .and_then(|(mutation, table)| check_bytes(table, mutation.key().key, bytes, max).err());
-    refused.unwrap_or_else(|| Error::invalid(format!("a mutation of {bytes} bytes is over {max}")))
+    error.unwrap_or_else(|| {
+        Error::invalid(format!("mutation of {bytes} bytes exceeds the maximum of {max} bytes"))
+    })
 }
 
-/// The answer of what only wrote.
-pub(super) fn begun(written: Option<Written>, writer: &mut ResponseWriter<'_>) -> Begun {
+/// Completes a blind write, responding immediately unless it awaits replicas.
+pub(super) fn complete_blind_write(
+    written: Option<WriteStart>,
+    writer: &mut ResponseWriter<'_>,
+) -> WriteProgress {
     let position = match written {
         None => None,
-        Some(Written::Here(position)) => Some(position),
-        Some(Written::Asked(write)) => return Begun::Asked(write),
+        Some(WriteStart::Local(position)) => Some(position),
+        Some(WriteStart::Pending(write)) => return WriteProgress::Replicating(write),
     };
     writer.void();
-    Begun::Done(position)
+    WriteProgress::Done(position)
 }
 
-/// For so many mutations: a batch that comes to one is none.
+/// Returns the options for a write of `mutations` mutations. A batch that reduces to one mutation
+/// is a simple write.
 fn write_options(
     plan: &ModifyPlan,
     batch: Option<BatchKind>,
-    times: WriteTimes,
+    times: WriteParams,
     mutations: usize,
 ) -> WriteOptions {
     let kind = match batch {
@@ -294,22 +307,22 @@ fn write_options(
         Some(BatchKind::Logged) => WriteType::Batch,
         _ => WriteType::UnloggedBatch,
     };
-    WriteOptions { consistency: times.consistency, kind, made_micros: None, deferred: true }
+    WriteOptions { consistency: times.consistency, kind, created_micros: None, deferred: true }
 }
 
-/// Writes what the connection's own task may leave to itself to write out. A traced write leaves
-/// nothing: its answer waits elsewhere.
+/// Submits the mutations. With `options.deferred`, the connection's task writes out the commit log
+/// later. Traced writes are never deferred, because their response waits outside that task.
 fn write_now(
     services: &Services,
     records: &[&[u8]],
-    decided_at: u64,
+    epoch: u64,
     options: WriteOptions,
     locks: Option<PartitionGuard>,
     trace: Option<&Trace>,
-) -> Result<Written> {
+) -> Result<WriteStart> {
     match trace {
-        None => services.coordinator.write(records, decided_at, options, locks),
-        Some(trace) => write_traced(services, records, decided_at, options, locks, trace),
+        None => services.coordinator.write(records, epoch, options, locks),
+        Some(trace) => write_traced(services, records, epoch, options, locks, trace),
     }
 }
 
@@ -317,24 +330,24 @@ fn write_now(
 fn write_traced(
     services: &Services,
     records: &[&[u8]],
-    decided_at: u64,
+    epoch: u64,
     options: WriteOptions,
     locks: Option<PartitionGuard>,
     trace: &Trace,
-) -> Result<Written> {
+) -> Result<WriteStart> {
     let bytes: usize = records.iter().map(|record| record.len()).sum();
     let mutations = records.len();
     trace.event(format!("Appending to commitlog: {mutations} mutations, {bytes} bytes"));
     let options = WriteOptions { deferred: false, ..options };
-    let written = services.coordinator.write(records, decided_at, options, locks)?;
-    if let Written::Here(position) = &written {
+    let written = services.coordinator.write(records, epoch, options, locks)?;
+    if let WriteStart::Local(position) = &written {
         trace.event(format!("Added to memtable at log position {}", position.0));
     }
     Ok(written)
 }
 
 impl ModifyExecution {
-    /// Goes on, without waiting.
+    /// Advances the execution without blocking.
     pub(crate) fn step(
         &mut self,
         services: &Services,
@@ -342,16 +355,16 @@ impl ModifyExecution {
         budget: &mut Budget,
         trace: Option<&Trace>,
     ) -> Result<Step> {
-        match std::mem::replace(&mut self.replicas, Replicas::No) {
-            Replicas::No => {}
-            Replicas::Asked(newest) => {
-                self.replicas = Replicas::Asked(newest);
-                return Err(Error::server("a write is stepped while it waits for its replicas"));
+        match std::mem::replace(&mut self.replicas, ReplicationState::NotStarted) {
+            ReplicationState::NotStarted => {}
+            ReplicationState::Pending(newest_read) => {
+                self.replicas = ReplicationState::Pending(newest_read);
+                return Err(Error::server("write stepped while awaiting replica responses"));
             }
-            Replicas::Answered(done, newest) => {
-                let position = done?;
-                self.answer(writer);
-                return Ok(Step::Done { hold: position.or(Some(newest)) });
+            ReplicationState::Finished(result, newest_read) => {
+                let position = result?;
+                self.respond(writer);
+                return Ok(Step::Done { hold: position.or(Some(newest_read)) });
             }
         }
         if self.guard.is_none() {
@@ -361,43 +374,45 @@ impl ModifyExecution {
                 if let Some(trace) = trace {
                     trace.event("Waiting for the lock of a partition".to_owned());
                 }
-                return Ok(Step::Wait(Box::pin(async { Waited::Locked(lock.await) })));
+                return Ok(Step::Wait(Box::pin(async { WaitOutcome::Locked(lock.await) })));
             }
         }
         match self.reads.step(services, self.times.now_seconds, budget)? {
-            ReadOn::Yield => Ok(Step::Yield),
-            ReadOn::TombstoneLimit => Err(too_many_tombstones(services, self.times.consistency)),
-            ReadOn::NeedsBlocks(blocks) => Ok(Step::NeedsBlocks(blocks)),
-            ReadOn::Wait(arrived) => {
-                Ok(Step::Wait(Box::pin(async { Waited::Arrived(arrived.await) })))
+            ReadProgress::Yield => Ok(Step::Yield),
+            ReadProgress::TombstoneLimit => {
+                Err(too_many_tombstones(services, self.times.consistency))
             }
-            ReadOn::Complete => {
+            ReadProgress::NeedsBlocks(blocks) => Ok(Step::NeedsBlocks(blocks)),
+            ReadProgress::Wait(responses) => {
+                Ok(Step::Wait(Box::pin(async { WaitOutcome::Arrived(responses.await) })))
+            }
+            ReadProgress::Complete => {
                 let step = self.write(services, writer, trace)?;
-                // What was not written needs no locks any more.
+                // Release the locks if no write took them over.
                 self.guard = None;
                 Ok(step)
             }
         }
     }
 
-    /// Takes the locks that were waited for.
-    pub(crate) fn locked(&mut self, guard: PartitionGuard) {
+    /// Stores the acquired partition locks.
+    pub(crate) fn on_locked(&mut self, guard: PartitionGuard) {
         self.guard = Some(guard);
     }
 
-    /// Takes what other nodes have answered to a read.
-    pub(crate) fn arrived(&mut self, arrived: Arrived) {
-        self.reads.waited(arrived);
+    /// Passes replica responses to the current read.
+    pub(crate) fn on_read_responses(&mut self, on_read_responses: ReadReady) {
+        self.reads.on_responses(on_read_responses);
     }
 
-    /// Takes what became of the write on its replicas.
-    pub(crate) fn written(&mut self, done: Result<Option<LogPosition>>) {
-        if let Replicas::Asked(newest) = self.replicas {
-            self.replicas = Replicas::Answered(done, newest);
+    /// Records the result of the replicated write.
+    pub(crate) fn on_written(&mut self, result: Result<Option<LogPosition>>) {
+        if let ReplicationState::Pending(newest_read) = self.replicas {
+            self.replicas = ReplicationState::Finished(result, newest_read);
         }
     }
 
-    /// Fetches blocks for the read under way. Waits for the disk.
+    /// Fetches blocks for the current read. Blocks on disk I/O.
     pub(crate) fn fetch(&mut self, services: &Services, blocks: BlockList) -> Result<()> {
         self.reads.fetch(services, blocks)
     }
@@ -409,16 +424,16 @@ impl ModifyExecution {
         trace: Option<&Trace>,
     ) -> Result<Step> {
         let conditional = self.statements.iter().any(|(plan, ..)| plan.conditions.is_some());
-        if conditional && !self.conditions_hold(services)? {
+        if conditional && !self.conditions_satisfied(services)? {
             if let Some(trace) = trace {
                 trace.event("CAS precondition does not match current values");
             }
-            self.answer_not_applied(services, writer)?;
-            return Ok(Step::Done { hold: Some(self.reads.newest()) });
+            self.respond_not_applied(services, writer)?;
+            return Ok(Step::Done { hold: Some(self.reads.newest_position()) });
         }
         if conditional {
-            // Given out under the locks: of two conditional writes, the one that comes second has
-            // the larger timestamp. What a client brings is for writes without conditions.
+            // Assign the timestamp under the locks, so that a later conditional write always has a
+            // larger one. Client timestamps apply only to unconditional writes.
             self.times.timestamp = services.timestamps.next();
         }
         let random: &dyn Random = &*services.random;
@@ -427,7 +442,7 @@ impl ModifyExecution {
         for (plan, bindings, keyspace) in &self.statements {
             let bindings = bindings.borrow();
             let environment = Environment::new(&bindings, self.times.now, random);
-            let context = context(&environment, self.times, services, &guard);
+            let context = write_context(&environment, self.times, services, &guard);
             let context = WriteContext { conditional, ..context };
             plan.write(*keyspace, &context, &mut self.reads, &mut mutations)?;
         }
@@ -435,46 +450,46 @@ impl ModifyExecution {
         let tables = || self.statements.iter().map(|(plan, ..)| &*plan.table).collect();
         let encoded = finish(services, mutations, self.batch, writer, &tables)?;
         if !conditional {
-            warn_of_short_grace(self.batch, &tables, writer);
+            warn_if_zero_gc_grace(self.batch, &tables, writer);
         }
         let records: Vec<&[u8]> = encoded.iter().map(Vec::as_slice).collect();
-        let newest = self.reads.newest();
+        let newest_read = self.reads.newest_position();
         guard.into_warnings().into_iter().for_each(|warning| writer.warn(warning));
         let Some((first, ..)) = self.statements.first().filter(|_| !records.is_empty()) else {
-            self.answer(writer);
-            return Ok(Step::Done { hold: Some(newest) });
+            self.respond(writer);
+            return Ok(Step::Done { hold: Some(newest_read) });
         };
-        // Not deferred: this may run on a thread where nobody writes out what it leaves.
+        // Not deferred: this may run on a thread that does not write out deferred records.
         let mut options = write_options(first, self.batch, self.times, records.len());
         options.deferred = false;
         if conditional {
             options.kind = WriteType::Cas;
         }
-        match write_now(services, &records, self.decided_at, options, self.guard.take(), trace)? {
-            Written::Here(position) => {
-                self.answer(writer);
+        match write_now(services, &records, self.epoch, options, self.guard.take(), trace)? {
+            WriteStart::Local(position) => {
+                self.respond(writer);
                 Ok(Step::Done { hold: Some(position) })
             }
-            Written::Asked(write) => {
-                self.replicas = Replicas::Asked(newest);
-                Ok(Step::Wait(replicated(write)))
+            WriteStart::Pending(write) => {
+                self.replicas = ReplicationState::Pending(newest_read);
+                Ok(Step::Wait(await_replicas(write)))
             }
         }
     }
 
-    /// The answer of what has been written.
-    fn answer(&self, writer: &mut ResponseWriter<'_>) {
+    /// Writes the response to a successful write.
+    fn respond(&self, writer: &mut ResponseWriter<'_>) {
         if self.statements.iter().any(|(plan, ..)| plan.conditions.is_some()) {
-            self.answer_applied(writer);
+            self.respond_applied(writer);
         } else {
             writer.void();
         }
     }
 
-    fn conditions_hold(&self, services: &Services) -> Result<bool> {
+    fn conditions_satisfied(&self, services: &Services) -> Result<bool> {
         let random: &dyn Random = &*services.random;
         let mut seen = super::batch::RowConditions::default();
-        let mut all = true;
+        let mut all_satisfied = true;
         for (plan, bindings, _) in &self.statements {
             let bindings = bindings.borrow();
             let environment = Environment::new(&bindings, self.times.now, random);
@@ -485,22 +500,22 @@ impl ModifyExecution {
                 // Invalid bounds are an error even if the batch is not applied.
                 slices(parts, &plan.table.clustering, &environment)?;
             }
-            let view = View::new(&plan.table, &self.reads, &key, position.as_deref())?;
-            let holds = match &plan.conditions {
+            let row = StoredRow::new(&plan.table, &self.reads, &key, position.as_deref())?;
+            let satisfied = match &plan.conditions {
                 Conditions::None => true,
-                Conditions::Exists => view.exists,
-                Conditions::NotExists => !view.exists,
+                Conditions::Exists => row.exists,
+                Conditions::NotExists => !row.exists,
                 Conditions::Columns(conditions) => {
-                    let mut holds = true;
+                    let mut satisfied = true;
                     for condition in conditions {
-                        let value = view.value(condition.column);
-                        holds &= condition.holds(value, &environment)?;
+                        let value = row.value(condition.column);
+                        satisfied &= condition.is_satisfied_by(value, &environment)?;
                     }
-                    holds
+                    satisfied
                 }
             };
-            all &= holds;
+            all_satisfied &= satisfied;
         }
-        Ok(all)
+        Ok(all_satisfied)
     }
 }

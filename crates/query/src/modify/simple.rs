@@ -1,12 +1,12 @@
-//! The short way of the commonest writes: one row of one partition, named by single values, with
-//! whole values for plain columns. Nothing is allocated here but what storage keeps.
+//! Fast path for the most common writes: one row of one partition, selected by single values, with
+//! whole values assigned to single-cell columns. It allocates only buffers that storage retains.
 //!
-//! What it writes is what the long way in `write` writes; a test compares them.
+//! A test checks that its output matches the general path in `write`.
 
 use std::borrow::Cow;
 
-use cql_lite::types::key::clustering::{KeyColumn, ROW, spelling};
-use cql_lite::types::key::{encode_component, needs_spelling};
+use cql_lite::types::key::clustering::{KeyColumn, ROW, original_key};
+use cql_lite::types::key::{encode_component, needs_original_key};
 use cql_lite::types::partition_key::{self, PARTITION_KEY_BYTES_MAX, PartitionKeyError};
 use helenus_platform::murmur3;
 use helenus_storage::model::{
@@ -23,7 +23,7 @@ use super::plan::{ModifyKind, ModifyPlan, Target};
 use super::write::WriteContext;
 
 impl ModifyPlan {
-    /// Whether the short way will do.
+    /// Returns whether the plan qualifies for the fast path.
     pub(super) fn is_simple(&self) -> bool {
         let plain = |action: &Action| matches!(action, Action::Set(_));
         self.kind != ModifyKind::Delete
@@ -38,7 +38,7 @@ impl ModifyPlan {
             }
     }
 
-    /// The mutation of a simple plan; none if it says nothing.
+    /// Encodes the mutation of a simple plan, or returns `None` if it is empty.
     pub(super) fn write_simple(
         &self,
         keyspace: KeyspaceId,
@@ -62,7 +62,7 @@ impl ModifyPlan {
                     row.cell(Cell::tombstone(id, times.timestamp, times.now_seconds));
                 }
                 Bound::Bytes(bytes) => {
-                    context.guard.whole(&operation.column, &bytes)?;
+                    context.guard.check_value(&operation.column, &bytes)?;
                     let (ttl, expiry) = (times.ttl, times.expiry());
                     row.cell(Cell::expiring(id, times.timestamp, ttl, expiry, &bytes));
                 }
@@ -81,7 +81,7 @@ impl ModifyPlan {
         Ok(Some(mutation))
     }
 
-    /// The bytes of the partition key.
+    /// Returns the serialized partition key.
     fn simple_key<'a>(&'a self, environment: &Environment<'a>) -> Result<Cow<'a, [u8]>> {
         if let [KeyPart::One(term)] = self.partition.as_slice() {
             let bytes = self.key_value(term, 0, environment)?;
@@ -119,7 +119,8 @@ impl ModifyPlan {
         }
     }
 
-    /// The row's position; its spelling goes into the row where it needs one.
+    /// Encodes the clustering position, and stores the original key in the row if it is not
+    /// canonical.
     fn simple_position(
         &self,
         environment: &Environment<'_>,
@@ -127,14 +128,14 @@ impl ModifyPlan {
         row: &mut RowBuilder,
     ) -> Result<()> {
         let Target::Rows(parts) = &self.target else { return Ok(()) };
-        let mut spelled = false;
+        let mut keeps_original_key = false;
         let mut too_long = false;
         for (part, column) in parts.iter().zip(&self.table.clustering) {
             let Some(term) = part.single_term() else { continue };
             match term.evaluate(environment)? {
                 Bound::Bytes(bytes) => {
                     too_long |= bytes.len() > CLUSTERING_BYTES_MAX;
-                    spelled |= needs_spelling(&column.ty, &bytes);
+                    keeps_original_key |= needs_original_key(&column.ty, &bytes);
                     encode_component(&column.ty, Some(&bytes), column.descending, position)?;
                 }
                 Bound::Null => return Err(null_value(&column.name)),
@@ -145,8 +146,8 @@ impl ModifyPlan {
             return self.check_lengths(environment);
         }
         position.push(ROW);
-        if spelled {
-            self.put_spelling(environment, row)?;
+        if keeps_original_key {
+            self.put_original_key(environment, row)?;
         }
         Ok(())
     }
@@ -160,7 +161,7 @@ impl ModifyPlan {
         check_clustering(lengths.iter().copied())
     }
 
-    fn put_spelling(&self, environment: &Environment<'_>, row: &mut RowBuilder) -> Result<()> {
+    fn put_original_key(&self, environment: &Environment<'_>, row: &mut RowBuilder) -> Result<()> {
         let Target::Rows(parts) = &self.target else { return Ok(()) };
         let mut values = Vec::with_capacity(parts.len());
         for part in parts {
@@ -173,8 +174,8 @@ impl ModifyPlan {
         let columns: Vec<KeyColumn<'_>> = columns
             .map(|column| KeyColumn { ty: &column.ty, descending: column.descending })
             .collect();
-        if let Some(bytes) = spelling(&columns, &values) {
-            row.spelling(&bytes);
+        if let Some(bytes) = original_key(&columns, &values) {
+            row.original_key(&bytes);
         }
         Ok(())
     }
@@ -191,16 +192,16 @@ mod tests {
     use crate::Guardrails;
     use crate::bindings::Bindings;
     use crate::guardrails::value::ValueGuard;
-    use crate::modify::read::Reads;
+    use crate::modify::read::ReadSet;
     use crate::modify::write::MutationSet;
     use crate::prepare;
     use crate::prepared::Plan;
-    use crate::tests::schema_of;
+    use crate::tests::schema_from;
     use helenus_coordinator::Timestamps;
 
     #[test]
-    fn the_short_way_writes_what_the_long_way_writes() {
-        let schema = schema_of(&[
+    fn fast_path_matches_general_path() {
+        let schema = schema_from(&[
             "CREATE TABLE ks.a (k int PRIMARY KEY, v text, n int)",
             "CREATE TABLE ks.b (k int, l text, c decimal, d text, v int, w blob, \
              PRIMARY KEY ((k, l), c, d)) WITH CLUSTERING ORDER BY (c DESC, d ASC) \
@@ -234,10 +235,10 @@ mod tests {
                 guard: &ValueGuard::new(&guardrails),
             };
             let keyspace = KeyspaceId(3);
-            let short = plan.write_simple(keyspace, &context).unwrap();
-            let mut long = MutationSet::default();
-            plan.write(keyspace, &context, &mut Reads::default(), &mut long).unwrap();
-            assert_eq!(long.finish().unwrap().pop(), short, "{text}");
+            let fast = plan.write_simple(keyspace, &context).unwrap();
+            let mut general = MutationSet::default();
+            plan.write(keyspace, &context, &mut ReadSet::default(), &mut general).unwrap();
+            assert_eq!(general.finish().unwrap().pop(), fast, "{text}");
         }
     }
 }

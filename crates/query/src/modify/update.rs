@@ -1,4 +1,4 @@
-//! Checks and plans an UPDATE.
+//! Validates and plans `UPDATE`.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use super::condition;
 use super::operation::{Operation, compile_assignment};
 use super::plan::{ModifyKind, ModifyPlan, Target, attributes, check_counter_attributes};
 
-/// Plans an UPDATE of a table.
+/// Plans an `UPDATE`.
 pub(crate) fn prepare(
     compiler: &mut TermCompiler<'_>,
     table: &Arc<Table>,
@@ -48,7 +48,7 @@ pub(crate) fn prepare(
     let only_static = regulars.is_empty() && !statics.is_empty() && !conditions.has_regular();
     let restrictions = builder.finish(only_static, false)?;
     let PartitionRestriction::Keys(partition) = restrictions.partition else {
-        return Err(Error::server("an UPDATE names no partition"));
+        return Err(Error::server("UPDATE has no partition key restriction"));
     };
     let target = if only_static && restrictions.clustering.is_empty() && table.is_clustered() {
         Target::Static

@@ -1,8 +1,8 @@
-//! A planned modification with the client's values becomes storage's mutations.
+//! Encodes a modification plan and its bound values as storage mutations.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cql_lite::types::key::clustering::{KeyColumn, row as row_position, spelling};
+use cql_lite::types::key::clustering::{KeyColumn, original_key, row as row_position};
 use helenus_platform::codec::Reader;
 use helenus_storage::model::{
     Deletion, KeyspaceId, Liveness, MutationBuilder, PartitionKey, PositionRange, RowBuilder,
@@ -19,54 +19,54 @@ use super::cells::apply;
 use super::counters::CounterDeltas;
 use super::limits::{check_bytes, check_clustering};
 use super::plan::{ModifyKind, ModifyPlan, Target};
-use super::read::{Reads, Scope};
+use super::read::{ReadSet, RowScope};
 
-/// What all statements of one request share when they are written.
+/// State shared by all statements of a request while their mutations are built.
 pub(crate) struct WriteContext<'a> {
-    /// Values and the moment.
+    /// Bound values and the request time.
     pub(crate) environment: &'a Environment<'a>,
-    /// The timestamp of what does not bring its own: microseconds.
+    /// The default write timestamp, in microseconds.
     pub(crate) timestamp: i64,
     /// The request has conditions, so `timestamp` also overrides `USING TIMESTAMP`.
     pub(crate) conditional: bool,
-    /// Seconds since the epoch: when deletions happen and expiry is counted from.
+    /// The local deletion time and the base for TTL expiry, in seconds since the Unix epoch.
     pub(crate) now_seconds: i64,
-    /// Gives the moments, which no other request has, that list elements are added at.
+    /// Source of the unique timestamps that order new list elements.
     pub(crate) timestamps: &'a Timestamps,
-    /// The most bytes that all mutations of one request may have.
+    /// Maximum combined size of the request's mutations.
     pub(crate) bytes_max: usize,
-    /// Looks at every value.
+    /// Checks each written value against the guardrails.
     pub(crate) guard: &'a ValueGuard<'a>,
 }
 
-/// A search through more partitions than these is by a map.
-const SEARCHED_MAX: usize = 16;
+/// Above this many partitions, lookups use a map instead of a linear search.
+const LINEAR_SEARCH_MAX: usize = 16;
 
-/// Mutations being built, one for each partition of each keyspace.
+/// Mutations under construction, one per keyspace and partition.
 #[derive(Debug, Default)]
 pub(crate) struct MutationSet {
     mutations: Vec<(KeyspaceId, PartitionKey, MutationBuilder)>,
-    /// Where each is, once there are more than [`SEARCHED_MAX`].
-    places: BTreeMap<(KeyspaceId, PartitionKey), usize>,
-    /// Bytes of rows added so far, a little less than what they will be when encoded.
+    /// Indexes into `mutations`, populated once there are more than [`LINEAR_SEARCH_MAX`].
+    indexes: BTreeMap<(KeyspaceId, PartitionKey), usize>,
+    /// Size of the rows added so far. Slightly less than their encoded size.
     bytes: usize,
-    /// Not in the mutations until [`MutationSet::write_counters`].
+    /// Counter deltas, which [`MutationSet::write_counters`] adds to the mutations.
     pub(super) counters: CounterDeltas,
 }
 
 impl MutationSet {
-    /// The mutation of this partition.
+    /// Returns the mutation for a partition, creating it if necessary.
     pub(crate) fn partition(
         &mut self,
         keyspace: KeyspaceId,
         key: &PartitionKey,
     ) -> &mut MutationBuilder {
-        let known = if self.mutations.len() <= SEARCHED_MAX {
+        let existing = if self.mutations.len() <= LINEAR_SEARCH_MAX {
             self.mutations.iter().position(|(ks, k, _)| *ks == keyspace && k == key)
         } else {
-            self.place(keyspace, key)
+            self.find_indexed(keyspace, key)
         };
-        let index = known.unwrap_or_else(|| {
+        let index = existing.unwrap_or_else(|| {
             let builder = MutationBuilder::new(keyspace, key.as_ref());
             self.mutations.push((keyspace, key.clone(), builder));
             self.mutations.len() - 1
@@ -75,35 +75,35 @@ impl MutationSet {
         &mut self.mutations[index].2
     }
 
-    /// Looks a partition up in the map, which is brought up to date.
-    fn place(&mut self, keyspace: KeyspaceId, key: &PartitionKey) -> Option<usize> {
-        let new = self.mutations.iter().enumerate().skip(self.places.len());
-        self.places.extend(new.map(|(index, (ks, key, _))| ((*ks, key.clone()), index)));
-        self.places.get(&(keyspace, key.clone())).copied()
+    /// Adds new mutations to the map, then looks up a partition in it.
+    fn find_indexed(&mut self, keyspace: KeyspaceId, key: &PartitionKey) -> Option<usize> {
+        let new = self.mutations.iter().enumerate().skip(self.indexes.len());
+        self.indexes.extend(new.map(|(index, (ks, key, _))| ((*ks, key.clone()), index)));
+        self.indexes.get(&(keyspace, key.clone())).copied()
     }
 
-    /// The tables and keys are not known here; only how many partitions are touched.
+    /// Returns the number of partitions modified.
     pub(crate) fn len(&self) -> usize {
         self.mutations.len()
     }
 
-    /// The encoded mutations; those that say nothing are left out.
+    /// Encodes the mutations, omitting empty ones.
     pub(crate) fn finish(self) -> Result<Vec<Vec<u8>>> {
         debug_assert_eq!(self.counters.bytes, 0, "counter deltas were not written");
-        let said = self.mutations.into_iter().filter(|(_, _, builder)| !builder.is_empty());
-        said.map(|(_, _, builder)| Ok(builder.finish()?)).collect()
+        let non_empty = self.mutations.into_iter().filter(|(_, _, builder)| !builder.is_empty());
+        non_empty.map(|(_, _, builder)| Ok(builder.finish()?)).collect()
     }
 }
 
-/// Times of one statement.
+/// The timestamp, TTL and current time of one statement.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Times {
+pub(super) struct CellTimes {
     pub(super) timestamp: i64,
     pub(super) ttl: u32,
     pub(super) now_seconds: i64,
 }
 
-impl Times {
+impl CellTimes {
     pub(super) fn expiry(&self) -> i64 {
         self.now_seconds.saturating_add(i64::from(self.ttl))
     }
@@ -118,7 +118,7 @@ impl Times {
     }
 }
 
-/// A [`Target`] with the values of the request.
+/// A [`Target`] evaluated with the request's bound values.
 enum BoundTarget {
     /// The clustering values of each row.
     Rows(Vec<Vec<Vec<u8>>>),
@@ -138,17 +138,17 @@ impl BoundTarget {
 }
 
 impl ModifyPlan {
-    /// The partitions that the statement names.
+    /// Returns the partition keys that the statement selects.
     pub(crate) fn keys(&self, environment: &Environment<'_>) -> Result<Vec<PartitionKey>> {
         partition_keys(&self.table, &self.partition, environment)
     }
 
-    /// Adds what the statement writes; `reads` has what it had to read.
+    /// Adds the statement's updates to `mutations`. `reads` holds its read-before-write results.
     pub(crate) fn write(
         &self,
         keyspace: KeyspaceId,
         context: &WriteContext<'_>,
-        reads: &mut Reads,
+        reads: &mut ReadSet,
         mutations: &mut MutationSet,
     ) -> Result<()> {
         let (environment, clustering) = (context.environment, &self.table.clustering);
@@ -170,24 +170,28 @@ impl ModifyPlan {
         Ok(())
     }
 
-    /// Asks for the rows that the statement must read.
-    pub(crate) fn want(&self, environment: &Environment<'_>, reads: &mut Reads) -> Result<()> {
-        let reads_rows = self.regulars.iter().any(|operation| operation.action.reads());
+    /// Registers the rows that the statement must read before it writes.
+    pub(crate) fn request_reads(
+        &self,
+        environment: &Environment<'_>,
+        reads: &mut ReadSet,
+    ) -> Result<()> {
+        let reads_rows = self.regulars.iter().any(|operation| operation.action.requires_read());
         for key in self.keys(environment)? {
             if reads_rows || self.has_row_conditions() {
                 for position in self.positions(environment)? {
-                    reads.want_row(self.table.id, &key, &position);
+                    reads.request_row(self.table.id, &key, &position);
                 }
             }
-            // With static conditions alone, a partition that has rows differs from one that has
-            // nothing.
+            // With only static conditions, the first row distinguishes an existing partition from a
+            // missing one.
             let first_row = self.conditions.is_some() && !self.has_row_conditions();
-            reads.want_partition(self.table.id, &key, first_row);
+            reads.request_partition(self.table.id, &key, first_row);
         }
         Ok(())
     }
 
-    /// The positions of the rows that the statement names.
+    /// Returns the clustering positions of the selected rows.
     pub(crate) fn positions(&self, environment: &Environment<'_>) -> Result<Vec<Vec<u8>>> {
         let parts = match &self.target {
             Target::Rows(parts) => parts.as_slice(),
@@ -198,7 +202,7 @@ impl ModifyPlan {
         rows.iter().map(|values| Ok(position(&self.table, values)?.0)).collect()
     }
 
-    pub(super) fn times(&self, context: &WriteContext<'_>) -> Result<Times> {
+    pub(super) fn times(&self, context: &WriteContext<'_>) -> Result<CellTimes> {
         let timestamp = match self.timestamp.as_ref().filter(|_| !context.conditional) {
             None => context.timestamp,
             Some(term) => timestamp_value(term, context.environment)?.unwrap_or(context.timestamp),
@@ -209,19 +213,20 @@ impl ModifyPlan {
             Some(term) => ttl_value(term, default, context.environment)?,
         };
         let ttl = u32::try_from(ttl).unwrap_or_default();
-        Ok(Times { timestamp, ttl, now_seconds: context.now_seconds })
+        Ok(CellTimes { timestamp, ttl, now_seconds: context.now_seconds })
     }
 
     fn write_partition(
         &self,
         (keyspace, key): (KeyspaceId, &PartitionKey),
         target: &BoundTarget,
-        times: Times,
+        times: CellTimes,
         context: &WriteContext<'_>,
-        reads: &mut Reads,
+        reads: &mut ReadSet,
         mutations: &mut MutationSet,
     ) -> Result<()> {
-        let scope = Scope { keyspace, table: self.table.id, key, position: None, spelling: None };
+        let scope =
+            RowScope { keyspace, table: self.table.id, key, position: None, original_key: None };
         // A conditional batch may delete a partition or a range and write new rows into it. Row and
         // cell deletions still win against writes of the same batch, as in Cassandra.
         let range_deletion = if context.conditional { times.overwrite() } else { times.deletion() };
@@ -252,19 +257,22 @@ impl ModifyPlan {
                 }
             }
             BoundTarget::Rows(rows) => {
-                let (is_one, mut written) = (rows.len() == 1, BTreeSet::new());
+                let (is_single_row, mut written) = (rows.len() == 1, BTreeSet::new());
                 for values in rows {
-                    let (position, spelling) = position(&self.table, values)?;
-                    // What is named twice is written once: a counter is not raised twice.
-                    if !is_one && !written.insert(position.clone()) {
+                    let (position, original_key) = position(&self.table, values)?;
+                    // Skip duplicate rows, so that a counter is not incremented twice.
+                    if !is_single_row && !written.insert(position.clone()) {
                         continue;
                     }
                     let mut row = RowBuilder::new();
-                    let scope =
-                        Scope { position: Some(&position), spelling: spelling.as_deref(), ..scope };
-                    // The spelling stands before the cells, but alone it makes no row.
-                    if let Some(spelling) = scope.spelling {
-                        row.spelling(spelling);
+                    let scope = RowScope {
+                        position: Some(&position),
+                        original_key: original_key.as_deref(),
+                        ..scope
+                    };
+                    // The original key precedes the cells. On its own, it leaves the row empty.
+                    if let Some(original_key) = scope.original_key {
+                        row.original_key(original_key);
                     }
                     self.fill_row(&mut row, times, context, &scope, reads, &mut counters)?;
                     if row.is_empty() {
@@ -285,10 +293,10 @@ impl ModifyPlan {
     fn fill_row(
         &self,
         row: &mut RowBuilder,
-        times: Times,
+        times: CellTimes,
         context: &WriteContext<'_>,
-        scope: &Scope<'_>,
-        reads: &mut Reads,
+        scope: &RowScope<'_>,
+        reads: &mut ReadSet,
         counters: &mut CounterDeltas,
     ) -> Result<()> {
         match self.kind {
@@ -306,7 +314,7 @@ impl ModifyPlan {
     }
 }
 
-/// The position of a row, and its spelling where it needs one.
+/// Returns a row's clustering position, and its original key if that is not canonical.
 pub(super) fn position(table: &Table, values: &[Vec<u8>]) -> Result<(Vec<u8>, Option<Vec<u8>>)> {
     check_clustering(values.iter().map(Vec::len))?;
     let columns: Vec<KeyColumn<'_>> = table
@@ -315,10 +323,10 @@ pub(super) fn position(table: &Table, values: &[Vec<u8>]) -> Result<(Vec<u8>, Op
         .map(|column| KeyColumn { ty: &column.ty, descending: column.descending })
         .collect();
     let values: Vec<Option<&[u8]>> = values.iter().map(|value| Some(value.as_slice())).collect();
-    Ok((row_position(&columns, &values)?, spelling(&columns, &values)))
+    Ok((row_position(&columns, &values)?, original_key(&columns, &values)))
 }
 
-/// The value of USING TIMESTAMP; none if it is not set.
+/// Evaluates `USING TIMESTAMP`. Returns `None` if the value is unset.
 pub(crate) fn timestamp_value(term: &Term, environment: &Environment<'_>) -> Result<Option<i64>> {
     match term.evaluate(environment)? {
         Bound::Unset => Ok(None),

@@ -1,6 +1,7 @@
-//! From the relations of a WHERE clause to restrictions: what selects partitions, what selects
-//! positions, what has to be tested row by row, and whether that is allowed. The order of the
-//! checks is Cassandra's, so that a statement with two mistakes gets the same error.
+//! Builds restrictions from the relations of a `WHERE` clause, splitting them into partition
+//! selection, clustering selection and row filters.
+//!
+//! Checks run in Cassandra's order, so a statement with several errors reports the same one.
 
 use std::sync::Arc;
 
@@ -10,18 +11,18 @@ use crate::term::TermCompiler;
 use helenus_common::error::{Error, Result};
 use helenus_schema::{ColumnKind, Table};
 
-use super::filter::{Filter, FilterTest};
-use super::merge::{Merged, add_part, part_of_multi, part_of_single};
-use super::relation::{Relation, Test, TupleTerm, compile};
+use super::filter::{Filter, FilterPredicate};
+use super::merge::{ColumnRestriction, add_part, multi_column_part, single_column_part};
+use super::relation::{ColumnPredicate, Relation, TupleTerm, compile};
 use super::slices::{ClusteringPart, PartKind};
 use super::{ColumnRef, KeyPart, PartitionRestriction, Restrictions, TokenBounds};
 
-/// Cassandra's sentence for a query that must read what it does not return.
+/// Cassandra's error message for a query that requires filtering.
 pub(crate) const ALLOW_FILTERING: &str = "Cannot execute this query as it might involve data \
     filtering and thus may have unpredictable performance. If you want to execute this query \
     despite the performance unpredictability, use ALLOW FILTERING";
 
-/// What a WHERE clause belongs to.
+/// The type of statement that contains a `WHERE` clause.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StatementKind {
     /// SELECT
@@ -33,7 +34,7 @@ pub(crate) enum StatementKind {
 }
 
 impl StatementKind {
-    /// Its name in messages.
+    /// Returns the keyword used in error messages.
     pub(crate) fn name(self) -> &'static str {
         match self {
             StatementKind::Select => "SELECT",
@@ -48,29 +49,29 @@ pub(crate) struct Builder<'t> {
     table: &'t Table,
     kind: StatementKind,
     allow_filtering: bool,
-    partition: Vec<Merged>,
-    token: Merged,
+    partition: Vec<ColumnRestriction>,
+    token: ColumnRestriction,
     clustering: Vec<ClusteringPart>,
-    clustering_contains: Vec<Merged>,
-    others: Vec<(ColumnRef, Merged)>,
+    clustering_contains: Vec<ColumnRestriction>,
+    others: Vec<(ColumnRef, ColumnRestriction)>,
 }
 
 impl<'t> Builder<'t> {
-    /// Nothing is restricted yet.
+    /// Creates a builder with no restrictions.
     pub(crate) fn new(table: &'t Table, kind: StatementKind, allow_filtering: bool) -> Self {
         Builder {
             table,
             kind,
             allow_filtering,
-            partition: vec![Merged::default(); table.partition_key.len()],
-            token: Merged::default(),
+            partition: vec![ColumnRestriction::default(); table.partition_key.len()],
+            token: ColumnRestriction::default(),
             clustering: Vec::new(),
-            clustering_contains: vec![Merged::default(); table.clustering.len()],
+            clustering_contains: vec![ColumnRestriction::default(); table.clustering.len()],
             others: Vec::new(),
         }
     }
 
-    /// Adds a relation as written.
+    /// Compiles and adds a relation.
     pub(crate) fn add(
         &mut self,
         compiler: &mut TermCompiler<'_>,
@@ -80,7 +81,7 @@ impl<'t> Builder<'t> {
             match relation {
                 Relation::Single { column, test } => self.add_single(column, test)?,
                 Relation::Multi { first, count, test } => {
-                    self.add_clustering(part_of_multi(first, count, test))?;
+                    self.add_clustering(multi_column_part(first, count, test))?;
                 }
                 Relation::Token { test } => self.add_token(test)?,
             }
@@ -99,7 +100,7 @@ impl<'t> Builder<'t> {
         list.get(column.index).map_or_else(String::new, |column| column.name.clone())
     }
 
-    fn add_single(&mut self, column: ColumnRef, test: Test) -> Result<()> {
+    fn add_single(&mut self, column: ColumnRef, test: ColumnPredicate) -> Result<()> {
         let name = self.column_name(column);
         let is_read = self.kind == StatementKind::Select;
         match column.kind {
@@ -107,7 +108,8 @@ impl<'t> Builder<'t> {
                 Some(merged) => merged.add(&name, test),
                 None => Ok(()),
             },
-            ColumnKind::Clustering => match part_of_single(column.index, test.clone(), is_read) {
+            ColumnKind::Clustering => match single_column_part(column.index, test.clone(), is_read)
+            {
                 Some(part) => self.add_clustering(part),
                 None => match self.clustering_contains.get_mut(column.index) {
                     Some(merged) => merged.add(&name, test),
@@ -115,12 +117,12 @@ impl<'t> Builder<'t> {
                 },
             },
             ColumnKind::Static | ColumnKind::Regular => {
-                let known = self.others.iter().position(|(other, _)| *other == column);
-                let at = known.unwrap_or_else(|| {
-                    self.others.push((column, Merged::default()));
+                let existing = self.others.iter().position(|(other, _)| *other == column);
+                let index = existing.unwrap_or_else(|| {
+                    self.others.push((column, ColumnRestriction::default()));
                     self.others.len() - 1
                 });
-                match self.others.get_mut(at) {
+                match self.others.get_mut(index) {
                     Some((_, merged)) => merged.add(&name, test),
                     None => Ok(()),
                 }
@@ -128,7 +130,7 @@ impl<'t> Builder<'t> {
         }
     }
 
-    fn add_token(&mut self, test: Test) -> Result<()> {
+    fn add_token(&mut self, test: ColumnPredicate) -> Result<()> {
         let names: Vec<&str> = self.table.partition_key.iter().map(|c| c.name.as_str()).collect();
         self.token.add(&format!("token({})", names.join(", ")), test)
     }
@@ -142,7 +144,7 @@ impl<'t> Builder<'t> {
         add_part(&mut self.clustering, part, &name)
     }
 
-    /// Without filtering, nothing may be restricted behind a column that has bounds.
+    /// Without filtering, no column after a slice restriction may be restricted.
     fn check_clustering_order(&self, new: &ClusteringPart) -> Result<()> {
         let Some(last) = self.clustering.last() else { return Ok(()) };
         if self.allow_filtering {
@@ -169,33 +171,39 @@ impl<'t> Builder<'t> {
         Ok(())
     }
 
-    /// The restrictions. `only_static`: the statement touches static columns and no others.
-    /// `implicit`: the table may be filtered without saying so.
-    pub(crate) fn finish(mut self, only_static: bool, implicit: bool) -> Result<Restrictions> {
+    /// Validates and returns the restrictions.
+    ///
+    /// `only_static` means that the statement touches only static columns. `implicit_filtering`
+    /// means that the table permits filtering without `ALLOW FILTERING`.
+    pub(crate) fn finish(
+        mut self,
+        only_static: bool,
+        implicit_filtering: bool,
+    ) -> Result<Restrictions> {
         let restricts_clustering = !self.clustering.is_empty()
             || self.clustering_contains.iter().any(|merged| !merged.is_empty());
         let restricts_regular =
             self.others.iter().any(|(column, _)| column.kind == ColumnKind::Regular);
         let mut filters = Vec::new();
-        let may_filter = self.allow_filtering || implicit;
-        let mut named_within = self.finish_token()?;
+        let may_filter = self.allow_filtering || implicit_filtering;
+        let mut key_token_bounds = self.finish_token()?;
         let mut partition = self.finish_partition(may_filter, &mut filters)?;
-        if !partition.names_partitions()
-            && let Some(bounds) = named_within.take()
+        if !partition.selects_keys()
+            && let Some(bounds) = key_token_bounds.take()
         {
             partition = PartitionRestriction::Token(bounds);
         }
         if only_static && restricts_clustering {
-            return Err(clustering_of_static(self.kind));
+            return Err(static_only_clustering_error(self.kind));
         }
         let clustering = self.finish_clustering(only_static, may_filter, &mut filters)?;
-        if !partition.names_partitions() && !clustering.is_empty() && !may_filter {
+        if !partition.selects_keys() && !clustering.is_empty() && !may_filter {
             return Err(Error::invalid(ALLOW_FILTERING));
         }
         self.finish_others(may_filter, &mut filters)?;
         Ok(Restrictions {
             partition,
-            named_within,
+            key_token_bounds,
             clustering,
             filters,
             restricts_clustering,
@@ -213,7 +221,7 @@ impl<'t> Builder<'t> {
                 self.kind.name()
             )));
         }
-        let Merged { equal, lower, upper, .. } = std::mem::take(&mut self.token);
+        let ColumnRestriction { equal, lower, upper, .. } = std::mem::take(&mut self.token);
         Ok(Some(match equal {
             Some(term) => {
                 TokenBounds { lower: Some((term.clone(), true)), upper: Some((term, true)) }
@@ -235,7 +243,7 @@ impl<'t> Builder<'t> {
             .filter(|(merged, _)| merged.is_empty())
             .map(|(_, column)| column.name.clone())
             .collect();
-        let has_slice = self.partition.iter().any(Merged::is_slice);
+        let has_slice = self.partition.iter().any(ColumnRestriction::is_slice);
         if modifies && !missing.is_empty() {
             return Err(Error::invalid(format!(
                 "Some partition key parts are missing: {}",
@@ -252,7 +260,7 @@ impl<'t> Builder<'t> {
         if missing.len() == self.partition.len() {
             return Ok(PartitionRestriction::None);
         }
-        let contains = self.partition.iter().any(Merged::has_contains);
+        let contains = self.partition.iter().any(ColumnRestriction::has_contains);
         if missing.is_empty() && !has_slice && !contains {
             let parts = std::mem::take(&mut self.partition).into_iter().filter_map(key_part);
             return Ok(PartitionRestriction::Keys(parts.collect()));
@@ -334,7 +342,7 @@ impl<'t> Builder<'t> {
         if self.kind != StatementKind::Select {
             let names: Vec<String> =
                 self.others.iter().map(|(column, _)| self.column_name(*column)).collect();
-            // The space at the end is Cassandra's.
+            // The trailing space matches Cassandra's message.
             return Err(Error::invalid(format!(
                 "Non PRIMARY KEY columns found in where clause: {} ",
                 names.join(", ")
@@ -350,8 +358,8 @@ impl<'t> Builder<'t> {
     }
 }
 
-/// Static columns belong to no row: who names one means something else.
-fn clustering_of_static(kind: StatementKind) -> Error {
+/// Returns the error for clustering restrictions in a statement that touches only static columns.
+fn static_only_clustering_error(kind: StatementKind) -> Error {
     Error::invalid(match kind {
         StatementKind::Select => {
             "Cannot restrict clustering columns when selecting only static columns".to_owned()
@@ -364,7 +372,7 @@ fn clustering_of_static(kind: StatementKind) -> Error {
     })
 }
 
-fn key_part(merged: Merged) -> Option<KeyPart> {
+fn key_part(merged: ColumnRestriction) -> Option<KeyPart> {
     match (merged.equal, merged.values) {
         (Some(term), _) => Some(KeyPart::One(term)),
         (None, Some(values)) => Some(KeyPart::Many(values)),
@@ -372,7 +380,8 @@ fn key_part(merged: Merged) -> Option<KeyPart> {
     }
 }
 
-/// How many parts select positions: from the first column on, without a gap, up to bounds.
+/// Returns the number of restrictions that form a gapless clustering prefix, up to and including
+/// the first slice.
 fn usable_prefix(parts: &[ClusteringPart]) -> usize {
     let mut next = 0;
     for (index, part) in parts.iter().enumerate() {
@@ -387,55 +396,60 @@ fn usable_prefix(parts: &[ClusteringPart]) -> usize {
     parts.len()
 }
 
-fn push_filters(table: &Table, column: ColumnRef, merged: Merged, filters: &mut Vec<Filter>) {
-    let mut push = |test: FilterTest| filters.push(Filter::new(table, column, test));
+fn push_filters(
+    table: &Table,
+    column: ColumnRef,
+    merged: ColumnRestriction,
+    filters: &mut Vec<Filter>,
+) {
+    let mut push = |test: FilterPredicate| filters.push(Filter::new(table, column, test));
     if let Some(term) = merged.equal {
-        push(FilterTest::Equal(term));
+        push(FilterPredicate::Equal(term));
     }
     if let Some(values) = merged.values {
-        push(FilterTest::In(values));
+        push(FilterPredicate::In(values));
     }
     if let Some((term, inclusive)) = merged.lower {
-        push(FilterTest::Above(term, inclusive));
+        push(FilterPredicate::Above(term, inclusive));
     }
     if let Some((term, inclusive)) = merged.upper {
-        push(FilterTest::Below(term, inclusive));
+        push(FilterPredicate::Below(term, inclusive));
     }
-    merged.contains.into_iter().for_each(|term| push(FilterTest::Contains(term)));
-    merged.contains_keys.into_iter().for_each(|term| push(FilterTest::ContainsKey(term)));
+    merged.contains.into_iter().for_each(|term| push(FilterPredicate::Contains(term)));
+    merged.contains_keys.into_iter().for_each(|term| push(FilterPredicate::ContainsKey(term)));
     for (key, value) in merged.entries {
-        push(FilterTest::Entry(key, value));
+        push(FilterPredicate::Entry(key, value));
     }
 }
 
-/// A clustering restriction that selects no positions becomes a test of every row.
+/// Converts a clustering restriction outside the usable prefix into row filters.
 fn push_part_filters(table: &Table, part: ClusteringPart, filters: &mut Vec<Filter>) -> Result<()> {
     let column = |index: usize| ColumnRef { kind: ColumnKind::Clustering, index };
-    let mut push = |index: usize, test: FilterTest| {
+    let mut push = |index: usize, test: FilterPredicate| {
         filters.push(Filter::new(table, column(index), test));
     };
     let (first, end) = (part.first, part.end());
-    let one = |term: TupleTerm| match term {
+    let single_term = |term: TupleTerm| match term {
         TupleTerm::Parts(mut parts) if parts.len() == 1 => parts.pop(),
         _ => None,
     };
-    let no_slices =
+    let multi_column_slice_error =
         || Error::invalid("Multi-column slice restrictions cannot be used for filtering.");
     match part.kind {
         PartKind::Equal { term: TupleTerm::Parts(parts), .. } => {
             for (offset, term) in parts.into_iter().enumerate() {
-                push(first + offset, FilterTest::Equal(term));
+                push(first + offset, FilterPredicate::Equal(term));
             }
         }
-        PartKind::InSingle(values) => push(first, FilterTest::In(values)),
+        PartKind::InSingle(values) => push(first, FilterPredicate::In(values)),
         PartKind::Slice { lower, upper } => {
             if let Some(bound) = lower {
-                let term = one(bound.term).ok_or_else(no_slices)?;
-                push(first, FilterTest::Above(term, bound.inclusive));
+                let term = single_term(bound.term).ok_or_else(multi_column_slice_error)?;
+                push(first, FilterPredicate::Above(term, bound.inclusive));
             }
             if let Some(bound) = upper {
-                let term = one(bound.term).ok_or_else(no_slices)?;
-                push(first, FilterTest::Below(term, bound.inclusive));
+                let term = single_term(bound.term).ok_or_else(multi_column_slice_error)?;
+                push(first, FilterPredicate::Below(term, bound.inclusive));
             }
         }
         PartKind::InTuples { .. } | PartKind::InMarker { .. } if end > first + 1 => {
@@ -444,7 +458,8 @@ fn push_part_filters(table: &Table, part: ClusteringPart, filters: &mut Vec<Filt
         PartKind::Equal { .. } | PartKind::InTuples { .. } | PartKind::InMarker { .. } => {
             let columns = table.clustering.get(first..end).unwrap_or_default().to_vec();
             let restriction = Arc::new((part, columns));
-            (first..end).for_each(|index| push(index, FilterTest::Component(restriction.clone())));
+            (first..end)
+                .for_each(|index| push(index, FilterPredicate::Component(restriction.clone())));
         }
     }
     Ok(())

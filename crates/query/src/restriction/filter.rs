@@ -1,4 +1,4 @@
-//! Tests that every row of a read has to pass.
+//! Row filters, which are applied to every row that a query reads.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -13,19 +13,19 @@ use helenus_schema::{Column, ColumnKind, Table};
 use super::slices::{ClusteringPart, alternatives};
 use super::{ColumnRef, InTerms};
 
-/// A test as compiled.
+/// A compiled filter whose values are not yet bound.
 #[derive(Debug, Clone)]
 pub(crate) struct Filter {
-    /// What is tested.
+    /// The filtered column.
     pub(crate) column: ColumnRef,
     name: String,
     ty: CqlType,
-    test: FilterTest,
+    test: FilterPredicate,
 }
 
-/// How a column is tested.
+/// A filter's predicate on its column.
 #[derive(Debug, Clone)]
-pub(crate) enum FilterTest {
+pub(crate) enum FilterPredicate {
     /// `= term`
     Equal(Term),
     /// `IN …`
@@ -45,7 +45,7 @@ pub(crate) enum FilterTest {
 }
 
 impl Filter {
-    pub(super) fn new(table: &Table, column: ColumnRef, test: FilterTest) -> Filter {
+    pub(super) fn new(table: &Table, column: ColumnRef, test: FilterPredicate) -> Filter {
         let list = match column.kind {
             ColumnKind::PartitionKey => &table.partition_key,
             ColumnKind::Clustering => &table.clustering,
@@ -61,13 +61,13 @@ impl Filter {
 
     pub(super) fn is_equality(&self) -> bool {
         match &self.test {
-            FilterTest::Equal(_) => true,
-            FilterTest::Component(restriction) => restriction.0.is_equal(),
+            FilterPredicate::Equal(_) => true,
+            FilterPredicate::Component(restriction) => restriction.0.is_equal(),
             _ => false,
         }
     }
 
-    /// The test with the client's values in it.
+    /// Evaluates the filter's terms with the request's bound values.
     pub(crate) fn bind(&self, environment: &Environment<'_>) -> Result<RowFilter> {
         let value = |term: &Term| -> Result<Vec<u8>> {
             match term.evaluate(environment)? {
@@ -81,38 +81,44 @@ impl Filter {
             }
         };
         let test = match &self.test {
-            FilterTest::Equal(term) => BoundTest::Equal(value(term)?),
-            FilterTest::In(values) => {
+            FilterPredicate::Equal(term) => BoundPredicate::Equal(value(term)?),
+            FilterPredicate::In(values) => {
                 let values = values.evaluate(environment, &self.name)?;
-                BoundTest::In(values.into_iter().flatten().collect())
+                BoundPredicate::In(values.into_iter().flatten().collect())
             }
-            FilterTest::Component(restriction) => {
+            FilterPredicate::Component(restriction) => {
                 let (part, columns) = &**restriction;
                 let tuples = alternatives(part, columns, environment)?.into_iter();
                 let offset = self.column.index - part.first;
-                BoundTest::In(tuples.filter_map(|tuple| tuple.into_iter().nth(offset)).collect())
+                BoundPredicate::In(
+                    tuples.filter_map(|tuple| tuple.into_iter().nth(offset)).collect(),
+                )
             }
-            FilterTest::Above(term, inclusive) => BoundTest::Above(value(term)?, *inclusive),
-            FilterTest::Below(term, inclusive) => BoundTest::Below(value(term)?, *inclusive),
-            FilterTest::Contains(term) => BoundTest::Contains(value(term)?),
-            FilterTest::ContainsKey(term) => BoundTest::ContainsKey(value(term)?),
-            FilterTest::Entry(key, entry) => BoundTest::Entry(value(key)?, value(entry)?),
+            FilterPredicate::Above(term, inclusive) => {
+                BoundPredicate::Above(value(term)?, *inclusive)
+            }
+            FilterPredicate::Below(term, inclusive) => {
+                BoundPredicate::Below(value(term)?, *inclusive)
+            }
+            FilterPredicate::Contains(term) => BoundPredicate::Contains(value(term)?),
+            FilterPredicate::ContainsKey(term) => BoundPredicate::ContainsKey(value(term)?),
+            FilterPredicate::Entry(key, entry) => BoundPredicate::Entry(value(key)?, value(entry)?),
         };
         Ok(RowFilter { column: self.column, ty: self.ty.unfrozen().clone(), test })
     }
 }
 
-/// A test with its values.
+/// A filter with bound values.
 #[derive(Debug, Clone)]
 pub(crate) struct RowFilter {
-    /// What is tested.
+    /// The filtered column.
     pub(crate) column: ColumnRef,
     ty: CqlType,
-    test: BoundTest,
+    test: BoundPredicate,
 }
 
 #[derive(Debug, Clone)]
-enum BoundTest {
+enum BoundPredicate {
     Equal(Vec<u8>),
     In(Vec<Vec<u8>>),
     Above(Vec<u8>, bool),
@@ -123,41 +129,41 @@ enum BoundTest {
 }
 
 impl RowFilter {
-    /// Whether a value passes; null never does.
-    pub(crate) fn passes(&self, value: Option<&[u8]>) -> Result<bool> {
+    /// Returns whether `value` satisfies the filter. Null never does.
+    pub(crate) fn matches(&self, value: Option<&[u8]>) -> Result<bool> {
         let Some(value) = value else { return Ok(false) };
         let order = |other: &[u8]| compare(&self.ty, value, other);
         Ok(match &self.test {
-            BoundTest::Equal(other) => order(other).is_eq(),
-            BoundTest::In(others) => others.iter().any(|other| order(other).is_eq()),
-            BoundTest::Above(other, inclusive) => match order(other) {
+            BoundPredicate::Equal(other) => order(other).is_eq(),
+            BoundPredicate::In(others) => others.iter().any(|other| order(other).is_eq()),
+            BoundPredicate::Above(other, inclusive) => match order(other) {
                 Ordering::Greater => true,
                 Ordering::Equal => *inclusive,
                 Ordering::Less => false,
             },
-            BoundTest::Below(other, inclusive) => match order(other) {
+            BoundPredicate::Below(other, inclusive) => match order(other) {
                 Ordering::Less => true,
                 Ordering::Equal => *inclusive,
                 Ordering::Greater => false,
             },
-            BoundTest::Contains(element) => self.contains(value, element)?,
-            BoundTest::ContainsKey(key) => self.entry(value, key)?.is_some(),
-            BoundTest::Entry(key, wanted) => match (&self.ty, self.entry(value, key)?) {
-                (CqlType::Map(_, ty), Some(found)) => compare(ty, found, wanted).is_eq(),
+            BoundPredicate::Contains(element) => self.contains(value, element)?,
+            BoundPredicate::ContainsKey(key) => self.entry(value, key)?.is_some(),
+            BoundPredicate::Entry(key, expected) => match (&self.ty, self.entry(value, key)?) {
+                (CqlType::Map(_, ty), Some(matched)) => compare(ty, matched, expected).is_eq(),
                 _ => false,
             },
         })
     }
 
-    fn contains(&self, value: &[u8], wanted: &[u8]) -> Result<bool> {
+    fn contains(&self, value: &[u8], expected: &[u8]) -> Result<bool> {
         match &self.ty {
             CqlType::Map(_, ty) => {
                 let entries = frames::map_entries(value)?;
-                Ok(entries.iter().any(|(_, value)| compare(ty, value, wanted).is_eq()))
+                Ok(entries.iter().any(|(_, value)| compare(ty, value, expected).is_eq()))
             }
             CqlType::List(ty) | CqlType::Set(ty) => {
                 for element in frames::list_elements(value)? {
-                    if compare(ty, element?, wanted).is_eq() {
+                    if compare(ty, element?, expected).is_eq() {
                         return Ok(true);
                     }
                 }
@@ -167,10 +173,10 @@ impl RowFilter {
         }
     }
 
-    fn entry<'v>(&self, value: &'v [u8], wanted: &[u8]) -> Result<Option<&'v [u8]>> {
+    fn entry<'v>(&self, value: &'v [u8], expected: &[u8]) -> Result<Option<&'v [u8]>> {
         let CqlType::Map(ty, _) = &self.ty else { return Ok(None) };
         let entries = frames::map_entries(value)?.into_iter();
-        let mut found = entries.filter(|(key, _)| compare(ty, key, wanted).is_eq());
-        Ok(found.next().map(|(_, value)| value))
+        let mut matched = entries.filter(|(key, _)| compare(ty, key, expected).is_eq());
+        Ok(matched.next().map(|(_, value)| value))
     }
 }

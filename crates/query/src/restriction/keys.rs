@@ -1,4 +1,4 @@
-//! From restrictions on the partition key to the partitions that a command reads or writes.
+//! Evaluates partition key restrictions to partition keys or a token range.
 
 use std::cmp::Ordering;
 
@@ -12,14 +12,16 @@ use crate::term::{Bound, Environment, Term};
 use helenus_common::error::{Error, Result};
 use helenus_schema::Table;
 
-use super::{KeyPart, TokenBounds, is_too_much, null_value, too_many_combinations, unset_value};
+use super::{
+    KeyPart, TokenBounds, null_value, product_exceeds_limits, too_many_combinations, unset_value,
+};
 
-/// The key with its token.
-pub fn key_of(bytes: &[u8]) -> PartitionKey {
+/// Builds a partition key, computing its token.
+pub fn decorate_key(bytes: &[u8]) -> PartitionKey {
     PartitionKey { token: Token(murmur3::token(bytes)), key: Slice::copy(bytes) }
 }
 
-/// Checks what Cassandra checks of a key of one component.
+/// Validates a single-component key as Cassandra does.
 fn check_single(bytes: &[u8]) -> Result<()> {
     if bytes.is_empty() {
         return Err(Error::invalid("Key may not be empty"));
@@ -31,17 +33,17 @@ fn check_single(bytes: &[u8]) -> Result<()> {
     Ok(())
 }
 
-/// The key of these components.
+/// Builds a partition key from its components.
 fn compose_key(components: &[&[u8]]) -> Result<PartitionKey> {
     if let [single] = components {
         check_single(single)?;
     }
     let bytes = partition_key::compose(components);
-    Ok(key_of(&bytes.map_err(|error| Error::invalid(error.to_string()))?))
+    Ok(decorate_key(&bytes.map_err(|error| Error::invalid(error.to_string()))?))
 }
 
-/// The partitions that the values of the key's components name: without duplicates, in the order
-/// of the components' types, as Cassandra reads them.
+/// Returns the selected partition keys, deduplicated and sorted by component type, which is the
+/// order in which Cassandra reads them.
 pub(crate) fn partition_keys(
     table: &Table,
     parts: &[KeyPart],
@@ -51,7 +53,7 @@ pub(crate) fn partition_keys(
         return match term.evaluate(environment)? {
             Bound::Bytes(bytes) => {
                 check_single(&bytes)?;
-                Ok(vec![key_of(&bytes)])
+                Ok(vec![decorate_key(&bytes)])
             }
             Bound::Null => Err(null_value(&column.name)),
             Bound::Unset => Err(unset_value(&column.name)),
@@ -74,21 +76,21 @@ pub(crate) fn partition_keys(
         if values.is_empty() {
             return Ok(Vec::new());
         }
-        // Decimals that are equal may be written differently, and are different partitions then.
+        // Equal decimals can have different encodings, which are distinct partitions.
         values.sort_by(|a, b| compare(&column.ty, a, b).then_with(|| a.cmp(b)));
         values.dedup();
-        let have = keys.iter().map(|key| key.iter().map(Vec::len).sum());
-        if is_too_much(have, values.iter().map(Vec::len)) {
+        let prefix_sizes = keys.iter().map(|key| key.iter().map(Vec::len).sum());
+        if product_exceeds_limits(prefix_sizes, values.iter().map(Vec::len)) {
             return Err(too_many_combinations("partitions"));
         }
-        let longer = keys.iter().flat_map(|key| {
+        let extended = keys.iter().flat_map(|key| {
             values.iter().map(|value| {
                 let mut key = key.clone();
                 key.push(value.clone());
                 key
             })
         });
-        keys = longer.collect();
+        keys = extended.collect();
     }
     let composed = keys.iter().map(|components| {
         let components: Vec<&[u8]> = components.iter().map(Vec::as_slice).collect();
@@ -97,7 +99,7 @@ pub(crate) fn partition_keys(
     composed.collect()
 }
 
-/// Keeps the keys whose tokens lie between these bounds.
+/// Retains the keys whose tokens are within `bounds`.
 pub(crate) fn retain_within(
     keys: &mut Vec<PartitionKey>,
     bounds: &TokenBounds,
@@ -112,7 +114,7 @@ pub(crate) fn retain_within(
     Ok(())
 }
 
-/// The bounds between which a scan reads; empty ranges are `None`.
+/// Returns the bounds of a range scan, or `None` if the range is empty.
 pub(crate) fn token_range(
     bounds: &TokenBounds,
     environment: &Environment<'_>,
@@ -129,8 +131,8 @@ pub(crate) fn token_range(
         Some((term, inclusive)) => {
             let token = token_value(term, environment)?;
             match (token, *inclusive) {
-                // The smallest token stands for the end of the ring where it is an upper bound:
-                // that is how drivers write the last of the ring's ranges.
+                // As an upper bound, the minimum token means the end of the ring. Drivers express
+                // the last token range this way.
                 (Token(i64::MIN), _) => PartitionBound::Max,
                 (token, true) => PartitionBound::After(token),
                 (token, false) => PartitionBound::Before(token),

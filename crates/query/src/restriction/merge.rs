@@ -1,15 +1,15 @@
-//! The relations of one column, or of one group of clustering columns, put together.
+//! Merges the relations on one column or one group of clustering columns.
 
 use crate::term::Term;
 use helenus_common::error::{Error, Result};
 
 use super::InTerms;
-use super::relation::{MultiTest, Test, TupleTerm};
+use super::relation::{ColumnPredicate, TuplePredicate, TupleTerm};
 use super::slices::{ClusteringPart, PartKind, TupleBound};
 
-/// What all relations say of one column.
+/// The combined relations on one column.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Merged {
+pub(super) struct ColumnRestriction {
     pub(super) equal: Option<Term>,
     pub(super) values: Option<InTerms>,
     pub(super) lower: Option<(Term, bool)>,
@@ -19,7 +19,7 @@ pub(super) struct Merged {
     pub(super) entries: Vec<(Term, Term)>,
 }
 
-impl Merged {
+impl ColumnRestriction {
     /// Whether no relation was added.
     pub(super) fn is_empty(&self) -> bool {
         self.equal.is_none() && self.values.is_none() && !self.is_slice() && !self.has_contains()
@@ -30,52 +30,54 @@ impl Merged {
         self.lower.is_some() || self.upper.is_some()
     }
 
-    /// Whether parts of a collection are asked for.
+    /// Whether there is a `CONTAINS`, `CONTAINS KEY` or map entry relation.
     pub(super) fn has_contains(&self) -> bool {
         !self.contains.is_empty() || !self.contains_keys.is_empty() || !self.entries.is_empty()
     }
 
     /// Adds a relation on the column called `name`.
-    pub(super) fn add(&mut self, name: &str, test: Test) -> Result<()> {
+    pub(super) fn add(&mut self, name: &str, test: ColumnPredicate) -> Result<()> {
         self.check_compatible(name, &test)?;
         match test {
-            Test::Equal(term) => self.equal = Some(term),
-            Test::In(values) => self.values = Some(values),
-            Test::Above(term, inclusive) => {
+            ColumnPredicate::Equal(term) => self.equal = Some(term),
+            ColumnPredicate::In(values) => self.values = Some(values),
+            ColumnPredicate::Above(term, inclusive) => {
                 if self.lower.replace((term, inclusive)).is_some() {
-                    return Err(two_bounds("start", name));
+                    return Err(duplicate_bound_error("start", name));
                 }
             }
-            Test::Below(term, inclusive) => {
+            ColumnPredicate::Below(term, inclusive) => {
                 if self.upper.replace((term, inclusive)).is_some() {
-                    return Err(two_bounds("end", name));
+                    return Err(duplicate_bound_error("end", name));
                 }
             }
-            Test::Contains(term) => self.contains.push(term),
-            Test::ContainsKey(term) => self.contains_keys.push(term),
-            Test::Entry(key, value) => self.entries.push((key, value)),
+            ColumnPredicate::Contains(term) => self.contains.push(term),
+            ColumnPredicate::ContainsKey(term) => self.contains_keys.push(term),
+            ColumnPredicate::Entry(key, value) => self.entries.push((key, value)),
         }
         Ok(())
     }
 
-    fn check_compatible(&self, name: &str, test: &Test) -> Result<()> {
+    fn check_compatible(&self, name: &str, test: &ColumnPredicate) -> Result<()> {
         if self.is_empty() {
             return Ok(());
         }
         if self.equal.is_some() {
-            return Err(only_once(name, "an Equal"));
+            return Err(multiple_relations_error(name, "an Equal"));
         }
         if self.values.is_some() {
-            return Err(only_once(name, "a IN"));
+            return Err(multiple_relations_error(name, "a IN"));
         }
         if self.is_slice() {
             return match test {
-                Test::Above(..) | Test::Below(..) => Ok(()),
-                _ => Err(both(name)),
+                ColumnPredicate::Above(..) | ColumnPredicate::Below(..) => Ok(()),
+                _ => Err(equality_and_slice_error(name)),
             };
         }
         match test {
-            Test::Contains(_) | Test::ContainsKey(_) | Test::Entry(..) => Ok(()),
+            ColumnPredicate::Contains(_)
+            | ColumnPredicate::ContainsKey(_)
+            | ColumnPredicate::Entry(..) => Ok(()),
             _ => Err(Error::invalid(format!(
                 "Collection column {name} can only be restricted by CONTAINS, CONTAINS KEY, or \
                  map-entry equality"
@@ -84,52 +86,62 @@ impl Merged {
     }
 }
 
-fn only_once(names: &str, what: &str) -> Error {
+fn multiple_relations_error(names: &str, operator: &str) -> Error {
     Error::invalid(format!(
-        "{names} cannot be restricted by more than one relation if it includes {what}"
+        "{names} cannot be restricted by more than one relation if it includes {operator}"
     ))
 }
 
-fn two_bounds(which: &str, names: &str) -> Error {
-    Error::invalid(format!("More than one restriction was found for the {which} bound on {names}"))
+fn duplicate_bound_error(side: &str, names: &str) -> Error {
+    Error::invalid(format!("More than one restriction was found for the {side} bound on {names}"))
 }
 
-fn both(name: &str) -> Error {
+fn equality_and_slice_error(name: &str) -> Error {
     Error::invalid(format!(
         "Column \"{name}\" cannot be restricted by both an equality and an inequality relation"
     ))
 }
 
-/// A single column's relation as one on a group of one.
-pub(super) fn part_of_single(first: usize, test: Test, nullable: bool) -> Option<ClusteringPart> {
-    let one = |term: Term| TupleTerm::Parts(vec![term]);
+/// Converts a single-column relation to a clustering restriction on a one-column tuple.
+pub(super) fn single_column_part(
+    first: usize,
+    test: ColumnPredicate,
+    nullable: bool,
+) -> Option<ClusteringPart> {
+    let as_tuple = |term: Term| TupleTerm::Parts(vec![term]);
     let kind = match test {
-        Test::Equal(term) => PartKind::Equal { count: 1, term: one(term) },
-        Test::In(values) => PartKind::InSingle(values),
-        Test::Above(term, inclusive) => {
-            let bound = TupleBound { term: one(term), count: 1, inclusive, nullable };
+        ColumnPredicate::Equal(term) => PartKind::Equal { count: 1, term: as_tuple(term) },
+        ColumnPredicate::In(values) => PartKind::InSingle(values),
+        ColumnPredicate::Above(term, inclusive) => {
+            let bound = TupleBound { term: as_tuple(term), count: 1, inclusive, nullable };
             PartKind::Slice { lower: Some(bound), upper: None }
         }
-        Test::Below(term, inclusive) => {
-            let bound = TupleBound { term: one(term), count: 1, inclusive, nullable };
+        ColumnPredicate::Below(term, inclusive) => {
+            let bound = TupleBound { term: as_tuple(term), count: 1, inclusive, nullable };
             PartKind::Slice { lower: None, upper: Some(bound) }
         }
-        Test::Contains(_) | Test::ContainsKey(_) | Test::Entry(..) => return None,
+        ColumnPredicate::Contains(_)
+        | ColumnPredicate::ContainsKey(_)
+        | ColumnPredicate::Entry(..) => return None,
     };
     Some(ClusteringPart { first, kind })
 }
 
-/// A relation on several columns.
-pub(super) fn part_of_multi(first: usize, count: usize, test: MultiTest) -> ClusteringPart {
+/// Converts a multi-column relation to a clustering restriction.
+pub(super) fn multi_column_part(
+    first: usize,
+    count: usize,
+    test: TuplePredicate,
+) -> ClusteringPart {
     let kind = match test {
-        MultiTest::Equal(term) => PartKind::Equal { count, term },
-        MultiTest::In(tuples) => PartKind::InTuples { count, tuples },
-        MultiTest::InMarker(term, types) => PartKind::InMarker { term, types },
-        MultiTest::Above(term, inclusive) => {
+        TuplePredicate::Equal(term) => PartKind::Equal { count, term },
+        TuplePredicate::In(tuples) => PartKind::InTuples { count, tuples },
+        TuplePredicate::InMarker(term, types) => PartKind::InMarker { term, types },
+        TuplePredicate::Above(term, inclusive) => {
             let bound = TupleBound { term, count, inclusive, nullable: false };
             PartKind::Slice { lower: Some(bound), upper: None }
         }
-        MultiTest::Below(term, inclusive) => {
+        TuplePredicate::Below(term, inclusive) => {
             let bound = TupleBound { term, count, inclusive, nullable: false };
             PartKind::Slice { lower: None, upper: Some(bound) }
         }
@@ -137,7 +149,8 @@ pub(super) fn part_of_multi(first: usize, count: usize, test: MultiTest) -> Clus
     ClusteringPart { first, kind }
 }
 
-/// Adds `new` to parts that may cover the same columns. `name` gives a clustering column's name.
+/// Adds `new` to `parts`, merging it with a restriction on the same columns. `name` maps a
+/// clustering column index to its name.
 pub(super) fn add_part(
     parts: &mut Vec<ClusteringPart>,
     new: ClusteringPart,
@@ -146,8 +159,8 @@ pub(super) fn add_part(
     let overlapping =
         parts.iter_mut().find(|part| part.first < new.end() && new.first < part.end());
     let Some(old) = overlapping else {
-        let at = parts.partition_point(|part| part.first < new.first);
-        parts.insert(at, new);
+        let index = parts.partition_point(|part| part.first < new.first);
+        parts.insert(index, new);
         return Ok(());
     };
     let shared = name(old.first.max(new.first));
@@ -158,9 +171,9 @@ pub(super) fn add_part(
     let first = old.first;
     let old_names = names(old);
     match (&mut old.kind, new.kind) {
-        (PartKind::Equal { .. }, _) => Err(only_once(&old_names, "an Equal")),
+        (PartKind::Equal { .. }, _) => Err(multiple_relations_error(&old_names, "an Equal")),
         (PartKind::InSingle(_) | PartKind::InTuples { .. } | PartKind::InMarker { .. }, _) => {
-            Err(only_once(&old_names, "a IN"))
+            Err(multiple_relations_error(&old_names, "a IN"))
         }
         (PartKind::Slice { lower, upper }, PartKind::Slice { lower: above, upper: below }) => {
             if first != new.first {
@@ -170,15 +183,15 @@ pub(super) fn add_part(
                 )));
             }
             if above.is_some() && lower.is_some() {
-                return Err(two_bounds("start", &old_names));
+                return Err(duplicate_bound_error("start", &old_names));
             }
             if below.is_some() && upper.is_some() {
-                return Err(two_bounds("end", &old_names));
+                return Err(duplicate_bound_error("end", &old_names));
             }
             *lower = lower.take().or(above);
             *upper = upper.take().or(below);
             Ok(())
         }
-        (PartKind::Slice { .. }, _) => Err(both(&shared)),
+        (PartKind::Slice { .. }, _) => Err(equality_and_slice_error(&shared)),
     }
 }

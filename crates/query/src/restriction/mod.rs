@@ -1,8 +1,8 @@
-//! What a WHERE clause restricts: the partition key, the clustering key, and the rest.
+//! `WHERE` clause restrictions on the partition key, the clustering key and other columns.
 //!
-//! `relation` compiles one relation, `merge` puts the relations of one column together, `build`
-//! decides what they mean for a statement and what needs ALLOW FILTERING, `keys` and `slices`
-//! turn them into partitions and positions when the statement is executed, `filter` tests rows.
+//! `relation` compiles one relation and `merge` combines the relations on a column. `build`
+//! validates them for the statement and determines what requires `ALLOW FILTERING`. At execution
+//! time, `keys` and `slices` compute partitions and clustering positions, and `filter` tests rows.
 
 mod build;
 mod filter;
@@ -21,21 +21,21 @@ use helenus_schema::ColumnKind;
 
 pub(crate) use build::{Builder, StatementKind};
 pub(crate) use filter::{Filter, RowFilter};
-pub use keys::key_of;
+pub use keys::decorate_key;
 pub(crate) use keys::{partition_keys, retain_within, token_range};
 pub(crate) use relation::find_column;
 pub(crate) use slices::{ClusteringPart, row_keys, slices};
 
-/// A column by its place in its table.
+/// Identifies a column by its kind and index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct ColumnRef {
-    /// Which list.
+    /// The column kind.
     pub(crate) kind: ColumnKind,
-    /// Where in it.
+    /// The index among the table's columns of that kind.
     pub(crate) index: usize,
 }
 
-/// The right side of an IN.
+/// The right-hand side of an `IN`.
 #[derive(Debug, Clone)]
 pub(crate) enum InTerms {
     /// `(a, b, …)`
@@ -50,7 +50,7 @@ pub(crate) enum InTerms {
 }
 
 impl InTerms {
-    /// The values in the order given; none of them may be unset.
+    /// Evaluates the values in order, rejecting unset ones.
     pub(crate) fn evaluate(
         &self,
         environment: &Environment<'_>,
@@ -87,28 +87,28 @@ impl InTerms {
     }
 }
 
-/// The most bytes of all keys or positions that the IN restrictions of one statement name together.
+/// Maximum total size of the keys or positions that a statement's `IN` restrictions expand to.
 const COMBINATION_BYTES_MAX: usize = 64 << 20;
-/// The most of them.
+/// Maximum number of such keys or positions.
 const COMBINATIONS_MAX: usize = 65_535;
 
-/// Whether every one of `have`, each made longer by every one of `more`, is too much to hold. The
-/// product of two long lists is far larger than the request that brought them.
-fn is_too_much(
-    have: impl ExactSizeIterator<Item = usize>,
-    more: impl ExactSizeIterator<Item = usize>,
+/// Returns whether the cartesian product of `prefixes` and `suffixes`, given as byte lengths,
+/// exceeds the limits. The product of two long lists is far larger than the request itself.
+fn product_exceeds_limits(
+    prefixes: impl ExactSizeIterator<Item = usize>,
+    suffixes: impl ExactSizeIterator<Item = usize>,
 ) -> bool {
-    let (have_count, more_count) = (have.len(), more.len());
-    let (have_bytes, more_bytes) = (have.sum::<usize>(), more.sum::<usize>());
-    let bytes =
-        have_bytes.saturating_mul(more_count).saturating_add(more_bytes.saturating_mul(have_count));
-    have_count.saturating_mul(more_count) > COMBINATIONS_MAX || bytes > COMBINATION_BYTES_MAX
+    let (prefix_count, suffix_count) = (prefixes.len(), suffixes.len());
+    let (prefix_bytes, suffix_bytes) = (prefixes.sum::<usize>(), suffixes.sum::<usize>());
+    let bytes = prefix_bytes
+        .saturating_mul(suffix_count)
+        .saturating_add(suffix_bytes.saturating_mul(prefix_count));
+    prefix_count.saturating_mul(suffix_count) > COMBINATIONS_MAX || bytes > COMBINATION_BYTES_MAX
 }
 
-/// Refuses a serialized list with more values than an IN restriction may have, before they are
-/// taken apart.
+/// Rejects a serialized `IN` list with too many values before it is decoded.
 fn check_in_values(list: &[u8], column: &str) -> Result<()> {
-    let count = cql_lite::types::frames::list_elements(list)?.left();
+    let count = cql_lite::types::frames::list_elements(list)?.remaining();
     if count <= COMBINATIONS_MAX {
         return Ok(());
     }
@@ -117,39 +117,39 @@ fn check_in_values(list: &[u8], column: &str) -> Result<()> {
     )))
 }
 
-/// The error for IN restrictions that name too much.
-fn too_many_combinations(what: &str) -> Error {
+/// Returns the error for `IN` restrictions whose product exceeds the limits.
+fn too_many_combinations(noun: &str) -> Error {
     Error::invalid(format!(
-        "The IN restrictions of this statement name more than {COMBINATIONS_MAX} {what}, or keys \
+        "The IN restrictions of this statement name more than {COMBINATIONS_MAX} {noun}, or keys \
          of more than {COMBINATION_BYTES_MAX} bytes together"
     ))
 }
 
-/// The error for an unset marker where a value is needed.
+/// Returns the error for an unset marker where a value is required.
 pub(crate) fn unset_value(column: &str) -> Error {
     Error::invalid(format!("Invalid unset value for column {column}"))
 }
 
-/// The error for a null where a value is needed.
+/// Returns the error for a null where a value is required.
 pub(crate) fn null_value(column: &str) -> Error {
     Error::invalid(format!("Invalid null value in condition for column {column}"))
 }
 
-/// What one component of the partition key must be.
+/// The restriction on one partition key component.
 #[derive(Debug, Clone)]
 pub(crate) enum KeyPart {
-    /// This value.
+    /// `= value`
     One(Term),
-    /// One of these values.
+    /// `IN (…)`
     Many(InTerms),
 }
 
-/// What the WHERE clause says of the partition key.
+/// The restriction on the partition key.
 #[derive(Debug, Clone)]
 pub(crate) enum PartitionRestriction {
-    /// Nothing, or only what filters can test.
+    /// Unrestricted, or restricted only by filters.
     None,
-    /// The values of every component.
+    /// Every component is restricted by `=` or `IN`.
     Keys(Vec<KeyPart>),
     /// A range of tokens.
     Token(TokenBounds),
@@ -158,15 +158,15 @@ pub(crate) enum PartitionRestriction {
 /// A range of tokens.
 #[derive(Debug, Clone)]
 pub(crate) struct TokenBounds {
-    /// Above this; `true`: or equal.
+    /// The lower bound, and whether it is inclusive.
     pub(crate) lower: Option<(Term, bool)>,
-    /// Below this; `true`: or equal.
+    /// The upper bound, and whether it is inclusive.
     pub(crate) upper: Option<(Term, bool)>,
 }
 
 impl PartitionRestriction {
-    /// Whether single partitions are named.
-    pub(crate) fn names_partitions(&self) -> bool {
+    /// Returns whether the restriction selects individual partitions.
+    pub(crate) fn selects_keys(&self) -> bool {
         matches!(self, PartitionRestriction::Keys(_))
     }
 
@@ -181,16 +181,16 @@ impl PartitionRestriction {
     }
 }
 
-/// What a WHERE clause restricts.
+/// The validated restrictions of a `WHERE` clause.
 #[derive(Debug, Clone)]
 pub(crate) struct Restrictions {
-    /// Which partitions.
+    /// The selected partitions.
     pub(crate) partition: PartitionRestriction,
-    /// Of named partitions only those whose tokens lie here.
-    pub(crate) named_within: Option<TokenBounds>,
-    /// Which positions in them, in the order of the clustering columns.
+    /// Token bounds that further narrow explicitly listed partition keys.
+    pub(crate) key_token_bounds: Option<TokenBounds>,
+    /// The clustering restrictions, in clustering column order.
     pub(crate) clustering: Vec<ClusteringPart>,
-    /// What else a row must fulfil.
+    /// Additional predicates that each row must satisfy.
     pub(crate) filters: Vec<Filter>,
     /// Whether any relation names a clustering column.
     pub(crate) restricts_clustering: bool,
@@ -214,8 +214,9 @@ impl Restrictions {
         by_key || self.filters.iter().any(|filter| filter.column == column && filter.is_equality())
     }
 
-    /// Whether whole partitions are asked for: then one whose only content is static is shown.
-    pub(crate) fn asks_whole_partitions(&self) -> bool {
+    /// Returns whether the query selects whole partitions, in which case a partition with only
+    /// static data yields a row.
+    pub(crate) fn selects_whole_partitions(&self) -> bool {
         !self.restricts_clustering && !self.restricts_regular
     }
 }

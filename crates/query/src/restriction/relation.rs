@@ -1,4 +1,4 @@
-//! One relation of a WHERE clause, its columns found and its terms compiled.
+//! Compiles one `WHERE` relation: resolves its columns and compiles its terms.
 
 use cql_lite::ast::{self, CompareOperator, Identifier, InValues, Predicate, RelationTarget};
 use cql_lite::types::CqlType;
@@ -10,9 +10,9 @@ use helenus_schema::{Column, Table};
 
 use super::{ColumnRef, InTerms};
 
-/// How a value is compared.
+/// A predicate on a single value.
 #[derive(Debug, Clone)]
-pub(crate) enum Test {
+pub(crate) enum ColumnPredicate {
     /// `= term`
     Equal(Term),
     /// `IN …`
@@ -29,29 +29,29 @@ pub(crate) enum Test {
     Entry(Term, Term),
 }
 
-/// What is compared, and how.
+/// A compiled relation.
 #[derive(Debug, Clone)]
 pub(crate) enum Relation {
-    /// A column.
+    /// A relation on one column.
     Single {
-        /// Which.
+        /// The restricted column.
         column: ColumnRef,
-        /// How.
-        test: Test,
+        /// The predicate on the column.
+        test: ColumnPredicate,
     },
-    /// Several clustering columns that follow one another, as a tuple.
+    /// A relation on a tuple of consecutive clustering columns.
     Multi {
-        /// The position of the first in the clustering key.
+        /// The index of the first column in the clustering key.
         first: usize,
-        /// How many.
+        /// The number of columns.
         count: usize,
-        /// How; terms are tuples.
-        test: MultiTest,
+        /// The predicate on the tuple.
+        test: TuplePredicate,
     },
-    /// The token of the partition key.
+    /// A relation on the partition key's token.
     Token {
-        /// How.
-        test: Test,
+        /// The predicate on the token.
+        test: ColumnPredicate,
     },
 }
 
@@ -60,13 +60,13 @@ pub(crate) enum Relation {
 pub(crate) enum TupleTerm {
     /// One term per column.
     Parts(Vec<Term>),
-    /// A term for the whole tuple, of this type.
+    /// One term for the whole tuple, with the component types.
     Whole(Term, Vec<CqlType>),
 }
 
-/// How several columns are compared.
+/// A predicate on a tuple of columns.
 #[derive(Debug, Clone)]
-pub(crate) enum MultiTest {
+pub(crate) enum TuplePredicate {
     /// `= (…)`
     Equal(TupleTerm),
     /// `IN ((…), …)`
@@ -79,7 +79,7 @@ pub(crate) enum MultiTest {
     Below(TupleTerm, bool),
 }
 
-/// The column of that name with its place, or Cassandra's error.
+/// Looks up a column by name, failing with Cassandra's error if it does not exist.
 pub(crate) fn find_column<'t>(table: &'t Table, name: &str) -> Result<(ColumnRef, &'t Column)> {
     let lists = [&table.partition_key, &table.clustering, &table.statics, &table.regulars];
     for list in lists {
@@ -97,7 +97,7 @@ pub(crate) fn find_column<'t>(table: &'t Table, name: &str) -> Result<(ColumnRef
     )))
 }
 
-/// Compiles a relation; `BETWEEN` becomes two.
+/// Compiles a relation. `BETWEEN` yields two.
 pub(crate) fn compile(
     compiler: &mut TermCompiler<'_>,
     table: &Table,
@@ -112,15 +112,18 @@ pub(crate) fn compile(
         return Err(Error::invalid(format!("Unsupported restriction: {relation}")));
     }
     match target {
-        RelationTarget::Column(name) => single(compiler, table, name, predicate, relation),
+        RelationTarget::Column(name) => {
+            compile_single_column(compiler, table, name, predicate, relation)
+        }
         RelationTarget::Element { column, key } => {
-            entry(compiler, table, column, key, predicate).map(|relation| vec![relation])
+            compile_map_entry(compiler, table, column, key, predicate)
+                .map(|relation| vec![relation])
         }
         RelationTarget::Tuple { columns, .. } => {
-            multi(compiler, table, columns, predicate, relation)
+            compile_multi_column(compiler, table, columns, predicate, relation)
         }
         RelationTarget::Token { columns, .. } => {
-            token(compiler, table, columns, predicate, relation)
+            compile_token(compiler, table, columns, predicate, relation)
         }
     }
 }
@@ -129,7 +132,7 @@ fn unsupported(operator: &str, relation: &ast::Relation) -> Error {
     Error::invalid(format!("Unsupported \"{operator}\" relation: {relation}"))
 }
 
-/// The operator as Cassandra names it in messages.
+/// Returns the operator as it appears in Cassandra's messages.
 fn operator_name(predicate: &Predicate) -> &'static str {
     match predicate {
         Predicate::Compare { operator, .. } => operator.symbol(),
@@ -167,20 +170,20 @@ fn check_column(column: &Column, predicate: &Predicate) -> Result<()> {
         || matches!(predicate, Predicate::Compare { operator, .. }
             if !matches!(operator, CompareOperator::Equal | CompareOperator::NotEqual));
     if slice && ty.contains_duration() {
-        let what = match ty.unfrozen() {
+        let subject = match ty.unfrozen() {
             CqlType::Duration => "duration columns",
             CqlType::Tuple(_) => "tuples containing durations",
             CqlType::Udt(_) => "UDTs containing durations",
             _ => "collections containing durations",
         };
-        return Err(Error::invalid(format!("Slice restrictions are not supported on {what}")));
+        return Err(Error::invalid(format!("Slice restrictions are not supported on {subject}")));
     }
     Ok(())
 }
 
-/// The receiver of a value, a key or an element of a collection column.
-fn part_receiver(column: &Column, key: bool) -> Receiver {
-    let what = if key { "key" } else { "value" };
+/// Returns the receiver for a collection's key, or for its value or element.
+fn element_receiver(column: &Column, key: bool) -> Receiver {
+    let subject = if key { "key" } else { "value" };
     let ty = match column.ty.unfrozen() {
         CqlType::List(element) | CqlType::Set(element) => element,
         CqlType::Map(map_key, value) => {
@@ -192,10 +195,10 @@ fn part_receiver(column: &Column, key: bool) -> Receiver {
         }
         other => other,
     };
-    Receiver::new(format!("{what}({})", column.name), ty.clone())
+    Receiver::new(format!("{subject}({})", column.name), ty.clone())
 }
 
-fn single(
+fn compile_single_column(
     compiler: &mut TermCompiler<'_>,
     table: &Table,
     name: &Identifier,
@@ -207,22 +210,26 @@ fn single(
     let receiver = Receiver::new(column.name.clone(), column.ty.clone());
     let tests = match predicate {
         Predicate::Contains(term) => {
-            vec![Test::Contains(compiler.compile(term, &part_receiver(column, false))?)]
+            vec![ColumnPredicate::Contains(
+                compiler.compile(term, &element_receiver(column, false))?,
+            )]
         }
         Predicate::ContainsKey(term) => {
-            vec![Test::ContainsKey(compiler.compile(term, &part_receiver(column, true))?)]
+            vec![ColumnPredicate::ContainsKey(
+                compiler.compile(term, &element_receiver(column, true))?,
+            )]
         }
         Predicate::Like(_) => {
             return Err(Error::unsupported("LIKE, which requires a secondary index,"));
         }
-        other => plain_tests(compiler, &receiver, other, relation)?,
+        other => scalar_predicates(compiler, &receiver, other, relation)?,
     };
     for test in &tests {
         let terms = match test {
-            Test::Equal(term) | Test::Above(term, _) | Test::Below(term, _) => {
-                std::slice::from_ref(term)
-            }
-            Test::In(InTerms::List(terms)) => terms,
+            ColumnPredicate::Equal(term)
+            | ColumnPredicate::Above(term, _)
+            | ColumnPredicate::Below(term, _) => std::slice::from_ref(term),
+            ColumnPredicate::In(InTerms::List(terms)) => terms,
             _ => &[],
         };
         terms.iter().for_each(|term| compiler.markers.record_column_value(column, term));
@@ -230,13 +237,13 @@ fn single(
     Ok(tests.into_iter().map(|test| Relation::Single { column: reference, test }).collect())
 }
 
-/// Comparisons, BETWEEN and IN of something with one value.
-fn plain_tests(
+/// Compiles a comparison, `BETWEEN` or `IN` on a single value.
+fn scalar_predicates(
     compiler: &mut TermCompiler<'_>,
     receiver: &Receiver,
     predicate: &Predicate,
     relation: &ast::Relation,
-) -> Result<Vec<Test>> {
+) -> Result<Vec<ColumnPredicate>> {
     Ok(vec![match predicate {
         Predicate::Compare { operator, value } => {
             let operator = *operator;
@@ -245,48 +252,48 @@ fn plain_tests(
             }
             let term = compiler.compile(value, receiver)?;
             match operator {
-                CompareOperator::Less => Test::Below(term, false),
-                CompareOperator::LessOrEqual => Test::Below(term, true),
-                CompareOperator::Greater => Test::Above(term, false),
-                CompareOperator::GreaterOrEqual => Test::Above(term, true),
-                CompareOperator::Equal | CompareOperator::NotEqual => Test::Equal(term),
+                CompareOperator::Less => ColumnPredicate::Below(term, false),
+                CompareOperator::LessOrEqual => ColumnPredicate::Below(term, true),
+                CompareOperator::Greater => ColumnPredicate::Above(term, false),
+                CompareOperator::GreaterOrEqual => ColumnPredicate::Above(term, true),
+                CompareOperator::Equal | CompareOperator::NotEqual => ColumnPredicate::Equal(term),
             }
         }
         Predicate::Between { low, high } => {
             let low = compiler.compile(low, receiver)?;
             let high = compiler.compile(high, receiver)?;
-            return Ok(vec![Test::Above(low, true), Test::Below(high, true)]);
+            return Ok(vec![ColumnPredicate::Above(low, true), ColumnPredicate::Below(high, true)]);
         }
-        Predicate::In(values) => in_test(compiler, receiver, values)?,
+        Predicate::In(values) => in_predicate(compiler, receiver, values)?,
         other => return Err(unsupported(operator_name(other), relation)),
     }])
 }
 
-/// An IN; with a single value it means the same as `=`.
-fn in_test(
+/// Compiles an `IN`. A single-value list is equivalent to `=`.
+fn in_predicate(
     compiler: &mut TermCompiler<'_>,
     receiver: &Receiver,
     values: &InValues,
-) -> Result<Test> {
+) -> Result<ColumnPredicate> {
     Ok(match values {
         InValues::List(terms) => {
             let terms = terms.iter().map(|term| compiler.compile(term, receiver));
             let mut terms = terms.collect::<Result<Vec<_>>>()?;
             match terms.len() {
-                1 => Test::Equal(terms.swap_remove(0)),
-                _ => Test::In(InTerms::List(terms)),
+                1 => ColumnPredicate::Equal(terms.swap_remove(0)),
+                _ => ColumnPredicate::In(InTerms::List(terms)),
             }
         }
         InValues::Marker(marker) => {
             let list = CqlType::List(Box::new(receiver.ty.clone())).canonical();
             let list = Receiver::new(format!("in({})", receiver.name), list);
             let term = compiler.marker(marker, &list);
-            Test::In(InTerms::Marker { term, element: receiver.ty.clone() })
+            ColumnPredicate::In(InTerms::Marker { term, element: receiver.ty.clone() })
         }
     })
 }
 
-fn entry(
+fn compile_map_entry(
     compiler: &mut TermCompiler<'_>,
     table: &Table,
     name: &Identifier,
@@ -312,12 +319,12 @@ fn entry(
     let Predicate::Compare { operator: CompareOperator::Equal, value } = predicate else {
         return Err(Error::invalid("Only EQ relations are supported on map entries"));
     };
-    let key = compiler.compile(key, &part_receiver(column, true))?;
-    let value = compiler.compile(value, &part_receiver(column, false))?;
-    Ok(Relation::Single { column: reference, test: Test::Entry(key, value) })
+    let key = compiler.compile(key, &element_receiver(column, true))?;
+    let value = compiler.compile(value, &element_receiver(column, false))?;
+    Ok(Relation::Single { column: reference, test: ColumnPredicate::Entry(key, value) })
 }
 
-/// Finds the columns of a tuple: clustering columns that follow one another.
+/// Resolves the columns of a tuple, which must be consecutive clustering columns.
 fn tuple_columns<'t>(
     table: &'t Table,
     names: &[Identifier],
@@ -386,13 +393,13 @@ fn tuple_term(
     }
 }
 
-/// `(a,b)`: the name of a marker for several columns.
+/// Returns the name of a multi-column bind marker, such as `(a,b)`.
 fn tuple_name(columns: &[&Column]) -> String {
     let names: Vec<&str> = columns.iter().map(|column| column.name.as_str()).collect();
     format!("({})", names.join(","))
 }
 
-fn multi(
+fn compile_multi_column(
     compiler: &mut TermCompiler<'_>,
     table: &Table,
     names: &[Identifier],
@@ -407,22 +414,22 @@ fn multi(
             }
             let term = tuple_term(compiler, &columns, value)?;
             vec![match operator {
-                CompareOperator::Less => MultiTest::Below(term, false),
-                CompareOperator::LessOrEqual => MultiTest::Below(term, true),
-                CompareOperator::Greater => MultiTest::Above(term, false),
-                CompareOperator::GreaterOrEqual => MultiTest::Above(term, true),
-                CompareOperator::Equal | CompareOperator::NotEqual => MultiTest::Equal(term),
+                CompareOperator::Less => TuplePredicate::Below(term, false),
+                CompareOperator::LessOrEqual => TuplePredicate::Below(term, true),
+                CompareOperator::Greater => TuplePredicate::Above(term, false),
+                CompareOperator::GreaterOrEqual => TuplePredicate::Above(term, true),
+                CompareOperator::Equal | CompareOperator::NotEqual => TuplePredicate::Equal(term),
             }]
         }
         Predicate::Between { low, high } => vec![
-            MultiTest::Above(tuple_term(compiler, &columns, low)?, true),
-            MultiTest::Below(tuple_term(compiler, &columns, high)?, true),
+            TuplePredicate::Above(tuple_term(compiler, &columns, low)?, true),
+            TuplePredicate::Below(tuple_term(compiler, &columns, high)?, true),
         ],
         Predicate::In(InValues::List(terms)) => {
             let terms = terms.iter().map(|term| tuple_term(compiler, &columns, term));
             match <[_; 1]>::try_from(terms.collect::<Result<Vec<_>>>()?) {
-                Ok([tuple]) => vec![MultiTest::Equal(tuple)],
-                Err(tuples) => vec![MultiTest::In(tuples)],
+                Ok([tuple]) => vec![TuplePredicate::Equal(tuple)],
+                Err(tuples) => vec![TuplePredicate::In(tuples)],
             }
         }
         Predicate::In(InValues::Marker(marker)) => {
@@ -430,7 +437,7 @@ fn multi(
             let tuple = CqlType::Tuple(types.clone());
             let list = CqlType::List(Box::new(tuple)).canonical();
             let receiver = Receiver::new(format!("in{}", tuple_name(&columns)), list);
-            vec![MultiTest::InMarker(compiler.marker(marker, &receiver), types)]
+            vec![TuplePredicate::InMarker(compiler.marker(marker, &receiver), types)]
         }
         other => return Err(unsupported(operator_name(other), relation)),
     };
@@ -438,7 +445,7 @@ fn multi(
     Ok(tests.into_iter().map(|test| Relation::Multi { first, count, test }).collect())
 }
 
-fn token(
+fn compile_token(
     compiler: &mut TermCompiler<'_>,
     table: &Table,
     names: &[Identifier],
@@ -449,9 +456,9 @@ fn token(
         find_column(table, name.as_str())?;
     }
     let key: Vec<&str> = table.partition_key.iter().map(|column| column.name.as_str()).collect();
-    let given: Vec<&str> = names.iter().map(Identifier::as_str).collect();
-    if given != key {
-        let mut sorted = (given.clone(), key.clone());
+    let actual: Vec<&str> = names.iter().map(Identifier::as_str).collect();
+    if actual != key {
+        let mut sorted = (actual.clone(), key.clone());
         sorted.0.sort_unstable();
         sorted.1.sort_unstable();
         if sorted.0 == sorted.1 {
@@ -470,6 +477,6 @@ fn token(
             "IN cannot be used with the token function: {relation}"
         )));
     }
-    let tests = plain_tests(compiler, &receiver, predicate, relation)?;
+    let tests = scalar_predicates(compiler, &receiver, predicate, relation)?;
     Ok(tests.into_iter().map(|test| Relation::Token { test }).collect())
 }

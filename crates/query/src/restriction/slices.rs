@@ -1,11 +1,12 @@
-//! From restrictions on clustering columns to ranges of positions.
+//! Evaluates clustering restrictions to ranges of clustering positions.
 //!
-//! Restrictions stand on a prefix of the clustering columns: values, lists of values, and at the
-//! end perhaps bounds. Every combination of values is a prefix of positions; the bounds cut a
-//! range, or several, out of what has that prefix. Several, because a tuple is compared in the
-//! order of its values while positions lie in the order of the columns, some of which descend:
-//! `(a, b) > (1, 2)` is `a = 1 AND b > 2` and `a > 1`, two ranges that touch only if neither or
-//! both columns descend.
+//! Restrictions cover a prefix of the clustering columns: equalities and `IN` lists, optionally
+//! followed by a slice. Each combination of values is a position prefix, within which the slice
+//! selects one or more ranges.
+//!
+//! A slice can need several ranges because tuples compare in value order, while positions follow
+//! the clustering order, which may be descending. `(a, b) > (1, 2)` means `a = 1 AND b > 2` or `a >
+//! 1`, and these two ranges are adjacent only if both columns have the same direction.
 
 use cql_lite::types::CqlType;
 use cql_lite::types::frames;
@@ -19,61 +20,62 @@ use helenus_schema::Column;
 
 use super::relation::TupleTerm;
 use super::{
-    InTerms, check_in_values, is_too_much, null_value, too_many_combinations, unset_value,
+    InTerms, check_in_values, null_value, product_exceeds_limits, too_many_combinations,
+    unset_value,
 };
 
-/// A restriction on clustering columns that follow one another.
+/// A restriction on consecutive clustering columns.
 #[derive(Debug, Clone)]
 pub(crate) struct ClusteringPart {
     /// Position of the first column in the clustering key.
     pub(crate) first: usize,
-    /// What is said of them.
+    /// The restriction on those columns.
     pub(crate) kind: PartKind,
 }
 
-/// What is said of a group of clustering columns.
+/// The form of a clustering restriction.
 #[derive(Debug, Clone)]
 pub(crate) enum PartKind {
-    /// They have these values.
+    /// `= (…)`
     Equal {
-        /// How many columns.
+        /// The number of columns.
         count: usize,
         /// The values.
         term: TupleTerm,
     },
-    /// The one column has one of these values.
+    /// `IN` on a single column.
     InSingle(InTerms),
-    /// They have one of these tuples of values.
+    /// `IN` with a list of tuples.
     InTuples {
-        /// How many columns.
+        /// The number of columns.
         count: usize,
         /// The tuples.
         tuples: Vec<TupleTerm>,
     },
-    /// They have one of the tuples in the client's list.
+    /// `IN ?`, where the marker is bound to a list of tuples.
     InMarker {
         /// The marker.
         term: Term,
         /// The columns' types.
         types: Vec<CqlType>,
     },
-    /// They lie between bounds.
+    /// A range between two optional bounds.
     Slice {
-        /// Above this.
+        /// The lower bound.
         lower: Option<TupleBound>,
-        /// Below this.
+        /// The upper bound.
         upper: Option<TupleBound>,
     },
 }
 
-/// A bound on a group of columns; the group may be shorter than that of the other bound.
+/// One bound of a slice. The two bounds may cover different numbers of columns.
 #[derive(Debug, Clone)]
 pub(crate) struct TupleBound {
     /// The values.
     pub(crate) term: TupleTerm,
-    /// How many columns they are for.
+    /// The number of columns covered.
     pub(crate) count: usize,
-    /// Whether the bound itself is included.
+    /// Whether the bound is inclusive.
     pub(crate) inclusive: bool,
     /// Whether the value may be null, which sorts before all rows in clustering order. This holds
     /// for a single-column relation in a SELECT.
@@ -98,13 +100,13 @@ impl TupleBound {
 }
 
 impl ClusteringPart {
-    /// The column at this position has this value.
+    /// Creates an equality restriction on the clustering column at index `first`.
     pub(crate) fn equal(first: usize, term: Term) -> ClusteringPart {
         let kind = PartKind::Equal { count: 1, term: TupleTerm::Parts(vec![term]) };
         ClusteringPart { first, kind }
     }
 
-    /// The value of the one column that it fixes, if that is what it does.
+    /// Returns the term if this is a single-column equality.
     pub(crate) fn single_term(&self) -> Option<&Term> {
         match &self.kind {
             PartKind::Equal { term: TupleTerm::Parts(parts), .. } => match parts.as_slice() {
@@ -115,7 +117,7 @@ impl ClusteringPart {
         }
     }
 
-    /// The position after the last column.
+    /// Returns the index one past the last restricted column.
     pub(crate) fn end(&self) -> usize {
         let count = match &self.kind {
             PartKind::Equal { count, .. } | PartKind::InTuples { count, .. } => *count,
@@ -129,18 +131,18 @@ impl ClusteringPart {
         self.first + count
     }
 
-    /// Whether it has bounds rather than values.
+    /// Returns whether this is a slice restriction.
     pub(crate) fn is_slice(&self) -> bool {
         matches!(self.kind, PartKind::Slice { .. })
     }
 
-    /// Whether it fixes its columns.
+    /// Returns whether this is an equality restriction.
     pub(crate) fn is_equal(&self) -> bool {
         matches!(self.kind, PartKind::Equal { .. })
     }
 }
 
-/// A tuple's values; none of them null or unset.
+/// Evaluates a tuple, rejecting null and unset components.
 fn tuple_values(
     term: &TupleTerm,
     columns: &[Column],
@@ -185,7 +187,7 @@ fn split_tuple(bytes: &[u8], types: &[CqlType], columns: &[Column]) -> Result<Ve
     named.collect()
 }
 
-/// All tuples that a part of values allows.
+/// Returns the tuples that an equality or `IN` restriction matches.
 pub(super) fn alternatives(
     part: &ClusteringPart,
     columns: &[Column],
@@ -214,7 +216,7 @@ pub(super) fn alternatives(
     }
 }
 
-/// The one range of parts that each fix one column, if that is what all of them do.
+/// Returns the single matching range if every restriction is a single-column equality.
 fn single_range(
     parts: &[ClusteringPart],
     columns: &[Column],
@@ -231,10 +233,10 @@ fn single_range(
             Bound::Unset => return Err(unset_value(&column.name)),
         }
     }
-    Ok(Some(PositionRange::of_prefix(&prefix)))
+    Ok(Some(PositionRange::for_prefix(&prefix)))
 }
 
-/// The ranges of positions that the parts allow: ascending, disjoint, not touching.
+/// Returns the position ranges that match `parts`: ascending, disjoint and non-adjacent.
 pub(crate) fn slices(
     parts: &[ClusteringPart],
     columns: &[Column],
@@ -248,33 +250,37 @@ pub(crate) fn slices(
     for part in parts {
         let group = columns.get(part.first..).unwrap_or_default();
         if let PartKind::Slice { lower, upper } = &part.kind {
-            ranges = Some(bounded(&prefixes, lower, upper, group, environment)?);
+            ranges = Some(slice_ranges(&prefixes, lower, upper, group, environment)?);
             break;
         }
         let tuples = alternatives(part, group, environment)?;
         if tuples.is_empty() {
             return Ok(Vec::new());
         }
-        if is_too_much(prefixes.iter().map(Vec::len), tuples.iter().map(|tuple| bytes_of(tuple))) {
+        if product_exceeds_limits(
+            prefixes.iter().map(Vec::len),
+            tuples.iter().map(|tuple| total_len(tuple)),
+        ) {
             return Err(too_many_combinations("rows"));
         }
-        let mut longer = Vec::with_capacity(prefixes.len() * tuples.len());
+        let mut extended = Vec::with_capacity(prefixes.len() * tuples.len());
         for prefix in &prefixes {
             for tuple in &tuples {
                 let mut prefix = prefix.clone();
                 push_values(&mut prefix, tuple, group)?;
-                longer.push(prefix);
+                extended.push(prefix);
             }
         }
-        prefixes = longer;
+        prefixes = extended;
     }
     let ranges = ranges.unwrap_or_else(|| {
-        prefixes.iter().map(|prefix| PositionRange::of_prefix(prefix)).collect()
+        prefixes.iter().map(|prefix| PositionRange::for_prefix(prefix)).collect()
     });
-    Ok(united(ranges))
+    Ok(coalesce(ranges))
 }
 
-/// The clustering values of all rows that the parts name; they fix every clustering column.
+/// Returns the clustering values of each selected row. `parts` must restrict every clustering
+/// column.
 pub(crate) fn row_keys(
     parts: &[ClusteringPart],
     columns: &[Column],
@@ -291,21 +297,21 @@ pub(crate) fn row_keys(
             row.extend(tuples.swap_remove(0));
             continue;
         }
-        if is_too_much(
-            rows.iter().map(|row| bytes_of(row)),
-            tuples.iter().map(|tuple| bytes_of(tuple)),
+        if product_exceeds_limits(
+            rows.iter().map(|row| total_len(row)),
+            tuples.iter().map(|tuple| total_len(tuple)),
         ) {
             return Err(too_many_combinations("rows"));
         }
-        let longer = rows.iter().flat_map(|row| {
+        let extended = rows.iter().flat_map(|row| {
             tuples.iter().map(|tuple| row.iter().chain(tuple).cloned().collect::<Vec<_>>())
         });
-        rows = longer.collect();
+        rows = extended.collect();
     }
     Ok(rows)
 }
 
-fn bytes_of(values: &[Vec<u8>]) -> usize {
+fn total_len(values: &[Vec<u8>]) -> usize {
     values.iter().map(Vec::len).sum()
 }
 
@@ -316,8 +322,8 @@ fn push_values(prefix: &mut Vec<u8>, values: &[Vec<u8>], columns: &[Column]) -> 
     Ok(())
 }
 
-/// The ranges between two bounds behind each prefix.
-fn bounded(
+/// Returns the ranges between two bounds, within each prefix.
+fn slice_ranges(
     prefixes: &[Vec<u8>],
     lower: &Option<TupleBound>,
     upper: &Option<TupleBound>,
@@ -334,10 +340,10 @@ fn bounded(
     for prefix in prefixes {
         let side = |bound: &Option<(Option<Vec<_>>, bool)>, above: bool| match bound {
             Some((Some(values), inclusive)) => {
-                one_sided(prefix, values, *inclusive, above, columns)
+                half_open_ranges(prefix, values, *inclusive, above, columns)
             }
             Some((None, _)) if above == descending => Ok(Vec::new()),
-            _ => Ok(vec![PositionRange::of_prefix(prefix)]),
+            _ => Ok(vec![PositionRange::for_prefix(prefix)]),
         };
         let (above, below) = (side(&lower, true)?, side(&upper, false)?);
         for low in &above {
@@ -349,8 +355,8 @@ fn bounded(
     Ok(ranges)
 }
 
-/// What lies above (or below) a tuple of values, in the order of the values.
-fn one_sided(
+/// Returns the ranges above (or below) a tuple, in value order.
+fn half_open_ranges(
     prefix: &[u8],
     values: &[Vec<u8>],
     inclusive: bool,
@@ -360,32 +366,32 @@ fn one_sided(
     let mut ranges = Vec::with_capacity(values.len());
     let mut fixed = prefix.to_vec();
     for (index, (value, column)) in values.iter().zip(columns).enumerate() {
-        let mut longer = fixed.clone();
-        encode_component(&column.ty, Some(value), column.descending, &mut longer)?;
+        let mut extended = fixed.clone();
+        encode_component(&column.ty, Some(value), column.descending, &mut extended)?;
         let includes_value = inclusive && index + 1 == values.len();
         // In a descending column larger values have smaller positions.
         let range = if above != column.descending {
             let from = if includes_value { BEFORE } else { AFTER };
-            PositionRange::new(ended(&longer, from), ended(&fixed, AFTER))
+            PositionRange::new(with_terminator(&extended, from), with_terminator(&fixed, AFTER))
         } else {
             let to = if includes_value { AFTER } else { BEFORE };
-            PositionRange::new(ended(&fixed, BEFORE), ended(&longer, to))
+            PositionRange::new(with_terminator(&fixed, BEFORE), with_terminator(&extended, to))
         };
         ranges.push(range);
-        fixed = longer;
+        fixed = extended;
     }
     Ok(ranges)
 }
 
-fn ended(prefix: &[u8], ending: u8) -> Slice {
+fn with_terminator(prefix: &[u8], terminator: u8) -> Slice {
     let mut bytes = Vec::with_capacity(prefix.len() + 1);
     bytes.extend_from_slice(prefix);
-    bytes.push(ending);
+    bytes.push(terminator);
     Slice::from(bytes)
 }
 
-/// Sorts ranges and joins those that overlap or touch.
-fn united(mut ranges: Vec<PositionRange>) -> Vec<PositionRange> {
+/// Sorts ranges and merges those that overlap or are adjacent.
+fn coalesce(mut ranges: Vec<PositionRange>) -> Vec<PositionRange> {
     ranges.retain(|range| !range.is_empty());
     ranges.sort_by(|a, b| a.start.cmp(&b.start).then_with(|| a.end.cmp(&b.end)));
     let mut out: Vec<PositionRange> = Vec::with_capacity(ranges.len());

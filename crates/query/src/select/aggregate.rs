@@ -39,14 +39,14 @@ pub(super) fn group_key(
         .flat_map(|columns| columns.iter().enumerate())
         .map(|(index, column)| (ColumnRef { kind: column.kind, index }, &column.ty));
     let mut key = Vec::new();
-    for written in &statement.group_by {
+    for syntax in &statement.group_by {
         if let Some(Selector::Call(_)) = key.last() {
             return Err(Error::invalid(
                 "Functions are only supported on the last element of the GROUP BY clause",
             ));
         }
-        let selector = compiler.compile(written, None)?;
-        let grouped = grouped_column(&selector, written)?;
+        let selector = compiler.compile(syntax, None)?;
+        let grouped = grouped_column(&selector, syntax)?;
         loop {
             match primary_key.next() {
                 Some((column, _)) if column == grouped => break,
@@ -77,7 +77,7 @@ pub(super) fn group_key(
 }
 
 /// Returns the primary key column that an element of the clause depends on.
-fn grouped_column(selector: &Selector, written: &ast::Selector) -> Result<ColumnRef> {
+fn grouped_column(selector: &Selector, syntax: &ast::Selector) -> Result<ColumnRef> {
     let problem = match (selector, monotonic_argument(selector)) {
         (_, None) => "Only monotonic functions are supported in the GROUP BY clause",
         (_, Some(column)) if column.kind == ColumnKind::Clustering => return Ok(column),
@@ -85,7 +85,7 @@ fn grouped_column(selector: &Selector, written: &ast::Selector) -> Result<Column
         (_, Some(column)) if column.kind.is_key() => return Ok(column),
         _ => "Group by is currently only supported on the columns of the PRIMARY KEY",
     };
-    Err(Error::invalid(format!("{problem}, got {written}")))
+    Err(Error::invalid(format!("{problem}, got {syntax}")))
 }
 
 /// Returns the only column that `selector` reads, if it is monotonic in that column.

@@ -1,5 +1,4 @@
-//! WRITETIME, MAXWRITETIME and TTL: what is known of the cells that a column, or a part of it, is
-//! stored in.
+//! `WRITETIME`, `MAXWRITETIME` and `TTL` of a column, collection element, slice or UDT field.
 
 use cql_lite::ast::CellInfoKind;
 use cql_lite::types::order::compare;
@@ -12,75 +11,85 @@ use helenus_common::error::{Error, Result};
 use super::evaluate::{Evaluated, Evaluator, collection_slice, element, field};
 use super::selector::Selector;
 
-/// A column or a part of it, with its cells.
-pub(super) struct Part<'a> {
+/// A selected column or sub-value, with the metadata of its cells.
+pub(super) struct CellSelection<'a> {
     value: Evaluated<'a>,
-    /// Of each element or field one, or one of the whole.
+    /// One entry per element or field, or a single entry for the whole value.
     pub(super) infos: Vec<CellInfo>,
-    /// Each element or field has its own cell.
-    cells: bool,
+    /// Whether each element or field has its own cell.
+    is_multi_cell: bool,
 }
 
 impl<'a> Evaluator<'a> {
-    /// A part of a column. What is frozen is as old in part as it is as a whole, as long as there
-    /// is anything in the part.
-    pub(super) fn part(&self, selector: &Selector, next: &mut usize) -> Result<Part<'a>> {
-        let (whole, value, places) = match selector {
+    /// Evaluates a column or sub-value. A non-empty sub-value of a frozen column has the metadata
+    /// of the whole column.
+    pub(super) fn select_cells(
+        &self,
+        selector: &Selector,
+        next: &mut usize,
+    ) -> Result<CellSelection<'a>> {
+        let (whole, value, indexes) = match selector {
             Selector::Column { column, ty } => {
                 let infos = self.current.infos(self.shape, *column).to_vec();
                 let value = self.value(selector, next)?;
-                return Ok(Part { value, infos, cells: ty.is_multi_cell() });
+                return Ok(CellSelection { value, infos, is_multi_cell: ty.is_multi_cell() });
             }
             Selector::Field { base, index, .. } => {
-                let mut whole = self.part(base, next)?;
+                let mut whole = self.select_cells(base, next)?;
                 let value = field(&base.ty(), whole.value.take(), *index)?;
-                let places = if value.is_some() { vec![*index] } else { Vec::new() };
-                (whole, value, places)
+                let indexes = if value.is_some() { vec![*index] } else { Vec::new() };
+                (whole, value, indexes)
             }
             Selector::Element { base, .. } => {
-                let mut whole = self.part(base, next)?;
+                let mut whole = self.select_cells(base, next)?;
                 let (ty, key) = (base.ty(), self.term(next));
-                let places = places(&ty, whole.value.as_deref(), &|key_type, other| {
+                let indexes = matching_indexes(&ty, whole.value.as_deref(), &|key_type, other| {
                     key.as_deref().is_some_and(|key| compare(key_type, other, key).is_eq())
                 })?;
                 let value = element(&ty, whole.value.take(), key.as_deref())?;
-                (whole, value, places)
+                (whole, value, indexes)
             }
-            Selector::Slice { base, from, to, ty, cells } => {
-                let mut whole = self.part(base, next)?;
+            Selector::Slice { base, from, to, ty, is_multi_cell: cells } => {
+                let mut whole = self.select_cells(base, next)?;
                 let bounds = self.bounds(from.is_some(), to.is_some(), next);
-                let places = places(ty, whole.value.as_deref(), &|key_type, key| {
-                    bounds.include(key_type, key)
+                let indexes = matching_indexes(ty, whole.value.as_deref(), &|key_type, key| {
+                    bounds.contains(key_type, key)
                 })?;
                 let value = collection_slice(ty, whole.value.take(), &bounds, *cells)?;
-                (whole, value, places)
+                (whole, value, indexes)
             }
-            _ => return Err(Error::server("only parts of columns have cells")),
+            _ => {
+                return Err(Error::server(
+                    "WRITETIME and TTL require a column, element, slice or field",
+                ));
+            }
         };
-        let infos = match (whole.cells, places.is_empty()) {
-            (true, _) => places.iter().filter_map(|at| whole.infos.get(*at).copied()).collect(),
+        let infos = match (whole.is_multi_cell, indexes.is_empty()) {
+            (true, _) => {
+                indexes.iter().filter_map(|index| whole.infos.get(*index).copied()).collect()
+            }
             (false, false) => whole.infos,
             (false, true) => Vec::new(),
         };
-        let cells = whole.cells && matches!(selector, Selector::Slice { .. });
-        Ok(Part { value, infos, cells })
+        let cells = whole.is_multi_cell && matches!(selector, Selector::Slice { .. });
+        Ok(CellSelection { value, infos, is_multi_cell: cells })
     }
 
-    /// What is asked for of these cells: of each, as a list, or of the newest.
-    pub(super) fn info(
+    /// Encodes the write time or TTL of each cell as a list, or of only the newest cell.
+    pub(super) fn cell_metadata(
         &self,
         kind: CellInfoKind,
         infos: &[CellInfo],
         list: bool,
     ) -> Option<Vec<u8>> {
-        let one = |info: &CellInfo| -> Option<Vec<u8>> {
+        let encode = |info: &CellInfo| -> Option<Vec<u8>> {
             let mut bytes = Vec::with_capacity(8);
             match kind {
                 _ if *info == CellInfo::NONE => return None,
                 CellInfoKind::Ttl if info.expiry == i64::MAX => return None,
                 CellInfoKind::Ttl => {
-                    let left = info.expiry.saturating_sub(self.now_seconds);
-                    bytes.put_i32_be(i32::try_from(left).unwrap_or(i32::MAX));
+                    let remaining = info.expiry.saturating_sub(self.now_seconds);
+                    bytes.put_i32_be(i32::try_from(remaining).unwrap_or(i32::MAX));
                 }
                 CellInfoKind::WriteTime | CellInfoKind::MaxWriteTime => {
                     bytes.put_i64_be(info.timestamp);
@@ -89,7 +98,7 @@ impl<'a> Evaluator<'a> {
             Some(bytes)
         };
         if !list {
-            return infos.iter().max_by_key(|info| info.timestamp).and_then(one);
+            return infos.iter().max_by_key(|info| info.timestamp).and_then(encode);
         }
         if infos.is_empty() {
             return None;
@@ -97,33 +106,35 @@ impl<'a> Evaluator<'a> {
         let mut out = Vec::new();
         out.put_i32_be(infos.len() as i32);
         for info in infos {
-            frames::put_framed(&mut out, one(info).as_deref());
+            frames::put_framed(&mut out, encode(info).as_deref());
         }
         Some(out)
     }
 }
 
-/// Where in a set or map the elements are whose keys pass the test.
-fn places(
+/// Returns the indexes of the set or map elements whose keys satisfy `predicate`.
+fn matching_indexes(
     ty: &CqlType,
     value: Option<&[u8]>,
-    passes: &dyn Fn(&CqlType, &[u8]) -> bool,
+    predicate: &dyn Fn(&CqlType, &[u8]) -> bool,
 ) -> Result<Vec<usize>> {
     let Some(bytes) = value else { return Ok(Vec::new()) };
-    let mut places = Vec::new();
+    let mut indexes = Vec::new();
     match ty.unfrozen() {
         CqlType::Map(key_type, _) => {
             let entries = frames::map_entries(bytes)?.into_iter().enumerate();
-            places.extend(entries.filter(|(_, (key, _))| passes(key_type, key)).map(|(at, _)| at));
+            indexes.extend(
+                entries.filter(|(_, (key, _))| predicate(key_type, key)).map(|(index, _)| index),
+            );
         }
         CqlType::Set(element_type) => {
-            for (at, element) in frames::set_elements(bytes)?.enumerate() {
-                if passes(element_type, element?) {
-                    places.push(at);
+            for (index, element) in frames::set_elements(bytes)?.enumerate() {
+                if predicate(element_type, element?) {
+                    indexes.push(index);
                 }
             }
         }
         _ => {}
     }
-    Ok(places)
+    Ok(indexes)
 }

@@ -1,4 +1,4 @@
-//! Where columns are met in what is selected, and where timestamps and TTLs are asked for.
+//! Collects the columns that selectors read, and those whose timestamps or TTLs they need.
 
 use crate::restriction::ColumnRef;
 
@@ -7,9 +7,9 @@ use super::selector::Selector;
 /// The columns that selectors need.
 #[derive(Debug, Default)]
 pub(super) struct NeededColumns {
-    /// All of them, each once.
+    /// All referenced columns, without duplicates.
     pub(super) columns: Vec<ColumnRef>,
-    /// Those whose timestamps or TTLs are asked for.
+    /// The columns whose timestamps or TTLs are selected.
     pub(super) info: Vec<ColumnRef>,
 }
 
@@ -21,7 +21,7 @@ impl NeededColumns {
         }
     }
 
-    /// Adds what a selector needs.
+    /// Adds the columns that a selector references.
     pub(super) fn add_selector(&mut self, selector: &Selector) {
         match selector {
             Selector::Column { column, .. } => self.add(*column),

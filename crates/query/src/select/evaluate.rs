@@ -1,4 +1,4 @@
-//! Selectors become values for the row that a read stands at.
+//! Evaluates selectors against the current row.
 
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -16,14 +16,14 @@ use helenus_common::error::{Error, Result};
 
 use super::selector::Selector;
 
-/// A selector whose terms have values: what a running SELECT computes.
+/// The bound values of the terms within a query's selectors.
 #[derive(Debug, Clone)]
 pub(super) struct BoundTerms {
     values: Vec<Option<Vec<u8>>>,
 }
 
 impl BoundTerms {
-    /// The values of all terms in these selectors, in the order in which they are met.
+    /// Evaluates every term in `selectors`, in traversal order.
     pub(super) fn new(selectors: &[Selector], environment: &Environment<'_>) -> Result<Self> {
         let mut terms = BoundTerms { values: Vec::new() };
         selectors.iter().try_for_each(|selector| terms.collect(selector, environment))?;
@@ -32,7 +32,9 @@ impl BoundTerms {
 
     fn push(&mut self, term: &Term, environment: &Environment<'_>) -> Result<()> {
         match term.evaluate(environment)? {
-            Bound::Unset => Err(Error::invalid("Invalid unset value for a term of a selection")),
+            Bound::Unset => {
+                Err(Error::invalid("Invalid unset value for a term in the selection clause"))
+            }
             value => {
                 self.values.push(value.bytes().map(<[u8]>::to_vec));
                 Ok(())
@@ -49,7 +51,7 @@ impl BoundTerms {
     ) -> Result<()> {
         let selection = if is_bound { "slice" } else { "element" };
         let invalid =
-            |what| Error::invalid(format!("Invalid {what} value for {selection} selection"));
+            |kind| Error::invalid(format!("Invalid {kind} value for {selection} selection"));
         self.values.push(match term.evaluate(environment)? {
             Bound::Bytes(bytes) => Some(bytes.into_owned()),
             Bound::Unset if is_bound => None,
@@ -87,11 +89,11 @@ impl BoundTerms {
     }
 }
 
-/// What selectors are computed from.
+/// The context in which selectors are evaluated.
 pub(super) struct Evaluator<'a> {
     pub(super) shape: &'a RowShape,
     pub(super) current: &'a CurrentRow,
-    /// The bytes of the row stepped onto.
+    /// The encoded current row.
     pub(super) row: &'a [u8],
     pub(super) terms: &'a BoundTerms,
     /// Seconds since the epoch.
@@ -99,7 +101,7 @@ pub(super) struct Evaluator<'a> {
     /// Microseconds since the epoch.
     pub(super) now: i64,
     pub(super) random: &'a dyn Random,
-    /// Results of aggregates, when a group ends.
+    /// The aggregate results of the group being finished.
     pub(super) aggregates: &'a [Aggregate],
     /// Bytes of the operands that aggregates and enclosing expressions hold.
     pub(super) operand_bytes: Cell<usize>,
@@ -110,16 +112,16 @@ const OPERAND_BYTES_MAX: usize = 128 << 20;
 pub(super) type Evaluated<'a> = Option<Cow<'a, [u8]>>;
 
 impl<'a> Evaluator<'a> {
-    /// The values of all selectors, in order; terms are met in the order of `BoundTerms`.
-    pub(super) fn all(
+    /// Evaluates each selector in order. Terms are visited in the same order as in `BoundTerms`.
+    pub(super) fn evaluate_all(
         &self,
         selectors: &[Selector],
-        take: &mut dyn FnMut(&Selector, Evaluated<'_>) -> Result<()>,
+        visit: &mut dyn FnMut(&Selector, Evaluated<'_>) -> Result<()>,
     ) -> Result<()> {
         let mut next_term = 0;
         for selector in selectors {
             let value = self.value(selector, &mut next_term)?;
-            take(selector, value)?;
+            visit(selector, value)?;
         }
         Ok(())
     }
@@ -159,8 +161,12 @@ impl<'a> Evaluator<'a> {
             Selector::Term { .. } => Ok(self.term(next)),
             Selector::Info { kind, column, part, list } => {
                 let value = match part {
-                    None => self.info(*kind, self.current.infos(self.shape, *column), *list),
-                    Some(part) => self.info(*kind, &self.part(part, next)?.infos, *list),
+                    None => {
+                        self.cell_metadata(*kind, self.current.infos(self.shape, *column), *list)
+                    }
+                    Some(part) => {
+                        self.cell_metadata(*kind, &self.select_cells(part, next)?.infos, *list)
+                    }
                 };
                 Ok(value.map(Cow::Owned))
             }
@@ -185,13 +191,13 @@ impl<'a> Evaluator<'a> {
                 let key = self.term(next);
                 element(&base.ty(), value, key.as_deref())
             }
-            Selector::Slice { base, from, to, ty, cells } => {
+            Selector::Slice { base, from, to, ty, is_multi_cell: cells } => {
                 let value = self.value(base, next)?;
                 let bounds = self.bounds(from.is_some(), to.is_some(), next);
                 collection_slice(ty, value, &bounds, *cells)
             }
             Selector::Aggregate { argument, index, .. } => {
-                // Keeps count of the terms inside, which were evaluated row by row.
+                // Skip the argument's terms, which were evaluated per row.
                 if let Some(argument) = argument {
                     skip_terms(argument, next);
                 }
@@ -203,9 +209,9 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    /// The bounds of a slice, as far as they are given.
+    /// Returns the bounds of a slice. `low` and `high` indicate which are present.
     pub(super) fn bounds(&self, low: bool, high: bool, next: &mut usize) -> Bounds<'a> {
-        let mut bound = |given: bool| if given { self.term(next) } else { None };
+        let mut bound = |present: bool| if present { self.term(next) } else { None };
         Bounds { low: bound(low), high: bound(high) }
     }
 }
@@ -274,14 +280,14 @@ pub(super) fn element<'a>(
     match ty.unfrozen() {
         CqlType::Map(key_type, _) => {
             let entries = frames::map_entries(&bytes)?.into_iter();
-            let mut found = entries.filter(|(k, _)| compare(key_type, k, key).is_eq());
-            Ok(found.next().map(|(_, value)| Cow::Owned(value.to_vec())))
+            let mut matches = entries.filter(|(k, _)| compare(key_type, k, key).is_eq());
+            Ok(matches.next().map(|(_, value)| Cow::Owned(value.to_vec())))
         }
         CqlType::Set(element) => {
-            for found in frames::set_elements(&bytes)? {
-                let found = found?;
-                if compare(element, found, key).is_eq() {
-                    return Ok(Some(Cow::Owned(found.to_vec())));
+            for matches in frames::set_elements(&bytes)? {
+                let matches = matches?;
+                if compare(element, matches, key).is_eq() {
+                    return Ok(Some(Cow::Owned(matches.to_vec())));
                 }
             }
             Ok(None)
@@ -290,26 +296,27 @@ pub(super) fn element<'a>(
     }
 }
 
-/// Between which keys a slice lies; both are included.
+/// The inclusive key bounds of a collection slice.
 pub(super) struct Bounds<'a> {
     low: Evaluated<'a>,
     high: Evaluated<'a>,
 }
 
 impl Bounds<'_> {
-    pub(super) fn include(&self, key_type: &CqlType, key: &[u8]) -> bool {
+    pub(super) fn contains(&self, key_type: &CqlType, key: &[u8]) -> bool {
         let (low, high) = (self.low.as_deref(), self.high.as_deref());
         low.is_none_or(|low| compare(key_type, key, low) != Ordering::Less)
             && high.is_none_or(|high| compare(key_type, key, high) != Ordering::Greater)
     }
 }
 
-/// The part of a collection between two keys. `cells`: the collection is null without elements.
+/// Returns the elements of a set or map within `bounds`. If `is_multi_cell`, an empty result is
+/// null.
 pub(super) fn collection_slice<'a>(
     ty: &CqlType,
     value: Evaluated<'a>,
     bounds: &Bounds<'_>,
-    cells: bool,
+    is_multi_cell: bool,
 ) -> Result<Evaluated<'a>> {
     let Some(bytes) = value else { return Ok(None) };
     let mut is_empty = true;
@@ -317,7 +324,7 @@ pub(super) fn collection_slice<'a>(
     match ty.unfrozen() {
         CqlType::Map(key_type, _) => {
             for (key, value) in frames::map_entries(&bytes)? {
-                if bounds.include(key_type, key) {
+                if bounds.contains(key_type, key) {
                     is_empty = false;
                     builder.entry(key, value);
                 }
@@ -326,7 +333,7 @@ pub(super) fn collection_slice<'a>(
         CqlType::Set(element_type) => {
             for element in frames::set_elements(&bytes)? {
                 let element = element?;
-                if bounds.include(element_type, element) {
+                if bounds.contains(element_type, element) {
                     is_empty = false;
                     builder.element(element);
                 }
@@ -334,5 +341,5 @@ pub(super) fn collection_slice<'a>(
         }
         _ => return Ok(None),
     }
-    Ok((!(cells && is_empty)).then(|| Cow::Owned(builder.finish())))
+    Ok((!(is_multi_cell && is_empty)).then(|| Cow::Owned(builder.finish())))
 }

@@ -1,4 +1,4 @@
-//! Runs a planned SELECT: one page of it, in as many steps as it takes.
+//! Executes one page of a planned `SELECT`, in as many steps as necessary.
 
 use std::sync::Arc;
 
@@ -8,25 +8,27 @@ use helenus_platform::codec::Reader;
 use helenus_storage::model::{
     ColumnSet, KeyspaceId, LogPosition, PartitionBound, PartitionKey, PositionRange, Slice, Token,
 };
-use helenus_storage::replica::Place;
+use helenus_storage::replica::PagingPosition;
 use helenus_storage::{
-    Begun, BlockList, Budget, Cursor, Partitions, Read, ReadCommand, SourceFate,
+    BlockList, Budget, Cursor, Partitions, ReadCommand, ReadStatus, ReadTracker, SourceDecision,
 };
 
-use crate::execution::{Request, Step, Waited};
-use crate::guardrails::read::{large, many_tombstones, too_large, too_many_tombstones};
+use crate::execution::{Request, Step, WaitOutcome};
+use crate::guardrails::read::{
+    result_size_warning, result_too_large, tombstone_warning, too_many_tombstones,
+};
 use crate::guardrails::statement::{check_combinations, check_page_size, check_partitions};
 use crate::restriction::{
-    PartitionRestriction, key_of, partition_keys, retain_within, slices, token_range,
+    PartitionRestriction, decorate_key, partition_keys, retain_within, slices, token_range,
 };
-use crate::row::Recycled;
+use crate::row::PooledRow;
 use crate::services::Services;
-use crate::source::{RemoteRows, Source, SourceRead, ViewRead, ViewRow};
+use crate::source::{RemoteRows, Source, SourceRead, VirtualRow, VirtualTableRead};
 use crate::term::{Bound, Environment, Term};
-use helenus_common::config::Guardrails as Limited;
+use helenus_common::config::Guardrails as GuardrailConfig;
 use helenus_common::error::{Error, Result};
-use helenus_coordinator::ReadRequested;
-use helenus_coordinator::read::Arrived;
+use helenus_coordinator::ReadParams;
+use helenus_coordinator::read::ReadReady;
 use helenus_schema::{Schema, TableSource};
 use helenus_telemetry::Trace;
 
@@ -34,33 +36,33 @@ use super::SelectPlan;
 use super::evaluate::BoundTerms;
 use super::paging::PagingState;
 use super::selector::Selector;
-use super::sink::{Limits, Progress, RowSink, write_cells};
+use super::sink::{Limits, RowSink, SelectProgress, write_cells};
 use super::sort::Sorter;
 
-/// Aggregates are computed in one go; their tombstones are counted as if they were read in pages
-/// of so many rows, unless the client says of how many.
+/// Aggregates are computed in one request, but their tombstones are counted per internal page. This
+/// is the size of that page unless the client sets one.
 const AGGREGATE_PAGE_ROWS: u64 = 10_000;
 
-/// A SELECT that is being run.
+/// An executing `SELECT`.
 pub(crate) struct SelectExecution {
     plan: Arc<SelectPlan>,
     command: ReadCommand,
     source: Source,
     /// Awaited before the first read of a virtual table.
     remote_rows: Option<RemoteRows>,
-    pub(super) progress: Progress,
-    /// Which query it is, for paging states.
-    query: u64,
+    pub(super) progress: SelectProgress,
+    /// The query's fingerprint, for paging states.
+    fingerprint: u64,
     /// The keyspace of the table.
     keyspace: Option<KeyspaceId>,
-    /// LIMIT of rows that are sorted: all of them are read.
+    /// The `LIMIT` of a sorted query, which is applied after all rows are read.
     sort_limit: u64,
     consistency: Consistency,
-    /// Where, in rows read, tombstones were last counted from nothing.
-    counted_from: u64,
-    /// The rows of a page.
+    /// The value of `rows_read` when the tombstone count was last reset.
+    tombstone_page_start: u64,
+    /// The page size, in rows.
     page: u64,
-    /// The most tombstones of one page.
+    /// The highest tombstone count of any page.
     tombstones: u64,
     now: i64,
     now_seconds: i64,
@@ -68,14 +70,14 @@ pub(crate) struct SelectExecution {
 }
 
 impl SelectExecution {
-    /// Begins: computes what is read, and begins the answer.
+    /// Builds the read command and starts the response.
     pub(crate) fn begin(
         plan: &Arc<SelectPlan>,
         services: &Services,
         schema: &Schema,
         request: &Request<'_>,
         encoded: &EncodedColumns,
-        query: u64,
+        fingerprint: u64,
         writer: &mut ResponseWriter<'_>,
     ) -> Result<SelectExecution> {
         let environment = request.environment(services);
@@ -85,7 +87,7 @@ impl SelectExecution {
             limits.rows = u64::MAX;
         }
         let state = match request.options.paging_state {
-            Some(bytes) => Some(PagingState::decode(bytes, plan.table.id, query)?),
+            Some(bytes) => Some(PagingState::decode(bytes, plan.table.id, fingerprint)?),
             None => None,
         };
         let guardrails = &services.guardrails.limits;
@@ -106,11 +108,11 @@ impl SelectExecution {
             remote_rows: None,
             command,
             progress: progress(plan, limits, &environment)?,
-            query,
+            fingerprint,
             keyspace: schema.keyspace(&plan.table.keyspace).map(|keyspace| keyspace.id),
             sort_limit,
             consistency: request.options.consistency,
-            counted_from: 0,
+            tombstone_page_start: 0,
             page: page.map_or(AGGREGATE_PAGE_ROWS, u64::from),
             tombstones: 0,
             now: request.now,
@@ -121,7 +123,7 @@ impl SelectExecution {
             execution.resume(state);
         }
         match plan.table.source {
-            TableSource::View => execution.open_view(services, schema)?,
+            TableSource::Virtual => execution.open_virtual_table(services, schema)?,
             TableSource::Stored => execution.open_replicas(services)?,
         }
         execution.warn(writer);
@@ -145,83 +147,83 @@ impl SelectExecution {
         }
     }
 
-    /// Goes on where an earlier page ended.
+    /// Resumes from the end of the previous page.
     fn resume(&mut self, state: PagingState) {
-        let key = key_of(&state.key);
+        let key = decorate_key(&state.key);
         let position = state.position.as_deref().map(Slice::copy);
         let limit = &mut self.progress.limits.rows;
-        *limit = (*limit).min(state.limit_left.unwrap_or(u64::MAX));
-        self.progress.in_partition = u64::from(state.rows_told);
-        self.progress.last_in_partition = u64::from(state.rows_told);
+        *limit = (*limit).min(state.remaining_limit.unwrap_or(u64::MAX));
+        self.progress.in_partition = u64::from(state.rows_returned);
+        self.progress.last_in_partition = u64::from(state.rows_returned);
         let cursor = Cursor::resume(key.clone(), position.clone());
-        self.source = Source::Stored(cursor.with_rows_told(state.rows_told));
+        self.source = Source::Stored(cursor.with_rows_emitted(state.rows_returned));
         self.progress.last = Some((key, position));
     }
 
-    /// Reads from several nodes, if the level asks for it or the data is elsewhere.
+    /// Switches to a replicated read if the consistency level or data placement requires one.
     fn open_replicas(&mut self, services: &Services) -> Result<()> {
-        let Some(asked) = self.requested(true) else { return Ok(()) };
-        if let Some(read) = services.coordinator.read(&self.command, asked)? {
+        let Some(request) = self.read_request(true) else { return Ok(()) };
+        if let Some(read) = services.coordinator.read(&self.command, request)? {
             self.source = Source::Replicas(read);
         }
         Ok(())
     }
 
-    /// What replicas are asked before anything of this page has been told.
-    fn requested(&self, deferred: bool) -> Option<ReadRequested<'_>> {
+    /// Returns the replica read request for a page that has not emitted any rows yet.
+    fn read_request(&self, deferred: bool) -> Option<ReadParams<'_>> {
         let (limits, by_page) = (&self.progress.limits, self.plan.aggregates.is_some());
-        let (reversed, told) = (self.command.reversed, self.progress.last_in_partition);
-        let behind = |(key, at): &(PartitionKey, Option<Slice>)| {
-            let told = u32::try_from(told).unwrap_or(u32::MAX);
-            Place::behind(key.clone(), at.as_ref(), reversed, told)
+        let (reversed, rows_returned) = (self.command.reversed, self.progress.last_in_partition);
+        let resume_position = |(key, position): &(PartitionKey, Option<Slice>)| {
+            let rows_returned = u32::try_from(rows_returned).unwrap_or(u32::MAX);
+            PagingPosition::after_row(key.clone(), position.as_ref(), reversed, rows_returned)
         };
-        Some(ReadRequested {
+        Some(ReadParams {
             keyspace: self.keyspace?,
             consistency: self.consistency,
             speculative_retry: &self.plan.table.options.speculative_retry,
-            from: self.progress.last.as_ref().map(behind),
-            // One more shows whether there is another page; past LIMIT there is none.
+            from: self.progress.last.as_ref().map(resume_position),
+            // One extra row reveals whether another page exists. No page follows `LIMIT`.
             rows: if by_page { self.page } else { limits.page.saturating_add(1).min(limits.rows) },
             by_page,
-            begun: Begun::default(),
+            accounting: ReadTracker::default(),
             deferred,
         })
     }
 
-    /// What this node has begun to read alone needs the disk, or cannot be read: from now on, others may
-    /// be asked for it. Says whether they may.
-    fn ask_others(&mut self, services: &Services) -> Result<bool> {
+    /// Switches a local read that failed or needs disk I/O to a replicated read, so that other
+    /// replicas can serve it. Returns whether it switched.
+    fn fall_back_to_replicas(&mut self, services: &Services) -> Result<bool> {
         let Source::Stored(cursor) = &self.source else { return Ok(false) };
-        let begun = cursor.begun();
+        let begun = cursor.tracker();
         if self.progress.key.is_some() || self.progress.rows_read > 0 {
             return Ok(false);
         }
-        let Some(asked) = self.requested(false) else { return Ok(false) };
-        let asked = ReadRequested { begun, ..asked };
-        let read = services.coordinator.read_from_disk(&self.command, asked)?;
-        let may_ask = read.is_some();
+        let Some(request) = self.read_request(false) else { return Ok(false) };
+        let request = ReadParams { accounting: begun, ..request };
+        let read = services.coordinator.read_from_disk(&self.command, request)?;
+        let switched = read.is_some();
         if let Some(read) = read {
             self.source = Source::Replicas(read);
         }
-        Ok(may_ask)
+        Ok(switched)
     }
 
-    fn open_view(&mut self, services: &Services, schema: &Schema) -> Result<()> {
+    fn open_virtual_table(&mut self, services: &Services, schema: &Schema) -> Result<()> {
         let keys = match &self.command.partitions {
             Partitions::One(key) => Some(std::slice::from_ref(key)),
             Partitions::Many(keys) => Some(keys.as_slice()),
             Partitions::Range { .. } => None,
         };
-        let rows = services.views.rows(schema, &self.plan.table, keys)?;
+        let rows = services.virtual_tables.rows(schema, &self.plan.table, keys)?;
         self.remote_rows = keys.and_then(|keys| {
-            services.views.remote_rows(&services.coordinator, &self.plan.table, keys)
+            services.virtual_tables.remote_rows(&services.coordinator, &self.plan.table, keys)
         });
         let after = self.progress.last.clone();
-        self.source = Source::View(ViewRead::new(&self.plan.table, rows, after)?);
+        self.source = Source::Virtual(VirtualTableRead::new(&self.plan.table, rows, after)?);
         Ok(())
     }
 
-    /// Reads on until the budget is spent, blocks are missing, or the page is complete.
+    /// Reads until the budget is exhausted, blocks must be fetched, or the page is complete.
     pub(crate) fn step(
         &mut self,
         services: &Services,
@@ -230,10 +232,10 @@ impl SelectExecution {
         trace: Option<&Trace>,
     ) -> Result<Step> {
         if let Some(rows) = self.remote_rows.take() {
-            return Ok(Step::Wait(Box::pin(async { Waited::RemoteRows(rows.await) })));
+            return Ok(Step::Wait(Box::pin(async { WaitOutcome::RemoteRows(rows.await) })));
         }
         let read = if self.finished {
-            SourceRead::Ended(Read::Done)
+            SourceRead::Ended(ReadStatus::Done)
         } else {
             let mut sink = RowSink {
                 plan: &self.plan,
@@ -245,8 +247,9 @@ impl SelectExecution {
             };
             let engine = &services.engine;
             let read = self.source.read(engine, &self.command, &mut sink, budget, self.consistency);
-            let is_stuck = matches!(read, Err(_) | Ok(SourceRead::Ended(Read::NeedsBlocks(_))));
-            if is_stuck && self.ask_others(services)? {
+            let is_blocked =
+                matches!(read, Err(_) | Ok(SourceRead::Ended(ReadStatus::NeedsBlocks(_))));
+            if is_blocked && self.fall_back_to_replicas(services)? {
                 return self.step(services, writer, budget, trace);
             }
             read?
@@ -260,30 +263,30 @@ impl SelectExecution {
         self.count_tombstones();
         let read = match read {
             SourceRead::Ended(read) => read,
-            SourceRead::Wait(arrived) => {
-                return Ok(Step::Wait(Box::pin(async { Waited::Arrived(arrived.await) })));
+            SourceRead::Wait(responses) => {
+                return Ok(Step::Wait(Box::pin(async { WaitOutcome::Arrived(responses.await) })));
             }
         };
         match read {
-            Read::Yield => Ok(Step::Yield),
-            Read::NeedsBlocks(blocks) => Ok(Step::NeedsBlocks(blocks)),
-            Read::TombstoneLimit => Err(too_many_tombstones(services, self.consistency)),
-            Read::Done | Read::Stopped => {
+            ReadStatus::Yield => Ok(Step::Yield),
+            ReadStatus::NeedsBlocks(blocks) => Ok(Step::NeedsBlocks(blocks)),
+            ReadStatus::TombstoneLimit => Err(too_many_tombstones(services, self.consistency)),
+            ReadStatus::Done | ReadStatus::Stopped => {
                 self.finished = true;
                 self.finish(services, writer)?;
                 if let Some(trace) = trace {
                     self.trace_end(trace);
                 }
-                Ok(Step::Done { hold: self.newest() })
+                Ok(Step::Done { hold: self.newest_position() })
             }
         }
     }
 
-    /// Notes what the read will look at.
+    /// Traces the sources that the read will access.
     pub(crate) fn trace_sources(&self, services: &Services, trace: &Trace) {
         let table = &self.plan.table;
         let name = format!("{}.{}", table.keyspace, table.name);
-        if table.source == TableSource::View {
+        if table.source == TableSource::Virtual {
             return trace.event(format!("Computing {name} from live state"));
         }
         trace.event(match &self.command.partitions {
@@ -295,22 +298,22 @@ impl SelectExecution {
                 format!("Executing seq scan across a token range of {name}")
             }
         });
-        let Ok(survey) = services.engine.survey(&self.command) else { return };
-        for (sstable, fate) in &survey.sstables {
-            match fate {
-                SourceFate::Read => {}
-                SourceFate::SkippedByKey => {
+        let Ok(survey) = services.engine.explain_read(&self.command) else { return };
+        for (sstable, decision) in &survey.sstables {
+            match decision {
+                SourceDecision::Read => {}
+                SourceDecision::SkippedByKey => {
                     trace.event(format!("Key range allows skipping sstable {sstable}"));
                 }
-                SourceFate::SkippedByFilter => {
+                SourceDecision::SkippedByFilter => {
                     trace.event(format!("Bloom filter allows skipping sstable {sstable}"));
                 }
-                SourceFate::SkippedByPosition => {
+                SourceDecision::SkippedByPosition => {
                     trace.event(format!("Clustering range allows skipping sstable {sstable}"));
                 }
             }
         }
-        let read = survey.sstables.iter().filter(|(_, fate)| *fate == SourceFate::Read);
+        let read = survey.sstables.iter().filter(|(_, decision)| *decision == SourceDecision::Read);
         let read: Vec<&str> = read.map(|(name, _)| name.as_str()).collect();
         trace.event(format!(
             "Merging data from {} memtables and {} sstables {}",
@@ -326,53 +329,54 @@ impl SelectExecution {
         trace.event(format!("Returning {rows} rows, having read {tombstones} tombstone cells"));
     }
 
-    /// Fetches blocks. Waits for the disk.
+    /// Fetches blocks. Blocks on disk I/O.
     pub(crate) fn fetch(&mut self, services: &Services, blocks: BlockList) -> Result<()> {
         self.source.fetch(&services.engine, blocks)
     }
 
-    /// Takes what other nodes have answered.
-    pub(crate) fn waited(&mut self, arrived: Arrived) {
-        self.source.waited(arrived);
+    /// Passes replica responses to the read.
+    pub(crate) fn on_responses(&mut self, responses: ReadReady) {
+        self.source.on_responses(responses);
     }
 
     /// Adds virtual table rows from other nodes. An error fails the next step.
-    pub(crate) fn add_remote_rows(&mut self, rows: Result<Vec<ViewRow>>) {
-        if let Source::View(read) = &mut self.source {
+    pub(crate) fn add_remote_rows(&mut self, rows: Result<Vec<VirtualRow>>) {
+        if let Source::Virtual(read) = &mut self.source {
             self.progress.failure = rows.and_then(|rows| read.extend(&self.plan.table, rows)).err();
         }
     }
 
-    fn newest(&self) -> Option<LogPosition> {
-        self.source.newest()
+    fn newest_position(&self) -> Option<LogPosition> {
+        self.source.newest_position()
     }
 
-    /// Keeps the most tombstones of a page; an aggregate's pages begin and end here.
+    /// Tracks the highest per-page tombstone count, and starts each internal page of an aggregate
+    /// query.
     fn count_tombstones(&mut self) {
         self.tombstones = self.tombstones.max(self.source.tombstones());
         let read = self.progress.rows_read;
-        if self.plan.aggregates.is_some() && read - self.counted_from >= self.page {
-            self.counted_from = read;
+        if self.plan.aggregates.is_some() && read - self.tombstone_page_start >= self.page {
+            self.tombstone_page_start = read;
             self.source.begin_page();
         }
     }
 
-    /// The token of the partition that the read is in.
+    /// Returns the token of the current partition.
     fn token(&self) -> Option<Token> {
         self.source.token()
     }
 
     fn too_large(&self, services: &Services) -> Error {
-        too_large(services, self.consistency, &self.plan.table, self.token())
+        result_too_large(services, self.consistency, &self.plan.table, self.token())
     }
 
     fn finish(&mut self, services: &Services, writer: &mut ResponseWriter<'_>) -> Result<()> {
         if let Some(aggregates) = &self.plan.aggregates {
-            // Without GROUP BY there is always one group, even of no rows.
-            let group_left = self.progress.group.is_some();
+            // Without `GROUP BY` there is always exactly one group, even if it is empty.
+            let has_open_group = self.progress.group.is_some();
             let only_group = aggregates.group_by.is_none() && self.progress.emitted == 0;
-            let room = self.progress.emitted < self.progress.limits.rows;
-            if (group_left || only_group) && room {
+            let under_limit = self.progress.emitted < self.progress.limits.rows;
+            if (has_open_group || only_group) && under_limit {
                 let mut sink = RowSink {
                     plan: &self.plan,
                     progress: &mut self.progress,
@@ -400,11 +404,11 @@ impl SelectExecution {
         let guardrails = &services.guardrails.limits;
         if self.tombstones > guardrails.tombstone.warn() {
             let (rows, text) = (self.progress.rows_read, &self.plan.text);
-            writer.warn(many_tombstones(rows, self.tombstones, text, self.token()));
+            writer.warn(tombstone_warning(rows, self.tombstones, text, self.token()));
         }
         let warn = guardrails.coordinator_read_size.warn();
         if writer.body_bytes() as u64 > warn {
-            writer.warn(large(&self.plan.table, warn, self.token()));
+            writer.warn(result_size_warning(&self.plan.table, warn, self.token()));
         }
         let state = self.paging_state();
         writer.finish_rows(state.as_deref());
@@ -413,25 +417,26 @@ impl SelectExecution {
 
     fn paging_state(&self) -> Option<Vec<u8>> {
         let progress = &self.progress;
-        if !progress.more || progress.limit_reached {
+        if !progress.has_more || progress.limit_reached {
             return None;
         }
         let (key, position) = progress.last.as_ref()?;
-        let left = progress.limits.rows;
-        let limit_left = (left != u64::MAX).then(|| left.saturating_sub(progress.emitted));
+        let remaining = progress.limits.rows;
+        let limit_left =
+            (remaining != u64::MAX).then(|| remaining.saturating_sub(progress.emitted));
         let state = PagingState {
             table: self.plan.table.id,
-            query: self.query,
+            fingerprint: self.fingerprint,
             key: key.key.to_vec(),
             position: position.as_ref().map(|position| position.to_vec()),
-            limit_left,
-            rows_told: u32::try_from(progress.last_in_partition).unwrap_or(u32::MAX),
+            remaining_limit: limit_left,
+            rows_returned: u32::try_from(progress.last_in_partition).unwrap_or(u32::MAX),
         };
         Some(state.encode())
     }
 }
 
-/// The value of a LIMIT.
+/// Evaluates a `LIMIT` or `PER PARTITION LIMIT`.
 fn limit_value(term: Option<&Term>, name: &str, environment: &Environment<'_>) -> Result<u64> {
     let Some(term) = term else { return Ok(u64::MAX) };
     match term.evaluate(environment)? {
@@ -468,7 +473,7 @@ fn limits(
         }
         page = u64::MAX;
     }
-    // One group needs no pages.
+    // A single group needs no paging.
     if plan.aggregates.as_ref().is_some_and(|aggregates| aggregates.group_by.is_none()) {
         page = u64::MAX;
     }
@@ -476,10 +481,14 @@ fn limits(
     Ok(Limits { rows, per_partition, page, bytes, page_bytes: services.page_bytes_max })
 }
 
-fn progress(plan: &SelectPlan, limits: Limits, environment: &Environment<'_>) -> Result<Progress> {
+fn progress(
+    plan: &SelectPlan,
+    limits: Limits,
+    environment: &Environment<'_>,
+) -> Result<SelectProgress> {
     let filters = plan.restrictions.filters.iter().map(|filter| filter.bind(environment));
-    Ok(Progress {
-        current: Recycled::take(),
+    Ok(SelectProgress {
+        current: PooledRow::take(),
         filters: filters.collect::<Result<_>>()?,
         terms: BoundTerms::new(&plan.outputs, environment)?,
         group_terms: BoundTerms::new(plan.group_key(), environment)?,
@@ -495,39 +504,39 @@ fn progress(plan: &SelectPlan, limits: Limits, environment: &Environment<'_>) ->
         last_in_partition: 0,
         first_of_group: None,
         group: None,
-        more: false,
+        has_more: false,
         limit_reached: false,
         is_too_large: false,
         failure: None,
     })
 }
 
-fn collect_aggregates(selector: &Selector, found: &mut Vec<(usize, Aggregate)>) {
+fn collect_aggregates(selector: &Selector, aggregates: &mut Vec<(usize, Aggregate)>) {
     match selector {
-        Selector::Aggregate { function, index, .. } => found.push((*index, function.start())),
+        Selector::Aggregate { function, index, .. } => aggregates.push((*index, function.start())),
         Selector::Call(call) => {
-            call.arguments.iter().for_each(|part| collect_aggregates(part, found));
+            call.arguments.iter().for_each(|part| collect_aggregates(part, aggregates));
         }
         Selector::Composite { parts, .. } => {
-            parts.iter().for_each(|part| collect_aggregates(part, found));
+            parts.iter().for_each(|part| collect_aggregates(part, aggregates));
         }
         Selector::Field { base, .. }
         | Selector::Element { base, .. }
-        | Selector::Slice { base, .. } => collect_aggregates(base, found),
+        | Selector::Slice { base, .. } => collect_aggregates(base, aggregates),
         Selector::Column { .. } | Selector::Term { .. } | Selector::Info { .. } => {}
     }
 }
 
-/// Looks at how much the INs of a SELECT name.
+/// Applies the guardrails on `IN` restrictions.
 fn check_in(
     plan: &SelectPlan,
-    guardrails: &Limited,
+    guardrails: &GuardrailConfig,
     command: &ReadCommand,
     writer: &mut ResponseWriter<'_>,
 ) -> Result<()> {
-    let watched = guardrails.partition_keys_in_select.is_on()
-        || guardrails.in_select_cartesian_product.is_on();
-    if !watched {
+    let enabled = guardrails.partition_keys_in_select.is_enabled()
+        || guardrails.in_select_cartesian_product.is_enabled();
+    if !enabled {
         return Ok(());
     }
     let mut warnings = Vec::new();
@@ -548,7 +557,7 @@ fn check_in(
     Ok(())
 }
 
-/// What storage is asked for.
+/// Builds the storage read command.
 fn command(
     plan: &SelectPlan,
     now_seconds: i64,
@@ -559,7 +568,7 @@ fn command(
     let mut partitions = match &restrictions.partition {
         PartitionRestriction::Keys(parts) => {
             let mut keys = partition_keys(&plan.table, parts, environment)?;
-            if let Some(bounds) = &restrictions.named_within {
+            if let Some(bounds) = &restrictions.key_token_bounds {
                 retain_within(&mut keys, bounds, environment)?;
             }
             match keys.len() {
@@ -576,16 +585,16 @@ fn command(
         }
     };
     let slices = if restrictions.clustering.is_empty() {
-        vec![PositionRange::whole()]
+        vec![PositionRange::full()]
     } else {
         slices(&restrictions.clustering, &plan.table.clustering, environment)?
     };
-    // Restrictions that nothing can fulfil select nothing, not even static rows.
+    // Unsatisfiable restrictions select nothing, not even static rows.
     if slices.is_empty() {
         partitions = Partitions::Many(Vec::new());
     }
-    let shaped = plan.restrictions.filters.is_empty() && plan.aggregates.is_none();
-    let per_partition = match (shaped, &plan.per_partition_limit) {
+    let can_push_down = plan.restrictions.filters.is_empty() && plan.aggregates.is_none();
+    let per_partition = match (can_push_down, &plan.per_partition_limit) {
         (true, Some(term)) => limit_value(Some(term), "PER PARTITION LIMIT", environment)?,
         _ => u64::MAX,
     };
@@ -603,12 +612,12 @@ fn command(
 }
 
 impl SelectPlan {
-    /// All aggregates, over nothing yet.
+    /// Returns an empty accumulator for each aggregate.
     pub(super) fn start_aggregates(&self) -> Vec<Aggregate> {
-        let mut found = Vec::new();
-        self.outputs.iter().for_each(|output| collect_aggregates(output, &mut found));
-        found.sort_by_key(|(index, _)| *index);
-        found.into_iter().map(|(_, aggregate)| aggregate).collect()
+        let mut aggregates = Vec::new();
+        self.outputs.iter().for_each(|output| collect_aggregates(output, &mut aggregates));
+        aggregates.sort_by_key(|(index, _)| *index);
+        aggregates.into_iter().map(|(_, aggregate)| aggregate).collect()
     }
 
     fn column_set(&self) -> ColumnSet {

@@ -1,4 +1,4 @@
-//! Lists, sets, vectors, maps and user-defined types that a SELECT makes of other selectors.
+//! Collection, vector, tuple and UDT literals in a selection clause.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use cql_lite::ast;
 use cql_lite::types::functions::{common_type, reinterpret};
 use cql_lite::types::{CqlType, UdtType};
 
-use super::selector::{Selector, SelectorCompiler, no_type};
+use super::selector::{Selector, SelectorCompiler, type_inference_error};
 use crate::function::{Call, Function};
 use crate::term::Term;
 use helenus_common::error::{Error, Result};
@@ -16,16 +16,17 @@ impl SelectorCompiler<'_, '_> {
     pub(super) fn tuple(
         &mut self,
         sequence: &ast::SelectorSequence,
-        wanted: Option<&CqlType>,
-        written: &ast::Selector,
+        expected: Option<&CqlType>,
+        syntax: &ast::Selector,
     ) -> Result<Selector> {
-        match (sequence.elements.as_slice(), wanted) {
+        match (sequence.elements.as_slice(), expected) {
             (elements, Some(ty @ CqlType::Tuple(types))) if elements.len() <= types.len() => {
-                let parts = elements.iter().zip(types).map(|(element, ty)| self.part(element, ty));
+                let parts =
+                    elements.iter().zip(types).map(|(element, ty)| self.compile_as(element, ty));
                 Ok(Selector::Composite { ty: ty.clone(), parts: parts.collect::<Result<_>>()? })
             }
-            ([single], _) => self.compile(single, wanted),
-            (_, Some(other)) => Err(not_of(written, other)),
+            ([single], _) => self.compile(single, expected),
+            (_, Some(other)) => Err(type_mismatch(syntax, other)),
             (elements, None) => {
                 let parts = elements.iter().map(|element| self.compile(element, None));
                 let parts = parts.collect::<Result<Vec<_>>>()?;
@@ -39,12 +40,12 @@ impl SelectorCompiler<'_, '_> {
     pub(super) fn elements(
         &mut self,
         sequence: &ast::SelectorSequence,
-        wanted: Option<&CqlType>,
-        written: &ast::Selector,
+        expected: Option<&CqlType>,
+        syntax: &ast::Selector,
     ) -> Result<Selector> {
         let elements: Vec<_> = sequence.elements.iter().collect();
-        let is_list = matches!(written, ast::Selector::List(_));
-        let element = match wanted.map(CqlType::unfrozen) {
+        let is_list = matches!(syntax, ast::Selector::List(_));
+        let element = match expected.map(CqlType::unfrozen) {
             None => None,
             Some(CqlType::List(element)) if is_list => Some(&**element),
             Some(CqlType::Set(element)) if !is_list => Some(&**element),
@@ -52,10 +53,10 @@ impl SelectorCompiler<'_, '_> {
                 Some(&**element)
             }
             Some(CqlType::Map(key, _)) if !is_list && elements.is_empty() => Some(&**key),
-            Some(other) => return Err(not_of(written, other)),
+            Some(other) => return Err(type_mismatch(syntax, other)),
         };
-        let (element, parts) = self.alike(&elements, element, written)?;
-        let ty = match (wanted, written) {
+        let (element, parts) = self.homogeneous(&elements, element, syntax)?;
+        let ty = match (expected, syntax) {
             (Some(ty), _) => ty.clone(),
             (None, ast::Selector::List(_)) => CqlType::List(Box::new(element)).frozen(),
             (None, _) if element == CqlType::Duration => {
@@ -70,10 +71,10 @@ impl SelectorCompiler<'_, '_> {
     pub(super) fn map(
         &mut self,
         map: &ast::SelectorMap,
-        wanted: Option<&CqlType>,
-        written: &ast::Selector,
+        expected: Option<&CqlType>,
+        syntax: &ast::Selector,
     ) -> Result<Selector> {
-        let (key, value) = match wanted.map(|ty| (ty, ty.unfrozen())) {
+        let (key, value) = match expected.map(|ty| (ty, ty.unfrozen())) {
             None => (None, None),
             Some((_, CqlType::Map(key, value))) => (Some(&**key), Some(&**value)),
             Some((ty, CqlType::Udt(udt))) => {
@@ -82,85 +83,85 @@ impl SelectorCompiler<'_, '_> {
             Some((ty, CqlType::Set(_))) if map.entries.is_empty() => {
                 return Ok(Selector::Composite { ty: ty.clone(), parts: Vec::new() });
             }
-            Some((_, other)) => return Err(not_of(written, other)),
+            Some((_, other)) => return Err(type_mismatch(syntax, other)),
         };
         let keys: Vec<_> = map.entries.iter().map(|(key, _)| key).collect();
         let values: Vec<_> = map.entries.iter().map(|(_, value)| value).collect();
-        let (key, keys) = self.alike(&keys, key, written)?;
-        let (value, values) = self.alike(&values, value, written)?;
+        let (key, keys) = self.homogeneous(&keys, key, syntax)?;
+        let (value, values) = self.homogeneous(&values, value, syntax)?;
         let inferred = || CqlType::Map(Box::new(key), Box::new(value)).frozen();
         let parts = keys.into_iter().zip(values).flat_map(|(key, value)| [key, value]).collect();
-        Ok(Selector::Composite { ty: wanted.cloned().unwrap_or_else(inferred), parts })
+        Ok(Selector::Composite { ty: expected.cloned().unwrap_or_else(inferred), parts })
     }
 
-    /// One selector for each field of the type; null for those that are not named.
+    /// Returns one selector per UDT field. Omitted fields are null.
     fn fields(&mut self, map: &ast::SelectorMap, udt: &UdtType) -> Result<Vec<Selector>> {
-        let mut given = vec![None; udt.fields.len()];
+        let mut values = vec![None; udt.fields.len()];
         for (key, value) in &map.entries {
             let field = match key {
                 ast::Selector::Column(name) => udt.field(name.as_str()),
                 _ => None,
             };
-            let Some(place) = field.and_then(|(index, _)| given.get_mut(index)) else {
+            let Some(slot) = field.and_then(|(index, _)| values.get_mut(index)) else {
                 let name = &udt.name;
                 return Err(Error::invalid(format!(
                     "Unknown field '{key}' in value of user defined type {name}"
                 )));
             };
-            if place.replace(value).is_some() {
+            if slot.replace(value).is_some() {
                 return Err(Error::invalid(format!("Field '{key}' is given more than once")));
             }
         }
-        let fields = udt.fields.iter().zip(given).map(|((_, ty), value)| match value {
-            Some(value) => self.part(value, ty),
+        let fields = udt.fields.iter().zip(values).map(|((_, ty), value)| match value {
+            Some(value) => self.compile_as(value, ty),
             None => Ok(Selector::Term { term: Term::Constant(None), ty: ty.clone() }),
         });
         fields.collect()
     }
 
-    /// Compiles parts of one type and returns that type. If none is wanted, it is the type of the
-    /// first part that has one, or else the common type of the constants.
-    fn alike(
+    /// Compiles parts that share a type, and returns that type. Without `expected`, it is the type
+    /// of the first typed part, or else the common type of the constants.
+    fn homogeneous(
         &mut self,
         parts: &[&ast::Selector],
-        wanted: Option<&CqlType>,
-        whole: &ast::Selector,
+        expected: Option<&CqlType>,
+        literal: &ast::Selector,
     ) -> Result<(CqlType, Vec<Selector>)> {
         let typed = parts.iter().position(|part| has_own_type(part));
         let leader = typed.unwrap_or(0);
         let mut constants = Vec::new();
-        for part in parts.iter().filter(|_| wanted.is_none() && typed.is_none()) {
+        for part in parts.iter().filter(|_| expected.is_none() && typed.is_none()) {
             if let ast::Selector::Term(term) = part {
-                constants.extend(self.terms.argument(term)?.own_type());
+                constants.extend(self.terms.argument(term)?.inferred_type());
             }
         }
         let common = common_type(&constants);
-        let (ty, mut leading) = match (wanted.or(common.as_ref()), parts.get(leader)) {
+        let (ty, mut leading) = match (expected.or(common.as_ref()), parts.get(leader)) {
             (Some(ty), _) => (ty.clone(), None),
             (None, Some(part)) => self.compile(part, None).map(|part| (part.ty(), Some(part)))?,
-            (None, None) => return Err(no_type(&whole.to_string())),
+            (None, None) => return Err(type_inference_error(&literal.to_string())),
         };
         let mut compiled = Vec::with_capacity(parts.len());
         for (index, part) in parts.iter().enumerate() {
             compiled.push(match leading.take_if(|_| index == leader) {
                 Some(leading) => leading,
-                None => self.part(part, &ty)?,
+                None => self.compile_as(part, &ty)?,
             });
         }
         Ok((ty, compiled))
     }
 
     /// Compiles an expression as a value of type `ty`, to which it must be assignable.
-    pub(super) fn part(&mut self, written: &ast::Selector, ty: &CqlType) -> Result<Selector> {
-        let part = self.compile(written, Some(ty))?;
-        let own = part.ty();
-        if own.unfrozen() == ty.unfrozen() {
+    pub(super) fn compile_as(&mut self, syntax: &ast::Selector, ty: &CqlType) -> Result<Selector> {
+        let part = self.compile(syntax, Some(ty))?;
+        let actual = part.ty();
+        if actual.unfrozen() == ty.unfrozen() {
             return Ok(part);
         }
-        if !ty.is_value_compatible_with(&own) {
-            return Err(not_of(written, ty));
+        if !ty.is_value_compatible_with(&actual) {
+            return Err(type_mismatch(syntax, ty));
         }
-        let function = Function::Scalar(Arc::new(reinterpret(&own, ty)));
+        let function = Function::Scalar(Arc::new(reinterpret(&actual, ty)));
         Ok(Selector::Call(Box::new(Call { function, arguments: vec![part] })))
     }
 }
@@ -177,6 +178,6 @@ fn has_own_type(selector: &ast::Selector) -> bool {
     }
 }
 
-fn not_of(written: &ast::Selector, ty: &CqlType) -> Error {
-    Error::invalid(format!("{written} is not of the expected type: {ty}"))
+fn type_mismatch(syntax: &ast::Selector, ty: &CqlType) -> Error {
+    Error::invalid(format!("{syntax} is not of the expected type: {ty}"))
 }

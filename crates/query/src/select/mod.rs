@@ -1,9 +1,9 @@
-//! SELECT: from the statement to a plan, from the plan to rows.
+//! `SELECT`: compiles statements to plans and executes them.
 //!
-//! `prepare` checks the statement and plans it, `selector` compiles what is selected, `evaluate`
-//! computes it for a row (`cell_info` when and for how long it was written), `aggregate` over many
-//! rows. `execute` runs a plan, page by page, with `sink` taking the rows that a read finds and
-//! `paging` remembering where a page ended.
+//! `prepare` validates and plans the statement, and `selector` compiles its selection. `evaluate`
+//! computes selectors for a row, `cell_info` computes write times and TTLs, and `aggregate` handles
+//! `GROUP BY`. `execute` runs a plan one page at a time, with `sink` consuming the rows and
+//! `paging` encoding the resume position.
 
 mod aggregate;
 mod cell_info;
@@ -36,31 +36,31 @@ pub(crate) use prepare::prepare;
 /// A planned SELECT.
 #[derive(Debug)]
 pub(crate) struct SelectPlan {
-    /// The statement.
+    /// The CQL text.
     text: Arc<str>,
     /// The table.
     pub(crate) table: Arc<Table>,
-    /// What the result's columns are called, and their types.
+    /// The names and types of the result columns.
     pub(crate) columns: Vec<ColumnSpec>,
     /// The columns that the read needs.
     shape: RowShape,
-    /// What is computed of every row, or of every group of rows.
+    /// The selectors evaluated for each row or group.
     outputs: Vec<Selector>,
-    /// If all outputs are plain columns: which.
+    /// Set if every selector is a plain column.
     plain: Option<Vec<ColumnRef>>,
     /// Present if there are aggregates or groups.
     aggregates: Option<Aggregates>,
     restrictions: Restrictions,
     distinct: bool,
-    /// ALLOW FILTERING stands there, needed or not.
+    /// Whether the statement has `ALLOW FILTERING`, even if it needs no filtering.
     pub(crate) allow_filtering: bool,
-    /// `SELECT JSON`: the names of the outputs.
+    /// The JSON keys, for `SELECT JSON`.
     json: Option<Vec<String>>,
     limit: Option<Term>,
     per_partition_limit: Option<Term>,
-    /// Rows of a partition come in reverse.
+    /// Whether rows are read in reverse clustering order.
     reversed: bool,
-    /// Rows of several partitions are sorted by these.
+    /// The columns by which rows from several partitions are sorted.
     sort: Option<Vec<SortColumn>>,
 }
 
@@ -76,8 +76,8 @@ impl SelectPlan {
         group_by.unwrap_or_default()
     }
 
-    /// Whether all partitions are named, and not a range of them.
-    pub(crate) fn names_partitions(&self) -> bool {
+    /// Returns whether the query selects partitions by key rather than by token range.
+    pub(crate) fn selects_keys(&self) -> bool {
         matches!(self.restrictions.partition, PartitionRestriction::Keys(_))
     }
 }

@@ -20,14 +20,14 @@ pub(super) struct ColumnName<'a, T> {
 }
 
 impl SelectorCompiler<'_, '_> {
-    /// Returns the name of a node that has been compiled.
+    /// Returns the column name of a node, which must already be compiled.
     pub(super) fn name<'a, T>(&'a self, node: &'a T) -> ColumnName<'a, T> {
         ColumnName { node, keyspace: self.terms.keyspace, redundant_casts: &self.redundant_casts }
     }
 }
 
 impl<'a, T> ColumnName<'a, T> {
-    fn of<U>(&self, node: &'a U) -> ColumnName<'a, U> {
+    fn child<U>(&self, node: &'a U) -> ColumnName<'a, U> {
         ColumnName { node, keyspace: self.keyspace, redundant_casts: self.redundant_casts }
     }
 
@@ -35,7 +35,7 @@ impl<'a, T> ColumnName<'a, T> {
     where
         ColumnName<'a, U>: Display,
     {
-        separated(nodes, |f, node| self.of(node).fmt(f))
+        separated(nodes, |f, node| self.child(node).fmt(f))
     }
 
     fn entries<K, V>(&self, entries: &'a [(K, V)]) -> impl Display
@@ -43,7 +43,9 @@ impl<'a, T> ColumnName<'a, T> {
         ColumnName<'a, K>: Display,
         ColumnName<'a, V>: Display,
     {
-        separated(entries, |f, (key, value)| write!(f, "{}: {}", self.of(key), self.of(value)))
+        separated(entries, |f, (key, value)| {
+            write!(f, "{}: {}", self.child(key), self.child(value))
+        })
     }
 }
 
@@ -68,21 +70,21 @@ impl Display for ColumnName<'_, Identifier> {
 impl Display for ColumnName<'_, Selector> {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         match self.node {
-            Selector::Column(column) => self.of(column).fmt(f),
-            Selector::Term(term) => self.of(term).fmt(f),
+            Selector::Column(column) => self.child(column).fmt(f),
+            Selector::Term(term) => self.child(term).fmt(f),
             Selector::CountRows(_) => f.write_str("count"),
             Selector::CellInfo(info) => {
-                write!(f, "{}({}", info.kind.name(), self.of(&info.column))?;
-                info.path.iter().try_for_each(|step| self.of(step).fmt(f))?;
+                write!(f, "{}({}", info.kind.name(), self.child(&info.column))?;
+                info.path.iter().try_for_each(|step| self.child(step).fmt(f))?;
                 f.write_str(")")
             }
             Selector::Cast(cast)
                 if self.redundant_casts.contains(&(cast.position.line, cast.position.column)) =>
             {
-                self.of(&cast.selector).fmt(f)
+                self.child(&cast.selector).fmt(f)
             }
             Selector::Cast(cast) => {
-                write!(f, "cast({} as {})", self.of(&cast.selector), cast.target.name())
+                write!(f, "cast({} as {})", self.child(&cast.selector), cast.target.name())
             }
             Selector::Function(call) => {
                 let (name, arguments) = (call.name.name.as_str(), self.list(&call.arguments));
@@ -93,23 +95,23 @@ impl Display for ColumnName<'_, Selector> {
                 }
             }
             Selector::TypeHint(hint) => {
-                write!(f, "({}){}", self.of(&hint.type_name), self.of(&hint.selector))
+                write!(f, "({}){}", self.child(&hint.type_name), self.child(&hint.selector))
             }
             Selector::Parenthesized(tuple) => write!(f, "({})", self.list(&tuple.elements)),
             Selector::List(list) => write!(f, "[{}]", self.list(&list.elements)),
             Selector::Set(set) => write!(f, "{{{}}}", self.list(&set.elements)),
             Selector::MapOrUdt(map) => write!(f, "{{{}}}", self.entries(&map.entries)),
             Selector::Path(path) => {
-                self.of(&*path.base).fmt(f)?;
-                path.steps.iter().try_for_each(|step| self.of(step).fmt(f))
+                self.child(&*path.base).fmt(f)?;
+                path.steps.iter().try_for_each(|step| self.child(step).fmt(f))
             }
             Selector::Arithmetic(chain) => {
-                self.of(&*chain.first).fmt(f)?;
+                self.child(&*chain.first).fmt(f)?;
                 chain.rest.iter().try_for_each(|step| {
-                    write!(f, " {} {}", step.operator.symbol(), self.of(&step.operand))
+                    write!(f, " {} {}", step.operator.symbol(), self.child(&step.operand))
                 })
             }
-            Selector::Negate(negate) => write!(f, "-{}", self.of(&negate.operand)),
+            Selector::Negate(negate) => write!(f, "-{}", self.child(&negate.operand)),
         }
     }
 }
@@ -117,8 +119,8 @@ impl Display for ColumnName<'_, Selector> {
 impl Display for ColumnName<'_, PathStep> {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         match self.node {
-            PathStep::Field(field) => write!(f, ".{}", self.of(field)),
-            PathStep::Element(key) => write!(f, "[{}]", self.of(key)),
+            PathStep::Field(field) => write!(f, ".{}", self.child(field)),
+            PathStep::Element(key) => write!(f, "[{}]", self.child(key)),
             PathStep::Slice(from, to) => {
                 write!(f, "[{}..{}]", self.list(from.as_slice()), self.list(to.as_slice()))
             }
@@ -142,18 +144,20 @@ impl Display for ColumnName<'_, Term> {
             Term::Udt(udt) => write!(f, "{{{}}}", self.entries(&udt.fields)),
             Term::Function(call) => write!(f, "{}({})", call.name, self.list(&call.arguments)),
             Term::TypeHint(hint) => {
-                write!(f, "({}){}", self.of(&hint.type_name), self.of(&hint.term))
+                write!(f, "({}){}", self.child(&hint.type_name), self.child(&hint.term))
             }
             Term::Cast(cast) => {
-                write!(f, "system.{}({})", cast_function(cast.target), self.of(&cast.term))
+                write!(f, "system.{}({})", cast_function(cast.target), self.child(&cast.term))
             }
-            Term::Negate(negate) => write!(f, "system.\"{NEGATE}\"({})", self.of(&negate.operand)),
+            Term::Negate(negate) => {
+                write!(f, "system.\"{NEGATE}\"({})", self.child(&negate.operand))
+            }
             Term::Arithmetic(chain) => {
                 for step in chain.rest.iter().rev() {
                     write!(f, "system.\"{}\"(", operator_function(step.operator))?;
                 }
-                self.of(&*chain.first).fmt(f)?;
-                chain.rest.iter().try_for_each(|step| write!(f, ", {})", self.of(&step.operand)))
+                self.child(&*chain.first).fmt(f)?;
+                chain.rest.iter().try_for_each(|step| write!(f, ", {})", self.child(&step.operand)))
             }
         }
     }

@@ -1,19 +1,20 @@
-//! Where a page ended: a paging state travels to the client and back, so it is a format, and it
-//! is not trusted.
+//! The paging state: the position at which a page ended.
+//!
+//! It round-trips through the client, so it has a stable format and is not trusted.
 //!
 //! ```text
 //! u8      version: 1
 //! varint  table id
 //! u64 LE  fingerprint of the query: the first eight bytes of the MD5 of its text
-//! u8      flags: 01 a position follows, 02 a limit is left
+//! u8      flags: 01 a position follows, 02 a remaining limit follows
 //! varint  length, bytes: the partition key of the last row
 //! if 01:  varint length, bytes: the position of the last row; else its partition is finished
-//! if 02:  varint: rows that LIMIT still allows
+//! if 02:  varint: remaining LIMIT, in rows
 //! varint  rows of that partition in earlier pages, for PER PARTITION LIMIT
-//! u32 LE  CRC-32 of all before, salted with "page"
+//! u32 LE  CRC-32 of all preceding bytes, salted with "page"
 //! ```
 //!
-//! It names no node and no file, so any node can go on with it.
+//! The state refers to no node or file, so any node can resume from it.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use helenus_platform::checksum::crc32_salted;
@@ -26,59 +27,59 @@ const VERSION: u8 = 1;
 const SALT: u32 = 0x7061_6765;
 const HAS_POSITION: u8 = 1;
 const HAS_LIMIT: u8 = 2;
-/// A clustering key is at most as long as its components, each below 64 KiB as in Cassandra, but
-/// escaped; no honest position comes near this.
+/// Each clustering component is below 64 KiB before escaping, as in Cassandra, so no valid position
+/// approaches this limit.
 const POSITION_BYTES_MAX: usize = 16 << 20;
 
-/// Where a page ended.
+/// The position at which a page ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PagingState {
-    /// The table that is read.
+    /// The queried table.
     pub(crate) table: TableId,
-    /// Which query it belongs to.
-    pub(crate) query: u64,
-    /// The partition of the last row.
+    /// The fingerprint of the query.
+    pub(crate) fingerprint: u64,
+    /// The partition key of the last row.
     pub(crate) key: Vec<u8>,
-    /// The last row; none: the partition is finished.
+    /// The clustering position of the last row, or `None` if its partition is finished.
     pub(crate) position: Option<Vec<u8>>,
-    /// Rows that LIMIT still allows.
-    pub(crate) limit_left: Option<u64>,
-    /// Rows of the partition in earlier pages.
-    pub(crate) rows_told: u32,
+    /// The remaining `LIMIT`, in rows.
+    pub(crate) remaining_limit: Option<u64>,
+    /// The partition's rows returned by earlier pages.
+    pub(crate) rows_returned: u32,
 }
 
 impl PagingState {
-    /// The bytes for the client.
+    /// Serializes the state for the client.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(48 + self.key.len());
         out.put_u8(VERSION);
         out.put_varint(u64::from(self.table.0));
-        out.put_u64_le(self.query);
+        out.put_u64_le(self.fingerprint);
         let position = if self.position.is_some() { HAS_POSITION } else { 0 };
-        let limit = if self.limit_left.is_some() { HAS_LIMIT } else { 0 };
+        let limit = if self.remaining_limit.is_some() { HAS_LIMIT } else { 0 };
         out.put_u8(position | limit);
         out.put_bytes_varint(&self.key);
         if let Some(position) = &self.position {
             out.put_bytes_varint(position);
         }
-        if let Some(limit) = self.limit_left {
+        if let Some(limit) = self.remaining_limit {
             out.put_varint(limit);
         }
-        out.put_varint(u64::from(self.rows_told));
+        out.put_varint(u64::from(self.rows_returned));
         let checksum = crc32_salted(SALT, &out);
         out.put_u32_le(checksum);
         out
     }
 
-    /// Reads what a client sent for this query.
-    pub(crate) fn decode(bytes: &[u8], table: TableId, query: u64) -> Result<PagingState> {
+    /// Decodes a client's paging state and checks that it belongs to this query.
+    pub(crate) fn decode(bytes: &[u8], table: TableId, fingerprint: u64) -> Result<PagingState> {
         let invalid = || Error::protocol("Invalid value for the paging state");
         let Some((body, checksum)) = bytes.split_last_chunk::<4>() else { return Err(invalid()) };
         if Reader::new(checksum).u32_le() != Ok(crc32_salted(SALT, body)) {
             return Err(invalid());
         }
         let state = Self::read(body).map_err(|_| invalid())?;
-        if state.table != table || state.query != query {
+        if state.table != table || state.fingerprint != fingerprint {
             return Err(Error::protocol(
                 "Invalid value for the paging state: it belongs to another query",
             ));
@@ -93,20 +94,20 @@ impl PagingState {
             return Err(reader.error("a known version"));
         }
         let table = u32::try_from(reader.varint()?).map_err(|_| reader.error("a table id"))?;
-        let query = reader.u64_le()?;
+        let fingerprint = reader.u64_le()?;
         let flags = reader.u8()?;
         let key = reader.bytes_varint(MAX_KEY_BYTES)?.to_vec();
         let position = match flags & HAS_POSITION {
             0 => None,
             _ => Some(reader.bytes_varint(POSITION_BYTES_MAX)?.to_vec()),
         };
-        let limit_left = if flags & HAS_LIMIT == 0 { None } else { Some(reader.varint()?) };
-        let rows_told = u32::try_from(reader.varint()?).map_err(|_| reader.error("a count"))?;
+        let remaining_limit = if flags & HAS_LIMIT == 0 { None } else { Some(reader.varint()?) };
+        let rows_returned = u32::try_from(reader.varint()?).map_err(|_| reader.error("a count"))?;
         if !reader.is_empty() || flags & !(HAS_POSITION | HAS_LIMIT) != 0 {
             return Err(reader.error("the end of a paging state"));
         }
         let table = TableId(table);
-        Ok(PagingState { table, query, key, position, limit_left, rows_told })
+        Ok(PagingState { table, fingerprint, key, position, remaining_limit, rows_returned })
     }
 }
 
@@ -117,36 +118,39 @@ mod tests {
     fn sample() -> PagingState {
         PagingState {
             table: TableId(1030),
-            query: 0x0123_4567_89ab_cdef,
+            fingerprint: 0x0123_4567_89ab_cdef,
             key: b"key".to_vec(),
             position: Some(vec![0x30, 1, 2, 0x80]),
-            limit_left: Some(300),
-            rows_told: 7,
+            remaining_limit: Some(300),
+            rows_returned: 7,
         }
     }
 
     #[test]
-    fn a_state_comes_back_and_belongs_to_its_query() {
+    fn round_trips_only_for_its_own_query() {
         let state = sample();
         let bytes = state.encode();
-        assert_eq!(PagingState::decode(&bytes, state.table, state.query).unwrap(), state);
-        assert!(PagingState::decode(&bytes, TableId(1), state.query).is_err());
+        assert_eq!(PagingState::decode(&bytes, state.table, state.fingerprint).unwrap(), state);
+        assert!(PagingState::decode(&bytes, TableId(1), state.fingerprint).is_err());
         assert!(PagingState::decode(&bytes, state.table, 5).is_err());
-        let bare = PagingState { position: None, limit_left: None, ..sample() };
-        assert_eq!(PagingState::decode(&bare.encode(), bare.table, bare.query).unwrap(), bare);
+        let bare = PagingState { position: None, remaining_limit: None, ..sample() };
+        assert_eq!(
+            PagingState::decode(&bare.encode(), bare.table, bare.fingerprint).unwrap(),
+            bare
+        );
     }
 
     #[test]
-    fn a_damaged_state_is_refused() {
+    fn corrupt_state_is_rejected() {
         let state = sample();
         let bytes = state.encode();
-        for at in 0..bytes.len() {
+        for offset in 0..bytes.len() {
             for bit in 0..8 {
-                let mut damaged = bytes.clone();
-                damaged[at] ^= 1 << bit;
-                assert!(PagingState::decode(&damaged, state.table, state.query).is_err());
+                let mut corrupted = bytes.clone();
+                corrupted[offset] ^= 1 << bit;
+                assert!(PagingState::decode(&corrupted, state.table, state.fingerprint).is_err());
             }
-            assert!(PagingState::decode(&bytes[..at], state.table, state.query).is_err());
+            assert!(PagingState::decode(&bytes[..offset], state.table, state.fingerprint).is_err());
         }
     }
 }

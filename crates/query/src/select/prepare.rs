@@ -1,4 +1,4 @@
-//! Checks a SELECT and plans it. The order of the checks, and their sentences, are Cassandra's.
+//! Validates and plans `SELECT`. The order of the checks and their messages match Cassandra.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use super::columns::NeededColumns;
 use super::selector::{Selector, SelectorCompiler};
 use super::sort::SortColumn;
 
-/// Plans a SELECT on a table; `text` is the whole statement's.
+/// Plans a `SELECT`. `text` is the full statement text.
 pub(crate) fn prepare(
     compiler: &mut TermCompiler<'_>,
     table: &Arc<Table>,
@@ -79,7 +79,7 @@ pub(crate) fn prepare(
     })
 }
 
-/// Names with upper-case letters stand in quotes inside the JSON key, as Cassandra has it.
+/// Quotes names that contain upper-case letters inside the JSON key, as Cassandra does.
 fn json_name(name: &str) -> String {
     if name.chars().any(char::is_uppercase) { format!("\"{name}\"") } else { name.to_owned() }
 }
@@ -171,19 +171,19 @@ fn check_distinct(
         };
         list.get(column.index).map_or_else(String::new, |column| column.name.clone())
     };
-    let wrong =
+    let is_disallowed =
         |column: &&ColumnRef| matches!(column.kind, ColumnKind::Clustering | ColumnKind::Regular);
-    if let Some(column) = needed.columns.iter().find(wrong) {
+    if let Some(column) = needed.columns.iter().find(is_disallowed) {
         return Err(Error::invalid(format!(
             "SELECT DISTINCT queries must only request partition key columns and/or static columns \
              (not {})",
             name(column)
         )));
     }
-    // One partition per row: without a key that names single ones, all of it must be shown.
+    // Each row represents a partition, so a range query must select the whole partition key.
     for (index, column) in table.partition_key.iter().enumerate() {
         let reference = ColumnRef { kind: ColumnKind::PartitionKey, index };
-        if !restrictions.partition.names_partitions() && !needed.columns.contains(&reference) {
+        if !restrictions.partition.selects_keys() && !needed.columns.contains(&reference) {
             return Err(Error::invalid(format!(
                 "SELECT DISTINCT queries must request all the partition key columns (missing {})",
                 column.name
@@ -199,8 +199,8 @@ fn check_distinct(
 }
 
 fn check_limits(statement: &ast::Select, aggregates: Option<&Aggregates>) -> Result<()> {
-    let whole = aggregates.is_some_and(|aggregates| aggregates.group_by.is_none());
-    if statement.per_partition_limit.is_some() && whole {
+    let single_group = aggregates.is_some_and(|aggregates| aggregates.group_by.is_none());
+    if statement.per_partition_limit.is_some() && single_group {
         return Err(Error::invalid("PER PARTITION LIMIT is not allowed with aggregate queries."));
     }
     Ok(())
@@ -217,7 +217,7 @@ fn ordering(
     if statement.order_by.iter().any(|ordering| ordering.ann_of.is_some()) {
         return Err(Error::unsupported("ANN ordering, which requires a vector index,"));
     }
-    if !restrictions.partition.names_partitions() {
+    if !restrictions.partition.selects_keys() {
         return Err(Error::invalid(
             "ORDER BY is only supported when the partition key is restricted by an EQ or an IN.",
         ));
@@ -226,12 +226,12 @@ fn ordering(
     let mut sort = Vec::new();
     let mut next = 0;
     for ordering in &statement.order_by {
-        let (column, found) = find_column(table, ordering.column.as_str())?;
+        let (column, definition) = find_column(table, ordering.column.as_str())?;
         if column.kind != ColumnKind::Clustering {
             return Err(Error::invalid(format!(
                 "Order by is currently only supported on the clustered columns of the PRIMARY KEY, \
                  got {}",
-                found.name
+                definition.name
             )));
         }
         while next < column.index && restrictions.has_equality(ColumnRef { index: next, ..column })
@@ -246,12 +246,12 @@ fn ordering(
         }
         next += 1;
         let descending = ordering.direction == Direction::Descending;
-        let against = descending != found.descending;
-        if reversed.is_some_and(|reversed| reversed != against) {
+        let is_reversed = descending != definition.descending;
+        if reversed.is_some_and(|reversed| reversed != is_reversed) {
             return Err(Error::invalid("Unsupported order by relation"));
         }
-        reversed = Some(against);
-        sort.push(SortColumn { column, ty: found.ty.clone(), descending });
+        reversed = Some(is_reversed);
+        sort.push(SortColumn { column, ty: definition.ty.clone(), descending });
     }
     let sort = restrictions.partition.has_in().then_some(sort);
     Ok((reversed.unwrap_or_default(), sort))

@@ -22,48 +22,48 @@ use helenus_schema::Table;
 pub(crate) enum Selector {
     /// A column's value.
     Column {
-        /// Which.
+        /// The selected column.
         column: ColumnRef,
-        /// Its type.
+        /// The column type.
         ty: CqlType,
     },
-    /// The same value for every row.
+    /// A term, which has the same value for every row.
     Term {
         /// The term.
         term: Term,
-        /// Its type.
+        /// The term's type.
         ty: CqlType,
     },
     /// `writetime(c)`, `maxwritetime(c)`, `ttl(c)`.
     Info {
-        /// Which of them.
+        /// The function.
         kind: CellInfoKind,
         /// The column.
         column: ColumnRef,
-        /// The part of the column, if not the whole is meant.
+        /// The selected element, slice or field, or `None` for the whole column.
         part: Option<Box<Selector>>,
-        /// One value per cell, as a list.
+        /// Whether the result is a list with one value per cell.
         list: bool,
     },
     /// A function's result.
     Call(Box<Call<Selector>>),
-    /// A literal with expressions in it.
+    /// A collection, tuple or UDT literal that contains expressions.
     Composite {
-        /// What it is.
+        /// The literal's type.
         ty: CqlType,
-        /// Its parts; of a map keys and values by turns.
+        /// The components. For a map, keys and values alternate.
         parts: Vec<Selector>,
     },
     /// A field of a UDT.
     Field {
         /// The UDT.
         base: Box<Selector>,
-        /// Which field.
+        /// The field's index.
         index: usize,
         /// The field's type.
         ty: CqlType,
     },
-    /// The value of a map's key; of a set, the element if it is there.
+    /// A map value by key, or a set element if present.
     Element {
         /// The collection.
         base: Box<Selector>,
@@ -72,7 +72,7 @@ pub(crate) enum Selector {
         /// The type of the result.
         ty: CqlType,
     },
-    /// The part of a map or set between two keys, both included.
+    /// The elements of a map or set between two inclusive keys.
     Slice {
         /// The collection.
         base: Box<Selector>,
@@ -82,22 +82,22 @@ pub(crate) enum Selector {
         to: Option<Term>,
         /// The type of the collection.
         ty: CqlType,
-        /// The collection has a cell for each element, and is null without any.
-        cells: bool,
+        /// Whether the collection is multi-cell, in which case an empty result is null.
+        is_multi_cell: bool,
     },
-    /// An aggregate's result for the group of rows that ends.
+    /// An aggregate's result for the current group.
     Aggregate {
-        /// Which aggregate.
+        /// The aggregate function.
         function: Box<AggregateFunction>,
-        /// What is aggregated; none: rows.
+        /// The aggregated expression, or `None` to count rows.
         argument: Option<Box<Selector>>,
-        /// Its place among the plan's aggregates.
+        /// The index among the plan's aggregates.
         index: usize,
     },
 }
 
 impl Selector {
-    /// The type of its value.
+    /// Returns the result type.
     pub(crate) fn ty(&self) -> CqlType {
         match self {
             Selector::Column { ty, .. }
@@ -123,7 +123,7 @@ impl Selector {
 pub(super) struct SelectorCompiler<'c, 's> {
     pub(super) terms: &'c mut TermCompiler<'s>,
     pub(super) table: &'c Table,
-    /// The aggregates met so far.
+    /// The number of aggregates compiled so far.
     pub(super) aggregates: usize,
     /// Line and column of each cast to the type of its operand. Column names omit these casts.
     pub(super) redundant_casts: BTreeSet<(u32, u32)>,
@@ -134,27 +134,27 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
         SelectorCompiler { terms, table, aggregates: 0, redundant_casts: BTreeSet::new() }
     }
 
-    /// Compiles an expression; `wanted`: the type that it is for, if one is known.
+    /// Compiles an expression. `expected` is the type that its context requires, if known.
     pub(super) fn compile(
         &mut self,
         selector: &ast::Selector,
-        wanted: Option<&CqlType>,
+        expected: Option<&CqlType>,
     ) -> Result<Selector> {
         match selector {
             ast::Selector::Column(name) => {
-                let (column, found) = find_column(self.table, name.as_str())?;
-                Ok(Selector::Column { column, ty: found.ty.clone() })
+                let (column, definition) = find_column(self.table, name.as_str())?;
+                Ok(Selector::Column { column, ty: definition.ty.clone() })
             }
-            ast::Selector::Term(term) => self.term(term, wanted),
+            ast::Selector::Term(term) => self.term(term, expected),
             ast::Selector::CountRows(_) => self.aggregate("count", Aggregation::Count, None),
             ast::Selector::CellInfo(info) => self.info(info),
             ast::Selector::Function(call) => self.call(native_name(&call.name)?, &call.arguments),
             ast::Selector::TypeHint(hint) => self.type_hint(hint),
-            ast::Selector::Parenthesized(sequence) => self.tuple(sequence, wanted, selector),
+            ast::Selector::Parenthesized(sequence) => self.tuple(sequence, expected, selector),
             ast::Selector::List(sequence) | ast::Selector::Set(sequence) => {
-                self.elements(sequence, wanted, selector)
+                self.elements(sequence, expected, selector)
             }
-            ast::Selector::MapOrUdt(map) => self.map(map, wanted, selector),
+            ast::Selector::MapOrUdt(map) => self.map(map, expected, selector),
             ast::Selector::Path(path) => {
                 let base = self.compile(&path.base, None)?;
                 self.path(base, &path.base, &path.steps)
@@ -165,11 +165,11 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
         }
     }
 
-    fn term(&mut self, term: &ast::Term, wanted: Option<&CqlType>) -> Result<Selector> {
-        let ty = match (wanted, term) {
+    fn term(&mut self, term: &ast::Term, expected: Option<&CqlType>) -> Result<Selector> {
+        let ty = match (expected, term) {
             (Some(ty), _) => ty.clone(),
             (None, ast::Term::Literal(literal)) => exact_type(literal.kind, &literal.text),
-            (None, _) => return Err(no_type(&term.to_string())),
+            (None, _) => return Err(type_inference_error(&term.to_string())),
         };
         let receiver = Receiver::new("[selection]", ty.clone());
         Ok(Selector::Term { term: self.terms.compile(term, &receiver)?, ty })
@@ -198,48 +198,48 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
     }
 
     fn info(&mut self, info: &ast::CellInfo) -> Result<Selector> {
-        let (column, found) = find_column(self.table, info.column.as_str())?;
+        let (column, definition) = find_column(self.table, info.column.as_str())?;
         let name = info.kind.name();
         if column.kind.is_key() {
             return Err(Error::invalid(format!(
                 "Cannot use selection function {name} on PRIMARY KEY part {}",
-                found.name
+                definition.name
             )));
         }
-        let written = ast::Selector::Column(info.column.clone());
-        let whole = Selector::Column { column, ty: found.ty.clone() };
-        let part = self.path(whole, &written, &info.path)?;
-        let cells = part.ty().is_multi_cell();
+        let syntax = ast::Selector::Column(info.column.clone());
+        let whole = Selector::Column { column, ty: definition.ty.clone() };
+        let part = self.path(whole, &syntax, &info.path)?;
+        let is_multi_cell = part.ty().is_multi_cell();
         let part = (!info.path.is_empty()).then(|| Box::new(part));
-        let list = cells && info.kind != CellInfoKind::MaxWriteTime;
+        let list = is_multi_cell && info.kind != CellInfoKind::MaxWriteTime;
         Ok(Selector::Info { kind: info.kind, column, part, list })
     }
 
     fn type_hint(&mut self, hint: &ast::SelectorTypeHint) -> Result<Selector> {
         let ty = type_name::resolve(self.terms.schema, self.terms.keyspace, &hint.type_name)?;
-        self.part(&hint.selector, &ty.frozen())
+        self.compile_as(&hint.selector, &ty.frozen())
     }
 
     /// Describes an argument for overload resolution. It is also compiled, unless it is a term,
     /// whose type depends on the overload.
     fn argument(
         &mut self,
-        written: &ast::Selector,
-        wanted: Option<&CqlType>,
+        syntax: &ast::Selector,
+        expected: Option<&CqlType>,
     ) -> Result<(Argument, Option<Selector>)> {
-        let mut bare = written;
+        let mut bare = syntax;
         while let ast::Selector::Parenthesized(sequence) = bare
             && let [single] = sequence.elements.as_slice()
-            && !wanted.is_some_and(CqlType::is_tuple)
+            && !expected.is_some_and(CqlType::is_tuple)
         {
             bare = single;
         }
         if let ast::Selector::Term(term) = bare {
             return Ok((self.terms.argument(term)?, None));
         }
-        let compiled = self.compile(bare, wanted)?;
+        let compiled = self.compile(bare, expected)?;
         let kind = ArgumentKind::Typed(compiled.ty());
-        Ok((Argument { kind, text: quoted(written) }, Some(compiled)))
+        Ok((Argument { kind, text: quoted(syntax) }, Some(compiled)))
     }
 
     /// Returns the type that the function `name` gives to a collection, tuple or UDT literal
@@ -248,11 +248,11 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
         &self,
         name: &str,
         before: &[Argument],
-        written: &ast::Selector,
+        syntax: &ast::Selector,
     ) -> Option<CqlType> {
-        match (name, written) {
+        match (name, syntax) {
             ("token", _) => self.table.partition_key.get(before.len()).map(|key| key.ty.clone()),
-            ("mask_replace", _) => before.first().and_then(Argument::own_type),
+            ("mask_replace", _) => before.first().and_then(Argument::inferred_type),
             (_, ast::Selector::List(list)) if name.starts_with("similarity_") => {
                 let dimension = list.elements.len();
                 (dimension > 0).then(|| CqlType::Vector(Box::new(CqlType::Float), dimension))
@@ -261,41 +261,40 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
         }
     }
 
-    /// The compiled argument, for a parameter of this type.
-    fn passed(
+    /// Returns the compiled argument, compiling it as type `ty` if it is a term.
+    fn finish_argument(
         &mut self,
-        written: &ast::Selector,
+        syntax: &ast::Selector,
         compiled: Option<Selector>,
         ty: &CqlType,
     ) -> Result<Selector> {
         match compiled {
             Some(selector) => Ok(selector),
-            None => self.compile(written, Some(ty)),
+            None => self.compile(syntax, Some(ty)),
         }
     }
 
-    fn call(&mut self, name: &str, written: &[ast::Selector]) -> Result<Selector> {
-        if counts_rows(name, written) {
+    fn call(&mut self, name: &str, syntax: &[ast::Selector]) -> Result<Selector> {
+        if counts_rows(name, syntax) {
             return self.aggregate(name, Aggregation::Count, None);
         }
-        if let Some(aggregation) = Aggregation::named(name) {
-            return self.aggregate_call(name, aggregation, written);
+        if let Some(aggregation) = Aggregation::from_name(name) {
+            return self.aggregate_call(name, aggregation, syntax);
         }
-        let mut arguments = Vec::with_capacity(written.len());
-        let mut compiled = Vec::with_capacity(written.len());
-        for written in written {
-            let wanted = self.literal_type(name, &arguments, written);
-            let (argument, selector) = self.argument(written, wanted.as_ref())?;
+        let mut arguments = Vec::with_capacity(syntax.len());
+        let mut compiled = Vec::with_capacity(syntax.len());
+        for syntax in syntax {
+            let expected = self.literal_type(name, &arguments, syntax);
+            let (argument, selector) = self.argument(syntax, expected.as_ref())?;
             arguments.push(argument);
             compiled.push(selector);
         }
         let function = self.terms.resolve(name, &arguments, None)?;
-        let mut passed = Vec::with_capacity(compiled.len());
-        for ((compiled, written), ty) in compiled.into_iter().zip(written).zip(function.arguments())
-        {
-            passed.push(self.passed(written, compiled, ty)?);
+        let mut selectors = Vec::with_capacity(compiled.len());
+        for ((compiled, syntax), ty) in compiled.into_iter().zip(syntax).zip(function.arguments()) {
+            selectors.push(self.finish_argument(syntax, compiled, ty)?);
         }
-        Ok(Selector::Call(Box::new(Call { function, arguments: passed })))
+        Ok(Selector::Call(Box::new(Call { function, arguments: selectors })))
     }
 
     fn aggregate_call(
@@ -324,15 +323,15 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
         self.aggregate(name, aggregation, Some(argument))
     }
 
-    fn cast(&mut self, written: &ast::SelectorCast) -> Result<Selector> {
-        let inner = self.compile(&written.selector, None)?;
-        if inner.ty() == type_name::native_type(written.target) {
-            self.redundant_casts.insert((written.position.line, written.position.column));
+    fn cast(&mut self, syntax: &ast::SelectorCast) -> Result<Selector> {
+        let inner = self.compile(&syntax.selector, None)?;
+        if inner.ty() == type_name::native_type(syntax.target) {
+            self.redundant_casts.insert((syntax.position.line, syntax.position.column));
             return Ok(inner);
         }
         let kind = ArgumentKind::Typed(inner.ty());
-        let argument = Argument { kind, text: quoted(&written.selector) };
-        let function = self.terms.resolve(&cast_function(written.target), &[argument], None)?;
+        let argument = Argument { kind, text: quoted(&syntax.selector) };
+        let function = self.terms.resolve(&cast_function(syntax.target), &[argument], None)?;
         Ok(Selector::Call(Box::new(Call { function, arguments: vec![inner] })))
     }
 
@@ -343,10 +342,10 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
             let name = operator_function(step.operator);
             let function = self.terms.resolve(name, &[left.clone(), right], None)?;
             let [left_type, right_type] = function.arguments() else {
-                return Err(Error::server("an operator has two sides"));
+                return Err(Error::server("binary operator does not have two parameters"));
             };
-            let first = self.passed(&chain.first, compiled.take(), left_type)?;
-            let second = self.passed(&step.operand, second, right_type)?;
+            let first = self.finish_argument(&chain.first, compiled.take(), left_type)?;
+            let second = self.finish_argument(&step.operand, second, right_type)?;
             left.kind = ArgumentKind::Typed(function.returns().clone());
             let arguments = vec![first, second];
             compiled = Some(Selector::Call(Box::new(Call { function, arguments })));
@@ -357,14 +356,14 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
         }
     }
 
-    /// Applies field, element and slice selections to `base`, which was compiled from `written`.
+    /// Applies field, element and slice selections to `base`, which was compiled from `syntax`.
     fn path(
         &mut self,
         mut base: Selector,
-        written: &ast::Selector,
+        syntax: &ast::Selector,
         steps: &[PathStep],
     ) -> Result<Selector> {
-        let mut name = quoted(&self.name(written));
+        let mut name = quoted(&self.name(syntax));
         for step in steps {
             base = self.path_step(base, step, &name)?;
             name = quoted(&format_args!("{name}{}", self.name(step)));
@@ -372,43 +371,43 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
         Ok(base)
     }
 
-    fn path_step(&mut self, base: Selector, step: &PathStep, written: &str) -> Result<Selector> {
+    fn path_step(&mut self, base: Selector, step: &PathStep, syntax: &str) -> Result<Selector> {
         let ty = base.ty();
-        let cells = ty.is_multi_cell();
+        let is_multi_cell = ty.is_multi_cell();
         let base = Box::new(base);
         match step {
             PathStep::Field(field) => {
                 let CqlType::Udt(udt) = ty.unfrozen() else {
                     return Err(Error::invalid(format!(
-                        "Invalid field selection: {written} of type {ty} is not a user type"
+                        "Invalid field selection: {syntax} of type {ty} is not a user type"
                     )));
                 };
                 let Some((index, ty)) = udt.field(field.as_str()) else {
                     return Err(Error::invalid(format!(
-                        "{written} of type {ty} has no field {}",
+                        "{syntax} of type {ty} has no field {}",
                         field.as_str()
                     )));
                 };
                 Ok(Selector::Field { base, index, ty: ty.clone().frozen() })
             }
             PathStep::Element(key) => {
-                let (receiver, result) = collection_parts(&ty, "Element", written)?;
+                let (receiver, result) = collection_parts(&ty, "Element", syntax)?;
                 let key = self.terms.compile(key, &receiver)?;
                 Ok(Selector::Element { base, key, ty: result.frozen() })
             }
             PathStep::Slice(from, to) => {
-                let (receiver, _) = collection_parts(&ty, "Slice", written)?;
+                let (receiver, _) = collection_parts(&ty, "Slice", syntax)?;
                 let mut bound = |term: &Option<ast::Term>| {
                     term.as_ref().map(|term| self.terms.compile(term, &receiver)).transpose()
                 };
                 let (from, to) = (bound(from)?, bound(to)?);
-                Ok(Selector::Slice { base, from, to, ty, cells })
+                Ok(Selector::Slice { base, from, to, ty, is_multi_cell })
             }
         }
     }
 }
 
-/// Returns whether a call is another spelling of `count(*)`.
+/// Returns whether a call is equivalent to `count(*)`.
 pub(super) fn counts_rows(name: &str, arguments: &[ast::Selector]) -> bool {
     matches!(
         (name, arguments),
@@ -417,24 +416,24 @@ pub(super) fn counts_rows(name: &str, arguments: &[ast::Selector]) -> bool {
 }
 
 /// Returns the receiver for the keys of a map or set, and the type of a selected element.
-fn collection_parts(ty: &CqlType, what: &str, written: &str) -> Result<(Receiver, CqlType)> {
+fn collection_parts(ty: &CqlType, selection: &str, syntax: &str) -> Result<(Receiver, CqlType)> {
     let receiver =
-        |role: &str, ty: &CqlType| Receiver::new(format!("{role}({written})"), ty.clone());
+        |role: &str, ty: &CqlType| Receiver::new(format!("{role}({syntax})"), ty.clone());
     match ty.unfrozen() {
         CqlType::Map(key, value) => Ok((receiver("key", key), (**value).clone())),
         CqlType::Set(element) => Ok((receiver("value", element), (**element).clone())),
         CqlType::List(_) => Err(Error::invalid(format!(
-            "{what} selection is only allowed on sets and maps, but {written} is a list"
+            "{selection} selection is only allowed on sets and maps, but {syntax} is a list"
         ))),
         _ => Err(Error::invalid(format!(
-            "{what} selection is only allowed on sets and maps, but {written} is a {ty}"
+            "{selection} selection is only allowed on sets and maps, but {syntax} is a {ty}"
         ))),
     }
 }
 
-pub(super) fn no_type(written: &str) -> Error {
+pub(super) fn type_inference_error(syntax: &str) -> Error {
     Error::invalid(format!(
-        "Cannot infer type for term {written} in selection clause (try using a cast to force a \
+        "Cannot infer type for term {syntax} in selection clause (try using a cast to force a \
          type)"
     ))
 }

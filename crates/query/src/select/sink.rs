@@ -1,4 +1,4 @@
-//! Takes the rows that a read finds: filters, counts, groups, and writes them to the answer.
+//! Consumes the rows of a read: filters, counts and groups them, and writes them to the response.
 
 use cql_lite::wire::{RESPONSE_BYTES_MAX, ResponseWriter};
 use helenus_platform::random::Random;
@@ -9,7 +9,7 @@ use cql_lite::types::functions::aggregates::Aggregate;
 use cql_lite::types::order::equal;
 
 use crate::restriction::RowFilter;
-use crate::row::{CurrentRow, Recycled};
+use crate::row::{CurrentRow, PooledRow};
 use helenus_common::error::Result;
 use helenus_schema::ColumnKind;
 
@@ -18,32 +18,32 @@ use super::evaluate::{BoundTerms, Evaluator};
 use super::selector::Selector;
 use super::sort::{SortColumn, Sorter};
 
-/// Limits of a running SELECT; `u64::MAX` for none.
+/// The limits of an executing `SELECT`. `u64::MAX` means unlimited.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Limits {
-    /// Rows (or groups) that LIMIT still allows.
+    /// The remaining `LIMIT`, in rows or groups.
     pub(super) rows: u64,
-    /// Rows (or groups) of one partition.
+    /// Maximum rows or groups per partition.
     pub(super) per_partition: u64,
-    /// Rows (or groups) on this page.
+    /// Maximum rows or groups in this page.
     pub(super) page: u64,
-    /// Bytes past which no further row begins, and which an answer without pages may not have.
+    /// The response size past which no further row starts. An unpaged response may not exceed it.
     pub(super) bytes: u64,
-    /// The page ends when it has so many bytes.
+    /// The response size at which a page ends.
     pub(super) page_bytes: usize,
 }
 
 impl Limits {
-    /// Whether the answer, which is complete or not, has more bytes than it may have. A page
-    /// holds at least one row, however large.
+    /// Returns whether an unpaged response has exceeded its size limit. A page always holds at
+    /// least one row, however large.
     pub(super) fn are_exceeded(&self, writer: &ResponseWriter<'_>) -> bool {
         self.page == u64::MAX && writer.body_bytes() as u64 > self.bytes
     }
 }
 
-/// What a running SELECT knows between two calls of the read.
-pub(super) struct Progress {
-    pub(super) current: Recycled,
+/// The state of an executing `SELECT` that persists between read steps.
+pub(super) struct SelectProgress {
+    pub(super) current: PooledRow,
     pub(super) filters: Vec<RowFilter>,
     pub(super) terms: BoundTerms,
     pub(super) group_terms: BoundTerms,
@@ -54,33 +54,33 @@ pub(super) struct Progress {
     pub(super) emitted: u64,
     /// Rows (or groups) of the current partition so far, earlier pages included.
     pub(super) in_partition: u64,
-    /// Whether the current partition has shown a row on this page.
+    /// Whether the current partition has produced a row.
     pub(super) partition_has_rows: bool,
-    /// The partition that the read is in.
+    /// The current partition.
     pub(super) key: Option<PartitionKey>,
-    /// The last row, or partition, that went into the answer: where the next page goes on.
+    /// The last row or partition emitted. The next page resumes after it.
     pub(super) last: Option<(PartitionKey, Option<Slice>)>,
-    /// Rows of `last`'s partition that went into answers.
+    /// The rows of `last`'s partition emitted so far, including earlier pages.
     pub(super) last_in_partition: u64,
     /// The first row of the current group, with its bytes.
     pub(super) first_of_group: Option<Box<(CurrentRow, Vec<u8>)>>,
-    /// The values that are equal within the current group, and whether there is a group.
+    /// The key of the current group, if there is one.
     pub(super) group: Option<Vec<Option<Vec<u8>>>>,
-    /// Another row exists beyond the page.
-    pub(super) more: bool,
+    /// Whether another row exists beyond this page.
+    pub(super) has_more: bool,
     /// LIMIT is reached.
     pub(super) limit_reached: bool,
-    /// Rows that were read, whether they went into the answer or not.
+    /// Rows read, including those that were not emitted.
     pub(super) rows_read: u64,
-    /// The answer would have more bytes than it may.
+    /// Whether the response exceeds its size limit.
     pub(super) is_too_large: bool,
     pub(super) failure: Option<helenus_common::error::Error>,
 }
 
-/// The sink of one call of the read.
+/// The sink for one read step.
 pub(super) struct RowSink<'a, 'w> {
     pub(super) plan: &'a SelectPlan,
-    pub(super) progress: &'a mut Progress,
+    pub(super) progress: &'a mut SelectProgress,
     pub(super) writer: &'a mut ResponseWriter<'w>,
     pub(super) now: i64,
     pub(super) now_seconds: i64,
@@ -121,7 +121,7 @@ impl RowSink<'_, '_> {
         static_row: Option<RowRef<'_>>,
     ) -> Result<Flow> {
         let progress = &mut *self.progress;
-        progress.current.enter(&self.plan.shape, key, static_row)?;
+        progress.current.enter_partition(&self.plan.shape, key, static_row)?;
         let resumed = progress.last.as_ref().is_some_and(|(last, _)| last == key);
         if !resumed {
             progress.in_partition = 0;
@@ -139,40 +139,40 @@ impl RowSink<'_, '_> {
     fn take_row(&mut self, position: &[u8], row: RowRef<'_>) -> Result<Flow> {
         self.progress.partition_has_rows = true;
         self.progress.rows_read += 1;
-        self.progress.current.step(&self.plan.shape, position, row)?;
+        self.progress.current.load_row(&self.plan.shape, position, row)?;
         self.offer(Some(position), row.bytes())
     }
 
     fn leave_partition(&mut self) -> Result<Flow> {
-        let lone_static =
-            !self.progress.partition_has_rows && self.plan.restrictions.asks_whole_partitions();
-        if lone_static {
-            self.progress.current.leave_row(&self.plan.shape);
+        let is_static_only =
+            !self.progress.partition_has_rows && self.plan.restrictions.selects_whole_partitions();
+        if is_static_only {
+            self.progress.current.clear_row(&self.plan.shape);
             return self.offer(None, &[]);
         }
         Ok(Flow::Continue)
     }
 
-    fn passes(&self, row: &[u8]) -> Result<bool> {
+    fn matches_filters(&self, row: &[u8]) -> Result<bool> {
         let progress = &*self.progress;
         for filter in &progress.filters {
             let value = progress.current.value(&self.plan.shape, row, filter.column);
-            if !filter.passes(value)? {
+            if !filter.matches(value)? {
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
-    /// A row that exists: takes it into the answer if it passes and there is room.
+    /// Emits a live row if it matches the filters and no limit has been reached.
     fn offer(&mut self, position: Option<&[u8]>, row: &[u8]) -> Result<Flow> {
-        if !self.passes(row)? {
+        if !self.matches_filters(row)? {
             return Ok(Flow::Continue);
         }
         if self.plan.aggregates.is_some() {
             return self.offer_to_group(position, row);
         }
-        if let Some(flow) = self.full() {
+        if let Some(flow) = self.check_limits() {
             return Ok(flow);
         }
         if !self.emit(row)? {
@@ -186,8 +186,8 @@ impl RowSink<'_, '_> {
         Ok(self.after_row())
     }
 
-    /// Whether there is no room for another row (or group).
-    fn full(&mut self) -> Option<Flow> {
+    /// Returns how to proceed if a limit prevents emitting another row or group.
+    fn check_limits(&mut self) -> Option<Flow> {
         let progress = &mut *self.progress;
         if progress.emitted >= progress.limits.rows {
             progress.limit_reached = true;
@@ -196,12 +196,12 @@ impl RowSink<'_, '_> {
         if progress.in_partition >= progress.limits.per_partition {
             return Some(Flow::NextPartition);
         }
-        let page_is_long = || self.writer.body_bytes() >= progress.limits.page_bytes;
+        let page_is_full = || self.writer.body_bytes() >= progress.limits.page_bytes;
         let is_paged = progress.limits.page != u64::MAX;
         if progress.emitted >= progress.limits.page
-            || (is_paged && progress.emitted > 0 && page_is_long())
+            || (is_paged && progress.emitted > 0 && page_is_full())
         {
-            progress.more = true;
+            progress.has_more = true;
             return Some(Flow::Stop);
         }
         if self.writer.body_bytes() as u64 > progress.limits.bytes {
@@ -215,11 +215,11 @@ impl RowSink<'_, '_> {
         let progress = &mut *self.progress;
         progress.emitted += 1;
         progress.in_partition += 1;
-        self.remember(position);
+        self.record_position(position);
     }
 
-    /// The next page goes on after this row.
-    fn remember(&mut self, position: Option<&[u8]>) {
+    /// Records this row as the position after which the next page resumes.
+    fn record_position(&mut self, position: Option<&[u8]>) {
         let progress = &mut *self.progress;
         if progress.limits.page == u64::MAX {
             return;
@@ -230,7 +230,7 @@ impl RowSink<'_, '_> {
         }
     }
 
-    /// Stops as soon as nothing more can come.
+    /// Ends the read or the partition as soon as its limit is reached.
     fn after_row(&mut self) -> Flow {
         let progress = &mut *self.progress;
         if progress.emitted >= progress.limits.rows {
@@ -244,7 +244,7 @@ impl RowSink<'_, '_> {
     }
 
     fn offer_to_group(&mut self, position: Option<&[u8]>, row: &[u8]) -> Result<Flow> {
-        let group = self.group_of(row)?;
+        let group = self.evaluate_group_key(row)?;
         if !self.is_in_group(&group) {
             if self.progress.group.is_some() {
                 self.end_group()?;
@@ -252,19 +252,21 @@ impl RowSink<'_, '_> {
                     return Ok(Flow::Stop);
                 }
             }
-            if let Some(flow) = self.full() {
+            if let Some(flow) = self.check_limits() {
                 return Ok(flow);
             }
             self.progress.in_partition += 1;
             self.begin_group(group, row)?;
         }
         self.accumulate(row)?;
-        self.remember(position);
+        self.record_position(position);
         Ok(Flow::Continue)
     }
 
-    /// Whether a row with these values belongs to the current group. Partitions differ by their bytes,
-    /// clustering values by what they mean: 1.0 and 1.00 are one, and their rows lie among each other.
+    /// Returns whether a row with this group key belongs to the current group.
+    ///
+    /// Partition keys compare by bytes. Clustering values compare by value, because 1.0 and 1.00
+    /// are equal and their rows interleave.
     fn is_in_group(&self, values: &Cells) -> bool {
         let Some(current) = &self.progress.group else { return false };
         let mut pairs = self.plan.group_key().iter().zip(current.iter().zip(values));
@@ -278,10 +280,10 @@ impl RowSink<'_, '_> {
         })
     }
 
-    fn group_of(&self, row: &[u8]) -> Result<Cells> {
+    fn evaluate_group_key(&self, row: &[u8]) -> Result<Cells> {
         let evaluator = Evaluator { terms: &self.progress.group_terms, ..self.evaluator(row, &[]) };
         let mut group = Vec::with_capacity(self.plan.group_key().len());
-        evaluator.all(self.plan.group_key(), &mut |_, value| {
+        evaluator.evaluate_all(self.plan.group_key(), &mut |_, value| {
             group.push(value.map(|value| value.into_owned()));
             Ok(())
         })?;
@@ -291,7 +293,7 @@ impl RowSink<'_, '_> {
     fn begin_group(&mut self, group: Vec<Option<Vec<u8>>>, row: &[u8]) -> Result<()> {
         self.progress.group = Some(group);
         self.progress.accumulators = self.plan.start_aggregates();
-        // Outputs that are no aggregates show the group's first row.
+        // Non-aggregate selectors take their values from the group's first row.
         let first = (CurrentRow::clone(&self.progress.current), row.to_vec());
         self.progress.first_of_group = Some(Box::new(first));
         Ok(())
@@ -305,19 +307,19 @@ impl RowSink<'_, '_> {
         result
     }
 
-    /// Takes the group that ends into the answer, where its first row would stand.
+    /// Emits the current group, at the sort position of its first row.
     pub(super) fn end_group(&mut self) -> Result<()> {
         self.progress.group = None;
         let (current, row) =
             self.progress.first_of_group.take().map(|first| *first).unwrap_or_default();
         let evaluator =
             Evaluator { current: &current, ..self.evaluator(&row, &self.progress.accumulators) };
-        let Some(cells) = cells_of(self.plan, &evaluator)? else {
+        let Some(cells) = evaluate_outputs(self.plan, &evaluator)? else {
             self.progress.is_too_large = true;
             return Ok(());
         };
         let keys = sort_keys(self.plan, &current, &row);
-        self.put(keys, cells)?;
+        self.write_or_buffer(keys, cells)?;
         self.progress.is_too_large = self.progress.limits.are_exceeded(self.writer);
         self.progress.emitted += 1;
         Ok(())
@@ -337,14 +339,14 @@ impl RowSink<'_, '_> {
         }
     }
 
-    /// Writes the row that the read stands at; false if it is more than any answer can hold,
-    /// because the statement selects the same large values many times.
+    /// Emits the current row. Returns `false` if it cannot fit in any response, which happens when
+    /// a statement selects the same large values repeatedly.
     fn emit(&mut self, row: &[u8]) -> Result<bool> {
         if let (Some(columns), None, None) = (&self.plan.plain, &self.plan.json, &self.plan.sort) {
             for column in columns {
                 let value = self.progress.current.value(&self.plan.shape, row, *column);
                 self.writer.cell(value);
-                if self.writer.body_bytes() > ANSWER_BYTES_MAX {
+                if self.writer.body_bytes() > RESPONSE_BYTES_HARD_MAX {
                     self.progress.is_too_large = true;
                     return Ok(false);
                 }
@@ -352,17 +354,17 @@ impl RowSink<'_, '_> {
             self.writer.end_row();
             return Ok(true);
         }
-        let Some(cells) = cells_of(self.plan, &self.evaluator(row, &[]))? else {
+        let Some(cells) = evaluate_outputs(self.plan, &self.evaluator(row, &[]))? else {
             self.progress.is_too_large = true;
             return Ok(false);
         };
         let keys = sort_keys(self.plan, &self.progress.current, row);
-        self.put(keys, cells)?;
+        self.write_or_buffer(keys, cells)?;
         Ok(true)
     }
 
-    /// Writes a row, or keeps it if rows are sorted.
-    fn put(&mut self, keys: Option<Cells>, cells: Cells) -> Result<()> {
+    /// Writes a row, or buffers it if the result is sorted.
+    fn write_or_buffer(&mut self, keys: Option<Cells>, cells: Cells) -> Result<()> {
         match keys {
             Some(keys) => self.progress.sorter.push(keys, cells),
             None => write_cells(self.plan, self.writer, &cells),
@@ -370,31 +372,33 @@ impl RowSink<'_, '_> {
     }
 }
 
-/// What a row is sorted by; none if rows are not sorted.
+/// Returns a row's sort key, or `None` if the result is not sorted.
 fn sort_keys(plan: &SelectPlan, current: &CurrentRow, row: &[u8]) -> Option<Cells> {
     let key = |sort: &SortColumn| current.value(&plan.shape, row, sort.column).map(<[u8]>::to_vec);
     plan.sort.as_ref().map(|columns| columns.iter().map(key).collect())
 }
 
-/// The most bytes of an answer, one that has begun its last row included.
-const ANSWER_BYTES_MAX: usize = 2 * RESPONSE_BYTES_MAX;
+/// The hard limit on a response's size, including its last row.
+const RESPONSE_BYTES_HARD_MAX: usize = 2 * RESPONSE_BYTES_MAX;
 
 /// The values of one row's outputs.
 type Cells = Vec<Option<Vec<u8>>>;
 
-/// The outputs' values; none if they are more than any answer can hold.
-fn cells_of(plan: &SelectPlan, evaluator: &Evaluator<'_>) -> Result<Option<Cells>> {
+/// Evaluates the selectors. Returns `None` if their values cannot fit in any response.
+fn evaluate_outputs(plan: &SelectPlan, evaluator: &Evaluator<'_>) -> Result<Option<Cells>> {
     let mut cells = Vec::with_capacity(plan.outputs.len());
     let mut bytes = 0;
-    evaluator.all(&plan.outputs, &mut |_, value| {
+    evaluator.evaluate_all(&plan.outputs, &mut |_, value| {
         bytes += value.as_ref().map_or(0, |value| value.len());
-        cells.push(value.filter(|_| bytes <= ANSWER_BYTES_MAX).map(|value| value.into_owned()));
+        cells.push(
+            value.filter(|_| bytes <= RESPONSE_BYTES_HARD_MAX).map(|value| value.into_owned()),
+        );
         Ok(())
     })?;
-    Ok((bytes <= ANSWER_BYTES_MAX).then_some(cells))
+    Ok((bytes <= RESPONSE_BYTES_HARD_MAX).then_some(cells))
 }
 
-/// Writes a row of these outputs, as JSON if that is asked for.
+/// Writes a result row, as JSON for `SELECT JSON`.
 pub(super) fn write_cells(
     plan: &SelectPlan,
     writer: &mut ResponseWriter<'_>,
@@ -424,7 +428,7 @@ pub(super) fn write_cells(
     Ok(())
 }
 
-/// Feeds every aggregate in the outputs with the row that the evaluator stands at.
+/// Adds the evaluator's current row to every aggregate in `outputs`.
 fn accumulate_all(
     outputs: &[Selector],
     evaluator: &Evaluator<'_>,

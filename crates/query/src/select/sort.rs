@@ -1,4 +1,4 @@
-//! Rows of several partitions, sorted: ORDER BY with an IN on the partition key.
+//! Sorts rows across partitions, for `ORDER BY` with an `IN` on the partition key.
 
 use std::cmp::Ordering;
 
@@ -10,28 +10,28 @@ use helenus_common::error::{Error, Result};
 
 use super::execute::SelectExecution;
 
-/// The most bytes that a statement may sort in memory.
+/// Maximum bytes that a statement may sort in memory.
 const SORTED_BYTES_MAX: usize = 64 << 20;
 
 /// A column to sort by.
 #[derive(Debug, Clone)]
 pub(crate) struct SortColumn {
-    /// Which.
+    /// The column.
     pub(crate) column: ColumnRef,
-    /// Its type.
+    /// The column type.
     pub(crate) ty: CqlType,
-    /// Largest first.
+    /// Whether larger values sort first.
     pub(crate) descending: bool,
 }
 
-/// A row on its way to be sorted.
+/// A buffered row with its sort key.
 #[derive(Debug)]
 struct SortedRow {
     keys: Vec<Option<Vec<u8>>>,
     cells: Vec<Option<Vec<u8>>>,
 }
 
-/// Rows gathered to be sorted.
+/// Buffers rows for sorting.
 #[derive(Debug, Default)]
 pub(super) struct Sorter {
     rows: Vec<SortedRow>,
@@ -39,7 +39,7 @@ pub(super) struct Sorter {
 }
 
 impl SelectExecution {
-    /// Memory of rows that wait to be sorted.
+    /// Returns the memory held by rows buffered for sorting.
     pub(crate) fn sorted_bytes(&self) -> usize {
         self.progress.sorter.bytes
     }
@@ -58,8 +58,8 @@ impl Sorter {
         self.bytes += size(&keys) + size(&cells) + 64;
         if self.bytes > SORTED_BYTES_MAX {
             return Err(Error::invalid(format!(
-                "ORDER BY over several partitions would sort more than {SORTED_BYTES_MAX} bytes; \
-                 name fewer partitions, or sort client side"
+                "ORDER BY across partitions would sort more than {SORTED_BYTES_MAX} \
+                 bytes; select fewer partitions or sort client side"
             )));
         }
         self.rows.push(SortedRow { keys, cells });

@@ -1,4 +1,4 @@
-//! From a term as written to a compiled one, with Cassandra's errors where it does not fit.
+//! Compiles terms, reporting type mismatches with Cassandra's errors.
 
 use std::collections::BTreeMap;
 use std::slice;
@@ -16,23 +16,23 @@ use helenus_schema::{Column, ColumnKind, Schema, Table};
 use super::Term;
 use super::evaluate::assemble;
 
-/// What a term's value is for: a column, or a place that has a name like one.
+/// The target of a term's value: a column, or a pseudo-column such as `[limit]`.
 #[derive(Debug, Clone)]
 pub(crate) struct Receiver {
-    /// The name in messages and in the description of markers.
+    /// The name used in error messages and bind marker metadata.
     pub(crate) name: String,
-    /// The type that is wanted.
+    /// The expected type.
     pub(crate) ty: CqlType,
 }
 
 impl Receiver {
-    /// A receiver.
+    /// Creates a receiver.
     pub(crate) fn new(name: impl Into<String>, ty: CqlType) -> Receiver {
         Receiver { name: name.into(), ty }
     }
 }
 
-/// The markers of a statement, described as they are met.
+/// Collects the metadata of a statement's bind markers during compilation.
 #[derive(Debug, Default)]
 pub(crate) struct Markers {
     specs: Vec<Option<ColumnSpec>>,
@@ -41,13 +41,13 @@ pub(crate) struct Markers {
 }
 
 impl Markers {
-    /// Describes a marker.
+    /// Records a marker's metadata.
     pub(crate) fn describe(&mut self, index: usize, spec: ColumnSpec) {
         if self.specs.len() <= index {
             self.specs.resize(index + 1, None);
         }
-        if let Some(place) = self.specs.get_mut(index) {
-            *place = Some(spec);
+        if let Some(slot) = self.specs.get_mut(index) {
+            *slot = Some(spec);
         }
     }
 
@@ -65,27 +65,27 @@ impl Markers {
         (0..table.partition_key.len()).map(marker).collect::<Option<_>>().unwrap_or_default()
     }
 
-    /// All descriptions, in the order of the text.
+    /// Returns the metadata of all markers, in textual order.
     pub(crate) fn finish(self) -> Result<Vec<ColumnSpec>> {
-        let all: Option<Vec<ColumnSpec>> = self.specs.into_iter().collect();
-        all.ok_or_else(|| Error::server("a bind marker was not understood"))
+        let specs: Option<Vec<ColumnSpec>> = self.specs.into_iter().collect();
+        specs.ok_or_else(|| Error::server("bind marker was not assigned a type"))
     }
 }
 
 /// Compiles the terms of one statement.
 pub(crate) struct TermCompiler<'a> {
-    /// Where types and functions are looked up.
+    /// The schema, for resolving types and functions.
     pub(crate) schema: &'a Schema,
-    /// The keyspace that the statement is on.
+    /// The statement's keyspace.
     pub(crate) keyspace: &'a str,
-    /// The table that the statement is on.
+    /// The statement's table.
     pub(crate) table: &'a str,
-    /// The markers met so far.
+    /// The bind markers compiled so far.
     pub(crate) markers: Markers,
 }
 
 impl<'a> TermCompiler<'a> {
-    /// A compiler for a statement on this table.
+    /// Creates a compiler for a statement on this table.
     pub(crate) fn new(schema: &'a Schema, keyspace: &'a str, table: &'a str) -> TermCompiler<'a> {
         TermCompiler { schema, keyspace, table, markers: Markers::default() }
     }
@@ -116,7 +116,7 @@ impl<'a> TermCompiler<'a> {
         }
     }
 
-    /// A marker whose value is for `receiver`.
+    /// Compiles a bind marker for `receiver`.
     pub(crate) fn marker(&mut self, marker: &ast::BindMarker, receiver: &Receiver) -> Term {
         let name = match &marker.name {
             Some(name) => name.name.clone(),
@@ -138,7 +138,7 @@ impl<'a> TermCompiler<'a> {
             return Err(Error::invalid(format!(
                 "Invalid {} constant ({}) for \"{}\" of type {}",
                 literal.kind.name(),
-                shown(literal),
+                literal_text(literal),
                 receiver.name,
                 receiver.ty
             )));
@@ -150,7 +150,7 @@ impl<'a> TermCompiler<'a> {
         Ok(Term::Constant(Some(bytes.into())))
     }
 
-    /// Constant parts make a constant.
+    /// Builds a composite term, folding it to a constant if all parts are constant.
     fn composite(ty: &CqlType, parts: Vec<Term>) -> Result<Term> {
         if !parts.iter().all(Term::is_constant) {
             return Ok(Term::Composite { ty: ty.clone(), parts });
@@ -168,7 +168,7 @@ impl<'a> TermCompiler<'a> {
     fn check_element(
         &self,
         literal: &str,
-        what: &str,
+        role: &str,
         receiver: &Receiver,
         element: &ast::Term,
         ty: &CqlType,
@@ -177,7 +177,7 @@ impl<'a> TermCompiler<'a> {
             return Ok(());
         }
         Err(Error::invalid(format!(
-            "Invalid {literal} literal for {}: {what} {element} is not of type {ty}",
+            "Invalid {literal} literal for {}: {role} {element} is not of type {ty}",
             receiver.name
         )))
     }
@@ -202,7 +202,7 @@ impl<'a> TermCompiler<'a> {
                 }
                 ("vector", element)
             }
-            _ => return Err(wrong_literal("list", term, receiver)),
+            _ => return Err(invalid_literal_error("list", term, receiver)),
         };
         for value in &list.elements {
             self.check_element(literal, "value", receiver, value, element)?;
@@ -219,7 +219,7 @@ impl<'a> TermCompiler<'a> {
             CqlType::Map(..) if set.elements.is_empty() => {
                 return Self::composite(&receiver.ty, Vec::new());
             }
-            _ => return Err(wrong_literal("set", term, receiver)),
+            _ => return Err(invalid_literal_error("set", term, receiver)),
         };
         for value in &set.elements {
             self.check_element("set", "value", receiver, value, element)?;
@@ -237,7 +237,7 @@ impl<'a> TermCompiler<'a> {
         receiver: &Receiver,
     ) -> Result<Term> {
         let CqlType::Map(key, value) = receiver.ty.unfrozen() else {
-            return Err(wrong_literal("map", term, receiver));
+            return Err(invalid_literal_error("map", term, receiver));
         };
         for (k, v) in &map.entries {
             self.check_element("map", "key", receiver, k, key)?;
@@ -295,8 +295,8 @@ impl<'a> TermCompiler<'a> {
         };
         let mut parts = Vec::with_capacity(udt.fields.len());
         for (name, ty) in &udt.fields {
-            let given = literal.fields.iter().rfind(|(field, _)| field.as_str() == name);
-            let Some((_, value)) = given else {
+            let entry = literal.fields.iter().rfind(|(field, _)| field.as_str() == name);
+            let Some((_, value)) = entry else {
                 parts.push(Term::Constant(None));
                 continue;
             };
@@ -340,11 +340,11 @@ impl<'a> TermCompiler<'a> {
     }
 }
 
-/// The literal as Cassandra shows it in messages: strings without quotes.
-fn shown(literal: &ast::Literal) -> &str {
+/// Returns the literal as Cassandra prints it in messages, with strings unquoted.
+fn literal_text(literal: &ast::Literal) -> &str {
     &literal.text
 }
 
-fn wrong_literal(what: &str, _term: &ast::Term, receiver: &Receiver) -> Error {
-    Error::invalid(format!("Invalid {what} literal for {} of type {}", receiver.name, receiver.ty))
+fn invalid_literal_error(kind: &str, _term: &ast::Term, receiver: &Receiver) -> Error {
+    Error::invalid(format!("Invalid {kind} literal for {} of type {}", receiver.name, receiver.ty))
 }

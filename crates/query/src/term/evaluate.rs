@@ -1,10 +1,10 @@
-//! Terms become values when a statement is executed.
+//! Evaluates terms at execution time.
 
 use std::borrow::Cow;
 use std::cell::{Cell, OnceCell};
 
 use cql_lite::types::normalize::normalize;
-use cql_lite::types::text::json::{Json, from_json, name_of_key, parse_json};
+use cql_lite::types::text::json::{Json, from_json, key_to_identifier, parse_json};
 use cql_lite::types::validate::validate;
 use cql_lite::types::{CqlType, frames};
 use cql_lite::wire::BoundValue;
@@ -15,15 +15,15 @@ use helenus_common::error::{Error, Result};
 
 use super::{JsonColumn, JsonSource, Term};
 
-/// What a term can depend on besides itself.
+/// The inputs to term evaluation.
 pub(crate) struct Environment<'a> {
-    /// The client's values.
+    /// The bound values.
     pub(crate) bindings: &'a Bindings<'a>,
-    /// The moment of the request: microseconds since the epoch.
+    /// The request time, in microseconds since the Unix epoch.
     pub(crate) now: i64,
     /// Source of UUIDs.
     pub(crate) random: &'a dyn Random,
-    /// The object of INSERT JSON, once it is parsed: values by column.
+    /// The lazily parsed `INSERT JSON` object, by column name.
     json: OnceCell<Vec<(String, Json)>>,
     /// Total size of the function results so far.
     computed_bytes: Cell<usize>,
@@ -33,7 +33,7 @@ pub(crate) struct Environment<'a> {
 const COMPUTED_BYTES_MAX: usize = 128 << 20;
 
 impl<'a> Environment<'a> {
-    /// An environment of these values at this moment (microseconds since the epoch).
+    /// Creates an environment. `now` is in microseconds since the Unix epoch.
     pub(crate) fn new(
         bindings: &'a Bindings<'a>,
         now: i64,
@@ -48,14 +48,14 @@ impl<'a> Environment<'a> {
 pub(crate) enum Bound<'a> {
     /// Null.
     Null,
-    /// The client did not set the marker: leave things as they are.
+    /// An unset bind marker, which leaves the target unchanged.
     Unset,
     /// A serialized value.
     Bytes(Cow<'a, [u8]>),
 }
 
 impl<'a> Bound<'a> {
-    /// The bytes, if there are any.
+    /// Returns the bytes, unless the value is null or unset.
     pub(crate) fn bytes(&self) -> Option<&[u8]> {
         match self {
             Bound::Bytes(bytes) => Some(bytes),
@@ -63,7 +63,7 @@ impl<'a> Bound<'a> {
         }
     }
 
-    /// The same without a borrow.
+    /// Converts to an owned value.
     pub(crate) fn into_owned(self) -> Bound<'static> {
         match self {
             Bound::Null => Bound::Null,
@@ -74,8 +74,8 @@ impl<'a> Bound<'a> {
 }
 
 impl Term {
-    /// What the client sent for a marker, not checked; for other terms the same as `evaluate`,
-    /// which cannot fail for them where this is used.
+    /// Returns a marker's bound value without validating it. Other terms are evaluated normally,
+    /// and callers must pass only terms whose evaluation cannot fail.
     pub(crate) fn evaluate_unchecked<'a>(&'a self, environment: &Environment<'a>) -> Bound<'a> {
         match self {
             Term::Marker { index, .. } => match environment.bindings.get(*index) {
@@ -102,7 +102,7 @@ impl Term {
         }
     }
 
-    /// The value, checked against the term's type.
+    /// Evaluates the term and validates the value against its type.
     pub(crate) fn evaluate<'a>(&'a self, environment: &Environment<'a>) -> Result<Bound<'a>> {
         match self {
             Term::Constant(None) => Ok(Bound::Null),
@@ -154,7 +154,7 @@ impl Term {
     }
 }
 
-/// The value of a column in the object of INSERT JSON.
+/// Evaluates a column of an `INSERT JSON` object.
 fn json_value(column: &JsonColumn, environment: &Environment<'_>) -> Result<Bound<'static>> {
     let values = match environment.json.get() {
         Some(values) => values,
@@ -163,8 +163,8 @@ fn json_value(column: &JsonColumn, environment: &Environment<'_>) -> Result<Boun
             environment.json.get_or_init(|| parsed)
         }
     };
-    let found = values.iter().rev().find(|(name, _)| *name == column.name);
-    let Some((_, json)) = found else {
+    let entry = values.iter().rev().find(|(name, _)| *name == column.name);
+    let Some((_, json)) = entry else {
         return Ok(if column.keep_missing { Bound::Unset } else { Bound::Null });
     };
     match from_json(&column.ty, json) {
@@ -195,7 +195,7 @@ fn json_object(source: &JsonSource, environment: &Environment<'_>) -> Result<Vec
     };
     let mut values = Vec::with_capacity(entries.len());
     for (key, value) in entries {
-        let name = name_of_key(&key);
+        let name = key_to_identifier(&key);
         if !source.columns.contains(&name) {
             return Err(Error::invalid(format!(
                 "JSON values map contains unrecognized column: {name}"
@@ -206,7 +206,7 @@ fn json_object(source: &JsonSource, environment: &Environment<'_>) -> Result<Vec
     Ok(values)
 }
 
-/// Evaluates a collection, tuple or UDT literal. A value cannot be written in part, so an unset
+/// Evaluates a collection, tuple or UDT literal. A value cannot be partially written, so an unset
 /// component is an error unless `unset_is_null`.
 fn composite<'a>(
     ty: &CqlType,
@@ -237,7 +237,7 @@ fn unset_component(ty: &CqlType, index: usize) -> Error {
     Error::invalid(format!("Invalid unset value for {component}"))
 }
 
-/// Puts a value together from its parts (of a map, keys and values by turns).
+/// Serializes a composite value from its components. For a map, keys and values alternate.
 pub(crate) fn assemble(ty: &CqlType, parts: &[Option<&[u8]>]) -> Result<Vec<u8>> {
     let ty = ty.unfrozen();
     match ty {

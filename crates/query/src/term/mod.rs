@@ -1,7 +1,7 @@
-//! Terms: what stands for a value in a statement, compiled against the type that is wanted.
+//! Terms: value expressions, compiled against their expected type.
 //!
-//! A term that needs neither the client's values nor the moment is evaluated when the statement
-//! is prepared, and is a constant from then on.
+//! A term that depends on neither bound values nor the request time is folded to a constant when
+//! the statement is prepared.
 
 mod assign;
 mod compile;
@@ -21,58 +21,58 @@ pub(crate) use evaluate::{Bound, Environment, assemble};
 pub(crate) enum Term {
     /// A serialized value, or null.
     Constant(Option<Box<[u8]>>),
-    /// What the client sends for a marker.
+    /// A bind marker.
     Marker {
         /// The marker's index in the statement.
         index: usize,
         /// The type that the value must have.
         ty: CqlType,
     },
-    /// A literal of several parts, one of which at least is not constant.
+    /// A collection, tuple or UDT literal with at least one non-constant component.
     Composite {
-        /// What the parts are of.
+        /// The literal's type.
         ty: CqlType,
-        /// Elements; of a map keys and values by turns.
+        /// The components. For a map, keys and values alternate.
         parts: Vec<Term>,
     },
-    /// A call of a function.
+    /// A function call.
     Call(Box<Call<Term>>),
-    /// A term of one type where another is wanted that has the same layout, but rules of its own: an
-    /// int may be empty and a date may not.
+    /// A term used as a type with the same layout but different validation. For example, an `int`
+    /// may be empty but a `date` may not.
     Retyped {
-        /// What gives the value.
+        /// The underlying term.
         term: Box<Term>,
-        /// The type that is wanted.
+        /// The expected type.
         ty: CqlType,
     },
-    /// A column's value in the object of INSERT JSON.
+    /// A column's value in an `INSERT JSON` object.
     Json(Arc<JsonColumn>),
 }
 
-/// A column's value in the object of INSERT JSON.
+/// A column's value in an `INSERT JSON` object.
 #[derive(Debug)]
 pub(crate) struct JsonColumn {
     /// The object.
     pub(crate) source: Arc<JsonSource>,
-    /// The column.
+    /// The column name.
     pub(crate) name: String,
-    /// Its type.
+    /// The column type.
     pub(crate) ty: CqlType,
-    /// A column that the object does not name stays as it is, instead of becoming null.
+    /// Whether a column missing from the object is left unchanged instead of set to null.
     pub(crate) keep_missing: bool,
 }
 
-/// The object of INSERT JSON.
+/// The object of an `INSERT JSON`.
 #[derive(Debug)]
 pub(crate) struct JsonSource {
-    /// Its text.
+    /// The JSON text.
     pub(crate) term: Term,
-    /// All columns of the table: no others may be named.
+    /// The table's column names. The object may not contain other keys.
     pub(crate) columns: Vec<String>,
 }
 
 impl Term {
-    /// The marker that this term is, if it is one.
+    /// Returns the marker index if this term is a bind marker.
     pub(crate) fn marker(&self) -> Option<usize> {
         match self {
             Term::Marker { index, .. } => Some(*index),
@@ -81,12 +81,12 @@ impl Term {
         }
     }
 
-    /// This term, which is of type `own`, as one of a type that is compatible with that.
-    pub(crate) fn retyped(self, own: &CqlType, wanted: &CqlType) -> Term {
-        if own.unfrozen() == wanted.unfrozen() {
+    /// Converts this term from type `actual` to the compatible type `expected`.
+    pub(crate) fn retyped(self, actual: &CqlType, expected: &CqlType) -> Term {
+        if actual.unfrozen() == expected.unfrozen() {
             return self;
         }
-        Term::Retyped { term: Box::new(self), ty: wanted.clone() }
+        Term::Retyped { term: Box::new(self), ty: expected.clone() }
     }
 
     fn is_constant(&self) -> bool {

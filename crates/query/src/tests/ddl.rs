@@ -32,7 +32,7 @@ fn describe_with_internals_replays_dropped_columns() {
     assert_eq!(describe_with_internals(&node), script);
 }
 
-/// The clock stands still here, so write timestamps run ahead of it.
+/// The clock is frozen here, so write timestamps run ahead of it.
 #[test]
 fn drop_covers_writes_with_timestamps_ahead_of_the_clock() {
     let node = Node::with_keyspace();

@@ -1,9 +1,9 @@
-//! Guardrails: what is warned of, what is refused, and with which words.
+//! Guardrail warnings, rejections and their messages.
 
 mod definitions;
 
 use cql_lite::wire::{
-    BoundValue, Consistency, ErrorKind, Failures, Progress, QueryOptions, ValuesBuilder,
+    BoundValue, Consistency, ErrorKind, Failures, QueryOptions, ResponseCounts, ValuesBuilder,
     failure_reason,
 };
 
@@ -11,7 +11,7 @@ use super::harness::Node;
 use crate::Guardrails;
 use helenus_common::config::Config;
 
-/// A node with a keyspace and these settings of `[guardrails]`.
+/// Returns a node with a keyspace and the given `[guardrails]` settings.
 fn node(settings: &[(&str, &str)]) -> Node {
     let mut node = Node::with_keyspace();
     set(&mut node, settings);
@@ -27,23 +27,23 @@ fn set(node: &mut Node, settings: &[(&str, &str)]) {
     node.services.guardrails = Guardrails::new(config.guardrails);
 }
 
-/// The warnings of a statement that succeeds.
+/// Returns the warnings of a statement that must succeed.
 fn warnings(node: &Node, cql: &str) -> Vec<String> {
     node.run(cql).unwrap_or_else(|error| panic!("{cql}: {error}")).warnings
 }
 
-/// The error of a statement that a guardrail refuses.
-fn refusal(node: &Node, cql: &str) -> String {
-    let error = node.run(cql).map(|answer| panic!("{cql}: {answer:?}")).unwrap_err();
+/// Returns the error message of a statement that a guardrail must reject.
+fn rejection(node: &Node, cql: &str) -> String {
+    let error = node.run(cql).map(|response| panic!("{cql}: {response:?}")).unwrap_err();
     assert_eq!(*error.kind, ErrorKind::Invalid, "{cql}");
     error.message
 }
 
-fn violated(name: &str, sentence: &str) -> String {
-    format!("Guardrail {name} violated: {sentence}")
+fn violated(name: &str, message: &str) -> String {
+    format!("Guardrail {name} violated: {message}")
 }
 
-/// A table `t` with a partition of these rows, the odd ones deleted.
+/// Creates table `t` with one partition of `rows` rows, and deletes the odd ones.
 fn with_tombstones(node: &Node, rows: usize) {
     node.run("CREATE TABLE t (k int, c int, v int, PRIMARY KEY (k, c))").unwrap();
     for c in 0..rows {
@@ -55,7 +55,7 @@ fn with_tombstones(node: &Node, rows: usize) {
 }
 
 #[test]
-fn tombstones_are_warned_of_and_then_fail_the_read() {
+fn tombstone_thresholds_warn_then_fail() {
     let settings = [("tombstone_warn_threshold", "20"), ("tombstone_failure_threshold", "40")];
     let mut node = node(&settings);
     with_tombstones(&node, 50);
@@ -82,33 +82,33 @@ fn tombstones_are_warned_of_and_then_fail_the_read() {
         assert_eq!(error.message, message, "{query}");
         let reason = failure_reason::READ_TOO_MANY_TOMBSTONES;
         let failed = ErrorKind::ReadFailure {
-            progress: Progress { consistency: Consistency::One, received: 0, block_for: 1 },
+            counts: ResponseCounts { consistency: Consistency::One, received: 0, block_for: 1 },
             failures: Failures { count: 1, reasons: vec![([127, 0, 0, 1].into(), reason)] },
             data_present: false,
         };
         assert_eq!(*error.kind, failed, "{query}");
     }
     let conditional = "UPDATE t SET v = 1 WHERE k = 1 AND c = 60 IF v = 2";
-    assert_eq!(warnings(&node, conditional), [""; 0], "a row that is not there");
+    assert_eq!(warnings(&node, conditional), [""; 0], "missing row");
     set(&mut node, &[("tombstone_warn_threshold", "-1"), ("tombstone_failure_threshold", "-1")]);
     assert_eq!(warnings(&node, "SELECT * FROM t"), [""; 0]);
 }
 
 #[test]
-fn a_read_that_fails_by_tombstones_stops_at_once() {
+fn tombstone_failure_stops_the_read_immediately() {
     let node = node(&[("tombstone_warn_threshold", "10"), ("tombstone_failure_threshold", "20")]);
     node.run("CREATE TABLE t (k int, c int, PRIMARY KEY (k, c))").unwrap();
     for c in 0..2000 {
         node.run(&format!("DELETE FROM t WHERE k = 1 AND c = {c}")).unwrap();
     }
-    let stepped_over = || node.services.engine.metrics().read_tombstones.get();
-    let before = stepped_over();
+    let scanned = || node.services.engine.metrics().read_tombstones.get();
+    let before = scanned();
     node.run("SELECT * FROM t WHERE k = 1").unwrap_err();
-    assert!(stepped_over() - before <= 42, "{} tombstones", stepped_over() - before);
+    assert!(scanned() - before <= 42, "{} tombstones", scanned() - before);
 }
 
 #[test]
-fn tombstones_are_counted_page_by_page() {
+fn tombstones_are_counted_per_page() {
     let mut node = node(&[]);
     with_tombstones(&node, 200);
     set(&mut node, &[("tombstone_warn_threshold", "-1"), ("tombstone_failure_threshold", "40")]);
@@ -120,15 +120,15 @@ fn tombstones_are_counted_page_by_page() {
     };
     let (mut state, mut rows): (Option<Vec<u8>>, usize) = (None, 0);
     loop {
-        let answer = page("SELECT * FROM t", 20, state.as_deref()).unwrap();
-        rows += answer.literals().len();
-        state = answer.rows().unwrap().metadata.paging_state.clone();
+        let response = page("SELECT * FROM t", 20, state.as_deref()).unwrap();
+        rows += response.literals().len();
+        state = response.rows().unwrap().metadata.paging_state.clone();
         if state.is_none() {
             break;
         }
     }
     assert_eq!(rows, 100);
-    // An aggregate has no pages of its own; it reads in pages of the same size all the same.
+    // An aggregate returns a single page, but reads internally in pages of the requested size.
     let count = page("SELECT count(*) FROM t", 10, None).unwrap();
     assert_eq!(count.literals(), [["100"]]);
     assert!(page("SELECT count(*) FROM t", 5000, None).is_err());
@@ -136,7 +136,7 @@ fn tombstones_are_counted_page_by_page() {
 }
 
 #[test]
-fn answers_have_a_largest_size() {
+fn read_size_thresholds_warn_then_fail() {
     let settings = [
         ("coordinator_read_size_warn_threshold", "1000"),
         ("coordinator_read_size_fail_threshold", "2KiB"),
@@ -162,11 +162,11 @@ fn answers_have_a_largest_size() {
     ] {
         let error = node.run(query).unwrap_err();
         let token = if query.contains(" IN ") { "-3248873570005575792" } else { token };
-        let wanted = format!(
+        let expected = format!(
             "Read on table ks.t has exceeded the size failure threshold of 2,048 bytes with \
              token: {token}"
         );
-        assert_eq!(error.message, wanted, "{query}");
+        assert_eq!(error.message, expected, "{query}");
         let reasons = vec![([127, 0, 0, 1].into(), failure_reason::READ_SIZE)];
         assert!(
             matches!(&*error.kind, ErrorKind::ReadFailure { failures, .. }
@@ -181,7 +181,7 @@ fn answers_have_a_largest_size() {
 }
 
 #[test]
-fn what_a_select_asks_for_is_looked_at() {
+fn select_guardrails_are_enforced() {
     let node = node(&[
         ("page_size_warn_threshold", "10"),
         ("page_size_fail_threshold", "20"),
@@ -195,18 +195,18 @@ fn what_a_select_asks_for_is_looked_at() {
         ("read_consistency_levels_disallowed", "ALL, EACH_QUORUM"),
     ]);
     node.run("CREATE TABLE t (k int, c int, d int, v int, PRIMARY KEY (k, c, d))").unwrap();
-    let ask = |cql: &str, page_size, consistency| {
+    let execute = |cql: &str, page_size, consistency| {
         let prepared = node.prepare(cql).unwrap();
         let options = QueryOptions { page_size, consistency, ..QueryOptions::default() };
         node.execute(&prepared, &options).map(|a| a.warnings).map_err(|error| error.message)
     };
-    let page = |size, cql| ask(cql, Some(size), Consistency::One);
+    let page = |size, cql| execute(cql, Some(size), Consistency::One);
     assert_eq!(page(10, "SELECT * FROM t").unwrap(), [""; 0]);
     let warned = "Query for table t with page size 11 exceeds warning threshold of 10.";
     assert_eq!(page(11, "SELECT * FROM t").unwrap(), [violated("page_size", warned)]);
     let failed = "Aborting query for table t, page size 21 exceeds fail threshold of 20.";
     assert_eq!(page(21, "SELECT * FROM t").unwrap_err(), violated("page_size", failed));
-    assert_eq!(page(21, "SELECT * FROM t LIMIT 21").unwrap(), [""; 0], "it has one page");
+    assert_eq!(page(21, "SELECT * FROM t LIMIT 21").unwrap(), [""; 0], "result fits in one page");
     assert!(page(21, "SELECT * FROM t LIMIT 22").is_err());
     assert_eq!(page(5000, "SELECT * FROM system.local").unwrap(), [""; 0]);
 
@@ -220,7 +220,7 @@ fn what_a_select_asks_for_is_looked_at() {
         )]
     );
     assert_eq!(
-        refusal(&node, "SELECT * FROM t WHERE k IN (1, 2, 3, 4)"),
+        rejection(&node, "SELECT * FROM t WHERE k IN (1, 2, 3, 4)"),
         violated(
             "partition_keys_in_select",
             "Aborting query with partition keys in IN clause on table t, number of partition \
@@ -236,7 +236,7 @@ fn what_a_select_asks_for_is_looked_at() {
         )]
     );
     assert_eq!(
-        refusal(&node, "SELECT * FROM t WHERE k = 1 AND c IN (1, 2, 3, 4) AND d IN (1, 2)"),
+        rejection(&node, "SELECT * FROM t WHERE k = 1 AND c IN (1, 2, 3, 4) AND d IN (1, 2)"),
         violated(
             "in_select_cartesian_product",
             "Aborting query because the cartesian product of the IN restrictions on clustering \
@@ -244,7 +244,7 @@ fn what_a_select_asks_for_is_looked_at() {
         )
     );
     assert_eq!(
-        refusal(&node, "SELECT * FROM t WHERE v = 1 ALLOW FILTERING"),
+        rejection(&node, "SELECT * FROM t WHERE v = 1 ALLOW FILTERING"),
         violated(
             "allow_filtering",
             "Querying with ALLOW FILTERING is not allowed. ALLOW FILTERING can potentially visit \
@@ -253,11 +253,11 @@ fn what_a_select_asks_for_is_looked_at() {
     );
     node.run("SELECT * FROM system.local WHERE rack = 'x' ALLOW FILTERING").unwrap();
     assert_eq!(
-        refusal(&node, "SELECT k FROM t GROUP BY k"),
+        rejection(&node, "SELECT k FROM t GROUP BY k"),
         violated("group_by", "GROUP BY functionality is not allowed")
     );
     assert_eq!(
-        ask("SELECT * FROM t", None, Consistency::LocalOne).unwrap(),
+        execute("SELECT * FROM t", None, Consistency::LocalOne).unwrap(),
         [violated(
             "read_consistency_levels",
             "Provided values [LOCAL_ONE] are not recommended for read consistency levels (warned \
@@ -265,7 +265,7 @@ fn what_a_select_asks_for_is_looked_at() {
         )]
     );
     assert_eq!(
-        ask("SELECT * FROM t", None, Consistency::All).unwrap_err(),
+        execute("SELECT * FROM t", None, Consistency::All).unwrap_err(),
         violated(
             "read_consistency_levels",
             "Provided values [ALL] are not allowed for read consistency levels (disallowed \
@@ -275,7 +275,7 @@ fn what_a_select_asks_for_is_looked_at() {
 }
 
 #[test]
-fn what_a_modification_says_is_looked_at() {
+fn modification_guardrails_are_enforced() {
     let mut node = node(&[]);
     node.run("CREATE TABLE t (k int PRIMARY KEY, v int, l list<int>)").unwrap();
     node.run("INSERT INTO t (k, l) VALUES (1, [1, 2, 3])").unwrap();
@@ -288,7 +288,7 @@ fn what_a_modification_says_is_looked_at() {
             ("write_consistency_levels_warned", "LOCAL_SERIAL"),
         ],
     );
-    let stamps =
+    let timestamp_error =
         violated("user_timestamps", "User provided timestamps (USING TIMESTAMP) is not allowed");
     for cql in [
         "INSERT INTO t (k, v) VALUES (1, 1) USING TIMESTAMP 5",
@@ -296,17 +296,17 @@ fn what_a_modification_says_is_looked_at() {
         "BEGIN BATCH UPDATE t USING TIMESTAMP 5 SET v = 1 WHERE k = 1; APPLY BATCH",
         "BEGIN BATCH USING TIMESTAMP 5 INSERT INTO t (k) VALUES (1); APPLY BATCH",
     ] {
-        assert_eq!(refusal(&node, cql), stamps, "{cql}");
+        assert_eq!(rejection(&node, cql), timestamp_error, "{cql}");
     }
     let lists = [
         ("UPDATE t SET l[1] = 4 WHERE k = 1", "Setting of list items by index"),
         ("DELETE l[1] FROM t WHERE k = 1", "Removal of list items by index"),
         ("UPDATE t SET l = l - [1] WHERE k = 1", "Removal of list items"),
     ];
-    for (cql, what) in lists {
-        let sentence = format!("{what} requiring read before write is not allowed");
-        let wanted = violated("read_before_write_list_operations", &sentence);
-        assert_eq!(refusal(&node, cql), wanted, "{cql}");
+    for (cql, operation) in lists {
+        let message = format!("{operation} requiring read before write is not allowed");
+        let expected = violated("read_before_write_list_operations", &message);
+        assert_eq!(rejection(&node, cql), expected, "{cql}");
     }
     let write = |consistency, serial_consistency| {
         let prepared = node.prepare("INSERT INTO t (k, v) VALUES (1, 1)").unwrap();
@@ -320,7 +320,7 @@ fn what_a_modification_says_is_looked_at() {
 }
 
 #[test]
-fn timestamps_lie_within_bounds() {
+fn timestamp_bounds_are_enforced() {
     let node = node(&[
         ("maximum_timestamp_warn_threshold", "1s"),
         ("maximum_timestamp_fail_threshold", "1h"),
@@ -332,21 +332,21 @@ fn timestamps_lie_within_bounds() {
         |timestamp: i64| format!("INSERT INTO t (k, v) VALUES (1, 1) USING TIMESTAMP {timestamp}");
     assert_eq!(warnings(&node, &write(now + 1_000_000)), [""; 0]);
     let late = now + 1_000_001;
-    let sentence = format!(
+    let message = format!(
         "The modification to table t has a timestamp {late} after the maximum allowable warning \
          threshold {}. Timestamps too far in the future can lead to data that can't be easily \
          overwritten",
         now + 1_000_000
     );
-    assert_eq!(warnings(&node, &write(late)), [violated("maximum_timestamp", &sentence)]);
-    assert!(refusal(&node, &write(now + 3_600_000_001)).contains("allowable failure threshold"));
-    let early = refusal(&node, &write(now - 86_400_000_001));
+    assert_eq!(warnings(&node, &write(late)), [violated("maximum_timestamp", &message)]);
+    assert!(rejection(&node, &write(now + 3_600_000_001)).contains("allowable failure threshold"));
+    let early = rejection(&node, &write(now - 86_400_000_001));
     assert!(early.contains("before the minimum allowable failure threshold"), "{early}");
     assert_eq!(warnings(&node, "INSERT INTO t (k, v) VALUES (1, 1)"), [""; 0]);
 }
 
 #[test]
-fn values_and_collections_have_a_largest_size() {
+fn value_and_collection_limits_are_enforced() {
     let node = node(&[
         ("column_value_size_warn_threshold", "8"),
         ("column_value_size_fail_threshold", "64"),
@@ -373,7 +373,7 @@ fn values_and_collections_have_a_largest_size() {
     let insert = |bytes| format!("INSERT INTO t (k, v) VALUES ('k', '{}')", "x".repeat(bytes));
     assert_eq!(warnings(&node, &insert(8)), [""; 0]);
     assert_eq!(warnings(&node, &insert(9)), [value(9, "warning", 8)]);
-    assert_eq!(refusal(&node, &insert(65)), value(65, "failure", 64));
+    assert_eq!(rejection(&node, &insert(65)), value(65, "failure", 64));
     let key = "x".repeat(100);
     assert_eq!(warnings(&node, &format!("INSERT INTO t (k) VALUES ('{key}')")), [""; 0]);
     let items = |column: &str, count: usize, name: &str, threshold: u64| {
@@ -404,7 +404,7 @@ fn values_and_collections_have_a_largest_size() {
         items("f", 4, "warning", 3)
     );
     assert_eq!(
-        refusal(
+        rejection(
             &node,
             "UPDATE t SET m = {'a': '', 'b': '', 'c': '', 'd': '', 'e': '', 'f': ''} \
                         WHERE k = 'k'"
@@ -430,7 +430,7 @@ fn values_and_collections_have_a_largest_size() {
         format!("BEGIN BATCH INSERT INTO t (k, v) VALUES ('k', '{long}'); APPLY BATCH"),
         format!("INSERT INTO t (k, v) VALUES ('new', '{long}') IF NOT EXISTS"),
     ] {
-        assert!(refusal(&node, &cql).contains("has size 65"), "{cql}");
+        assert!(rejection(&node, &cql).contains("has size 65"), "{cql}");
     }
     let prepared = node.prepare("INSERT INTO t (k, v) VALUES (?, ?)").unwrap();
     let mut values = ValuesBuilder::positional();
@@ -441,7 +441,7 @@ fn values_and_collections_have_a_largest_size() {
 }
 
 #[test]
-fn who_asks_for_more_replicas_than_nodes_is_warned() {
+fn replication_factor_above_node_count_warns() {
     let node = node(&[]);
     let warned = |replication: &str| {
         let text = format!("CREATE KEYSPACE w WITH replication = {{{replication}}}");
@@ -449,15 +449,15 @@ fn who_asks_for_more_replicas_than_nodes_is_warned() {
         node.run("DROP KEYSPACE w").unwrap();
         warnings.join("\n")
     };
-    let sentence = "Your replication factor 3 for keyspace w is higher than the number of nodes 1";
+    let message = "Your replication factor 3 for keyspace w is higher than the number of nodes 1";
     let simple = warned("'class': 'SimpleStrategy', 'replication_factor': 3");
-    assert!(simple.contains(sentence), "{simple}");
-    let by_center = warned("'class': 'NetworkTopologyStrategy', 'datacenter1': 3");
-    assert!(by_center.contains(&format!("{sentence} for datacenter datacenter1")), "{by_center}");
+    assert!(simple.contains(message), "{simple}");
+    let per_dc = warned("'class': 'NetworkTopologyStrategy', 'datacenter1': 3");
+    assert!(per_dc.contains(&format!("{message} for datacenter datacenter1")), "{per_dc}");
 }
 
 #[test]
-fn batches_have_a_largest_size() {
+fn batch_limits_are_enforced() {
     let node = node(&[
         ("batch_size_warn_threshold", "200"),
         ("batch_size_fail_threshold", "1000"),
@@ -479,17 +479,21 @@ fn batches_have_a_largest_size() {
             && large[0].contains(", exceeding specified threshold of 200 by "),
         "{large:?}"
     );
-    assert_eq!(refusal(&node, &batch("", 2, 600)), "Batch too large");
-    assert_eq!(warnings(&node, &batch("", 1, 5000)), [""; 0], "one partition is no batch");
+    assert_eq!(rejection(&node, &batch("", 2, 600)), "Batch too large");
+    assert_eq!(
+        warnings(&node, &batch("", 1, 5000)),
+        [""; 0],
+        "single-partition batches are exempt"
+    );
     assert_eq!(
         warnings(&node, &batch("UNLOGGED", 3, 1)),
         ["Unlogged batch covering 3 partitions detected against table [ks.t]. You should use a \
           logged batch for atomicity, or asynchronous writes for performance."]
     );
     node.run("ALTER TABLE t WITH gc_grace_seconds = 0").unwrap();
-    let short = warnings(&node, &batch("", 2, 1));
-    let begins =
+    let zero_grace = warnings(&node, &batch("", 2, 1));
+    let prefix =
         "Executing a LOGGED BATCH on table [ks.t], configured with a gc_grace_seconds of 0.";
-    assert!(short[0].starts_with(begins), "{short:?}");
+    assert!(zero_grace[0].starts_with(prefix), "{zero_grace:?}");
     assert_eq!(warnings(&node, &batch("UNLOGGED", 2, 1)), [""; 0]);
 }

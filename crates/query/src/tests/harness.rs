@@ -19,16 +19,16 @@ use helenus_storage::model::PartitionKey;
 use helenus_storage::model::counter::CounterId;
 use helenus_storage::{Budget, Engine, Options};
 
-use crate::source::{ViewRow, Views};
-use crate::{Ask, Execution, Guardrails, Prepared, Services, Step, prepare};
+use crate::source::{VirtualRow, VirtualTableProvider};
+use crate::{Execution, ExecutionParams, Guardrails, Prepared, Services, Step, prepare};
 use helenus_cluster::members::{FEATURE_LEVEL, Member, MemberState};
-use helenus_cluster::metadata::{Applier, Metadata, Running, VOTER_PATIENCE};
+use helenus_cluster::metadata::{Applier, Metadata, MetadataContext, VOTER_DEMOTION_TIMEOUT};
 use helenus_cluster::state::ClusterState;
-use helenus_cluster::transport::{AllUp, NoTransport};
+use helenus_cluster::transport::{AlwaysUp, NoTransport};
 use helenus_common::config::Timeouts;
 use helenus_common::config::{Guardrails as Limits, Threshold};
 use helenus_common::error::{Error, Result};
-use helenus_coordinator::{Coordinator, OwnCounterId, PartitionLocks, Timestamps};
+use helenus_coordinator::{Coordinator, LocalCounterId, PartitionLocks, Timestamps};
 use helenus_schema::system::rows as schema_rows;
 use helenus_schema::{Change, Schema, Table};
 
@@ -57,7 +57,7 @@ impl Applier for EngineTables {
     }
 }
 
-fn founder() -> Member {
+fn initial_member() -> Member {
     Member {
         host_id: [9; 16],
         internode_address: ([127, 0, 0, 1], 7000).into(),
@@ -71,27 +71,27 @@ fn founder() -> Member {
     }
 }
 
-struct SchemaViews;
+struct SchemaTables;
 
-impl Views for SchemaViews {
+impl VirtualTableProvider for SchemaTables {
     fn rows(
         &self,
         schema: &Schema,
         table: &Table,
         _: Option<&[PartitionKey]>,
-    ) -> Result<Vec<ViewRow>> {
+    ) -> Result<Vec<VirtualRow>> {
         Ok(schema_rows::rows(schema, &table.keyspace, &table.name, None).unwrap_or_default())
     }
 }
 
-/// What a statement answered.
+/// The decoded result of a statement.
 #[derive(Debug)]
-pub(super) struct Answer {
+pub(super) struct QueryResult {
     pub(super) body: ResultBody,
     pub(super) warnings: Vec<String>,
 }
 
-impl Answer {
+impl QueryResult {
     pub(super) fn rows(&self) -> Option<&Rows> {
         match &self.body {
             ResultBody::Rows(rows) => Some(rows),
@@ -99,7 +99,7 @@ impl Answer {
         }
     }
 
-    /// Rows as literals.
+    /// Formats the rows as CQL literals.
     pub(super) fn literals(&self) -> Vec<Vec<String>> {
         let Some(rows) = self.rows() else { return Vec::new() };
         let columns = rows.metadata.columns.as_deref().unwrap_or_default();
@@ -110,7 +110,7 @@ impl Answer {
     }
 }
 
-/// A cell as a literal; unlike one of CQL, a list may have nulls, as those of timestamps do.
+/// Formats a cell as a literal. Unlike in CQL, lists may contain nulls, as `WRITETIME` lists do.
 fn literal(ty: &CqlType, cell: Option<&[u8]>) -> String {
     let (CqlType::List(element), Some(bytes)) = (ty, cell) else {
         return to_literal(ty, cell).unwrap();
@@ -135,22 +135,22 @@ impl Node {
         let random: Arc<dyn Random> = Arc::new(SeededRandom::new(7));
         let dir = Path::new("/metadata");
         disk.create_dir_all(dir).unwrap();
-        let own = founder();
+        let member = initial_member();
         let metadata =
-            Metadata::create(disk.clone(), shared.clone(), dir, [1; 16], own.clone()).unwrap();
+            Metadata::create(disk.clone(), shared.clone(), dir, [1; 16], member.clone()).unwrap();
         let options = Options::new("/engine");
         let engine = Engine::open(options, disk, shared.clone(), random.clone(), &[]).unwrap();
         let coordinator_read_size = Threshold::new(u64::MAX, 4 << 20);
         let limits = Limits { coordinator_read_size, ..Limits::default() };
-        metadata.start(Running {
+        metadata.start(MetadataContext {
             runtime: Arc::new(runtime.clone()),
             random: random.clone(),
             applier: Arc::new(EngineTables(engine.clone())),
             transport: Arc::new(NoTransport),
-            liveness: Arc::new(AllUp),
-            own,
+            liveness: Arc::new(AlwaysUp),
+            local_member: member,
             timing: Default::default(),
-            voter_patience: VOTER_PATIENCE,
+            voter_demotion_timeout: VOTER_DEMOTION_TIMEOUT,
         });
         let metadata = Arc::new(metadata);
         let timeouts = Timeouts::default();
@@ -166,12 +166,12 @@ impl Node {
             engine,
             metadata,
             coordinator: Arc::new(coordinator),
-            views: Arc::new(SchemaViews),
+            virtual_tables: Arc::new(SchemaTables),
             clock: shared.clone(),
             random,
             timestamps: Arc::new(Timestamps::new(shared, 0)),
             locks: Arc::new(PartitionLocks::new()),
-            counter_id: Arc::new(OwnCounterId::new(CounterId { host: [9; 16], generation: 1 })),
+            counter_id: Arc::new(LocalCounterId::new(CounterId { host: [9; 16], generation: 1 })),
             page_bytes_max: 1 << 20,
             guardrails: Guardrails::new(limits),
             address: ([127, 0, 0, 1], 7000).into(),
@@ -179,7 +179,7 @@ impl Node {
         Node { services, runtime, keyspace: Mutex::new(None) }
     }
 
-    /// A node with a keyspace `ks`, in use.
+    /// Returns a node whose current keyspace is a new keyspace `ks`.
     pub(super) fn with_keyspace() -> Node {
         let node = Node::new();
         let statement = "CREATE KEYSPACE ks WITH replication = \
@@ -199,7 +199,7 @@ impl Node {
         prepare(&schema, keyspace.as_deref(), cql, None).map(Arc::new)
     }
 
-    pub(super) fn run(&self, cql: &str) -> Result<Answer> {
+    pub(super) fn run(&self, cql: &str) -> Result<QueryResult> {
         let prepared = self.prepare(cql)?;
         self.execute(&prepared, &QueryOptions::default())
     }
@@ -208,40 +208,45 @@ impl Node {
         &self,
         prepared: &Arc<Prepared>,
         options: &QueryOptions<'_>,
-    ) -> Result<Answer> {
+    ) -> Result<QueryResult> {
         let version = ProtocolVersion::V5;
         let mut out = BytesMut::new();
         let mut writer = ResponseWriter::new(&mut out, version, 1);
         let keyspace = self.keyspace.lock().unwrap().clone();
-        let ask = Ask { options, keyspace: keyspace.as_deref(), metadata_id: None, trace: None };
-        self.drive(prepared, ask, &mut writer)?;
+        let params = ExecutionParams {
+            options,
+            keyspace: keyspace.as_deref(),
+            metadata_id: None,
+            trace: None,
+        };
+        self.drive(prepared, params, &mut writer)?;
         writer.finish();
         let header = cql_lite::wire::FrameHeader::parse(&out).unwrap();
         let opcode = cql_lite::wire::frame::Opcode::from_byte(header.opcode).unwrap();
         let body = decode_response(version, header.flags, opcode, &out[HEADER_BYTES..]).unwrap();
         match body.response {
-            Response::Result(result) => Ok(Answer { body: result, warnings: body.warnings }),
+            Response::Result(result) => Ok(QueryResult { body: result, warnings: body.warnings }),
             other => Err(Error::server(format!("{other:?}"))),
         }
     }
 
-    /// Runs to the end, in small steps, on one thread.
+    /// Runs a statement to completion on this thread, with a small budget per step.
     fn drive(
         &self,
         prepared: &Arc<Prepared>,
-        ask: Ask<'_>,
+        params: ExecutionParams<'_>,
         writer: &mut ResponseWriter<'_>,
     ) -> Result<()> {
         let services = &self.services;
         let schema = services.metadata.schema();
-        let mut execution = Execution::begin(services, &schema, prepared, ask, writer)?;
+        let mut execution = Execution::begin(services, &schema, prepared, params, writer)?;
         loop {
             match execution.step(services, writer, &mut Budget::new(50))? {
                 Step::Done { .. } => return Ok(()),
                 Step::Yield => {}
                 Step::NeedsBlocks(blocks) => execution.fetch(services, blocks)?,
-                Step::Wait(waits) => {
-                    execution.waited(self.runtime.block_on(1_000_000, waits).unwrap());
+                Step::Wait(future) => {
+                    execution.outcome(self.runtime.block_on(1_000_000, future).unwrap());
                 }
             }
         }

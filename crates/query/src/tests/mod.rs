@@ -10,16 +10,15 @@ mod prepared;
 
 use harness::Node;
 
-/// A schema with a keyspace `ks` and what these statements make in it.
-pub(super) fn schema_of(statements: &[&str]) -> std::sync::Arc<helenus_schema::Schema> {
+/// Returns the schema that results from running `statements` in a new keyspace `ks`.
+pub(super) fn schema_from(statements: &[&str]) -> std::sync::Arc<helenus_schema::Schema> {
     let node = Node::with_keyspace();
     statements.iter().for_each(|statement| drop(node.run(statement).unwrap()));
     node.services.metadata.schema()
 }
 
-/// What DESCRIBE prints makes the same table again.
 #[test]
-fn a_described_table_can_be_made_again() {
+fn describe_output_recreates_the_table() {
     let node = Node::with_keyspace();
     node.run("CREATE TYPE u (x int, l list<int>)").unwrap();
     let create = "CREATE TABLE t (k int, \"C\" int, d text, s int static, v text, \
@@ -27,8 +26,8 @@ fn a_described_table_can_be_made_again() {
         WITH CLUSTERING ORDER BY (\"C\" DESC) AND comment = 'it''s' AND gc_grace_seconds = 5";
     node.run(create).unwrap();
     let statement = |node: &Node| {
-        let answer = node.run("DESCRIBE TABLE t").unwrap();
-        let rows = answer.rows().unwrap();
+        let response = node.run("DESCRIBE TABLE t").unwrap();
+        let rows = response.rows().unwrap();
         let cells = rows.iter().next().unwrap();
         String::from_utf8(cells[3].unwrap().to_vec()).unwrap()
     };

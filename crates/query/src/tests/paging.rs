@@ -1,10 +1,10 @@
-//! Results in pages.
+//! Result paging.
 
 use cql_lite::wire::QueryOptions;
 
 use super::harness::Node;
 
-/// All rows of a query, page by page, with the sizes of the pages.
+/// Fetches every page of a query and returns the rows and the page sizes.
 fn pages(node: &Node, cql: &str, size: i32) -> (Vec<String>, Vec<usize>) {
     let prepared = node.prepare(cql).unwrap();
     let (mut rows, mut sizes) = (Vec::new(), Vec::new());
@@ -15,11 +15,11 @@ fn pages(node: &Node, cql: &str, size: i32) -> (Vec<String>, Vec<usize>) {
             paging_state: state.as_deref(),
             ..QueryOptions::default()
         };
-        let answer = node.execute(&prepared, &options).unwrap();
-        let page = answer.literals();
+        let response = node.execute(&prepared, &options).unwrap();
+        let page = response.literals();
         sizes.push(page.len());
         rows.extend(page.into_iter().map(|row| row.join(" | ")));
-        state = answer.rows().unwrap().metadata.paging_state.clone();
+        state = response.rows().unwrap().metadata.paging_state.clone();
         if state.is_none() {
             return (rows, sizes);
         }
@@ -27,7 +27,7 @@ fn pages(node: &Node, cql: &str, size: i32) -> (Vec<String>, Vec<usize>) {
 }
 
 #[test]
-fn pages_put_together_are_the_whole() {
+fn concatenated_pages_equal_unpaged_result() {
     let node = Node::with_keyspace();
     node.run("CREATE TABLE t (k int, c int, s int static, v int, PRIMARY KEY (k, c))").unwrap();
     for k in 0..7 {
@@ -54,18 +54,18 @@ fn pages_put_together_are_the_whole() {
         "SELECT count(*) FROM t",
     ];
     for query in queries {
-        let (whole, _) = pages(&node, query, 10_000);
-        assert!(!whole.is_empty(), "{query}");
+        let (all_rows, _) = pages(&node, query, 10_000);
+        assert!(!all_rows.is_empty(), "{query}");
         for size in 1..8 {
             let (rows, sizes) = pages(&node, query, size);
-            assert_eq!(rows, whole, "{query} in pages of {size}");
+            assert_eq!(rows, all_rows, "{query} in pages of {size}");
             let full = sizes.iter().rev().skip(1).all(|rows| *rows == size as usize);
             assert!(full || query.contains("count(*) FROM t"), "{query}: {sizes:?}");
         }
     }
 }
 
-/// A table with so many rows of 100,000 bytes in each of two partitions.
+/// Creates a table with two partitions, each with `rows` rows of 100,000 bytes.
 fn node_with_long_rows(rows: usize) -> Node {
     let node = Node::with_keyspace();
     node.run("CREATE TABLE t (k int, c int, v text, PRIMARY KEY (k, c))").unwrap();
@@ -79,39 +79,39 @@ fn node_with_long_rows(rows: usize) -> Node {
 }
 
 #[test]
-fn a_page_ends_by_its_bytes_too() {
-    // Pages end at 1 MiB, which the eleventh row passes.
+fn page_ends_at_byte_limit() {
+    // The eleventh row crosses the 1 MiB page limit.
     let node = node_with_long_rows(15);
     for query in
         ["SELECT * FROM t", "SELECT JSON * FROM t", "SELECT k, c, max(v) FROM t GROUP BY k, c"]
     {
         let (rows, sizes) = pages(&node, query, 10_000);
         assert_eq!(sizes, [11, 11, 8], "{query}");
-        let (whole, sizes) = pages(&node, query, 3);
+        let (all_rows, sizes) = pages(&node, query, 3);
         assert_eq!(sizes, [3; 10], "{query}");
-        assert_eq!(rows, whole, "{query}");
+        assert_eq!(rows, all_rows, "{query}");
     }
     let (rows, sizes) = pages(&node, "SELECT c FROM t", 10_000);
-    assert_eq!((rows.len(), sizes), (30, vec![30]), "only what is answered counts");
+    assert_eq!((rows.len(), sizes), (30, vec![30]), "only returned columns count toward the limit");
 }
 
 #[test]
-fn a_result_without_pages_is_refused_when_it_is_too_long() {
+fn oversized_unpaged_result_is_rejected() {
     let node = node_with_long_rows(25);
-    // At most 4 MiB, which is 41 rows.
-    let whole = |cql: &str| node.run(cql).map(|answer| answer.literals().len());
-    assert_eq!(whole("SELECT * FROM t LIMIT 41").unwrap(), 41);
+    // The limit is 4 MiB, or 41 rows.
+    let row_count = |cql: &str| node.run(cql).map(|response| response.literals().len());
+    assert_eq!(row_count("SELECT * FROM t LIMIT 41").unwrap(), 41);
     for query in [
         "SELECT * FROM t LIMIT 42",
         "SELECT JSON * FROM t",
         "SELECT * FROM t WHERE k IN (0, 1) ORDER BY c",
         "SELECT k, c, max(v) FROM t GROUP BY k, c",
     ] {
-        let error = whole(query).unwrap_err().to_string();
+        let error = row_count(query).unwrap_err().to_string();
         assert!(
             error.contains("exceeded the size failure threshold of 4,194,304 bytes"),
             "{query}: {error}"
         );
     }
-    assert_eq!(whole("SELECT count(v) FROM t").unwrap(), 1);
+    assert_eq!(row_count("SELECT count(v) FROM t").unwrap(), 1);
 }

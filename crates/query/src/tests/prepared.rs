@@ -1,4 +1,4 @@
-//! Prepared statements: what is told of their markers, and what values do.
+//! Prepared statements: bind marker metadata and bound values.
 
 use cql_lite::types::CqlType;
 use cql_lite::wire::{
@@ -22,7 +22,7 @@ fn node() -> Node {
 }
 
 #[test]
-fn markers_are_named_and_typed_as_cassandra_does() {
+fn marker_names_and_types_match_cassandra() {
     let node = node();
     let cases = [
         ("SELECT * FROM t WHERE a = ? AND b = ?", "a int, b text", "0 1"),
@@ -88,21 +88,21 @@ fn markers_are_named_and_typed_as_cassandra_does() {
             "",
         ),
     ];
-    for (text, markers, keys) in cases {
-        let prepared = node.prepare(text).unwrap();
-        let got: Vec<String> = prepared
+    for (cql, markers, keys) in cases {
+        let prepared = node.prepare(cql).unwrap();
+        let actual: Vec<String> = prepared
             .markers
             .iter()
             .map(|marker| format!("{} {}", marker.name, marker.ty))
             .collect();
-        assert_eq!(got.join(", "), markers, "{text}");
-        let got: Vec<String> = prepared.key_indexes.iter().map(u16::to_string).collect();
-        assert_eq!(got.join(" "), keys, "{text}");
+        assert_eq!(actual.join(", "), markers, "{cql}");
+        let actual: Vec<String> = prepared.key_indexes.iter().map(u16::to_string).collect();
+        assert_eq!(actual.join(" "), keys, "{cql}");
     }
 }
 
 #[test]
-fn an_id_is_the_digest_of_keyspace_and_text() {
+fn statement_id_hashes_keyspace_and_text() {
     let prepared = node().prepare("SELECT * FROM one").unwrap();
     assert_eq!(prepared.id, statement_id(Some("ks"), "SELECT * FROM one"));
     assert_ne!(prepared.id, statement_id(None, "SELECT * FROM one"));
@@ -118,17 +118,17 @@ fn int(value: i32) -> Vec<u8> {
     bytes
 }
 
-fn run(node: &Node, text: &str, values: &[BoundValue<'_>]) -> Result<Vec<String>, String> {
-    let prepared = node.prepare(text).map_err(|error| error.message)?;
+fn run(node: &Node, cql: &str, values: &[BoundValue<'_>]) -> Result<Vec<String>, String> {
+    let prepared = node.prepare(cql).map_err(|error| error.message)?;
     let mut builder = ValuesBuilder::positional();
     values.iter().for_each(|value| builder.push(*value).unwrap());
     let options = QueryOptions { values: builder.values(), ..QueryOptions::default() };
-    let answer = node.execute(&prepared, &options).map_err(|error| error.message)?;
-    Ok(answer.literals().iter().map(|row| row.join(" | ")).collect())
+    let response = node.execute(&prepared, &options).map_err(|error| error.message)?;
+    Ok(response.literals().iter().map(|row| row.join(" | ")).collect())
 }
 
 #[test]
-fn null_deletes_and_unset_leaves_alone() {
+fn null_deletes_and_unset_is_ignored() {
     let node = node();
     let insert = "INSERT INTO one (k, v, w) VALUES (?, ?, ?)";
     let select = "SELECT v, w FROM one WHERE k = 1";
@@ -144,12 +144,12 @@ fn null_deletes_and_unset_leaves_alone() {
     assert_eq!(
         run(&node, "SELECT v FROM one LIMIT ?", &[BoundValue::Unset]).unwrap(),
         ["6"],
-        "an unset limit is none"
+        "an unset limit means no limit"
     );
 }
 
 #[test]
-fn wrong_values_are_refused() {
+fn invalid_values_are_rejected() {
     let node = node();
     let insert = "INSERT INTO one (k, v) VALUES (?, ?)";
     let one = int(1);
@@ -181,7 +181,7 @@ fn wrong_values_are_refused() {
 }
 
 #[test]
-fn named_values_find_their_markers() {
+fn named_values_bind_by_name() {
     let node = node();
     let prepared = node.prepare("INSERT INTO one (k, v) VALUES (:key, :value)").unwrap();
     let (one, two) = (int(1), int(2));
@@ -199,10 +199,10 @@ fn named_values_find_their_markers() {
 }
 
 #[test]
-fn levels_that_make_no_sense_are_refused() {
+fn invalid_consistency_levels_are_rejected() {
     let node = node();
-    let check = |text: &str, consistency, serial| {
-        let prepared = node.prepare(text).unwrap();
+    let check = |cql: &str, consistency, serial| {
+        let prepared = node.prepare(cql).unwrap();
         let options = QueryOptions {
             consistency,
             serial_consistency: serial,
@@ -229,7 +229,7 @@ fn levels_that_make_no_sense_are_refused() {
 }
 
 #[test]
-fn a_plan_holds_until_its_table_changes() {
+fn plan_is_valid_until_its_table_changes() {
     let node = node();
     let prepared = node.prepare("SELECT * FROM one").unwrap();
     let other = node.prepare("SELECT * FROM t").unwrap();
@@ -237,15 +237,15 @@ fn a_plan_holds_until_its_table_changes() {
     let schema = node.services.metadata.schema();
     assert!(!prepared.is_current(&schema));
     assert!(other.is_current(&schema));
-    let again = node.prepare("SELECT * FROM one").unwrap();
-    assert_eq!(again.id, prepared.id);
-    assert_ne!(again.metadata_id, prepared.metadata_id);
-    let columns = again.encoded_columns(ProtocolVersion::V4);
+    let reprepared = node.prepare("SELECT * FROM one").unwrap();
+    assert_eq!(reprepared.id, prepared.id);
+    assert_ne!(reprepared.metadata_id, prepared.metadata_id);
+    let columns = reprepared.encoded_columns(ProtocolVersion::V4);
     assert_eq!(columns.len(), 4);
 }
 
 #[test]
-fn a_list_of_values_names_the_same_rows_as_each_value() {
+fn bound_in_list_matches_same_rows_as_single_values() {
     let node = node();
     node.run("CREATE TABLE sets (k int, c frozen<set<int>>, v int, PRIMARY KEY (k, c))").unwrap();
     node.run("INSERT INTO sets (k, c, v) VALUES (1, {1, 2}, 3)").unwrap();
@@ -257,7 +257,7 @@ fn a_list_of_values_names_the_same_rows_as_each_value() {
         }
         bytes
     };
-    // Sets come in any order.
+    // A client may send set elements in any order.
     let values = list(&[&list(&[&int(2), &int(1)])]);
     let update = "UPDATE sets SET v = 4 WHERE k = 1 AND c IN ?";
     run(&node, update, &[BoundValue::Bytes(&values)]).unwrap();

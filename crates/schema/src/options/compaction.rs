@@ -1,5 +1,5 @@
-//! The `compaction` option: Cassandra's strategies and what they understand, validated with its
-//! wording, and kept in the form in which its schema tables show it.
+//! The `compaction` table option: validation with Cassandra's messages, and normalization to the
+//! form shown in `system_schema`.
 
 mod engine;
 mod unified;
@@ -18,7 +18,7 @@ const LEVELED: &str = "LeveledCompactionStrategy";
 const TIME_WINDOW: &str = "TimeWindowCompactionStrategy";
 const UNIFIED: &str = "UnifiedCompactionStrategy";
 
-/// Sub-options that every strategy understands.
+/// Sub-options common to all strategies.
 const COMMON: &[&str] = &[
     "enabled",
     "log_all",
@@ -29,9 +29,9 @@ const COMMON: &[&str] = &[
     "unchecked_tombstone_compaction",
 ];
 const THRESHOLDS: &[&str] = &["min_threshold", "max_threshold"];
-const TIERED: &[&str] = &["bucket_high", "bucket_low", "min_sstable_size"];
-const LEVELS: &[&str] = &["fanout_size", "single_sstable_uplevel", "sstable_size_in_mb"];
-const WINDOWS: &[&str] = &[
+const SIZE_TIERED_OPTIONS: &[&str] = &["bucket_high", "bucket_low", "min_sstable_size"];
+const LEVELED_OPTIONS: &[&str] = &["fanout_size", "single_sstable_uplevel", "sstable_size_in_mb"];
+const TIME_WINDOW_OPTIONS: &[&str] = &[
     "compaction_window_size",
     "compaction_window_unit",
     "expired_sstable_check_frequency_seconds",
@@ -51,16 +51,16 @@ const UNIFIED_OPTIONS: &[&str] = &[
     "unsafe_aggressive_sstable_expiration",
 ];
 
-/// Each strategy with the lists of what it understands beside [`COMMON`].
+/// The sub-options that each strategy accepts in addition to [`COMMON`].
 const STRATEGIES: [(&str, &[&[&str]]); 4] = [
-    (SIZE_TIERED, &[THRESHOLDS, TIERED]),
-    (LEVELED, &[THRESHOLDS, TIERED, LEVELS]),
-    (TIME_WINDOW, &[THRESHOLDS, TIERED, WINDOWS]),
+    (SIZE_TIERED, &[THRESHOLDS, SIZE_TIERED_OPTIONS]),
+    (LEVELED, &[THRESHOLDS, SIZE_TIERED_OPTIONS, LEVELED_OPTIONS]),
+    (TIME_WINDOW, &[THRESHOLDS, SIZE_TIERED_OPTIONS, TIME_WINDOW_OPTIONS]),
     (UNIFIED, &[UNIFIED_OPTIONS]),
 ];
 
-/// Sub-options that nothing in this version corresponds to.
-const WITHOUT_EFFECT: &[&str] = &[
+/// Sub-options that are accepted but have no effect.
+const IGNORED_OPTIONS: &[&str] = &[
     "bucket_high",
     "bucket_low",
     "log_all",
@@ -68,19 +68,19 @@ const WITHOUT_EFFECT: &[&str] = &[
     "single_sstable_uplevel",
 ];
 
-/// Whether this is the map of the levelled strategy.
+/// Returns whether `map` selects `LeveledCompactionStrategy`.
 pub(super) fn is_leveled(map: &BTreeMap<String, String>) -> bool {
     map.get("class").is_some_and(|class| class.ends_with(LEVELED))
 }
 
-/// Whether this is the map of the strategy of time windows.
+/// Returns whether `map` selects `TimeWindowCompactionStrategy`.
 pub(super) fn is_time_window(map: &BTreeMap<String, String>) -> bool {
     map.get("class").is_some_and(|class| class.ends_with(TIME_WINDOW))
 }
 
-/// What is kept of a given map.
-pub(super) fn normalize(given: &BTreeMap<String, String>) -> Result<BTreeMap<String, String>> {
-    let mut map = given.clone();
+/// Validates a compaction map and returns its normalized form.
+pub(super) fn normalize(input: &BTreeMap<String, String>) -> Result<BTreeMap<String, String>> {
+    let mut map = input.clone();
     let Some(class) = map.remove("class") else {
         return Err(Error::config("Missing sub-option 'class' for the 'compaction' option"));
     };
@@ -92,11 +92,12 @@ pub(super) fn normalize(given: &BTreeMap<String, String>) -> Result<BTreeMap<Str
     let (strategy, lists) =
         STRATEGIES.into_iter().find(|(name, _)| full.ends_with(name)).unwrap_or((UNIFIED, &[]));
     check_common(&map)?;
-    check_special(&map)?;
-    let known = |name: &String| {
+    check_strategy_options(&map)?;
+    let is_supported = |name: &String| {
         COMMON.iter().chain(lists.iter().copied().flatten()).any(|other| other == name)
     };
-    let unknown: Vec<&str> = map.keys().filter(|name| !known(name)).map(String::as_str).collect();
+    let unknown: Vec<&str> =
+        map.keys().filter(|name| !is_supported(name)).map(String::as_str).collect();
     if !unknown.is_empty() {
         return Err(Error::config(format!(
             "Properties specified [{}] are not understood by {strategy}",
@@ -117,7 +118,7 @@ pub(super) fn normalize(given: &BTreeMap<String, String>) -> Result<BTreeMap<Str
     Ok(map)
 }
 
-/// The number of that name, if it is given.
+/// Parses the numeric sub-option `name`, if present.
 fn number<T: FromStr>(map: &BTreeMap<String, String>, name: &str) -> Result<Option<T>> {
     let parse = |text: &String| {
         text.parse()
@@ -173,8 +174,8 @@ fn check_common(map: &BTreeMap<String, String>) -> Result<()> {
     Ok(())
 }
 
-/// Sub-options of some strategies; which of them a strategy understands is checked elsewhere.
-fn check_special(map: &BTreeMap<String, String>) -> Result<()> {
+/// Validates strategy-specific values. The caller checks that the strategy accepts each sub-option.
+fn check_strategy_options(map: &BTreeMap<String, String>) -> Result<()> {
     let low = number::<f64>(map, "bucket_low")?.unwrap_or(0.5);
     let high = number::<f64>(map, "bucket_high")?.unwrap_or(1.5);
     if high <= low {
@@ -208,8 +209,8 @@ fn check_special(map: &BTreeMap<String, String>) -> Result<()> {
     }
     if engine::is_true(map, "unsafe_aggressive_sstable_expiration") {
         return Err(Error::config(
-            "unsafe_aggressive_sstable_expiration is requested but not allowed: what expired \
-             SSTables delete elsewhere would come back",
+            "unsafe_aggressive_sstable_expiration is requested but not allowed: it could \
+             resurrect data deleted by tombstones in expired SSTables",
         ));
     }
     if let Some(seconds) = number::<i64>(map, "expired_sstable_check_frequency_seconds")?
@@ -264,9 +265,9 @@ fn check_thresholds(map: &BTreeMap<String, String>) -> Result<()> {
     Ok(())
 }
 
-/// Whether a sub-option is kept without effect.
-pub(super) fn is_without_effect(name: &str) -> bool {
-    WITHOUT_EFFECT.contains(&name)
+/// Returns whether a sub-option is stored but has no effect.
+pub(super) fn is_ignored(name: &str) -> bool {
+    IGNORED_OPTIONS.contains(&name)
 }
 
 #[cfg(test)]
@@ -279,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn strategies_are_kept_in_normal_form() {
+    fn strategies_are_normalized() {
         let leveled =
             normalize(&map("class=LeveledCompactionStrategy sstable_size_in_mb=1")).unwrap();
         assert_eq!(
@@ -295,8 +296,8 @@ mod tests {
     }
 
     #[test]
-    fn what_cassandra_refuses_is_refused_in_its_words() {
-        for (given, message) in [
+    fn invalid_options_fail_with_cassandra_messages() {
+        for (input, message) in [
             (
                 "class=X",
                 "Unable to find compaction strategy class 'org.apache.cassandra.db.compaction.X'",
@@ -335,7 +336,7 @@ mod tests {
                 "Min compaction threshold cannot be less than 2 (got 1)",
             ),
         ] {
-            assert_eq!(normalize(&map(given)).unwrap_err().message, message, "{given}");
+            assert_eq!(normalize(&map(input)).unwrap_err().message, message, "{input}");
         }
         let scaling = normalize(&map("class=UnifiedCompactionStrategy scaling_parameters=T1"));
         assert!(scaling.unwrap_err().message.contains("T1"));

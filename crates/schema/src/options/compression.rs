@@ -1,5 +1,5 @@
-//! The `compression` option: Cassandra's compressors and what they understand, validated with its
-//! wording, and kept in the form in which its schema tables show it.
+//! The `compression` table option: validation with Cassandra's messages, and normalization to the
+//! form shown in `system_schema`.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use helenus_common::error::{Error, Result};
 
 const PACKAGE: &str = "org.apache.cassandra.io.compress.";
 
-/// The compressors, each with the options that it alone understands.
+/// Each compressor and its specific sub-options.
 const COMPRESSORS: [(&str, &[&str]); 5] = [
     ("LZ4Compressor", &["lz4_high_compressor_level", "lz4_compressor_type"]),
     ("SnappyCompressor", &[]),
@@ -24,12 +24,13 @@ const COMPRESSORS: [(&str, &[&str]); 5] = [
 const LEGACY_NAMES: [(&str, &str); 2] =
     [("sstable_compression", "class"), ("chunk_length_kb", "chunk_length_in_kb")];
 
-/// Levels that Zstandard knows.
+/// Valid Zstandard compression levels.
 const ZSTD_LEVELS: std::ops::RangeInclusive<i32> = -131_072..=22;
 
-/// What is kept of a given map; `enabled: false` alone if nothing is compressed.
-pub(super) fn normalize(given: &BTreeMap<String, String>) -> Result<BTreeMap<String, String>> {
-    let mut map = given.clone();
+/// Validates a compression map and returns its normalized form, which is only `enabled: false` if
+/// compression is off.
+pub(super) fn normalize(input: &BTreeMap<String, String>) -> Result<BTreeMap<String, String>> {
+    let mut map = input.clone();
     for (legacy, name) in LEGACY_NAMES {
         if let Some(value) = map.remove(legacy)
             && map.insert(name.to_owned(), value).is_some()
@@ -39,7 +40,7 @@ pub(super) fn normalize(given: &BTreeMap<String, String>) -> Result<BTreeMap<Str
             )));
         }
     }
-    let off = BTreeMap::from([("enabled".to_owned(), "false".to_owned())]);
+    let disabled = BTreeMap::from([("enabled".to_owned(), "false".to_owned())]);
     let enabled = map.remove("enabled").is_none_or(|text| text.eq_ignore_ascii_case("true"));
     if !enabled && !map.is_empty() {
         return Err(Error::config(
@@ -47,10 +48,10 @@ pub(super) fn normalize(given: &BTreeMap<String, String>) -> Result<BTreeMap<Str
         ));
     }
     if !enabled
-        || given.is_empty()
-        || given.get("sstable_compression").is_some_and(String::is_empty)
+        || input.is_empty()
+        || input.get("sstable_compression").is_some_and(String::is_empty)
     {
-        return Ok(off);
+        return Ok(disabled);
     }
     let Some(class) = map.remove("class") else {
         return Err(Error::config("Missing sub-option 'class' for the 'compression' option."));
@@ -62,7 +63,7 @@ pub(super) fn normalize(given: &BTreeMap<String, String>) -> Result<BTreeMap<Str
     }
     let chunk = chunk_length(map.remove("chunk_length_in_kb"))?;
     let ratio = min_ratio(map.remove("min_compress_ratio"))?;
-    let (full, options) = find(&class)?;
+    let (full, options) = find_compressor(&class)?;
     if let Some(unknown) = map.keys().find(|name| !options.contains(&name.as_str())) {
         return Err(Error::config(format!("Unknown compression options {unknown}")));
     }
@@ -75,7 +76,7 @@ pub(super) fn normalize(given: &BTreeMap<String, String>) -> Result<BTreeMap<Str
     Ok(map)
 }
 
-fn find(class: &str) -> Result<(String, &'static [&'static str])> {
+fn find_compressor(class: &str) -> Result<(String, &'static [&'static str])> {
     let names = COMPRESSORS.map(|(name, _)| name);
     let Some(full) = full_class(class, PACKAGE, &names) else {
         let name = if class.contains('.') { class.to_owned() } else { format!("{PACKAGE}{class}") };
@@ -143,10 +144,11 @@ fn check_compressor_options(map: &BTreeMap<String, String>) -> Result<()> {
     Ok(())
 }
 
-/// The longest blocks that are written, whatever a table asks for: a read has to hold one.
+/// Upper bound on the block size regardless of `chunk_length_in_kb`, since a read buffers a whole
+/// block.
 const BLOCK_KIB_MAX: usize = 1024;
 
-/// What the engine does for a normalized map; of other options it gives the defaults.
+/// Converts a normalized map to engine options, leaving unrelated options at their defaults.
 pub(super) fn engine_options(map: &BTreeMap<String, String>) -> TableOptions {
     let class = map.get("class").map_or("", |class| class.strip_prefix(PACKAGE).unwrap_or(class));
     let compression = match class {
@@ -169,16 +171,16 @@ pub(super) fn engine_options(map: &BTreeMap<String, String>) -> TableOptions {
     }
 }
 
-/// What of a normalized map is done otherwise, in words for the client.
-pub(super) fn done_otherwise(map: &BTreeMap<String, String>) -> Option<String> {
+/// Returns a client warning if the chunk length exceeds the maximum block size.
+pub(super) fn chunk_length_warning(map: &BTreeMap<String, String>) -> Option<String> {
     let chunk: usize = map.get("chunk_length_in_kb")?.parse().ok()?;
     (chunk > BLOCK_KIB_MAX).then(|| {
-        format!("chunk_length_in_kb is kept, but blocks are of {BLOCK_KIB_MAX} KiB at most")
+        format!("chunk_length_in_kb is stored, but blocks are limited to {BLOCK_KIB_MAX} KiB")
     })
 }
 
-/// Whether a sub-option is kept without effect.
-pub(super) fn is_without_effect(name: &str) -> bool {
+/// Returns whether a sub-option is stored but has no effect.
+pub(super) fn is_ignored(name: &str) -> bool {
     matches!(name, "lz4_high_compressor_level" | "lz4_compressor_type")
 }
 
@@ -192,22 +194,23 @@ mod tests {
     }
 
     #[test]
-    fn compressors_are_kept_in_normal_form() {
-        let kept = |text: &str| normalize(&map(text)).unwrap();
-        let zstd = kept("class=ZstdCompressor compression_level=7 enabled=true");
+    fn compressors_are_normalized() {
+        let normalized = |text: &str| normalize(&map(text)).unwrap();
+        let zstd = normalized("class=ZstdCompressor compression_level=7 enabled=true");
         let full =
             format!("class={PACKAGE}ZstdCompressor chunk_length_in_kb=16 compression_level=7");
         assert_eq!(zstd, map(&full));
         assert_eq!(normalize(&zstd).unwrap(), zstd);
-        assert_eq!(kept(""), map("enabled=false"));
-        assert_eq!(kept("enabled=false"), map("enabled=false"));
-        let ratio = kept("class=LZ4Compressor min_compress_ratio=1.50 chunk_length_in_kb=064");
+        assert_eq!(normalized(""), map("enabled=false"));
+        assert_eq!(normalized("enabled=false"), map("enabled=false"));
+        let ratio =
+            normalized("class=LZ4Compressor min_compress_ratio=1.50 chunk_length_in_kb=064");
         assert_eq!(ratio["min_compress_ratio"], "1.5");
         assert_eq!(ratio["chunk_length_in_kb"], "64");
     }
 
     #[test]
-    fn the_engine_does_what_a_table_asks_for() {
+    fn options_map_to_engine_settings() {
         let engine = |text: &str| engine_options(&normalize(&map(text)).unwrap());
         for (text, expected) in [
             ("enabled=false", Compression::None),
@@ -228,12 +231,12 @@ mod tests {
 
         let long = normalize(&map("class=LZ4Compressor chunk_length_in_kb=2048")).unwrap();
         assert_eq!(engine_options(&long).block_bytes, Some(1 << 20));
-        assert!(done_otherwise(&long).unwrap().contains("1024 KiB at most"));
+        assert!(chunk_length_warning(&long).unwrap().contains("limited to 1024 KiB"));
     }
 
     #[test]
-    fn what_cassandra_refuses_is_refused_in_its_words() {
-        for (given, message) in [
+    fn invalid_options_fail_with_cassandra_messages() {
+        for (input, message) in [
             (
                 "class=Nonsense",
                 "Could not create Compression for type org.apache.cassandra.io.compress.Nonsense",
@@ -263,7 +266,7 @@ mod tests {
                 "ZstdCompressor.create() threw an error: java.lang.IllegalArgumentException compression_level=99 is invalid",
             ),
         ] {
-            assert_eq!(normalize(&map(given)).unwrap_err().message, message, "{given}");
+            assert_eq!(normalize(&map(input)).unwrap_err().message, message, "{input}");
         }
     }
 }

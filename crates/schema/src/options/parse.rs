@@ -1,5 +1,4 @@
-//! From the text of a WITH clause to typed table options, and the limits they must keep, with
-//! Cassandra's wording.
+//! Parses a `WITH` clause into typed table options and validates them with Cassandra's messages.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +8,10 @@ use super::{Caching, ReadRepair, RowsCached, TableOptions, compaction, compressi
 use crate::properties::Properties;
 use helenus_common::error::{Error, Result};
 
-/// The longest TTL: 20 years, in seconds.
+/// The maximum TTL: 20 years, in seconds.
 pub const MAX_TTL_SECONDS: i32 = 20 * 365 * 24 * 3600;
 
-/// Below this a bloom filter cannot be built with the bits that a bucket may have.
+/// Lower rates would need more bits per key than a bloom filter supports.
 const BLOOM_FP_CHANCE_MIN: f64 = 6.71e-5;
 
 /// Options that Cassandra 4.0 removed. They are validated and ignored, with a warning.
@@ -22,7 +21,7 @@ const OBSOLETE: [&str; 2] = ["dclocal_read_repair_chance", "read_repair_chance"]
 const MEMTABLES: [&str; 3] = ["default", "skiplist", "trie"];
 
 impl TableOptions {
-    /// Names that may stand after WITH (besides CLUSTERING ORDER and COMPACT STORAGE).
+    /// The option names allowed after `WITH`, besides `CLUSTERING ORDER` and `COMPACT STORAGE`.
     pub const NAMES: [&str; 20] = [
         "additional_write_policy",
         "allow_auto_snapshot",
@@ -47,28 +46,29 @@ impl TableOptions {
     ];
 
     /// Returns the validated options of a new table.
-    pub fn new(given: &Properties) -> Result<TableOptions> {
-        let mut options = TableOptions::default().with(given)?;
-        if !given.has("bloom_filter_fp_chance") && compaction::is_leveled(&options.compaction) {
+    pub fn new(properties: &Properties) -> Result<TableOptions> {
+        let mut options = TableOptions::default().with(properties)?;
+        if !properties.has("bloom_filter_fp_chance") && compaction::is_leveled(&options.compaction)
+        {
             options.bloom_filter_fp_chance = 0.1;
         }
         Ok(options)
     }
 
-    /// These options with what a statement says put over them, validated.
-    pub fn with(mut self, given: &Properties) -> Result<TableOptions> {
-        given.check_names(&[Self::NAMES.as_slice(), &OBSOLETE].concat())?;
+    /// Applies `properties` on top of these options and validates the result.
+    pub fn with(mut self, properties: &Properties) -> Result<TableOptions> {
+        properties.check_names(&[Self::NAMES.as_slice(), &OBSOLETE].concat())?;
         for name in OBSOLETE {
-            given.double(name)?.map_or(Ok(()), |chance| check_probability(name, chance))?;
+            properties.double(name)?.map_or(Ok(()), |chance| check_probability(name, chance))?;
         }
-        self.set_plain(given)?;
-        if let Some(map) = given.map("caching")? {
+        self.set_scalars(properties)?;
+        if let Some(map) = properties.map("caching")? {
             self.caching = caching(map)?;
         }
-        if let Some(map) = given.map("compaction")? {
+        if let Some(map) = properties.map("compaction")? {
             self.compaction = compaction::normalize(map)?;
         }
-        if let Some(map) = given.map("compression")? {
+        if let Some(map) = properties.map("compression")? {
             let mut map = map.clone();
             // Cassandra 3 and 4 also accept this table option as a compression sub-option.
             if map.len() > 1
@@ -80,20 +80,20 @@ impl TableOptions {
             }
             self.compression = compression::normalize(&map)?;
         }
-        if let Some(map) = given.map("extensions")? {
+        if let Some(map) = properties.map("extensions")? {
             let blobs = map.iter().map(|(name, text)| Ok((name.clone(), blob(name, text)?)));
             self.extensions = blobs.collect::<Result<_>>()?;
         }
-        if let Some(text) = given.text("speculative_retry")? {
+        if let Some(text) = properties.text("speculative_retry")? {
             self.speculative_retry = speculative::normalize(text)?;
         }
-        if let Some(text) = given.text("additional_write_policy")? {
+        if let Some(text) = properties.text("additional_write_policy")? {
             self.additional_write_policy = speculative::normalize(text)?;
         }
-        if let Some(text) = given.text("read_repair")? {
+        if let Some(text) = properties.text("read_repair")? {
             self.read_repair = read_repair(text)?;
         }
-        if let Some(text) = given.text("memtable")? {
+        if let Some(text) = properties.text("memtable")? {
             if !MEMTABLES.contains(&text) {
                 return Err(Error::config(format!(
                     "Memtable configuration '{text}' is not supported by Helenus"
@@ -105,19 +105,19 @@ impl TableOptions {
         Ok(self)
     }
 
-    fn set_plain(&mut self, given: &Properties) -> Result<()> {
-        set(&mut self.allow_auto_snapshot, given.boolean("allow_auto_snapshot")?);
-        set(&mut self.bloom_filter_fp_chance, given.double("bloom_filter_fp_chance")?);
-        set(&mut self.cdc, given.boolean("cdc")?);
-        set(&mut self.comment, given.text("comment")?.map(str::to_owned));
-        set(&mut self.crc_check_chance, given.double("crc_check_chance")?);
-        set(&mut self.default_time_to_live, given.int("default_time_to_live")?);
-        set(&mut self.gc_grace_seconds, given.int("gc_grace_seconds")?);
-        set(&mut self.incremental_backups, given.boolean("incremental_backups")?);
-        set(&mut self.max_index_interval, given.int("max_index_interval")?);
-        let period = given.int("memtable_flush_period_in_ms")?;
+    fn set_scalars(&mut self, properties: &Properties) -> Result<()> {
+        set(&mut self.allow_auto_snapshot, properties.boolean("allow_auto_snapshot")?);
+        set(&mut self.bloom_filter_fp_chance, properties.double("bloom_filter_fp_chance")?);
+        set(&mut self.cdc, properties.boolean("cdc")?);
+        set(&mut self.comment, properties.text("comment")?.map(str::to_owned));
+        set(&mut self.crc_check_chance, properties.double("crc_check_chance")?);
+        set(&mut self.default_time_to_live, properties.int("default_time_to_live")?);
+        set(&mut self.gc_grace_seconds, properties.int("gc_grace_seconds")?);
+        set(&mut self.incremental_backups, properties.boolean("incremental_backups")?);
+        set(&mut self.max_index_interval, properties.int("max_index_interval")?);
+        let period = properties.int("memtable_flush_period_in_ms")?;
         set(&mut self.memtable_flush_period_in_ms, period);
-        set(&mut self.min_index_interval, given.int("min_index_interval")?);
+        set(&mut self.min_index_interval, properties.int("min_index_interval")?);
         Ok(())
     }
 
@@ -149,53 +149,53 @@ impl TableOptions {
         at_least("memtable_flush_period_in_ms", self.memtable_flush_period_in_ms, 0)
     }
 
-    /// What of the options that a statement gives is kept without effect in this version, as
-    /// warnings; a default is not worth one. `self` is what became of the options.
-    pub fn warnings(&self, given: &Properties) -> Vec<String> {
+    /// Returns warnings for the options in `properties` that have no effect and differ from their
+    /// defaults. `self` must be the result of applying `properties`.
+    pub fn warnings(&self, changed: &Properties) -> Vec<String> {
         let default = TableOptions::default();
         let mut names: Vec<String> = Vec::new();
-        for (name, is_default) in self.without_effect(&default) {
-            if given.has(name) && !is_default {
+        for (name, is_default) in self.ignored_options(&default) {
+            if changed.has(name) && !is_default {
                 names.push(name.to_owned());
             }
         }
-        let obsolete = OBSOLETE.iter().filter(|name| given.has(name));
-        let mut sentences: Vec<String> =
+        let obsolete = OBSOLETE.iter().filter(|name| changed.has(name));
+        let mut warnings: Vec<String> =
             obsolete.map(|name| format!("Ignoring obsolete table option {name}")).collect();
-        for (option, kept, default, is_without_effect, sentence) in [
+        for (option, stored, default, is_ignored, warning) in [
             (
                 "compaction",
                 &self.compaction,
                 &default.compaction,
-                compaction::is_without_effect as fn(&str) -> bool,
+                compaction::is_ignored as fn(&str) -> bool,
                 None,
             ),
             (
                 "compression",
                 &self.compression,
                 &default.compression,
-                compression::is_without_effect,
-                compression::done_otherwise(&self.compression),
+                compression::is_ignored,
+                compression::chunk_length_warning(&self.compression),
             ),
         ] {
-            // An option of the wrong form is refused before anybody is warned.
-            let Ok(Some(map)) = given.map(option) else { continue };
-            let given = map.keys().filter(|name| kept.get(*name) != default.get(*name));
-            let idle = given.filter(|name| is_without_effect(name));
-            names.extend(idle.map(|name| format!("{option}.{name}")));
-            sentences.extend(sentence);
+            // A malformed option has already been rejected.
+            let Ok(Some(map)) = changed.map(option) else { continue };
+            let changed = map.keys().filter(|name| stored.get(*name) != default.get(*name));
+            let ignored = changed.filter(|name| is_ignored(name));
+            names.extend(ignored.map(|name| format!("{option}.{name}")));
+            warnings.extend(warning);
         }
         if !names.is_empty() {
-            sentences.push(format!(
+            warnings.push(format!(
                 "These table options are kept but have no effect in this version of Helenus: {}",
                 names.join(", ")
             ));
         }
-        sentences
+        warnings
     }
 
-    /// The options that change nothing in this version, and whether each is as in `other`.
-    fn without_effect(&self, other: &TableOptions) -> [(&'static str, bool); 12] {
+    /// Returns the options that have no effect, and whether each equals its value in `other`.
+    fn ignored_options(&self, other: &TableOptions) -> [(&'static str, bool); 12] {
         let same_write_policy = self.additional_write_policy == other.additional_write_policy;
         let same_period = self.memtable_flush_period_in_ms == other.memtable_flush_period_in_ms;
         [
@@ -221,7 +221,7 @@ fn set<T>(field: &mut T, value: Option<T>) {
     }
 }
 
-/// An extension's value, as it is described: `0x` and hexadecimal digits.
+/// Parses an extension value: `0x` followed by hexadecimal digits.
 fn blob(name: &str, text: &str) -> Result<Vec<u8>> {
     text.strip_prefix("0x").and_then(parse_hex).ok_or_else(|| {
         Error::config(format!("Invalid value '{text}' for extension '{name}': must be a blob"))
@@ -288,9 +288,10 @@ fn caching(map: &BTreeMap<String, String>) -> Result<Caching> {
     Ok(Caching { keys, rows })
 }
 
-/// The full Java name for a class of a package, if it is one of the known.
-pub(super) fn full_class(given: &str, package: &str, known: &[&str]) -> Option<String> {
-    let short = given.strip_prefix(package).unwrap_or(given);
+/// Returns the fully qualified Java name of `class` if it is one of the `known` classes in
+/// `package`.
+pub(super) fn full_class(class: &str, package: &str, known: &[&str]) -> Option<String> {
+    let short = class.strip_prefix(package).unwrap_or(class);
     known.contains(&short).then(|| format!("{package}{short}"))
 }
 

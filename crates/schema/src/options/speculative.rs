@@ -1,9 +1,9 @@
-//! The mini-language of `speculative_retry` and `additional_write_policy`, brought to the normal
-//! form that Cassandra shows: `99p`, `50ms`, `ALWAYS`, `NEVER`, `MIN(99p,50ms)`, `MAX(…)`.
+//! Normalizes `speculative_retry` and `additional_write_policy` values to Cassandra's form: `99p`,
+//! `50ms`, `ALWAYS`, `NEVER`, `MIN(99p,50ms)` or `MAX(…)`.
 
 use helenus_common::error::{Error, Result};
 
-/// The normal form of a policy.
+/// Validates a policy and returns its normalized form.
 pub(super) fn normalize(text: &str) -> Result<String> {
     let invalid = || Error::config(format!("Invalid value {text} for option 'speculative_retry'"));
     let upper = text.trim().to_uppercase();
@@ -13,7 +13,7 @@ pub(super) fn normalize(text: &str) -> Result<String> {
         let (left, right) = inner.and_then(|i| i.split_once(',')).ok_or_else(invalid)?;
         let left = simple(left.trim()).ok_or_else(invalid)??;
         let right = simple(right.trim()).ok_or_else(invalid)??;
-        // Two of a kind would be pointless, so Cassandra refuses them.
+        // Like Cassandra, reject two arguments of the same kind.
         if left.ends_with('p') == right.ends_with('p') {
             return Err(Error::config(format!(
                 "Invalid value {text} for option 'speculative_retry': \
@@ -30,7 +30,7 @@ pub(super) fn normalize(text: &str) -> Result<String> {
     }
 }
 
-/// A percentile or a fixed delay, from upper-case text; `None` if it is neither.
+/// Parses an upper-case percentile or fixed delay. Returns `None` if it is neither.
 fn simple(upper: &str) -> Option<Result<String>> {
     let percentile = upper.strip_suffix("PERCENTILE").or_else(|| upper.strip_suffix('P'));
     if let Some(number) = percentile {
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn policies_are_shown_in_normal_form() {
+    fn policies_are_normalized() {
         let cases = [
             ("99p", "99p"),
             ("99.0PERCENTILE", "99p"),
@@ -68,8 +68,8 @@ mod tests {
             ("Always", "ALWAYS"),
             ("min(99p, 50ms)", "MIN(99p,50ms)"),
         ];
-        for (text, want) in cases {
-            assert_eq!(normalize(text).unwrap(), want, "{text}");
+        for (text, expected) in cases {
+            assert_eq!(normalize(text).unwrap(), expected, "{text}");
         }
         for text in ["", "p", "101p", "fast", "MIN(1p)", "MAX(1p,2p)"] {
             assert!(normalize(text).is_err(), "{text}");

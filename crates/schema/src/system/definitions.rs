@@ -1,10 +1,10 @@
-//! The node's own tables, column by column as Cassandra 5.0 has them, because drivers read them
-//! by name and type.
+//! System table definitions. They match Cassandra 5.0, because drivers depend on column names and
+//! types.
 //!
-//! One line a table: `keyspace.name (partition key) (clustering key) other columns`. A column is
-//! a name and a type; its place in the list is its id, so columns are added at the end only.
+//! Each table is one string: `keyspace.name (partition key) (clustering key) other columns`. A
+//! column is a name and a type. Its position determines its id, so only append new columns.
 
-/// Own keyspaces and whether they are virtual, in the order of their ids, which start at 1.
+/// The system keyspaces and whether each is virtual, in id order starting at 1.
 pub(super) const KEYSPACES: &[(&str, bool)] = &[
     ("system", false),
     ("system_schema", false),
@@ -15,7 +15,7 @@ pub(super) const KEYSPACES: &[(&str, bool)] = &[
     ("system_views", true),
 ];
 
-/// What `system_schema.tables` and `system_schema.views` have in common.
+/// Columns shared by `system_schema.tables` and `system_schema.views`.
 const OPTIONS: &str = "additional_write_policy text, allow_auto_snapshot boolean, \
     bloom_filter_fp_chance double, caching frozen<map<text,text>>, cdc boolean, comment text, \
     compaction frozen<map<text,text>>, compression frozen<map<text,text>>, \
@@ -25,17 +25,17 @@ const OPTIONS: &str = "additional_write_policy text, allow_auto_snapshot boolean
     memtable_flush_period_in_ms int, min_index_interval int, read_repair text, \
     read_repair_chance double, speculative_retry text";
 
-/// What tables about the latencies of tables have in common.
+/// Columns shared by the latency tables.
 const LATENCY: &str = "count bigint, max_ms double, p50th_ms double, p99th_ms double, \
     per_second double";
 
-/// Stands for [`LATENCY`] in a definition.
-const LATENCY_MARK: &str = "$LATENCY";
+/// Expands to [`LATENCY`] in a definition.
+const LATENCY_PLACEHOLDER: &str = "$LATENCY";
 
-/// Stands for [`OPTIONS`] in a definition.
-const OPTIONS_MARK: &str = "$OPTIONS";
+/// Expands to [`OPTIONS`] in a definition.
+const OPTIONS_PLACEHOLDER: &str = "$OPTIONS";
 
-/// The tables, in the order of their ids, which start at 1: add at the end only.
+/// The tables in id order, starting at 1. Append only.
 const TABLES: &[&str] = &[
     "system.local (key text) () bootstrapped text, broadcast_address inet, broadcast_port int, \
      cluster_name text, cql_version text, data_center text, gossip_generation int, host_id uuid, \
@@ -162,56 +162,58 @@ const TABLES: &[&str] = &[
      x8_version int, x9 text, x9_version int, x_11_padding text, x_11_padding_version int",
 ];
 
-/// One table, taken apart.
+/// A parsed table definition.
 #[derive(Debug)]
-pub(super) struct Definition {
+pub(super) struct TableDefinition {
     pub(super) keyspace: &'static str,
     pub(super) name: &'static str,
     pub(super) partition_key: Vec<(String, String)>,
     pub(super) clustering: Vec<(String, String)>,
-    pub(super) others: Vec<(String, String)>,
+    pub(super) regulars: Vec<(String, String)>,
 }
 
-/// All tables, in the order of their ids.
-pub(super) fn all() -> impl Iterator<Item = Definition> {
+/// Returns all table definitions in id order.
+pub(super) fn all() -> impl Iterator<Item = TableDefinition> {
     TABLES.iter().filter_map(|line| parse(line))
 }
 
-fn parse(line: &'static str) -> Option<Definition> {
+fn parse(line: &'static str) -> Option<TableDefinition> {
     let (name, rest) = line.split_once(" (")?;
     let (keyspace, name) = name.split_once('.')?;
     let (partition_key, rest) = rest.split_once(") (")?;
-    let (clustering, others) = rest.split_once(')')?;
-    Some(Definition {
+    let (clustering, regulars) = rest.split_once(')')?;
+    Some(TableDefinition {
         keyspace,
         name,
         partition_key: columns(partition_key),
         clustering: columns(clustering),
-        others: columns(&others.replace(OPTIONS_MARK, OPTIONS).replace(LATENCY_MARK, LATENCY)),
+        regulars: columns(
+            &regulars.replace(OPTIONS_PLACEHOLDER, OPTIONS).replace(LATENCY_PLACEHOLDER, LATENCY),
+        ),
     })
 }
 
-/// Splits at the commas that stand outside angle brackets.
+/// Splits a column list at commas outside angle brackets.
 fn columns(list: &str) -> Vec<(String, String)> {
-    let mut found = Vec::new();
+    let mut parsed = Vec::new();
     let mut depth = 0;
     let mut start = 0;
-    for (at, c) in list.char_indices().chain([(list.len(), ',')]) {
+    for (offset, c) in list.char_indices().chain([(list.len(), ',')]) {
         match c {
             '<' => depth += 1,
             '>' => depth -= 1,
             ',' if depth == 0 => {
                 if let Some((name, ty)) =
-                    list.get(start..at).and_then(|column| column.trim().split_once(' '))
+                    list.get(start..offset).and_then(|column| column.trim().split_once(' '))
                 {
-                    found.push((name.to_string(), ty.trim().to_string()));
+                    parsed.push((name.to_string(), ty.trim().to_string()));
                 }
-                start = at + 1;
+                start = offset + 1;
             }
             _ => {}
         }
     }
-    found
+    parsed
 }
 
 #[cfg(test)]
@@ -219,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_line_is_a_table() {
+    fn all_definitions_parse() {
         let all: Vec<_> = all().collect();
         assert_eq!(all.len(), TABLES.len());
         for table in &all {
@@ -231,6 +233,6 @@ mod tests {
             assert!(!table.partition_key.is_empty(), "{}", table.name);
         }
         let tables = all.iter().find(|t| t.name == "tables" && t.keyspace == "system_schema");
-        assert_eq!(tables.unwrap().others.len(), 23);
+        assert_eq!(tables.unwrap().regulars.len(), 23);
     }
 }

@@ -1,4 +1,4 @@
-//! The node's own keyspaces: their definitions, and the rows that follow from the schema alone.
+//! System keyspaces: their definitions, and the rows derived from the schema.
 
 mod definitions;
 pub mod rows;
@@ -15,7 +15,7 @@ use super::{
     Column, ColumnKind, Keyspace, KeyspaceKind, KeyspaceOptions, Table, TableOptions, TableSource,
 };
 
-/// The node's own keyspaces, all of their tables views.
+/// Returns the system keyspaces. All their tables are virtual.
 #[must_use]
 pub fn keyspaces() -> Vec<Keyspace> {
     let mut keyspaces: Vec<Keyspace> = Vec::new();
@@ -38,14 +38,14 @@ pub fn keyspaces() -> Vec<Keyspace> {
 /// The options are stored and reported, but move no data: its tables are computed.
 #[must_use]
 pub fn is_replicated(keyspace: &str) -> bool {
-    replication_of(keyspace).contains_key("replication_factor")
+    default_replication(keyspace).contains_key("replication_factor")
 }
 
 pub(super) fn default_options(keyspace: &str) -> KeyspaceOptions {
-    KeyspaceOptions { replication: replication_of(keyspace), durable_writes: true }
+    KeyspaceOptions { replication: default_replication(keyspace), durable_writes: true }
 }
 
-fn replication_of(keyspace: &str) -> BTreeMap<String, String> {
+fn default_replication(keyspace: &str) -> BTreeMap<String, String> {
     let strategy = |name| ("class".to_string(), format!("org.apache.cassandra.locator.{name}"));
     let factor = |n: &str| ("replication_factor".to_string(), n.to_string());
     match keyspace {
@@ -56,7 +56,7 @@ fn replication_of(keyspace: &str) -> BTreeMap<String, String> {
     }
 }
 
-fn table(id: TableId, definition: &definitions::Definition) -> Table {
+fn table(id: TableId, definition: &definitions::TableDefinition) -> Table {
     let mut next_column_id = 0;
     let mut columns = |list: &[(String, String)], kind| {
         let mut columns: Vec<Column> = Vec::new();
@@ -64,7 +64,7 @@ fn table(id: TableId, definition: &definitions::Definition) -> Table {
             columns.push(Column {
                 id: ColumnId(next_column_id),
                 name: name.clone(),
-                ty: type_named(ty),
+                ty: parse_type(ty),
                 kind,
                 position: if kind == ColumnKind::Regular { 0 } else { position },
                 descending: false,
@@ -75,11 +75,11 @@ fn table(id: TableId, definition: &definitions::Definition) -> Table {
     };
     let partition_key = columns(&definition.partition_key, ColumnKind::PartitionKey);
     let clustering = columns(&definition.clustering, ColumnKind::Clustering);
-    let mut regulars = columns(&definition.others, ColumnKind::Regular);
+    let mut regulars = columns(&definition.regulars, ColumnKind::Regular);
     regulars.sort_by(|a, b| a.name.cmp(&b.name));
     Table {
         id,
-        uuid: uuid_of(definition.keyspace, definition.name),
+        uuid: table_uuid(definition.keyspace, definition.name),
         keyspace: definition.keyspace.to_string(),
         name: definition.name.to_string(),
         partition_key,
@@ -90,12 +90,12 @@ fn table(id: TableId, definition: &definitions::Definition) -> Table {
         dropped: BTreeMap::new(),
         next_column_id,
         counter: false,
-        source: TableSource::View,
+        source: TableSource::Virtual,
     }
 }
 
-/// The id of an own table, the same on every node: as Cassandra's, a name-based UUID.
-fn uuid_of(keyspace: &str, table: &str) -> [u8; 16] {
+/// Returns a system table's id: a name-based UUID, as in Cassandra.
+fn table_uuid(keyspace: &str, table: &str) -> [u8; 16] {
     let mut digest = Md5::new();
     digest.update(keyspace.as_bytes());
     digest.update(table.as_bytes());
@@ -103,23 +103,23 @@ fn uuid_of(keyspace: &str, table: &str) -> [u8; 16] {
     [a, b, c, d, e, f, (g & 0x0f) | 0x30, h, (i & 0x3f) | 0x80, j, k, l, m, n, o, p]
 }
 
-/// The type of that name; only what the definitions use.
-fn type_named(name: &str) -> CqlType {
-    let inside = |outer: &str| name.strip_prefix(outer)?.strip_suffix('>').map(str::trim);
-    if let Some(inner) = inside("frozen<") {
-        return type_named(inner).frozen();
+/// Parses a type name. Supports only the types that the definitions use.
+fn parse_type(name: &str) -> CqlType {
+    let argument_of = |outer: &str| name.strip_prefix(outer)?.strip_suffix('>').map(str::trim);
+    if let Some(inner) = argument_of("frozen<") {
+        return parse_type(inner).frozen();
     }
-    if let Some(inner) = inside("set<") {
-        return CqlType::Set(Box::new(type_named(inner))).canonical();
+    if let Some(inner) = argument_of("set<") {
+        return CqlType::Set(Box::new(parse_type(inner))).canonical();
     }
-    if let Some(inner) = inside("list<") {
-        return CqlType::List(Box::new(type_named(inner).unfrozen().clone())).canonical();
+    if let Some(inner) = argument_of("list<") {
+        return CqlType::List(Box::new(parse_type(inner).unfrozen().clone())).canonical();
     }
-    if let Some((key, value)) = inside("map<").and_then(|inner| inner.split_once(',')) {
-        return CqlType::Map(Box::new(type_named(key)), Box::new(type_named(value)));
+    if let Some((key, value)) = argument_of("map<").and_then(|inner| inner.split_once(',')) {
+        return CqlType::Map(Box::new(parse_type(key)), Box::new(parse_type(value)));
     }
-    if let Some(inner) = inside("tuple<") {
-        return CqlType::Tuple(inner.split(',').map(type_named).collect());
+    if let Some(inner) = argument_of("tuple<") {
+        return CqlType::Tuple(inner.split(',').map(parse_type).collect());
     }
     match name {
         "bigint" => CqlType::Bigint,
@@ -140,24 +140,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn types_are_read_as_they_are_written() {
+    fn declared_types_round_trip() {
         for table in keyspaces().iter().flat_map(|keyspace| keyspace.tables.values()) {
             for column in table.columns() {
-                let written = definitions::all()
+                let declared = definitions::all()
                     .filter(|d| d.keyspace == table.keyspace && d.name == table.name)
-                    .flat_map(|d| [d.partition_key, d.clustering, d.others].concat())
+                    .flat_map(|d| [d.partition_key, d.clustering, d.regulars].concat())
                     .find(|(name, _)| *name == column.name)
                     .unwrap()
                     .1;
-                assert_eq!(column.ty.to_string().replace(' ', ""), written.replace(' ', ""));
+                assert_eq!(column.ty.to_string().replace(' ', ""), declared.replace(' ', ""));
             }
         }
     }
 
     #[test]
-    fn ids_of_own_tables_are_those_of_cassandra() {
-        // As every Cassandra shows for system.local.
-        let uuid = uuid_of("system", "local");
+    fn system_table_ids_match_cassandra() {
+        // Cassandra's id for system.local.
+        let uuid = table_uuid("system", "local");
         assert_eq!(
             uuid::Uuid::from_bytes(uuid).to_string(),
             "7ad54392-bcdd-35a6-8417-4e047860b377"

@@ -1,68 +1,73 @@
-//! The rows of `system_schema` and `system_virtual_schema`, computed from a snapshot.
+//! Rows of `system_schema` and `system_virtual_schema`, computed from a schema snapshot.
 //!
-//! A row is its values in the order of the table's columns (`Table::columns`).
+//! A row holds its values in `Table::columns` order.
 
 use std::collections::BTreeMap;
 
 use super::super::{Column, Keyspace, KeyspaceKind, Schema, Table, TableOptions};
 use super::values::{Cell, bigint, boolean, double, int, map, text, texts, uuid};
 
-/// Keyspaces whose rows are wanted, by name; none: of all. It is the partition key of all tables
-/// here, so what a statement does not name costs nothing.
-pub type Wanted<'a> = Option<&'a [&'a [u8]]>;
+/// The keyspace names to return rows for, or `None` for all.
+///
+/// The keyspace name is the partition key of all these tables, so unselected keyspaces are skipped.
+pub type KeyspaceFilter<'a> = Option<&'a [&'a [u8]]>;
 
-/// The rows of the table of that name, or `None` if it does not follow from the schema.
+/// Returns the rows of a table, or `None` if it is not derived from the schema.
 #[must_use]
 pub fn rows(
     schema: &Schema,
     keyspace: &str,
     table: &str,
-    wanted: Wanted<'_>,
+    filter: KeyspaceFilter<'_>,
 ) -> Option<Vec<Vec<Cell>>> {
-    let stored = |schema| stored(schema, wanted);
-    let computed = |schema| computed(schema, wanted);
+    let regular_keyspaces = |schema| regular_keyspaces(schema, filter);
+    let virtual_keyspaces = |schema| virtual_keyspaces(schema, filter);
     match (keyspace, table) {
-        ("system_schema", "keyspaces") => Some(stored(schema).map(keyspace_row).collect()),
-        ("system_schema", "tables") => Some(tables(stored(schema)).map(table_row).collect()),
-        ("system_schema", "columns") => Some(columns(stored(schema))),
-        ("system_schema", "dropped_columns") => Some(dropped_columns(stored(schema))),
-        ("system_schema", "types") => Some(types(stored(schema))),
+        ("system_schema", "keyspaces") => {
+            Some(regular_keyspaces(schema).map(keyspace_row).collect())
+        }
+        ("system_schema", "tables") => {
+            Some(tables(regular_keyspaces(schema)).map(table_row).collect())
+        }
+        ("system_schema", "columns") => Some(columns(regular_keyspaces(schema))),
+        ("system_schema", "dropped_columns") => Some(dropped_columns(regular_keyspaces(schema))),
+        ("system_schema", "types") => Some(types(regular_keyspaces(schema))),
         ("system_schema", _) => Some(Vec::new()),
         ("system_virtual_schema", "keyspaces") => {
-            Some(computed(schema).map(|keyspace| vec![text(&keyspace.name)]).collect())
+            Some(virtual_keyspaces(schema).map(|keyspace| vec![text(&keyspace.name)]).collect())
         }
         ("system_virtual_schema", "tables") => Some(
-            tables(computed(schema))
+            tables(virtual_keyspaces(schema))
                 .map(|t| vec![text(&t.keyspace), text(&t.name), text(&t.options.comment)])
                 .collect(),
         ),
-        ("system_virtual_schema", "columns") => Some(columns(computed(schema))),
+        ("system_virtual_schema", "columns") => Some(columns(virtual_keyspaces(schema))),
         _ => None,
     }
 }
 
-fn stored<'a>(
+fn regular_keyspaces<'a>(
     schema: &'a Schema,
-    wanted: Wanted<'a>,
+    filter: KeyspaceFilter<'a>,
 ) -> impl Iterator<Item = &'a Keyspace> + use<'a> {
-    named(schema, wanted).filter(|keyspace| keyspace.kind != KeyspaceKind::Virtual)
+    selected_keyspaces(schema, filter).filter(|keyspace| keyspace.kind != KeyspaceKind::Virtual)
 }
 
-fn computed<'a>(
+fn virtual_keyspaces<'a>(
     schema: &'a Schema,
-    wanted: Wanted<'a>,
+    filter: KeyspaceFilter<'a>,
 ) -> impl Iterator<Item = &'a Keyspace> + use<'a> {
-    named(schema, wanted).filter(|keyspace| keyspace.kind == KeyspaceKind::Virtual)
+    selected_keyspaces(schema, filter).filter(|keyspace| keyspace.kind == KeyspaceKind::Virtual)
 }
 
-fn named<'a>(
+fn selected_keyspaces<'a>(
     schema: &'a Schema,
-    wanted: Wanted<'a>,
+    filter: KeyspaceFilter<'a>,
 ) -> impl Iterator<Item = &'a Keyspace> + use<'a> {
-    let is_wanted = move |keyspace: &&Keyspace| {
-        wanted.is_none_or(|names| names.contains(&keyspace.name.as_bytes()))
+    let is_selected = move |keyspace: &&Keyspace| {
+        filter.is_none_or(|names| names.contains(&keyspace.name.as_bytes()))
     };
-    schema.keyspaces().values().map(AsRef::as_ref).filter(is_wanted)
+    schema.keyspaces().values().map(AsRef::as_ref).filter(is_selected)
 }
 
 fn tables<'a>(keyspaces: impl Iterator<Item = &'a Keyspace>) -> impl Iterator<Item = &'a Table> {
@@ -78,10 +83,10 @@ fn keyspace_row(keyspace: &Keyspace) -> Vec<Cell> {
     vec![text(&keyspace.name), boolean(options.durable_writes), text_map(&options.replication)]
 }
 
-/// In the order of the columns: the two keys, then the others by name.
+/// Returns the two key columns, then the other columns sorted by name.
 fn table_row(table: &Table) -> Vec<Cell> {
     let mut cells: BTreeMap<&str, Cell> = option_cells(&table.options);
-    // Without `compound`, drivers take the table for one WITH COMPACT STORAGE.
+    // Without `compound`, drivers treat the table as COMPACT STORAGE.
     let flags: &[&str] = if table.counter { &["compound", "counter"] } else { &["compound"] };
     cells.insert("flags", texts(flags));
     cells.insert("id", uuid(table.uuid));

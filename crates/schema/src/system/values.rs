@@ -1,4 +1,4 @@
-//! Values of system tables in their serialized form.
+//! Serializers for system table values.
 
 use std::net::IpAddr;
 
@@ -7,18 +7,18 @@ use helenus_platform::codec::Put;
 /// A serialized value, or null.
 pub type Cell = Option<Vec<u8>>;
 
-/// A text value.
+/// Serializes a `text`.
 pub fn text(value: impl AsRef<str>) -> Cell {
     Some(value.as_ref().as_bytes().to_vec())
 }
 
-/// A boolean.
+/// Serializes a `boolean`.
 #[must_use]
 pub fn boolean(value: bool) -> Cell {
     Some(vec![u8::from(value)])
 }
 
-/// An int.
+/// Serializes an `int`.
 #[must_use]
 pub fn int(value: i32) -> Cell {
     let mut bytes = Vec::new();
@@ -26,7 +26,7 @@ pub fn int(value: i32) -> Cell {
     Some(bytes)
 }
 
-/// A bigint or a timestamp.
+/// Serializes a `bigint` or `timestamp`.
 #[must_use]
 pub fn bigint(value: i64) -> Cell {
     let mut bytes = Vec::new();
@@ -34,7 +34,7 @@ pub fn bigint(value: i64) -> Cell {
     Some(bytes)
 }
 
-/// A double.
+/// Serializes a `double`.
 #[must_use]
 pub fn double(value: f64) -> Cell {
     let mut bytes = Vec::new();
@@ -42,13 +42,13 @@ pub fn double(value: f64) -> Cell {
     Some(bytes)
 }
 
-/// A uuid.
+/// Serializes a `uuid`.
 #[must_use]
 pub fn uuid(value: [u8; 16]) -> Cell {
     Some(value.to_vec())
 }
 
-/// An inet.
+/// Serializes an `inet`.
 #[must_use]
 pub fn inet(value: IpAddr) -> Cell {
     Some(match value {
@@ -57,7 +57,7 @@ pub fn inet(value: IpAddr) -> Cell {
     })
 }
 
-/// A list or a set of elements that are in order already; or, with keys and values in turn, a map.
+/// Serializes a collection from already ordered elements. For a map, keys and values alternate.
 fn collection(count: usize, parts: impl Iterator<Item = Vec<u8>>) -> Cell {
     let mut bytes = Vec::new();
     bytes.put_i32_be(i32::try_from(count).unwrap_or(i32::MAX));
@@ -68,14 +68,14 @@ fn collection(count: usize, parts: impl Iterator<Item = Vec<u8>>) -> Cell {
     Some(bytes)
 }
 
-/// A list, or an ordered set, of texts.
+/// Serializes a `list<text>`, or a `set<text>` if the values are sorted.
 pub fn texts<T: AsRef<str>>(values: impl IntoIterator<Item = T>) -> Cell {
     let parts: Vec<Vec<u8>> =
         values.into_iter().map(|value| value.as_ref().as_bytes().to_vec()).collect();
     collection(parts.len(), parts.into_iter())
 }
 
-/// A map from text to bytes, in the order given, which must be that of the keys.
+/// Serializes a map from text to bytes. The entries must be sorted by key.
 pub fn map<K: AsRef<[u8]>, V: AsRef<[u8]>>(entries: impl IntoIterator<Item = (K, V)>) -> Cell {
     let parts: Vec<Vec<u8>> = entries
         .into_iter()

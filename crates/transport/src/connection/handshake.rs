@@ -1,7 +1,7 @@
-//! What is said before the first statement: OPTIONS and STARTUP (§4.1.1, §4.1.3), in Cassandra's
-//! words where a driver may look for them.
+//! Connection setup: OPTIONS and STARTUP (§4.1.1, §4.1.3). Messages match Cassandra's where drivers
+//! may depend on them.
 
-use cql_lite::wire::frame::{Opcode, put_old_frame};
+use cql_lite::wire::frame::{Opcode, put_legacy_frame};
 use cql_lite::wire::{
     Compression, ErrorBody, ProtocolVersion, ResponseWriter, unsupported_version_message,
 };
@@ -11,21 +11,21 @@ use helenus_platform::codec::Put;
 use super::input::Framing;
 use super::output::Output;
 
-/// The version of CQL that we speak.
+/// The supported CQL version.
 pub const CQL_VERSION: &str = "3.4.7";
 
-/// What STARTUP settled.
+/// The settings negotiated by STARTUP.
 pub(super) struct Startup {
     pub(super) framing: Framing,
-    /// How bodies are compressed, one by one.
+    /// Per-frame body compression.
     pub(super) compression: Option<Compression>,
-    /// Past a limit, the client wants an error.
+    /// Whether the client prefers OVERLOADED errors to backpressure.
     pub(super) throws_on_overload: bool,
-    /// The options, by upper-case key.
+    /// The options, with upper-case keys.
     pub(super) options: Vec<(String, String)>,
 }
 
-/// What we support, for OPTIONS.
+/// Returns the SUPPORTED response to OPTIONS.
 pub(super) fn supported() -> Response {
     let versions = ProtocolVersion::ALL.map(|version| version.to_string()).to_vec();
     let entry = |key: &str, values: Vec<String>| (key.to_owned(), values);
@@ -37,7 +37,7 @@ pub(super) fn supported() -> Response {
     ])
 }
 
-/// Judges the options of STARTUP. Keys that we do not know are kept and have no effect.
+/// Validates the STARTUP options. Unknown keys are retained but have no effect.
 pub(super) fn startup(
     version: ProtocolVersion,
     options: &[(&str, &str)],
@@ -51,11 +51,11 @@ pub(super) fn startup(
         return Err(ErrorBody::protocol("Missing value CQL_VERSION in STARTUP message"));
     };
     check_cql_version(cql_version)?;
-    // The specification says true; Cassandra and its drivers say 1.
+    // The specification uses `true`; Cassandra and its drivers use `1`.
     let throws_on_overload = find("THROW_ON_OVERLOAD")
         .is_some_and(|value| value == "1" || value.eq_ignore_ascii_case("true"));
-    let asked = find("COMPRESSION").map(str::to_ascii_lowercase);
-    let compression = match asked.as_deref() {
+    let requested = find("COMPRESSION").map(str::to_ascii_lowercase);
+    let compression = match requested.as_deref() {
         None => None,
         Some("lz4") => Some(Compression::Lz4),
         Some("snappy") if version.has_segments() => {
@@ -86,15 +86,15 @@ fn check_cql_version(text: &str) -> Result<(), ErrorBody> {
     }
 }
 
-/// Refuses a version, in a frame that its speaker can read: versions 1 and 2 in their own, all
-/// others in the newest that we speak.
-pub(super) fn refuse_version(version: u8, stream: i16, output: &mut Output) {
+/// Rejects an unsupported version in a frame that the client can parse: its own format for versions
+/// 1 and 2, otherwise the latest.
+pub(super) fn reject_version(version: u8, stream: i16, output: &mut Output) {
     let error = ErrorBody::protocol(unsupported_version_message(version));
     if matches!(version, 1 | 2) {
         let mut body = Vec::new();
         error.put(ProtocolVersion::V3, &mut body);
         let mut frame = bytes::BytesMut::new();
-        put_old_frame(&mut frame, version, stream as u8, Opcode::Error, &body);
+        put_legacy_frame(&mut frame, version, stream as u8, Opcode::Error, &body);
         output.ready.put_bytes(&frame);
         return;
     }

@@ -1,16 +1,16 @@
-//! One connection as a state machine without I/O. Bytes go in at [`Connection::input`], turns of
-//! work are asked for with [`Connection::turn`], bytes come out at [`Connection::output`].
+//! A client connection as an I/O-free state machine.
 //!
-//! Every whole request in the input is executed in order; answers leave as they are ready:
-//! - at once, behind those that were ready before,
-//! - when the log's watermark passes their position (`output.rs` holds them back until then),
-//! - when a request that was executed apart comes back ([`Connection::complete`]).
+//! Bytes enter through [`Connection::input`], are processed by [`Connection::turn`] and leave
+//! through [`Connection::output`]. Requests execute in order. A response is sent:
+//! - immediately, after the responses that are already ready,
+//! - when the commit log watermark reaches its position (held in `output.rs`), or
+//! - when its deferred request completes ([`Connection::complete`]).
 //!
-//! A connection takes no more input while it has too many requests apart, too many answers held
-//! back, or too many bytes that the client has not read: so its memory is bounded whatever the
-//! client does. The memory of all of them together is bounded too (`burden.rs`).
+//! A connection stops accepting input while it has too many deferred requests, held responses or
+//! unsent bytes, so its memory is bounded regardless of the client's behavior. Total memory across
+//! connections is bounded too (`backpressure.rs`).
 
-mod burden;
+mod backpressure;
 mod handshake;
 mod input;
 mod output;
@@ -29,39 +29,39 @@ use cql_lite::wire::{
     ErrorBody, Event, EventKind, FrameHeader, ProtocolVersion, Response, ResponseWriter,
 };
 use helenus_platform::clock::Clock;
-use helenus_platform::signal::Slot;
+use helenus_platform::signal::WaiterSlot;
 
-pub(super) use burden::Room;
-pub use burden::overloaded;
+pub(super) use backpressure::ReadCapacity;
+pub use backpressure::overloaded;
 pub use handshake::CQL_VERSION;
-pub(super) use request::{Completed, PendingRequest};
+pub(super) use request::{CompletedRequest, DeferredRequest};
 
-use super::clients::{Clients, Membership};
+use super::clients::{ClientRegistration, Clients};
 use super::events::{EventHub, Subscription};
 use super::handler::{Client, Handler, TurnBudget};
 use super::limits::Limits;
-use super::memory::{AnswerMemory, Memory, Share};
+use super::memory::{ConnectionReservation, MemoryPool, ResponseMemory};
 use super::metrics::ServerMetrics;
 use helenus_telemetry::TableRecorder;
-use input::{Input, Next};
+use input::{Decoded, Input};
 use output::Output;
 
-/// What every connection of a server shares.
+/// Services shared by all connections of a server.
 #[derive(Clone)]
 pub struct Services {
     /// Executes requests.
     pub handler: Arc<dyn Handler>,
-    /// Where events come from.
+    /// The source of events pushed to clients.
     pub events: Arc<EventHub>,
-    /// Who is connected.
+    /// The registry of connected clients.
     pub clients: Arc<Clients>,
-    /// What a connection may take.
+    /// Resource limits.
     pub limits: Arc<Limits>,
-    /// What all of them hold.
-    pub memory: Arc<Memory>,
-    /// Tells how long requests take.
+    /// The memory pool shared by all connections.
+    pub memory: Arc<MemoryPool>,
+    /// Measures request latency.
     pub clock: Arc<dyn Clock>,
-    /// What is counted.
+    /// Server metrics.
     pub metrics: Arc<ServerMetrics>,
 }
 
@@ -71,32 +71,30 @@ impl std::fmt::Debug for Services {
     }
 }
 
-/// What a turn ended with.
+/// The outcome of a turn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Turn {
-    /// There is more to do; others should run first.
-    Again,
-    /// About so many more bytes must be read.
+    /// More work is ready, but other tasks should run first.
+    Yield,
+    /// Approximately this many more bytes must be read.
     NeedInput(usize),
-    /// Something must leave first: answers to the client, or requests that are executed apart.
+    /// A limit was reached: responses must be sent or deferred requests must complete.
     Blocked,
-    /// No more requests are taken.
+    /// No further requests are accepted.
     Closing,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// STARTUP has not come yet.
-    Opening,
-    /// Statements are executed.
+    AwaitingStartup,
     Ready,
-    /// No more requests are taken; what was taken is still answered.
+    /// New requests are not accepted; accepted ones still get responses.
     Draining,
-    /// The client broke the protocol: what is ready still leaves, nothing else happens.
+    /// Protocol violation: only responses that are already ready are sent.
     Closing,
 }
 
-/// One connection; see the module's head.
+/// The state machine of one client connection.
 #[derive(Debug)]
 pub struct Connection {
     services: Services,
@@ -104,56 +102,56 @@ pub struct Connection {
     stage: Stage,
     input: Input,
     output: Output,
-    /// Holds the body of a compressed frame.
+    /// Buffer for decompressed frame bodies.
     scratch: Vec<u8>,
-    /// Requests that are executed apart and have not come back.
+    /// Number of deferred requests in flight.
     pending: usize,
-    /// Those of them that nobody runs yet.
-    started: Vec<PendingRequest>,
-    /// When the request that is being executed was read.
+    /// Deferred requests that have not been handed to the socket task yet.
+    new_deferred: Vec<DeferredRequest>,
+    /// The time at which the current request started.
     now: Duration,
-    /// It takes no requests until then, while memory is short.
-    rest_until: Duration,
+    /// No requests are accepted before this time while memory is low.
+    backoff_until: Duration,
     subscription: Option<(Subscription, Vec<EventKind>)>,
-    watermark_slot: Slot,
-    membership: Membership,
-    /// Counts how long its requests take, by table.
+    watermark_slot: WaiterSlot,
+    registration: ClientRegistration,
+    /// Records request latency per table.
     tables: TableRecorder,
-    /// The memory that it holds.
-    share: Share,
-    /// The memory of answers that are written apart.
-    answer_memory: Arc<AnswerMemory>,
-    /// What the next answer of a request executed apart may have, going by those before.
-    answer_bytes_expected: usize,
-    /// Bytes still to come of a frame for which there is memory already.
-    bytes_to_come: usize,
-    /// Past a limit the client wants OVERLOADED rather than to be made to wait.
+    /// Memory reserved for this connection's buffers.
+    reservation: ConnectionReservation,
+    /// Memory account for deferred responses.
+    response_memory: Arc<ResponseMemory>,
+    /// Estimated size of the next deferred response, based on recent ones.
+    expected_response_bytes: usize,
+    /// Unread bytes of a frame whose memory is already reserved.
+    reserved_read_bytes: usize,
+    /// Whether the client prefers OVERLOADED errors to backpressure.
     throws_on_overload: bool,
-    /// It takes no requests because of a limit.
+    /// Whether a limit has paused request processing.
     is_paused: bool,
-    /// The socket did not take all that there was for the client.
+    /// Whether the socket failed to accept all pending output.
     client_is_behind: bool,
-    memory_slot: Slot,
-    /// Bytes that have come and gone.
-    moved_bytes: u64,
+    memory_slot: WaiterSlot,
+    /// Total bytes received and sent.
+    transferred_bytes: u64,
 }
 
 impl Connection {
-    /// A connection from `address` on which nothing has been said.
+    /// Creates a connection for the client at `address`, awaiting STARTUP.
     pub fn new(services: Services, address: SocketAddr) -> Self {
         let version = ProtocolVersion::LATEST;
-        let membership = services.clients.join(address);
+        let registration = services.clients.register(address);
         Connection {
             tables: TableRecorder::new(services.metrics.tables.clone()),
-            share: Share::new(services.memory.clone()),
-            answer_memory: AnswerMemory::new(services.memory.clone()),
-            answer_bytes_expected: services.limits.answer_bytes_expected,
-            bytes_to_come: 0,
+            reservation: ConnectionReservation::new(services.memory.clone()),
+            response_memory: ResponseMemory::new(services.memory.clone()),
+            expected_response_bytes: services.limits.expected_response_bytes,
+            reserved_read_bytes: 0,
             throws_on_overload: false,
             is_paused: false,
             client_is_behind: false,
-            memory_slot: Slot::default(),
-            moved_bytes: 0,
+            memory_slot: WaiterSlot::default(),
+            transferred_bytes: 0,
             services,
             client: Client {
                 address,
@@ -162,158 +160,160 @@ impl Connection {
                 options: Arc::new([]),
                 metadata_refresh: Default::default(),
             },
-            stage: Stage::Opening,
+            stage: Stage::AwaitingStartup,
             input: Input::new(),
             output: Output::new(),
             scratch: Vec::new(),
             pending: 0,
-            started: Vec::new(),
+            new_deferred: Vec::new(),
             now: Duration::ZERO,
-            rest_until: Duration::ZERO,
+            backoff_until: Duration::ZERO,
             subscription: None,
-            watermark_slot: Slot::default(),
-            membership,
+            watermark_slot: WaiterSlot::default(),
+            registration,
         }
     }
 
-    /// Where the bytes of the client are appended.
+    /// Returns the buffer to append received bytes to.
     pub fn input(&mut self) -> &mut BytesMut {
         self.input.raw()
     }
 
-    /// Whether STARTUP has been answered.
-    pub fn is_set_up(&self) -> bool {
+    /// Returns whether STARTUP has completed and requests are being accepted.
+    pub fn is_ready(&self) -> bool {
         self.stage == Stage::Ready
     }
 
-    /// Takes no more requests; those that were taken are still answered.
+    /// Stops accepting requests. Accepted requests still get responses.
     pub fn drain(&mut self) {
         if self.stage != Stage::Closing {
             self.stage = Stage::Draining;
         }
     }
 
-    /// Takes no more requests and gives those up that are under way.
+    /// Stops accepting requests and abandons those in flight.
     fn close(&mut self) {
         self.stage = Stage::Closing;
     }
 
-    /// Whether nothing more will happen here: the socket can be closed.
+    /// Returns whether all work is finished and the socket can be closed.
     pub fn is_done(&self) -> bool {
-        let sent = self.output.waiting_bytes() == 0;
+        let is_flushed = self.output.unsent_bytes() == 0;
         match self.stage {
-            Stage::Opening | Stage::Ready => false,
-            Stage::Draining => sent && self.pending == 0 && !self.output.holds(),
-            Stage::Closing => sent,
+            Stage::AwaitingStartup | Stage::Ready => false,
+            Stage::Draining => is_flushed && self.pending == 0 && !self.output.has_held(),
+            Stage::Closing => is_flushed,
         }
     }
 
-    /// Executes requests from the input, as many as one turn allows.
+    /// Executes buffered requests, up to the limits of one turn.
     pub fn turn(&mut self) -> Turn {
         let mut budget = TurnBudget { units: self.services.limits.turn_units };
         self.now = self.services.clock.monotonic();
-        self.bytes_to_come = 0;
+        self.reserved_read_bytes = 0;
         for _ in 0..self.services.limits.turn_requests_max {
-            if self.takes_no_requests() {
+            if self.is_closing() {
                 return Turn::Closing;
             }
-            self.rest_if_refused();
+            self.back_off_if_rejected();
             if self.is_blocked() {
                 return Turn::Blocked;
             }
             match self.input.next(self.body_bytes_max()) {
-                Next::Frame(header) => self.take_frame(header, &mut budget),
-                Next::TooLong(header) => self.refuse_too_long(&header),
-                Next::UnknownVersion { version, stream } => {
-                    handshake::refuse_version(version, stream, &mut self.output);
+                Decoded::Frame(header) => self.process_frame(header, &mut budget),
+                Decoded::TooLong(header) => self.reject_oversized(&header),
+                Decoded::UnknownVersion { version, stream } => {
+                    handshake::reject_version(version, stream, &mut self.output);
                     self.close();
                 }
-                Next::More(missing) => return Turn::NeedInput(missing),
-                Next::Corrupt(error) => self.refuse_corrupt(&error.message),
+                Decoded::Incomplete(missing) => return Turn::NeedInput(missing),
+                Decoded::Corrupt(error) => self.reject_corrupt(&error.message),
             }
             if budget.is_spent() {
                 break;
             }
         }
-        if self.takes_no_requests() { Turn::Closing } else { Turn::Again }
+        if self.is_closing() { Turn::Closing } else { Turn::Yield }
     }
 
-    fn takes_no_requests(&self) -> bool {
+    fn is_closing(&self) -> bool {
         matches!(self.stage, Stage::Draining | Stage::Closing)
     }
 
     fn body_bytes_max(&self) -> usize {
         let limits = &self.services.limits;
         match self.stage {
-            Stage::Opening => limits.first_frame_bytes_max.min(limits.frame_bytes_max),
+            Stage::AwaitingStartup => limits.first_frame_bytes_max.min(limits.frame_bytes_max),
             Stage::Ready | Stage::Draining | Stage::Closing => limits.frame_bytes_max,
         }
     }
 
-    /// Whether another turn would execute something, or tell what is missing.
-    pub fn can_go_on(&self) -> bool {
-        !self.takes_no_requests() && !self.is_blocked()
+    /// Returns whether another turn would execute a request or report missing input.
+    pub fn can_make_progress(&self) -> bool {
+        !self.is_closing() && !self.is_blocked()
     }
 
-    /// When its last turn began.
+    /// Returns the cached time of the latest turn or request.
     pub(super) fn now(&self) -> Duration {
         self.now
     }
 
-    /// What is counted.
     pub(super) fn metrics(&self) -> &ServerMetrics {
         &self.services.metrics
     }
 
-    /// What this connection may take.
+    /// Returns the limits that apply to this connection.
     pub fn limits(&self) -> &Limits {
         &self.services.limits
     }
 
-    /// Whether requests are executed apart.
+    /// Returns whether any deferred requests are in flight.
     pub fn has_pending(&self) -> bool {
         self.pending > 0
     }
 
-    /// Whether answers of requests that were executed apart may come: not while the client has
-    /// too much to read.
-    pub fn takes_answers(&self) -> bool {
-        !self.has_much_to_send()
+    /// Returns whether the output has capacity for deferred responses and events.
+    pub fn can_accept_responses(&self) -> bool {
+        !self.is_output_full()
     }
 
-    /// Hands out the requests that must be executed apart. Each comes back by
-    /// [`Connection::complete`].
-    pub(super) fn started(&mut self) -> std::vec::Drain<'_, PendingRequest> {
-        self.started.drain(..)
+    /// Drains the newly deferred requests. Pass each result to [`Connection::complete`].
+    pub(super) fn drain_new_deferred(&mut self) -> std::vec::Drain<'_, DeferredRequest> {
+        self.new_deferred.drain(..)
     }
 
-    /// Takes the answer of a request that was executed apart.
-    pub(super) fn complete(&mut self, Completed { answer, timing }: Completed) {
+    /// Accepts the response of a deferred request.
+    pub(super) fn complete(&mut self, CompletedRequest { response, timing }: CompletedRequest) {
         self.pending = self.pending.saturating_sub(1);
-        self.services.metrics.apart.add(-1);
+        self.services.metrics.deferred.add(-1);
         self.now = self.services.clock.monotonic();
-        self.expect_answers_like(answer.frame.len());
+        self.update_response_estimate(response.frame.len());
         let start = self.output.ready.len();
-        self.output.put(answer.frame);
-        self.count_memory();
-        self.answered(start, answer.stream, answer.hold_until, answer.keyspace, timing);
+        self.output.put(response.frame);
+        self.account_memory();
+        self.finish_response(
+            start,
+            response.stream,
+            response.hold_until,
+            response.keyspace,
+            timing,
+        );
     }
 
-    /// Sends what the turn has for other nodes on its way.
+    /// Flushes the internode messages queued during this turn.
     pub fn end_turn(&self) {
         self.services.handler.end_turn();
     }
 
-    /// Sends the turn's writes on their way, and lets answers go whose position the log has
-    /// reached. If some stay, `waker` is woken when
-    /// the log has come further.
+    /// Starts the turn's commit log write and releases held responses up to the watermark. If any
+    /// remain, `waker` is woken when the watermark advances.
     pub fn release(&mut self, waker: &Waker) {
-        if !self.output.holds() {
+        if !self.output.has_held() {
             return;
         }
-        self.services.handler.write_out(self.output.newest_held());
+        self.services.handler.write_out(self.output.max_held_position());
         self.release_now();
-        if self.output.holds() {
+        if self.output.has_held() {
             let signal = self.services.handler.watermark_signal();
             signal.register(&mut self.watermark_slot, waker);
             self.release_now();
@@ -321,14 +321,14 @@ impl Connection {
     }
 
     fn release_now(&mut self) {
-        // The failure is read first: what the log reached before it failed is still good.
+        // Read the failure first: positions reached before the log failed are still valid.
         let failure = self.services.handler.failure();
         let watermark = self.services.handler.watermark();
         let now = self.services.clock.monotonic();
         let Connection { output, tables, services, .. } = self;
         output.release(watermark, |timing| {
-            tables.record(&timing.tables, timing.work, now.saturating_sub(timing.since), now);
-            services.metrics.answered(timing, now);
+            tables.record(&timing.tables, timing.work, now.saturating_sub(timing.started_at), now);
+            services.metrics.record_response(timing, now);
         });
         if let Some(error) = failure {
             let failed = self.output.fail_held(&error, self.client.version);
@@ -336,18 +336,18 @@ impl Connection {
         }
     }
 
-    /// Passes on the events that the client asked for. `waker` is woken when there are more.
-    pub fn pass_events(&mut self, waker: &Waker) {
+    /// Forwards the events that the client registered for. `waker` is woken on the next event.
+    pub fn forward_events(&mut self, waker: &Waker) {
         let Some((mut subscription, kinds)) = self.subscription.take() else { return };
         subscription.register(waker);
-        // A client that does not read gets none, and falls behind until it is closed.
-        while self.takes_answers() {
+        // A client that does not read receives no events, and is closed once it lags too far.
+        while self.can_accept_responses() {
             match subscription.try_next() {
                 Ok(Some(event)) if kinds.contains(&event.kind()) => self.put_event(&event),
                 Ok(Some(_)) => {}
                 Ok(None) => break,
                 Err(_) => {
-                    tracing::warn!(client = %self.client.address, "closed: too slow for its events");
+                    tracing::warn!(client = %self.client.address, "closing connection: client is lagging behind events");
                     self.close();
                     return;
                 }
@@ -361,44 +361,44 @@ impl Connection {
         let mut writer = ResponseWriter::new(ready, self.client.version, EVENT_STREAM);
         writer.response(&Response::Event(event.clone()));
         let start = writer.finish().start;
-        self.output.finished(start);
+        self.output.finish_frame(start);
         self.services.metrics.events.increment();
     }
 
-    /// Bytes for the client. Say with [`Connection::sent`] how many were taken.
+    /// Returns the bytes to send. Report progress with [`Connection::sent`].
     pub fn output(&mut self) -> &[u8] {
         self.output.flush();
         self.output.wire()
     }
 
-    /// So many bytes came from the client.
+    /// Records that `bytes` were received from the client.
     pub fn received(&mut self, bytes: usize) {
-        self.moved_bytes += bytes as u64;
+        self.transferred_bytes += bytes as u64;
         self.services.metrics.received.add(bytes as u64);
     }
 
-    /// The first `bytes` of the output were sent.
+    /// Discards the first `bytes` of the output after they have been sent.
     pub fn sent(&mut self, bytes: usize) {
         self.services.metrics.sent.add(bytes as u64);
-        self.moved_bytes += bytes as u64;
+        self.transferred_bytes += bytes as u64;
         self.output.sent(bytes);
     }
 
-    fn refuse_too_long(&mut self, header: &FrameHeader) {
+    fn reject_oversized(&mut self, header: &FrameHeader) {
         let message = format!(
             "Request is too big: length {} exceeds maximum allowed length {}.",
             header.body_bytes,
             self.body_bytes_max()
         );
-        self.answer_error(header, &ErrorBody::invalid(message));
-        if self.stage == Stage::Opening {
+        self.respond_error(header, &ErrorBody::invalid(message));
+        if self.stage == Stage::AwaitingStartup {
             self.close();
         }
     }
 
-    /// The stream that the error belongs to is not known: it goes to stream 0, as Cassandra's.
-    fn refuse_corrupt(&mut self, message: &str) {
-        tracing::warn!(client = %self.client.address, "closed: {message}");
+    /// The stream id is unknown, so the error is sent on stream 0, as in Cassandra.
+    fn reject_corrupt(&mut self, message: &str) {
+        tracing::warn!(client = %self.client.address, "closing connection: {message}");
         let mut writer = ResponseWriter::new(&mut self.output.ready, self.client.version, 0);
         writer.error(&ErrorBody::protocol(message));
         writer.finish();

@@ -1,4 +1,4 @@
-//! The way out: finished frames, frames that wait for the log, and bytes for the network.
+//! Output buffering: ready frames, frames held for the commit log, and encoded network bytes.
 
 use std::collections::VecDeque;
 
@@ -11,20 +11,20 @@ use super::input::Framing;
 use crate::handler::Position;
 use crate::metrics::Timing;
 
-/// A buffer that has held more than this is given back once it is empty.
-const BUFFER_BYTES_KEPT: usize = 128 << 10;
-/// A frame up to this size is copied rather than that a buffer is given up for it.
-const FRAME_BYTES_COPIED: usize = 16 << 10;
+/// A buffer that grew beyond this size is freed once it is empty.
+const RETAINED_BUFFER_BYTES: usize = 128 << 10;
+/// Frames up to this size are copied instead of replacing the buffer.
+const COPY_THRESHOLD_BYTES: usize = 16 << 10;
 
-/// A queue of bytes that gives its memory back after a burst.
+/// A byte queue that frees its memory after a burst.
 #[derive(Debug, Default)]
-struct Queue {
+struct ByteQueue {
     bytes: BytesMut,
-    /// Most bytes since it was new.
+    /// Peak length since allocation.
     peak: usize,
 }
 
-impl Queue {
+impl ByteQueue {
     fn push(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
         self.peak = self.peak.max(self.bytes.len());
@@ -32,8 +32,8 @@ impl Queue {
 
     fn pop(&mut self, bytes: usize) {
         self.bytes.advance(bytes.min(self.bytes.len()));
-        if self.bytes.is_empty() && self.peak > BUFFER_BYTES_KEPT {
-            *self = Queue::default();
+        if self.bytes.is_empty() && self.peak > RETAINED_BUFFER_BYTES {
+            *self = ByteQueue::default();
         }
     }
 }
@@ -41,23 +41,23 @@ impl Queue {
 #[derive(Debug)]
 pub(super) struct Output {
     framing: Framing,
-    /// How bodies are compressed, one by one (v3, v4).
+    /// Per-frame body compression (v3, v4).
     compression: Option<Compression>,
-    /// Frames that may leave.
+    /// Frames that are ready to send.
     pub(super) ready: BytesMut,
-    held: Held,
-    /// What goes to the network.
-    wire: Queue,
+    held: HeldResponses,
+    /// Encoded bytes for the network.
+    wire: ByteQueue,
 }
 
-/// Answers that wait for the log, oldest first. They leave from the front only: one that could go
-/// earlier than those before it waits for them, which is at most one more sync.
+/// Responses held for the commit log. They are released in FIFO order, which delays a response by
+/// at most one extra sync.
 #[derive(Debug, Default)]
-struct Held {
-    frames: Queue,
+struct HeldResponses {
+    frames: ByteQueue,
     entries: VecDeque<HeldEntry>,
-    /// Newest position that anything was held for.
-    newest: Position,
+    /// The highest position that a response was held for.
+    max_position: Position,
 }
 
 #[derive(Debug)]
@@ -74,60 +74,58 @@ impl Output {
             framing: Framing::Bare,
             compression: None,
             ready: BytesMut::new(),
-            held: Held::default(),
-            wire: Queue::default(),
+            held: HeldResponses::default(),
+            wire: ByteQueue::default(),
         }
     }
 
-    /// From here on, frames leave in another packing; those before leave in the old one.
+    /// Switches framing and compression. Frames that are already ready use the old framing.
     pub(super) fn set_framing(&mut self, framing: Framing, compression: Option<Compression>) {
         self.flush();
         self.framing = framing;
         self.compression = compression;
     }
 
-    /// How bodies are compressed, one by one.
     pub(super) fn compression(&self) -> Option<Compression> {
         self.compression
     }
 
-    /// Appends a frame to `ready`; a large one is taken as it is, if it can be.
+    /// Appends a frame to `ready`, moving a large one instead of copying it if possible.
     pub(super) fn put(&mut self, frame: BytesMut) {
-        if self.ready.is_empty() && frame.len() > FRAME_BYTES_COPIED {
+        if self.ready.is_empty() && frame.len() > COPY_THRESHOLD_BYTES {
             self.ready = frame;
         } else {
             self.ready.extend_from_slice(&frame);
         }
     }
 
-    /// The frame from `start` to the end of `ready` is finished.
-    pub(super) fn finished(&mut self, start: usize) {
+    /// Completes the frame at `start` of `ready`, compressing it if enabled.
+    pub(super) fn finish_frame(&mut self, start: usize) {
         if let Some(compression) = self.compression {
             compress_frame(compression, &mut self.ready, start);
         }
     }
 
-    /// Forgets the frame from `start` to the end of `ready`, and the memory that it took.
-    pub(super) fn take_back(&mut self, start: usize) {
+    /// Discards the frame at `start` of `ready` and frees its memory.
+    pub(super) fn discard_frame(&mut self, start: usize) {
         self.ready = BytesMut::from(self.ready.get(..start).unwrap_or_default());
     }
 
-    /// The finished frame from `start` to the end of `ready` has to wait until the log has come to
-    /// `until`.
+    /// Holds the finished frame at `start` of `ready` until the log reaches `until`.
     pub(super) fn hold(&mut self, start: usize, until: Position, stream: i16, timing: Timing) {
         let frame = self.ready.get(start..).unwrap_or_default();
         self.held.entries.push_back(HeldEntry { until, stream, bytes: frame.len(), timing });
         self.held.frames.push(frame);
-        self.held.newest = self.held.newest.max(until);
+        self.held.max_position = self.held.max_position.max(until);
         self.ready.truncate(start);
     }
 
-    /// Lets go what has waited for a position up to `watermark`, and tells `each` of it.
-    pub(super) fn release(&mut self, watermark: Position, mut each: impl FnMut(&Timing)) {
+    /// Releases responses held for positions up to `watermark`, calling `on_release` for each.
+    pub(super) fn release(&mut self, watermark: Position, mut on_release: impl FnMut(&Timing)) {
         let mut bytes = 0;
         while let Some(entry) = self.held.entries.front().filter(|e| e.until <= watermark) {
             bytes += entry.bytes;
-            each(&entry.timing);
+            on_release(&entry.timing);
             self.held.entries.pop_front();
         }
         if bytes > 0 {
@@ -137,9 +135,9 @@ impl Output {
         }
     }
 
-    /// Answers everything that still waits with `error`; says how much that was.
+    /// Replaces every held response with `error` and returns their number.
     pub(super) fn fail_held(&mut self, error: &ErrorBody, version: ProtocolVersion) -> usize {
-        self.held.frames = Queue::default();
+        self.held.frames = ByteQueue::default();
         let entries = std::mem::take(&mut self.held.entries);
         for entry in &entries {
             let mut writer = ResponseWriter::new(&mut self.ready, version, entry.stream);
@@ -149,21 +147,20 @@ impl Output {
         entries.len()
     }
 
-    pub(super) fn holds(&self) -> bool {
+    pub(super) fn has_held(&self) -> bool {
         !self.held.entries.is_empty()
     }
 
-    /// Newest position that an answer was held for.
-    pub(super) fn newest_held(&self) -> Position {
-        self.held.newest
+    pub(super) fn max_held_position(&self) -> Position {
+        self.held.max_position
     }
 
     pub(super) fn held_bytes(&self) -> usize {
-        // Small answers cost their entry, too.
+        // Include the per-entry overhead, which dominates for small responses.
         self.held.frames.bytes.len() + self.held.entries.len() * size_of::<HeldEntry>()
     }
 
-    /// Memory of the buffers.
+    /// Returns the total capacity of the buffers.
     pub(super) fn buffer_bytes(&self) -> usize {
         self.ready.capacity()
             + self.wire.bytes.capacity()
@@ -171,25 +168,26 @@ impl Output {
             + self.held.entries.capacity() * size_of::<HeldEntry>()
     }
 
-    /// Gives the memory of empty buffers back.
-    pub(super) fn rest(&mut self) {
+    /// Frees empty buffers.
+    pub(super) fn release_buffers(&mut self) {
         if self.ready.is_empty() {
             self.ready = BytesMut::new();
         }
         if self.wire.bytes.is_empty() {
-            self.wire = Queue::default();
+            self.wire = ByteQueue::default();
         }
         if self.held.entries.is_empty() {
-            self.held = Held { newest: self.held.newest, ..Held::default() };
+            self.held =
+                HeldResponses { max_position: self.held.max_position, ..HeldResponses::default() };
         }
     }
 
-    /// Bytes that wait for the client to read.
-    pub(super) fn waiting_bytes(&self) -> usize {
+    /// Returns the bytes that are ready but not yet sent.
+    pub(super) fn unsent_bytes(&self) -> usize {
         self.ready.len() + self.wire.bytes.len()
     }
 
-    /// Packs the frames that may leave for the network.
+    /// Encodes the ready frames for the network.
     pub(super) fn flush(&mut self) {
         if self.ready.is_empty() {
             return;
@@ -204,17 +202,17 @@ impl Output {
         }
         wire.peak = wire.peak.max(wire.bytes.len());
         self.ready.clear();
-        if self.ready.capacity() > BUFFER_BYTES_KEPT {
+        if self.ready.capacity() > RETAINED_BUFFER_BYTES {
             self.ready = BytesMut::new();
         }
     }
 
-    /// Bytes for the network, as far as they are packed.
+    /// Returns the encoded bytes.
     pub(super) fn wire(&self) -> &[u8] {
         &self.wire.bytes
     }
 
-    /// The network took the first `bytes`.
+    /// Discards the first `bytes` after they have been sent.
     pub(super) fn sent(&mut self, bytes: usize) {
         self.wire.pop(bytes);
     }

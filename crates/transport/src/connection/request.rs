@@ -1,4 +1,4 @@
-//! From a frame to its answer: what is checked, who executes it, and what becomes of the answer.
+//! Request processing: validates a frame, dispatches it and queues its response.
 
 use std::any::Any;
 use std::fmt;
@@ -18,85 +18,85 @@ use helenus_platform::runtime::BoxFuture;
 use super::handshake;
 use super::input::Framing;
 use super::{Connection, Stage, overloaded};
-use crate::handler::{Answer, Handled, Position, RequestContext, TurnBudget};
-use crate::memory::{AnswerMemory, OWN_BYTES, Share};
+use crate::handler::{ConnectionContext, DeferredResponse, Handled, Position, TurnBudget};
+use crate::memory::{BASE_BYTES, ConnectionReservation, ResponseMemory};
 use crate::metadata_refresh::MetadataRefresh;
 use crate::metrics::{RequestKind, ServerMetrics, Timing};
-use helenus_telemetry::{Tables, Work};
+use helenus_telemetry::{OperationType, RequestTables};
 
-/// Taken off a turn's budget for every request, whatever it does.
+/// Fixed budget cost of every request.
 const REQUEST_UNITS: u64 = 16;
 
-/// What a request keeps while it is executed apart, of each byte of its frame: values as they are, and
-/// literals as terms. A short one is not worth counting.
-const HELD_BYTES_PER_BYTE: usize = 2;
-const HELD_BYTES_PER_BYTE_OF_TEXT: usize = 8;
-const SHORT_BYTES: usize = 4 << 10;
+/// Estimated memory that a deferred request retains per frame byte: bound values are kept as they
+/// are, while literals expand into terms. Small requests are not tracked.
+const RETAINED_PER_BOUND_BYTE: usize = 2;
+const RETAINED_PER_TEXT_BYTE: usize = 8;
+const UNTRACKED_REQUEST_BYTES: usize = 4 << 10;
 
-/// A request that is executed apart from its connection.
-pub(crate) struct PendingRequest {
+/// A request that left the fast path and completes asynchronously.
+pub(crate) struct DeferredRequest {
     version: ProtocolVersion,
     stream: i16,
     timing: Timing,
     metrics: Arc<ServerMetrics>,
-    memory: Arc<AnswerMemory>,
-    /// What it keeps itself.
-    held: Option<Share>,
-    future: BoxFuture<'static, Answer>,
+    memory: Arc<ResponseMemory>,
+    /// Memory reserved for the request's own state.
+    reservation: Option<ConnectionReservation>,
+    future: BoxFuture<'static, DeferredResponse>,
 }
 
-/// A request that was executed apart, and its answer.
-pub(crate) struct Completed {
-    pub(super) answer: Answer,
+/// A deferred request's response and timing.
+pub(crate) struct CompletedRequest {
+    pub(super) response: DeferredResponse,
     pub(super) timing: Timing,
 }
 
-impl fmt::Debug for PendingRequest {
+impl fmt::Debug for DeferredRequest {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("PendingRequest").field("stream", &self.stream).finish()
+        formatter.debug_struct("DeferredRequest").field("stream", &self.stream).finish()
     }
 }
 
-impl Future for PendingRequest {
-    type Output = Completed;
+impl Future for DeferredRequest {
+    type Output = CompletedRequest;
 
-    /// A panic becomes the answer.
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Completed> {
+    /// Converts a panic into an error response.
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<CompletedRequest> {
         let (version, stream) = (self.version, self.stream);
         let future = self.future.as_mut();
         match catch_unwind(AssertUnwindSafe(|| future.poll(context))) {
-            Ok(Poll::Ready(answer)) => {
-                debug_assert_eq!(answer.stream, stream);
-                self.held = None;
-                let answer = self.counted(Answer { stream, ..answer });
-                Poll::Ready(Completed { answer, timing: self.timing.clone() })
+            Ok(Poll::Ready(response)) => {
+                debug_assert_eq!(response.stream, stream);
+                self.reservation = None;
+                let response = self.reserve_or_reject(DeferredResponse { stream, ..response });
+                Poll::Ready(CompletedRequest { response, timing: self.timing.clone() })
             }
             Ok(Poll::Pending) => Poll::Pending,
             Err(panic) => {
-                let mut response = DetachedResponse::new(version, stream);
+                let mut detached = DetachedResponse::new(version, stream);
                 let error = panic_error(panic.as_ref(), &self.metrics);
-                response.with(|writer| writer.error(&error));
-                let answer = Answer::new(response, None);
-                Poll::Ready(Completed { answer, timing: self.timing.clone() })
+                detached.with(|writer| writer.error(&error));
+                let response = DeferredResponse::new(detached, None);
+                Poll::Ready(CompletedRequest { response, timing: self.timing.clone() })
             }
         }
     }
 }
 
-impl PendingRequest {
-    /// The answer with its memory counted, or another if there is none for it.
-    fn counted(&self, mut answer: Answer) -> Answer {
-        let mut reserved = answer.reserved.take().unwrap_or_else(|| self.memory.reserve());
-        if reserved.settle(answer.frame.capacity()) {
-            return Answer { reserved: Some(reserved), ..answer };
+impl DeferredRequest {
+    /// Reserves memory for the response, or replaces it with OVERLOADED if there is none.
+    fn reserve_or_reject(&self, mut response: DeferredResponse) -> DeferredResponse {
+        let mut reserved = response.reservation.take().unwrap_or_else(|| self.memory.reserve());
+        if reserved.try_resize(response.frame.capacity()) {
+            return DeferredResponse { reservation: Some(reserved), ..response };
         }
-        let mut response = DetachedResponse::new(self.version, self.stream);
-        response.with(|writer| writer.error(&overloaded()));
-        Answer::new(response, None)
+        let mut detached = DetachedResponse::new(self.version, self.stream);
+        detached.with(|writer| writer.error(&overloaded()));
+        DeferredResponse::new(detached, None)
     }
 }
 
-/// What a client learns of a panic; the log learns the rest.
+/// Logs a panic and returns the error for the client.
 fn panic_error(panic: &(dyn Any + Send), metrics: &ServerMetrics) -> ErrorBody {
     metrics.panics.increment();
     let cause = panic
@@ -104,19 +104,19 @@ fn panic_error(panic: &(dyn Any + Send), metrics: &ServerMetrics) -> ErrorBody {
         .map(String::as_str)
         .or_else(|| panic.downcast_ref::<&str>().copied())
         .unwrap_or("no message");
-    tracing::error!(cause, "a request panicked");
+    tracing::error!(cause, "request handler panicked");
     ErrorBody::server(format!("internal error: {cause}"))
 }
 
 impl Connection {
-    /// Answers the frame at the front of the input and moves past it.
-    pub(super) fn take_frame(&mut self, header: FrameHeader, budget: &mut TurnBudget) {
+    /// Processes and consumes the frame at the front of the input.
+    pub(super) fn process_frame(&mut self, header: FrameHeader, budget: &mut TurnBudget) {
         budget.spend(REQUEST_UNITS);
-        let taken = self.input.take();
-        if let Err(error) = self.decode(&header, taken.body(&header), budget) {
-            self.answer_error(&header, &error);
+        let buffer = self.input.take();
+        if let Err(error) = self.decode(&header, buffer.body(&header), budget) {
+            self.respond_error(&header, &error);
         }
-        self.input.put_back(taken, header.frame_bytes());
+        self.input.restore(buffer, header.frame_bytes());
     }
 
     fn decode(
@@ -140,27 +140,28 @@ impl Connection {
         };
         let mut scratch = std::mem::take(&mut self.scratch);
         let max = self.services.limits.frame_bytes_max;
-        let done = decompress_body(compression, body, max, &mut scratch)
+        let result = decompress_body(compression, body, max, &mut scratch)
             .map_err(|error| ErrorBody::protocol(error.to_string()))
             .and_then(|()| self.execute(version, header, opcode, &scratch, budget));
         scratch.clear();
-        scratch.shrink_to(SCRATCH_BYTES_KEPT);
+        scratch.shrink_to(RETAINED_SCRATCH_BYTES);
         self.scratch = scratch;
-        done
+        result
     }
 
-    /// The version must be the one that STARTUP settled; before it, any that we speak.
+    /// Checks that the version matches the negotiated one. Before STARTUP, any supported version is
+    /// accepted.
     fn check_header(&mut self, header: &FrameHeader) -> Result<ProtocolVersion, ErrorBody> {
-        // Frames of other versions do not come this far.
+        // Unsupported versions were rejected earlier.
         let version = ProtocolVersion::from_number(header.version).unwrap_or(self.client.version);
         match self.stage {
-            Stage::Opening => self.client.version = version,
+            Stage::AwaitingStartup => self.client.version = version,
             _ if version != self.client.version => {
-                let settled = self.client.version;
+                let negotiated = self.client.version;
                 self.close();
                 return Err(ErrorBody::protocol(format!(
                     "Invalid message version. Got {version} but previous messages on this \
-                     connection had version {settled}"
+                     connection had version {negotiated}"
                 )));
             }
             _ => {}
@@ -168,10 +169,10 @@ impl Connection {
         Ok(version)
     }
 
-    /// The message must be a request, and one that is expected now.
+    /// Checks that the message is a request that is valid in the current stage.
     fn check_opcode(&mut self, header: &FrameHeader, opcode: Opcode) -> Result<(), ErrorBody> {
         if header.direction != Direction::Request || !opcode.is_request() {
-            if self.stage == Stage::Opening {
+            if self.stage == Stage::AwaitingStartup {
                 self.close();
             }
             return Err(ErrorBody::protocol(format!(
@@ -180,8 +181,8 @@ impl Connection {
             )));
         }
         match (self.stage, opcode) {
-            (Stage::Opening, Opcode::Startup | Opcode::Options) => Ok(()),
-            (Stage::Opening, other) => Err(ErrorBody::protocol(format!(
+            (Stage::AwaitingStartup, Opcode::Startup | Opcode::Options) => Ok(()),
+            (Stage::AwaitingStartup, other) => Err(ErrorBody::protocol(format!(
                 "Unexpected message {other}, expecting STARTUP or OPTIONS"
             ))),
             (_, Opcode::Startup) => Err(ErrorBody::protocol(
@@ -205,30 +206,30 @@ impl Connection {
         let decoded = decode_request(version, header.flags, opcode, body)
             .map_err(|error| ErrorBody::protocol(error.to_string()))?;
         match &decoded.request {
-            Request::Startup(options) => self.start_up(version, header.stream, options),
+            Request::Startup(options) => self.handle_startup(version, header.stream, options),
             Request::Options => {
-                self.answer_response(header.stream, &handshake::supported());
+                self.respond(header.stream, &handshake::supported());
                 Ok(())
             }
             Request::Register(kinds) => {
                 self.register(kinds);
-                self.answer_response(header.stream, &Response::Ready);
+                self.respond(header.stream, &Response::Ready);
                 Ok(())
             }
             _ => {
                 self.check_statement(&decoded.request, body.len())?;
-                if self.refuses() {
+                if self.should_reject() {
                     return Err(overloaded());
                 }
-                if let Some(kind) = RequestKind::of(opcode) {
-                    self.ask_handler(header.stream, kind, &decoded, body.len(), budget);
+                if let Some(kind) = RequestKind::from_opcode(opcode) {
+                    self.dispatch(header.stream, kind, &decoded, body.len(), budget);
                 }
                 Ok(())
             }
         }
     }
 
-    /// A statement may be so long and no longer.
+    /// Enforces the statement length limit.
     fn check_statement(&self, request: &Request<'_>, body_bytes: usize) -> Result<(), ErrorBody> {
         let max = self.services.limits.statement_bytes_max;
         if body_bytes <= max {
@@ -242,7 +243,7 @@ impl Connection {
                     StatementSource::Text(text) => text.len(),
                     StatementSource::Prepared(_) => 0,
                 };
-                batch.statements.iter().map(|one| text(one.source)).max().unwrap_or(0)
+                batch.statements.iter().map(|statement| text(statement.source)).max().unwrap_or(0)
             }
             _ => 0,
         };
@@ -255,23 +256,23 @@ impl Connection {
         )))
     }
 
-    /// The answer to STARTUP still leaves in the old packing (v5 §2.3.1).
-    fn start_up(
+    /// The response to STARTUP still uses the previous framing (v5 §2.3.1).
+    fn handle_startup(
         &mut self,
         version: ProtocolVersion,
         stream: i16,
         options: &[(&str, &str)],
     ) -> Result<(), ErrorBody> {
-        let settled = handshake::startup(version, options)?;
-        self.answer_response(stream, &Response::Ready);
+        let negotiated = handshake::startup(version, options)?;
+        self.respond(stream, &Response::Ready);
         self.client.version = version;
-        self.throws_on_overload = settled.throws_on_overload;
-        self.client.metadata_refresh = MetadataRefresh::for_client(version, &settled.options);
-        self.client.options = settled.options.into();
-        self.membership.set_ready(version, &self.client.options);
-        self.output.set_framing(settled.framing, settled.compression);
-        self.input.set_framing(settled.framing);
-        debug_assert!(version.has_segments() || settled.framing == Framing::Bare);
+        self.throws_on_overload = negotiated.throws_on_overload;
+        self.client.metadata_refresh = MetadataRefresh::for_client(version, &negotiated.options);
+        self.client.options = negotiated.options.into();
+        self.registration.set_ready(version, &self.client.options);
+        self.output.set_framing(negotiated.framing, negotiated.compression);
+        self.input.set_framing(negotiated.framing);
+        debug_assert!(version.has_segments() || negotiated.framing == Framing::Bare);
         self.stage = Stage::Ready;
         Ok(())
     }
@@ -287,21 +288,25 @@ impl Connection {
         }
     }
 
-    /// Counts what a request keeps until it is answered. It has begun, so it is not refused for that;
-    /// but while memory is short no connection reads another one that is long.
-    fn hold(&self, body: &RequestBody<'_>, body_bytes: usize) -> Option<Share> {
-        let each = match body.request {
-            Request::Execute(_) => HELD_BYTES_PER_BYTE,
-            _ => HELD_BYTES_PER_BYTE_OF_TEXT,
+    /// Reserves the memory that a deferred request retains. The request has already started, so
+    /// this never fails; instead, connections stop reading large requests while memory is low.
+    fn reserve_request(
+        &self,
+        body: &RequestBody<'_>,
+        body_bytes: usize,
+    ) -> Option<ConnectionReservation> {
+        let factor = match body.request {
+            Request::Execute(_) => RETAINED_PER_BOUND_BYTE,
+            _ => RETAINED_PER_TEXT_BYTE,
         };
-        (body_bytes > SHORT_BYTES).then(|| {
-            let mut share = Share::new(self.services.memory.clone());
-            share.cover(OWN_BYTES.saturating_add(body_bytes.saturating_mul(each)));
-            share
+        (body_bytes > UNTRACKED_REQUEST_BYTES).then(|| {
+            let mut reservation = ConnectionReservation::new(self.services.memory.clone());
+            reservation.force_grow(BASE_BYTES.saturating_add(body_bytes.saturating_mul(factor)));
+            reservation
         })
     }
 
-    fn ask_handler(
+    fn dispatch(
         &mut self,
         stream: i16,
         kind: RequestKind,
@@ -309,50 +314,57 @@ impl Connection {
         body_bytes: usize,
         budget: &mut TurnBudget,
     ) {
-        self.membership.count_request();
+        self.registration.count_request();
         let since = self.now;
         let metrics = &self.services.metrics;
         let version = self.client.version;
         let handler = &*self.services.handler;
         let mut out = ResponseWriter::new(&mut self.output.ready, version, stream);
-        let mut context = RequestContext {
+        let mut context = ConnectionContext {
             client: &self.client,
             stream,
             tracing: body.tracing,
             budget,
-            memory: Some(&self.answer_memory),
-            work: Work::default(),
-            tables: Tables::None,
+            memory: Some(&self.response_memory),
+            work: OperationType::default(),
+            tables: RequestTables::None,
         };
         let handled = catch_unwind(AssertUnwindSafe(|| match &body.request {
             Request::Query(query) => handler.query(&mut context, query, &mut out),
             Request::Prepare(prepare) => handler.prepare(&mut context, prepare, &mut out),
             Request::Execute(execute) => handler.execute(&mut context, execute, &mut out),
             Request::Batch(batch) => handler.batch(&mut context, batch, &mut out),
-            // Answered before the handler is asked.
+            // Handled before dispatch.
             Request::Startup(_)
             | Request::Options
             | Request::Register(_)
-            | Request::AuthResponse(_) => Handled::NOW,
+            | Request::AuthResponse(_) => Handled::RESPONDED,
         }));
-        let timing = Timing { kind, work: context.work, tables: context.tables, since };
+        let timing = Timing { kind, work: context.work, tables: context.tables, started_at: since };
         let hold_until = match handled {
-            Ok(Handled::Answered { hold_until }) => {
+            Ok(Handled::Responded { hold_until }) => {
                 if out.is_empty() {
-                    out.error(&ErrorBody::server("the request was not answered"));
+                    out.error(&ErrorBody::server("the handler produced no response"));
                 }
                 hold_until
             }
             Ok(Handled::Pending(future)) => {
                 out.abandon();
                 self.pending += 1;
-                metrics.apart.add(1);
+                metrics.deferred.add(1);
                 let metrics = metrics.clone();
-                let memory = self.answer_memory.clone();
-                let held = self.hold(body, body_bytes);
-                let request =
-                    PendingRequest { version, stream, timing, metrics, memory, held, future };
-                self.started.push(request);
+                let memory = self.response_memory.clone();
+                let reservation = self.reserve_request(body, body_bytes);
+                let request = DeferredRequest {
+                    version,
+                    stream,
+                    timing,
+                    metrics,
+                    memory,
+                    reservation,
+                    future,
+                };
+                self.new_deferred.push(request);
                 return;
             }
             Err(panic) => {
@@ -362,18 +374,18 @@ impl Connection {
         };
         let finished = out.finish();
         self.now = self.services.clock.monotonic();
-        if !self.has_memory_for_answer(finished.start) {
-            self.output.take_back(finished.start);
+        if !self.try_reserve_response(finished.start) {
+            self.output.discard_frame(finished.start);
             let mut out = ResponseWriter::new(&mut self.output.ready, version, stream);
             out.error(&overloaded());
             out.finish();
-            return self.answered(finished.start, stream, None, None, timing);
+            return self.finish_response(finished.start, stream, None, None, timing);
         }
-        self.answered(finished.start, stream, hold_until, finished.keyspace, timing);
+        self.finish_response(finished.start, stream, hold_until, finished.keyspace, timing);
     }
 
-    /// The frame from `start` to the end of the output's ready frames is an answer.
-    pub(super) fn answered(
+    /// Sends or holds the response at offset `start` of the ready frames.
+    pub(super) fn finish_response(
         &mut self,
         start: usize,
         stream: i16,
@@ -383,11 +395,11 @@ impl Connection {
     ) {
         if let Some(keyspace) = keyspace {
             let keyspace: Arc<str> = Arc::from(keyspace);
-            self.membership.set_keyspace(&keyspace);
+            self.registration.set_keyspace(&keyspace);
             self.client.keyspace = Some(keyspace);
         }
         self.count_error(start);
-        self.output.finished(start);
+        self.output.finish_frame(start);
         match hold_until.filter(|until| *until > self.services.handler.watermark()) {
             Some(until) => self.output.hold(start, until, stream, timing),
             None => {
@@ -395,10 +407,10 @@ impl Connection {
                 self.tables.record(
                     &timing.tables,
                     timing.work,
-                    now.saturating_sub(timing.since),
+                    now.saturating_sub(timing.started_at),
                     now,
                 );
-                self.services.metrics.answered(&timing, now);
+                self.services.metrics.record_response(&timing, now);
             }
         }
     }
@@ -414,22 +426,21 @@ impl Connection {
         }
     }
 
-    fn answer_response(&mut self, stream: i16, response: &Response) {
+    fn respond(&mut self, stream: i16, response: &Response) {
         let mut out = ResponseWriter::new(&mut self.output.ready, self.client.version, stream);
         out.response(response);
         let start = out.finish().start;
         self.count_error(start);
-        self.output.finished(start);
+        self.output.finish_frame(start);
     }
 
-    /// Answers `header`'s request with an error.
-    pub(super) fn answer_error(&mut self, header: &FrameHeader, error: &ErrorBody) {
-        self.answer_response(header.stream, &Response::Error(error.clone()));
+    pub(super) fn respond_error(&mut self, header: &FrameHeader, error: &ErrorBody) {
+        self.respond(header.stream, &Response::Error(error.clone()));
     }
 }
 
-/// What the body of an OVERLOADED begins with.
+/// The error code that starts an OVERLOADED body.
 const OVERLOADED_CODE: [u8; 4] = [0, 0, 0x10, 0x01];
 
-/// A buffer for decompressed bodies keeps at most this much.
-const SCRATCH_BYTES_KEPT: usize = 128 << 10;
+/// Maximum retained capacity of the decompression buffer.
+const RETAINED_SCRATCH_BYTES: usize = 128 << 10;

@@ -1,5 +1,4 @@
-//! What clients do with tables of their own: they make, alter, truncate and drop them, and look
-//! whether the rows in them are as that promises.
+//! Schema workload: clients create, alter, truncate and drop private tables and verify their rows.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,160 +9,167 @@ use helenus_platform::random::Random;
 use helenus_platform::runtime::Runtime;
 
 use super::{ClientTask, bigint};
-use crate::cluster::HEAL_MAX;
-use crate::cluster::client::{Failed, How};
-use crate::cluster::own_table::{Cells, OwnTable};
+use crate::cluster::RECOVERY_TIMEOUT;
+use crate::cluster::client::{QueryError, QueryParams};
+use crate::cluster::private_table::{Cells, PrivateTable};
 use crate::workload::locked;
 
-/// Columns behind the key that a table is given at most.
+/// Maximum number of non-key columns per table.
 const COLUMNS_MAX: usize = 6;
-/// How long a client waits before it tries once more what must work.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 impl ClientTask {
-    /// Changes the schema, or truncates a table, and uses the own table as it is then.
+    /// Changes the schema or truncates the private table, then uses the table.
     pub(super) async fn change_schema(&mut self) {
-        let columns = self.own.as_ref().map(|own| own.columns().len());
+        let columns = self.private_table.as_ref().map(|model| model.columns().len());
         match (columns, self.random.below(10)) {
             (None, 0..2) | (Some(_), 7) => self.drop_table().await,
             (Some(0..COLUMNS_MAX), 0..4) => self.add_column().await,
             (Some(_), 0..7) => self.truncate().await,
-            _ => self.make_table().await,
+            _ => self.create_table().await,
         }
-        // Not only who has made the change must know of it.
+        // Reconnect, so that other nodes must reflect the change too.
         self.connection = None;
-        self.use_own_table().await;
+        self.use_private_table().await;
     }
 
-    /// Writes a row into the own table, and reads some of it, perhaps through another node.
-    pub(super) async fn use_own_table(&mut self) {
+    /// Writes a row to the private table and reads it back, possibly through another node.
+    pub(super) async fn use_private_table(&mut self) {
         let value = self.new_value();
         let key = self.written;
-        let Some(own) = &mut self.own else { return };
-        let text = own.insert(key, &value);
-        let answer = self.ask_own(&text).await;
-        if let Some(own) = &mut self.own {
-            match answer {
-                Ok(_) => own.acknowledge(key),
-                Err(Failed::Refused(_)) => own.refuse(key),
+        let Some(model) = &mut self.private_table else { return };
+        let text = model.insert(key, &value);
+        let result = self.execute_private(&text).await;
+        if let Some(model) = &mut self.private_table {
+            match result {
+                Ok(_) => model.acknowledge(key),
+                Err(QueryError::Rejected(_)) => model.reject(key),
                 Err(_) => {}
             }
         }
-        if self.random.chance(0.5) {
+        if self.random.next_bool(0.5) {
             self.connection = None;
         }
-        let only_one = self.random.chance(0.3);
-        self.read_own_table(only_one).await;
+        let single_row = self.random.next_bool(0.3);
+        self.read_private_table(single_row).await;
     }
 
-    /// When all has healed: whichever node is asked, it answers, and what was promised of the own
-    /// table holds.
-    pub(super) async fn look_back(&mut self) {
-        let end = self.shared.clock.monotonic() + HEAL_MAX;
+    /// After recovery, verifies the private table through every member.
+    pub(super) async fn verify_private_table(&mut self) {
+        let deadline = self.shared.clock.monotonic() + RECOVERY_TIMEOUT;
         for node in self.shared.members() {
-            while let Err(why) = self.read_own_table_via(node).await {
-                if matches!(why, Failed::Wrong(_)) {
-                    // Told already.
+            while let Err(error) = self.read_private_table_via(node).await {
+                if matches!(error, QueryError::Invalid(_)) {
+                    // Already recorded as a violation.
                     break;
                 }
-                if self.shared.clock.monotonic() > end {
-                    let table = self.own.as_ref().map_or("", OwnTable::name);
-                    let what = format!(
-                        "client {} cannot read its {table} via node {node} any more: {why}",
+                if self.shared.clock.monotonic() > deadline {
+                    let table = self.private_table.as_ref().map_or("", PrivateTable::name);
+                    let message = format!(
+                        "client {} can no longer read {table} via node {node}: {error}",
                         self.number
                     );
-                    locked(&self.shared.oracle).violate(what);
+                    locked(&self.shared.oracle).record_violation(message);
                     return;
                 }
-                self.shared.runtime.sleep(PAUSE).await;
+                self.shared.runtime.sleep(RETRY_INTERVAL).await;
             }
         }
     }
 
-    async fn read_own_table_via(&mut self, node: usize) -> Result<(), Failed> {
-        let Some(own) = &self.own else { return Ok(()) };
-        let text = own.select(None);
+    async fn read_private_table_via(&mut self, node: usize) -> Result<(), QueryError> {
+        let Some(model) = &self.private_table else { return Ok(()) };
+        let text = model.select(None);
         self.connect_to(node).await?;
-        let owned_since = self.shared.owned_since();
-        let rows = self.ask_own_here(node, &text).await?;
-        self.observe_own_table(None, &rows, owned_since);
+        let ownership_epoch = self.shared.stable_ownership_epoch();
+        let rows = self.execute_private_on(node, &text).await?;
+        self.observe_private_table(None, &rows, ownership_epoch);
         Ok(())
     }
 
-    async fn read_own_table(&mut self, only_one: bool) {
-        let owned_since = self.shared.owned_since();
-        let Some(own) = &self.own else { return };
-        let asked = if only_one { own.some_key(&self.random) } else { None };
-        let text = own.select(asked);
-        if let Ok(rows) = self.ask_own(&text).await {
-            self.observe_own_table(asked, &rows, owned_since);
+    async fn read_private_table(&mut self, single_row: bool) {
+        let ownership_epoch = self.shared.stable_ownership_epoch();
+        let Some(model) = &self.private_table else { return };
+        let selected_key = if single_row { model.random_key(&self.random) } else { None };
+        let text = model.select(selected_key);
+        if let Ok(rows) = self.execute_private(&text).await {
+            self.observe_private_table(selected_key, &rows, ownership_epoch);
         }
     }
 
-    /// Compares what a read of one row, or of all, has found with what was promised. `owned_since` is of
-    /// the moment when it began.
-    fn observe_own_table(&mut self, asked: Option<u64>, rows: &Rows, owned_since: Option<u64>) {
+    /// Checks the result of a read against the model. `ownership_epoch` was taken when the read
+    /// started.
+    fn observe_private_table(
+        &mut self,
+        selected_key: Option<u64>,
+        rows: &Rows,
+        ownership_epoch: Option<u64>,
+    ) {
         let value = |cell: &Option<&[u8]>| cell.map(|b| String::from_utf8_lossy(b).into_owned());
         let row = |row: Vec<Option<&[u8]>>| {
             let (key, cells) = row.split_first()?;
             Some((bigint(*key)?, cells.iter().map(value).collect::<Cells>()))
         };
-        let found: BTreeMap<u64, Cells> = rows.iter().filter_map(row).collect();
-        let Some(own) = &mut self.own else { return };
-        let keeps_shown = self.shared.keeps_shown(owned_since);
-        let broken = own.observe(asked, &found, keeps_shown);
+        let values: BTreeMap<u64, Cells> = rows.iter().filter_map(row).collect();
+        let Some(model) = &mut self.private_table else { return };
+        let is_monotonic = self.shared.is_monotonic(ownership_epoch);
+        let violations = model.observe(selected_key, &values, is_monotonic);
         let node = self.connection.as_ref().map_or(0, |(node, _)| *node);
-        let who = format!("client {} via node {node} at QUORUM", self.number);
-        locked(&self.shared.oracle).observe_own_table(&who, &broken);
+        let reader = format!("client {} via node {node} at QUORUM", self.number);
+        locked(&self.shared.oracle).observe_private_table(&reader, &violations);
     }
 
-    /// Executes a statement about the own table.
-    async fn ask_own(&mut self, text: &str) -> Result<Rows, Failed> {
+    /// Executes a statement on the private table.
+    async fn execute_private(&mut self, text: &str) -> Result<Rows, QueryError> {
         let node = self.connect().await?;
-        self.ask_own_here(node, text).await
+        self.execute_private_on(node, text).await
     }
 
-    /// The same on the node that this client is connected to. One that was away, or cut off, when
-    /// the table was made or altered may not have heard of it yet, and refuses what it does not
-    /// know.
-    async fn ask_own_here(&mut self, node: usize, text: &str) -> Result<Rows, Failed> {
-        let knows = self.own.as_ref().is_some_and(|own| self.shared.knows(node, own));
-        self.ask_here(text, How::at(Consistency::Quorum), knows).await
+    /// Like `execute_private`, on the current connection. A node that missed the CREATE or ALTER
+    /// may reject the statement.
+    async fn execute_private_on(&mut self, node: usize, text: &str) -> Result<Rows, QueryError> {
+        let schema_is_current = self
+            .private_table
+            .as_ref()
+            .is_some_and(|model| self.shared.node_has_table(node, model));
+        self.execute_on_connection(text, QueryParams::new(Consistency::Quorum), schema_is_current)
+            .await
     }
 
-    async fn make_table(&mut self) {
+    async fn create_table(&mut self) {
         self.written += 1;
         let table = format!("t{}x{}", self.number, self.written);
         let text = format!("CREATE TABLE IF NOT EXISTS sim.{table} (k bigint PRIMARY KEY, v text)");
-        if self.ask(&text, How::at(Consistency::Quorum)).await.is_ok() {
-            locked(&self.shared.oracle).made_table(&table);
-            self.own = Some(OwnTable::new(table));
+        if self.execute(&text, QueryParams::new(Consistency::Quorum)).await.is_ok() {
+            locked(&self.shared.oracle).table_created(&table);
+            self.private_table = Some(PrivateTable::new(table));
         }
     }
 
     async fn add_column(&mut self) {
         self.written += 1;
-        // If nobody says whether it is there, it is never used: the next one has another name.
+        // A column whose creation has an unknown outcome is never used. The next one gets a new
+        // name.
         let column = format!("a{}", self.written);
-        let Some(own) = &self.own else { return };
-        let text = format!("ALTER TABLE sim.{} ADD {column} text", own.name());
-        let answer = self.ask_own(&text).await;
-        if answer.is_ok()
-            && let Some(own) = &mut self.own
+        let Some(model) = &self.private_table else { return };
+        let text = format!("ALTER TABLE sim.{} ADD {column} text", model.name());
+        let result = self.execute_private(&text).await;
+        if result.is_ok()
+            && let Some(model) = &mut self.private_table
         {
-            locked(&self.shared.oracle).made_column(own.name(), &column);
-            own.added(column);
+            locked(&self.shared.oracle).column_added(model.name(), &column);
+            model.add_column(column);
         }
     }
 
     async fn truncate(&mut self) {
-        let Some(own) = &self.own else { return };
-        let text = format!("TRUNCATE sim.{}", own.name());
-        match self.ask_own(&text).await {
-            Ok(_) => self.own.iter_mut().for_each(OwnTable::truncated),
-            Err(Failed::Refused(_)) => {}
-            // It may come now or later, and take whatever is there then.
-            Err(_) => self.own = None,
+        let Some(model) = &self.private_table else { return };
+        let text = format!("TRUNCATE sim.{}", model.name());
+        match self.execute_private(&text).await {
+            Ok(_) => self.private_table.iter_mut().for_each(PrivateTable::truncate),
+            Err(QueryError::Rejected(_)) => {}
+            // The truncation may take effect at any later time, so abandon the table.
+            Err(_) => self.private_table = None,
         }
     }
 
@@ -175,9 +181,9 @@ impl ClientTask {
             old.map(str::to_owned)
         };
         let Some(table) = old else { return };
-        self.own.take_if(|own| own.name() == table);
+        self.private_table.take_if(|model| model.name() == table);
         locked(&self.shared.oracle).drop_table(&table);
         let text = format!("DROP TABLE IF EXISTS sim.{table}");
-        drop(self.ask(&text, How::at(Consistency::Quorum)).await);
+        drop(self.execute(&text, QueryParams::new(Consistency::Quorum)).await);
     }
 }

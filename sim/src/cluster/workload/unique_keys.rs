@@ -4,22 +4,22 @@
 use cql_lite::wire::Consistency;
 use helenus_platform::random::Random;
 
-use super::{ClientTask, FIRST_QUIET, QUIET_PER_CLIENT, insert_text};
+use super::{ClientTask, FIRST_WRITE_ONCE_KEY, WRITE_ONCE_KEYS_PER_CLIENT, write_statement};
 
 const READ_KEYS_PER_CLIENT: u64 = 12;
 
 impl ClientTask {
     pub(super) async fn use_unique_keys(&mut self) {
-        let first = FIRST_QUIET + self.number * QUIET_PER_CLIENT;
-        if self.written < READ_KEYS_PER_CLIENT || self.random.chance(0.3) {
+        let first = FIRST_WRITE_ONCE_KEY + self.number * WRITE_ONCE_KEYS_PER_CLIENT;
+        if self.written < READ_KEYS_PER_CLIENT || self.random.next_bool(0.3) {
             let (key, value) = (first + self.written, Some("v".to_owned()));
             self.written += 1;
-            let text = insert_text(key, &value);
+            let text = write_statement(key, &value);
             let write = self.new_write(vec![(key, value)]);
             return self.write_at(&text, write, Consistency::Quorum).await;
         }
         let key = first + self.random.below(READ_KEYS_PER_CLIENT);
-        let restriction = match self.random.chance(0.5) {
+        let restriction = match self.random.next_bool(0.5) {
             true => format!("k = {key}"),
             false => format!("token(k) >= token({key}) AND token(k) <= token({key})"),
         };

@@ -1,4 +1,4 @@
-//! What the mutation format promises.
+//! Tests of the mutation format.
 
 use super::*;
 use crate::model::{Cell, ColumnId, Liveness, RowBuilder, position};
@@ -19,14 +19,14 @@ fn sample() -> Vec<u8> {
     update.partition_deletion(Deletion::new(T - 1, NOW));
     update.static_row(&row(b"s")).unwrap();
     update.row(&position::row(b"\x30b"), &row(b"2")).row(&position::row(b"\x30a"), &row(b"1"));
-    update.range_tombstone(&PositionRange::of_prefix(b"\x30c"), Deletion::new(T, NOW));
+    update.range_tombstone(&PositionRange::for_prefix(b"\x30c"), Deletion::new(T, NOW));
     mutation.table(TableId(900)).row(&[position::ROW], &row(b"3"));
     mutation.table(TableId(5)).static_row(&row(b"t")).unwrap();
     mutation.finish().unwrap()
 }
 
 #[test]
-fn a_mutation_comes_back_as_written() {
+fn mutation_round_trips() {
     let bytes = sample();
     let mutation = MutationRef::parse(&bytes).unwrap();
     mutation.validate().unwrap();
@@ -49,7 +49,7 @@ fn a_mutation_comes_back_as_written() {
 }
 
 #[test]
-fn a_newer_version_is_refused_by_name() {
+fn newer_version_is_rejected() {
     let mut bytes = sample();
     bytes[0] = 2;
     let error = MutationRef::parse(&bytes).unwrap_err();
@@ -58,7 +58,7 @@ fn a_newer_version_is_refused_by_name() {
 }
 
 #[test]
-fn a_mutation_over_the_maximum_is_refused() {
+fn oversized_mutation_is_rejected() {
     let key = PartitionKeyRef { token: Token(0), key: b"k" };
     let mut mutation = MutationBuilder::new(KeyspaceId(1), key);
     mutation.table(TableId(1)).row(&[position::ROW], &row(&vec![0; MAX_MUTATION_BYTES]));
@@ -68,7 +68,7 @@ fn a_mutation_over_the_maximum_is_refused() {
 }
 
 #[test]
-fn an_empty_range_is_not_written() {
+fn empty_range_tombstone_is_omitted() {
     let key = PartitionKeyRef { token: Token(0), key: b"k" };
     let mut mutation = MutationBuilder::new(KeyspaceId(1), key);
     let range = PositionRange::new(position::row(b"b"), position::row(b"a"));
@@ -80,7 +80,7 @@ fn an_empty_range_is_not_written() {
 }
 
 #[test]
-fn damage_gives_errors_and_never_a_panic() {
+fn corrupt_input_never_panics() {
     let bytes = sample();
     let walk = |bytes: &[u8]| -> Result<()> {
         let mutation = MutationRef::parse(bytes)?;
@@ -93,13 +93,15 @@ fn damage_gives_errors_and_never_a_panic() {
     };
     walk(&bytes).unwrap();
     for at in 0..bytes.len() {
-        // Every cut is noticed, except between two updates.
-        let cut = walk(&bytes[..at]);
-        assert!(cut.is_err() || MutationRef::parse(&bytes[..at]).unwrap().tables().count() < 2);
+        // Every truncation is detected, except at an update boundary.
+        let truncated = walk(&bytes[..at]);
+        assert!(
+            truncated.is_err() || MutationRef::parse(&bytes[..at]).unwrap().tables().count() < 2
+        );
         for bit in 0..8 {
-            let mut damaged = bytes.clone();
-            damaged[at] ^= 1 << bit;
-            let _ = walk(&damaged);
+            let mut corrupted = bytes.clone();
+            corrupted[at] ^= 1 << bit;
+            let _ = walk(&corrupted);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Range deletions beside an array that holds the deletion in force at every position.
+//! Range tombstone tests against an array that holds the covering deletion of every position.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -19,14 +19,15 @@ fn deletion(timestamp: i64) -> Deletion {
     Deletion::new(timestamp, timestamp + 100)
 }
 
-/// The markers of `range` in an array of the deletions in force.
+/// Returns the markers that the model implies for `start..end`.
 fn expected(model: &[Deletion], start: usize, end: usize, reversed: bool) -> Vec<Unfiltered> {
     let mut markers = Vec::new();
     let inside = |position: usize| start <= position && position < end;
-    let force = |position: usize| if inside(position) { model[position] } else { Deletion::NONE };
+    let covering =
+        |position: usize| if inside(position) { model[position] } else { Deletion::NONE };
     for position in 0..=POSITIONS {
-        let before = if position == 0 { Deletion::NONE } else { force(position - 1) };
-        let after = if position == POSITIONS { Deletion::NONE } else { force(position) };
+        let before = if position == 0 { Deletion::NONE } else { covering(position - 1) };
+        let after = if position == POSITIONS { Deletion::NONE } else { covering(position) };
         if before != after {
             markers.push(Unfiltered::Marker { position: at(position), before, after });
         }
@@ -39,7 +40,7 @@ fn expected(model: &[Deletion], start: usize, end: usize, reversed: bool) -> Vec
 
 proptest! {
     #[test]
-    fn the_newest_deletion_counts_everywhere(
+    fn newest_deletion_wins_at_every_position(
         added in vec((0..=POSITIONS, 0..=POSITIONS, 0..5i64), 0..40),
         start in 0..=POSITIONS, end in 0..=POSITIONS
     ) {
@@ -48,35 +49,39 @@ proptest! {
         for (from, to, timestamp) in added {
             let snapshot = (ranges.clone(), model);
             ranges.add(&range(from, to), deletion(timestamp));
-            for own in model.iter_mut().take(to).skip(from) {
-                *own = own.newer(deletion(timestamp));
+            for slot in model.iter_mut().take(to).skip(from) {
+                *slot = slot.newer(deletion(timestamp));
             }
             let whole: Vec<_> = snapshot.0.markers(&range(0, POSITIONS), false).collect();
             prop_assert_eq!(whole, expected(&snapshot.1, 0, POSITIONS, false));
         }
-        for (position, own) in model.iter().enumerate() {
-            prop_assert_eq!(ranges.covering(&at(position)), *own);
+        for (position, slot) in model.iter().enumerate() {
+            prop_assert_eq!(ranges.covering(&at(position)), *slot);
         }
         for reversed in [false, true] {
             let markers: Vec<_> = ranges.markers(&range(start, end), reversed).collect();
             prop_assert_eq!(markers, expected(&model, start, end, reversed));
         }
-        let joined = expected(&model, 0, POSITIONS, false);
+        let all_markers = expected(&model, 0, POSITIONS, false);
         let opened = |marker: &&Unfiltered| {
             matches!(marker, Unfiltered::Marker { after, .. } if !after.is_none())
         };
-        prop_assert_eq!(ranges.len(), joined.iter().filter(opened).count());
+        prop_assert_eq!(ranges.len(), all_markers.iter().filter(opened).count());
     }
 }
 
 #[test]
-fn heap_returns_to_nothing_much_when_ranges_are_swallowed() {
+fn heap_shrinks_when_ranges_are_superseded() {
     let mut ranges = RangeTombstones::new();
     for start in 0..100 {
         ranges.add(&range(2 * start, 2 * start + 1), deletion(1));
     }
-    let many = ranges.heap();
+    let fragmented_bytes = ranges.heap_bytes();
     ranges.add(&range(0, 255), deletion(2));
     assert_eq!(ranges.len(), 1);
-    assert!(ranges.heap() < many / 10, "{} of {many}", ranges.heap());
+    assert!(
+        ranges.heap_bytes() < fragmented_bytes / 10,
+        "{} of {fragmented_bytes}",
+        ranges.heap_bytes()
+    );
 }

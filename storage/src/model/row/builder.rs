@@ -1,4 +1,4 @@
-//! Builds a row from parts.
+//! A builder for canonical rows.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::cmp::Ordering;
@@ -10,107 +10,106 @@ use crate::model::merge::Reconciler;
 use crate::model::row::{Entry, RowRef, RowWriter};
 use crate::model::{ColumnId, Deletion};
 
-/// Room made at once for a row; most fit into it.
+/// Initial buffer capacity, enough for most rows.
 const ROW_BYTES_TYPICAL: usize = 256;
 
-/// Collects liveness, deletion, spelling and cells, and gives the canonical row of them.
+/// Builds a canonical row from a liveness, deletion, original key and cells.
 ///
-/// Cheapest is: the head (liveness, deletion, spelling) first, then the entries in the order of
-/// the layout; each is then encoded once. Anything else (entries out of order, a cell named
-/// twice, an entry that a deletion of the same row hides) costs a second pass and gives the row
-/// that merging the parts would give.
+/// It is fastest to set the header (liveness, deletion, original key) first and then add entries in
+/// sorted order, so that each is encoded once. Unsorted, duplicate or shadowed entries cost a
+/// second pass that reconciles them.
 #[derive(Clone, Debug, Default)]
 pub struct RowBuilder {
     row: Vec<u8>,
     liveness: Option<Liveness>,
     deletion: Deletion,
-    spelling: Option<Vec<u8>>,
-    /// Base timestamp; set once the head stands in `row`.
+    original_key: Option<Vec<u8>>,
+    /// Base timestamp. Set once the header is written to `row`.
     base: Option<i64>,
-    last: Last,
-    /// Set when what stands in `row` is not canonical, so that `finish` must go over it again.
-    untidy: bool,
+    last: LastEntry,
+    /// Set when `row` is not canonical, so that `finish` needs a second pass.
+    needs_sort: bool,
 }
 
-/// The place of the entry encoded last.
+/// The sort key of the last encoded entry.
 #[derive(Clone, Debug, Default)]
-struct Last {
+struct LastEntry {
     column: u32,
     is_cell: bool,
-    /// Where its path stands in the row.
+    /// Byte range of its path within the row.
     path: Option<Range<usize>>,
     /// The newest deletion of its column.
     deletion: Deletion,
 }
 
 impl RowBuilder {
-    /// A builder without anything.
+    /// Creates an empty builder.
     pub fn new() -> RowBuilder {
         RowBuilder { row: Vec::with_capacity(ROW_BYTES_TYPICAL), ..RowBuilder::default() }
     }
 
-    /// The row was inserted. Of several the strongest counts.
+    /// Sets the primary key liveness, unless the current one supersedes it.
     pub fn liveness(&mut self, liveness: Liveness) -> &mut RowBuilder {
-        let weaker = |own: Liveness| own.reconcile(&liveness) == Ordering::Less;
-        if self.liveness.is_none_or(weaker) {
+        let is_superseded = |current: Liveness| current.reconcile(&liveness) == Ordering::Less;
+        if self.liveness.is_none_or(is_superseded) {
             self.liveness = Some(liveness);
-            self.head_changed();
+            self.header_changed();
         }
         self
     }
 
-    /// The row was deleted. Of several the newest counts.
+    /// Sets the row deletion. The newest wins.
     pub fn deletion(&mut self, deletion: Deletion) -> &mut RowBuilder {
         if self.deletion < deletion {
             self.deletion = deletion;
-            self.head_changed();
+            self.header_changed();
         }
         self
     }
 
-    /// The clustering values as the client spelled them. Of several the largest counts.
-    pub fn spelling(&mut self, spelling: &[u8]) -> &mut RowBuilder {
-        if self.spelling.as_deref() < Some(spelling) {
-            self.spelling = Some(spelling.to_owned());
-            self.head_changed();
+    /// Sets the client's encoding of the clustering values. The largest wins.
+    pub fn original_key(&mut self, original_key: &[u8]) -> &mut RowBuilder {
+        if self.original_key.as_deref() < Some(original_key) {
+            self.original_key = Some(original_key.to_owned());
+            self.header_changed();
         }
         self
     }
 
-    /// A cell.
+    /// Adds a cell.
     pub fn cell(&mut self, cell: Cell<'_>) -> &mut RowBuilder {
         self.push(&Entry::Cell(cell))
     }
 
-    /// Everything that a multi-cell column held was deleted.
+    /// Adds the deletion of a whole multi-cell column.
     pub fn column_deletion(&mut self, column: ColumnId, deletion: Deletion) -> &mut RowBuilder {
         self.push(&Entry::ColumnDeletion(column, deletion))
     }
 
-    /// Bytes of the row so far, before it is made canonical.
+    /// Returns the encoded size so far, before canonicalization.
     pub fn bytes(&self) -> usize {
         self.row.len()
     }
 
-    /// Whether nothing was added.
+    /// Returns whether nothing was added.
     pub fn is_empty(&self) -> bool {
         self.liveness.is_none() && self.deletion.is_none() && self.base.is_none()
     }
 
-    /// The row, canonical. Fails only on malformed counter shards.
+    /// Returns the canonical row. Fails only on malformed counter shards.
     pub fn finish(mut self) -> Result<Vec<u8>> {
-        let hides_liveness = |own: Liveness| self.deletion.deletes(own.timestamp);
-        if self.untidy || self.liveness.is_some_and(hides_liveness) {
+        let is_shadowed = |current: Liveness| self.deletion.deletes(current.timestamp);
+        if self.needs_sort || self.liveness.is_some_and(is_shadowed) {
             return self.sort_and_finish();
         }
         if self.base.is_none() {
-            self.writer().finish_even_if_empty();
+            self.writer().finish_allow_empty();
         }
         Ok(self.row)
     }
 
-    /// The row, canonical, going over its entries again whatever their order; what
-    /// [`RowBuilder::finish`] does where it must.
+    /// Returns the canonical row after sorting and reconciling all entries. This is the slow path
+    /// of [`RowBuilder::finish`].
     pub fn sort_and_finish(mut self) -> Result<Vec<u8>> {
         let mut entries = Vec::new();
         if self.base.is_some() {
@@ -118,44 +117,44 @@ impl RowBuilder {
                 entries.push(entry?);
             }
         }
-        entries.sort_by(Entry::cmp_place);
+        entries.sort_by(Entry::cmp_sort_key);
         let mut liveness = self.liveness;
-        if liveness.is_some_and(|own| self.deletion.deletes(own.timestamp)) {
+        if liveness.is_some_and(|current| self.deletion.deletes(current.timestamp)) {
             liveness = None;
         }
         let mut row = Vec::with_capacity(self.row.len() + 16);
-        let spelling = self.spelling.take();
-        let writer = RowWriter::new(&mut row, liveness, self.deletion, spelling.as_deref());
+        let original_key = self.original_key.take();
+        let writer = RowWriter::new(&mut row, liveness, self.deletion, original_key.as_deref());
         let mut reconciler = Reconciler::new(writer, self.deletion);
         for entry in entries {
             reconciler.push(entry)?;
         }
-        reconciler.finish()?.finish_even_if_empty();
+        reconciler.finish()?.finish_allow_empty();
         Ok(row)
     }
 
-    /// A head that comes after entries does not stand where it should.
-    fn head_changed(&mut self) {
-        self.untidy |= self.base.is_some();
+    /// Forces a second pass if the header was already written.
+    fn header_changed(&mut self) {
+        self.needs_sort |= self.base.is_some();
     }
 
     fn writer(&mut self) -> RowWriter<'_, '_> {
-        let spelling = self.spelling.as_deref();
-        RowWriter::new(&mut self.row, self.liveness, self.deletion, spelling)
+        let original_key = self.original_key.as_deref();
+        RowWriter::new(&mut self.row, self.liveness, self.deletion, original_key)
     }
 
     fn push(&mut self, entry: &Entry<'_>) -> &mut RowBuilder {
-        self.untidy |= self.base.is_some() && !self.is_next(entry);
+        self.needs_sort |= self.base.is_some() && !self.is_in_order(entry);
         let column = entry.column().0;
         if self.last.column != column {
             self.last.deletion = Deletion::NONE;
         }
-        let hiding = self.deletion.newer(self.last.deletion);
-        self.untidy |= hiding.deletes(entry.timestamp());
-        let (base, resumed_at) = (self.base, self.last.column);
+        let shadowing = self.deletion.newer(self.last.deletion);
+        self.needs_sort |= shadowing.deletes(entry.timestamp());
+        let (base, previous_column) = (self.base, self.last.column);
         let mut writer = self.writer();
         if let Some(base) = base {
-            writer.resume(base, resumed_at);
+            writer.resume(base, previous_column);
         }
         let (base, path) = writer.push(entry);
         self.base = Some(base);
@@ -168,8 +167,8 @@ impl RowBuilder {
         self
     }
 
-    /// Whether the entry's place lies behind the last one's.
-    fn is_next(&self, entry: &Entry<'_>) -> bool {
+    /// Returns whether the entry sorts after the last one.
+    fn is_in_order(&self, entry: &Entry<'_>) -> bool {
         let path = self.last.path.clone().and_then(|range| self.row.get(range));
         let last = (self.last.column, self.last.is_cell, path);
         match entry {

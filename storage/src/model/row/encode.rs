@@ -1,4 +1,4 @@
-//! Writes rows; the layout is drawn in `model/row.rs`.
+//! Row encoding. The layout is documented in `model/row.rs`.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::ops::Range;
@@ -7,13 +7,13 @@ use helenus_platform::codec::{Put, varint_len, zigzag_len};
 
 use super::{
     COLUMN_DELETION, COUNTER, COUNTER_TOMBSTONE, EXPIRED, EXPIRING, LIVENESS, LIVENESS_EXPIRING,
-    PATH, PATH_SPELLING, ROW_DELETION, SAME_TIMESTAMP, SPELLING, TOMBSTONE,
+    ORIGINAL_KEY, ORIGINAL_PATH, PATH, ROW_DELETION, SAME_TIMESTAMP, TOMBSTONE,
 };
 use crate::model::Deletion;
 use crate::model::cell::{Cell, CellKind, Liveness};
 use crate::model::row::Entry;
 
-/// The canonical base timestamp of a row with this head and this first entry.
+/// Returns the canonical base timestamp of a row with this header and first entry.
 pub(super) fn base_timestamp(
     liveness: Option<Liveness>,
     deletion: Deletion,
@@ -28,46 +28,46 @@ pub(super) fn base_timestamp(
     }
 }
 
-/// Appends one row to a buffer, entry by entry, in their order.
+/// Appends one row to a buffer, entry by entry in sorted order.
 ///
-/// The head is written when the first entry is known, because the base timestamp may be its.
+/// The header is deferred until the first entry, which may determine the base timestamp.
 pub(crate) struct RowWriter<'o, 'a> {
     out: &'o mut Vec<u8>,
     liveness: Option<Liveness>,
     deletion: Deletion,
-    spelling: Option<&'a [u8]>,
-    /// Set once the head stands in `out`.
+    original_key: Option<&'a [u8]>,
+    /// Set once the header is written to `out`.
     base: Option<i64>,
     column: u32,
 }
 
 impl<'o, 'a> RowWriter<'o, 'a> {
-    /// A writer that appends to `out`.
     #[inline]
     pub(crate) fn new(
         out: &'o mut Vec<u8>,
         liveness: Option<Liveness>,
         deletion: Deletion,
-        spelling: Option<&'a [u8]>,
+        original_key: Option<&'a [u8]>,
     ) -> RowWriter<'o, 'a> {
-        RowWriter { out, liveness, deletion, spelling, base: None, column: 0 }
+        RowWriter { out, liveness, deletion, original_key, base: None, column: 0 }
     }
 
-    /// Goes on with a row whose head already stands in `out`.
+    /// Resumes a row whose header is already in `out`.
     #[inline]
     pub(super) fn resume(&mut self, base: i64, column: u32) {
         self.base = Some(base);
         self.column = column;
     }
 
-    /// Appends the next entry. Its column may lie below the one before only in rows that are
-    /// still to be sorted; the difference then wraps around. Gives the base timestamp, and where
-    /// in `out` the path stands.
+    /// Appends an entry and returns the base timestamp and the byte range of its path in `out`.
+    ///
+    /// Columns may be out of order only in rows that will be sorted later. The column delta then
+    /// wraps.
     #[inline]
     pub(crate) fn push(&mut self, entry: &Entry<'_>) -> (i64, Option<Range<usize>>) {
         let base = match self.base {
             Some(base) => base,
-            None => self.write_head(Some(entry)),
+            None => self.write_header(Some(entry)),
         };
         let column = entry.column().0;
         self.out.put_varint(u64::from(column.wrapping_sub(self.column)));
@@ -82,24 +82,24 @@ impl<'o, 'a> RowWriter<'o, 'a> {
         }
     }
 
-    /// Ends the row; says whether there is one. If not, nothing was written.
+    /// Finishes the row. Returns `false`, having written nothing, if it is empty.
     #[inline]
     pub(crate) fn finish(mut self) -> bool {
-        let head_only = self.liveness.is_some() || !self.deletion.is_none();
-        if self.base.is_none() && head_only {
-            self.write_head(None);
+        let has_header = self.liveness.is_some() || !self.deletion.is_none();
+        if self.base.is_none() && has_header {
+            self.write_header(None);
         }
         self.base.is_some()
     }
 
-    /// Ends the row, writing the head even of a row that says nothing.
-    pub(crate) fn finish_even_if_empty(mut self) {
+    /// Finishes the row, writing a header even if it is empty.
+    pub(crate) fn finish_allow_empty(mut self) {
         if self.base.is_none() {
-            self.write_head(None);
+            self.write_header(None);
         }
     }
 
-    fn write_head(&mut self, first: Option<&Entry<'_>>) -> i64 {
+    fn write_header(&mut self, first: Option<&Entry<'_>>) -> i64 {
         let base = base_timestamp(self.liveness, self.deletion, first);
         let mut flags = 0;
         if let Some(liveness) = self.liveness {
@@ -108,8 +108,8 @@ impl<'o, 'a> RowWriter<'o, 'a> {
         if !self.deletion.is_none() {
             flags |= ROW_DELETION;
         }
-        if self.spelling.is_some() {
-            flags |= SPELLING;
+        if self.original_key.is_some() {
+            flags |= ORIGINAL_KEY;
         }
         self.out.put_u8(flags);
         self.out.put_i64_le(base);
@@ -124,8 +124,8 @@ impl<'o, 'a> RowWriter<'o, 'a> {
             self.out.put_zigzag(self.deletion.timestamp.wrapping_sub(base));
             put_seconds(self.out, self.deletion.local_deletion_time);
         }
-        if let Some(spelling) = self.spelling {
-            self.out.put_bytes_varint(spelling);
+        if let Some(original_key) = self.original_key {
+            self.out.put_bytes_varint(original_key);
         }
         self.base = Some(base);
         base
@@ -145,10 +145,10 @@ fn put_cell(out: &mut Vec<u8>, base: i64, cell: &Cell<'_>) -> Option<Range<usize
     if cell.path.is_some() {
         flags |= PATH;
     }
-    // A spelling is of a path; one without has nothing to spell.
-    let spelling = cell.path.and(cell.path_spelling);
-    if spelling.is_some() {
-        flags |= PATH_SPELLING;
+    // An original path is meaningless without a path.
+    let original_path = cell.path.and(cell.original_path);
+    if original_path.is_some() {
+        flags |= ORIGINAL_PATH;
     }
     put_flags(out, flags, base, cell.timestamp);
     match cell.kind {
@@ -166,8 +166,8 @@ fn put_cell(out: &mut Vec<u8>, base: i64, cell: &Cell<'_>) -> Option<Range<usize
         out.put_bytes_varint(path);
         out.len() - path.len()..out.len()
     });
-    if let Some(spelling) = spelling {
-        out.put_bytes_varint(spelling);
+    if let Some(original_path) = original_path {
+        out.put_bytes_varint(original_path);
     }
     if !cell.is_tombstone() {
         out.put_bytes_varint(cell.value);
@@ -185,17 +185,17 @@ fn put_flags(out: &mut Vec<u8>, flags: u8, base: i64, timestamp: i64) {
     }
 }
 
-/// Seconds since the epoch; a time before it is written as the epoch.
+/// Writes seconds since the Unix epoch, clamping earlier times to zero.
 fn put_seconds(out: &mut Vec<u8>, seconds: i64) {
     out.put_varint(u64::try_from(seconds).unwrap_or(0));
 }
 
-/// Bytes of a row's head.
-pub(super) fn head_len(
+/// Returns the encoded size of a row header.
+pub(super) fn header_len(
     base: i64,
     liveness: Option<Liveness>,
     deletion: Deletion,
-    spelling: Option<&[u8]>,
+    original_key: Option<&[u8]>,
 ) -> usize {
     let mut length = size_of::<u8>() + size_of::<i64>();
     if let Some(liveness) = liveness {
@@ -208,13 +208,14 @@ pub(super) fn head_len(
         length += zigzag_len(deletion.timestamp.wrapping_sub(base));
         length += seconds_len(deletion.local_deletion_time);
     }
-    length + spelling.map_or(0, bytes_len)
+    length + original_key.map_or(0, bytes_len)
 }
 
-/// Bytes of an entry behind one of the column `before`.
+/// Returns the encoded size of an entry that follows one in `previous_column`.
 #[inline]
-pub(super) fn entry_len(base: i64, before: u32, entry: &Entry<'_>) -> usize {
-    let mut length = varint_len(u64::from(entry.column().0.wrapping_sub(before))) + size_of::<u8>();
+pub(super) fn entry_len(base: i64, previous_column: u32, entry: &Entry<'_>) -> usize {
+    let mut length =
+        varint_len(u64::from(entry.column().0.wrapping_sub(previous_column))) + size_of::<u8>();
     if entry.timestamp() != base {
         length += zigzag_len(entry.timestamp().wrapping_sub(base));
     }
@@ -233,7 +234,7 @@ pub(super) fn entry_len(base: i64, before: u32, entry: &Entry<'_>) -> usize {
         | CellKind::CounterTombstone { local_deletion_time } => seconds_len(local_deletion_time),
     };
     length += cell.path.map_or(0, bytes_len);
-    length += cell.path.and(cell.path_spelling).map_or(0, bytes_len);
+    length += cell.path.and(cell.original_path).map_or(0, bytes_len);
     if cell.is_tombstone() { length } else { length + bytes_len(cell.value) }
 }
 

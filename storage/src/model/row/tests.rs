@@ -1,4 +1,4 @@
-//! What the row format promises: it comes back as written, canonical, and never panics on damage.
+//! Tests of the row format: round trips, canonical form and corrupt input.
 
 use super::*;
 use crate::model::counter::{CounterId, Shard};
@@ -10,18 +10,18 @@ fn column(id: u32) -> ColumnId {
     ColumnId(id)
 }
 
-/// A row with every kind of entry.
-fn everything() -> Vec<u8> {
+/// Returns a row with every kind of entry.
+fn sample_row() -> Vec<u8> {
     let mut shards = Vec::new();
     let id = CounterId { host: [7; 16], generation: 1 };
-    Shard::after(None, id, -5, T + 3).encode(&mut shards);
+    Shard::incremented(None, id, -5, T + 3).encode(&mut shards);
     let mut row = RowBuilder::new();
     row.liveness(Liveness::expiring(T, 60, NOW + 60)).deletion(Deletion::new(T - 9, NOW));
-    row.spelling(b"1.00");
+    row.original_key(b"1.00");
     row.cell(Cell::live(column(1), T, b"value")).cell(Cell::live(column(2), T - 8, b""));
     row.column_deletion(column(3), Deletion::new(T - 1, NOW));
     row.cell(Cell::expiring(column(3), T, 5, NOW + 5, b"x").with_path(b"a"));
-    row.cell(Cell::tombstone(column(3), T, NOW).with_path(b"b").with_path_spelling(b"B"));
+    row.cell(Cell::tombstone(column(3), T, NOW).with_path(b"b").with_original_path(b"B"));
     row.cell(Cell {
         kind: CellKind::Expired { ttl: 1, expiry: 2 },
         ..Cell::live(column(4), T, b"")
@@ -32,13 +32,13 @@ fn everything() -> Vec<u8> {
 }
 
 #[test]
-fn a_row_comes_back_as_written() {
-    let bytes = everything();
+fn row_round_trips() {
+    let bytes = sample_row();
     let row = RowRef::parse(&bytes).unwrap();
     row.validate().unwrap();
     assert_eq!(row.liveness(), Some(Liveness { timestamp: T, ttl: 60, expiry: NOW + 60 }));
     assert_eq!(row.deletion(), Deletion::new(T - 9, NOW));
-    assert_eq!(row.spelling(), Some(&b"1.00"[..]));
+    assert_eq!(row.original_key(), Some(&b"1.00"[..]));
     let entries: Vec<_> = row.entries().map(Result::unwrap).collect();
     assert_eq!(entries.len(), 8);
     assert_eq!(entries[0], Entry::Cell(Cell::live(column(1), T, b"value")));
@@ -46,13 +46,14 @@ fn a_row_comes_back_as_written() {
     assert_eq!(entries[2], Entry::ColumnDeletion(column(3), Deletion::new(T - 1, NOW)));
     let expiring = Cell::expiring(column(3), T, 5, NOW + 5, b"x").with_path(b"a");
     assert_eq!(entries[3], Entry::Cell(expiring));
-    let spelt = Cell::tombstone(column(3), T, NOW).with_path(b"b").with_path_spelling(b"B");
-    assert_eq!(entries[4], Entry::Cell(spelt));
+    let with_original_path =
+        Cell::tombstone(column(3), T, NOW).with_path(b"b").with_original_path(b"B");
+    assert_eq!(entries[4], Entry::Cell(with_original_path));
     assert_eq!(entries[7], Entry::Cell(Cell::counter_tombstone(column(70_000), T, NOW)));
 }
 
 #[test]
-fn timestamps_at_both_ends_come_back() {
+fn extreme_timestamps_round_trip() {
     let mut row = RowBuilder::new();
     row.liveness(Liveness::new(i64::MAX));
     row.cell(Cell::live(column(u32::MAX), i64::MIN, b"v"));
@@ -63,27 +64,30 @@ fn timestamps_at_both_ends_come_back() {
 }
 
 #[test]
-fn parts_in_any_order_give_the_same_bytes() {
-    let mut tidy = RowBuilder::new();
-    tidy.liveness(Liveness::new(T)).deletion(Deletion::new(T - 2, NOW)).spelling(b"s");
-    tidy.column_deletion(column(1), Deletion::new(T - 1, NOW));
-    tidy.cell(Cell::live(column(1), T, b"1").with_path(b"a"));
-    tidy.cell(Cell::live(column(1), T, b"2").with_path(b"b"));
-    tidy.cell(Cell::live(column(2), T, b"3"));
-    let mut untidy = RowBuilder::new();
-    untidy.cell(Cell::live(column(2), T, b"2")).cell(Cell::live(column(2), T, b"3"));
-    untidy.cell(Cell::live(column(1), T, b"2").with_path(b"b"));
-    untidy.cell(Cell::live(column(1), T - 1, b"hidden").with_path(b"c"));
-    untidy.cell(Cell::live(column(1), T, b"1").with_path(b"a"));
-    untidy.column_deletion(column(1), Deletion::new(T - 1, NOW));
-    untidy.cell(Cell::live(column(3), T - 2, b"hidden"));
-    untidy.spelling(b"s").deletion(Deletion::new(T - 2, NOW)).deletion(Deletion::new(T - 3, NOW));
-    untidy.liveness(Liveness::new(T)).liveness(Liveness::new(T - 1));
-    assert_eq!(tidy.finish().unwrap(), untidy.finish().unwrap());
+fn encoding_is_independent_of_insertion_order() {
+    let mut sorted = RowBuilder::new();
+    sorted.liveness(Liveness::new(T)).deletion(Deletion::new(T - 2, NOW)).original_key(b"s");
+    sorted.column_deletion(column(1), Deletion::new(T - 1, NOW));
+    sorted.cell(Cell::live(column(1), T, b"1").with_path(b"a"));
+    sorted.cell(Cell::live(column(1), T, b"2").with_path(b"b"));
+    sorted.cell(Cell::live(column(2), T, b"3"));
+    let mut unsorted = RowBuilder::new();
+    unsorted.cell(Cell::live(column(2), T, b"2")).cell(Cell::live(column(2), T, b"3"));
+    unsorted.cell(Cell::live(column(1), T, b"2").with_path(b"b"));
+    unsorted.cell(Cell::live(column(1), T - 1, b"hidden").with_path(b"c"));
+    unsorted.cell(Cell::live(column(1), T, b"1").with_path(b"a"));
+    unsorted.column_deletion(column(1), Deletion::new(T - 1, NOW));
+    unsorted.cell(Cell::live(column(3), T - 2, b"hidden"));
+    unsorted
+        .original_key(b"s")
+        .deletion(Deletion::new(T - 2, NOW))
+        .deletion(Deletion::new(T - 3, NOW));
+    unsorted.liveness(Liveness::new(T)).liveness(Liveness::new(T - 1));
+    assert_eq!(sorted.finish().unwrap(), unsorted.finish().unwrap());
 }
 
 #[test]
-fn what_the_rows_own_deletion_hides_is_not_written() {
+fn data_shadowed_by_row_deletion_is_omitted() {
     let mut row = RowBuilder::new();
     row.liveness(Liveness::new(T)).deletion(Deletion::new(T, NOW));
     row.cell(Cell::live(column(1), T, b"v"));
@@ -94,16 +98,16 @@ fn what_the_rows_own_deletion_hides_is_not_written() {
 }
 
 #[test]
-fn a_collection_overwrite_needs_no_timestamps_of_its_own() {
+fn collection_overwrite_cells_use_base_timestamp() {
     let mut row = RowBuilder::new();
     row.column_deletion(column(1), Deletion::new(T - 1, NOW));
     row.cell(Cell::live(column(1), T, b"v").with_path(b"p"));
-    // head 9, deletion 2 + 1 + 5, cell 2 + 2 + 2
+    // header 9, deletion 2 + 1 + 5, cell 2 + 2 + 2
     assert_eq!(row.finish().unwrap().len(), 23);
 }
 
 #[test]
-fn an_empty_row_is_a_row() {
+fn empty_row_is_valid() {
     let bytes = RowBuilder::new().finish().unwrap();
     let row = RowRef::parse(&bytes).unwrap();
     row.validate().unwrap();
@@ -111,20 +115,20 @@ fn an_empty_row_is_a_row() {
 }
 
 #[test]
-fn damage_gives_errors_and_validate_accepts_only_canonical_bytes() {
-    let bytes = everything();
+fn validate_accepts_only_canonical_bytes_after_bit_flips() {
+    let bytes = sample_row();
     for at in 0..bytes.len() {
         for bit in 0..8 {
-            let mut damaged = bytes.clone();
-            damaged[at] ^= 1 << bit;
-            let Ok(row) = RowRef::parse(&damaged) else { continue };
+            let mut corrupted = bytes.clone();
+            corrupted[at] ^= 1 << bit;
+            let Ok(row) = RowRef::parse(&corrupted) else { continue };
             let decoded: Result<Vec<_>> = row.entries().collect();
             if row.validate().is_ok() {
                 assert!(decoded.is_ok());
                 let mut builder = RowBuilder::new();
                 row.liveness().map(|liveness| builder.liveness(liveness));
                 builder.deletion(row.deletion());
-                row.spelling().map(|spelling| builder.spelling(spelling));
+                row.original_key().map(|original_key| builder.original_key(original_key));
                 for entry in decoded.unwrap() {
                     match entry {
                         Entry::Cell(cell) => builder.cell(cell),
@@ -133,15 +137,15 @@ fn damage_gives_errors_and_validate_accepts_only_canonical_bytes() {
                         }
                     };
                 }
-                assert_eq!(builder.finish().unwrap(), damaged);
+                assert_eq!(builder.finish().unwrap(), corrupted);
             }
         }
     }
 }
 
 #[test]
-fn a_row_cut_short_is_an_error_or_a_shorter_row() {
-    let bytes = everything();
+fn truncated_row_fails_or_has_fewer_entries() {
+    let bytes = sample_row();
     for length in 0..bytes.len() {
         if let Ok(row) = RowRef::parse(&bytes[..length]) {
             let entries: Vec<_> = row.entries().collect();
@@ -152,14 +156,14 @@ fn a_row_cut_short_is_an_error_or_a_shorter_row() {
 }
 
 #[test]
-fn a_longer_spelling_of_the_same_row_is_refused() {
+fn non_minimal_encoding_is_rejected() {
     let mut row = RowBuilder::new();
     row.cell(Cell::live(column(1), T, b"v"));
     let bytes = row.finish().unwrap();
-    let head = &bytes[..9];
-    let spellings: [&[u8]; 3] = [&[1, 1, 1, b'v'], &[1, 0, 0, 1, b'v'], &[0x81, 0x00, 1, 1, b'v']];
-    for (index, entry) in spellings.into_iter().enumerate() {
-        let bytes = [head, entry].concat();
+    let header = &bytes[..9];
+    let encodings: [&[u8]; 3] = [&[1, 1, 1, b'v'], &[1, 0, 0, 1, b'v'], &[0x81, 0x00, 1, 1, b'v']];
+    for (index, entry) in encodings.into_iter().enumerate() {
+        let bytes = [header, entry].concat();
         let row = RowRef::parse(&bytes).unwrap();
         assert_eq!(row.entries().count(), 1);
         assert_eq!(

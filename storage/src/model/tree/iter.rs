@@ -1,14 +1,14 @@
-//! Walks a tree in either direction, holding on to the snapshot it began with.
+//! Bidirectional iteration over a tree snapshot.
 
 use std::sync::Arc;
 
-use super::{Item, Node, Tree};
+use super::{Node, Tree, TreeItem};
 use crate::model::Slice;
 
-/// Yields the items from `start` (included) to `end` (excluded), or backwards.
+/// Iterates over the items in `start..end`, in either direction.
 ///
-/// It keeps one leaf at hand, and finds the next one from the root by the last key: a tree is
-/// shallow, and there is no stack of nodes to keep alive.
+/// It holds one leaf and finds the next by seeking from the root. The tree is shallow, and this
+/// avoids keeping a stack of nodes alive.
 #[derive(Clone, Debug)]
 pub(crate) struct TreeIter<T> {
     tree: Tree<T>,
@@ -16,21 +16,21 @@ pub(crate) struct TreeIter<T> {
     end: Slice,
     reversed: bool,
     leaf: Option<Arc<Node<T>>>,
-    /// Of the next item in `leaf`.
+    /// Index of the next item in `leaf`.
     index: usize,
 }
 
-impl<T: Item> Tree<T> {
-    /// The items from `start` (included) to `end` (excluded), or backwards.
+impl<T: TreeItem> Tree<T> {
+    /// Iterates over the items in `start..end`, in either direction.
     pub(crate) fn range(&self, start: Slice, end: Slice, reversed: bool) -> TreeIter<T> {
-        let found = if start >= end {
+        let entry = if start >= end {
             None
         } else if reversed {
             self.seek_back_leaf(&end, false)
         } else {
             self.seek(&start, true)
         };
-        let (leaf, index) = match found {
+        let (leaf, index) = match entry {
             Some((leaf, index)) => (Some(leaf.clone()), index),
             None => (None, 0),
         };
@@ -38,7 +38,7 @@ impl<T: Item> Tree<T> {
     }
 }
 
-impl<T: Item> Iterator for TreeIter<T> {
+impl<T: TreeItem> Iterator for TreeIter<T> {
     type Item = T;
 
     fn next(&mut self) -> Option<T> {
@@ -65,16 +65,16 @@ impl<T: Item> Iterator for TreeIter<T> {
     }
 }
 
-impl<T: Item> TreeIter<T> {
-    fn next_leaf(&mut self, behind: &[u8]) {
-        let found = match self.reversed {
-            false => self.tree.seek(behind, false),
-            true => self.tree.seek_back_leaf(behind, false),
+impl<T: TreeItem> TreeIter<T> {
+    fn next_leaf(&mut self, last_key: &[u8]) {
+        let entry = match self.reversed {
+            false => self.tree.seek(last_key, false),
+            true => self.tree.seek_back_leaf(last_key, false),
         };
-        let found = found.map(|(leaf, index)| (leaf.clone(), index));
-        self.index = found.as_ref().map_or(0, |(_, index)| *index);
-        self.leaf = found.map(|(leaf, _)| leaf);
-        // Whoever has come through a whole leaf is likely to want all of the next one.
-        self.leaf.iter().flat_map(|leaf| leaf.items()).for_each(T::touch);
+        let entry = entry.map(|(leaf, index)| (leaf.clone(), index));
+        self.index = entry.as_ref().map_or(0, |(_, index)| *index);
+        self.leaf = entry.map(|(leaf, _)| leaf);
+        // A scan that finished one leaf will probably read all of the next.
+        self.leaf.iter().flat_map(|leaf| leaf.items()).for_each(T::prefetch);
     }
 }

@@ -1,4 +1,4 @@
-//! The tree beside an ordered map of the standard library.
+//! Tree tests against a `BTreeMap` reference.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use super::*;
 #[derive(Clone, Debug, PartialEq)]
 struct Pair(Slice, u32);
 
-impl Item for Pair {
+impl TreeItem for Pair {
     fn key(&self) -> &[u8] {
         &self.0
     }
@@ -24,45 +24,45 @@ fn items(tree: &Tree<Pair>, start: u16, end: u16, reversed: bool) -> Vec<Pair> {
     tree.range(key(start), key(end), reversed).collect()
 }
 
-/// Counts the heap again, node by node.
-fn heap(node: &Node<Pair>) -> usize {
+/// Recomputes the heap usage node by node.
+fn recompute_heap_bytes(node: &Node<Pair>) -> usize {
     let below = match node {
         Node::Leaf(items) => {
-            assert!(!items.is_empty() && items.len() <= WIDTH);
+            assert!(!items.is_empty() && items.len() <= FANOUT);
             0
         }
-        Node::Inner { lows, children } => {
-            assert!(children.len() <= WIDTH && lows.len() + 1 == children.len());
-            lows.iter().map(|low| memory::shared(low.len())).sum::<usize>()
-                + children.iter().map(|child| heap(child)).sum::<usize>()
+        Node::Inner { separators: lows, children } => {
+            assert!(children.len() <= FANOUT && lows.len() + 1 == children.len());
+            lows.iter().map(|low| memory::arc_size(low.len())).sum::<usize>()
+                + children.iter().map(|child| recompute_heap_bytes(child)).sum::<usize>()
         }
     };
-    node.heap() + below
+    node.heap_bytes() + below
 }
 
 fn check(tree: &Tree<Pair>, model: &BTreeMap<Slice, u32>) {
     assert_eq!(tree.len(), model.len());
-    assert_eq!(tree.heap(), tree.root.as_deref().map_or(0, heap));
+    assert_eq!(tree.heap_bytes(), tree.root.as_deref().map_or(0, recompute_heap_bytes));
     let expected: Vec<_> = model.iter().map(|(key, value)| Pair(key.clone(), *value)).collect();
     let end = Slice::copy(&[0xFF; 3]);
     assert_eq!(tree.range(Slice::default(), end.clone(), false).collect::<Vec<_>>(), expected);
-    let mut back: Vec<_> = tree.range(Slice::default(), end, true).collect();
-    back.reverse();
-    assert_eq!(back, expected);
+    let mut reversed_items: Vec<_> = tree.range(Slice::default(), end, true).collect();
+    reversed_items.reverse();
+    assert_eq!(reversed_items, expected);
 }
 
 proptest! {
     #[test]
-    fn it_holds_what_a_map_holds(
+    fn matches_btree_map(
         operations in vec((0..4u8, 0..700u16, any::<u32>()), 0..3000),
         start in 0..700u16, length in 0..700u16
     ) {
         let mut tree = Tree::<Pair>::default();
         let mut model = BTreeMap::new();
         let mut snapshot = (tree.clone(), model.clone());
-        for (index, (what, number, value)) in operations.into_iter().enumerate() {
+        for (index, (kind, number, value)) in operations.into_iter().enumerate() {
             let key = key(number);
-            if what == 0 {
+            if kind == 0 {
                 prop_assert_eq!(tree.remove(&key).map(|pair| pair.1), model.remove(&key));
             } else {
                 tree.insert(Pair(key.clone(), value));
@@ -78,10 +78,10 @@ proptest! {
         let end = start.saturating_add(length);
         let expected: Vec<_> = model.range(key(start)..key(end))
             .map(|(key, value)| Pair(key.clone(), *value)).collect();
-        let mut back = items(&tree, start, end, true);
-        back.reverse();
+        let mut reversed_items = items(&tree, start, end, true);
+        reversed_items.reverse();
         prop_assert_eq!(&items(&tree, start, end, false), &expected);
-        prop_assert_eq!(&back, &expected);
+        prop_assert_eq!(&reversed_items, &expected);
         let floor = model.range(..=key(start)).next_back();
         prop_assert_eq!(tree.floor(&key(start)).map(|pair| pair.1), floor.map(|(_, v)| *v));
         let below = model.range(..key(start)).next_back();
@@ -90,7 +90,7 @@ proptest! {
 }
 
 #[test]
-fn items_that_arrive_in_order_fill_the_nodes() {
+fn sequential_inserts_fill_nodes() {
     let random = |number: u16| number.wrapping_mul(40_503);
     let orders: [(&dyn Fn(u16) -> u16, f64); 3] =
         [(&|number| number, 1.15), (&|number| u16::MAX - number, 1.15), (&random, 1.8)];
@@ -99,13 +99,13 @@ fn items_that_arrive_in_order_fill_the_nodes() {
         for number in 0..20_000 {
             tree.insert(Pair(key(order(number)), 0));
         }
-        let overhead = tree.heap() as f64 / (tree.len() * size_of::<Pair>()) as f64;
+        let overhead = tree.heap_bytes() as f64 / (tree.len() * size_of::<Pair>()) as f64;
         assert!(overhead <= overhead_max, "{overhead} times the items' own size");
     }
 }
 
 #[test]
-fn a_snapshot_shares_all_but_the_path_of_a_change() {
+fn update_copies_only_its_path() {
     let mut tree = Tree::default();
     for number in 0..10_000 {
         tree.insert(Pair(key(number), 0));
@@ -117,7 +117,7 @@ fn a_snapshot_shares_all_but_the_path_of_a_change() {
         _ => panic!("a tree of 10,000 items has inner nodes"),
     };
     let (old, new) = (children(&snapshot), children(&tree));
-    let kept = old.iter().zip(&new).filter(|(old, new)| Arc::ptr_eq(old, new)).count();
-    assert_eq!(kept, old.len() - 1);
+    let shared = old.iter().zip(&new).filter(|(old, new)| Arc::ptr_eq(old, new)).count();
+    assert_eq!(shared, old.len() - 1);
     assert_eq!(snapshot.get(&key(5)).unwrap().1, 0);
 }

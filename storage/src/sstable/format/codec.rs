@@ -1,10 +1,9 @@
-//! What blocks are compressed with: the numbers that stand for it, both directions, and how far
-//! each can expand.
+//! Block compression: codec tags, compression, decompression and expansion limits.
 //!
 //! ```text
-//! 0  none      as it is
+//! 0  none      uncompressed
 //! 1  LZ4       block format
-//! 2  Snappy    raw format, which begins with the length of the content once more
+//! 2  Snappy    raw format, which repeats the uncompressed length as a prefix
 //! 3  deflate   RFC 1951, without zlib's header
 //! 4  Zstandard one frame, RFC 8878
 //! ```
@@ -21,10 +20,10 @@ use zstd::bulk;
 use crate::error::{Error, Result};
 use crate::options::Compression;
 
-/// Deflate's usual middle between speed and size.
+/// The zlib default, balancing speed and size.
 const DEFLATE_LEVEL: i32 = 6;
 
-/// The number by which a compression is written.
+/// Returns the on-disk tag of a codec.
 pub(crate) fn compression_tag(compression: Compression) -> u8 {
     match compression {
         Compression::None => 0,
@@ -35,8 +34,8 @@ pub(crate) fn compression_tag(compression: Compression) -> u8 {
     }
 }
 
-/// The compression of this number.
-pub(crate) fn compression_of(tag: u8) -> Option<Compression> {
+/// Returns the codec for an on-disk tag.
+pub(crate) fn compression_from_tag(tag: u8) -> Option<Compression> {
     match tag {
         0 => Some(Compression::None),
         1 => Some(Compression::Lz4),
@@ -47,33 +46,32 @@ pub(crate) fn compression_of(tag: u8) -> Option<Compression> {
     }
 }
 
-/// The most bytes that so many compressed ones can stand for, so that a length which cannot be is
-/// refused before anything is allocated.
-pub(crate) fn expanded_max(compression: Compression, stored: usize) -> usize {
+/// Returns the maximum decompressed size of `stored` bytes, so that impossible lengths are rejected
+/// before allocating.
+pub(crate) fn max_decompressed_len(compression: Compression, stored: usize) -> usize {
     let ratio = match compression {
         Compression::None => 1,
-        // One length byte stands for at most 255 bytes.
+        // One length byte encodes at most 255 bytes.
         Compression::Lz4 => 255,
-        // A copy of at most 64 bytes takes three.
+        // A match of up to 64 bytes takes three bytes.
         Compression::Snappy => 22,
-        // A copy of at most 258 bytes takes two bits.
+        // A match of up to 258 bytes takes two bits.
         Compression::Deflate => 1032,
-        // A block of at most 128 KiB that repeats one byte takes four.
+        // A run-length block of up to 128 KiB takes four bytes.
         Compression::Zstd => 32 << 10,
     };
     stored.saturating_mul(ratio)
 }
 
-/// Compresses blocks, one after the other.
+/// A reusable block compressor.
 pub(crate) struct Compressor {
     compression: Compression,
-    /// Content must be at least so many times as long as what it is compressed to.
+    /// Minimum ratio of uncompressed to compressed size.
     ratio_min: f64,
     state: State,
 }
 
 enum State {
-    /// Nothing to keep between blocks.
     Stateless,
     Snappy(Box<snap::raw::Encoder>),
     Deflate(Box<CompressorOxide>),
@@ -81,8 +79,8 @@ enum State {
 }
 
 impl Compressor {
-    /// `level` is of Zstandard; others have none. Content that would not shrink to less than
-    /// 15/16 and by `ratio_min` is left as it is.
+    /// Creates a compressor. `level` applies only to Zstandard. A block is stored uncompressed
+    /// unless it shrinks below 15/16 of its size and by a factor of `ratio_min`.
     pub(crate) fn new(compression: Compression, level: i32, ratio_min: f64) -> Result<Compressor> {
         let state = match compression {
             Compression::None | Compression::Lz4 => State::Stateless,
@@ -92,26 +90,26 @@ impl Compressor {
                 State::Deflate(Box::new(CompressorOxide::new(flags)))
             }
             Compression::Zstd => {
-                let made = bulk::Compressor::new(level);
-                let what = format!("preparing Zstandard at level {level}");
-                State::Zstd(Box::new(made.map_err(|e| Error::invalid(what).caused_by(e))?))
+                let encoder = bulk::Compressor::new(level);
+                let message = format!("initializing Zstandard at level {level}");
+                State::Zstd(Box::new(encoder.map_err(|e| Error::invalid(message).caused_by(e))?))
             }
         };
         Ok(Compressor { compression, ratio_min, state })
     }
 
-    /// Appends the compressed content and tells with what it was compressed; appends nothing, and
-    /// tells `None`, if that would not be worth it.
+    /// Appends the compressed content and returns the codec used. Appends nothing and returns
+    /// `Compression::None` if the savings are too small.
     pub(super) fn put(&mut self, out: &mut Vec<u8>, content: &[u8]) -> Compression {
         if self.compression == Compression::None || content.is_empty() {
             return Compression::None;
         }
         let start = out.len();
-        let most = (content.len() - content.len() / 16)
+        let max_len = (content.len() - content.len() / 16)
             .min((content.len() as f64 / self.ratio_min.max(1.0)) as usize);
-        out.resize(start + self.room(content.len(), most), 0);
+        out.resize(start + self.buffer_len(content.len(), max_len), 0);
         let length = self.compress(content, out.get_mut(start..).unwrap_or_default());
-        match length.filter(|length| *length < most) {
+        match length.filter(|length| *length < max_len) {
             Some(length) => {
                 out.truncate(start + length);
                 self.compression
@@ -123,37 +121,38 @@ impl Compressor {
         }
     }
 
-    /// Room for the result: all that it can need, where less is an error of the caller.
-    fn room(&self, content: usize, most: usize) -> usize {
+    /// Returns the output buffer size. LZ4 and Snappy require space for the worst case.
+    fn buffer_len(&self, content: usize, max_len: usize) -> usize {
         match self.compression {
             Compression::None => 0,
             Compression::Lz4 => lz4_flex::block::get_maximum_output_size(content),
             Compression::Snappy => snap::raw::max_compress_len(content),
-            Compression::Deflate | Compression::Zstd => most,
+            Compression::Deflate | Compression::Zstd => max_len,
         }
     }
 
-    /// The length of the result, if there is one that fits.
-    fn compress(&mut self, content: &[u8], room: &mut [u8]) -> Option<usize> {
+    /// Returns the compressed length, or `None` if the output does not fit in `buffer`.
+    fn compress(&mut self, content: &[u8], buffer: &mut [u8]) -> Option<usize> {
         match &mut self.state {
-            State::Stateless => lz4_flex::block::compress_into(content, room).ok(),
-            State::Snappy(encoder) => encoder.compress(content, room).ok(),
+            State::Stateless => lz4_flex::block::compress_into(content, buffer).ok(),
+            State::Snappy(encoder) => encoder.compress(content, buffer).ok(),
             State::Deflate(encoder) => {
                 encoder.reset();
-                let (status, _, length) = compress(encoder, content, room, TDEFLFlush::Finish);
+                let (status, _, length) = compress(encoder, content, buffer, TDEFLFlush::Finish);
                 (status == TDEFLStatus::Done).then_some(length)
             }
-            State::Zstd(encoder) => encoder.compress_to_buffer(content, room).ok(),
+            State::Zstd(encoder) => encoder.compress_to_buffer(content, buffer).ok(),
         }
     }
 }
 
 thread_local! {
-    /// Its tables take a hundred kilobytes, too much to allocate for each block.
+    /// Reused, because its tables (about 100 KB) are too large to allocate per block.
     static ZSTD: RefCell<Option<bulk::Decompressor<'static>>> = const { RefCell::new(None) };
 }
 
-/// Fills `content` with what was compressed to `stored`; false if it is not that.
+/// Decompresses `stored` into `content`. Returns `false` if the input is invalid or does not fill
+/// `content` exactly.
 pub(super) fn decompress(compression: Compression, stored: &[u8], content: &mut [u8]) -> bool {
     let expected = content.len();
     let length = match compression {
@@ -186,7 +185,7 @@ mod tests {
 
     use super::*;
 
-    /// Text that repeats itself here and there.
+    /// Generates compressible text.
     fn text(seed: u64, length: usize) -> Vec<u8> {
         let random = SeededRandom::new(seed);
         let word = |_| b"Troy Priam Helenus Cassandra ".get(random.below(20) as usize..).unwrap();
@@ -194,14 +193,16 @@ mod tests {
     }
 
     #[test]
-    fn numbers_stay_as_they_are() {
+    fn codec_tags_are_stable() {
         assert_eq!(Compression::ALL.map(compression_tag), [0, 1, 2, 3, 4]);
-        assert!(Compression::ALL.iter().all(|c| compression_of(compression_tag(*c)) == Some(*c)));
-        assert_eq!(compression_of(5), None);
+        assert!(
+            Compression::ALL.iter().all(|c| compression_from_tag(compression_tag(*c)) == Some(*c))
+        );
+        assert_eq!(compression_from_tag(5), None);
     }
 
     #[test]
-    fn one_compressor_serves_block_after_block() {
+    fn compressor_is_reusable_across_blocks() {
         for compression in Compression::ALL.into_iter().skip(1) {
             let mut compressor = Compressor::new(compression, 3, 0.0).unwrap();
             for (seed, length) in [(1, 16 << 10), (2, 70), (3, 300 << 10), (4, 1000)] {
@@ -210,9 +211,9 @@ mod tests {
                 assert_eq!(compressor.put(&mut out, &content), compression);
                 let stored = &out[3..];
                 assert!(stored.len() < length * 9 / 10, "{compression:?}: {}", stored.len());
-                let mut back = vec![0; length];
-                assert!(decompress(compression, stored, &mut back));
-                assert!(back == content);
+                let mut decoded = vec![0; length];
+                assert!(decompress(compression, stored, &mut decoded));
+                assert!(decoded == content);
                 for wrong in [length - 1, length + 1] {
                     assert!(!decompress(compression, stored, &mut vec![0; wrong]));
                 }
@@ -226,18 +227,18 @@ mod tests {
     }
 
     #[test]
-    fn what_repeats_one_byte_stays_below_the_bound() {
+    fn repeated_byte_stays_within_expansion_limit() {
         for compression in Compression::ALL.into_iter().skip(1) {
             let content = vec![7; 8 << 20];
             let mut out = Vec::new();
             Compressor::new(compression, 19, 0.0).unwrap().put(&mut out, &content);
-            let bound = expanded_max(compression, out.len());
+            let bound = max_decompressed_len(compression, out.len());
             assert!(content.len() <= bound, "{compression:?}: {} bytes", out.len());
         }
     }
 
     #[test]
-    fn a_ratio_that_is_missed_leaves_the_content_as_it_is() {
+    fn content_below_min_ratio_is_not_compressed() {
         let content = text(1, 16 << 10);
         for (ratio, expected) in [(1.1, Compression::Zstd), (1000.0, Compression::None)] {
             let mut compressor = Compressor::new(Compression::Zstd, 3, ratio).unwrap();
@@ -246,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_higher_level_makes_it_smaller() {
+    fn higher_level_compresses_better() {
         let stored = |level| {
             let mut out = Vec::new();
             let mut compressor = Compressor::new(Compression::Zstd, level, 0.0).unwrap();

@@ -1,15 +1,16 @@
-//! The one order of everything in an SSTable, as plain bytes: (token, key, position).
+//! Composite keys: a byte-comparable encoding of (token, key, position), the sort order of an
+//! SSTable.
 //!
 //! ```text
 //! composite := token    8 bytes, big-endian, sign bit inverted
 //!              key      the partition key with every 00 written as 00 FF
 //!              00 00    end of the key
-//!              position clustering position; absent for the head of the partition
+//!              position clustering position; absent for the partition header
 //! ```
 //!
-//! The escape makes the key self-terminating and keeps its order, so composites of different
-//! partitions never interleave and any prefix of one is a valid separator. Composites are only
-//! ever compared, never decoded: separators in the index are cut short.
+//! Escaping makes the key self-terminating and preserves its order, so composites of different
+//! partitions never interleave and any prefix is a valid separator. Composites are only compared,
+//! never decoded, because index separators are truncated.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use helenus_platform::codec::{CodecError, Put, Reader};
@@ -17,22 +18,22 @@ use helenus_platform::codec::{CodecError, Put, Reader};
 use crate::model::{PartitionBound, PartitionKeyRef, Token};
 
 const KEY_END: [u8; 2] = [0x00, 0x00];
-/// Behind every 00 of a key.
-const ZERO_FOLLOWER: u8 = 0xFF;
-/// Above every composite of a partition, below those of the next: the end mark, plus one.
+/// Follows every 00 byte of a key.
+const ZERO_ESCAPE: u8 = 0xFF;
+/// The terminator plus one: sorts after all composites of a partition and before those of the next.
 const KEY_AFTER: [u8; 2] = [0x00, 0x01];
 
-/// Bytes of a token.
+/// Encoded size of a token.
 pub(crate) const TOKEN_BYTES: usize = 8;
 const SIGN: u64 = 1 << 63;
 
-/// Appends a token as bytes that compare as the token does.
+/// Appends a token in byte-comparable form.
 #[inline]
 pub(crate) fn put_token(out: &mut Vec<u8>, token: Token) {
     out.put_u64_be(token.0 as u64 ^ SIGN);
 }
 
-/// A token that `put_token` wrote.
+/// Reads a token written by `put_token`.
 #[inline]
 pub(crate) fn read_token(reader: &mut Reader<'_>) -> Result<Token, CodecError> {
     Ok(Token((reader.u64_be()? ^ SIGN) as i64))
@@ -42,13 +43,13 @@ fn put_escaped(out: &mut Vec<u8>, key: &[u8]) {
     if !key.contains(&0) {
         return out.put_bytes(key);
     }
-    // Numbers have many zeros: going from one to the next would cost more than this.
+    // Numeric keys contain many zeros, so escaping in chunks is faster than searching for each one.
     for word in key.chunks(8) {
-        let mut escaped = [ZERO_FOLLOWER; 16];
+        let mut escaped = [ZERO_ESCAPE; 16];
         let mut length = 0;
         for byte in word {
-            if let Some(place) = escaped.get_mut(length) {
-                *place = *byte;
+            if let Some(slot) = escaped.get_mut(length) {
+                *slot = *byte;
             }
             length += 1 + usize::from(*byte == 0);
         }
@@ -56,18 +57,19 @@ fn put_escaped(out: &mut Vec<u8>, key: &[u8]) {
     }
 }
 
-/// Appends the composite of a partition's head, which is the prefix of all its composites.
+/// Appends the composite of a partition's header, which is a prefix of all the partition's
+/// composites.
 pub(crate) fn put_partition(out: &mut Vec<u8>, key: PartitionKeyRef<'_>) {
-    // Enough for every key of which at most half is zeros.
+    // Sufficient if at most half of the key's bytes are zero.
     out.reserve(key.key.len() + key.key.len() / 2 + TOKEN_BYTES + KEY_END.len());
     put_token(out, key.token);
     put_escaped(out, key.key);
     out.put_bytes(&KEY_END);
 }
 
-/// Appends a target at or before every partition behind the bound, and after all others.
+/// Appends a seek key that sorts at or before every partition after `bound`, and after all others.
 ///
-/// False, and nothing is appended, if nothing can lie behind the bound.
+/// Returns `false` and appends nothing if no partition can follow `bound`.
 pub(crate) fn put_bound(out: &mut Vec<u8>, bound: &PartitionBound) -> bool {
     match bound {
         PartitionBound::Min => {}
@@ -87,7 +89,7 @@ pub(crate) fn put_bound(out: &mut Vec<u8>, bound: &PartitionBound) -> bool {
     true
 }
 
-/// Bytes that both begin with.
+/// Returns the length of the common prefix.
 #[inline]
 pub(crate) fn shared_prefix(a: &[u8], b: &[u8]) -> usize {
     let (a_words, a_rest) = a.as_chunks::<8>();
@@ -100,7 +102,7 @@ pub(crate) fn shared_prefix(a: &[u8], b: &[u8]) -> usize {
     words * 8 + a_tail.iter().zip(b_tail).take_while(|(x, y)| x == y).count()
 }
 
-/// The shortest bytes that are above `last` and not above `first`, given `last < first`.
+/// Returns the shortest separator `s` with `last < s <= first`. Requires `last < first`.
 pub(crate) fn separator<'a>(last: &[u8], first: &'a [u8]) -> &'a [u8] {
     debug_assert!(last < first);
     first.get(..=shared_prefix(last, first)).unwrap_or(first)
@@ -138,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_come_back() {
+    fn tokens_round_trip() {
         for token in [i64::MIN, -77, 0, 1 << 40, i64::MAX] {
             let mut out = Vec::new();
             put_token(&mut out, Token(token));
@@ -160,13 +162,13 @@ mod tests {
         }
         for bound in &bounds {
             let mut target = Vec::new();
-            let any = put_bound(&mut target, bound);
+            let is_bounded = put_bound(&mut target, bound);
             for key in &keys {
                 let head = composite(key.token.0, &key.key, &[]);
                 let last = composite(key.token.0, &key.key, &[0xFF, 0xFF]);
-                let behind = any && target <= head;
-                assert_eq!(behind, bound.is_before(key.as_ref()), "{bound:?} {key:?}");
-                assert_eq!(any && target <= last, behind, "{bound:?} splits {key:?}");
+                let is_after = is_bounded && target <= head;
+                assert_eq!(is_after, bound.is_before(key.as_ref()), "{bound:?} {key:?}");
+                assert_eq!(is_bounded && target <= last, is_after, "{bound:?} splits {key:?}");
             }
         }
     }
@@ -181,9 +183,9 @@ mod tests {
             (b"0123456789abcdef1", b"0123456789abcdef2zzz"),
         ];
         for (last, first) in pairs {
-            let cut = separator(last, first);
-            assert!(last < cut && cut <= first);
-            assert_eq!(cut.len(), shared_prefix(last, first) + 1);
+            let prefix = separator(last, first);
+            assert!(last < prefix && prefix <= first);
+            assert_eq!(prefix.len(), shared_prefix(last, first) + 1);
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Reading a data block; `data_builder` writes it and documents its layout.
+//! Data block decoding. See `data_builder` for the layout.
 //!
-//! The trailer is checked once, when the block is loaded. Entries are checked as they are read:
-//! every offset is compared with the slice it points into, and nothing is allocated on their word.
+//! The trailer is validated once, when the block is loaded. Entries are validated as they are read:
+//! every offset is bounds-checked, and their lengths never drive an allocation.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::cmp::Ordering;
@@ -31,15 +31,15 @@ pub(crate) struct DataBlock {
     flags: u8,
 }
 
-/// The head of a partition as it stands in a block.
+/// A decoded partition header.
 #[derive(Debug)]
 pub(crate) struct PartitionEntry {
-    /// The block begins inside this partition; its head is in an earlier block.
+    /// The partition's header is in an earlier block, and this block continues it.
     pub continued: bool,
     pub key: Range<usize>,
     pub deletion: Deletion,
     pub static_row: Option<Range<usize>>,
-    /// Where its rows and markers begin, and where they end.
+    /// Start and end offsets of the partition's rows and markers.
     pub body: usize,
     pub end: usize,
 }
@@ -49,43 +49,43 @@ pub(crate) struct PartitionEntry {
 pub(crate) struct Runs {
     first: usize,
     end: usize,
-    /// Those of its runs that are listed: all but the first.
+    /// Indexes into the block's run offset array, which omits each partition's first run.
     listed: Range<usize>,
 }
 
 impl Runs {
-    /// How many there are.
+    /// Returns the number of runs.
     pub(crate) fn count(&self) -> usize {
         if self.first == self.end { 0 } else { 1 + self.listed.len() }
     }
 }
 
-/// A row or a marker as it stands in a block.
+/// A decoded row or range tombstone marker.
 #[derive(Debug)]
 pub(crate) struct Entry {
-    /// Whether the position is stored whole.
+    /// Whether the entry starts a run and so stores its position in full.
     pub run_start: bool,
-    /// Only at the start of a run: the range deletion in force just below.
+    /// Range tombstone open just before this entry. Set only at the start of a run.
     pub open: Deletion,
-    /// Bytes of the position taken over from the entry before.
+    /// Length of the position prefix shared with the previous entry.
     pub shared: usize,
-    /// The rest of the position.
+    /// Unshared suffix of the position.
     pub rest: Range<usize>,
     pub body: EntryBody,
-    /// Where the next entry begins.
+    /// Offset of the next entry.
     pub next: usize,
 }
 
-/// What an entry holds behind its position.
+/// Payload of an entry.
 #[derive(Debug, Clone)]
 pub(crate) enum EntryBody {
-    /// Where the row's bytes stand.
+    /// Byte range of the row.
     Row(Range<usize>),
-    /// The range deletions in force below and above.
+    /// Range tombstones open before and after the marker.
     Marker { before: Deletion, after: Deletion },
 }
 
-/// A deletion.
+/// Reads a deletion written by `put_deletion`.
 pub(crate) fn read_deletion(reader: &mut Reader<'_>) -> Result<Deletion, CodecError> {
     let timestamp = reader.zigzag()?;
     let local_deletion_time = reader.varint()? as i64;
@@ -104,10 +104,10 @@ fn read_range(
 }
 
 impl DataBlock {
-    /// Checks the trailer of a block's content.
+    /// Parses a block's content and validates its trailer.
     pub(crate) fn parse(content: Slice) -> Result<DataBlock, CodecError> {
         let length = content.len();
-        let error = |what| CodecError { offset: length, what };
+        let error = |what| CodecError { offset: length, expected: what };
         let trailer_at = length.checked_sub(TRAILER_BYTES).ok_or(error("data block trailer"))?;
         let mut trailer = Reader::new(content.get(trailer_at..).unwrap_or_default());
         let partitions = trailer.u32_le()? as usize;
@@ -120,12 +120,13 @@ impl DataBlock {
         let below =
             |at: usize, count: usize, width: usize| at.checked_sub(count.checked_mul(width)?);
         let token_bytes = if flags & DERIVED == 0 { TOKEN_BYTES } else { 0 };
-        let place = |()| {
+        let locate_arrays = |()| {
             let runs_at = below(trailer_at, runs, width)?;
             let starts_at = below(runs_at, partitions, width)?;
             Some((runs_at, starts_at, below(starts_at, partitions, token_bytes)?))
         };
-        let (runs_at, starts_at, entries_end) = place(()).ok_or(error("data block arrays"))?;
+        let (runs_at, starts_at, entries_end) =
+            locate_arrays(()).ok_or(error("data block arrays"))?;
         if partitions == 0 {
             return Err(error("partitions of a data block"));
         }
@@ -149,43 +150,43 @@ impl DataBlock {
             0 => read_token(&mut stored),
             _ => Ok(murmur3_token(self.key_at(self.start(partition)?)?)),
         };
-        // There are at most half as many partitions as bytes: each has a start.
+        // The allocation is bounded: each partition has a start offset of at least two bytes.
         (0..self.partitions).map(token).collect()
     }
 
-    /// The bytes of the block.
+    /// Returns the block's content.
     pub(crate) fn content(&self) -> &Slice {
         &self.content
     }
 
-    /// These bytes of the block.
+    /// Returns a range of the content, or an empty slice if it is out of bounds.
     #[inline]
     pub(crate) fn bytes(&self, range: Range<usize>) -> &[u8] {
         self.content.get(range).unwrap_or_default()
     }
 
-    /// Partitions that have a part in this block.
+    /// Returns the number of partitions with data in this block.
     pub(crate) fn partitions(&self) -> usize {
         self.partitions
     }
 
-    /// Bytes on the heap.
+    /// Returns the heap usage in bytes.
     pub(crate) fn heap_bytes(&self) -> usize {
         self.content.len() + self.tokens.len() * size_of::<Token>()
     }
 
-    /// Whether the last partition goes on in the next block.
+    /// Returns whether the last partition continues in the next block.
     pub(crate) fn continues(&self) -> bool {
         self.flags & CONTINUES != 0
     }
 
-    /// The token of a partition.
+    /// Returns the token of a partition.
     pub(crate) fn token(&self, partition: usize) -> Result<Token, CodecError> {
         self.tokens.get(partition).copied().ok_or(self.error("token of a partition"))
     }
 
     fn error(&self, what: &'static str) -> CodecError {
-        CodecError { offset: self.entries_end, what }
+        CodecError { offset: self.entries_end, expected: what }
     }
 
     fn offset(&self, array: Range<usize>, index: usize) -> Result<usize, CodecError> {
@@ -209,7 +210,7 @@ impl DataBlock {
         self.offset(self.runs_at..self.content.len() - TRAILER_BYTES, run)
     }
 
-    /// Where the entries of a partition end.
+    /// Returns the end offset of a partition's entries.
     fn end(&self, partition: usize) -> Result<usize, CodecError> {
         if partition + 1 < self.partitions {
             self.start(partition + 1)
@@ -218,9 +219,9 @@ impl DataBlock {
         }
     }
 
-    /// A reader of the entries from `at` to `end`, with errors placed in the block.
+    /// Runs `read` on the bytes `at..end`, making error offsets relative to the block.
     #[inline]
-    fn within<'a, T>(
+    fn read_entries<'a, T>(
         &'a self,
         at: usize,
         end: usize,
@@ -230,23 +231,23 @@ impl DataBlock {
         read(&mut Reader::new(bytes)).map_err(|e| CodecError { offset: at + e.offset, ..e })
     }
 
-    /// The key in the partition entry at `start`.
+    /// Returns the key of the partition entry at `start`.
     fn key_at(&self, start: usize) -> Result<&[u8], CodecError> {
-        self.within(start, self.entries_end, |reader| {
+        self.read_entries(start, self.entries_end, |reader| {
             reader.skip(1)?;
             reader.bytes_varint(MAX_KEY_BYTES)
         })
     }
 
-    /// The first partition that is not below (token, key), and whether it has that key; the
-    /// number of partitions if all are below.
+    /// Returns the index of the first partition at or after (token, key), and whether it matches
+    /// exactly. The index equals the partition count if there is none.
     pub(crate) fn lower_bound(
         &self,
         token: Token,
         key: &[u8],
     ) -> Result<(usize, bool), CodecError> {
-        let mut partition = self.tokens.partition_point(|own| *own < token);
-        // Equal tokens of different keys are rare enough to be walked.
+        let mut partition = self.tokens.partition_point(|candidate| *candidate < token);
+        // Token collisions are rare, so a linear scan suffices.
         while self.tokens.get(partition) == Some(&token) {
             match self.key_at(self.start(partition)?)?.cmp(key) {
                 Ordering::Less => partition += 1,
@@ -256,16 +257,16 @@ impl DataBlock {
         Ok((partition, false))
     }
 
-    /// The partition with this key, if a part of it is in this block.
+    /// Returns the index of the partition with this key, if it has data in this block.
     pub(crate) fn find(&self, token: Token, key: &[u8]) -> Result<Option<usize>, CodecError> {
         let (partition, found) = self.lower_bound(token, key)?;
         Ok(found.then_some(partition))
     }
 
-    /// The head of a partition.
+    /// Decodes a partition header.
     pub(crate) fn partition(&self, partition: usize) -> Result<PartitionEntry, CodecError> {
         let (start, end) = (self.start(partition)?, self.end(partition)?);
-        self.within(start, end, |reader| {
+        self.read_entries(start, end, |reader| {
             let flags = reader.u8()?;
             let known = PARTITION_DELETION | PARTITION_STATIC_ROW | PARTITION_CONTINUED;
             let continued = flags & PARTITION_CONTINUED != 0;
@@ -287,7 +288,7 @@ impl DataBlock {
         })
     }
 
-    /// The runs of a partition, whose entries begin at `body`.
+    /// Returns the runs of a partition whose entries start at `body`.
     pub(crate) fn runs(&self, partition: usize, body: usize) -> Result<Runs, CodecError> {
         let end = self.end(partition)?;
         if body > end {
@@ -300,7 +301,7 @@ impl DataBlock {
         Ok(Runs { first: body, end, listed })
     }
 
-    /// The first listed run at or behind this offset.
+    /// Returns the index of the first listed run at or after `offset`.
     fn run_bound(&self, offset: usize) -> Result<usize, CodecError> {
         let (mut low, mut high) = (0, self.runs);
         while low < high {
@@ -314,7 +315,7 @@ impl DataBlock {
         Ok(low)
     }
 
-    /// Where a run begins and ends.
+    /// Returns the byte range of a run.
     pub(crate) fn run(&self, runs: &Runs, run: usize) -> Result<Range<usize>, CodecError> {
         let at = |run: usize| match run {
             0 => Ok(runs.first),
@@ -325,10 +326,11 @@ impl DataBlock {
         if range.start < range.end { Ok(range) } else { Err(self.error("run of a data block")) }
     }
 
-    /// The last run whose first position is not above `position`; the first run if none is.
+    /// Returns the last run that starts at or before `position`, or the first run if there is none.
     pub(crate) fn find_run(&self, runs: &Runs, position: &[u8]) -> Result<usize, CodecError> {
         let (mut low, mut high) = (0, runs.count());
-        // Invariant: `low` is the answer or 0; runs from `high` on begin above `position`.
+        // Invariant: run `low` starts at or before `position` or is run 0; runs from `high` on
+        // start after it.
         while high - low > 1 {
             let middle = low.midpoint(high);
             let range = self.run(runs, middle)?;
@@ -342,16 +344,16 @@ impl DataBlock {
         Ok(low)
     }
 
-    /// The entry at `at` of a run that ends at `end`.
+    /// Decodes the entry at offset `at` of a run that ends at `end`.
     #[inline]
     pub(crate) fn entry(&self, at: usize, end: usize) -> Result<Entry, CodecError> {
-        self.within(at, end, |reader| {
+        self.read_entries(at, end, |reader| {
             let flags = reader.u8()?;
             let (marker, run_start) = (flags & ENTRY_MARKER != 0, flags & ENTRY_RUN_START != 0);
             let known = ENTRY_MARKER | ENTRY_RUN_START | ENTRY_OPEN | ENTRY_BEFORE | ENTRY_AFTER;
-            let fits = (marker || flags & (ENTRY_BEFORE | ENTRY_AFTER) == 0)
+            let is_consistent = (marker || flags & (ENTRY_BEFORE | ENTRY_AFTER) == 0)
                 && (run_start || flags & ENTRY_OPEN == 0);
-            if flags & !known != 0 || !fits {
+            if flags & !known != 0 || !is_consistent {
                 return Err(reader.error("flags of an entry"));
             }
             let deletion = |reader: &mut Reader<'_>, flag| match flags & flag {

@@ -1,4 +1,4 @@
-//! The layout of a data block, and the one place that writes it.
+//! Data block layout and encoding.
 //!
 //! ```text
 //! content   := entries
@@ -9,7 +9,7 @@
 //!              u32 LE     number of partitions
 //!              u32 LE     number of runs listed
 //!              u8         0x01 WIDE: offsets are u32 LE, else u16 LE
-//!                         0x02 CONTINUES: the last partition goes on in the next block
+//!                         0x02 CONTINUES: the last partition continues in the next block
 //!                         0x04 DERIVED: every token is the Murmur3 token of its key
 //! entries   := (partition row-or-marker*)*
 //! partition := u8         0x01 DELETION, 0x02 STATIC_ROW, 0x04 CONTINUED
@@ -25,11 +25,12 @@
 //! deletion  := zigzag timestamp, varint local deletion time
 //! ```
 //!
-//! A partition's entries fall into runs of [`RUN_ENTRIES`]; each run's first position is stored
-//! whole and carries the range deletion in force just below it (OPEN), so a reader can begin at
-//! any run. The first run begins right behind the partition entry. A block that begins inside a
-//! partition repeats its key in a CONTINUED partition entry, without deletion and static row.
-//! Tokens stand together because every point read searches them.
+//! A partition's entries are grouped into runs of [`RUN_ENTRIES`], like LevelDB's restart
+//! intervals. A run's first entry stores its position in full, with the range tombstone open just
+//! before it (OPEN), so a reader can start at any run. The first run immediately follows the
+//! partition entry. A block that starts inside a partition repeats the key in a CONTINUED partition
+//! entry, without the deletion or static row. Tokens are stored contiguously because every point
+//! read searches them.
 
 use helenus_platform::codec::{Put, varint_len};
 
@@ -37,9 +38,9 @@ use super::composite::{put_token, shared_prefix};
 use super::murmur3::murmur3_token;
 use crate::model::{Deletion, Token};
 
-/// Entries of a run: positions between its start and its end are stored as differences.
+/// Entries per run. All but the first have prefix-compressed positions.
 pub(crate) const RUN_ENTRIES: usize = 16;
-/// Bytes behind the offset arrays.
+/// Size of the trailer that follows the offset arrays.
 pub(crate) const TRAILER_BYTES: usize = 9;
 
 pub(crate) const WIDE: u8 = 0x01;
@@ -62,7 +63,7 @@ pub(crate) fn put_deletion(out: &mut Vec<u8>, deletion: Deletion) {
     out.put_varint(deletion.local_deletion_time as u64);
 }
 
-/// A data block that is being filled.
+/// Builds a data block.
 #[derive(Default)]
 pub(crate) struct DataBuilder {
     entries: Vec<u8>,
@@ -72,39 +73,39 @@ pub(crate) struct DataBuilder {
     /// Entries in the current run; 0 before the first entry of a partition.
     in_run: usize,
     last_position: Vec<u8>,
-    /// Some token of the block is not the Murmur3 token of its key.
-    foreign_tokens: bool,
-    /// Bytes of a repeated partition key: they do not count towards the block's size.
-    repeated: usize,
+    /// Whether any token in the block differs from the Murmur3 token of its key.
+    has_custom_tokens: bool,
+    /// Size of the CONTINUED partition entry, which does not count toward the block size.
+    repeated_key_bytes: usize,
     rows: u32,
 }
 
 impl DataBuilder {
-    /// Whether nothing has been added since the last `finish`.
+    /// Returns whether nothing has been added since the last `finish`.
     pub(crate) fn is_empty(&self) -> bool {
         self.starts.is_empty()
     }
 
-    /// Bytes of entries so far, without a repeated partition key.
+    /// Returns the size so far, excluding a repeated partition key.
     pub(crate) fn len(&self) -> usize {
-        self.entries.len() + 2 * self.starts.len() - self.repeated
+        self.entries.len() + 2 * self.starts.len() - self.repeated_key_bytes
     }
 
-    /// Clustered rows so far.
+    /// Returns the number of clustered rows so far.
     pub(crate) fn rows(&self) -> u32 {
         self.rows
     }
 
-    /// Whether the last partition has a row or a marker in this block.
+    /// Returns whether the current partition has a row or marker in this block.
     pub(crate) fn partition_has_entries(&self) -> bool {
         self.in_run > 0
     }
 
-    /// Begins a partition; `hashed` is the Murmur3 token of its key.
+    /// Starts a partition. `key_hash` is the Murmur3 token of its key.
     pub(crate) fn partition(
         &mut self,
         token: Token,
-        hashed: Token,
+        key_hash: Token,
         key: &[u8],
         deletion: Deletion,
         static_row: Option<&[u8]>,
@@ -116,7 +117,7 @@ impl DataBuilder {
         if static_row.is_some() {
             flags |= PARTITION_STATIC_ROW;
         }
-        self.foreign_tokens |= hashed != token;
+        self.has_custom_tokens |= key_hash != token;
         self.partition_entry(flags, token, key);
         if !deletion.is_none() {
             put_deletion(&mut self.entries, deletion);
@@ -126,12 +127,12 @@ impl DataBuilder {
         }
     }
 
-    /// Goes on with the partition in which the block before ended.
+    /// Continues the partition from the previous block.
     pub(crate) fn continued(&mut self, token: Token, key: &[u8]) {
         debug_assert!(self.is_empty());
-        self.foreign_tokens = murmur3_token(key) != token;
+        self.has_custom_tokens = murmur3_token(key) != token;
         self.partition_entry(PARTITION_CONTINUED, token, key);
-        self.repeated = self.entries.len();
+        self.repeated_key_bytes = self.entries.len();
     }
 
     fn partition_entry(&mut self, flags: u8, token: Token, key: &[u8]) {
@@ -142,14 +143,15 @@ impl DataBuilder {
         self.entries.put_bytes_varint(key);
     }
 
-    /// Adds a row of the last partition; `open` is the range deletion in force around it.
+    /// Appends a row to the current partition. `open` is the range tombstone that covers it.
     pub(crate) fn row(&mut self, position: &[u8], row: &[u8], open: Deletion) {
         self.position(0, position, open);
         self.entries.put_bytes_varint(row);
         self.rows += 1;
     }
 
-    /// Adds a marker of the last partition; `before` is the range deletion in force below it.
+    /// Appends a marker to the current partition. `before` and `after` are the range tombstones
+    /// open on either side.
     pub(crate) fn marker(&mut self, position: &[u8], before: Deletion, after: Deletion) {
         let mut flags = ENTRY_MARKER;
         for (deletion, flag) in [(before, ENTRY_BEFORE), (after, ENTRY_AFTER)] {
@@ -191,12 +193,12 @@ impl DataBuilder {
         self.last_position.extend_from_slice(position);
     }
 
-    /// Writes the content into `out`, which is cleared first, and begins an empty block.
+    /// Replaces the contents of `out` with the encoded block and resets the builder.
     pub(crate) fn finish(&mut self, continues: bool, out: &mut Vec<u8>) {
         out.clear();
         let wide = self.entries.len() > usize::from(u16::MAX);
         out.put_bytes(&self.entries);
-        if self.foreign_tokens {
+        if self.has_custom_tokens {
             out.put_bytes(&self.tokens);
         }
         for offset in self.starts.iter().chain(&self.runs) {
@@ -208,20 +210,20 @@ impl DataBuilder {
         out.put_u32_le(self.starts.len() as u32);
         out.put_u32_le(self.runs.len() as u32);
         let flag = |set, flag| if set { flag } else { 0 };
-        let derived = flag(!self.foreign_tokens, DERIVED);
+        let derived = flag(!self.has_custom_tokens, DERIVED);
         out.put_u8(flag(wide, WIDE) | flag(continues, CONTINUES) | derived);
         self.entries.clear();
         self.tokens.clear();
         self.starts.clear();
         self.runs.clear();
         self.in_run = 0;
-        self.foreign_tokens = false;
-        self.repeated = 0;
+        self.has_custom_tokens = false;
+        self.repeated_key_bytes = 0;
         self.rows = 0;
     }
 }
 
-/// About how many bytes a row will take in a block.
+/// Estimates the encoded size of a row entry.
 pub(crate) fn row_entry_bytes(position: &[u8], row: &[u8]) -> usize {
     2 + varint_len(row.len() as u64) + position.len() + row.len()
 }

@@ -1,8 +1,8 @@
-//! The bloom filter over partition keys, in pieces of bounded size. Written and read here.
+//! Blocked bloom filter over partition keys, split into segments of bounded size.
 //!
 //! ```text
-//! section `filter` := varint number of pieces
-//!                     per piece, in token order:
+//! section `filter` := varint number of segments
+//!                     per segment, in token order:
 //!                       first token   8 bytes, biased big-endian
 //!                       varint keys
 //!                       u8     probes per key
@@ -10,14 +10,14 @@
 //!                       lines × 64 bytes: the bits, as u64 LE
 //! ```
 //!
-//! A piece covers up to [`PIECE_KEYS`] consecutive partitions, so the writer holds a bounded
-//! number of hashes and every piece has exactly the size its keys need. All bits of a key lie in
-//! one line of 64 bytes: a lookup touches one cache line. That costs a few more bits for the same
-//! chance of a false positive, which the sizing below accounts for.
+//! A segment covers up to [`SEGMENT_KEYS`] consecutive partitions, which bounds the hashes that the
+//! writer buffers and lets each segment be sized exactly. All bits of a key fall in one 64-byte
+//! line, so a lookup touches one cache line. This needs slightly more bits per key for the same
+//! false-positive rate, which the sizing accounts for.
 //!
-//! The hash is made from the token alone: it already is a hash of the key. Keys that share a
-//! token share their bits, which can only make the filter say "maybe". A section without pieces
-//! says "maybe" to everything.
+//! The hash is derived from the token, which is already a hash of the key. Keys with the same token
+//! share their bits, which can only cause false positives. A filter with no segments matches every
+//! key.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::sync::{Mutex, PoisonError};
@@ -27,32 +27,32 @@ use helenus_platform::codec::{CodecError, Put, Reader};
 use super::composite::{put_token, read_token};
 use crate::model::Token;
 
-/// Most keys in a piece: 2 MiB of hashes while it is being written.
-const PIECE_KEYS: usize = 1 << 18;
+/// Maximum keys per segment: 2 MiB of buffered hashes while writing.
+const SEGMENT_KEYS: usize = 1 << 18;
 const LINE_WORDS: usize = 8;
 const LINE_BITS: f64 = 512.0;
 const PROBES_MAX: u32 = 16;
-/// More bits for a key than any useful chance needs.
+/// Upper bound for sizing; enough for any practical false-positive rate.
 const BITS_PER_KEY_MAX: f64 = 48.0;
 
 type Line = [u64; LINE_WORDS];
 
 #[derive(Debug)]
-struct Piece {
+struct FilterSegment {
     first: Token,
     keys: u64,
     probes: u8,
     lines: Vec<Line>,
 }
 
-/// A finished filter.
+/// An immutable bloom filter.
 #[derive(Debug, Default)]
 pub(crate) struct Filter {
-    pieces: Vec<Piece>,
+    segments: Vec<FilterSegment>,
 }
 
-/// Spreads a token over 64 bits (the finalizer of MurmurHash3): tests and other partitioners may
-/// use tokens that are no hashes.
+/// Applies the MurmurHash3 finalizer, because tests and other partitioners may use tokens that are
+/// not hashes.
 #[inline]
 fn mix(token: Token) -> u64 {
     let mut hash = token.0 as u64;
@@ -63,15 +63,16 @@ fn mix(token: Token) -> u64 {
     hash ^ hash >> 33
 }
 
-/// The line of a hash: its upper half, scaled.
+/// Maps the upper 32 bits of a hash to a line.
 #[inline]
-fn line_of(hash: u64, lines: usize) -> usize {
+fn line_index(hash: u64, lines: usize) -> usize {
     (((hash >> 32) * lines as u64) >> 32) as usize
 }
 
-/// The bits of a hash in its line: the upper nine bits of successive products of its lower half.
+/// Yields the (word, mask) of each probe, from the top nine bits of successive multiples of the
+/// hash's lower half.
 #[inline]
-fn bits_of(hash: u64, probes: u8) -> impl Iterator<Item = (usize, u64)> {
+fn probe_bits(hash: u64, probes: u8) -> impl Iterator<Item = (usize, u64)> {
     let mut state = hash as u32;
     (0..probes).map(move |_| {
         let bit = state >> 23;
@@ -80,28 +81,29 @@ fn bits_of(hash: u64, probes: u8) -> impl Iterator<Item = (usize, u64)> {
     })
 }
 
-impl Piece {
-    fn new(first: Token, hashes: &[u64], shape: Shape) -> Piece {
-        let bits = hashes.len() as f64 * shape.bits_per_key;
+impl FilterSegment {
+    fn new(first: Token, hashes: &[u64], params: FilterParams) -> FilterSegment {
+        let bits = hashes.len() as f64 * params.bits_per_key;
         let lines = ((bits / LINE_BITS).ceil() as usize).max(1);
         let mut lines = vec![[0; LINE_WORDS]; lines];
         for hash in hashes {
-            let at = line_of(*hash, lines.len());
-            for (word, bit) in bits_of(*hash, shape.probes) {
+            let at = line_index(*hash, lines.len());
+            for (word, bit) in probe_bits(*hash, params.probes) {
                 if let Some(word) = lines.get_mut(at).and_then(|line| line.get_mut(word)) {
                     *word |= bit;
                 }
             }
         }
-        Piece { first, keys: hashes.len() as u64, probes: shape.probes, lines }
+        FilterSegment { first, keys: hashes.len() as u64, probes: params.probes, lines }
     }
 
     #[inline]
     fn may_contain(&self, hash: u64) -> bool {
-        let Some(line) = self.lines.get(line_of(hash, self.lines.len())) else {
+        let Some(line) = self.lines.get(line_index(hash, self.lines.len())) else {
             return true;
         };
-        bits_of(hash, self.probes).all(|(word, bit)| line.get(word).is_some_and(|w| w & bit != 0))
+        probe_bits(hash, self.probes)
+            .all(|(word, bit)| line.get(word).is_some_and(|w| w & bit != 0))
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
@@ -112,7 +114,7 @@ impl Piece {
         self.lines.iter().flatten().for_each(|word| out.put_u64_le(*word));
     }
 
-    fn decode(reader: &mut Reader<'_>) -> Result<Piece, CodecError> {
+    fn decode(reader: &mut Reader<'_>) -> Result<FilterSegment, CodecError> {
         let first = read_token(reader)?;
         let keys = reader.varint()?;
         let probes = reader.u8()?;
@@ -128,33 +130,33 @@ impl Piece {
             }
             all.push(line);
         }
-        Ok(Piece { first, keys, probes, lines: all })
+        Ok(FilterSegment { first, keys, probes, lines: all })
     }
 }
 
 impl Filter {
-    /// Whether a key of this token may be in the table; false is certain.
+    /// Returns whether the SSTable may contain a key with this token. There are no false negatives.
     #[inline]
     pub(crate) fn may_contain(&self, token: Token) -> bool {
-        if self.pieces.is_empty() {
+        if self.segments.is_empty() {
             return true;
         }
-        let piece = self.pieces.partition_point(|piece| piece.first <= token);
-        match piece.checked_sub(1).and_then(|piece| self.pieces.get(piece)) {
-            Some(piece) => piece.may_contain(mix(token)),
+        let segment = self.segments.partition_point(|segment| segment.first <= token);
+        match segment.checked_sub(1).and_then(|segment| self.segments.get(segment)) {
+            Some(segment) => segment.may_contain(mix(token)),
             None => false,
         }
     }
 
-    /// Its pieces as (first token, keys), in token order.
-    pub(crate) fn pieces(&self) -> impl DoubleEndedIterator<Item = (Token, u64)> + '_ {
-        self.pieces.iter().map(|piece| (piece.first, piece.keys))
+    /// Returns each segment's first token and key count, in token order.
+    pub(crate) fn segments(&self) -> impl DoubleEndedIterator<Item = (Token, u64)> + '_ {
+        self.segments.iter().map(|segment| (segment.first, segment.keys))
     }
 
     /// Appends the section.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_varint(self.pieces.len() as u64);
-        self.pieces.iter().for_each(|piece| piece.encode(out));
+        out.put_varint(self.segments.len() as u64);
+        self.segments.iter().for_each(|segment| segment.encode(out));
     }
 
     /// Reads the section.
@@ -162,111 +164,117 @@ impl Filter {
         let mut reader = Reader::new(section);
         let mut filter = Filter::default();
         for _ in 0..reader.varint()? {
-            let piece = Piece::decode(&mut reader)?;
-            if filter.pieces.last().is_some_and(|last| last.first > piece.first) {
-                return Err(reader.error("pieces of a filter in token order"));
+            let segment = FilterSegment::decode(&mut reader)?;
+            if filter.segments.last().is_some_and(|last| last.first > segment.first) {
+                return Err(reader.error("filter segments in token order"));
             }
-            filter.pieces.push(piece);
+            filter.segments.push(segment);
         }
         if reader.is_empty() { Ok(filter) } else { Err(reader.error("end of the filter")) }
     }
 
-    /// Bytes on the heap.
+    /// Returns the heap usage in bytes.
     pub(crate) fn heap_bytes(&self) -> usize {
-        let lines: usize = self.pieces.iter().map(|piece| piece.lines.capacity() * 64).sum();
-        lines + self.pieces.capacity() * size_of::<Piece>()
+        let lines: usize = self.segments.iter().map(|segment| segment.lines.capacity() * 64).sum();
+        lines + self.segments.capacity() * size_of::<FilterSegment>()
     }
 
-    /// One line of text per piece.
+    /// Returns one line of text per segment.
     pub(crate) fn describe(&self) -> impl Iterator<Item = String> + '_ {
-        self.pieces.iter().map(|piece| {
-            let (token, lines) = (piece.first.0, piece.lines.len());
-            let bits = lines as f64 * LINE_BITS / piece.keys.max(1) as f64;
-            let (keys, probes) = (piece.keys, piece.probes);
-            format!("from token {token}: {keys} keys, {bits:.1} bits a key, {probes} probes")
+        self.segments.iter().map(|segment| {
+            let (token, lines) = (segment.first.0, segment.lines.len());
+            let bits = lines as f64 * LINE_BITS / segment.keys.max(1) as f64;
+            let (keys, probes) = (segment.keys, segment.probes);
+            format!("from token {token}: {keys} keys, {bits:.1} bits per key, {probes} probes")
         })
     }
 }
 
-/// Bits and probes for each key.
+/// Bloom filter sizing parameters.
 #[derive(Debug, Clone, Copy)]
-struct Shape {
+struct FilterParams {
     bits_per_key: f64,
     probes: u8,
 }
 
-/// The chance of a false positive when keys fall into lines of 512 bits at random (a Poisson
-/// distribution): a line with `n` keys has each bit set with 1 - (1 - 1/512)^(n * probes).
-fn expected_chance(bits_per_key: f64, probes: u32) -> f64 {
+/// Returns the expected false-positive rate. Keys per 512-bit line are Poisson distributed, and in
+/// a line with `n` keys each bit is set with probability 1 - (1 - 1/512)^(n * probes).
+fn expected_fp_rate(bits_per_key: f64, probes: u32) -> f64 {
     let mean = LINE_BITS / bits_per_key;
     let clear_after_one = (1.0 - 1.0 / LINE_BITS).powi(probes as i32);
     let mut weight = (-mean).exp();
-    let (mut clear, mut chance) = (1.0, 0.0);
+    let (mut clear, mut fp_rate) = (1.0, 0.0);
     for keys in 1..(mean * 2.0) as u32 + 64 {
         weight *= mean / f64::from(keys);
         clear *= clear_after_one;
-        chance += weight * (1.0f64 - clear).powi(probes as i32);
+        fp_rate += weight * (1.0f64 - clear).powi(probes as i32);
     }
-    chance
+    fp_rate
 }
 
-/// The last shape that was found, and the chance that it is for.
-static LAST_SHAPE: Mutex<Option<(f64, Shape)>> = Mutex::new(None);
+/// The most recently requested false-positive rate and its parameters.
+static CACHED_PARAMS: Mutex<Option<(f64, FilterParams)>> = Mutex::new(None);
 
-impl Shape {
-    /// The fewest bits that meet this chance. Finding them takes longer than writing a small
-    /// table, and nearly all tables want the same chance.
-    fn for_chance(chance: f64) -> Shape {
-        let mut last = LAST_SHAPE.lock().unwrap_or_else(PoisonError::into_inner);
+impl FilterParams {
+    /// Returns the smallest parameters that achieve `fp_rate`. The result is cached, because
+    /// computing it takes longer than writing a small SSTable and most tables use the same rate.
+    fn for_fp_rate(fp_rate: f64) -> FilterParams {
+        let mut last = CACHED_PARAMS.lock().unwrap_or_else(PoisonError::into_inner);
         match *last {
-            Some((of, shape)) if of == chance => shape,
-            _ => last.insert((chance, Shape::found_for(chance))).1,
+            Some((cached_rate, params)) if cached_rate == fp_rate => params,
+            _ => last.insert((fp_rate, FilterParams::compute(fp_rate))).1,
         }
     }
 
-    /// The same, found by halving the interval.
-    fn found_for(chance: f64) -> Shape {
+    /// Finds the parameters by bisection.
+    fn compute(fp_rate: f64) -> FilterParams {
         let best = |bits: f64| {
-            let all = (1..=PROBES_MAX).map(|probes| (expected_chance(bits, probes), probes));
+            let all = (1..=PROBES_MAX).map(|probes| (expected_fp_rate(bits, probes), probes));
             all.min_by(|a, b| a.0.total_cmp(&b.0)).unwrap_or((1.0, 1))
         };
         let (mut low, mut high) = (1.0, BITS_PER_KEY_MAX);
         for _ in 0..8 {
             let middle = (low + high) / 2.0;
-            if best(middle).0 <= chance {
+            if best(middle).0 <= fp_rate {
                 high = middle;
             } else {
                 low = middle;
             }
         }
-        Shape { bits_per_key: high, probes: best(high).1 as u8 }
+        FilterParams { bits_per_key: high, probes: best(high).1 as u8 }
     }
 }
 
-/// A filter that is being filled, in token order.
+/// Builds a filter from tokens in ascending order.
 pub(crate) struct FilterBuilder {
-    shape: Option<Shape>,
+    params: Option<FilterParams>,
     first: Token,
     hashes: Vec<u64>,
-    done: Filter,
+    filter: Filter,
 }
 
 impl FilterBuilder {
-    /// A filter for this chance of a false positive; none at all from 1 on.
-    pub(crate) fn new(chance: f64) -> FilterBuilder {
-        let shape = (chance < 1.0).then(|| Shape::for_chance(chance));
-        FilterBuilder { shape, first: Token(i64::MIN), hashes: Vec::new(), done: Filter::default() }
+    /// Creates a builder for the given false-positive rate. A rate of 1 or more disables the
+    /// filter.
+    pub(crate) fn new(fp_rate: f64) -> FilterBuilder {
+        let params = (fp_rate < 1.0).then(|| FilterParams::for_fp_rate(fp_rate));
+        FilterBuilder {
+            params,
+            first: Token(i64::MIN),
+            hashes: Vec::new(),
+            filter: Filter::default(),
+        }
     }
 
     /// Adds a partition.
     pub(crate) fn add(&mut self, token: Token) {
-        if self.shape.is_none() {
+        if self.params.is_none() {
             return;
         }
         let hash = mix(token);
-        // Keys of one token must not fall into two pieces: a lookup asks only one.
-        if self.hashes.len() >= PIECE_KEYS && self.hashes.last() != Some(&hash) {
-            self.close_piece();
+        // Keys with the same token must share a segment, because a lookup probes only one.
+        if self.hashes.len() >= SEGMENT_KEYS && self.hashes.last() != Some(&hash) {
+            self.finish_segment();
         }
         if self.hashes.is_empty() {
             self.first = token;
@@ -276,17 +284,17 @@ impl FilterBuilder {
         }
     }
 
-    fn close_piece(&mut self) {
-        if let Some(shape) = self.shape.filter(|_| !self.hashes.is_empty()) {
-            self.done.pieces.push(Piece::new(self.first, &self.hashes, shape));
+    fn finish_segment(&mut self) {
+        if let Some(params) = self.params.filter(|_| !self.hashes.is_empty()) {
+            self.filter.segments.push(FilterSegment::new(self.first, &self.hashes, params));
             self.hashes.clear();
         }
     }
 
-    /// The filter over all that was added.
+    /// Returns the completed filter.
     pub(crate) fn finish(mut self) -> Filter {
-        self.close_piece();
-        self.done
+        self.finish_segment();
+        self.filter
     }
 }
 
@@ -294,44 +302,45 @@ impl FilterBuilder {
 mod tests {
     use super::*;
 
-    fn filter(chance: f64, tokens: impl Iterator<Item = i64>) -> Filter {
-        let mut builder = FilterBuilder::new(chance);
+    fn filter(fp_rate: f64, tokens: impl Iterator<Item = i64>) -> Filter {
+        let mut builder = FilterBuilder::new(fp_rate);
         tokens.for_each(|token| builder.add(Token(token)));
         let mut section = Vec::new();
         builder.finish().encode(&mut section);
-        for cut in (0..section.len()).step_by(97) {
-            assert!(Filter::decode(&section[..cut]).is_err());
+        for len in (0..section.len()).step_by(97) {
+            assert!(Filter::decode(&section[..len]).is_err());
         }
         Filter::decode(&section).unwrap()
     }
 
     #[test]
-    fn members_are_always_found_and_others_seldom() {
-        // Tokens that are no hashes at all are the hard case.
-        for (chance, bits_max) in [(0.1, 6.0), (0.01, 10.8), (0.001, 17.5), (0.0001, 28.0)] {
-            let filter = filter(chance, (0..100_000).map(|n| n * 10));
+    fn no_false_negatives_and_bounded_false_positives() {
+        // Sequential tokens are the worst case for hashing.
+        for (fp_rate, bits_max) in [(0.1, 6.0), (0.01, 10.8), (0.001, 17.5), (0.0001, 28.0)] {
+            let filter = filter(fp_rate, (0..100_000).map(|n| n * 10));
             assert!((0..100_000).all(|n| filter.may_contain(Token(n * 10))));
             let tries = 400_000;
-            let wrong = (0..tries).filter(|n| filter.may_contain(Token(n * 10 + 3))).count();
-            let rate = wrong as f64 / tries as f64;
-            assert!(rate < chance * 1.3 && rate > chance * 0.5, "{chance}: {rate}");
+            let false_positives =
+                (0..tries).filter(|n| filter.may_contain(Token(n * 10 + 3))).count();
+            let rate = false_positives as f64 / tries as f64;
+            assert!(rate < fp_rate * 1.3 && rate > fp_rate * 0.5, "{fp_rate}: {rate}");
             let bits = filter.heap_bytes() as f64 * 8.0 / 100_000.0;
-            assert!(bits < bits_max, "{chance}: {bits} bits a key");
+            assert!(bits < bits_max, "{fp_rate}: {bits} bits per key");
         }
     }
 
     #[test]
-    fn pieces_split_by_token() {
-        let count = PIECE_KEYS as i64 * 2 + 10;
+    fn segments_split_by_token() {
+        let count = SEGMENT_KEYS as i64 * 2 + 10;
         let filter = filter(0.01, (0..count).map(|n| n - 7));
-        assert_eq!(filter.pieces.len(), 3);
+        assert_eq!(filter.segments.len(), 3);
         assert_eq!(filter.describe().count(), 3);
         assert!((0..count).all(|n| filter.may_contain(Token(n - 7))));
         assert!(!filter.may_contain(Token(-8)));
     }
 
     #[test]
-    fn a_chance_of_one_means_no_filter() {
+    fn fp_rate_of_one_disables_filter() {
         let filter = filter(1.0, 0..1000);
         assert!(filter.may_contain(Token(5_000)) && filter.heap_bytes() == 0);
     }

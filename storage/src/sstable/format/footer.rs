@@ -1,11 +1,11 @@
-//! The end of the file: the directory of sections and the fixed footer that leads to it.
+//! The section directory and the fixed-size footer that locates it.
 //!
 //! ```text
 //! directory := varint number of sections
 //!              per section, in file order:
 //!                varint name length, name (ASCII)
-//!                u8     0x01 REQUIRED: a reader that does not know it must refuse the file
-//!                       0x02 BLOCKS: made of blocks with checksums of their own
+//!                u8     0x01 REQUIRED: a reader that does not know it must reject the file
+//!                       0x02 BLOCKS: consists of individually checksummed blocks
 //!                u64 LE offset
 //!                u64 LE length
 //!                u32 LE CRC-32 of the section, salted as a block at its offset; 0 with BLOCKS
@@ -15,37 +15,37 @@
 //! 8    4  length of the directory, u32 LE
 //! 12   4  CRC-32 LE of the directory, salted as a block at its offset
 //! 16   8  length of the file, u64 LE
-//! 24  16  id of the table, as in the header
+//! 24  16  SSTable id, as in the header
 //! 40   8  must be zero
 //! 48   4  format version, u32 LE
 //! 52   4  CRC-32 LE of bytes 0..52
 //! 56   8  magic: "TsunEleH"
 //! ```
 //!
-//! Header, sections, directory and footer follow each other without a gap, so every byte of the
-//! file belongs to exactly one of them. The footer's size, and the places of its version,
-//! checksum and magic, are the same in every version.
+//! The header, sections, directory and footer are contiguous, so every byte of the file belongs to
+//! exactly one of them. The footer's size and the offsets of its version, checksum and magic are
+//! the same in every format version.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use helenus_platform::checksum::crc32;
 use helenus_platform::codec::{CodecError, Put, Reader};
 
-use super::header::{VERSION, id_bytes};
+use super::header::{VERSION, read_id};
 use crate::model::SsTableId;
 
 /// The last eight bytes of every SSTable.
 const MAGIC: &[u8; 8] = b"TsunEleH";
-/// Bytes of the footer.
+/// Size of the footer.
 pub(crate) const FOOTER_BYTES: usize = 64;
 const CHECKED_BYTES: usize = 52;
-/// Most bytes of a directory.
+/// Maximum size of the directory.
 pub(crate) const DIRECTORY_BYTES_MAX: usize = 1 << 16;
 const NAME_BYTES_MAX: usize = 64;
 
 const REQUIRED: u8 = 0x01;
 const BLOCKS: u8 = 0x02;
 
-/// The fixed end of the file.
+/// The fixed-size footer of an SSTable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Footer {
     pub directory_offset: u64,
@@ -55,12 +55,12 @@ pub(crate) struct Footer {
     pub id: SsTableId,
 }
 
-/// Why a footer was not read.
+/// An error from decoding a footer.
 #[derive(Debug)]
 pub(crate) enum FooterError {
-    /// Damaged.
+    /// The footer is corrupt.
     Corrupt(CodecError),
-    /// Whole, but of this newer version.
+    /// The footer is valid but has this newer format version.
     Newer(u32),
 }
 
@@ -71,7 +71,7 @@ impl From<CodecError> for FooterError {
 }
 
 impl Footer {
-    /// The footer's bytes.
+    /// Encodes the footer.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(FOOTER_BYTES);
         out.put_u64_le(self.directory_offset);
@@ -90,15 +90,15 @@ impl Footer {
 
     /// Reads a footer.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Footer, FooterError> {
-        let error = |offset, what| FooterError::Corrupt(CodecError { offset, what });
+        let error = |offset, what| FooterError::Corrupt(CodecError { offset, expected: what });
         let mut tail = Reader::new(bytes);
         let checked = tail.bytes(CHECKED_BYTES)?;
         let crc = tail.u32_le()?;
         if tail.rest() != MAGIC {
-            return Err(error(56, "footer: its magic is missing"));
+            return Err(error(56, "footer: bad magic number"));
         }
         if crc != crc32(checked) {
-            return Err(error(0, "footer: its checksum does not match"));
+            return Err(error(0, "footer: checksum mismatch"));
         }
         let mut reader = Reader::new(checked);
         let footer = Footer {
@@ -106,7 +106,7 @@ impl Footer {
             directory_length: reader.u32_le()?,
             directory_crc: reader.u32_le()?,
             file_length: reader.u64_le()?,
-            id: SsTableId(id_bytes(&mut reader)?),
+            id: SsTableId(read_id(&mut reader)?),
         };
         let reserved = reader.u64_le()?;
         let version = reader.u32_le()?;
@@ -120,13 +120,13 @@ impl Footer {
     }
 }
 
-/// A named part of the file.
+/// A named region of the file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Section {
     pub name: String,
-    /// A reader that does not know it must refuse the file.
+    /// Whether a reader that does not recognize the section must reject the file.
     pub required: bool,
-    /// Made of blocks with checksums of their own.
+    /// Whether the section consists of individually checksummed blocks.
     pub blocks: bool,
     pub offset: u64,
     pub length: u64,
@@ -134,13 +134,13 @@ pub(crate) struct Section {
 }
 
 impl Section {
-    /// Where the section ends.
+    /// Returns the section's end offset.
     pub(crate) fn end(&self) -> u64 {
         self.offset.saturating_add(self.length)
     }
 }
 
-/// The directory's bytes.
+/// Encodes the directory.
 pub(crate) fn encode_directory(sections: &[Section]) -> Vec<u8> {
     let mut out = Vec::new();
     out.put_varint(sections.len() as u64);
@@ -155,7 +155,7 @@ pub(crate) fn encode_directory(sections: &[Section]) -> Vec<u8> {
     out
 }
 
-/// Reads a directory; the sections must fill the file from `start` to `end` without a gap.
+/// Decodes a directory. The sections must cover `start..end` without gaps.
 pub(crate) fn decode_directory(
     bytes: &[u8],
     start: u64,
@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_footer_comes_back_and_every_flipped_bit_is_noticed() {
+    fn footer_round_trips_and_detects_bit_flips() {
         let footer = Footer {
             directory_offset: 1 << 40,
             directory_length: 77,
@@ -206,14 +206,17 @@ mod tests {
         assert_eq!(bytes.len(), FOOTER_BYTES);
         assert_eq!(Footer::decode(&bytes).unwrap(), footer);
         for bit in 0..bytes.len() * 8 {
-            let mut wrong = bytes.clone();
-            wrong[bit / 8] ^= 1 << (bit % 8);
-            assert!(matches!(Footer::decode(&wrong), Err(FooterError::Corrupt(_))), "bit {bit}");
+            let mut corrupted = bytes.clone();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            assert!(
+                matches!(Footer::decode(&corrupted), Err(FooterError::Corrupt(_))),
+                "bit {bit}"
+            );
         }
     }
 
     #[test]
-    fn a_newer_version_is_named() {
+    fn newer_version_is_reported() {
         let id = SsTableId([3; 16]);
         let footer = Footer {
             directory_offset: 0,

@@ -1,16 +1,16 @@
-//! How a block stands in the file: kind, compression, length, checksum.
+//! On-disk block framing: kind, compression, length and checksum.
 //!
 //! ```text
 //! 0      1  kind << 4 | codec     kind 1 = data, 2 = index; codec: 0 for none, see `codec.rs`
 //! 1      4  content length, little-endian: bytes after decompression
-//! 5      n  the content, compressed if the codec says so
+//! 5      n  the content, compressed unless the codec is 0
 //! 5 + n  4  CRC-32, little-endian, of everything before it, salted
 //! ```
 //!
-//! The salt is the CRC-32 of the table's 16-byte id and the block's offset in the file (8 bytes,
-//! big-endian); `crc32_salted` puts it before the bytes. So a block that was moved, swapped or
-//! left over from another file does not pass. The stored length stands in the index, not here.
-//! A block is compressed only where that saves at least a sixteenth of it.
+//! The salt is the CRC-32 of the 16-byte SSTable id and the block's file offset (8 bytes,
+//! big-endian), which `crc32_salted` prepends to the data. A block that is misplaced or left over
+//! from another file therefore fails verification. The on-disk length is stored in the index. A
+//! block is compressed only if that saves at least 1/16 of its size.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::sync::Arc;
@@ -18,17 +18,19 @@ use std::sync::Arc;
 use helenus_platform::checksum::{crc32, crc32_salted};
 use helenus_platform::codec::{CodecError, Put, Reader};
 
-use super::codec::{Compressor, compression_of, compression_tag, decompress, expanded_max};
+use super::codec::{
+    Compressor, compression_from_tag, compression_tag, decompress, max_decompressed_len,
+};
 use crate::model::SsTableId;
 use crate::options::Compression;
 
-/// Bytes around the content.
+/// Framing overhead per block.
 pub(crate) const FRAME_BYTES: usize = 9;
 const HEAD_BYTES: usize = 5;
-/// The largest content of a block: the largest row can fill one alone, with its key and position.
+/// Maximum uncompressed block size: enough for the largest row with its key and position.
 pub(crate) const CONTENT_BYTES_MAX: usize = (1 << 30) + (16 << 20);
 
-/// What a block holds.
+/// The type of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum BlockKind {
@@ -38,17 +40,17 @@ pub(crate) enum BlockKind {
     Index = 2,
 }
 
-/// The salt of the checksum of whatever begins at this offset of this table's file.
+/// Returns the checksum salt for data at `offset` in SSTable `id`.
 pub(crate) fn salt(id: &SsTableId, offset: u64) -> u32 {
-    let mut place = [0; 24];
+    let mut input = [0; 24];
     let offset = [56, 48, 40, 32, 24, 16, 8, 0].map(|shift| (offset >> shift) as u8);
-    for (to, from) in place.iter_mut().zip(id.0.iter().chain(&offset)) {
+    for (to, from) in input.iter_mut().zip(id.0.iter().chain(&offset)) {
         *to = *from;
     }
-    crc32(&place)
+    crc32(&input)
 }
 
-/// Appends a block that will stand at `offset`.
+/// Appends a framed block that will be written at file offset `offset`.
 pub(crate) fn put(
     out: &mut Vec<u8>,
     id: &SsTableId,
@@ -72,16 +74,16 @@ pub(crate) fn put(
     out.put_u32_le(crc);
 }
 
-/// The content of a block that was stored at `offset`.
+/// Verifies and decompresses a block read from `offset`.
 pub(crate) fn decode(
     stored: &[u8],
     id: &SsTableId,
     offset: u64,
 ) -> Result<(BlockKind, Arc<[u8]>), CodecError> {
-    let error = |what| CodecError { offset: 0, what };
+    let error = |what| CodecError { offset: 0, expected: what };
     let (framed, crc) = stored.split_last_chunk::<4>().ok_or(error("block frame"))?;
     if Reader::new(crc).u32_le()? != crc32_salted(salt(id, offset), framed) {
-        return Err(error("block: its checksum does not match"));
+        return Err(error("block: checksum mismatch"));
     }
     let mut reader = Reader::new(framed);
     let tag = reader.u8()?;
@@ -90,7 +92,7 @@ pub(crate) fn decode(
         2 => BlockKind::Index,
         _ => return Err(error("block kind")),
     };
-    let compression = compression_of(tag & 0x0f).ok_or(error("block compression"))?;
+    let compression = compression_from_tag(tag & 0x0f).ok_or(error("block compression"))?;
     let length = reader.u32_le()? as usize;
     let payload = reader.rest();
     debug_assert_eq!(reader.position(), HEAD_BYTES);
@@ -101,13 +103,13 @@ pub(crate) fn decode(
         let fits = payload.len() == length;
         return fits.then(|| (kind, Arc::from(payload))).ok_or(error("block content length"));
     }
-    if length > expanded_max(compression, payload.len()) {
-        return Err(error("block content length beyond what its bytes can expand to"));
+    if length > max_decompressed_len(compression, payload.len()) {
+        return Err(error("block content length: exceeds the codec's maximum expansion"));
     }
     let mut content: Arc<[u8]> = std::iter::repeat_n(0, length).collect();
-    let room = Arc::get_mut(&mut content).unwrap_or_default();
-    let is_whole = decompress(compression, payload, room);
-    is_whole.then_some((kind, content)).ok_or(error("compressed content of a block"))
+    let buffer = Arc::get_mut(&mut content).unwrap_or_default();
+    let is_valid = decompress(compression, payload, buffer);
+    is_valid.then_some((kind, content)).ok_or(error("compressed content of a block"))
 }
 
 #[cfg(test)]
@@ -126,49 +128,51 @@ mod tests {
     }
 
     #[test]
-    fn content_comes_back_and_is_compressed_only_if_that_pays() {
+    fn round_trips_and_compresses_only_when_smaller() {
         let mut random = vec![0; 1000];
         SeededRandom::new(1).fill(&mut random);
         for compression in Compression::ALL {
-            let pays = 0x10 | compression_tag(compression);
-            for (content, tag) in [(vec![5; 1000], pays), (random.clone(), 0x10), (vec![], 0x10)] {
+            let compressed_tag = 0x10 | compression_tag(compression);
+            for (content, tag) in
+                [(vec![5; 1000], compressed_tag), (random.clone(), 0x10), (vec![], 0x10)]
+            {
                 let out = framed(compression, &content);
                 assert_eq!(out[0], tag);
-                let (kind, back) = decode(&out, &ID, 4096).unwrap();
-                assert_eq!((kind, &back[..]), (BlockKind::Data, &content[..]));
+                let (kind, decoded) = decode(&out, &ID, 4096).unwrap();
+                assert_eq!((kind, &decoded[..]), (BlockKind::Data, &content[..]));
             }
         }
         assert_eq!(framed(Compression::None, &[5; 1000]).len(), 1000 + FRAME_BYTES);
     }
 
     #[test]
-    fn every_flipped_bit_and_every_other_place_is_noticed() {
+    fn detects_bit_flips_and_misplaced_blocks() {
         for compression in Compression::ALL {
             let out = framed(compression, b"aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaab");
             for bit in 0..out.len() * 8 {
-                let mut wrong = out.clone();
-                wrong[bit / 8] ^= 1 << (bit % 8);
-                assert!(decode(&wrong, &ID, 4096).is_err(), "bit {bit}");
+                let mut corrupted = out.clone();
+                corrupted[bit / 8] ^= 1 << (bit % 8);
+                assert!(decode(&corrupted, &ID, 4096).is_err(), "bit {bit}");
             }
             assert!(decode(&out, &ID, 4097).is_err());
             assert!(decode(&out, &SsTableId([8; 16]), 4096).is_err());
-            for cut in 0..out.len() {
-                assert!(decode(&out[..cut], &ID, 4096).is_err());
+            for len in 0..out.len() {
+                assert!(decode(&out[..len], &ID, 4096).is_err());
             }
         }
     }
 
     #[test]
-    fn a_length_that_cannot_be_is_refused_before_anything_is_allocated() {
-        for (tag, most) in [(0x11, 255), (0x12, 22), (0x13, 1032), (0x14, 32 << 10)] {
-            for (length, is_refused) in [(most * 10 + 1, true), (most * 10, false)] {
+    fn impossible_length_is_rejected_before_allocation() {
+        for (tag, max_ratio) in [(0x11, 255), (0x12, 22), (0x13, 1032), (0x14, 32 << 10)] {
+            for (length, is_rejected) in [(max_ratio * 10 + 1, true), (max_ratio * 10, false)] {
                 let mut bomb = vec![tag];
                 bomb.put_u32_le(length);
                 bomb.put_bytes(&[0; 10]);
                 let crc = crc32_salted(salt(&ID, 0), &bomb);
                 bomb.put_u32_le(crc);
-                let what = decode(&bomb, &ID, 0).unwrap_err().what;
-                assert_eq!(what.contains("can expand to"), is_refused, "{what}");
+                let what = decode(&bomb, &ID, 0).unwrap_err().expected;
+                assert_eq!(what.contains("maximum expansion"), is_rejected, "{what}");
             }
         }
     }

@@ -1,15 +1,15 @@
-//! The header at the start of the file: what the table is and where it came from.
+//! The SSTable header: identity and provenance.
 //!
 //! ```text
 //! 0    8  magic: "HelenusT"
 //! 8    4  format version, u32 LE: 1
-//! 12   4  header length, u32 LE: everything up to and with the checksum
-//! 16  16  globally unique id of this table; the file's name is its hexadecimal form
+//! 12   4  header length, u32 LE: including the checksum
+//! 16  16  globally unique SSTable id; the file name is its hexadecimal form
 //! 32  16  host that first wrote the data
 //! 48   4  table id, u32 LE
 //! 52   1  compression of the blocks: 0 none, 1 LZ4
-//! 53   3  shards, u24 LE: it was written as one of so many equal parts of the ring; 0 if not known
-//! 56   4  when it was written, u32 LE: seconds since the epoch; 0 if not known
+//! 53   3  shards, u24 LE: shard count that the file was written with; 0 if unknown
+//! 56   4  creation time, u32 LE: seconds since the epoch; 0 if unknown
 //! 60   8  repaired at, u64 LE: milliseconds since the epoch; 0 = not repaired
 //! 68  16  pending repair session; zero = none
 //! 84   4  length of the encryption header, u32 LE: must be 0 in version 1
@@ -18,56 +18,56 @@
 //! ..   4  CRC-32 LE of everything before it
 //! ```
 //!
-//! The magic, the version and their places are the same in every version, and so is the footer.
-//! The header is written before the data and never changes; if a table is repaired later, the
-//! manifest says so.
+//! The magic, the version field and the footer are at the same offsets in every format version. The
+//! header is written before the data and is immutable; later changes of repair state belong in the
+//! manifest.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use helenus_platform::checksum::crc32;
 use helenus_platform::codec::{CodecError, Put, Reader};
 
-use super::codec::{compression_of, compression_tag};
+use super::codec::{compression_from_tag, compression_tag};
 use crate::model::{LogPosition, SsTableId, TableId};
 use crate::options::Compression;
 
 /// The first eight bytes of every SSTable.
 pub(crate) const MAGIC: &[u8; 8] = b"HelenusT";
-/// The format that this code writes, and the only one it reads.
+/// The only format version that this build reads and writes.
 pub(crate) const VERSION: u32 = 1;
-/// Bytes before the log intervals.
+/// Size of the fixed part, before the log intervals.
 pub(crate) const FIXED_BYTES: usize = 92;
-/// Most log intervals of one table.
+/// Maximum commit log intervals per SSTable.
 pub(crate) const LOG_INTERVALS_MAX: usize = 1 << 16;
-/// The ring is never cut into more parts.
+/// Maximum shard count; the field has 24 bits.
 pub(crate) const SHARDS_MAX: u32 = (1 << 24) - 1;
-/// Bytes that tell how long the header is.
-pub(crate) const LENGTH_KNOWN_BYTES: usize = 16;
+/// Size of the prefix that contains the header length.
+pub(crate) const LENGTH_PREFIX_BYTES: usize = 16;
 
-/// What an SSTable is and where it came from.
+/// Identity and provenance of an SSTable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// Its unique name.
+    /// Globally unique SSTable id.
     pub id: SsTableId,
-    /// Host that first wrote the data.
+    /// Id of the host that first wrote the data.
     pub origin: [u8; 16],
-    /// The table whose data it holds.
+    /// Table that the data belongs to.
     pub table: TableId,
-    /// How its blocks are compressed.
+    /// Block compression codec.
     pub compression: Compression,
-    /// It was written as one of so many equal parts of the ring; 0 if that is not known.
+    /// Shard count that the SSTable was written with; 0 if unknown.
     pub shards: u32,
-    /// When it was written, in seconds since the epoch; 0 if that is not known.
+    /// Creation time in seconds since the Unix epoch; 0 if unknown.
     pub written_at: u32,
-    /// Milliseconds since the epoch; 0 if it was not repaired when it was written.
+    /// Repair time in milliseconds since the Unix epoch; 0 if unrepaired when written.
     pub repaired_at: u64,
-    /// The repair session that it was written for, if any.
+    /// Pending repair session, if any.
     pub pending_session: Option<[u8; 16]>,
-    /// The parts of the originating host's log whose writes it holds, `start <= p < end`.
+    /// Half-open intervals of the originating host's commit log that the SSTable covers.
     pub log_intervals: Vec<(LogPosition, LogPosition)>,
 }
 
 impl Header {
-    /// The header's bytes.
+    /// Encodes the header.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let length = FIXED_BYTES + self.log_intervals.len() * 16 + 4;
         let mut out = Vec::with_capacity(length);
@@ -94,7 +94,7 @@ impl Header {
         out
     }
 
-    /// The length of the header, from its first [`LENGTH_KNOWN_BYTES`] bytes.
+    /// Returns the header length, given its first [`LENGTH_PREFIX_BYTES`] bytes.
     pub(crate) fn length(start: &[u8]) -> Result<usize, CodecError> {
         let mut reader = Reader::new(start);
         reader.skip(12)?;
@@ -103,12 +103,12 @@ impl Header {
         if range.contains(&length) { Ok(length) } else { Err(reader.error("header length")) }
     }
 
-    /// Reads a header of exactly these bytes.
+    /// Decodes a header that occupies all of `bytes`.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Header, CodecError> {
-        let error = |offset, what| CodecError { offset, what };
+        let error = |offset, what| CodecError { offset, expected: what };
         let (content, crc) = bytes.split_last_chunk::<4>().ok_or(error(0, "header"))?;
         if Reader::new(crc).u32_le()? != crc32(content) {
-            return Err(error(0, "header: its checksum does not match"));
+            return Err(error(0, "header: checksum mismatch"));
         }
         let mut reader = Reader::new(content);
         if reader.bytes(8)? != MAGIC || reader.u32_le()? != VERSION {
@@ -117,18 +117,18 @@ impl Header {
         if reader.u32_le()? as usize != bytes.len() {
             return Err(error(12, "header length"));
         }
-        let id = SsTableId(id_bytes(&mut reader)?);
-        let origin = id_bytes(&mut reader)?;
+        let id = SsTableId(read_id(&mut reader)?);
+        let origin = read_id(&mut reader)?;
         let table = TableId(reader.u32_le()?);
-        let compression = compression_of(reader.u8()?);
+        let compression = compression_from_tag(reader.u8()?);
         let shards = (0..3).try_fold(0, |shards, byte| {
             Ok::<u32, CodecError>(shards | u32::from(reader.u8()?) << (8 * byte))
         })?;
         let written_at = reader.u32_le()?;
         let repaired_at = reader.u64_le()?;
-        let session = id_bytes(&mut reader)?;
+        let session = read_id(&mut reader)?;
         if reader.u32_le()? != 0 {
-            return Err(error(84, "encryption header: this version has none"));
+            return Err(error(84, "encryption header: not supported in this version"));
         }
         let count = reader.u32_le()? as usize;
         if count > LOG_INTERVALS_MAX || reader.remaining() != count * 16 {
@@ -152,8 +152,8 @@ impl Header {
     }
 }
 
-/// Sixteen bytes that name something.
-pub(crate) fn id_bytes(reader: &mut Reader<'_>) -> Result<[u8; 16], CodecError> {
+/// Reads a 16-byte id.
+pub(crate) fn read_id(reader: &mut Reader<'_>) -> Result<[u8; 16], CodecError> {
     let error = reader.error("16-byte id");
     reader.bytes(16)?.first_chunk().copied().ok_or(error)
 }
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_header_comes_back_and_every_flipped_bit_is_noticed() {
+    fn header_round_trips_and_detects_bit_flips() {
         let header = Header {
             id: SsTableId([1; 16]),
             origin: [2; 16],
@@ -182,9 +182,9 @@ mod tests {
         assert_eq!(Header::length(&bytes), Ok(bytes.len()));
         assert_eq!(Header::decode(&bytes), Ok(header));
         for bit in 0..bytes.len() * 8 {
-            let mut wrong = bytes.clone();
-            wrong[bit / 8] ^= 1 << (bit % 8);
-            assert!(Header::decode(&wrong).is_err());
+            let mut corrupted = bytes.clone();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            assert!(Header::decode(&corrupted).is_err());
         }
     }
 }

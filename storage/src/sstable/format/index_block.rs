@@ -1,22 +1,22 @@
-//! Index blocks: separators of consecutive data blocks. Written and read here.
+//! Index blocks: separators and locations of consecutive data blocks.
 //!
 //! ```text
 //! content   := separators
 //!              runs     offset of every 16th separator, u32 LE each
 //!              offsets  of every data block, and of the end of the last, minus the first
-//!              rows     clustered rows before every data block, and behind the last, minus those
+//!              rows     clustered rows before every data block, and after the last, minus those
 //!                       before the first
 //!              u64 LE   offset of the first data block in the file
 //!              u64 LE   clustered rows in all data blocks of the table before the first
 //!              u32 LE   number of data blocks
 //!              u8       0x01 WIDE: offsets and rows are u64 LE, else u32 LE
 //! separator := every 16th, beginning with the first: varint length, bytes
-//!              the others: varint bytes shared with the one before, varint rest length, rest
+//!              the others: varint bytes shared with the previous one, varint rest length, rest
 //! ```
 //!
-//! A separator is above everything in the block before and not above anything in its own block.
-//! The data blocks of one index block follow each other in the file without a gap. Separators
-//! ascend strictly and share as much as they can, which the search relies on.
+//! A separator sorts after everything in the previous block, and at or before everything in its own
+//! block. The data blocks of one index block are contiguous in the file. The search relies on
+//! separators being strictly ascending and sharing the longest possible prefix.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::cmp::Ordering;
@@ -26,30 +26,30 @@ use helenus_platform::codec::{CodecError, Put, Reader};
 use super::composite::shared_prefix;
 use crate::model::Slice;
 
-/// Entries between two whole separators.
+/// Restart interval: every 16th separator is stored in full.
 const RUN_ENTRIES: usize = 16;
 const TRAILER_BYTES: usize = 21;
 const WIDE: u8 = 0x01;
 
-/// A data block as the index knows it.
+/// Index entry of a data block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct IndexEntry {
-    /// Its place in the file.
+    /// File offset.
     pub offset: u64,
-    /// Its bytes in the file, frame included.
-    pub stored: u32,
-    /// Clustered rows in all data blocks before it.
+    /// On-disk size, including framing.
+    pub stored_len: u32,
+    /// Clustered rows in all preceding data blocks.
     pub rows_before: u64,
-    /// Clustered rows in it.
+    /// Clustered rows in this block.
     pub rows: u32,
 }
 
-/// An index block that is being filled.
+/// Builds an index block.
 #[derive(Default)]
 pub(crate) struct IndexBuilder {
     separators: Vec<u8>,
     runs: Vec<u8>,
-    /// Relative to `first`, with the end of the last block.
+    /// Block offsets relative to `first`, followed by the end of the last block.
     offsets: Vec<u64>,
     rows: Vec<u64>,
     first: Option<IndexEntry>,
@@ -57,17 +57,17 @@ pub(crate) struct IndexBuilder {
 }
 
 impl IndexBuilder {
-    /// Entries so far.
+    /// Returns the number of entries so far.
     pub(crate) fn count(&self) -> usize {
         self.offsets.len().saturating_sub(1)
     }
 
-    /// Bytes so far.
+    /// Returns the approximate encoded size so far.
     pub(crate) fn len(&self) -> usize {
         self.separators.len() + self.runs.len() + 8 * self.offsets.len() + TRAILER_BYTES
     }
 
-    /// Adds the next data block, which must stand right behind the one before.
+    /// Adds a data block, which must immediately follow the previous one in the file.
     pub(crate) fn add(&mut self, separator: &[u8], entry: IndexEntry) {
         if self.first.is_none() {
             self.offsets.push(0);
@@ -87,13 +87,13 @@ impl IndexBuilder {
         }
         let offset = entry.offset - first.offset;
         debug_assert_eq!(self.offsets.last(), Some(&offset));
-        self.offsets.push(offset + u64::from(entry.stored));
+        self.offsets.push(offset + u64::from(entry.stored_len));
         self.rows.push(entry.rows_before - first.rows_before + u64::from(entry.rows));
         self.last.clear();
         self.last.extend_from_slice(separator);
     }
 
-    /// Writes the content into `out`, which is cleared first, and begins an empty block.
+    /// Replaces the contents of `out` with the encoded block and resets the builder.
     pub(crate) fn finish(&mut self, out: &mut Vec<u8>) {
         out.clear();
         out.put_bytes(&self.separators);
@@ -117,11 +117,11 @@ impl IndexBuilder {
 #[derive(Debug)]
 pub(crate) struct IndexBlock {
     content: Slice,
-    /// Bytes with which all separators begin.
-    common: usize,
-    /// The eight bytes of every separator behind the common ones, as a number: what a lookup
-    /// searches. Equal ones have to be looked at closely.
-    heads: Box<[u64]>,
+    /// Length of the prefix common to all separators.
+    common_prefix_len: usize,
+    /// The eight bytes of each separator after the common prefix, as integers for binary search.
+    /// Ties require comparing the full separators.
+    abbreviations: Box<[u64]>,
     runs_at: usize,
     offsets_at: usize,
     rows_at: usize,
@@ -132,10 +132,10 @@ pub(crate) struct IndexBlock {
 }
 
 impl IndexBlock {
-    /// Checks the trailer of a block's content.
+    /// Parses a block's content and validates its trailer.
     pub(crate) fn parse(content: Slice) -> Result<IndexBlock, CodecError> {
         let length = content.len();
-        let error = |what| CodecError { offset: length, what };
+        let error = |what| CodecError { offset: length, expected: what };
         let trailer_at = length.checked_sub(TRAILER_BYTES).ok_or(error("index block trailer"))?;
         let mut trailer = Reader::new(content.get(trailer_at..).unwrap_or_default());
         let (first_offset, first_rows) = (trailer.u64_le()?, trailer.u64_le()?);
@@ -145,21 +145,22 @@ impl IndexBlock {
             WIDE => true,
             _ => return Err(error("flags of an index block")),
         };
-        // A u32, so nothing here overflows.
+        // `count` comes from a u32, so this cannot overflow.
         let numbers = (count + 1) * if wide { 8 } else { 4 };
-        let place = |()| {
+        let locate_arrays = |()| {
             let rows_at = trailer_at.checked_sub(numbers)?;
             let offsets_at = rows_at.checked_sub(numbers)?;
             Some((rows_at, offsets_at, offsets_at.checked_sub(count.div_ceil(RUN_ENTRIES) * 4)?))
         };
-        let (rows_at, offsets_at, runs_at) = place(()).ok_or(error("index block arrays"))?;
+        let (rows_at, offsets_at, runs_at) =
+            locate_arrays(()).ok_or(error("index block arrays"))?;
         if count == 0 {
             return Err(error("entries of an index block"));
         }
         let mut block = IndexBlock {
             content,
-            common: 0,
-            heads: Box::default(),
+            common_prefix_len: 0,
+            abbreviations: Box::default(),
             runs_at,
             offsets_at,
             rows_at,
@@ -168,59 +169,60 @@ impl IndexBlock {
             count,
             wide,
         };
-        block.read_heads()?;
+        block.read_abbreviations()?;
         Ok(block)
     }
 
-    fn read_heads(&mut self) -> Result<(), CodecError> {
+    fn read_abbreviations(&mut self) -> Result<(), CodecError> {
         let (mut first, mut separator) = (Vec::new(), Vec::new());
         self.entry(0, &mut first)?;
         self.entry(self.count - 1, &mut separator)?;
-        // They are sorted: what first and last share, all share.
-        self.common = shared_prefix(&first, &separator);
-        // There are fewer than there are bytes: each takes at least two.
-        let mut heads = Vec::with_capacity(self.count);
+        // Separators are sorted, so the common prefix of the first and last is common to all.
+        self.common_prefix_len = shared_prefix(&first, &separator);
+        // The allocation is bounded by the content size: each entry takes at least two bytes.
+        let mut abbreviations = Vec::with_capacity(self.count);
         for run in 0..self.count.div_ceil(RUN_ENTRIES) {
             let mut reader = self.run(run)?;
             for index in 0..RUN_ENTRIES.min(self.count - run * RUN_ENTRIES) {
                 read_separator(&mut reader, index == 0, &mut separator)?;
-                heads.push(head(separator.get(self.common..).unwrap_or_default()));
+                abbreviations
+                    .push(abbreviate(separator.get(self.common_prefix_len..).unwrap_or_default()));
             }
         }
-        self.heads = heads.into();
+        self.abbreviations = abbreviations.into();
         Ok(())
     }
 
-    /// Bytes on the heap.
+    /// Returns the heap usage in bytes.
     pub(crate) fn heap_bytes(&self) -> usize {
-        self.content.len() + self.heads.len() * size_of::<u64>()
+        self.content.len() + self.abbreviations.len() * size_of::<u64>()
     }
 
-    /// How many data blocks it names; at least one.
+    /// Returns the number of data blocks indexed, which is at least one.
     pub(crate) fn count(&self) -> usize {
         self.count
     }
 
-    fn from(&self, at: usize) -> Reader<'_> {
+    fn reader_at(&self, at: usize) -> Reader<'_> {
         Reader::new(self.content.get(at..).unwrap_or_default())
     }
 
-    /// The separators from the beginning of a run on.
+    /// Returns a reader over the separators, positioned at the start of `run`.
     fn run(&self, run: usize) -> Result<Reader<'_>, CodecError> {
-        let start = self.from(self.runs_at + run * 4).u32_le()? as usize;
+        let start = self.reader_at(self.runs_at + run * 4).u32_le()? as usize;
         let separators = self.content.get(start..self.runs_at);
-        let error = CodecError { offset: start, what: "run of an index block" };
+        let error = CodecError { offset: start, expected: "run of an index block" };
         separators.map(Reader::new).ok_or(error)
     }
 
-    /// The data block of this number.
-    pub(crate) fn place(&self, index: usize) -> Result<IndexEntry, CodecError> {
+    /// Returns the entry at `index` without decoding its separator.
+    pub(crate) fn location(&self, index: usize) -> Result<IndexEntry, CodecError> {
         if index >= self.count {
             let what = "entry of an index block";
-            return Err(CodecError { offset: self.offsets_at, what });
+            return Err(CodecError { offset: self.offsets_at, expected: what });
         }
         let pair = |at: usize| {
-            let mut reader = self.from(at + index * if self.wide { 8 } else { 4 });
+            let mut reader = self.reader_at(at + index * if self.wide { 8 } else { 4 });
             if self.wide {
                 Ok((reader.u64_le()?, reader.u64_le()?))
             } else {
@@ -230,59 +232,62 @@ impl IndexBlock {
         let (offset, offset_end) = pair(self.offsets_at)?;
         let (rows_before, rows_end) = pair(self.rows_at)?;
         let difference = |start: u64, end: u64| u32::try_from(end.checked_sub(start)?).ok();
-        let place = |()| {
+        let build_entry = |()| {
             Some(IndexEntry {
                 offset: self.first_offset.checked_add(offset)?,
-                stored: difference(offset, offset_end)?,
+                stored_len: difference(offset, offset_end)?,
                 rows_before: self.first_rows.checked_add(rows_before)?,
                 rows: difference(rows_before, rows_end)?,
             })
         };
-        place(()).ok_or(CodecError { offset: self.offsets_at, what: "place of a data block" })
+        build_entry(())
+            .ok_or(CodecError { offset: self.offsets_at, expected: "location of a data block" })
     }
 
-    /// The number of the data block that stands at this place in the file.
+    /// Returns the index of the data block at file offset `offset`.
     pub(crate) fn find_offset(&self, offset: u64) -> Option<usize> {
         let (mut low, mut high) = (0, self.count);
         while high - low > 1 {
             let middle = low.midpoint(high);
-            if self.place(middle).ok()?.offset <= offset {
+            if self.location(middle).ok()?.offset <= offset {
                 low = middle;
             } else {
                 high = middle;
             }
         }
-        self.place(low).ok().filter(|place| place.offset == offset).map(|_| low)
+        self.location(low).ok().filter(|entry| entry.offset == offset).map(|_| low)
     }
 
-    /// The last data block whose separator is not above `target`; the first if all are.
+    /// Returns the last data block whose separator is at or before `target`, or the first block if
+    /// there is none.
     pub(crate) fn search(&self, target: &[u8]) -> Result<(usize, IndexEntry), CodecError> {
-        let found = self.search_number(target)?;
-        Ok((found, self.place(found)?))
+        let found = self.search_index(target)?;
+        Ok((found, self.location(found)?))
     }
 
-    fn search_number(&self, target: &[u8]) -> Result<usize, CodecError> {
+    fn search_index(&self, target: &[u8]) -> Result<usize, CodecError> {
         let common = self.run(0)?.bytes_varint(usize::MAX)?;
-        let common = common.get(..self.common).unwrap_or(common);
+        let common = common.get(..self.common_prefix_len).unwrap_or(common);
         let (start, rest) = target.split_at_checked(common.len()).unwrap_or((target, &[]));
         match start.cmp(common) {
             Ordering::Less => return Ok(0),
             Ordering::Greater => return Ok(self.count - 1),
             Ordering::Equal => {}
         }
-        let head = head(rest);
-        let end = self.heads.partition_point(|own| *own <= head);
+        let abbreviated = abbreviate(rest);
+        let end = self.abbreviations.partition_point(|candidate| *candidate <= abbreviated);
         let last = end.saturating_sub(1);
-        match self.heads.get(last) {
-            Some(own) if *own == head => {
-                let start = self.heads.partition_point(|own| *own < head);
+        match self.abbreviations.get(last) {
+            Some(candidate) if *candidate == abbreviated => {
+                let start =
+                    self.abbreviations.partition_point(|candidate| *candidate < abbreviated);
                 self.search_runs(target, start.saturating_sub(1) / RUN_ENTRIES, last / RUN_ENTRIES)
             }
             _ => Ok(last),
         }
     }
 
-    /// As `search_number`, among the runs from `low` to `last`.
+    /// Like `search_index`, restricted to the runs `low..=last`.
     fn search_runs(&self, target: &[u8], mut low: usize, last: usize) -> Result<usize, CodecError> {
         let mut high = last + 1;
         while high - low > 1 {
@@ -299,9 +304,9 @@ impl IndexBlock {
         if first > target {
             return Ok(found);
         }
-        // `matched`: bytes that the target and the last separator passed have in common. As that
-        // separator is not above the target, how much the next one shares with it tells the order
-        // without looking further, unless it shares exactly as much.
+        // `matched` is the common prefix length of the target and the previous separator, which is
+        // at or before the target. The next separator's shared length decides the comparison,
+        // unless it equals `matched`.
         let mut matched = shared_prefix(first, target);
         for index in found + 1..self.count.min((low + 1) * RUN_ENTRIES) {
             let shared = reader.varint()? as usize;
@@ -322,13 +327,13 @@ impl IndexBlock {
         Ok(found)
     }
 
-    /// The data block of this number; its separator goes into `separator`, cleared first.
+    /// Returns the entry at `index` and replaces the contents of `separator` with its separator.
     pub(crate) fn entry(
         &self,
         index: usize,
         separator: &mut Vec<u8>,
     ) -> Result<IndexEntry, CodecError> {
-        let entry = self.place(index)?;
+        let entry = self.location(index)?;
         let mut reader = self.run(index / RUN_ENTRIES)?;
         for in_run in 0..=index % RUN_ENTRIES {
             read_separator(&mut reader, in_run == 0, separator)?;
@@ -337,7 +342,7 @@ impl IndexBlock {
     }
 }
 
-/// Turns `separator` from the one before into the next of a run.
+/// Decodes the next separator of a run in place, over the previous one.
 fn read_separator(
     reader: &mut Reader<'_>,
     starts_run: bool,
@@ -352,13 +357,13 @@ fn read_separator(
     Ok(())
 }
 
-/// The first eight bytes as a number, zeros behind a shorter one: orders as the bytes do, but for
-/// those that are equal.
+/// Returns the first eight bytes, zero-padded, as a big-endian integer. Preserves order, except
+/// that distinct inputs may tie.
 #[inline]
-fn head(bytes: &[u8]) -> u64 {
+fn abbreviate(bytes: &[u8]) -> u64 {
     match bytes.first_chunk::<8>() {
         Some(whole) => Reader::new(whole).u64_be().unwrap_or(0),
-        None => (0..8).fold(0, |head, at| head << 8 | u64::from(*bytes.get(at).unwrap_or(&0))),
+        None => (0..8).fold(0, |value, at| value << 8 | u64::from(*bytes.get(at).unwrap_or(&0))),
     }
 }
 
@@ -371,12 +376,13 @@ mod tests {
         let mut separators = Vec::new();
         let (mut offset, mut rows_before) = (100, 7);
         for n in 0..count {
-            // Different lengths, long shared heads, and one that is a prefix of the next.
+            // Vary the lengths, use long shared prefixes, and make some separators a prefix of the
+            // next.
             let number = (n / 2 * 1000).to_string();
             let mut separator = format!("head{:0>9}", number).into_bytes();
             separator.extend_from_slice(if n % 2 == 0 { b"" } else { b"tail" });
             let (stored, rows) = (10 + n as u32, n as u32 % 5);
-            builder.add(&separator, IndexEntry { offset, stored, rows_before, rows });
+            builder.add(&separator, IndexEntry { offset, stored_len: stored, rows_before, rows });
             offset += u64::from(stored);
             rows_before += u64::from(rows);
             separators.push(separator);
@@ -387,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn search_agrees_with_a_plain_list() {
+    fn search_matches_sorted_list() {
         for count in [1, 2, 15, 16, 17, 33, 300] {
             let (separators, block) = block(count);
             let mut targets = vec![Vec::new(), b"g".to_vec(), b"i".to_vec()];
@@ -410,9 +416,9 @@ mod tests {
     }
 
     #[test]
-    fn places_beyond_four_gigabytes_are_kept() {
+    fn offsets_beyond_4_gib_round_trip() {
         let mut builder = IndexBuilder::default();
-        let mut entry = IndexEntry { offset: 9, stored: 3 << 30, rows_before: 0, rows: 1 };
+        let mut entry = IndexEntry { offset: 9, stored_len: 3 << 30, rows_before: 0, rows: 1 };
         for separator in [b"a", b"b", b"c"] {
             builder.add(separator, entry);
             entry.offset += 3 << 30;
@@ -422,7 +428,7 @@ mod tests {
         builder.finish(&mut content);
         let block = IndexBlock::parse(Slice::from(content)).unwrap();
         let (found, last) = block.search(b"cc").unwrap();
-        assert_eq!((found, last.offset, last.stored), (2, 9 + (6 << 30), 3 << 30));
+        assert_eq!((found, last.offset, last.stored_len), (2, 9 + (6 << 30), 3 << 30));
     }
 
     #[test]
@@ -432,7 +438,7 @@ mod tests {
         assert_eq!((expected.offset, expected.rows_before), (100, 7));
         for index in 1..40 {
             let entry = block.entry(index, &mut Vec::new()).unwrap();
-            assert_eq!(entry.offset, expected.offset + u64::from(expected.stored));
+            assert_eq!(entry.offset, expected.offset + u64::from(expected.stored_len));
             assert_eq!(entry.rows_before, expected.rows_before + u64::from(expected.rows));
             expected = entry;
         }

@@ -1,9 +1,9 @@
-//! The bytes of an SSTable, one structure per file; docs/format/sstable.md tells the whole.
+//! The SSTable file format, one module per structure. See docs/format/sstable.md for the
+//! specification.
 //!
-//! Nothing in here touches a disk: encoders append to buffers, decoders read slices, and whatever
-//! a disk may say comes back as a [`CodecError`](helenus_platform::codec::CodecError).
-//! All of it holds to the same rules: lengths are checked before anything is allocated, unknown
-//! flag bits are refused, and reserved bytes must have their one value.
+//! These modules do no I/O: encoders append to buffers, and decoders read slices and report
+//! malformed input as a [`CodecError`](helenus_platform::codec::CodecError). Every decoder
+//! validates lengths before allocating, rejects unknown flag bits and checks reserved bytes.
 
 pub(crate) mod codec;
 pub(crate) mod composite;

@@ -1,39 +1,39 @@
-//! How large the partitions of a table are: counts by size. Written and read here.
+//! Partition size histograms.
 //!
 //! ```text
-//! section `sizes` := counts of the partitions' bytes, as stats count the largest one's
-//!                    counts of the partitions' cells, static rows and tombstones included
+//! section `sizes` := counts by partition bytes, measured as for the largest partition in `stats`
+//!                    counts by partition cells, including static rows and tombstones
 //! counts          := varint number of bins
-//!                    per bin, ascending: varint bucket minus that of the bin before
+//!                    per bin, ascending: varint bucket, as a delta from the previous bin
 //!                                        varint count
 //! ```
 //!
-//! Buckets 0 to 7 hold that one number each; from 8 on there are four for each doubling, so that
-//! bucket 8 + 4n + q ends below (5 + q) * 2^(n + 1). Only who wants to know reads the section:
-//! tables without one are whole.
+//! Buckets 0 to 7 each hold one value. From 8 on there are four buckets per power of two, so bucket
+//! 8 + 4n + q ends below (5 + q) * 2^(n + 1). The section is optional: an SSTable without it is
+//! valid.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use helenus_platform::codec::{CodecError, Put, Reader};
-use helenus_platform::counts::{BUCKETS, Counts, bucket_of};
+use helenus_platform::histogram::{BUCKETS, BucketCounts, bucket_index};
 
-/// How many partitions there are of each size.
+/// Histograms of partition sizes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PartitionSizes {
-    /// By their bytes: rows with their positions.
-    pub bytes: Counts,
-    /// By their cells.
-    pub cells: Counts,
+    /// Partitions by size in bytes, counting rows and their positions.
+    pub bytes: BucketCounts,
+    /// Partitions by cell count.
+    pub cells: BucketCounts,
 }
 
 impl PartitionSizes {
-    /// Counts a partition.
+    /// Records a partition.
     pub(crate) fn add(&mut self, bytes: u64, cells: u64) {
-        self.bytes.add(bucket_of(bytes), 1);
-        self.cells.add(bucket_of(cells), 1);
+        self.bytes.add(bucket_index(bytes), 1);
+        self.cells.add(bucket_index(cells), 1);
     }
 
-    /// Takes in what another table has counted.
-    pub(crate) fn unite(&mut self, other: &PartitionSizes) {
+    /// Adds the counts of `other`.
+    pub(crate) fn merge(&mut self, other: &PartitionSizes) {
         other.bytes.bins().for_each(|(bucket, count)| _ = self.bytes.add(bucket, count));
         other.cells.bins().for_each(|(bucket, count)| _ = self.cells.add(bucket, count));
     }
@@ -61,9 +61,9 @@ impl PartitionSizes {
     }
 }
 
-fn counts(reader: &mut Reader<'_>) -> Result<Counts, CodecError> {
+fn counts(reader: &mut Reader<'_>) -> Result<BucketCounts, CodecError> {
     let bins = reader.varint()?;
-    let mut counts = Counts::default();
+    let mut counts = BucketCounts::default();
     let mut bucket = 0_u64;
     for _ in 0..bins {
         bucket = bucket.saturating_add(reader.varint()?);
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_section_comes_back_and_lies_are_refused() {
+    fn round_trips_and_rejects_invalid_input() {
         let mut sizes = PartitionSizes::default();
         assert_eq!(PartitionSizes::decode(&[0, 0]).unwrap(), sizes);
         for n in 0..500 {
@@ -90,12 +90,12 @@ mod tests {
         sizes.encode(&mut section);
         assert!(section.len() < 300, "{} bytes", section.len());
         assert_eq!(PartitionSizes::decode(&section).unwrap(), sizes);
-        for short in 0..section.len() {
-            assert!(PartitionSizes::decode(&section[..short]).is_err(), "{short} bytes");
+        for len in 0..section.len() {
+            assert!(PartitionSizes::decode(&section[..len]).is_err(), "{len} bytes");
         }
         assert!(PartitionSizes::decode(&[1, 144, 1, 1, 0]).is_err());
         let mut both = sizes.clone();
-        both.unite(&sizes);
+        both.merge(&sizes);
         assert_eq!((both.bytes.count(), both.cells.count()), (1000, 1000));
         assert_eq!(both.cells.quantile(0.5), sizes.cells.quantile(0.5));
     }

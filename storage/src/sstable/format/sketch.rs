@@ -1,16 +1,15 @@
-//! How many different rows there are in several tables together, estimated: what compaction would
-//! save by merging them.
+//! Distinct row estimation across SSTables, used to predict the space that a compaction frees.
 //!
-//! A HyperLogLog sketch of 1,024 registers: a row's hash picks one, which keeps the most leading
-//! zeros that the rest of any hash began with. The registers of several sketches are united by
-//! their maximum, so rows that are in all of them count once. The error is about 3 %.
+//! The sketch is a HyperLogLog with 1,024 registers. A row's hash selects a register, which keeps
+//! the maximum number of leading zeros seen in the remaining bits. Sketches merge by taking the
+//! maximum per register, so shared rows count once. The standard error is about 3%.
 //!
 //! ```text
 //! sketch := u8 1: varint number of registers that are not 0; per register, ascending:
 //!                 u16 LE number, u8 value
 //!           u8 2: 1024 values, one byte each
 //! ```
-//! Whichever is shorter is written.
+//! The encoder uses the shorter form.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::fmt;
@@ -20,33 +19,33 @@ use helenus_platform::murmur3;
 
 use crate::model::Token;
 
-/// Registers of a sketch, a power of two.
+/// Number of registers; a power of two.
 const REGISTERS: usize = 1 << REGISTER_BITS;
 const REGISTER_BITS: u32 = 10;
-/// No register has more: the bits of a hash that are left, and one.
+/// Maximum register value: the number of remaining hash bits plus one.
 const VALUE_MAX: u8 = (64 - REGISTER_BITS + 1) as u8;
-/// Written one by one, a register takes this many bytes.
+/// Size of a register in the sparse encoding.
 const SPARSE_BYTES: usize = 3;
 
-/// How many different rows there are, estimated.
+/// HyperLogLog sketch that estimates the number of distinct rows.
 #[derive(Clone, PartialEq, Eq)]
 pub struct RowSketch {
     registers: Box<[u8; REGISTERS]>,
 }
 
-/// A hash of a partition's key; its token would not do, which other keys may have too.
+/// Hash of a partition key. The assigned token is unsuitable, because different keys may share it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PartitionHash(u64);
 
 impl PartitionHash {
     #[cfg(test)]
-    pub(crate) fn of(key: &[u8]) -> PartitionHash {
-        PartitionHash::of_token(Token(murmur3::token(key)))
+    pub(crate) fn from_key(key: &[u8]) -> PartitionHash {
+        PartitionHash::from_token(Token(murmur3::token(key)))
     }
 
-    /// Of the key with this Murmur3 token.
-    pub(crate) fn of_token(hashed: Token) -> PartitionHash {
-        PartitionHash(mixed(hashed.0 as u64))
+    /// Creates the hash from the key's Murmur3 token.
+    pub(crate) fn from_token(token: Token) -> PartitionHash {
+        PartitionHash(mix(token.0 as u64))
     }
 }
 
@@ -63,9 +62,9 @@ impl fmt::Debug for RowSketch {
 }
 
 impl RowSketch {
-    /// Counts the row at this position of the partition with this hash.
+    /// Records the row at `position` in the given partition.
     pub(crate) fn add(&mut self, partition: PartitionHash, position: &[u8]) {
-        let hash = mixed((murmur3::token(position) as u64).wrapping_add(partition.0));
+        let hash = mix((murmur3::token(position) as u64).wrapping_add(partition.0));
         let index = (hash >> (64 - REGISTER_BITS)) as usize;
         let zeros = (hash << REGISTER_BITS | 1 << (REGISTER_BITS - 1)).leading_zeros() as u8;
         if let Some(register) = self.registers.get_mut(index) {
@@ -73,21 +72,21 @@ impl RowSketch {
         }
     }
 
-    /// Counts all that the other has counted.
-    pub fn unite(&mut self, other: &RowSketch) {
+    /// Merges `other` into this sketch.
+    pub fn merge(&mut self, other: &RowSketch) {
         for (register, other) in self.registers.iter_mut().zip(other.registers.iter()) {
             *register = (*register).max(*other);
         }
     }
 
-    /// How many different rows were counted.
+    /// Returns the estimated number of distinct rows.
     pub fn count(&self) -> f64 {
         let m = REGISTERS as f64;
         let alpha = 0.7213 / (1.0 + 1.079 / m);
         let sum: f64 = self.registers.iter().map(|value| 0.5f64.powi(i32::from(*value))).sum();
         let estimate = alpha * m * m / sum;
         let empty = self.registers.iter().filter(|value| **value == 0).count();
-        // Few rows leave registers empty, and how many tells more.
+        // Linear counting is more accurate at low cardinality.
         if estimate <= 2.5 * m && empty > 0 { m * (m / empty as f64).ln() } else { estimate }
     }
 
@@ -114,34 +113,34 @@ impl RowSketch {
         match reader.u8()? {
             1 => {
                 let count = reader.varint()?;
-                let mut least = 0;
+                let mut min_index = 0;
                 for _ in 0..count {
                     let index = usize::from(reader.u16_le()?);
                     let value = reader.u8()?;
-                    let error = reader.error("register of the sketch of rows");
+                    let error = reader.error("row sketch register");
                     let register = sketch.registers.get_mut(index).ok_or(error)?;
-                    if index < least || value == 0 || value > VALUE_MAX {
-                        return Err(reader.error("register of the sketch of rows"));
+                    if index < min_index || value == 0 || value > VALUE_MAX {
+                        return Err(reader.error("row sketch register"));
                     }
                     *register = value;
-                    least = index + 1;
+                    min_index = index + 1;
                 }
             }
             2 => {
                 let values = reader.bytes(REGISTERS)?;
                 if values.iter().any(|value| *value > VALUE_MAX) {
-                    return Err(reader.error("register of the sketch of rows"));
+                    return Err(reader.error("row sketch register"));
                 }
                 sketch.registers.copy_from_slice(values);
             }
-            _ => return Err(reader.error("kind of the sketch of rows")),
+            _ => return Err(reader.error("row sketch encoding")),
         }
         Ok(sketch)
     }
 }
 
-/// Every bit of the outcome depends on every bit.
-fn mixed(mut hash: u64) -> u64 {
+/// The MurmurHash3 64-bit finalizer.
+fn mix(mut hash: u64) -> u64 {
     for factor in [0xff51_afd7_ed55_8ccd, 0xc4ce_b9fe_1a85_ec53] {
         hash = (hash ^ hash >> 33).wrapping_mul(factor);
     }
@@ -161,22 +160,25 @@ mod tests {
     }
 
     #[test]
-    fn counts_are_near_whatever_the_number() {
+    fn estimate_is_within_ten_percent() {
         for count in [0u32, 1, 10, 500, 3_000, 20_000, 300_000] {
-            let found = sketch(0..count).count();
-            assert!((found - f64::from(count)).abs() <= f64::from(count) * 0.1, "{count}: {found}");
+            let estimate = sketch(0..count).count();
+            assert!(
+                (estimate - f64::from(count)).abs() <= f64::from(count) * 0.1,
+                "{count}: {estimate}"
+            );
         }
     }
 
     #[test]
-    fn what_is_in_both_counts_once() {
+    fn merge_counts_shared_rows_once() {
         let mut both = sketch(0..20_000);
-        both.unite(&sketch(10_000..30_000));
+        both.merge(&sketch(10_000..30_000));
         assert_eq!(both, sketch(0..30_000));
     }
 
     #[test]
-    fn sketches_come_back_and_wrong_ones_are_refused() {
+    fn round_trips_and_rejects_invalid_input() {
         for count in [0, 1, 200, 50_000] {
             let sketch = sketch(0..count);
             let mut out = Vec::new();
@@ -185,14 +187,14 @@ mod tests {
             let mut reader = Reader::new(&out);
             assert_eq!(RowSketch::decode(&mut reader).unwrap(), sketch);
             assert!(reader.is_empty());
-            for cut in 0..out.len() {
-                assert!(RowSketch::decode(&mut Reader::new(&out[..cut])).is_err());
+            for len in 0..out.len() {
+                assert!(RowSketch::decode(&mut Reader::new(&out[..len])).is_err());
             }
         }
-        for wrong in [&[0][..], &[1, 1, 0, 4, 1], &[1, 1, 0, 0, 0], &[1, 1, 0, 0, 56]] {
-            assert!(RowSketch::decode(&mut Reader::new(wrong)).is_err(), "{wrong:?}");
+        for invalid in [&[0][..], &[1, 1, 0, 4, 1], &[1, 1, 0, 0, 0], &[1, 1, 0, 0, 56]] {
+            assert!(RowSketch::decode(&mut Reader::new(invalid)).is_err(), "{invalid:?}");
         }
-        let twice = [1, 2, 5, 0, 1, 5, 0, 1];
-        assert!(RowSketch::decode(&mut Reader::new(&twice)).is_err());
+        let duplicate = [1, 2, 5, 0, 1, 5, 0, 1];
+        assert!(RowSketch::decode(&mut Reader::new(&duplicate)).is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! What is known about a table without reading its data. Written and read here.
+//! The SSTable statistics section.
 //!
 //! ```text
 //! section `stats` := u64 LE each: partitions, rows, static rows, cells, partition deletions,
@@ -13,11 +13,11 @@
 //!                    u8 1 if there is a row or a marker:
 //!                      varint length, lowest position; varint length, highest position
 //!                    histogram of drop times (see `histogram`)
-//!                    sketch of the different rows (see `sketch`)
+//!                    sketch of the distinct rows (see `sketch`)
 //! ```
 //!
-//! "Local deletion time" covers tombstones and expiries, in seconds; anything that lives for ever
-//! counts as `i64::MAX` there, so a table whose maximum has passed holds nothing but garbage.
+//! Local deletion times cover tombstones and expiry, in seconds. Data without a TTL counts as
+//! `i64::MAX`, so an SSTable whose maximum has passed contains no live data.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::sync::Arc;
@@ -25,24 +25,24 @@ use std::sync::Arc;
 use helenus_platform::codec::{CodecError, Put, Reader};
 
 use super::composite::{put_token, read_token};
-use super::histogram::DropTimes;
+use super::histogram::TombstoneHistogram;
 use super::sketch::RowSketch;
 use crate::model::{MAX_KEY_BYTES, PartitionKey, Slice};
 
-/// What is known about a table without reading its data.
+/// Summary statistics of an SSTable.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stats {
-    /// Partitions; each has its own key, so this is also the number of keys.
+pub struct SsTableStats {
+    /// Number of partitions, which is also the number of distinct keys.
     pub partitions: u64,
-    /// Clustered rows, deleted ones included.
+    /// Clustered rows, including deleted rows.
     pub rows: u64,
     /// Partitions with a static row.
     pub static_rows: u64,
-    /// Cells of clustered and static rows, tombstones included.
+    /// Cells in clustered and static rows, including tombstones.
     pub cells: u64,
     /// Partitions with a partition deletion.
     pub partition_deletions: u64,
-    /// Range deletion markers.
+    /// Range tombstone markers.
     pub markers: u64,
     /// Rows with a row deletion.
     pub row_deletions: u64,
@@ -50,45 +50,46 @@ pub struct Stats {
     pub column_deletions: u64,
     /// Cell tombstones.
     pub cell_tombstones: u64,
-    /// Cells and rows that expire.
+    /// Cells and rows with a TTL.
     pub expiring: u64,
     /// Counter cells.
     pub counters: u64,
-    /// Bytes of data blocks before compression.
+    /// Uncompressed size of the data blocks.
     pub content_bytes: u64,
-    /// Lowest timestamp of anything, microseconds; `i64::MAX` if there is nothing.
+    /// Minimum write timestamp in microseconds; `i64::MAX` if the SSTable is empty.
     pub min_timestamp: i64,
-    /// Highest timestamp of anything, microseconds; `i64::MIN` if there is nothing.
+    /// Maximum write timestamp in microseconds; `i64::MIN` if the SSTable is empty.
     pub max_timestamp: i64,
     /// Earliest deletion or expiry, seconds; `i64::MAX` if there is none.
     pub min_local_deletion_time: i64,
-    /// Latest deletion or expiry, seconds; `i64::MAX` if anything lives for ever.
+    /// Latest deletion or expiry, seconds; `i64::MAX` if any live data has no TTL.
     pub max_local_deletion_time: i64,
-    /// Bytes of the largest row.
+    /// Size of the largest row.
     pub largest_row_bytes: u64,
-    /// Bytes of the largest partition: its rows and their positions.
+    /// Size of the largest partition, counting rows and their positions.
     pub largest_partition_bytes: u64,
     /// First and last partition key.
     pub keys: Option<(PartitionKey, PartitionKey)>,
     /// Lowest and highest position of a row or marker in any partition.
     pub positions: Option<(Slice, Slice)>,
-    /// When tombstones and expiring cells may be dropped, grace time not counted.
-    pub drop_times: DropTimes,
-    /// Which rows there are, static ones included, to tell how many several tables share.
-    pub different_rows: Arc<RowSketch>,
+    /// Drop times of tombstones and expiring cells, excluding the grace period.
+    pub drop_times: TombstoneHistogram,
+    /// Sketch of the distinct rows, including static rows. Used to estimate duplication across
+    /// SSTables.
+    pub row_sketch: Arc<RowSketch>,
 }
 
-impl Stats {
-    /// Deletions of every kind: of partitions, ranges, rows, columns and cells.
+impl SsTableStats {
+    /// Returns the total number of partition, range, row, column and cell tombstones.
     pub fn tombstones(&self) -> u64 {
         [self.markers, self.row_deletions, self.column_deletions, self.cell_tombstones]
             .iter()
             .fold(self.partition_deletions, |sum, count| sum.saturating_add(*count))
     }
 
-    /// Whether there may be deleted counters here, and maybe nothing else. They hide every increment of
-    /// the counter, whenever it was made: timestamps say nothing about what may be under them.
-    pub(crate) fn may_be_dead_counters(&self) -> bool {
+    /// Returns whether the SSTable may contain counter tombstones. These shadow every increment
+    /// regardless of its timestamp, so timestamps cannot be used to rule out shadowing.
+    pub(crate) fn may_have_counter_tombstones(&self) -> bool {
         self.cell_tombstones > 0 && self.cells == self.counters + self.cell_tombstones
     }
 
@@ -138,13 +139,13 @@ impl Stats {
             out.put_bytes_varint(highest);
         }
         self.drop_times.encode(out);
-        self.different_rows.encode(out);
+        self.row_sketch.encode(out);
     }
 
     /// Reads the section.
-    pub(crate) fn decode(section: &[u8]) -> Result<Stats, CodecError> {
+    pub(crate) fn decode(section: &[u8]) -> Result<SsTableStats, CodecError> {
         let mut reader = Reader::new(section);
-        let mut stats = Stats::default();
+        let mut stats = SsTableStats::default();
         for count in stats.counts() {
             *count = reader.u64_le()?;
         }
@@ -160,8 +161,8 @@ impl Stats {
             let mut position = || reader.bytes_varint(usize::MAX).map(Slice::copy);
             stats.positions = Some((position()?, position()?));
         }
-        stats.drop_times = DropTimes::decode(&mut reader)?;
-        stats.different_rows = Arc::new(RowSketch::decode(&mut reader)?);
+        stats.drop_times = TombstoneHistogram::decode(&mut reader)?;
+        stats.row_sketch = Arc::new(RowSketch::decode(&mut reader)?);
         if reader.is_empty() { Ok(stats) } else { Err(reader.error("end of the statistics")) }
     }
 }
@@ -180,10 +181,10 @@ fn read_key(reader: &mut Reader<'_>) -> Result<PartitionKey, CodecError> {
     Ok(PartitionKey { token, key })
 }
 
-/// Of a table without data.
-impl Default for Stats {
-    fn default() -> Stats {
-        Stats {
+/// Statistics of an empty SSTable.
+impl Default for SsTableStats {
+    fn default() -> SsTableStats {
+        SsTableStats {
             partitions: 0,
             rows: 0,
             static_rows: 0,
@@ -204,8 +205,8 @@ impl Default for Stats {
             largest_partition_bytes: 0,
             keys: None,
             positions: None,
-            drop_times: DropTimes::default(),
-            different_rows: Arc::default(),
+            drop_times: TombstoneHistogram::default(),
+            row_sketch: Arc::default(),
         }
     }
 }
@@ -216,8 +217,8 @@ mod tests {
     use crate::model::Token;
 
     #[test]
-    fn statistics_come_back() {
-        let mut stats = Stats::default();
+    fn stats_round_trip() {
+        let mut stats = SsTableStats::default();
         for (number, count) in stats.counts().into_iter().enumerate() {
             *count = 1000 + number as u64;
         }
@@ -229,12 +230,12 @@ mod tests {
         stats.keys = Some((key(-9, b"a"), key(9, b"")));
         stats.positions = Some((Slice::copy(&[0x10, 0x80]), Slice::copy(&[0xFF])));
         stats.drop_times.add(1_700_000_000, 12);
-        for stats in [stats, Stats::default()] {
+        for stats in [stats, SsTableStats::default()] {
             let mut out = Vec::new();
             stats.encode(&mut out);
-            assert_eq!(Stats::decode(&out), Ok(stats));
-            for cut in 0..out.len() {
-                assert!(Stats::decode(&out[..cut]).is_err());
+            assert_eq!(SsTableStats::decode(&out), Ok(stats));
+            for len in 0..out.len() {
+                assert!(SsTableStats::decode(&out[..len]).is_err());
             }
         }
     }

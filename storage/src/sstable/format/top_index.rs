@@ -1,11 +1,11 @@
-//! The top of the index, kept in memory: one separator per index block. Written and read here.
+//! The in-memory top-level index, with one separator per index block.
 //!
 //! ```text
 //! section `index` := varint number of index blocks
 //!                    per index block:
 //!                      varint separator length, separator of its first data block
 //!                      varint offset of the index block in the file
-//!                      varint its stored length
+//!                      varint on-disk length of the index block
 //!                      varint clustered rows in all data blocks before its first
 //!                    varint number of data blocks
 //! ```
@@ -13,20 +13,20 @@
 
 use helenus_platform::codec::{CodecError, Put, Reader};
 
-/// One index block as the top knows it.
+/// Top-level index entry of one index block.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TopEntry {
-    /// Where its separator ends in `separators`; it begins where the one before ends.
+    /// End offset of the separator in `separators`. It starts where the previous one ends.
     separator_end: usize,
-    /// Its place in the file.
+    /// File offset.
     pub offset: u64,
-    /// Its bytes in the file, frame included.
-    pub stored: u32,
+    /// On-disk size, including framing.
+    pub stored_len: u32,
     /// Clustered rows before its first data block.
     pub rows_before: u64,
 }
 
-/// The top of the index.
+/// The top-level index.
 #[derive(Debug, Default)]
 pub(crate) struct TopIndex {
     separators: Vec<u8>,
@@ -35,7 +35,7 @@ pub(crate) struct TopIndex {
 }
 
 impl TopIndex {
-    /// Adds the next index block, which names `data_blocks` data blocks.
+    /// Adds the next index block, which indexes `data_blocks` data blocks.
     pub(crate) fn add(
         &mut self,
         separator: &[u8],
@@ -45,7 +45,7 @@ impl TopIndex {
     ) {
         self.separators.put_bytes(separator);
         let separator_end = self.separators.len();
-        self.entries.push(TopEntry { separator_end, offset, stored, rows_before });
+        self.entries.push(TopEntry { separator_end, offset, stored_len: stored, rows_before });
         self.data_blocks += data_blocks as u64;
     }
 
@@ -55,7 +55,7 @@ impl TopIndex {
         for (index, entry) in self.entries.iter().enumerate() {
             out.put_bytes_varint(self.separator(index));
             out.put_varint(entry.offset);
-            out.put_varint(u64::from(entry.stored));
+            out.put_varint(u64::from(entry.stored_len));
             out.put_varint(entry.rows_before);
         }
         out.put_varint(self.data_blocks);
@@ -86,22 +86,22 @@ impl TopIndex {
         if reader.is_empty() { Ok(top) } else { Err(reader.error("end of the index")) }
     }
 
-    /// How many index blocks there are.
+    /// Returns the number of index blocks.
     pub(crate) fn count(&self) -> usize {
         self.entries.len()
     }
 
-    /// How many data blocks there are.
+    /// Returns the number of data blocks.
     pub(crate) fn data_blocks(&self) -> u64 {
         self.data_blocks
     }
 
-    /// The index block of this number.
+    /// Returns the entry of an index block.
     pub(crate) fn entry(&self, index: usize) -> Option<&TopEntry> {
         self.entries.get(index)
     }
 
-    /// The separator of an index block; empty if there is no such block.
+    /// Returns the separator of an index block, or an empty slice if `index` is out of range.
     pub(crate) fn separator(&self, index: usize) -> &[u8] {
         let start = index.checked_sub(1).and_then(|before| self.entries.get(before));
         let start = start.map_or(0, |entry| entry.separator_end);
@@ -109,7 +109,8 @@ impl TopIndex {
         self.separators.get(start..end).unwrap_or_default()
     }
 
-    /// The last index block whose separator is not above `target`; the first if all are.
+    /// Returns the last index block whose separator is at or before `target`, or the first if there
+    /// is none.
     pub(crate) fn search(&self, target: &[u8]) -> usize {
         let (mut low, mut high) = (0, self.entries.len());
         while high - low > 1 {
@@ -123,7 +124,7 @@ impl TopIndex {
         low
     }
 
-    /// Bytes on the heap.
+    /// Returns the heap usage in bytes.
     pub(crate) fn heap_bytes(&self) -> usize {
         self.separators.capacity() + self.entries.capacity() * size_of::<TopEntry>()
     }
@@ -134,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_section_comes_back_and_is_searched_like_a_list() {
+    fn round_trips_and_search_matches_sorted_list() {
         let mut top = TopIndex::default();
         let separators: [&[u8]; 4] = [b"", b"b", b"ba", b"c"];
         for (index, separator) in separators.iter().enumerate() {
@@ -142,15 +143,15 @@ mod tests {
         }
         let mut section = Vec::new();
         top.encode(&mut section);
-        let back = TopIndex::decode(&section).unwrap();
-        assert_eq!((back.count(), back.data_blocks()), (4, 12));
+        let decoded = TopIndex::decode(&section).unwrap();
+        assert_eq!((decoded.count(), decoded.data_blocks()), (4, 12));
         for target in [&b""[..], b"a", b"b", b"b0", b"ba", b"bb", b"c", b"d"] {
             let expected = separators.partition_point(|s| *s <= target) - 1;
-            assert_eq!(back.search(target), expected);
+            assert_eq!(decoded.search(target), expected);
         }
-        assert_eq!(back.entry(2).map(|e| (e.offset, e.rows_before)), Some((2000, 20)));
-        for cut in 0..section.len() {
-            assert!(TopIndex::decode(&section[..cut]).is_err());
+        assert_eq!(decoded.entry(2).map(|e| (e.offset, e.rows_before)), Some((2000, 20)));
+        for len in 0..section.len() {
+            assert!(TopIndex::decode(&section[..len]).is_err());
         }
         assert_eq!(TopIndex::decode(&[0, 0]).unwrap().search(b"x"), 0);
     }

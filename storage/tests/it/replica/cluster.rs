@@ -1,4 +1,4 @@
-//! Several engines, and what the coordinator of a cluster does with them.
+//! A set of replica engines and a minimal coordinator that reads from them.
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 
 use std::collections::BTreeMap;
@@ -7,41 +7,42 @@ use std::time::Duration;
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_storage::model::{Slice, TableId};
 use helenus_storage::replica::{
-    Place, Reach, Reconciled, Reconciliation, Repair, ReplicaCommand, ReplicaRead, digest,
+    PagingPosition, PartitionProgress, ReadRepair, ReconcileStatus, Reconciliation, ReplicaCommand,
+    ReplicaRead, digest,
 };
-use helenus_storage::{Budget, Options, Read, ReadCommand, TableOptions};
+use helenus_storage::{Budget, Options, ReadCommand, ReadStatus, TableOptions};
 
-use crate::collect::{Collector, PartitionOut};
+use crate::collect::{Collector, ResultPartition};
 use crate::encode::encode;
-use crate::harness::{Db, KEYSPACE, small_options};
+use crate::harness::{KEYSPACE, TestDb, small_options};
 use crate::model::Model;
 use crate::ops::{COUNTERS, WIDE, WriteOp};
 
-/// Replicas, and one model of everything that any of them was told.
-pub(crate) struct Cluster {
-    pub(crate) replicas: Vec<Db>,
+/// The replicas, and a model of the union of their writes.
+pub(crate) struct TestCluster {
+    pub(crate) replicas: Vec<TestDb>,
     pub(crate) models: BTreeMap<TableId, Model>,
     pub(crate) random: SeededRandom,
-    pub(crate) tally: Tally,
+    pub(crate) coverage: Coverage,
 }
 
-/// What a test has met.
+/// Counts of the code paths that a test exercised.
 #[derive(Debug, Default)]
-pub(crate) struct Tally {
-    /// Pages that were asked for because earlier ones had ended too early.
+pub(crate) struct Coverage {
+    /// Additional page requests caused by short reads.
     pub(crate) short_reads: u64,
-    /// Those of one partition, because of a limit on its rows.
-    pub(crate) partition_rests: u64,
+    /// Short reads within one partition, caused by a per-partition row limit.
+    pub(crate) partition_short_reads: u64,
     pub(crate) stopped_pages: u64,
-    /// Pages that ended without a row before their end.
+    /// Pages that ended at a marker instead of a row.
     pub(crate) stopped_at_markers: u64,
     pub(crate) needed_blocks: u64,
     pub(crate) yields: u64,
-    pub(crate) repairs: u64,
+    pub(crate) read_repairs: u64,
 }
 
-impl Cluster {
-    pub(crate) fn new(seed: u64, count: usize, gc_grace_seconds: i64) -> Cluster {
+impl TestCluster {
+    pub(crate) fn new(seed: u64, count: usize, gc_grace_seconds: i64) -> TestCluster {
         let random = SeededRandom::new(seed);
         let tables = [WIDE, COUNTERS]
             .map(|table| (table, TableOptions { gc_grace_seconds, ..TableOptions::default() }));
@@ -49,23 +50,24 @@ impl Cluster {
             let options = Options {
                 host_id: [n as u8 + 1; 16],
                 block_bytes: [64, 512][random.below(2) as usize],
-                block_cache_bytes: if random.chance(0.5) { 0 } else { 64 << 10 },
+                block_cache_bytes: if random.next_bool(0.5) { 0 } else { 64 << 10 },
                 expiry_margin_seconds: 0,
                 ..small_options()
             };
-            let mut db = Db::new(seed + n, options, &tables);
-            db.disk.set_cold(0.3);
+            let mut db = TestDb::new(seed + n, options, &tables);
+            db.disk.set_cache_miss_probability(0.3);
             db.open().unwrap();
             db
         };
         let replicas = (0..count as u64).map(replica).collect();
         let models = tables.iter().map(|(table, _)| (*table, Model::default())).collect();
-        Cluster { replicas, models, random, tally: Tally::default() }
+        TestCluster { replicas, models, random, coverage: Coverage::default() }
     }
 
-    /// The time of a request, in seconds since the epoch: no replica's clock is ahead of it.
+    /// Returns the request time in seconds since the Unix epoch: the latest of the replicas'
+    /// clocks.
     pub(crate) fn now(&self) -> i64 {
-        self.replicas.iter().map(Db::now).max().unwrap()
+        self.replicas.iter().map(TestDb::now).max().unwrap()
     }
 
     pub(crate) fn advance(&mut self, seconds: u64) {
@@ -74,61 +76,62 @@ impl Cluster {
         }
     }
 
-    /// The mutation's bytes; the model has it from now on.
+    /// Applies the write to the model and returns the encoded mutation.
     pub(crate) fn encode(&mut self, write: &WriteOp) -> Vec<u8> {
         let now = self.now();
         let micros = now * 1_000_000 + self.random.below(1_000_000) as i64;
         encode(self.models.get_mut(&write.table).unwrap(), write, micros, now)
     }
 
-    /// Moves what one replica has between memtables and files.
-    pub(crate) fn shuffle_files(&self, replica: usize) {
+    /// Changes one replica's storage layout without changing its data.
+    pub(crate) fn flush_and_maybe_compact(&self, replica: usize) {
         let db = &self.replicas[replica];
         db.flush().unwrap();
-        if self.random.chance(0.4) {
+        if self.random.next_bool(0.4) {
             db.compact().unwrap();
         }
     }
 
-    /// One replica's page.
+    /// Reads one page from a replica.
     pub(crate) fn page(&mut self, replica: usize, command: &ReplicaCommand) -> ReplicaRead {
         let engine = self.replicas[replica].engine();
         let mut read = ReplicaRead::new(command.clone());
-        let units = if self.random.chance(0.5) { u64::MAX } else { 1 + self.random.below(30) };
+        let units = if self.random.next_bool(0.5) { u64::MAX } else { 1 + self.random.below(30) };
         loop {
             match engine.read_replica(&mut read, &mut Budget::new(units)).unwrap() {
-                Read::Done => break,
-                Read::Stopped => {
-                    self.tally.stopped_pages += 1;
+                ReadStatus::Done => break,
+                ReadStatus::Stopped => {
+                    self.coverage.stopped_pages += 1;
                     break;
                 }
-                Read::Yield => self.tally.yields += 1,
-                Read::NeedsBlocks(blocks) => {
-                    self.tally.needed_blocks += 1;
+                ReadStatus::Yield => self.coverage.yields += 1,
+                ReadStatus::NeedsBlocks(blocks) => {
+                    self.coverage.needed_blocks += 1;
                     engine.fetch_replica(blocks, &mut read).unwrap();
                 }
-                Read::TombstoneLimit => panic!("no limit was set"),
+                ReadStatus::TombstoneLimit => panic!("no limit was set"),
             }
         }
         assert_eq!(read.digest(), Some(digest(read.page().unwrap())));
-        if let Some(Place { reach: Reach::Upto(bound), .. }) = read.stopped_at()
+        if let Some(PagingPosition { progress: PartitionProgress::UpTo(bound), .. }) =
+            read.stopped_at()
             && matches!(bound.last(), Some(0x00 | 0xff))
             && bound.iter().rev().nth(1) != Some(&0x80)
         {
-            self.tally.stopped_at_markers += 1;
+            self.coverage.stopped_at_markers += 1;
         }
         read
     }
 
-    /// Merges all replicas' answers, in pages of `rows` rows for the client; what the client was
-    /// told, and what the replicas lack.
+    /// Reconciles all replicas' responses, in client pages of `rows` rows. Returns the result and
+    /// the read repairs.
     pub(crate) fn read(
         &mut self,
         base: &ReplicaCommand,
         rows: usize,
-    ) -> (Vec<PartitionOut>, Vec<Repair>) {
+    ) -> (Vec<ResultPartition>, Vec<ReadRepair>) {
         let mut collector = Collector::default();
-        let mut repairs = Vec::new();
+        let mut read_repairs = Vec::new();
         let mut from = None;
         loop {
             collector.begin_page(rows);
@@ -140,13 +143,13 @@ impl Cluster {
                 self.replicas.len(),
                 bytes_max,
             );
-            let ended = self.merge(&mut merge, base, &mut collector);
-            repairs.extend(merge.take_repairs().unwrap());
-            if ended == Reconciled::Done {
-                self.tally.repairs += repairs.len() as u64;
-                return (collector.partitions, repairs);
+            let outcome = self.merge(&mut merge, base, &mut collector);
+            read_repairs.extend(merge.take_read_repairs().unwrap());
+            if outcome == ReconcileStatus::Done {
+                self.coverage.read_repairs += read_repairs.len() as u64;
+                return (collector.partitions, read_repairs);
             }
-            from = Some(place_after(&collector, &base.read));
+            from = Some(next_page_position(&collector, &base.read));
         }
     }
 
@@ -155,56 +158,56 @@ impl Cluster {
         merge: &mut Reconciliation,
         base: &ReplicaCommand,
         collector: &mut Collector,
-    ) -> Reconciled {
+    ) -> ReconcileStatus {
         let mut rounds = 0;
         loop {
-            let wanted = match merge.run(collector).unwrap() {
-                Reconciled::NeedsPages(wanted) => wanted,
-                ended => return ended,
+            let requests = match merge.run(collector).unwrap() {
+                ReconcileStatus::NeedsPages(requests) => requests,
+                outcome => return outcome,
             };
-            assert!(!wanted.is_empty());
-            self.tally.short_reads += u64::from(rounds > 0);
+            assert!(!requests.is_empty());
+            self.coverage.short_reads += u64::from(rounds > 0);
             rounds += 1;
-            for wanted in wanted {
-                self.tally.partition_rests += u64::from(wanted.only.is_some());
-                let page = self.page(wanted.replica, &wanted.command(base)).into_page().unwrap();
-                merge.add(wanted.replica, page).unwrap();
+            for request in requests {
+                self.coverage.partition_short_reads += u64::from(request.only_partition.is_some());
+                let page = self.page(request.replica, &request.command(base)).into_page().unwrap();
+                merge.add(request.replica, page).unwrap();
             }
         }
     }
 
-    pub(crate) fn apply(&self, repairs: &[Repair]) {
-        for Repair { replica, mutation } in repairs {
+    pub(crate) fn apply(&self, read_repairs: &[ReadRepair]) {
+        for ReadRepair { replica, mutation } in read_repairs {
             self.replicas[*replica].write(&[mutation]).unwrap();
         }
     }
 
-    /// Every replica's digest of all that a command names.
+    /// Returns each replica's digest for an unpaged read.
     pub(crate) fn digests(&mut self, read: &ReadCommand) -> Vec<u128> {
         let command = ReplicaCommand::new(read.clone());
         let count = self.replicas.len();
         (0..count).map(|replica| self.page(replica, &command).digest().unwrap()).collect()
     }
 
-    /// Random limits of pages.
-    pub(crate) fn limited(&self, read: ReadCommand) -> ReplicaCommand {
+    /// Wraps `read` in a command with random page limits.
+    pub(crate) fn with_random_limits(&self, read: ReadCommand) -> ReplicaCommand {
         let random = &self.random;
-        let rows_max = if random.chance(0.5) { u64::MAX } else { 1 + random.below(6) };
-        let bytes_max = if random.chance(0.5) { usize::MAX } else { random.below(300) as usize };
+        let rows_max = if random.next_bool(0.5) { u64::MAX } else { 1 + random.below(6) };
+        let bytes_max = if random.next_bool(0.5) { usize::MAX } else { random.below(300) as usize };
         ReplicaCommand { rows_max, bytes_max, ..ReplicaCommand::new(read) }
     }
 }
 
-/// Where a client's next page begins.
-fn place_after(collector: &Collector, command: &ReadCommand) -> Place {
+/// Returns the position at which the client's next page starts.
+fn next_page_position(collector: &Collector, command: &ReadCommand) -> PagingPosition {
     let (key, position, rows) = collector.end();
     let reach = match position {
-        None => Reach::Whole,
-        Some(position) if command.reversed => Reach::Upto(Slice::from(position)),
+        None => PartitionProgress::Complete,
+        Some(position) if command.reversed => PartitionProgress::UpTo(Slice::from(position)),
         Some(mut position) => {
             position.push(0);
-            Reach::Upto(Slice::from(position))
+            PartitionProgress::UpTo(Slice::from(position))
         }
     };
-    Place { key, reach, rows }
+    PagingPosition { key, progress: reach, rows }
 }

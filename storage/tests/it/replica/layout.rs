@@ -1,6 +1,6 @@
-//! The layout of files does not show: replicas that were told the same give the same pages, in
-//! whatever order they were told it and however it lies, at any time. And what they are told
-//! differently does show.
+//! Pages do not depend on storage layout: replicas with the same writes return identical pages,
+//! regardless of write order, flushes and compactions. Replicas with visibly different data have
+//! different digests.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use helenus_platform::random::{Random, SeededRandom};
@@ -8,32 +8,32 @@ use helenus_storage::model::{PartitionBound, TableId};
 use helenus_storage::replica::{ReplicaCommand, page_mutations};
 use helenus_storage::{Partitions, ReadCommand};
 
-use super::cluster::Cluster;
-use super::union::setting;
-use crate::encode::{command_of, expected};
-use crate::harness::{Db, KEYSPACE};
+use super::cluster::TestCluster;
+use super::union::env_or;
+use crate::encode::{expected, read_command};
+use crate::harness::{KEYSPACE, TestDb};
 use crate::ops::{self, COUNTERS, Keys, ReadOp, WIDE, WriteOp};
 
-/// Runs last several times as long, and timestamps stay within 20 s of the clock.
+/// Runs span several grace periods, and timestamps stay within 20 s of the clock.
 const GRACE_SECONDS: i64 = 200;
 
-fn everything(table: TableId, now: i64) -> ReadCommand {
+fn full_scan(table: TableId, now: i64) -> ReadCommand {
     let all = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
     ReadCommand::new(table, all, now)
 }
 
-fn shuffled<T: Clone>(random: &SeededRandom, of: &[T]) -> Vec<T> {
-    let mut left = of.to_vec();
+fn shuffled<T: Clone>(random: &SeededRandom, items: &[T]) -> Vec<T> {
+    let mut remaining = items.to_vec();
     let mut out = Vec::new();
-    while !left.is_empty() {
-        out.push(left.swap_remove(random.below(left.len() as u64) as usize));
+    while !remaining.is_empty() {
+        out.push(remaining.swap_remove(random.below(remaining.len() as u64) as usize));
     }
     out
 }
 
-/// All pages of a read are the same on every replica, and so are those of a later time.
-fn compare_pages(cluster: &mut Cluster, read: &ReadCommand, seed: u64) {
-    let mut command = cluster.limited(read.clone());
+/// Asserts that every page of a read is identical on all replicas.
+fn compare_pages(cluster: &mut TestCluster, read: &ReadCommand, seed: u64) {
+    let mut command = cluster.with_random_limits(read.clone());
     loop {
         let first = cluster.page(0, &command);
         for replica in 1..cluster.replicas.len() {
@@ -42,35 +42,35 @@ fn compare_pages(cluster: &mut Cluster, read: &ReadCommand, seed: u64) {
         }
         match first.stopped_at() {
             None => return,
-            Some(place) => command.from = Some(place.clone()),
+            Some(position) => command.from = Some(position.clone()),
         }
     }
 }
 
-/// Copies a table page by page into an engine that has nothing: it then has the same.
-fn copy(cluster: &mut Cluster, table: TableId, seed: u64) {
-    let mut read = everything(table, cluster.now());
-    read.reversed = cluster.random.chance(0.5);
-    let mut command = cluster.limited(read.clone());
-    command.keeps_purgeable = cluster.random.chance(0.5);
+/// Streams a table page by page into an empty engine and asserts that the digests match.
+fn stream_table(cluster: &mut TestCluster, table: TableId, seed: u64) {
+    let mut read = full_scan(table, cluster.now());
+    read.reversed = cluster.random.next_bool(0.5);
+    let mut command = cluster.with_random_limits(read.clone());
+    command.keeps_purgeable = cluster.random.next_bool(0.5);
     let source = &cluster.replicas[0];
     let tables: Vec<_> =
         source.tables.iter().map(|(table, _, options)| (*table, options.clone())).collect();
-    let mut target = Db::new(seed, source.options.clone(), &tables);
+    let mut target = TestDb::new(seed, source.options.clone(), &tables);
     target.open().unwrap();
     loop {
         let page = cluster.page(0, &command);
-        let place = page.stopped_at().cloned();
+        let position = page.stopped_at().cloned();
         let bytes = page.into_page().unwrap();
         let (mutations, end) =
             page_mutations(bytes, &command.read, command.from.as_ref(), KEYSPACE, 200).unwrap();
         for mutation in &mutations {
             target.write(&[mutation]).unwrap();
         }
-        assert_eq!(end.is_none(), place.is_none());
-        match place {
+        assert_eq!(end.is_none(), position.is_none());
+        match position {
             None => break,
-            place => command.from = place,
+            position => command.from = position,
         }
     }
     cluster.replicas.push(target);
@@ -79,9 +79,10 @@ fn copy(cluster: &mut Cluster, table: TableId, seed: u64) {
     assert_eq!(digests.first(), digests.last(), "seed {seed}");
 }
 
-/// A write that only one replica receives shows in its digest if it shows to readers.
-fn differ(cluster: &mut Cluster, write: &WriteOp, seed: u64) -> bool {
-    let read = everything(write.table, cluster.now());
+/// Applies a write to one replica and asserts that the digests differ if the write is visible.
+/// Returns whether it was.
+fn check_divergence(cluster: &mut TestCluster, write: &WriteOp, seed: u64) -> bool {
+    let read = full_scan(write.table, cluster.now());
     let op = ReadOp {
         table: write.table,
         keys: Keys::Range(None, None),
@@ -98,7 +99,7 @@ fn differ(cluster: &mut Cluster, write: &WriteOp, seed: u64) -> bool {
     let mutation = cluster.encode(write);
     let after = expected(&op, &cluster.models[&write.table], read.now);
     cluster.replicas[0].write(&[&mutation]).unwrap();
-    let read = everything(write.table, cluster.now());
+    let read = full_scan(write.table, cluster.now());
     let digests = cluster.digests(&read);
     if before != after {
         assert!(digests[0] != digests[1], "seed {seed}: {write:?}");
@@ -111,9 +112,9 @@ fn differ(cluster: &mut Cluster, write: &WriteOp, seed: u64) -> bool {
 
 fn run(seed: u64, count: u64) -> u64 {
     let random = SeededRandom::new(seed ^ 0x1a07);
-    let mut cluster = Cluster::new(seed, 2 + random.below(2) as usize, GRACE_SECONDS);
+    let mut cluster = TestCluster::new(seed, 2 + random.below(2) as usize, GRACE_SECONDS);
     let keys = 1 + random.below(6);
-    let mut differed = 0;
+    let mut divergences = 0;
     for _ in 0..count {
         match random.below(100) {
             0..=39 => {
@@ -128,33 +129,35 @@ fn run(seed: u64, count: u64) -> u64 {
             }
             40..=79 => {
                 let op = ops::read(&random, keys);
-                let read = command_of(&op, &cluster.models[&op.table], cluster.now());
+                let read = read_command(&op, &cluster.models[&op.table], cluster.now());
                 compare_pages(&mut cluster, &read, seed);
             }
             80..=84 => cluster.advance(random.below(60)),
-            85 | 86 => copy(&mut cluster, [WIDE, COUNTERS][random.below(2) as usize], seed),
+            85 | 86 => stream_table(&mut cluster, [WIDE, COUNTERS][random.below(2) as usize], seed),
             87 | 88 => {
-                differed += u64::from(differ(&mut cluster, &ops::write(&random, keys), seed));
+                divergences +=
+                    u64::from(check_divergence(&mut cluster, &ops::write(&random, keys), seed));
             }
-            _ => cluster.shuffle_files(random.below(cluster.replicas.len() as u64) as usize),
+            _ => cluster
+                .flush_and_maybe_compact(random.below(cluster.replicas.len() as u64) as usize),
         }
     }
     for table in [WIDE, COUNTERS] {
-        let read = everything(table, cluster.now());
+        let read = full_scan(table, cluster.now());
         compare_pages(&mut cluster, &read, seed);
         let command = ReplicaCommand::new(read);
-        let (_, repairs) = cluster.read(&command, usize::MAX);
-        assert_eq!(repairs, [], "seed {seed}");
+        let (_, read_repairs) = cluster.read(&command, usize::MAX);
+        assert_eq!(read_repairs, [], "seed {seed}");
     }
-    differed
+    divergences
 }
 
 #[test]
-fn equal_content_gives_equal_pages_whatever_its_layout() {
-    let first = setting("HELENUS_REPLICA_SEED", 0);
-    let mut differed = 0;
-    for seed in first..first + setting("HELENUS_REPLICA_RUNS", 40) {
-        differed += run(seed, setting("HELENUS_REPLICA_OPS", 300));
+fn equal_data_gives_equal_pages_in_any_layout() {
+    let first = env_or("HELENUS_REPLICA_SEED", 0);
+    let mut divergences = 0;
+    for seed in first..first + env_or("HELENUS_REPLICA_RUNS", 40) {
+        divergences += run(seed, env_or("HELENUS_REPLICA_OPS", 300));
     }
-    assert!(differed > 0, "no write ever showed");
+    assert!(divergences > 0, "no write changed the visible data");
 }

@@ -1,43 +1,43 @@
-//! Damaged files: whatever is wrong is found and named, and no wrong row is ever read.
+//! SSTable corruption is detected and located, and never yields an incorrect row.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use helenus_platform::disk::Disk;
-use helenus_storage::model::{PartitionBound, PartitionHead, PositionRange, Unfiltered};
+use helenus_storage::model::{PartitionBound, PartitionHeader, PositionRange, Unfiltered};
 use helenus_storage::sstable::inspect::{InspectOptions, inspect};
 use helenus_storage::sstable::{BlockCache, BlockingAccess, SsTable, verify};
-use helenus_storage::{Error, ErrorKind, Place};
+use helenus_storage::{Error, ErrorKind, ErrorLocation};
 
 use super::support::{Generator, ModelPartition, key, memory_disk, numbered_rows, options, write};
 
-/// A named part of the file.
-struct Part {
+/// A named region of the file.
+struct Region {
     name: String,
     start: u64,
     end: u64,
 }
 
-/// The parts of an intact file, as `inspect` tells them.
-fn parts(disk: &dyn Disk, path: &Path) -> Vec<Part> {
+/// Returns the regions of an intact file, parsed from the output of `inspect`.
+fn regions(disk: &dyn Disk, path: &Path) -> Vec<Region> {
     let mut lines = Vec::new();
     inspect(disk, path, InspectOptions::default(), &mut |line| lines.push(line.to_owned()))
         .unwrap();
-    let mut parts = Vec::new();
+    let mut regions = Vec::new();
     for line in lines {
         let words: Vec<_> = line.trim().split([' ', ',']).collect();
         if let [name, length, "bytes", "at", offset, "", "checksum", ..] = words[..] {
             let start: u64 = offset.parse().unwrap();
             let end = start + length.parse::<u64>().unwrap();
-            parts.push(Part { name: name.trim_end_matches(':').to_owned(), start, end });
+            regions.push(Region { name: name.trim_end_matches(':').to_owned(), start, end });
         }
     }
     let length = disk.open(path).unwrap().len().unwrap();
-    let (first, last) = (parts[0].start, parts[parts.len() - 1].end);
-    parts.push(Part { name: "header".to_owned(), start: 0, end: first });
-    parts.push(Part { name: "directory".to_owned(), start: last, end: length - 64 });
-    parts.push(Part { name: "footer".to_owned(), start: length - 64, end: length });
-    parts
+    let (first, last) = (regions[0].start, regions[regions.len() - 1].end);
+    regions.push(Region { name: "header".to_owned(), start: 0, end: first });
+    regions.push(Region { name: "directory".to_owned(), start: last, end: length - 64 });
+    regions.push(Region { name: "footer".to_owned(), start: length - 64, end: length });
+    regions
 }
 
 fn flip(disk: &dyn Disk, path: &Path, bit: u64) {
@@ -48,8 +48,8 @@ fn flip(disk: &dyn Disk, path: &Path, bit: u64) {
     file.write_all_at(bit / 8, &byte).unwrap();
 }
 
-/// Everything in the table, or the first error.
-fn scan(table: &Arc<SsTable>) -> Result<Vec<(PartitionHead, Vec<Unfiltered>)>, Error> {
+/// Returns the SSTable's full contents, or the first error.
+fn scan(table: &Arc<SsTable>) -> Result<Vec<(PartitionHeader, Vec<Unfiltered>)>, Error> {
     let access = BlockingAccess::new(None);
     let mut cursor = table.cursor();
     let mut all = Vec::new();
@@ -57,7 +57,7 @@ fn scan(table: &Arc<SsTable>) -> Result<Vec<(PartitionHead, Vec<Unfiltered>)>, E
     while let Some(head) =
         cursor.next_partition(&access, &bound).map_err(|stop| stop.into_error(table))?
     {
-        cursor.slice(&PositionRange::whole(), false);
+        cursor.slice(&PositionRange::full(), false);
         let mut items = Vec::new();
         while let Some(item) = cursor.next(&access).map_err(|stop| stop.into_error(table))? {
             items.push(item);
@@ -68,34 +68,34 @@ fn scan(table: &Arc<SsTable>) -> Result<Vec<(PartitionHead, Vec<Unfiltered>)>, E
     Ok(all)
 }
 
-fn assert_named(error: &Error, path: &Path, bit: u64, parts: &[Part]) {
+fn assert_located(error: &Error, path: &Path, bit: u64, regions: &[Region]) {
     assert_eq!(error.kind(), ErrorKind::Corrupt, "bit {bit}: {error}");
     let byte = bit / 8;
-    let part = parts.iter().find(|part| (part.start..part.end).contains(&byte)).unwrap();
+    let region = regions.iter().find(|region| (region.start..region.end).contains(&byte)).unwrap();
     let text = error.to_string();
-    assert!(text.contains(&format!("section {}", part.name)), "bit {bit}: {text}");
-    let Place::File { path: named, offset: Some(offset) } = error.place() else {
-        panic!("bit {bit}: no place in {text}");
+    assert!(text.contains(&format!("section {}", region.name)), "bit {bit}: {text}");
+    let ErrorLocation::File { path: error_path, offset: Some(offset) } = error.location() else {
+        panic!("bit {bit}: no file location in {text}");
     };
-    assert_eq!(named, path);
-    assert!((part.start..=byte).contains(offset), "bit {bit} of {}: {text}", part.name);
+    assert_eq!(error_path, path);
+    assert!((region.start..=byte).contains(offset), "bit {bit} of {}: {text}", region.name);
 }
 
-/// Flips each of these bits alone.
+/// Flips each of `bits` in turn and asserts that the corruption is detected.
 fn check_flips(disk: &dyn Disk, path: &Path, bits: impl Iterator<Item = u64>, read: bool) {
-    let parts = parts(disk, path);
+    let regions = regions(disk, path);
     let cache = BlockCache::new(0);
     let intact = scan(&SsTable::open(disk, path, &cache).unwrap()).unwrap();
     for bit in bits {
         flip(disk, path, bit);
         let Err(error) = verify(disk, path) else {
-            panic!("bit {bit} was not noticed");
+            panic!("bit {bit} was not detected");
         };
-        assert_named(&error, path, bit, &parts);
+        assert_located(&error, path, bit, &regions);
         if read && let Ok(table) = SsTable::open(disk, path, &cache) {
             match scan(&table) {
-                Ok(found) => assert!(found == intact, "bit {bit}: a wrong row"),
-                Err(error) => assert_named(&error, path, bit, &parts),
+                Ok(actual) => assert!(actual == intact, "bit {bit}: incorrect row"),
+                Err(error) => assert_located(&error, path, bit, &regions),
             }
         }
         flip(disk, path, bit);
@@ -103,7 +103,7 @@ fn check_flips(disk: &dyn Disk, path: &Path, bits: impl Iterator<Item = u64>, re
     verify(disk, path).unwrap();
 }
 
-fn small() -> (Arc<dyn Disk>, PathBuf) {
+fn small_sstable() -> (Arc<dyn Disk>, PathBuf) {
     let disk = memory_disk();
     let mut partitions = vec![numbered_rows(key(-3, b"wide"), 40, 10)];
     partitions.extend((0..6).map(|n| numbered_rows(key(n, b"narrow"), 1, 20)));
@@ -114,15 +114,15 @@ fn small() -> (Arc<dyn Disk>, PathBuf) {
 }
 
 #[test]
-fn every_bit_of_a_small_file_is_guarded() {
-    let (disk, path) = small();
+fn every_bit_flip_in_small_file_is_detected() {
+    let (disk, path) = small_sstable();
     let length = disk.open(&path).unwrap().len().unwrap();
-    assert!(length < 4096, "{length} bytes is too much for trying every bit");
+    assert!(length < 4096, "{length} bytes is too large to test every bit");
     check_flips(&*disk, &path, 0..length * 8, true);
 }
 
 #[test]
-fn a_thousand_random_bits_of_a_larger_file_are_guarded() {
+fn random_bit_flips_in_large_file_are_detected() {
     let disk = memory_disk();
     let generator = Generator::new(11);
     let partitions: Vec<ModelPartition> =
@@ -133,8 +133,8 @@ fn a_thousand_random_bits_of_a_larger_file_are_guarded() {
 }
 
 #[test]
-fn a_file_that_is_cut_or_grown_is_refused() {
-    let (disk, path) = small();
+fn truncated_or_extended_file_is_rejected() {
+    let (disk, path) = small_sstable();
     let file = disk.open_write(&path).unwrap();
     let length = file.len().unwrap();
     let mut bytes = vec![0; length as usize];
@@ -149,7 +149,7 @@ fn a_file_that_is_cut_or_grown_is_refused() {
 }
 
 #[test]
-fn a_block_in_the_place_of_another_is_noticed() {
+fn swapped_blocks_are_detected() {
     let disk = memory_disk();
     let partitions = [numbered_rows(key(1, b"k"), 1000, 10)];
     let mut options = options();
@@ -157,8 +157,8 @@ fn a_block_in_the_place_of_another_is_noticed() {
     options.block_bytes = 500;
     let table = write(&disk, 3, options, &partitions, &BlockCache::new(0));
     let mut blocks = Vec::new();
-    let everything = InspectOptions { blocks: true, rows: false };
-    inspect(&*disk, table.path(), everything, &mut |line| {
+    let inspect_options = InspectOptions { blocks: true, rows: false };
+    inspect(&*disk, table.path(), inspect_options, &mut |line| {
         let words: Vec<_> = line.trim().split([' ', ',']).collect();
         if let ["data", "block", _, stored, "bytes", "at", offset, ..] = words[..] {
             blocks.push((stored.parse::<usize>().unwrap(), offset.parse::<u64>().unwrap()));
@@ -172,12 +172,12 @@ fn a_block_in_the_place_of_another_is_noticed() {
         bytes
     };
     let (a, b) = (blocks[3], blocks[4]);
-    assert_eq!(a.0, b.0, "the test needs two blocks of one length");
+    assert_eq!(a.0, b.0, "the test needs two blocks of equal length");
     let (a_bytes, b_bytes) = (read(a), read(b));
     file.write_all_at(a.1, &b_bytes).unwrap();
     file.write_all_at(b.1, &a_bytes).unwrap();
     let error = verify(&*disk, table.path()).unwrap_err();
     assert!(error.to_string().contains("checksum"), "{error}");
-    let place = Place::File { path: table.path().to_owned(), offset: Some(a.1) };
-    assert_eq!(*error.place(), place);
+    let location = ErrorLocation::File { path: table.path().to_owned(), offset: Some(a.1) };
+    assert_eq!(*error.location(), location);
 }

@@ -1,12 +1,12 @@
-//! docs/format/sstable.md against the code: its hex dump is the file that the writer makes of its
-//! example, and its listing is what `inspect` says about those bytes.
+//! Checks docs/format/sstable.md: its hex dump must match the writer's output, and its listing must
+//! match `inspect`.
 
 use std::path::Path;
 
 use helenus_platform::disk::{Disk, MemoryDisk};
 use helenus_storage::Compression;
 use helenus_storage::model::{
-    Cell, ColumnId, Deletion, Liveness, LogPosition, PartitionHead, RowBuilder, Slice, SsTableId,
+    Cell, ColumnId, Deletion, Liveness, LogPosition, PartitionHeader, RowBuilder, Slice, SsTableId,
     Unfiltered,
 };
 use helenus_storage::sstable::inspect::{InspectOptions, inspect};
@@ -16,15 +16,15 @@ use super::support::{ModelPartition, key, memory_disk, options, write};
 
 const TEXT: &str = include_str!("../../../../docs/format/sstable.md");
 
-/// The lines of the fenced block that follows this heading.
+/// Returns the lines of the fenced block that follows `heading`.
 fn block(heading: &str) -> Vec<&'static str> {
     let mut lines = TEXT.lines().skip_while(|line| *line != heading);
     lines.by_ref().find(|line| line.starts_with("```")).unwrap();
     lines.take_while(|line| !line.starts_with("```")).collect()
 }
 
-/// The bytes of the dump; every line says where it stands.
-fn dumped() -> Vec<u8> {
+/// Parses the hex dump, checking each line's offset.
+fn dump_bytes() -> Vec<u8> {
     let mut bytes = Vec::new();
     for line in block("## A whole file, byte by byte") {
         let Some((offset, rest)) = line.split_once("  ") else {
@@ -49,8 +49,8 @@ fn example() -> Vec<ModelPartition> {
     };
     let at = |text: &[u8]| Slice::copy(text);
     let named = |name: &[u8]| key(murmur3_token(name).0, name);
-    let gone = Deletion::new(900, 60);
-    let head = |key, deletion, static_row| PartitionHead { key, deletion, static_row };
+    let range_deletion = Deletion::new(900, 60);
+    let head = |key, deletion, static_row| PartitionHeader { key, deletion, static_row };
     let first = ModelPartition {
         head: head(named(b"bob"), Deletion::new(500, 30), None),
         items: vec![Unfiltered::Row { position: at(b"\x30a\x80"), row: row(1000, b"one") }],
@@ -58,16 +58,24 @@ fn example() -> Vec<ModelPartition> {
     let second = ModelPartition {
         head: head(named(b"ann"), Deletion::NONE, Some(row(1001, b"s"))),
         items: vec![
-            Unfiltered::Marker { position: at(b"\x30a\x00"), before: Deletion::NONE, after: gone },
+            Unfiltered::Marker {
+                position: at(b"\x30a\x00"),
+                before: Deletion::NONE,
+                after: range_deletion,
+            },
             Unfiltered::Row { position: at(b"\x30a\x80"), row: row(1002, b"two") },
-            Unfiltered::Marker { position: at(b"\x30b\xFF"), before: gone, after: Deletion::NONE },
+            Unfiltered::Marker {
+                position: at(b"\x30b\xFF"),
+                before: range_deletion,
+                after: Deletion::NONE,
+            },
         ],
     };
     vec![first, second]
 }
 
 #[test]
-fn the_dump_is_what_the_writer_makes_of_the_example() {
+fn writer_output_matches_dump() {
     let disk = memory_disk();
     let mut options = options();
     options.compression = Compression::None;
@@ -77,19 +85,19 @@ fn the_dump_is_what_the_writer_makes_of_the_example() {
     let mut written = vec![0; table.file_bytes() as usize];
     disk.open(table.path()).unwrap().read_exact_at(0, &mut written).unwrap();
     let text: Vec<_> = written.iter().map(|byte| format!("{byte:02x}")).collect();
-    assert!(dumped() == written, "the writer makes {}", text.join(" "));
+    assert!(dump_bytes() == written, "writer output: {}", text.join(" "));
 }
 
 #[test]
-fn the_dump_reads_as_the_listing_says() {
+fn inspect_output_matches_listing() {
     let disk = MemoryDisk::new();
     let path = Path::new("/example").join(format!("{}.sst", SsTableId([0x11; 16])));
     disk.create_dir_all(Path::new("/example")).unwrap();
-    disk.create(&path).unwrap().write_all_at(0, &dumped()).unwrap();
+    disk.create(&path).unwrap().write_all_at(0, &dump_bytes()).unwrap();
     verify(&disk, &path).unwrap();
     let mut lines = Vec::new();
-    let everything = InspectOptions { blocks: true, rows: true };
-    inspect(&disk, &path, everything, &mut |line| lines.push(line.to_owned())).unwrap();
-    let listing = block("## What `helenus inspect` says about it");
-    assert!(lines == listing, "inspect says\n{}", lines.join("\n"));
+    let inspect_options = InspectOptions { blocks: true, rows: true };
+    inspect(&disk, &path, inspect_options, &mut |line| lines.push(line.to_owned())).unwrap();
+    let listing = block("## Output of `helenus inspect`");
+    assert!(lines == listing, "inspect output:\n{}", lines.join("\n"));
 }

@@ -1,5 +1,5 @@
-//! Random tables against the model: every partition, random slices in both directions, with
-//! blocks that are missing at random.
+//! Checks random SSTables against the model: point reads, scans and slices in both directions, with
+//! randomly missing blocks.
 
 use helenus_storage::model::{PartitionBound, PartitionKey, PositionRange, Token};
 use helenus_storage::options::Compression;
@@ -17,11 +17,11 @@ fn read_slice(
     reversed: bool,
 ) {
     cursor.slice(range, reversed);
-    let mut found = Vec::new();
+    let mut actual = Vec::new();
     while let Some(item) = access.retry(|access| cursor.next(access)) {
-        found.push(item);
+        actual.push(item);
     }
-    assert_eq!(found, expected(&partition.items, range, reversed), "{range:?} {reversed}");
+    assert_eq!(actual, expected(&partition.items, range, reversed), "{range:?} {reversed}");
     assert!(access.retry(|access| cursor.next(access)).is_none());
 }
 
@@ -56,7 +56,7 @@ fn check(seed: u64) {
     assert_eq!(table.stats().partitions, partitions.len() as u64);
     let access = FlakyAccess::new(&table, [0, 30, 100][generator.below(3) as usize], seed);
 
-    // By key, in random order, with random slices.
+    // Point reads in random order, with random slices.
     let mut cursor = table.cursor();
     for _ in 0..100 {
         let partition = &partitions[generator.below(partitions.len() as u64) as usize];
@@ -72,7 +72,7 @@ fn check(seed: u64) {
         assert!(access.retry(|access| cursor.seek_partition(access, &absent)).is_none());
     }
 
-    // As a scan, with jumps.
+    // A scan with random seeks.
     let mut bound = PartitionBound::Min;
     for _ in 0..300 {
         let next = partitions.iter().find(|p| bound.is_before(p.head.key.as_ref()));
@@ -95,7 +95,7 @@ fn check(seed: u64) {
 }
 
 #[test]
-fn random_tables_read_like_the_model() {
+fn random_sstables_match_model() {
     for seed in 0..150 {
         let run = std::panic::catch_unwind(|| check(seed));
         assert!(run.is_ok(), "seed {seed}");

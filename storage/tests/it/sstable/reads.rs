@@ -1,12 +1,12 @@
-//! What reads cost, what writers refuse, what statistics say, and what survives a power cut.
+//! SSTable read costs, writer validation, statistics and power loss safety.
 
 use std::path::Path;
 use std::sync::Arc;
 
-use helenus_platform::disk::{CutOptions, Disk, FaultyDisk};
+use helenus_platform::disk::{Disk, FaultyDisk, PowerCutOptions};
 use helenus_storage::model::{
-    Cell, ColumnId, Deletion, Liveness, LogPosition, PartitionBound, PartitionHead, PositionRange,
-    RowBuilder, Slice, SsTableId, Unfiltered,
+    Cell, ColumnId, Deletion, Liveness, LogPosition, PartitionBound, PartitionHeader,
+    PositionRange, RowBuilder, Slice, SsTableId, Unfiltered,
 };
 use helenus_storage::sstable::{
     BlockAccess, BlockCache, BlockingAccess, CacheAccess, ReadStop, SsTable, SsTableWriter, verify,
@@ -22,14 +22,14 @@ fn narrow(count: i64) -> Vec<ModelPartition> {
 }
 
 #[test]
-fn an_absent_key_costs_no_block_and_a_present_one_costs_two() {
+fn absent_key_reads_no_block_and_present_key_reads_two() {
     let table = write(&memory_disk(), 1, options(), &narrow(10_000), &BlockCache::new(0));
     let access = FlakyAccess::new(&table, 0, 1);
     let mut cursor = table.cursor();
     let mut find = |token, bytes: &[u8]| {
-        let before = access.asked.get();
+        let before = access.requests.get();
         let found = access.retry(|access| cursor.seek_partition(access, &key(token, bytes)));
-        (found.is_some(), access.asked.get() - before)
+        (found.is_some(), access.requests.get() - before)
     };
     for outside in [-1, 99_991, i64::MAX, i64::MIN] {
         assert_eq!(find(outside, b"some key"), (false, 0));
@@ -37,25 +37,33 @@ fn an_absent_key_costs_no_block_and_a_present_one_costs_two() {
     let false_positives = (0..10_000).filter(|n| find(n * 10 + 1, b"some key").1 > 0).count();
     assert!(false_positives < 200, "{false_positives}");
     assert!(!find(50_000, b"some other key").0);
-    assert_eq!(find(50_000, b"some key"), (true, 0), "the cursor holds its blocks");
-    assert_eq!(find(20_000, b"some key"), (true, 1), "the cursor holds the index block");
+    assert_eq!(
+        find(50_000, b"the cursor pins its blocks"),
+        (true, 0),
+        "the cursor holds its blocks"
+    );
+    assert_eq!(
+        find(20_000, b"the cursor pins the index block"),
+        (true, 1),
+        "the cursor holds the index block"
+    );
     let access = FlakyAccess::new(&table, 0, 1);
     let mut fresh = table.cursor();
-    let wanted = key(70_000, b"some key");
-    assert!(access.retry(|access| fresh.seek_partition(access, &wanted)).is_some());
-    assert_eq!(access.asked.get(), 2);
-    fresh.slice(&PositionRange::whole(), false);
+    let target = key(70_000, b"some key");
+    assert!(access.retry(|access| fresh.seek_partition(access, &target)).is_some());
+    assert_eq!(access.requests.get(), 2);
+    fresh.slice(&PositionRange::full(), false);
     assert!(access.retry(|access| fresh.next(access)).is_some());
     assert!(access.retry(|access| fresh.next(access)).is_none());
-    assert_eq!(access.asked.get(), 2, "a small partition is read from one block");
+    assert_eq!(access.requests.get(), 2, "a small partition is read from one block");
 }
 
-fn refusal(items: &[Unfiltered], end: bool) -> String {
+fn writer_error(items: &[Unfiltered], end: bool) -> String {
     let disk = memory_disk();
     let dir = Path::new("/data");
     disk.create_dir_all(dir).unwrap();
     let mut writer = SsTableWriter::create(&disk, dir, SsTableId([1; 16]), options()).unwrap();
-    let head = |key| PartitionHead { key, deletion: Deletion::NONE, static_row: None };
+    let head = |key| PartitionHeader { key, deletion: Deletion::NONE, static_row: None };
     writer.partition(&head(key(3, b"k"))).unwrap();
     let pushed = items.iter().try_for_each(|item| writer.push(item));
     let error = match pushed {
@@ -70,7 +78,7 @@ fn refusal(items: &[Unfiltered], end: bool) -> String {
 }
 
 #[test]
-fn disorder_is_refused() {
+fn out_of_order_input_is_rejected() {
     let at = |number| Unfiltered::Row { position: numbered(number), row: row(1, b"v") };
     let marker = |position: &[u8], before, after| Unfiltered::Marker {
         position: Slice::copy(position),
@@ -78,17 +86,20 @@ fn disorder_is_refused() {
         after,
     };
     let (none, some) = (Deletion::NONE, Deletion::new(3, 4));
-    assert!(refusal(&[at(2), at(1)], true).contains("positions are out of order"));
-    assert!(refusal(&[at(2), at(2)], true).contains("positions are out of order"));
-    assert!(refusal(&[marker(&[0], some, none)], true).contains("do not follow each other"));
-    assert!(refusal(&[marker(&[0], none, some)], true).contains("open at the end"));
-    assert!(refusal(&[at(1)], false).contains("begins inside another"));
+    assert!(writer_error(&[at(2), at(1)], true).contains("positions are out of order"));
+    assert!(writer_error(&[at(2), at(2)], true).contains("positions are out of order"));
+    assert!(
+        writer_error(&[marker(&[0], some, none)], true)
+            .contains("does not match the open range tombstone")
+    );
+    assert!(writer_error(&[marker(&[0], none, some)], true).contains("open at the end"));
+    assert!(writer_error(&[at(1)], false).contains("started before the previous one ended"));
     let disk = memory_disk();
     disk.create_dir_all(Path::new("/data")).unwrap();
     let id = SsTableId([1; 16]);
     let mut writer = SsTableWriter::create(&disk, Path::new("/data"), id, options()).unwrap();
     for key in [key(3, b"k"), key(3, b"k")] {
-        let head = PartitionHead { key, deletion: none, static_row: None };
+        let head = PartitionHeader { key, deletion: none, static_row: None };
         match writer.partition(&head) {
             Ok(()) => writer.end_partition().unwrap(),
             Err(error) => assert!(error.to_string().contains("partitions are out of order")),
@@ -97,7 +108,7 @@ fn disorder_is_refused() {
 }
 
 #[test]
-fn statistics_tell_what_was_written() {
+fn stats_reflect_written_data() {
     let mut first = RowBuilder::new();
     first.liveness(Liveness { timestamp: 50, ttl: 10, expiry: 1010 });
     first.cell(Cell::live(ColumnId(1), 50, b"value"));
@@ -114,7 +125,7 @@ fn statistics_tell_what_was_written() {
         Unfiltered::Marker { position: Slice::copy(&[0x40]), before: Deletion::NONE, after: open },
         Unfiltered::Marker { position: Slice::copy(&[0xFF]), before: open, after: Deletion::NONE },
     ];
-    let head = PartitionHead {
+    let head = PartitionHeader {
         key: key(-4, b"one"),
         deletion: Deletion::new(20, 400),
         static_row: Some(bytes(static_row)),
@@ -137,11 +148,11 @@ fn statistics_tell_what_was_written() {
     assert_eq!(times, (400, i64::MAX));
     assert_eq!(stats.keys, Some((key(-4, b"one"), key(9, b"two"))));
     assert_eq!(stats.positions, Some((numbered(0), Slice::copy(&[0xFF]))));
-    assert_eq!((stats.drop_times.total(), stats.drop_times.before(721)), (6, 4));
+    assert_eq!((stats.drop_times.total(), stats.drop_times.count_before(721)), (6, 4));
 }
 
 #[test]
-fn the_cache_keeps_its_budget_and_scans_leave_no_trace() {
+fn cache_respects_capacity_and_blocking_scans_bypass_it() {
     let disk = memory_disk();
     let cache = BlockCache::new(1 << 20);
     let table = write(&disk, 1, options(), &narrow(40_000), &cache);
@@ -150,7 +161,7 @@ fn the_cache_keeps_its_budget_and_scans_leave_no_trace() {
         let mut bound = PartitionBound::Min;
         let mut count = 0;
         while let Some(head) = cursor.next_partition(access, &bound).unwrap() {
-            cursor.slice(&PositionRange::whole(), false);
+            cursor.slice(&PositionRange::full(), false);
             while cursor.next(access).unwrap().is_some() {
                 count += 1;
             }
@@ -159,18 +170,18 @@ fn the_cache_keeps_its_budget_and_scans_leave_no_trace() {
         assert_eq!(count, 40_000);
     };
     scan(&BlockingAccess::new(Some(&cache)));
-    assert_eq!(cache.held_bytes(), 0);
+    assert_eq!(cache.used_bytes(), 0);
     scan(&CacheAccess::new(&cache));
-    assert!((1 << 19..=1 << 20).contains(&cache.held_bytes()), "{cache:?}");
-    cache.forget(table.handle());
-    assert_eq!(cache.held_bytes(), 0);
+    assert!((1 << 19..=1 << 20).contains(&cache.used_bytes()), "{cache:?}");
+    cache.evict_table(table.handle());
+    assert_eq!(cache.used_bytes(), 0);
 }
 
 #[test]
-fn a_cold_block_is_missing_until_it_is_fetched_even_without_a_cache() {
-    // This disk never answers without waiting.
+fn cold_block_is_missing_until_fetched_even_without_cache() {
+    // Every non-blocking read on this disk misses.
     let faulty = FaultyDisk::new(1);
-    faulty.set_cold(1.0);
+    faulty.set_cache_miss_probability(1.0);
     let disk: Arc<dyn Disk> = Arc::new(faulty);
     let table = write(&disk, 1, options(), &narrow(1000), &BlockCache::new(0));
     let cache = BlockCache::new(0);
@@ -192,7 +203,7 @@ fn a_cold_block_is_missing_until_it_is_fetched_even_without_a_cache() {
 }
 
 #[test]
-fn after_a_power_cut_a_table_is_whole_or_not_there() {
+fn sstable_is_complete_or_absent_after_power_cut() {
     let partitions = [numbered_rows(key(1, b"k"), 20_000, 40)];
     let write = |disk: &FaultyDisk| {
         let disk: Arc<dyn Disk> = Arc::new(disk.clone());
@@ -221,37 +232,37 @@ fn after_a_power_cut_a_table_is_whole_or_not_there() {
         disk.cut_at_sync(cut);
         let written = write(&disk).is_ok();
         assert_eq!(written, cut > syncs);
-        disk.power_cut(CutOptions { torn: true, reorder: true });
+        disk.power_cut(PowerCutOptions { torn: true, reorder: true });
         let path = Path::new("/data").join(format!("{}.sst", SsTableId([1; 16])));
-        let there = disk.exists(&path).unwrap_or(false);
-        assert!(there || !written, "cut {cut}: a finished table is gone");
-        if there {
+        let exists = disk.exists(&path).unwrap_or(false);
+        assert!(exists || !written, "cut {cut}: a finished SSTable was lost");
+        if exists {
             verify(&disk, &path).unwrap();
         }
     }
 }
 
 #[test]
-fn blocks_side_by_side_are_fetched_together() {
+fn adjacent_blocks_are_fetched_together() {
     let faulty = FaultyDisk::new(1);
-    faulty.set_cold(1.0);
+    faulty.set_cache_miss_probability(1.0);
     let disk: Arc<dyn Disk> = Arc::new(faulty);
     let mut options = options();
     options.block_bytes = 2000;
     let partition = numbered_rows(key(1, b"k"), 20_000, 40);
-    let wanted = partition.head.key.clone();
+    let target = partition.head.key.clone();
     let table = write(&disk, 1, options, &[partition], &BlockCache::new(0));
     for reversed in [false, true] {
         let cache = BlockCache::new(64 << 20);
         let access = CacheAccess::new(&cache);
         let mut cursor = table.cursor();
-        let (mut stops, mut rows, mut begun) = (0, 0, false);
+        let (mut stops, mut rows, mut is_started) = (0, 0, false);
         loop {
-            let stop = match begun {
-                false => cursor.seek_partition(&access, &wanted).map(|found| {
+            let stop = match is_started {
+                false => cursor.seek_partition(&access, &target).map(|found| {
                     assert!(found.is_some());
-                    cursor.slice(&PositionRange::whole(), reversed);
-                    begun = true;
+                    cursor.slice(&PositionRange::full(), reversed);
+                    is_started = true;
                 }),
                 true => match cursor.next(&access) {
                     Ok(None) => break,
@@ -265,10 +276,10 @@ fn blocks_side_by_side_are_fetched_together() {
             if let Err(stop) = stop {
                 let ReadStop::Missing(block) = stop else { panic!("{stop:?}") };
                 stops += 1;
-                let ahead = cursor.ahead(block, reversed, 16);
-                assert_eq!(ahead[0], block);
-                for (name, read) in table.read_blocks(&ahead).unwrap() {
-                    cache.insert(name, read);
+                let readahead = cursor.readahead(block, reversed, 16);
+                assert_eq!(readahead[0], block);
+                for (block_ref, read) in table.read_blocks(&readahead).unwrap() {
+                    cache.insert(block_ref, read);
                 }
             }
         }

@@ -1,4 +1,5 @@
-//! Random partitions, an in-memory table that reads like an SSTable, and an access that misses.
+//! SSTable test support: a random partition generator, a slice model and a block accessor that
+//! injects misses.
 
 use std::cell::{Cell, RefCell};
 use std::path::Path;
@@ -7,7 +8,7 @@ use std::sync::Arc;
 use helenus_platform::disk::{Disk, MemoryDisk};
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_storage::model::{
-    Cell as RowCell, ColumnId, Deletion, Liveness, PartitionHead, PartitionKey, PositionRange,
+    Cell as RowCell, ColumnId, Deletion, Liveness, PartitionHeader, PartitionKey, PositionRange,
     RowBuilder, Slice, SsTableId, TableId, Token, Unfiltered,
 };
 use helenus_storage::sstable::{
@@ -15,10 +16,10 @@ use helenus_storage::sstable::{
     murmur3_token,
 };
 
-/// A partition as the model keeps it.
+/// A partition in the model.
 #[derive(Clone, Debug)]
 pub(crate) struct ModelPartition {
-    pub head: PartitionHead,
+    pub head: PartitionHeader,
     pub items: Vec<Unfiltered>,
 }
 
@@ -33,15 +34,15 @@ pub(crate) fn row(timestamp: i64, value: &[u8]) -> Slice {
     Slice::from(builder.finish().unwrap())
 }
 
-/// A row's position in a table clustered by one number.
+/// Returns the position of a row in a table with one integer clustering column.
 pub(crate) fn numbered(number: u32) -> Slice {
     let [a, b, c, d] = number.to_be_bytes();
     Slice::copy(&[0x30, a, b, c, d, 0x80])
 }
 
-/// A partition of rows numbered from 0, with values of this length.
+/// Returns a partition of rows numbered from 0, with values of `value_bytes` bytes.
 pub(crate) fn numbered_rows(key: PartitionKey, rows: u32, value_bytes: usize) -> ModelPartition {
-    let head = PartitionHead { key, deletion: Deletion::NONE, static_row: None };
+    let head = PartitionHeader { key, deletion: Deletion::NONE, static_row: None };
     let items = (0..rows).map(|number| {
         let row = row(i64::from(number), &vec![number as u8; value_bytes]);
         Unfiltered::Row { position: numbered(number), row }
@@ -75,7 +76,7 @@ pub(crate) fn options() -> WriterOptions {
     WriterOptions::new(TableId(7))
 }
 
-/// What the slice must give, computed plainly.
+/// Computes the expected items of a slice.
 pub(crate) fn expected(
     items: &[Unfiltered],
     range: &PositionRange,
@@ -116,7 +117,7 @@ pub(crate) fn expected(
     out
 }
 
-/// Random content, from a seed.
+/// Seeded generator of random SSTable content.
 pub(crate) struct Generator {
     pub random: SeededRandom,
 }
@@ -133,7 +134,7 @@ impl Generator {
     fn bytes(&self, length_max: u64) -> Vec<u8> {
         let mut bytes = vec![0; self.below(length_max + 1) as usize];
         self.random.fill(&mut bytes);
-        // Half of them compress well.
+        // Make half of the values compressible.
         if self.below(2) == 0 {
             bytes.fill(b'x');
         }
@@ -146,7 +147,7 @@ impl Generator {
         out
     }
 
-    /// Any position: of a row, or before or after a prefix, or the bounds of the partition.
+    /// Returns a random row position, prefix bound or partition bound.
     pub(crate) fn position(&self, spread: u64) -> Slice {
         let mut out = Vec::new();
         let components = self.below(3);
@@ -164,14 +165,14 @@ impl Generator {
 
     pub(crate) fn range(&self, spread: u64) -> PositionRange {
         match self.below(6) {
-            0 => PositionRange::whole(),
+            0 => PositionRange::full(),
             1 => {
                 let (prefix, row) = (self.component(spread), self.component(spread));
-                PositionRange::of_prefix(&[prefix, row].concat())
+                PositionRange::for_prefix(&[prefix, row].concat())
             }
             _ => {
                 let (a, b) = (self.position(spread), self.position(spread));
-                // Now and then empty or upside down.
+                // Occasionally return an empty or inverted range.
                 if self.below(10) == 0 || a <= b {
                     PositionRange::new(a, b)
                 } else {
@@ -215,20 +216,24 @@ impl Generator {
         items
     }
 
-    /// Partitions in order, of all shapes, and the spread of their positions.
+    /// Returns sorted partitions of varied shapes, and the value range of their clustering
+    /// components.
     pub(crate) fn partitions(&self) -> (Vec<ModelPartition>, u64) {
         let spread = 1 + self.below(400);
         let tokens = [1, 20, 1 << 20][self.below(3) as usize];
-        // Mostly real tokens, mostly made up ones, or all of one kind.
-        let made_up = [0, 2, 98, 100][self.below(4) as usize];
+        // Vary the mix of Murmur3 and custom tokens.
+        let custom_percent = [0, 2, 98, 100][self.below(4) as usize];
         let mut keys: Vec<_> = (0..1 + self.below(200))
             .map(|_| {
                 // Keys that are prefixes of one another, with bytes that need escaping.
                 let bits = || (0..self.below(4)).map(|_| self.below(2) as u8 * 255).collect();
                 let bytes: Vec<u8> = if self.below(3) == 0 { bits() } else { self.bytes(12) };
-                let made_up = self.below(100) < made_up;
-                let token =
-                    if made_up { self.below(tokens) as i64 - 500 } else { murmur3_token(&bytes).0 };
+                let is_custom = self.below(100) < custom_percent;
+                let token = if is_custom {
+                    self.below(tokens) as i64 - 500
+                } else {
+                    murmur3_token(&bytes).0
+                };
                 key(token, &bytes)
             })
             .collect();
@@ -243,35 +248,41 @@ impl Generator {
             };
             let deletion = if self.below(5) == 0 { self.deletion() } else { Deletion::NONE };
             let static_row = (self.below(4) == 0).then(|| row(5, &self.bytes(value_max)));
-            let head = PartitionHead { key, deletion, static_row };
+            let head = PartitionHeader { key, deletion, static_row };
             ModelPartition { head, items: self.items(count, spread, value_max) }
         });
         (partitions.collect(), spread)
     }
 }
 
-/// Misses at random, or always: then only the block fetched last can be had.
+/// A block accessor that reports a percentage of blocks as missing. The most recently fetched block
+/// is always available.
 pub(crate) struct FlakyAccess {
     table: Arc<SsTable>,
-    /// Percent of requests that miss.
-    misses: u64,
+    miss_percent: u64,
     generator: Generator,
     fetched: RefCell<Option<(BlockRef, Arc<Block>)>>,
-    pub asked: Cell<u64>,
+    pub requests: Cell<u64>,
 }
 
 impl FlakyAccess {
-    pub(crate) fn new(table: &Arc<SsTable>, misses: u64, seed: u64) -> FlakyAccess {
+    pub(crate) fn new(table: &Arc<SsTable>, miss_percent: u64, seed: u64) -> FlakyAccess {
         let generator = Generator::new(seed);
         let fetched = RefCell::new(None);
-        FlakyAccess { table: table.clone(), misses, generator, fetched, asked: Cell::new(0) }
+        FlakyAccess {
+            table: table.clone(),
+            miss_percent,
+            generator,
+            fetched,
+            requests: Cell::new(0),
+        }
     }
 
-    /// Calls until nothing is missing.
+    /// Retries `call`, fetching missing blocks, until it succeeds.
     pub(crate) fn retry<T>(&self, mut call: impl FnMut(&Self) -> Result<T, ReadStop>) -> T {
         for _ in 0..1000 {
             match call(self) {
-                Ok(done) => return done,
+                Ok(value) => return value,
                 Err(ReadStop::Missing(block)) => {
                     let read = self.table.read_block(block).unwrap();
                     *self.fetched.borrow_mut() = Some((block, read));
@@ -285,13 +296,13 @@ impl FlakyAccess {
 
 impl BlockAccess for FlakyAccess {
     fn block(&self, table: &SsTable, block: BlockRef) -> Result<Arc<Block>, ReadStop> {
-        self.asked.set(self.asked.get() + 1);
-        if let Some((name, found)) = &*self.fetched.borrow()
-            && *name == block
+        self.requests.set(self.requests.get() + 1);
+        if let Some((block_ref, fetched_block)) = &*self.fetched.borrow()
+            && *block_ref == block
         {
-            return Ok(found.clone());
+            return Ok(fetched_block.clone());
         }
-        if self.generator.below(100) < self.misses {
+        if self.generator.below(100) < self.miss_percent {
             return Err(ReadStop::Missing(block));
         }
         Ok(table.read_block(block)?)

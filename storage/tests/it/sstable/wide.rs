@@ -1,10 +1,10 @@
-//! Wide partitions: the last slice costs what the first costs, and memory does not grow.
+//! Wide partitions: slice cost does not depend on position, and memory use stays small.
 //!
-//! 200,000 rows by default; `HELENUS_WIDE_ROWS=1000000` for the full proof.
+//! Uses 200,000 rows by default; set `HELENUS_WIDE_ROWS=1000000` for the full test.
 
 use std::sync::Arc;
 
-use helenus_storage::model::{PartitionHead, PositionRange, Slice, Unfiltered};
+use helenus_storage::model::{PartitionHeader, PositionRange, Slice, Unfiltered};
 use helenus_storage::sstable::{BlockCache, SsTable};
 
 use super::support::{FlakyAccess, key, memory_disk, numbered, numbered_rows, options, write};
@@ -15,10 +15,10 @@ fn rows() -> u32 {
     std::env::var("HELENUS_WIDE_ROWS").map_or(200_000, |rows| rows.parse().unwrap())
 }
 
-fn slice_of(first: u32) -> PositionRange {
+fn slice_range(first: u32) -> PositionRange {
     let start = numbered(first);
     let end = numbered(first + SLICE_ROWS);
-    // Bounds as clients make them: before a prefix.
+    // Use before-prefix bounds, as client queries do.
     let before = |row: &Slice| {
         let mut bytes = row.to_vec();
         bytes.pop();
@@ -28,8 +28,8 @@ fn slice_of(first: u32) -> PositionRange {
     PositionRange::new(before(&start), before(&end))
 }
 
-/// Reads all slices in this direction, each with a new cursor; the most blocks one has asked for.
-fn blocks_per_slice(table: &Arc<SsTable>, head: &PartitionHead, reversed: bool) -> (u64, u64) {
+/// Reads every slice with a new cursor. Returns the minimum and maximum block requests per slice.
+fn blocks_per_slice(table: &Arc<SsTable>, head: &PartitionHeader, reversed: bool) -> (u64, u64) {
     let mut counts = Vec::new();
     let slices = rows() / SLICE_ROWS;
     for number in 0..slices {
@@ -38,22 +38,22 @@ fn blocks_per_slice(table: &Arc<SsTable>, head: &PartitionHead, reversed: bool) 
         let mut cursor = table.cursor();
         let found = access.retry(|access| cursor.seek_partition(access, &head.key));
         assert_eq!(found.as_ref(), Some(head));
-        cursor.slice(&slice_of(first), reversed);
+        cursor.slice(&slice_range(first), reversed);
         for row in 0..SLICE_ROWS {
             let expected = first + if reversed { SLICE_ROWS - 1 - row } else { row };
             match access.retry(|access| cursor.next(access)) {
                 Some(Unfiltered::Row { position, .. }) => assert_eq!(position, numbered(expected)),
-                other => panic!("{other:?} in the place of row {expected}"),
+                other => panic!("expected row {expected}, got {other:?}"),
             }
         }
         assert_eq!(access.retry(|access| cursor.next(access)), None);
-        counts.push(access.asked.get());
+        counts.push(access.requests.get());
     }
     (counts.iter().copied().min().unwrap(), counts.iter().copied().max().unwrap())
 }
 
 #[test]
-fn the_last_slice_costs_what_the_first_costs() {
+fn slice_cost_is_independent_of_position() {
     let disk = memory_disk();
     let partition = numbered_rows(key(5, b"wide"), rows(), 50);
     let others = [numbered_rows(key(4, b"a"), 3, 50), numbered_rows(key(6, b"z"), 3, 50)];
@@ -61,18 +61,19 @@ fn the_last_slice_costs_what_the_first_costs() {
     let head = partition.head.clone();
     let table = write(&disk, 1, options(), &[before, partition, after], &BlockCache::new(0));
     for reversed in [false, true] {
-        // Index block and head; index block and data of the slice; the slice's next block.
-        let (least, most) = blocks_per_slice(&table, &head, reversed);
-        assert!(least >= 2 && most <= 6, "{least} to {most} blocks for a slice");
+        // The header's index and data block, the slice's index and data block, and the block after
+        // that.
+        let (min, max) = blocks_per_slice(&table, &head, reversed);
+        assert!(min >= 2 && max <= 6, "{min} to {max} blocks for a slice");
     }
     let data_blocks = table.stats().content_bytes / (16 << 10);
-    assert!(data_blocks > 500, "{data_blocks} blocks are not many");
+    assert!(data_blocks > 500, "too few data blocks: {data_blocks}");
     let heap = table.heap_bytes() as u64;
     assert!(heap < 2000 + data_blocks * 2, "{heap} bytes in memory for {data_blocks} blocks");
 }
 
 #[test]
-fn a_wide_partition_is_read_whole_in_both_directions() {
+fn wide_partition_reads_fully_in_both_directions() {
     let disk = memory_disk();
     let partition = numbered_rows(key(5, b"wide"), 100_000, 20);
     let head = partition.head.clone();
@@ -81,7 +82,7 @@ fn a_wide_partition_is_read_whole_in_both_directions() {
         let access = FlakyAccess::new(&table, 50, 9);
         let mut cursor = table.cursor();
         assert_eq!(access.retry(|a| cursor.seek_partition(a, &head.key)).as_ref(), Some(&head));
-        cursor.slice(&PositionRange::whole(), reversed);
+        cursor.slice(&PositionRange::full(), reversed);
         let mut count = 0;
         while let Some(item) = access.retry(|access| cursor.next(access)) {
             let number = if reversed { 99_999 - count } else { count };

@@ -5,7 +5,7 @@ mod read;
 mod write;
 
 pub use parser::{DEPTH_MAX, VALUES_MAX, parse_json};
-pub use read::{from_json, name_of_key};
+pub use read::{from_json, key_to_identifier};
 pub use write::{quote, to_json, to_json_with_nan};
 
 use std::fmt;
@@ -23,12 +23,12 @@ pub enum Json {
     String(String),
     /// `[…]`
     Array(Vec<Json>),
-    /// `{…}` in the order written; of equal keys the last one counts.
+    /// `{…}`, with entries in source order. For duplicate keys, the last one wins.
     Object(Vec<(String, Json)>),
 }
 
 impl Json {
-    /// The name of the Java class that Cassandra's parser would have made, for messages.
+    /// Returns the Java class that Cassandra's parser would produce, for error messages.
     pub fn class_name(&self) -> &'static str {
         match self {
             Json::Null => "null",
@@ -45,7 +45,7 @@ impl Json {
 }
 
 impl fmt::Display for Json {
-    /// As Java prints the parsed objects: `[1, a]`, `{k=v}`.
+    /// Formats the value as Java prints the parsed objects: `[1, a]`, `{k=v}`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Json::Null => f.write_str("null"),

@@ -1,182 +1,184 @@
-//! From text to [`Json`], as RFC 8259 has it, with a bound on nesting.
+//! An RFC 8259 JSON parser with limits on nesting depth and value count.
 
 use super::Json;
 use crate::types::error::{Result, ValueError};
 
-/// Arrays and objects nest at most this deep.
+/// Maximum nesting depth of arrays and objects.
 pub const DEPTH_MAX: usize = 200;
 
-/// A text has at most this many values, keys not counted: each takes memory of its own.
+/// Maximum number of values in a document, excluding keys. Bounds the memory used.
 pub const VALUES_MAX: usize = 1 << 19;
 
-/// An error quotes at most this much of the text.
+/// Maximum length of the input quoted in an error.
 const QUOTED_CHARS_MAX: usize = 200;
 
-/// Parses a whole text as one JSON value.
+/// Parses `text` as exactly one JSON value.
 pub fn parse_json(text: &str) -> Result<Json> {
-    let mut parser = Parser { text, at: 0, values: 0 };
+    let mut parser = Parser { text, offset: 0, values: 0 };
     let value = parser.value(0)?;
-    parser.spaces();
-    if parser.at < text.len() {
-        return Err(parser.error("the text goes on after the value"));
+    parser.skip_whitespace();
+    if parser.offset < text.len() {
+        return Err(parser.error("trailing characters"));
     }
     Ok(value)
 }
 
 struct Parser<'a> {
     text: &'a str,
-    at: usize,
+    offset: usize,
     values: usize,
 }
 
 impl<'a> Parser<'a> {
-    fn error(&self, what: &str) -> ValueError {
-        let cut = self.text.char_indices().nth(QUOTED_CHARS_MAX).map(|(at, _)| at);
-        let quoted = match cut {
-            Some(at) => format!("{}…", self.text.get(..at).unwrap_or_default()),
+    fn error(&self, reason: &str) -> ValueError {
+        let limit = self.text.char_indices().nth(QUOTED_CHARS_MAX).map(|(offset, _)| offset);
+        let quoted = match limit {
+            Some(offset) => format!("{}…", self.text.get(..offset).unwrap_or_default()),
             None => self.text.to_owned(),
         };
-        let at = self.at;
-        ValueError::invalid(format!("Could not decode JSON string '{quoted}': {what} at byte {at}"))
+        let offset = self.offset;
+        ValueError::invalid(format!(
+            "Could not decode JSON string '{quoted}': {reason} at byte {offset}"
+        ))
     }
 
     fn rest(&self) -> &'a str {
-        self.text.get(self.at..).unwrap_or_default()
+        self.text.get(self.offset..).unwrap_or_default()
     }
 
     fn peek(&self) -> Option<u8> {
-        self.text.as_bytes().get(self.at).copied()
+        self.text.as_bytes().get(self.offset).copied()
     }
 
-    fn spaces(&mut self) {
+    fn skip_whitespace(&mut self) {
         while matches!(self.peek(), Some(b' ' | b'\t' | b'\n' | b'\r')) {
-            self.at += 1;
+            self.offset += 1;
         }
     }
 
-    fn take(&mut self, token: &str) -> bool {
-        let found = self.rest().starts_with(token);
-        if found {
-            self.at += token.len();
+    fn consume(&mut self, token: &str) -> bool {
+        let matched = self.rest().starts_with(token);
+        if matched {
+            self.offset += token.len();
         }
-        found
+        matched
     }
 
     fn value(&mut self, depth: usize) -> Result<Json> {
         if depth > DEPTH_MAX {
-            return Err(self.error("it nests too deep"));
+            return Err(self.error("nesting is too deep"));
         }
         self.values += 1;
         if self.values > VALUES_MAX {
-            return Err(self.error(&format!("it has more than {VALUES_MAX} values")));
+            return Err(self.error(&format!("more than {VALUES_MAX} values")));
         }
-        self.spaces();
+        self.skip_whitespace();
         match self.peek() {
             Some(b'{') => self.object(depth),
             Some(b'[') => self.array(depth),
             Some(b'"') => self.string().map(Json::String),
             Some(b'-' | b'0'..=b'9') => self.number(),
-            _ if self.take("true") => Ok(Json::Boolean(true)),
-            _ if self.take("false") => Ok(Json::Boolean(false)),
-            _ if self.take("null") => Ok(Json::Null),
-            _ => Err(self.error("no value begins")),
+            _ if self.consume("true") => Ok(Json::Boolean(true)),
+            _ if self.consume("false") => Ok(Json::Boolean(false)),
+            _ if self.consume("null") => Ok(Json::Null),
+            _ => Err(self.error("expected a value")),
         }
     }
 
     fn array(&mut self, depth: usize) -> Result<Json> {
-        self.at += 1;
+        self.offset += 1;
         let mut elements = Vec::new();
-        self.spaces();
-        if self.take("]") {
+        self.skip_whitespace();
+        if self.consume("]") {
             return Ok(Json::Array(elements));
         }
         loop {
             elements.push(self.value(depth + 1)?);
-            self.spaces();
-            if self.take("]") {
+            self.skip_whitespace();
+            if self.consume("]") {
                 return Ok(Json::Array(elements));
             }
-            if !self.take(",") {
-                return Err(self.error("a comma or a closing bracket is missing"));
+            if !self.consume(",") {
+                return Err(self.error("expected ',' or ']'"));
             }
         }
     }
 
     fn object(&mut self, depth: usize) -> Result<Json> {
-        self.at += 1;
+        self.offset += 1;
         let mut entries = Vec::new();
-        self.spaces();
-        if self.take("}") {
+        self.skip_whitespace();
+        if self.consume("}") {
             return Ok(Json::Object(entries));
         }
         loop {
-            self.spaces();
+            self.skip_whitespace();
             if self.peek() != Some(b'"') {
-                return Err(self.error("a key in quotes is missing"));
+                return Err(self.error("expected a quoted key"));
             }
             let key = self.string()?;
-            self.spaces();
-            if !self.take(":") {
-                return Err(self.error("a colon is missing"));
+            self.skip_whitespace();
+            if !self.consume(":") {
+                return Err(self.error("expected ':'"));
             }
             entries.push((key, self.value(depth + 1)?));
-            self.spaces();
-            if self.take("}") {
+            self.skip_whitespace();
+            if self.consume("}") {
                 return Ok(Json::Object(entries));
             }
-            if !self.take(",") {
-                return Err(self.error("a comma or a closing brace is missing"));
+            if !self.consume(",") {
+                return Err(self.error("expected ',' or '}'"));
             }
         }
     }
 
     fn number(&mut self) -> Result<Json> {
-        let start = self.at;
-        self.take("-");
-        if !self.take("0") {
+        let start = self.offset;
+        self.consume("-");
+        if !self.consume("0") {
             self.digits()?;
         }
-        if self.take(".") {
+        if self.consume(".") {
             self.digits()?;
         }
-        if self.take("e") || self.take("E") {
-            let _sign = self.take("+") || self.take("-");
+        if self.consume("e") || self.consume("E") {
+            let _sign = self.consume("+") || self.consume("-");
             self.digits()?;
         }
-        let text = self.text.get(start..self.at).unwrap_or_default();
+        let text = self.text.get(start..self.offset).unwrap_or_default();
         Ok(Json::Number(text.to_owned()))
     }
 
     fn digits(&mut self) -> Result<()> {
         let length = self.rest().bytes().take_while(u8::is_ascii_digit).count();
-        self.at += length;
-        if length == 0 { Err(self.error("a digit is missing")) } else { Ok(()) }
+        self.offset += length;
+        if length == 0 { Err(self.error("expected a digit")) } else { Ok(()) }
     }
 
     fn string(&mut self) -> Result<String> {
-        self.at += 1;
+        self.offset += 1;
         let mut out = String::new();
         loop {
             let rest = self.rest();
             let plain = rest.find(|c: char| c == '"' || c == '\\' || c < ' ').unwrap_or(rest.len());
             out.push_str(rest.get(..plain).unwrap_or_default());
-            self.at += plain;
+            self.offset += plain;
             match self.peek() {
                 Some(b'"') => {
-                    self.at += 1;
+                    self.offset += 1;
                     return Ok(out);
                 }
                 Some(b'\\') => out.push(self.escape()?),
-                Some(_) => return Err(self.error("a control character must be escaped")),
-                None => return Err(self.error("a closing quote is missing")),
+                Some(_) => return Err(self.error("unescaped control character")),
+                None => return Err(self.error("unterminated string")),
             }
         }
     }
 
     fn escape(&mut self) -> Result<char> {
-        self.at += 1;
+        self.offset += 1;
         let escaped = self.peek();
-        self.at += 1;
+        self.offset += 1;
         Ok(match escaped {
             Some(plain @ (b'"' | b'\\' | b'/')) => char::from(plain),
             Some(b'b') => '\u{8}',
@@ -186,30 +188,30 @@ impl<'a> Parser<'a> {
             Some(b't') => '\t',
             Some(b'u') => self.unicode()?,
             _ => {
-                self.at -= 1;
-                return Err(self.error("an escape is unknown"));
+                self.offset -= 1;
+                return Err(self.error("invalid escape sequence"));
             }
         })
     }
 
-    /// What follows `\u`; two of them for characters outside the first 65,536.
+    /// Parses the digits after `\u`, including the second half of a surrogate pair.
     fn unicode(&mut self) -> Result<char> {
         let first = self.hex4()?;
         let code = match first {
-            0xd800..0xdc00 if self.take("\\u") => match self.hex4()? {
+            0xd800..0xdc00 if self.consume("\\u") => match self.hex4()? {
                 second @ 0xdc00..0xe000 => 0x1_0000 + ((first - 0xd800) << 10) + (second - 0xdc00),
-                _ => return Err(self.error("half a surrogate pair is no character")),
+                _ => return Err(self.error("unpaired surrogate")),
             },
             other => other,
         };
-        char::from_u32(code).ok_or_else(|| self.error("half a surrogate pair is no character"))
+        char::from_u32(code).ok_or_else(|| self.error("unpaired surrogate"))
     }
 
     fn hex4(&mut self) -> Result<u32> {
         let digits = self.rest().get(..4).filter(|d| d.bytes().all(|b| b.is_ascii_hexdigit()));
         let code = digits.and_then(|digits| u32::from_str_radix(digits, 16).ok());
-        let code = code.ok_or_else(|| self.error("four hexadecimal digits are missing"))?;
-        self.at += 4;
+        let code = code.ok_or_else(|| self.error("expected four hexadecimal digits"))?;
+        self.offset += 4;
         Ok(code)
     }
 }

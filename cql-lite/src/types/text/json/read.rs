@@ -1,4 +1,4 @@
-//! From parsed JSON to serialized values.
+//! Converts parsed JSON to serialized values.
 
 use std::borrow::Cow;
 
@@ -9,7 +9,7 @@ use crate::types::{CqlType, UdtType, normalize, validate};
 
 use super::super::{parse, parse_hex};
 
-/// The serialized value of type `ty` that `json` stands for; `None` for null.
+/// Converts `json` to a serialized value of type `ty`. Returns `None` for null.
 pub fn from_json(ty: &CqlType, json: &Json) -> Result<Option<Vec<u8>>> {
     if *json == Json::Null {
         return Ok(None);
@@ -19,16 +19,17 @@ pub fn from_json(ty: &CqlType, json: &Json) -> Result<Option<Vec<u8>>> {
     Ok(Some(normal))
 }
 
-/// The name that a key of a JSON object means: in inner quotes as it is, else in lower case.
-pub fn name_of_key(key: &str) -> String {
+/// Converts a JSON object key to an identifier: verbatim if it has inner quotes, lower-cased
+/// otherwise.
+pub fn key_to_identifier(key: &str) -> String {
     match key.strip_prefix('"').and_then(|key| key.strip_suffix('"')) {
         Some(quoted) => quoted.to_owned(),
         None => key.to_lowercase(),
     }
 }
 
-fn expected(what: &str, json: &Json) -> ValueError {
-    let message = format!("Expected {what}, but got a {}: {json}", json.class_name());
+fn expected(description: &str, json: &Json) -> ValueError {
+    let message = format!("Expected {description}, but got a {}: {json}", json.class_name());
     ValueError::invalid(message)
 }
 
@@ -55,8 +56,8 @@ fn read(ty: &CqlType, json: &Json) -> Result<Vec<u8>> {
 fn read_nested(ty: &CqlType, json: &Json) -> Result<Vec<u8>> {
     match ty {
         CqlType::Set(element) => {
-            let what = "a list (representing a set)";
-            collection(element, json, what, "Invalid null element in set")
+            let description = "a list (representing a set)";
+            collection(element, json, description, "Invalid null element in set")
         }
         CqlType::Map(key, value) => read_map(key, value, json),
         CqlType::Tuple(types) => read_tuple(types, json),
@@ -65,11 +66,11 @@ fn read_nested(ty: &CqlType, json: &Json) -> Result<Vec<u8>> {
         CqlType::List(element) => {
             collection(element, json, "a list", "Invalid null element in list")
         }
-        other => Err(ValueError::invalid(format!("{other} is no nested type"))),
+        other => Err(ValueError::invalid(format!("{other} is not a nested type"))),
     }
 }
 
-/// A nested value may come as a string that holds its JSON, as keys of maps have to.
+/// Parses a nested value given as a string of JSON, which is the only form available to map keys.
 fn nested(json: &Json) -> Result<Cow<'_, Json>> {
     match json {
         Json::String(text) => parse_json(text).map(Cow::Owned),
@@ -77,8 +78,8 @@ fn nested(json: &Json) -> Result<Cow<'_, Json>> {
     }
 }
 
-fn collection(ty: &CqlType, json: &Json, what: &str, null: &str) -> Result<Vec<u8>> {
-    let Json::Array(elements) = json else { return Err(expected(what, json)) };
+fn collection(ty: &CqlType, json: &Json, description: &str, null: &str) -> Result<Vec<u8>> {
+    let Json::Array(elements) = json else { return Err(expected(description, json)) };
     let mut builder = CollectionBuilder::new();
     for element in elements {
         if *element == Json::Null {
@@ -127,7 +128,8 @@ fn read_components<'a>(
 
 fn read_udt(udt: &UdtType, json: &Json) -> Result<Vec<u8>> {
     let Json::Object(entries) = json else { return Err(expected("a map", json)) };
-    let named: Vec<_> = entries.iter().map(|(key, value)| (name_of_key(key), value)).collect();
+    let named: Vec<_> =
+        entries.iter().map(|(key, value)| (key_to_identifier(key), value)).collect();
     let unknown = named.iter().find(|(name, _)| udt.field(name).is_none());
     if let Some((name, _)) = unknown {
         return Err(ValueError::invalid(format!(
@@ -166,10 +168,10 @@ fn read_vector(element: &CqlType, dimension: usize, json: &Json) -> Result<Vec<u
 
 fn read_scalar(ty: &CqlType, json: &Json) -> Result<Vec<u8>> {
     match ty {
-        CqlType::Tinyint => whole_number(ty, json, "a byte value"),
-        CqlType::Smallint => whole_number(ty, json, "a short value"),
-        CqlType::Int => whole_number(ty, json, "an int value"),
-        CqlType::Bigint | CqlType::Counter => whole_number(ty, json, "a bigint value"),
+        CqlType::Tinyint => integer(ty, json, "a byte value"),
+        CqlType::Smallint => integer(ty, json, "a short value"),
+        CqlType::Int => integer(ty, json, "an int value"),
+        CqlType::Bigint | CqlType::Counter => integer(ty, json, "a bigint value"),
         CqlType::Float => number(ty, json, "a float value"),
         CqlType::Double => number(ty, json, "a double value"),
         CqlType::Varint => parse::parse(ty, &json.to_string())
@@ -197,7 +199,7 @@ fn read_scalar(ty: &CqlType, json: &Json) -> Result<Vec<u8>> {
         },
         CqlType::Blob | CqlType::Custom(_) | CqlType::Empty => read_blob(json),
         _ => {
-            let what = match ty {
+            let description = match ty {
                 CqlType::Ascii => "an ascii string",
                 CqlType::Text => "a UTF-8 string",
                 CqlType::Uuid => "a string representation of a uuid",
@@ -209,25 +211,25 @@ fn read_scalar(ty: &CqlType, json: &Json) -> Result<Vec<u8>> {
             };
             match json {
                 Json::String(text) => parse::parse(ty, text),
-                _ => Err(expected(what, json)),
+                _ => Err(expected(description, json)),
             }
         }
     }
 }
 
-/// A number without a point, or a string that holds one.
-fn whole_number(ty: &CqlType, json: &Json, what: &str) -> Result<Vec<u8>> {
+/// Reads an integer from a JSON number or string.
+fn integer(ty: &CqlType, json: &Json, description: &str) -> Result<Vec<u8>> {
     match json {
         Json::String(text) => parse::parse(ty, text),
-        Json::Number(text) => parse::parse(ty, text).map_err(|_| expected(what, json)),
-        _ => Err(expected(what, json)),
+        Json::Number(text) => parse::parse(ty, text).map_err(|_| expected(description, json)),
+        _ => Err(expected(description, json)),
     }
 }
 
-fn number(ty: &CqlType, json: &Json, what: &str) -> Result<Vec<u8>> {
+fn number(ty: &CqlType, json: &Json, description: &str) -> Result<Vec<u8>> {
     match json {
         Json::String(text) | Json::Number(text) => parse::parse(ty, text),
-        _ => Err(expected(what, json)),
+        _ => Err(expected(description, json)),
     }
 }
 

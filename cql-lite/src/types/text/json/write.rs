@@ -1,4 +1,4 @@
-//! From serialized values to JSON text.
+//! Formats serialized values as JSON.
 
 use crate::types::error::Result;
 use crate::types::value::{Value, decode_result};
@@ -9,18 +9,18 @@ use super::super::{
     print_uuid,
 };
 
-/// The serialized value as JSON, as `toJson` gives it; `null` for null.
+/// Formats a serialized value as JSON, like `toJson`. `None` becomes `null`.
 pub fn to_json(ty: &CqlType, value: Option<&[u8]>) -> Result<String> {
     print(ty, value, NotFinite::Null)
 }
 
-/// The serialized value as JSON that [`from_json`](super::from_json) reads back as the same: NaN
-/// and the infinities are strings, where [`to_json`] has `null`.
+/// Formats a serialized value as JSON that round-trips through [`from_json`](super::from_json). NaN
+/// and infinities become strings, where [`to_json`] writes `null`.
 pub fn to_json_with_nan(ty: &CqlType, value: Option<&[u8]>) -> Result<String> {
     print(ty, value, NotFinite::String)
 }
 
-/// What NaN and the infinities become, which are no numbers in JSON.
+/// The representation of NaN and infinities, which JSON numbers cannot express.
 #[derive(Clone, Copy)]
 enum NotFinite {
     Null,
@@ -36,7 +36,7 @@ fn print(ty: &CqlType, value: Option<&[u8]>, special: NotFinite) -> Result<Strin
     Ok(out)
 }
 
-/// `text` in double quotes, escaped.
+/// Formats `text` as an escaped JSON string.
 pub fn quote(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 2);
     out.push('"');
@@ -113,7 +113,7 @@ fn write_nullable(ty: &CqlType, value: Option<&Value>, special: NotFinite, out: 
     }
 }
 
-/// Keys of JSON objects are strings, so other keys are put in quotes as they would be written.
+/// Writes a map key. JSON keys must be strings, so other values are quoted.
 fn write_key(ty: &CqlType, key: &Value, special: NotFinite, out: &mut String) {
     let mut text = String::new();
     write(ty, key, special, &mut text);

@@ -1,4 +1,4 @@
-//! Roles, users, identities and permissions.
+//! Generators for role, user, identity and permission statements.
 
 use cql_lite::ast::{
     AddIdentity, AlterRole, AlterUser, CreateRole, CreateUser, DropIdentity, DropRole,
@@ -86,10 +86,10 @@ impl Generator<'_> {
             self.option(|generator| RoleOption::Login(generator.flag())),
             self.option(|_| RoleOption::AccessToAllDatacenters),
             self.option(|generator| {
-                RoleOption::AccessToDatacenters(generator.several(1, Self::text))
+                RoleOption::AccessToDatacenters(generator.repeat(1, Self::text))
             }),
             self.option(|_| RoleOption::AccessFromAllCidrs),
-            self.option(|generator| RoleOption::AccessFromCidrs(generator.several(1, Self::text))),
+            self.option(|generator| RoleOption::AccessFromCidrs(generator.repeat(1, Self::text))),
         ];
         options.into_iter().flatten().collect()
     }
@@ -110,7 +110,7 @@ impl Generator<'_> {
         if self.flag() {
             return Permissions::All;
         }
-        Permissions::List(self.several(1, |generator| generator.one_of(Permission::ALL)))
+        Permissions::List(self.repeat(1, |generator| generator.one_of(Permission::ALL)))
     }
 
     fn resource(&mut self) -> Resource {
@@ -125,7 +125,7 @@ impl Generator<'_> {
             7 => Resource::AllFunctionsIn(self.name()),
             8 => {
                 let name = self.function_name();
-                Resource::Function { name, arguments: self.several(0, Self::type_name) }
+                Resource::Function { name, arguments: self.repeat(0, Self::type_name) }
             }
             9 => Resource::AllMbeans,
             10 => Resource::Mbean(self.text()),

@@ -1,8 +1,8 @@
-//! Makes syntax trees out of a list of numbers, which proptest chooses and shrinks.
+//! Generates syntax trees from a list of choices, which proptest picks and shrinks.
 //!
-//! Every tree is one that the parser can build, with bind markers numbered in the order of the
-//! text. When the numbers run out, every choice is the first, which is the simplest: so every
-//! tree is finite, and shorter lists make smaller trees.
+//! Every tree is one the parser can produce, with bind markers numbered in text order. When the
+//! choices run out, the first and simplest alternative is used, so trees are finite and shorter
+//! lists give smaller trees.
 
 mod auth;
 mod modify;
@@ -16,7 +16,7 @@ use cql_lite::ast::{
     TypeKind, TypeName,
 };
 
-/// A source of choices.
+/// Builds syntax trees from a sequence of choices.
 pub(super) struct Generator<'a> {
     choices: std::slice::Iter<'a, u32>,
     markers: usize,
@@ -41,19 +41,19 @@ const NAMES: [&str; 16] = [
     "writetime",
     "exists",
 ];
-/// Names of functions that need no quotes.
+/// Function names that need no quotes.
 const FUNCTION_NAMES: [&str; 7] = ["f", "g_2", "token", "count", "list", "uuid", "values"];
-/// Names of types that need no quotes.
+/// Type names that need no quotes.
 const TYPE_NAMES: [&str; 5] = ["address", "u_2", "key", "user", "list"];
-/// Pieces of names and strings that need quotes.
-const PIECES: [&str; 12] = ["x", "X", "'", "\"", "$", "$$", " ", "\n", "日", "🙂", ";", "--"];
+/// Fragments of names and strings that need quoting.
+const FRAGMENTS: [&str; 12] = ["x", "X", "'", "\"", "$", "$$", " ", "\n", "日", "🙂", ";", "--"];
 
 impl<'a> Generator<'a> {
     pub(super) fn new(choices: &'a [u32]) -> Self {
         Generator { choices: choices.iter(), markers: 0 }
     }
 
-    /// A number below `bound`.
+    /// Returns the next choice, in `0..bound`.
     fn below(&mut self, bound: usize) -> usize {
         self.choices.next().map_or(0, |choice| *choice as usize % bound)
     }
@@ -71,20 +71,20 @@ impl<'a> Generator<'a> {
         if self.flag() { Some(make(self)) } else { None }
     }
 
-    /// At least `least`, at most two more.
-    fn several<T>(&mut self, least: usize, mut make: impl FnMut(&mut Self) -> T) -> Vec<T> {
-        let count = least + self.below(3);
+    /// Generates between `min` and `min + 2` items.
+    fn repeat<T>(&mut self, min: usize, mut make: impl FnMut(&mut Self) -> T) -> Vec<T> {
+        let count = min + self.below(3);
         (0..count).map(|_| make(self)).collect()
     }
 
-    /// A text that needs care between quotes; perhaps empty.
+    /// Generates a possibly empty string that needs escaping.
     fn text(&mut self) -> String {
-        self.several(0, |generator| generator.one_of(&PIECES)).concat()
+        self.repeat(0, |generator| generator.one_of(&FRAGMENTS)).concat()
     }
 
     fn name_from(&mut self, plain: &[&str]) -> Identifier {
         if self.below(4) == 3 {
-            let name = format!("{}{}", self.one_of(&PIECES), self.text());
+            let name = format!("{}{}", self.one_of(&FRAGMENTS), self.text());
             return Identifier { name, quoted: true, position: Position::START };
         }
         let name = self.one_of(plain).to_owned();
@@ -109,7 +109,7 @@ impl<'a> Generator<'a> {
         QualifiedName { keyspace, name: self.name_from(&TYPE_NAMES) }
     }
 
-    /// A role's name; a user's cannot be in double quotes, and can be no keyword.
+    /// Generates a role name. A user name cannot be double-quoted or a keyword.
     fn role(&mut self, user: bool) -> RoleName {
         let quoting = match self.below(3) {
             0 => Quoting::Bare,
@@ -141,7 +141,7 @@ impl<'a> Generator<'a> {
             1 => TypeKind::List(Box::new(self.type_name())),
             2 => TypeKind::Set(Box::new(self.type_name())),
             3 => TypeKind::Map(Box::new(self.type_name()), Box::new(self.type_name())),
-            4 => TypeKind::Tuple(self.several(1, Self::type_name)),
+            4 => TypeKind::Tuple(self.repeat(1, Self::type_name)),
             5 => TypeKind::Vector(Box::new(self.type_name()), self.below(2000) as i32),
             6 => {
                 let inner = self.type_name();
@@ -159,7 +159,7 @@ impl<'a> Generator<'a> {
         TypeName { kind, position: Position::START }
     }
 
-    /// Any statement.
+    /// Generates an arbitrary statement.
     pub(super) fn statement(&mut self) -> Statement {
         match self.below(6) {
             0 | 1 => Statement::Select(Box::new(self.select())),

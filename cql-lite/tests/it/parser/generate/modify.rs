@@ -1,4 +1,4 @@
-//! INSERT, UPDATE, DELETE, BATCH, TRUNCATE, USE.
+//! Generators for INSERT, UPDATE, DELETE, BATCH, TRUNCATE and USE.
 
 use cql_lite::ast::{
     Assignment, AssignmentOperation, Attribute, Attributes, Batch, BatchKind, Condition,
@@ -17,7 +17,7 @@ impl Generator<'_> {
             3 => Statement::Batch(Batch {
                 kind: self.one_of(&[BatchKind::Logged, BatchKind::Unlogged, BatchKind::Counter]),
                 attributes: self.attributes(),
-                statements: self.several(0, |generator| match generator.below(3) {
+                statements: self.repeat(0, |generator| match generator.below(3) {
                     0 => Modification::Insert(generator.insert()),
                     1 => Modification::Update(generator.update()),
                     _ => Modification::Delete(generator.delete()),
@@ -29,7 +29,7 @@ impl Generator<'_> {
     }
 
     fn attributes(&mut self) -> Attributes {
-        let list = self.several(0, |generator| {
+        let list = self.repeat(0, |generator| {
             if generator.flag() {
                 return Attribute::Ttl(generator.integer_or_marker());
             }
@@ -50,8 +50,8 @@ impl Generator<'_> {
             InsertSource::Json { value, default }
         } else {
             InsertSource::Values {
-                columns: self.several(1, Self::name),
-                values: self.several(1, Self::term),
+                columns: self.repeat(1, Self::name),
+                values: self.repeat(1, Self::term),
             }
         };
         Insert { table, source, if_not_exists: self.flag(), attributes: self.attributes() }
@@ -61,13 +61,13 @@ impl Generator<'_> {
         let table = self.qualified();
         let attributes = self.attributes();
         let mut assignments: Vec<Assignment> = vec![self.assignment()];
-        // Another column, since two assignments to one may exclude each other.
+        // Use a different column, since two assignments to one column may conflict.
         if self.flag() {
             let mut second = self.assignment();
             second.column.name.push_str("_2");
             assignments.push(second);
         }
-        let relations = self.several(1, Self::relation);
+        let relations = self.repeat(1, Self::relation);
         Update { table, attributes, assignments, relations, condition: self.condition() }
     }
 
@@ -85,7 +85,7 @@ impl Generator<'_> {
     }
 
     fn delete(&mut self) -> Delete {
-        let targets = self.several(0, |generator| match generator.below(3) {
+        let targets = self.repeat(0, |generator| match generator.below(3) {
             0 => DeleteTarget::Column(generator.name()),
             1 => DeleteTarget::Element { column: generator.name(), key: generator.term() },
             _ => DeleteTarget::Field { column: generator.name(), field: generator.name() },
@@ -94,7 +94,7 @@ impl Generator<'_> {
         let timestamp = self.option(Self::integer_or_marker);
         let attributes =
             Attributes { list: timestamp.map(Attribute::Timestamp).into_iter().collect() };
-        let relations = self.several(1, Self::relation);
+        let relations = self.repeat(1, Self::relation);
         Delete { targets, table, attributes, relations, condition: self.condition() }
     }
 
@@ -102,7 +102,7 @@ impl Generator<'_> {
         match self.below(4) {
             0 | 1 => None,
             2 => Some(IfClause::Exists),
-            _ => Some(IfClause::Conditions(self.several(1, |generator| {
+            _ => Some(IfClause::Conditions(self.repeat(1, |generator| {
                 let column = generator.name();
                 let part = match generator.below(3) {
                     0 => ConditionPart::Whole,

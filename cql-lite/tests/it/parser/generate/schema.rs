@@ -1,4 +1,4 @@
-//! Keyspaces, types, indexes, triggers, functions, aggregates, and DESCRIBE.
+//! Generators for keyspace, type, index, trigger, function, aggregate and DESCRIBE statements.
 
 use cql_lite::ast::{
     AlterKeyspace, AlterType, CreateAggregate, CreateFunction, CreateIndex, CreateKeyspace,
@@ -37,7 +37,7 @@ impl Generator<'_> {
             4 => Statement::CreateType(CreateType {
                 if_not_exists: self.flag(),
                 name: self.type_reference(),
-                fields: self.several(1, |generator| (generator.name(), generator.type_name())),
+                fields: self.repeat(1, |generator| (generator.name(), generator.type_name())),
             }),
             5 => Statement::AlterType(Box::new(self.alter_type())),
             6 => Statement::DropType(Drop { if_exists: self.flag(), name: self.type_reference() }),
@@ -60,7 +60,7 @@ impl Generator<'_> {
                 let drop = DropFunction {
                     if_exists: self.flag(),
                     name: self.function_name(),
-                    arguments: self.option(|generator| generator.several(0, Self::type_name)),
+                    arguments: self.option(|generator| generator.repeat(0, Self::type_name)),
                 };
                 if self.flag() {
                     return Statement::DropFunction(drop);
@@ -91,7 +91,7 @@ impl Generator<'_> {
             if_not_exists: self.flag(),
             name: self.option(Self::name),
             table: self.qualified(),
-            targets: self.several(0, |generator| IndexTarget {
+            targets: self.repeat(0, |generator| IndexTarget {
                 kind: generator.one_of(&TARGETS),
                 column: generator.name(),
             }),
@@ -105,7 +105,7 @@ impl Generator<'_> {
             or_replace: self.flag(),
             if_not_exists: self.flag(),
             name: self.function_name(),
-            arguments: self.several(0, |generator| (generator.name(), generator.type_name())),
+            arguments: self.repeat(0, |generator| (generator.name(), generator.type_name())),
             called_on_null: self.flag(),
             returns: self.type_name(),
             language: Identifier::new("java"),
@@ -118,7 +118,7 @@ impl Generator<'_> {
             or_replace: self.flag(),
             if_not_exists: self.flag(),
             name: self.function_name(),
-            arguments: self.several(0, Self::type_name),
+            arguments: self.repeat(0, Self::type_name),
             state_function: self.function_name().name,
             state_type: self.type_name(),
             final_function: self.option(|generator| generator.function_name().name),

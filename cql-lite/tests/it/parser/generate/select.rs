@@ -1,8 +1,8 @@
-//! SELECT and its expressions, and DESCRIBE.
+//! Generators for SELECT, selectors and DESCRIBE.
 
 use cql_lite::ast::{
-    CellInfo, CellInfoKind, Describe, DescribeTarget, Direction, Negate, Ordering, PathStep,
-    Position, Select, Selected, Selection, Selector, SelectorCall, SelectorCast, SelectorMap,
+    AliasedSelector, CellInfo, CellInfoKind, Describe, DescribeTarget, Direction, Negate, Ordering,
+    PathStep, Position, Select, Selection, Selector, SelectorCall, SelectorCast, SelectorMap,
     SelectorPath, SelectorSequence, SelectorTypeHint, Term,
 };
 
@@ -12,8 +12,8 @@ use super::term::{ADDITIVE, MULTIPLICATIVE};
 const CELL_INFOS: [CellInfoKind; 3] =
     [CellInfoKind::WriteTime, CellInfoKind::MaxWriteTime, CellInfoKind::Ttl];
 
-/// Whether a bracket after the expression would make a type of its end: `(a)[1]` is a type hint
-/// before a list.
+/// Returns whether a following `[` would turn the selector's end into a type hint: `(a)[1]` parses
+/// as a hinted list.
 fn ends_parenthesized(selector: &Selector) -> bool {
     match selector {
         Selector::Parenthesized(_) => true,
@@ -29,9 +29,9 @@ impl Generator<'_> {
             distinct: self.flag(),
             selection: self.selection(),
             table: self.qualified(),
-            relations: self.several(0, Self::relation),
-            group_by: self.several(0, Self::selector),
-            order_by: self.several(0, |generator| Ordering {
+            relations: self.repeat(0, Self::relation),
+            group_by: self.repeat(0, Self::selector),
+            order_by: self.repeat(0, |generator| Ordering {
                 column: generator.name(),
                 ann_of: generator.option(Self::term),
                 direction: generator.one_of(&[Direction::Ascending, Direction::Descending]),
@@ -46,7 +46,7 @@ impl Generator<'_> {
         if !self.flag() {
             return Selection::All;
         }
-        Selection::List(self.several(1, |generator| Selected {
+        Selection::List(self.repeat(1, |generator| AliasedSelector {
             selector: generator.selector(),
             alias: generator.option(Self::name),
         }))
@@ -67,7 +67,7 @@ impl Generator<'_> {
         if ends_parenthesized(&base) || self.below(4) < 3 {
             return base;
         }
-        let steps = self.several(1, Self::path_step);
+        let steps = self.repeat(1, Self::path_step);
         Selector::Path(SelectorPath { base: Box::new(base), steps })
     }
 
@@ -81,11 +81,8 @@ impl Generator<'_> {
         }
     }
 
-    fn selectors(&mut self, least: usize) -> SelectorSequence {
-        SelectorSequence {
-            elements: self.several(least, Self::selector),
-            position: Position::START,
-        }
+    fn selectors(&mut self, min: usize) -> SelectorSequence {
+        SelectorSequence { elements: self.repeat(min, Self::selector), position: Position::START }
     }
 
     fn simple_selector(&mut self) -> Selector {
@@ -101,7 +98,7 @@ impl Generator<'_> {
             5 => Selector::CellInfo(Box::new(CellInfo {
                 kind: self.one_of(&CELL_INFOS),
                 column: self.name(),
-                path: self.several(0, Self::path_step),
+                path: self.repeat(0, Self::path_step),
                 position,
             })),
             6 => {
@@ -111,7 +108,7 @@ impl Generator<'_> {
             }
             7 => {
                 let name = self.function_name();
-                let arguments = self.several(0, Self::selector);
+                let arguments = self.repeat(0, Self::selector);
                 Selector::Function(Box::new(SelectorCall { name, arguments }))
             }
             8 => {
@@ -123,8 +120,9 @@ impl Generator<'_> {
             10 => Selector::List(self.selectors(0)),
             11 => Selector::Set(self.selectors(0)),
             _ => {
-                // `{(a): b}` is a set, of a type hint before a named marker.
-                let entries = self.several(1, |generator| {
+                // Keys are plain columns, because `{(a): b}` parses as a set containing a hinted
+                // named marker.
+                let entries = self.repeat(1, |generator| {
                     (Selector::Column(generator.name()), generator.selector())
                 });
                 Selector::MapOrUdt(SelectorMap { entries, position })

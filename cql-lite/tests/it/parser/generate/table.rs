@@ -1,4 +1,4 @@
-//! Tables and views.
+//! Generators for table and materialized view statements.
 
 use cql_lite::ast::{
     AlterTable, AlterView, ColumnDefinition, ColumnMask, CreateTable, CreateView, Direction, Drop,
@@ -22,7 +22,7 @@ impl Generator<'_> {
                 view: self.qualified(),
                 selection: self.selection(),
                 base_table: self.qualified(),
-                relations: self.several(0, Self::relation),
+                relations: self.repeat(0, Self::relation),
                 primary_key: self.primary_key(),
                 options: self.table_options(true),
             })),
@@ -39,16 +39,16 @@ impl Generator<'_> {
     }
 
     pub(super) fn property_map(&mut self) -> PropertyMap {
-        let mut entries = self.several(0, |generator| (generator.literal(), generator.literal()));
+        let mut entries = self.repeat(0, |generator| (generator.literal(), generator.literal()));
         for (index, (key, _)) in entries.iter_mut().enumerate() {
             *key = super::super::string_literal(&format!("{}{index}", key.text));
         }
         PropertyMap { entries, position: Position::START }
     }
 
-    /// Properties of different names.
-    pub(super) fn properties(&mut self, least: usize) -> Vec<Property> {
-        let mut properties = self.several(least, |generator| Property {
+    /// Generates properties with distinct names.
+    pub(super) fn properties(&mut self, min: usize) -> Vec<Property> {
+        let mut properties = self.repeat(min, |generator| Property {
             name: generator.name(),
             value: match generator.below(3) {
                 0 => PropertyValue::Literal(generator.literal()),
@@ -69,7 +69,7 @@ impl Generator<'_> {
             options.push(TableOption::CompactStorage(Position::START));
         }
         if self.flag() {
-            let columns = self.several(1, |generator| {
+            let columns = self.repeat(1, |generator| {
                 let direction = generator.one_of(&[Direction::Ascending, Direction::Descending]);
                 (generator.name(), direction)
             });
@@ -81,11 +81,11 @@ impl Generator<'_> {
     fn create_table(&mut self) -> CreateTable {
         let if_not_exists = self.flag();
         let table = self.qualified();
-        let mut columns = self.several(1, Self::column);
+        let mut columns = self.repeat(1, Self::column);
         if let Some(column) = columns.first_mut() {
             column.primary_key = self.flag();
         }
-        let primary_keys = self.several(0, Self::primary_key);
+        let primary_keys = self.repeat(0, Self::primary_key);
         let options = self.table_options(false);
         CreateTable { if_not_exists, table, columns, primary_keys, options }
     }
@@ -102,14 +102,14 @@ impl Generator<'_> {
 
     fn mask(&mut self) -> ColumnMask {
         let function = self.option(Self::function_name);
-        let arguments = if function.is_some() { self.several(0, Self::term) } else { Vec::new() };
+        let arguments = if function.is_some() { self.repeat(0, Self::term) } else { Vec::new() };
         ColumnMask { function, arguments, position: Position::START }
     }
 
     fn primary_key(&mut self) -> PrimaryKey {
         PrimaryKey {
-            partition: self.several(1, Self::name),
-            clustering: self.several(0, Self::name),
+            partition: self.repeat(1, Self::name),
+            clustering: self.repeat(0, Self::name),
             position: Position::START,
         }
     }
@@ -118,11 +118,11 @@ impl Generator<'_> {
         match self.below(7) {
             0 => TableAlteration::Add {
                 if_not_exists: self.flag(),
-                columns: self.several(1, Self::column),
+                columns: self.repeat(1, Self::column),
             },
             1 => TableAlteration::Drop {
                 if_exists: self.flag(),
-                columns: self.several(1, Self::name),
+                columns: self.repeat(1, Self::name),
                 timestamp: self.option(|generator| generator.below(1000) as i64 - 500),
             },
             2 => TableAlteration::Rename { if_exists: self.flag(), renames: self.renames() },
@@ -138,6 +138,6 @@ impl Generator<'_> {
     }
 
     pub(super) fn renames(&mut self) -> Vec<(Identifier, Identifier)> {
-        self.several(1, |generator| (generator.name(), generator.name()))
+        self.repeat(1, |generator| (generator.name(), generator.name()))
     }
 }

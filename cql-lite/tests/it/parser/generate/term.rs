@@ -1,4 +1,4 @@
-//! Terms and relations.
+//! Generators for terms and relations.
 
 use cql_lite::ast::{
     Arithmetic, ArithmeticOperator, ArithmeticStep, Cast, CompareOperator, FunctionCall, InValues,
@@ -43,7 +43,7 @@ const COMPARISONS: [CompareOperator; 6] = [
 ];
 
 impl Generator<'_> {
-    /// A chain of operators, or its only operand.
+    /// Generates an operator chain or a single operand.
     pub(super) fn chain<T>(
         &mut self,
         operators: &[ArithmeticOperator],
@@ -54,7 +54,7 @@ impl Generator<'_> {
         if self.below(4) < 3 {
             return first;
         }
-        let rest = self.several(1, |generator| ArithmeticStep {
+        let rest = self.repeat(1, |generator| ArithmeticStep {
             operator: generator.one_of(operators),
             operand: operand(generator),
             position: Position::START,
@@ -91,9 +91,9 @@ impl Generator<'_> {
         Literal { kind, text: text.to_owned(), position: Position::START }
     }
 
-    /// `…` between brackets.
-    fn sequence(&mut self, least: usize) -> Sequence {
-        Sequence { elements: self.several(least, Self::term), position: Position::START }
+    /// Generates the elements of a list, set or tuple literal.
+    fn sequence(&mut self, min: usize) -> Sequence {
+        Sequence { elements: self.repeat(min, Self::term), position: Position::START }
     }
 
     fn simple_term(&mut self) -> Term {
@@ -106,16 +106,16 @@ impl Generator<'_> {
             6 => Term::Set(self.sequence(0)),
             7 => Term::Tuple(self.sequence(1)),
             8 => {
-                let entries = self.several(1, |generator| (generator.term(), generator.term()));
+                let entries = self.repeat(1, |generator| (generator.term(), generator.term()));
                 Term::Map(MapLiteral { entries, position })
             }
             9 => {
-                let fields = self.several(1, |generator| (generator.name(), generator.term()));
+                let fields = self.repeat(1, |generator| (generator.name(), generator.term()));
                 Term::Udt(UdtLiteral { fields, position })
             }
             10 => {
                 let name = self.function_name();
-                let arguments = self.several(0, Self::term);
+                let arguments = self.repeat(0, Self::term);
                 Term::Function(Box::new(FunctionCall { name, arguments }))
             }
             _ if self.flag() => {
@@ -130,7 +130,7 @@ impl Generator<'_> {
         }
     }
 
-    /// A limit or a timestamp.
+    /// Generates a value for LIMIT, TTL or TIMESTAMP.
     pub(super) fn integer_or_marker(&mut self) -> Term {
         if self.flag() {
             return Term::Marker(self.marker());
@@ -147,7 +147,7 @@ impl Generator<'_> {
         Predicate::In(if self.flag() {
             InValues::Marker(self.marker())
         } else {
-            InValues::List(self.several(0, value))
+            InValues::List(self.repeat(0, value))
         })
     }
 
@@ -188,7 +188,7 @@ impl Generator<'_> {
                 (target, self.compare(Self::term))
             }
             3 => {
-                let columns = self.several(1, Self::name);
+                let columns = self.repeat(1, Self::name);
                 let predicate = match self.below(4) {
                     0 => self.compare(Self::tuple_or_marker),
                     1 => self.in_values(Self::tuple),
@@ -198,7 +198,7 @@ impl Generator<'_> {
                 (RelationTarget::Tuple { columns, position }, predicate)
             }
             _ if self.flag() => {
-                let columns = self.several(1, Self::name);
+                let columns = self.repeat(1, Self::name);
                 let compare = self.flag();
                 let predicate =
                     if compare { self.compare(Self::term) } else { self.between(Self::term) };

@@ -1,5 +1,5 @@
-//! The network between simulated members: it delays, loses and repeats requests and replies, and
-//! can be cut into parts.
+//! The simulated network between members. It delays, drops and duplicates requests and responses,
+//! and can be partitioned.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -15,16 +15,16 @@ use super::super::{Metadata, locked};
 use crate::raft::NodeId;
 use crate::transport::{Liveness, MemberAddress, MetadataTransport, TransportError};
 
-struct Place {
+struct Endpoint {
     host: NodeId,
     metadata: Arc<Metadata>,
 }
 
 #[derive(Default)]
 struct State {
-    places: BTreeMap<SocketAddr, Place>,
-    /// Those on the other side of a cut.
-    apart: BTreeSet<SocketAddr>,
+    endpoints: BTreeMap<SocketAddr, Endpoint>,
+    /// Addresses on the far side of the partition.
+    isolated: BTreeSet<SocketAddr>,
     loss: f64,
     delay_max: Duration,
 }
@@ -42,52 +42,53 @@ impl Network {
     }
 
     pub(super) fn connect(&self, address: SocketAddr, host: NodeId, metadata: Arc<Metadata>) {
-        locked(&self.state).places.insert(address, Place { host, metadata });
+        locked(&self.state).endpoints.insert(address, Endpoint { host, metadata });
     }
 
     pub(super) fn disconnect(&self, address: SocketAddr) {
-        let gone = locked(&self.state).places.remove(&address);
-        drop(gone);
+        let removed = locked(&self.state).endpoints.remove(&address);
+        drop(removed);
     }
 
-    /// Loses so much, and takes up to so long.
+    /// Sets the loss probability and the maximum delay.
     pub(super) fn set_faults(&self, loss: f64, delay_max: Duration) {
         let mut state = locked(&self.state);
         (state.loss, state.delay_max) = (loss, delay_max);
     }
 
-    /// Cuts these off from the others.
-    pub(super) fn cut(&self, apart: BTreeSet<SocketAddr>) {
-        locked(&self.state).apart = apart;
+    /// Partitions `isolated` from the other addresses.
+    pub(super) fn partition(&self, isolated: BTreeSet<SocketAddr>) {
+        locked(&self.state).isolated = isolated;
     }
 
-    async fn travel(&self) -> bool {
+    async fn transmit(&self) -> bool {
         let (lost, delay) = {
             let state = locked(&self.state);
             let micros = u64::try_from(state.delay_max.as_micros()).unwrap_or(1);
-            (self.random.chance(state.loss), self.random.below(micros.max(1)))
+            (self.random.next_bool(state.loss), self.random.below(micros.max(1)))
         };
         self.runtime.sleep(Duration::from_micros(50 + delay)).await;
         !lost
     }
 
-    fn reach(&self, from: SocketAddr, to: &MemberAddress) -> Option<Arc<Metadata>> {
+    fn route(&self, from: SocketAddr, to: &MemberAddress) -> Option<Arc<Metadata>> {
         let state = locked(&self.state);
-        let cut = state.apart.contains(&from) != state.apart.contains(&to.address);
-        let place = state.places.get(&to.address).filter(|_| !cut)?;
-        Some(place.metadata.clone())
+        let partitioned = state.isolated.contains(&from) != state.isolated.contains(&to.address);
+        let endpoint = state.endpoints.get(&to.address).filter(|_| !partitioned)?;
+        Some(endpoint.metadata.clone())
     }
 }
 
 impl Liveness for Network {
     fn is_up(&self, host: &NodeId) -> bool {
         let state = locked(&self.state);
-        let mut places = state.places.iter();
-        places.any(|(address, place)| place.host == *host && !state.apart.contains(address))
+        let mut endpoints = state.endpoints.iter();
+        endpoints
+            .any(|(address, endpoint)| endpoint.host == *host && !state.isolated.contains(address))
     }
 }
 
-/// What one member sends by.
+/// One member's transport.
 pub(super) struct SimTransport {
     pub(super) network: Arc<Network>,
     pub(super) from: SocketAddr,
@@ -102,23 +103,23 @@ impl MetadataTransport for SimTransport {
         let (network, from) = (self.network.clone(), self.from);
         Box::pin(async move {
             let lost = || TransportError("lost".to_owned());
-            let arrives = network.travel().await;
-            let Some(there) = network.reach(from, &to).filter(|_| arrives) else {
-                // Nobody says that a message is lost.
+            let arrives = network.transmit().await;
+            let Some(target) = network.route(from, &to).filter(|_| arrives) else {
+                // The sender notices a lost message only by timing out.
                 network.runtime.sleep(Duration::from_secs(5)).await;
                 return Err(lost());
             };
             let (sender, mut receiver) = channel::bounded(2);
-            let times = if network.random.chance(0.02) { 2 } else { 1 };
-            for _ in 0..times {
-                let (answer, sender) = (there.handle(None, request.clone()), sender.clone());
-                // It is answered whether or not somebody still waits.
-                let answering = async move { drop(sender.try_send(answer.await)) };
-                network.runtime.spawn("answer", Box::pin(answering));
+            let copies = if network.random.next_bool(0.02) { 2 } else { 1 };
+            for _ in 0..copies {
+                let (response, sender) = (target.handle(None, request.clone()), sender.clone());
+                // The request is handled even if the sender has stopped waiting.
+                let respond = async move { drop(sender.try_send(response.await)) };
+                network.runtime.spawn("respond", Box::pin(respond));
             }
-            drop((sender, there));
+            drop((sender, target));
             let reply = receiver.recv().await.ok_or_else(lost)?;
-            if !network.travel().await || network.reach(from, &to).is_none() {
+            if !network.transmit().await || network.route(from, &to).is_none() {
                 network.runtime.sleep(Duration::from_secs(5)).await;
                 return Err(lost());
             }

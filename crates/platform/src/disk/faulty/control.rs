@@ -1,4 +1,4 @@
-//! Which call of a faulty disk fails, and how a test says so.
+//! Fault scheduling for [`FaultyDisk`].
 
 use std::fmt;
 use std::io;
@@ -6,120 +6,125 @@ use std::sync::Arc;
 
 use super::{FaultyDisk, locked};
 
-/// What a call does, as far as faults tell them apart.
+/// The kind of a disk call, for fault injection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Call {
-    /// Asks for a name, a length or a listing, or opens a file.
-    Look,
+pub enum CallKind {
+    /// Checks existence, reads a length, lists a directory or opens a file.
+    Lookup,
     /// Reads bytes.
     Read,
-    /// Writes bytes, or sets or reserves a length.
+    /// Writes bytes, sets a length or preallocates space.
     Write,
     /// Creates, renames, links, locks or removes a name.
-    Name,
+    Namespace,
     /// Syncs a file.
     Sync,
     /// Syncs a directory.
     SyncDir,
 }
 
-/// What a power cut may keep of changes that were not synced: none of them, unless said here.
+/// Selects which unsynced changes may survive a power cut. By default none do.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct CutOptions {
-    /// Some first changes survive, in order; the last one only up to a sector (512 bytes).
+pub struct PowerCutOptions {
+    /// A prefix of the changes survives, and the last one may be torn at a 512-byte sector
+    /// boundary.
     pub torn: bool,
-    /// Any changes survive, whatever happens to those before them. With `torn`: any sectors.
+    /// Any subset of the changes survives. Combined with `torn`, any subset of the sectors does.
     pub reorder: bool,
 }
 
-impl CutOptions {
-    /// Every combination, the mildest first.
-    pub const ALL: [CutOptions; 4] = [
-        CutOptions { torn: false, reorder: false },
-        CutOptions { torn: true, reorder: false },
-        CutOptions { torn: false, reorder: true },
-        CutOptions { torn: true, reorder: true },
+impl PowerCutOptions {
+    /// Every combination, from mildest to harshest.
+    pub const ALL: [PowerCutOptions; 4] = [
+        PowerCutOptions { torn: false, reorder: false },
+        PowerCutOptions { torn: true, reorder: false },
+        PowerCutOptions { torn: false, reorder: true },
+        PowerCutOptions { torn: true, reorder: true },
     ];
 }
 
-/// A fault to fail a call with.
+/// The error kind to fail a call with.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Injected(pub(super) io::ErrorKind);
+pub(super) struct InjectedError(pub(super) io::ErrorKind);
 
-pub(super) type Slow = Arc<dyn Fn(Call) + Send + Sync>;
+pub(super) type DelayHook = Arc<dyn Fn(CallKind) + Send + Sync>;
 
 #[derive(Debug, Clone, Copy)]
-struct Planned {
-    /// The call that fails, counted as `calls` is.
+struct ScheduledFault {
+    /// The value of `calls` at which the fault fires.
     at_call: u64,
     kind: io::ErrorKind,
     /// Whether all later calls fail too.
-    lasting: bool,
+    persistent: bool,
 }
 
-/// The faults of one disk.
+/// The fault injection state of one disk.
 #[derive(Default)]
 pub(super) struct Faults {
-    /// Grows with every crash; a handle of an earlier life is dead.
-    pub(super) life: u64,
-    off: bool,
+    /// Incremented on every crash, which invalidates handles from earlier generations.
+    pub(super) generation: u64,
+    powered_off: bool,
     calls: u64,
     syncs: u64,
-    planned: Option<Planned>,
+    scheduled: Option<ScheduledFault>,
     cut_at_sync: Option<u64>,
     cut_at_call: Option<u64>,
     fail_sync: bool,
     full: bool,
-    /// What the disk says it has left, if it is to say less than it usually does.
+    /// Overrides the reported free space.
     pub(super) free_bytes: Option<u64>,
     read_only: bool,
-    /// Probability that a read which must not wait is refused.
-    pub(super) cold: f64,
-    /// Probability that a read gives fewer bytes than were asked for.
-    pub(super) short: f64,
-    pub(super) slow: Option<Slow>,
+    /// Probability that a non-blocking read reports a cache miss.
+    pub(super) cache_miss_probability: f64,
+    pub(super) short_read_probability: f64,
+    pub(super) delay_hook: Option<DelayHook>,
 }
 
 impl fmt::Debug for Faults {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Faults {{ life: {}, calls: {}, syncs: {} }}", self.life, self.calls, self.syncs)
+        write!(
+            f,
+            "Faults {{ generation: {}, calls: {}, syncs: {} }}",
+            self.generation, self.calls, self.syncs
+        )
     }
 }
 
 impl Faults {
-    /// Counts a call. `Err`: it does not happen at all. `Ok(Some)`: it fails half-way.
-    pub(super) fn enter(
+    /// Counts a call. `Err` means it has no effect; `Ok(Some)` means it fails midway.
+    pub(super) fn begin_call(
         &mut self,
-        call: Call,
-        life: Option<u64>,
-    ) -> Result<Option<Injected>, io::Error> {
-        if life.is_some_and(|life| life != self.life) {
-            return Err(io::Error::other("the process that opened this is dead"));
+        call: CallKind,
+        generation: Option<u64>,
+    ) -> Result<Option<InjectedError>, io::Error> {
+        if generation.is_some_and(|generation| generation != self.generation) {
+            return Err(io::Error::other("stale handle from a crashed process"));
         }
-        if self.off {
-            return Err(power_is_off());
+        if self.powered_off {
+            return Err(powered_off_error());
         }
         self.calls += 1;
-        let syncing = matches!(call, Call::Sync | Call::SyncDir);
+        let syncing = matches!(call, CallKind::Sync | CallKind::SyncDir);
         self.syncs += u64::from(syncing);
         let cut = self.cut_at_call == Some(self.calls)
             || (syncing && self.cut_at_sync == Some(self.syncs));
         if cut {
-            self.off = true;
-            return Err(power_is_off());
+            self.powered_off = true;
+            return Err(powered_off_error());
         }
-        if let Some(planned) = self.planned
-            && (self.calls == planned.at_call || planned.lasting && self.calls > planned.at_call)
+        if let Some(scheduled) = self.scheduled
+            && (self.calls == scheduled.at_call
+                || scheduled.persistent && self.calls > scheduled.at_call)
         {
-            return Ok(Some(Injected(planned.kind)));
+            return Ok(Some(InjectedError(scheduled.kind)));
         }
         if syncing && self.fail_sync {
-            return Ok(Some(Injected(io::ErrorKind::Other)));
+            return Ok(Some(InjectedError(io::ErrorKind::Other)));
         }
         Ok(None)
     }
 
-    pub(super) fn check_room(&self) -> io::Result<()> {
+    pub(super) fn check_space(&self) -> io::Result<()> {
         if self.full { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 
@@ -127,113 +132,115 @@ impl Faults {
         if self.read_only { Err(io::ErrorKind::ReadOnlyFilesystem.into()) } else { Ok(()) }
     }
 
-    /// A new process begins, with the power on.
-    pub(super) fn next_life(&mut self) {
-        self.life += 1;
-        self.off = false;
+    /// Starts a new process generation with the power on.
+    pub(super) fn next_generation(&mut self) {
+        self.generation += 1;
+        self.powered_off = false;
     }
 
-    pub(super) fn forget_plans(&mut self) {
-        self.planned = None;
+    pub(super) fn clear_scheduled(&mut self) {
+        self.scheduled = None;
         self.cut_at_sync = None;
         self.cut_at_call = None;
         self.fail_sync = false;
     }
 }
 
-fn power_is_off() -> io::Error {
-    io::Error::other("the power is off")
+fn powered_off_error() -> io::Error {
+    io::Error::other("disk is powered off")
 }
 
-/// Planning faults.
+/// Fault injection controls.
 impl FaultyDisk {
-    /// Syncs of files and directories asked for since the disk was made.
+    /// Returns the number of file and directory syncs attempted so far.
     #[must_use]
     pub fn syncs(&self) -> u64 {
         locked(&self.state).faults.syncs
     }
 
-    /// Calls of any kind since the disk was made.
+    /// Returns the number of calls of any kind so far.
     #[must_use]
     pub fn calls(&self) -> u64 {
         locked(&self.state).faults.calls
     }
 
-    /// Power goes off instead of the `n`th sync, counted as [`FaultyDisk::syncs`] counts (from 1).
-    /// Every call fails from then on, until [`FaultyDisk::power_cut`] says what survived.
+    /// Cuts the power instead of performing the `n`th sync (1-based, as counted by
+    /// [`FaultyDisk::syncs`]). Every call then fails until [`FaultyDisk::power_cut`] determines
+    /// what survived.
     pub fn cut_at_sync(&self, n: u64) {
         locked(&self.state).faults.cut_at_sync = Some(n);
     }
 
-    /// Power goes off instead of the `n`th call, counted as [`FaultyDisk::calls`] counts (from 1).
+    /// Cuts the power instead of performing the `n`th call (1-based, as counted by
+    /// [`FaultyDisk::calls`]).
     pub fn cut_at_call(&self, n: u64) {
         locked(&self.state).faults.cut_at_call = Some(n);
     }
 
-    /// Whether a planned cut has happened and power is still off.
+    /// Returns whether a scheduled cut has fired and the power is still off.
     #[must_use]
-    pub fn is_off(&self) -> bool {
-        locked(&self.state).faults.off
+    pub fn is_powered_off(&self) -> bool {
+        locked(&self.state).faults.powered_off
     }
 
-    /// The next `n` calls work; all later ones fail with `kind`, until [`FaultyDisk::heal`].
+    /// Lets `n` more calls succeed, then fails all calls with `kind` until [`FaultyDisk::heal`].
     pub fn fail_after_calls(&self, n: u64, kind: io::ErrorKind) {
-        self.plan(n, kind, true);
+        self.schedule_fault(n, kind, true);
     }
 
-    /// The next `n` calls work, the one after them fails with `kind`, later ones work again.
+    /// Lets `n` more calls succeed, then fails exactly one call with `kind`.
     pub fn fail_one_call_after(&self, n: u64, kind: io::ErrorKind) {
-        self.plan(n, kind, false);
+        self.schedule_fault(n, kind, false);
     }
 
-    fn plan(&self, n: u64, kind: io::ErrorKind, lasting: bool) {
+    fn schedule_fault(&self, n: u64, kind: io::ErrorKind, persistent: bool) {
         let faults = &mut locked(&self.state).faults;
-        faults.planned = Some(Planned { at_call: faults.calls + n + 1, kind, lasting });
+        faults.scheduled = Some(ScheduledFault { at_call: faults.calls + n + 1, kind, persistent });
     }
 
-    /// While true, every sync fails; what it should have made durable is then lost, even if a
-    /// later sync succeeds.
+    /// Makes every sync fail while set. Data covered by a failed sync may be lost even if a later
+    /// sync succeeds.
     pub fn fail_sync(&self, fail: bool) {
         locked(&self.state).faults.fail_sync = fail;
     }
 
-    /// While true, there is room only in blocks (4 KiB) where room was reserved or bytes were written
-    /// before.
+    /// Simulates a full disk: writes succeed only within 4 KiB blocks that are already allocated.
     pub fn set_full(&self, full: bool) {
         locked(&self.state).faults.full = full;
     }
 
-    /// What the disk says it has left while it is not full; by itself it says a tebibyte. Writes are not
-    /// counted.
-    pub fn say_free(&self, bytes: u64) {
+    /// Sets the free space reported while the disk is not full (default 1 TiB). Writes do not
+    /// reduce it.
+    pub fn set_free_bytes(&self, bytes: u64) {
         locked(&self.state).faults.free_bytes = Some(bytes);
     }
 
-    /// While true, nothing can be changed, as on a file system that is mounted read-only, or that
-    /// the system has made so after an error of the device.
+    /// Rejects all modifications while set, like a file system mounted read-only or remounted after
+    /// a device error.
     pub fn set_read_only(&self, read_only: bool) {
         locked(&self.state).faults.read_only = read_only;
     }
 
-    /// Probability that `try_read_at` answers that it would have to wait.
-    pub fn set_cold(&self, probability: f64) {
-        locked(&self.state).faults.cold = probability;
+    /// Sets the probability that `try_read_at` reports that it would block.
+    pub fn set_cache_miss_probability(&self, probability: f64) {
+        locked(&self.state).faults.cache_miss_probability = probability;
     }
 
-    /// Probability that a read gives only some of the bytes that are there, at least one.
+    /// Sets the probability that a read returns only some of the available bytes (at least one).
     pub fn set_short_reads(&self, probability: f64) {
-        locked(&self.state).faults.short = probability;
+        locked(&self.state).faults.short_read_probability = probability;
     }
 
-    /// `slow` runs before every call, outside all locks: it may sleep, or move a test's clock.
-    pub fn slow(&self, slow: Option<Arc<dyn Fn(Call) + Send + Sync>>) {
-        locked(&self.state).faults.slow = slow;
+    /// Sets a hook that runs before every call, outside all locks. It may sleep or advance a test
+    /// clock.
+    pub fn set_delay_hook(&self, set_delay_hook: Option<Arc<dyn Fn(CallKind) + Send + Sync>>) {
+        locked(&self.state).faults.delay_hook = set_delay_hook;
     }
 
-    /// Forgets planned failures, and lets syncs and writes work again.
+    /// Clears scheduled call failures, sync failures and the disk-full condition.
     pub fn heal(&self) {
         let faults = &mut locked(&self.state).faults;
-        faults.planned = None;
+        faults.scheduled = None;
         faults.fail_sync = false;
         faults.full = false;
     }

@@ -1,5 +1,4 @@
-//! One simulated connection: two sides, and for each the bytes that it has written and the other
-//! has not read.
+//! The state of one simulated connection: two endpoints, each with its sent but unread bytes.
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
@@ -10,205 +9,202 @@ use bytes::{Buf, Bytes};
 
 use super::Direction;
 
-/// What one direction holds before the writer has to wait.
+/// Bytes buffered per direction before the writer blocks.
 pub(super) const PIPE_BYTES_MAX: usize = 64 << 10;
 
-/// Who opened the connection, or who accepted it.
+/// A side of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Side {
-    Opener = 0,
-    Acceptor = 1,
+    Client = 0,
+    Server = 1,
 }
 
 impl Side {
     pub(super) fn other(self) -> Side {
         match self {
-            Side::Opener => Side::Acceptor,
-            Side::Acceptor => Side::Opener,
+            Side::Client => Side::Server,
+            Side::Server => Side::Client,
         }
     }
 }
 
-/// What arrives at some time; empty is the end of the stream.
+/// Bytes and their arrival time. An empty segment marks the end of the stream.
 struct Segment {
     at: Duration,
     bytes: Bytes,
 }
 
-/// What one side has, and what it has written.
+/// One side's socket state and outbound data.
 #[derive(Default)]
-struct End {
-    /// Written here, on its way to the other side, in order of arrival.
+struct Endpoint {
+    /// Segments not yet read by the peer, in arrival order.
     sent: VecDeque<Segment>,
     sent_bytes: usize,
-    /// Nothing more is written here.
-    shut: bool,
-    /// The socket is gone.
+    write_closed: bool,
+    /// The socket was dropped.
     closed: bool,
-    /// The host died.
+    /// The host was killed.
     killed: bool,
-    /// When the other side hears that this one has reset the connection.
+    /// The time at which this side's reset reaches the peer.
     reset_at: Option<Duration>,
     reader: Option<Waker>,
     writer: Option<Waker>,
 }
 
-impl End {
+impl Endpoint {
     fn last_arrival(&self) -> Duration {
         self.sent.back().map_or(Duration::ZERO, |segment| segment.at)
     }
 
-    fn wake(&mut self, woken: &mut Vec<Waker>) {
-        woken.extend(self.reader.take());
-        woken.extend(self.writer.take());
+    fn wake(&mut self, wakers: &mut Vec<Waker>) {
+        wakers.extend(self.reader.take());
+        wakers.extend(self.writer.take());
     }
 }
 
-/// What a read finds.
-pub(super) enum Found {
+pub(super) enum ReadOutcome {
     Bytes(Bytes),
-    End,
+    Eof,
     Reset,
     Killed,
-    /// Nothing yet; what is on its way arrives then.
-    Nothing(Option<Duration>),
+    /// No data yet. Holds the next arrival time, if anything is in flight.
+    Pending(Option<Duration>),
 }
 
-/// What a write finds.
-pub(super) enum Room {
+pub(super) enum WriteCapacity {
     Bytes(usize),
     Broken,
     Reset,
     Killed,
-    /// None; a reset that is on its way arrives then.
-    None(Option<Duration>),
+    /// The buffer is full. Holds the arrival time of a reset, if one is in flight.
+    Full(Option<Duration>),
 }
 
 pub(super) struct Connection {
     addresses: [SocketAddr; 2],
-    ends: [End; 2],
+    ends: [Endpoint; 2],
 }
 
 impl Connection {
-    pub(super) fn new(opener: SocketAddr, acceptor: SocketAddr) -> Self {
-        Connection { addresses: [opener, acceptor], ends: [End::default(), End::default()] }
+    pub(super) fn new(client: SocketAddr, server: SocketAddr) -> Self {
+        Connection { addresses: [client, server], ends: [Endpoint::default(), Endpoint::default()] }
     }
 
-    fn end(&mut self, side: Side) -> &mut End {
-        let [opener, acceptor] = &mut self.ends;
+    fn end(&mut self, side: Side) -> &mut Endpoint {
+        let [client, server] = &mut self.ends;
         match side {
-            Side::Opener => opener,
-            Side::Acceptor => acceptor,
+            Side::Client => client,
+            Side::Server => server,
         }
     }
 
-    /// Where the bytes go that `side` writes.
+    /// Returns the link that carries writes from `side`.
     pub(super) fn direction(&self, side: Side) -> Direction {
-        let [opener, acceptor] = self.addresses.map(|address| address.ip());
+        let [client, server] = self.addresses.map(|address| address.ip());
         match side {
-            Side::Opener => (opener, acceptor),
-            Side::Acceptor => (acceptor, opener),
+            Side::Client => (client, server),
+            Side::Server => (server, client),
         }
     }
 
-    /// The sides that live on this host and were not killed with an earlier life of it.
-    pub(super) fn sides_of(&self, ip: IpAddr) -> Vec<Side> {
-        let sides = [Side::Opener, Side::Acceptor].into_iter().zip(&self.ends);
-        let own = sides.filter(|(side, end)| self.direction(*side).0 == ip && !end.killed);
-        own.map(|(side, _)| side).collect()
+    /// Returns the sides that are on host `ip` and have not been killed.
+    pub(super) fn sides_on(&self, ip: IpAddr) -> Vec<Side> {
+        let sides = [Side::Client, Side::Server].into_iter().zip(&self.ends);
+        let local = sides.filter(|(side, end)| self.direction(*side).0 == ip && !end.killed);
+        local.map(|(side, _)| side).collect()
     }
 
-    /// Whether nobody is left.
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn is_fully_closed(&self) -> bool {
         self.ends.iter().all(|end| end.closed)
     }
 
-    /// When the other side's reset was, or will be, heard of; `until` is up to when things arrive.
-    fn reset_heard(&mut self, side: Side, until: Duration) -> Option<Result<(), Duration>> {
+    /// If the peer has reset the connection, returns `Ok` if the reset arrived by `until`, and
+    /// otherwise its arrival time.
+    fn peer_reset(&mut self, side: Side, until: Duration) -> Option<Result<(), Duration>> {
         let at = self.end(side.other()).reset_at?;
         Some(if at <= until { Ok(()) } else { Err(at) })
     }
 
-    /// What `side` reads now, at most `max` bytes. `until`: what arrives later is not there yet.
-    pub(super) fn read(&mut self, side: Side, until: Duration, max: usize) -> Found {
+    /// Reads at most `max` of the bytes that have arrived by `until`.
+    pub(super) fn read(&mut self, side: Side, until: Duration, max: usize) -> ReadOutcome {
         if self.end(side).killed {
-            return Found::Killed;
+            return ReadOutcome::Killed;
         }
-        let reset = match self.reset_heard(side, until) {
-            Some(Ok(())) => return Found::Reset,
+        let reset = match self.peer_reset(side, until) {
+            Some(Ok(())) => return ReadOutcome::Reset,
             Some(Err(at)) => Some(at),
             None => None,
         };
         let from = self.end(side.other());
-        let Some(front) = from.sent.front_mut() else { return Found::Nothing(reset) };
+        let Some(front) = from.sent.front_mut() else { return ReadOutcome::Pending(reset) };
         if front.at > until {
-            return Found::Nothing(Some(reset.map_or(front.at, |at| at.min(front.at))));
+            return ReadOutcome::Pending(Some(reset.map_or(front.at, |at| at.min(front.at))));
         }
         if front.bytes.is_empty() {
-            return Found::End;
+            return ReadOutcome::Eof;
         }
-        let taken = front.bytes.split_to(max.min(front.bytes.len()));
+        let bytes = front.bytes.split_to(max.min(front.bytes.len()));
         if !front.bytes.has_remaining() {
             from.sent.pop_front();
         }
-        from.sent_bytes -= taken.len();
-        Found::Bytes(taken)
+        from.sent_bytes -= bytes.len();
+        ReadOutcome::Bytes(bytes)
     }
 
-    /// Whether `side` can write.
-    pub(super) fn room(&mut self, side: Side, until: Duration) -> Room {
+    /// Returns how many bytes `side` can write.
+    pub(super) fn write_capacity(&mut self, side: Side, until: Duration) -> WriteCapacity {
         if self.end(side).killed {
-            return Room::Killed;
+            return WriteCapacity::Killed;
         }
-        let reset = match self.reset_heard(side, until) {
-            Some(Ok(())) => return Room::Reset,
+        let reset = match self.peer_reset(side, until) {
+            Some(Ok(())) => return WriteCapacity::Reset,
             Some(Err(at)) => Some(at),
             None => None,
         };
         let end = self.end(side);
-        if end.shut {
-            return Room::Broken;
+        if end.write_closed {
+            return WriteCapacity::Broken;
         }
         match PIPE_BYTES_MAX.saturating_sub(end.sent_bytes) {
-            0 => Room::None(reset),
-            room => Room::Bytes(room),
+            0 => WriteCapacity::Full(reset),
+            capacity => WriteCapacity::Bytes(capacity),
         }
     }
 
-    /// Puts `bytes` on their way; they arrive at `at`, or behind what was written before. Writing
-    /// to who is gone is answered by a reset, which arrives at `back`.
+    /// Sends `bytes` to arrive at `at`, or after earlier writes if those are later. Writing to a
+    /// closed peer triggers a reset that arrives at `reset_at`.
     pub(super) fn write(
         &mut self,
         side: Side,
         bytes: Bytes,
         at: Duration,
-        back: Duration,
-        woken: &mut Vec<Waker>,
+        reset_at: Duration,
+        wakers: &mut Vec<Waker>,
     ) {
         if self.end(side.other()).closed {
-            self.end(side.other()).reset_at.get_or_insert(back);
-            self.end(side).wake(woken);
+            self.end(side.other()).reset_at.get_or_insert(reset_at);
+            self.end(side).wake(wakers);
             return;
         }
         let end = self.end(side);
         let at = at.max(end.last_arrival());
         end.sent_bytes += bytes.len();
         end.sent.push_back(Segment { at, bytes });
-        woken.extend(self.end(side.other()).reader.take());
+        wakers.extend(self.end(side.other()).reader.take());
     }
 
-    /// Nothing more is written by `side`.
-    pub(super) fn shut(&mut self, side: Side, at: Duration, woken: &mut Vec<Waker>) {
+    /// Shuts down the write half of `side`.
+    pub(super) fn shutdown(&mut self, side: Side, at: Duration, wakers: &mut Vec<Waker>) {
         let end = self.end(side);
-        if !std::mem::replace(&mut end.shut, true) {
+        if !std::mem::replace(&mut end.write_closed, true) {
             let at = at.max(end.last_arrival());
             end.sent.push_back(Segment { at, bytes: Bytes::new() });
         }
-        woken.extend(self.end(side.other()).reader.take());
+        wakers.extend(self.end(side.other()).reader.take());
     }
 
-    /// The socket of `side` is gone. With unread bytes that is a reset.
-    pub(super) fn close(&mut self, side: Side, at: Duration, woken: &mut Vec<Waker>) {
+    /// Closes the socket of `side`. Closing with unread bytes resets the connection.
+    pub(super) fn close(&mut self, side: Side, at: Duration, wakers: &mut Vec<Waker>) {
         let unread = self.end(side.other()).sent_bytes > 0;
         self.end(side).closed = true;
         if self.end(side).killed {
@@ -216,56 +212,54 @@ impl Connection {
         }
         if unread {
             self.end(side).reset_at.get_or_insert(at);
-            self.end(side.other()).wake(woken);
+            self.end(side.other()).wake(wakers);
         } else {
-            self.shut(side, at, woken);
+            self.shutdown(side, at, wakers);
         }
     }
 
-    /// The host of `side` died; the other side hears of it at `at`.
-    pub(super) fn kill(&mut self, side: Side, at: Duration, woken: &mut Vec<Waker>) {
+    /// Marks the host of `side` as killed. The peer receives a reset at `at`.
+    pub(super) fn kill(&mut self, side: Side, at: Duration, wakers: &mut Vec<Waker>) {
         let end = self.end(side);
         end.killed = true;
         end.reset_at.get_or_insert(at);
-        self.ends.iter_mut().for_each(|end| end.wake(woken));
+        self.ends.iter_mut().for_each(|end| end.wake(wakers));
     }
 
-    /// Both sides hear of a reset at once, whatever the links are like.
-    pub(super) fn reset_now(&mut self, woken: &mut Vec<Waker>) {
+    /// Resets both sides immediately, regardless of link state.
+    pub(super) fn reset_now(&mut self, wakers: &mut Vec<Waker>) {
         for end in &mut self.ends {
             end.reset_at = Some(Duration::ZERO);
-            end.wake(woken);
+            end.wake(wakers);
         }
     }
 
-    /// What `side` has written and what had not arrived by `since` arrives at `again` instead.
-    pub(super) fn resend(
+    /// Delays the data from `side` that had not arrived by `since` until `redeliver_at`.
+    pub(super) fn retransmit(
         &mut self,
         side: Side,
         since: Duration,
-        again: Duration,
-        woken: &mut Vec<Waker>,
+        redeliver_at: Duration,
+        wakers: &mut Vec<Waker>,
     ) {
         let end = self.end(side);
         for segment in end.sent.iter_mut().filter(|segment| segment.at > since) {
-            segment.at = segment.at.max(again);
+            segment.at = segment.at.max(redeliver_at);
         }
-        end.reset_at = end.reset_at.map(|at| if at > since { at.max(again) } else { at });
-        self.end(side.other()).wake(woken);
+        end.reset_at = end.reset_at.map(|at| if at > since { at.max(redeliver_at) } else { at });
+        self.end(side.other()).wake(wakers);
     }
 
-    /// Who is woken when there is something to read.
-    pub(super) fn await_bytes(&mut self, side: Side, waker: &Waker) {
+    pub(super) fn register_reader(&mut self, side: Side, waker: &Waker) {
         self.end(side).reader = Some(waker.clone());
     }
 
-    /// Who is woken when there is room again.
-    pub(super) fn await_room(&mut self, side: Side, waker: &Waker) {
+    pub(super) fn register_writer(&mut self, side: Side, waker: &Waker) {
         self.end(side).writer = Some(waker.clone());
     }
 
-    /// `side` has read: the other one has room.
-    pub(super) fn made_room(&mut self, side: Side, woken: &mut Vec<Waker>) {
-        woken.extend(self.end(side.other()).writer.take());
+    /// Wakes the peer's writer after `side` has read and freed buffer space.
+    pub(super) fn wake_peer_writer(&mut self, side: Side, wakers: &mut Vec<Waker>) {
+        wakers.extend(self.end(side.other()).writer.take());
     }
 }

@@ -1,4 +1,4 @@
-//! One side of a simulated connection, as its host holds it.
+//! A host's stream for one side of a simulated connection.
 
 use std::io;
 use std::net::SocketAddr;
@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
-use super::connection::{Found, Room, Side};
-use super::{Shared, World, dead};
+use super::connection::{ReadOutcome, Side, WriteCapacity};
+use super::{NetworkState, Shared, host_killed_error};
 use crate::net::Stream;
 use crate::runtime::BoxFuture;
 
@@ -17,27 +17,30 @@ pub(super) struct SimStream {
     shared: Arc<Shared>,
     id: u64,
     side: Side,
-    opener: SocketAddr,
+    client_address: SocketAddr,
     /// Wakes the task when the next bytes arrive.
     timer: Option<(Duration, BoxFuture<'static, ()>)>,
 }
 
 impl SimStream {
-    pub(super) fn new(shared: Arc<Shared>, id: u64, side: Side, opener: SocketAddr) -> Self {
-        SimStream { shared, id, side, opener, timer: None }
+    pub(super) fn new(
+        shared: Arc<Shared>,
+        id: u64,
+        side: Side,
+        client_address: SocketAddr,
+    ) -> Self {
+        SimStream { shared, id, side, client_address, timer: None }
     }
 
-    /// Who opened the connection.
-    pub(super) fn opener(&self) -> SocketAddr {
-        self.opener
+    pub(super) fn client_address(&self) -> SocketAddr {
+        self.client_address
     }
 
-    /// Has the task woken at `at`. Bytes arrive in order, so one timer is enough, if an earlier
-    /// time replaces a later one.
+    /// Schedules a wake-up at `at`. Bytes arrive in order, so a single replaceable timer suffices.
     fn wake_at(&mut self, at: Duration, context: &mut Context<'_>) {
-        if self.timer.as_ref().is_none_or(|(present, _)| *present != at) {
-            let pause = at.saturating_sub(self.shared.clock.monotonic());
-            self.timer = Some((at, self.shared.runtime.sleep(pause)));
+        if self.timer.as_ref().is_none_or(|(scheduled, _)| *scheduled != at) {
+            let delay = at.saturating_sub(self.shared.clock.monotonic());
+            self.timer = Some((at, self.shared.runtime.sleep(delay)));
         }
         if let Some((_, timer)) = &mut self.timer
             && timer.as_mut().poll(context).is_ready()
@@ -48,17 +51,17 @@ impl SimStream {
     }
 }
 
-/// Up to when things written towards `side` have arrived by now; what comes later waits for the
-/// link to heal. And whether it is cut.
-fn arrived_until(world: &World, id: u64, side: Side, now: Duration) -> (Duration, bool) {
-    let direction = world.connections.get(&id).map(|c| c.direction(side.other()));
-    match direction.and_then(|direction| world.cut.get(&direction)) {
+/// Returns the time up to which data sent to `side` has been delivered, and whether the link is
+/// cut. Later data waits for the link to heal.
+fn arrived_until(state: &NetworkState, id: u64, side: Side, now: Duration) -> (Duration, bool) {
+    let direction = state.connections.get(&id).map(|c| c.direction(side.other()));
+    match direction.and_then(|direction| state.cut.get(&direction)) {
         Some(since) => (now.min(*since), true),
         None => (now, false),
     }
 }
 
-fn reset() -> io::Error {
+fn reset_error() -> io::Error {
     io::ErrorKind::ConnectionReset.into()
 }
 
@@ -70,29 +73,31 @@ impl Stream for SimStream {
         max: usize,
     ) -> Poll<io::Result<usize>> {
         let (id, side) = (self.id, self.side);
-        let found = self.shared.change(|world, now, woken| {
-            let (until, is_cut) = arrived_until(world, id, side, now);
-            let Some(connection) = world.connections.get_mut(&id) else { return Found::Killed };
-            let found = connection.read(side, until, max);
-            match found {
-                Found::Bytes(_) => connection.made_room(side, woken),
-                Found::Nothing(at) => {
-                    connection.await_bytes(side, context.waker());
-                    return Found::Nothing(at.filter(|_| !is_cut));
+        let outcome = self.shared.update(|state, now, wakers| {
+            let (until, is_cut) = arrived_until(state, id, side, now);
+            let Some(connection) = state.connections.get_mut(&id) else {
+                return ReadOutcome::Killed;
+            };
+            let outcome = connection.read(side, until, max);
+            match outcome {
+                ReadOutcome::Bytes(_) => connection.wake_peer_writer(side, wakers),
+                ReadOutcome::Pending(at) => {
+                    connection.register_reader(side, context.waker());
+                    return ReadOutcome::Pending(at.filter(|_| !is_cut));
                 }
-                Found::End | Found::Reset | Found::Killed => {}
+                ReadOutcome::Eof | ReadOutcome::Reset | ReadOutcome::Killed => {}
             }
-            found
+            outcome
         });
-        match found {
-            Found::Bytes(bytes) => {
+        match outcome {
+            ReadOutcome::Bytes(bytes) => {
                 buffer.extend_from_slice(&bytes);
                 Poll::Ready(Ok(bytes.len()))
             }
-            Found::End => Poll::Ready(Ok(0)),
-            Found::Reset => Poll::Ready(Err(reset())),
-            Found::Killed => Poll::Ready(Err(dead())),
-            Found::Nothing(at) => {
+            ReadOutcome::Eof => Poll::Ready(Ok(0)),
+            ReadOutcome::Reset => Poll::Ready(Err(reset_error())),
+            ReadOutcome::Killed => Poll::Ready(Err(host_killed_error())),
+            ReadOutcome::Pending(at) => {
                 if let Some(at) = at {
                     self.wake_at(at, context);
                 }
@@ -106,32 +111,40 @@ impl Stream for SimStream {
             return Poll::Ready(Ok(0));
         }
         let (id, side) = (self.id, self.side);
-        let room = self.shared.change(|world, now, woken| {
-            let (until, is_cut) = arrived_until(world, id, side, now);
-            let Some(connection) = world.connections.get(&id) else { return Room::Killed };
-            let there = connection.direction(side);
-            let at = now + world.delay(there);
-            let back = at + world.delay((there.1, there.0));
-            let Some(connection) = world.connections.get_mut(&id) else { return Room::Killed };
-            match connection.room(side, until) {
-                Room::Bytes(room) => {
-                    let taken = bytes.get(..room.min(bytes.len())).unwrap_or_default();
-                    connection.write(side, Bytes::copy_from_slice(taken), at, back, woken);
-                    Room::Bytes(taken.len())
+        let capacity = self.shared.update(|state, now, wakers| {
+            let (until, is_cut) = arrived_until(state, id, side, now);
+            let Some(connection) = state.connections.get(&id) else { return WriteCapacity::Killed };
+            let outbound = connection.direction(side);
+            let at = now + state.delay(outbound);
+            let reset_arrival = at + state.delay((outbound.1, outbound.0));
+            let Some(connection) = state.connections.get_mut(&id) else {
+                return WriteCapacity::Killed;
+            };
+            match connection.write_capacity(side, until) {
+                WriteCapacity::Bytes(capacity) => {
+                    let chunk = bytes.get(..capacity.min(bytes.len())).unwrap_or_default();
+                    connection.write(
+                        side,
+                        Bytes::copy_from_slice(chunk),
+                        at,
+                        reset_arrival,
+                        wakers,
+                    );
+                    WriteCapacity::Bytes(chunk.len())
                 }
-                Room::None(reset_at) => {
-                    connection.await_room(side, context.waker());
-                    Room::None(reset_at.filter(|_| !is_cut))
+                WriteCapacity::Full(reset_at) => {
+                    connection.register_writer(side, context.waker());
+                    WriteCapacity::Full(reset_at.filter(|_| !is_cut))
                 }
-                refused => refused,
+                error => error,
             }
         });
-        match room {
-            Room::Bytes(count) => Poll::Ready(Ok(count)),
-            Room::Broken => Poll::Ready(Err(io::ErrorKind::BrokenPipe.into())),
-            Room::Reset => Poll::Ready(Err(reset())),
-            Room::Killed => Poll::Ready(Err(dead())),
-            Room::None(at) => {
+        match capacity {
+            WriteCapacity::Bytes(count) => Poll::Ready(Ok(count)),
+            WriteCapacity::Broken => Poll::Ready(Err(io::ErrorKind::BrokenPipe.into())),
+            WriteCapacity::Reset => Poll::Ready(Err(reset_error())),
+            WriteCapacity::Killed => Poll::Ready(Err(host_killed_error())),
+            WriteCapacity::Full(at) => {
                 if let Some(at) = at {
                     self.wake_at(at, context);
                 }
@@ -142,11 +155,13 @@ impl Stream for SimStream {
 
     fn poll_shutdown(&mut self, _context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let (id, side) = (self.id, self.side);
-        self.shared.change(|world, now, woken| {
-            let Some(there) = world.connections.get(&id).map(|c| c.direction(side)) else { return };
-            let at = now + world.delay(there);
-            if let Some(connection) = world.connections.get_mut(&id) {
-                connection.shut(side, at, woken);
+        self.shared.update(|state, now, wakers| {
+            let Some(outbound) = state.connections.get(&id).map(|c| c.direction(side)) else {
+                return;
+            };
+            let at = now + state.delay(outbound);
+            if let Some(connection) = state.connections.get_mut(&id) {
+                connection.shutdown(side, at, wakers);
             }
         });
         Poll::Ready(Ok(()))
@@ -156,13 +171,15 @@ impl Stream for SimStream {
 impl Drop for SimStream {
     fn drop(&mut self) {
         let (id, side) = (self.id, self.side);
-        self.shared.change(|world, now, woken| {
-            let Some(there) = world.connections.get(&id).map(|c| c.direction(side)) else { return };
-            let at = now + world.delay(there);
-            let Some(connection) = world.connections.get_mut(&id) else { return };
-            connection.close(side, at, woken);
-            if connection.is_over() {
-                world.connections.remove(&id);
+        self.shared.update(|state, now, wakers| {
+            let Some(outbound) = state.connections.get(&id).map(|c| c.direction(side)) else {
+                return;
+            };
+            let at = now + state.delay(outbound);
+            let Some(connection) = state.connections.get_mut(&id) else { return };
+            connection.close(side, at, wakers);
+            if connection.is_fully_closed() {
+                state.connections.remove(&id);
             }
         });
     }

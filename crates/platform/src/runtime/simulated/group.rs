@@ -1,34 +1,34 @@
-//! The tasks of one simulated process among several: killed, paused or slow together, with a wall
-//! clock of their own.
+//! Task groups. A group is one simulated process, with its own wall clock, whose tasks are killed,
+//! paused or slowed together.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use super::{BoxFuture, FORK_WIDTH, Inner, Runtime, SimRuntime};
+use super::{BoxFuture, FORK_PARALLELISM, Inner, Runtime, SimRuntime};
 use crate::clock::{Clock, ManualClock};
-use crate::fork::{ForkJoin, Piece};
+use crate::fork::{ForkJob, ForkJoin};
 
-/// The group of tasks that belong to none; it has no entry and is never held up.
+/// The group of ungrouped tasks. It has no entry and is never delayed.
 pub(super) const ROOT: u64 = 0;
 
-/// What the runtime keeps of a group.
+/// The runtime's state for one group.
 #[derive(Default)]
 pub(super) struct Group {
     pub(super) name: String,
-    /// Counts deaths: what belongs to an earlier life starts nothing any more.
-    life: u64,
+    /// Incremented on every kill. Handles from earlier generations can no longer spawn tasks.
+    generation: u64,
     pub(super) is_paused: bool,
     /// Tasks that became ready while the group was paused.
-    pub(super) held: BTreeSet<u64>,
-    /// The most that a worker waits each time before it runs; zero is not at all.
+    pub(super) parked: BTreeSet<u64>,
+    /// Maximum delay before each poll of a worker; zero disables it.
     pub(super) worker_delay_max: Duration,
 }
 
-/// A process of a simulation: its tasks, and how they fare. Clones are the same one.
+/// A control handle for one simulated process. Clones share their state.
 ///
-/// It is meant for whoever makes the faults, from a task of another group or of none, and lives on
-/// when its tasks are killed; [`SimGroup::runtime`] and [`SimGroup::clock`] are for the process.
+/// Use it to inject faults from a task outside the group. It remains valid after the group is
+/// killed. The process itself uses [`SimGroup::runtime`] and [`SimGroup::clock`].
 #[derive(Clone)]
 pub struct SimGroup {
     inner: Arc<Inner>,
@@ -43,7 +43,7 @@ impl std::fmt::Debug for SimGroup {
             state.tasks.values().filter(|task| task.group == self.id).map(|t| t.name).collect();
         let mut fields = formatter.debug_struct("SimGroup");
         if let Some(group) = state.groups.get(&self.id) {
-            fields.field("name", &group.name).field("life", &group.life);
+            fields.field("name", &group.name).field("generation", &group.generation);
             fields.field("is_paused", &group.is_paused);
         }
         fields.field("tasks", &tasks).finish_non_exhaustive()
@@ -51,13 +51,13 @@ impl std::fmt::Debug for SimGroup {
 }
 
 impl SimRuntime {
-    /// A new group without tasks. Its clock shows this runtime's time until it is skewed.
+    /// Creates an empty group. Its clock matches this runtime's until it is skewed.
     #[must_use]
     pub fn group(&self, name: &str) -> SimGroup {
         let id = {
             let mut state = self.inner.lock();
-            state.next += 1;
-            let id = state.next;
+            state.last_id += 1;
+            let id = state.last_id;
             state.groups.insert(id, Group { name: name.to_owned(), ..Group::default() });
             id
         };
@@ -68,89 +68,88 @@ impl SimRuntime {
 }
 
 impl SimGroup {
-    /// Where the process runs its tasks, until the group is killed: then what it spawns is
-    /// dropped. The next life takes a new one.
+    /// Returns a runtime for the process. Once the group is killed, it drops spawned tasks, so a
+    /// restarted process needs a new one.
     #[must_use]
     pub fn runtime(&self) -> Arc<dyn Runtime> {
-        let life = self.inner.lock().groups.get(&self.id).map_or(0, |group| group.life);
-        Arc::new(GroupRuntime { inner: self.inner.clone(), id: self.id, life })
+        let generation = self.inner.lock().groups.get(&self.id).map_or(0, |group| group.generation);
+        Arc::new(GroupRuntime { inner: self.inner.clone(), id: self.id, generation })
     }
 
-    /// The process's clock: monotonic time is everybody's, wall time as it was skewed. It stays
-    /// the same over all lives.
+    /// Returns the process's clock: shared monotonic time and skewed wall time. It persists across
+    /// restarts.
     #[must_use]
     pub fn clock(&self) -> Arc<dyn Clock> {
         self.clock.clone()
     }
 
-    /// Drops every task of the group, as `kill -9` does. A pause ends; a slow disk stays slow.
+    /// Drops every task of the group, as `kill -9` does. Clears a pause but not the worker delay.
     pub fn kill(&self) {
         let dropped: Vec<_> = {
             let mut state = self.inner.lock();
             if let Some(group) = state.groups.get_mut(&self.id) {
-                group.life += 1;
+                group.generation += 1;
                 group.is_paused = false;
-                group.held.clear();
+                group.parked.clear();
             }
             state.tasks.extract_if(.., |_, task| task.group == self.id).collect()
         };
-        // Outside the lock: what a task owns may come back to this runtime when it is dropped.
+        // Drop outside the lock: a task's destructors may call into this runtime.
         drop(dropped);
     }
 
-    /// From now on nothing of the group runs, as after SIGSTOP; time passes for it all the same.
+    /// Suspends the group's tasks, as SIGSTOP does. Time continues to pass.
     pub fn pause(&self) {
         if let Some(group) = self.inner.lock().groups.get_mut(&self.id) {
             group.is_paused = true;
         }
     }
 
-    /// Ends a pause. What became due in the meantime becomes ready now.
+    /// Resumes the group. Tasks woken during the pause become ready.
     pub fn resume(&self) {
-        let held = match self.inner.lock().groups.get_mut(&self.id) {
+        let parked = match self.inner.lock().groups.get_mut(&self.id) {
             Some(group) => {
                 group.is_paused = false;
-                std::mem::take(&mut group.held)
+                std::mem::take(&mut group.parked)
             }
             None => return,
         };
-        held.into_iter().for_each(|task| self.inner.ready.push(task));
+        parked.into_iter().for_each(|task| self.inner.ready.push(task));
     }
 
-    /// From now on every worker waits a drawn while of at most `delay_max` each time that it
-    /// could run: what it does on the disk takes effect later, as on a slow one.
+    /// Delays each poll of a worker by a random time of up to `delay_max`, simulating a slow disk.
     pub fn set_worker_delay(&self, delay_max: Duration) {
         if let Some(group) = self.inner.lock().groups.get_mut(&self.id) {
             group.worker_delay_max = delay_max;
         }
     }
 
-    /// Steps the wall clock by so many microseconds, in either direction.
+    /// Steps the wall clock forward or backward by `micros`.
     pub fn step_wall(&self, micros: i64) {
-        self.clock.change(|skew| skew.offset_micros = skew.offset_micros.saturating_add(micros));
+        self.clock.update(|skew| skew.offset_micros = skew.offset_micros.saturating_add(micros));
     }
 
-    /// From now on the wall clock runs fast by so many parts in a million, or slow if negative.
+    /// Sets the wall clock's drift in parts per million. Negative values make it run slow.
     pub fn set_drift(&self, parts_per_million: i64) {
-        self.clock.change(|skew| skew.parts_per_million = parts_per_million);
+        self.clock.update(|skew| skew.parts_per_million = parts_per_million);
     }
 
-    /// Sets the wall clock right, as NTP does in a step.
+    /// Removes all skew and drift, as an NTP step does.
     pub fn heal_clock(&self) {
-        self.clock.change(|skew| *skew = Skew { since: skew.since, ..Skew::default() });
+        self.clock.update(|skew| *skew = Skew { since: skew.since, ..Skew::default() });
     }
 
-    /// Tasks that there are.
+    /// Returns the number of tasks in the group.
     #[must_use]
-    pub fn tasks(&self) -> usize {
+    pub fn task_count(&self) -> usize {
         self.inner.lock().tasks.values().filter(|task| task.group == self.id).count()
     }
 }
 
-/// How a wall clock is wrong.
+/// A wall clock's offset and drift.
 #[derive(Debug, Clone, Copy, Default)]
 struct Skew {
-    /// At `since`.
+    /// The offset at time `since`.
     offset_micros: i64,
     parts_per_million: i64,
     since: Duration,
@@ -159,8 +158,8 @@ struct Skew {
 impl Skew {
     fn offset_at(&self, now: Duration) -> i64 {
         let elapsed = i128::try_from(now.saturating_sub(self.since).as_micros());
-        let gained = elapsed.unwrap_or(0) * i128::from(self.parts_per_million) / 1_000_000;
-        self.offset_micros.saturating_add(i64::try_from(gained).unwrap_or(0))
+        let drift = elapsed.unwrap_or(0) * i128::from(self.parts_per_million) / 1_000_000;
+        self.offset_micros.saturating_add(i64::try_from(drift).unwrap_or(0))
     }
 }
 
@@ -174,12 +173,12 @@ impl SkewedClock {
         self.skew.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What the clock has gained so far stays.
-    fn change(&self, change: impl FnOnce(&mut Skew)) {
+    /// Applies `change` after folding the accumulated drift into the offset.
+    fn update(&self, update: impl FnOnce(&mut Skew)) {
         let now = self.base.monotonic();
         let mut skew = self.lock();
         *skew = Skew { offset_micros: skew.offset_at(now), since: now, ..*skew };
-        change(&mut skew);
+        update(&mut skew);
     }
 }
 
@@ -194,18 +193,22 @@ impl Clock for SkewedClock {
     }
 }
 
-/// One life of a group.
+/// The runtime handle for one generation of a group.
 struct GroupRuntime {
     inner: Arc<Inner>,
     id: u64,
-    life: u64,
+    generation: u64,
 }
 
 impl GroupRuntime {
     fn start(&self, is_worker: bool, name: &'static str, future: BoxFuture<'static, ()>) {
-        let lives =
-            self.inner.lock().groups.get(&self.id).is_some_and(|group| group.life == self.life);
-        if lives {
+        let is_current = self
+            .inner
+            .lock()
+            .groups
+            .get(&self.id)
+            .is_some_and(|group| group.generation == self.generation);
+        if is_current {
             self.inner.spawn(self.id, is_worker, name, future);
         }
     }
@@ -214,17 +217,20 @@ impl GroupRuntime {
 impl std::fmt::Debug for GroupRuntime {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let mut fields = formatter.debug_struct("GroupRuntime");
-        fields.field("group", &self.id).field("life", &self.life).finish_non_exhaustive()
+        fields
+            .field("group", &self.id)
+            .field("generation", &self.generation)
+            .finish_non_exhaustive()
     }
 }
 
 impl ForkJoin for GroupRuntime {
-    fn width(&self) -> usize {
-        FORK_WIDTH
+    fn parallelism(&self) -> usize {
+        FORK_PARALLELISM
     }
 
-    fn fork_join(&self, _name: &'static str, pieces: Vec<Piece<'_>>) {
-        self.inner.fork_join(pieces);
+    fn fork_join(&self, _name: &'static str, jobs: Vec<ForkJob<'_>>) {
+        self.inner.fork_join(jobs);
     }
 }
 

@@ -1,10 +1,10 @@
-//! Guardrails of the schema.
+//! Schema guardrails.
 
-use super::{node, refusal, set, violated, warnings};
+use super::{node, rejection, set, violated, warnings};
 
 #[test]
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
-fn the_schema_holds_so_much() {
+fn schema_limits_are_enforced() {
     let node = node(&[
         ("keyspaces_warn_threshold", "1"),
         ("keyspaces_fail_threshold", "2"),
@@ -40,9 +40,9 @@ fn the_schema_holds_so_much() {
             )
         ]
     );
-    assert_eq!(warnings(&node, &keyspace("two", 1)), [""; 0], "it exists");
+    assert_eq!(warnings(&node, &keyspace("two", 1)), [""; 0], "keyspace already exists");
     assert_eq!(
-        refusal(&node, &keyspace("three", 1)),
+        rejection(&node, &keyspace("three", 1)),
         violated(
             "keyspaces",
             "Cannot have more than 2 keyspaces, aborting the creation of \
@@ -51,7 +51,7 @@ fn the_schema_holds_so_much() {
     );
     node.run("DROP KEYSPACE two").unwrap();
     assert_eq!(
-        refusal(&node, &keyspace("two", 4)),
+        rejection(&node, &keyspace("two", 4)),
         violated(
             "maximum_replication_factor",
             "The keyspace two has a replication factor of 4, above the failure threshold of 3."
@@ -67,7 +67,7 @@ fn the_schema_holds_so_much() {
         )]
     );
     assert_eq!(
-        refusal(&node, "CREATE TABLE c (k int PRIMARY KEY)"),
+        rejection(&node, "CREATE TABLE c (k int PRIMARY KEY)"),
         violated("tables", "Cannot have more than 2 tables, aborting the creation of table c")
     );
     assert_eq!(warnings(&node, "CREATE TABLE IF NOT EXISTS b (k int PRIMARY KEY)"), [""; 0]);
@@ -79,7 +79,7 @@ fn the_schema_holds_so_much() {
         )]
     );
     assert_eq!(
-        refusal(&node, "ALTER TABLE a ADD x int"),
+        rejection(&node, "ALTER TABLE a ADD x int"),
         violated(
             "columns_per_table",
             "Tables cannot have more than 3 columns, but 4 provided for table a"
@@ -87,7 +87,7 @@ fn the_schema_holds_so_much() {
     );
     node.run("DROP TABLE b").unwrap();
     assert!(
-        refusal(&node, "CREATE TABLE b (k int PRIMARY KEY, a int, b int, c int)")
+        rejection(&node, "CREATE TABLE b (k int PRIMARY KEY, a int, b int, c int)")
             .contains("but 4 provided for table b")
     );
     assert_eq!(
@@ -98,7 +98,7 @@ fn the_schema_holds_so_much() {
         )]
     );
     assert_eq!(
-        refusal(&node, "ALTER TYPE u ADD c int"),
+        rejection(&node, "ALTER TYPE u ADD c int"),
         violated(
             "fields_per_udt",
             "User types cannot have more than 2 columns, but 3 provided for user type u."
@@ -113,7 +113,7 @@ fn the_schema_holds_so_much() {
         )
     );
     assert_eq!(
-        refusal(&node, "ALTER TABLE b ADD w vector<float, 5>"),
+        rejection(&node, "ALTER TABLE b ADD w vector<float, 5>"),
         violated(
             "vector_dimensions",
             "Column w has a vector of 5 dimensions, this exceeds the failure threshold of 4."
@@ -122,12 +122,12 @@ fn the_schema_holds_so_much() {
 }
 
 #[test]
-fn changes_of_the_schema_can_be_forbidden() {
+fn schema_changes_can_be_disabled() {
     let mut node = node(&[]);
     node.run("CREATE TABLE t (k int PRIMARY KEY, v int)").unwrap();
-    let windows = "CREATE TABLE w (k int PRIMARY KEY) WITH compaction = \
+    let create_twcs = "CREATE TABLE w (k int PRIMARY KEY) WITH compaction = \
                    {'class': 'TimeWindowCompactionStrategy'}";
-    let warned = warnings(&node, windows);
+    let warned = warnings(&node, create_twcs);
     assert!(
         warned[0].starts_with(
             "Guardrail zero_ttl_on_twcs violated: 0 default_time_to_live on a table with \
@@ -150,25 +150,29 @@ fn changes_of_the_schema_can_be_forbidden() {
             ("table_properties_warned", "comment"),
         ],
     );
-    let dropping = violated(
+    let drop_error = violated(
         "drop_truncate_table_enabled",
         "DROP and TRUNCATE TABLE functionality is not \
                                                  allowed",
     );
-    let altering = violated("alter_table", "ALTER TABLE changing columns is not allowed");
-    let compressing = violated("uncompressed_tables_enabled", "Uncompressed table is not allowed");
-    for (cql, wanted) in [
-        ("DROP TABLE t", &dropping),
-        ("TRUNCATE t", &dropping),
+    let alter_error = violated("alter_table", "ALTER TABLE changing columns is not allowed");
+    let compression_error =
+        violated("uncompressed_tables_enabled", "Uncompressed table is not allowed");
+    for (cql, expected) in [
+        ("DROP TABLE t", &drop_error),
+        ("TRUNCATE t", &drop_error),
         (
             "DROP KEYSPACE ks",
             &violated("drop_keyspace_enabled", "DROP KEYSPACE functionality is not allowed"),
         ),
-        ("ALTER TABLE t ADD w int", &altering),
-        ("ALTER TABLE t DROP v", &altering),
-        ("ALTER TABLE t RENAME k TO l", &altering),
-        ("CREATE TABLE u (k int PRIMARY KEY) WITH compression = {'enabled': false}", &compressing),
-        ("ALTER TABLE t WITH compression = {'enabled': false}", &compressing),
+        ("ALTER TABLE t ADD w int", &alter_error),
+        ("ALTER TABLE t DROP v", &alter_error),
+        ("ALTER TABLE t RENAME k TO l", &alter_error),
+        (
+            "CREATE TABLE u (k int PRIMARY KEY) WITH compression = {'enabled': false}",
+            &compression_error,
+        ),
+        ("ALTER TABLE t WITH compression = {'enabled': false}", &compression_error),
         (
             "CREATE KEYSPACE s WITH replication = {'class': 'SimpleStrategy', \
              'replication_factor': 1}",
@@ -183,9 +187,9 @@ fn changes_of_the_schema_can_be_forbidden() {
             ),
         ),
     ] {
-        assert_eq!(refusal(&node, cql), *wanted, "{cql}");
+        assert_eq!(rejection(&node, cql), *expected, "{cql}");
     }
-    assert!(refusal(&node, windows).contains("compaction strategy is not allowed. It is"));
+    assert!(rejection(&node, create_twcs).contains("compaction strategy is not allowed. It is"));
     assert_eq!(
         warnings(&node, "ALTER TABLE t WITH comment = 'x' AND gc_grace_seconds = 7")[..2],
         [

@@ -1,19 +1,19 @@
-//! What the engine makes of the `compaction` option.
+//! Maps the `compaction` table option to the storage engine's options.
 //!
-//! It has two strategies. `SizeTieredCompactionStrategy` runs as the tiered setting of the unified
-//! one and `LeveledCompactionStrategy` as its levelled setting:
+//! The engine has a unified and a time window strategy. `SizeTieredCompactionStrategy` and
+//! `LeveledCompactionStrategy` run as the unified strategy's tiered and leveled configurations:
 //!
 //! ```text
 //! SizeTiered  min_threshold           T<min_threshold> (T4)
 //!             max_threshold           max_sstables_to_compact
-//!             min_sstable_size        flush_size_override, for files below it to be one level
-//!             bucket_low, _high       none: a level's files are those of its range of density
+//!             min_sstable_size        flush_size_override, so that smaller files share a level
+//!             bucket_low, _high       ignored: levels are defined by density
 //! Leveled     fanout_size             L<fanout_size> (L10)
 //!             sstable_size_in_mb      target_sstable_size, with sstable_growth 0 (160 MiB)
 //!             max_threshold           max_sstables_to_compact
-//!             single_sstable_uplevel  none: a lone file is on its level by its density
-//! TimeWindow  min_threshold           files of the newest window that are merged at once
-//!             max_threshold           most files merged at once
+//!             single_sstable_uplevel  ignored: density determines a file's level
+//! TimeWindow  min_threshold           minimum files per compaction in the newest window
+//!             max_threshold           maximum files per compaction
 //! ```
 
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ use helenus_storage::options::{StrategyOptions, TimeWindowOptions, UnifiedOption
 
 use super::{LEVELED, SIZE_TIERED, TIME_WINDOW, unified};
 
-/// What the engine is to do for a map that has been validated.
+/// Converts a validated compaction map to engine options.
 pub(crate) fn engine_options(map: &BTreeMap<String, String>) -> CompactionOptions {
     let default = CompactionOptions::default();
     let class = map.get("class").map_or("", String::as_str);
@@ -38,14 +38,14 @@ pub(crate) fn engine_options(map: &BTreeMap<String, String>) -> CompactionOption
     } else {
         StrategyOptions::Unified(unified::parse(map).unwrap_or_default())
     };
-    // Windows are dropped whole: single files are rewritten only for who asks for it.
+    // Time windows expire as a whole, so tombstone compactions only run if explicitly configured.
     let names = ["tombstone_threshold", "tombstone_compaction_interval"];
-    let is_asked_for = names.iter().any(|name| map.contains_key(*name));
+    let is_configured = names.iter().any(|name| map.contains_key(*name));
     let ratio = number(map, "tombstone_threshold").or(default.tombstone_ratio_max);
     CompactionOptions {
         enabled: map.get("enabled").is_none_or(|value| !value.eq_ignore_ascii_case("false")),
         strategy,
-        tombstone_ratio_max: ratio.filter(|_| is_asked_for || !is_time_window),
+        tombstone_ratio_max: ratio.filter(|_| is_configured || !is_time_window),
         tombstone_interval_seconds: number(map, "tombstone_compaction_interval")
             .unwrap_or(default.tombstone_interval_seconds),
         tombstone_unchecked: is_true(map, "unchecked_tombstone_compaction"),
@@ -67,7 +67,7 @@ pub(super) fn is_true(map: &BTreeMap<String, String>, name: &str) -> bool {
 fn size_tiered(map: &BTreeMap<String, String>) -> UnifiedOptions {
     let default = UnifiedOptions::default();
     let tier: i32 = number(map, "min_threshold").unwrap_or(4).max(2);
-    // The lowest level ends at the fan factor's multiple of a flush.
+    // The lowest level's upper bound is the flush size times the fan factor.
     let floor = number::<u64>(map, "min_sstable_size");
     let flush =
         floor.map(|bytes| bytes / u64::from(tier.unsigned_abs())).filter(|bytes| *bytes > 0);
@@ -81,10 +81,10 @@ fn size_tiered(map: &BTreeMap<String, String>) -> UnifiedOptions {
 
 fn leveled(map: &BTreeMap<String, String>) -> UnifiedOptions {
     let default = UnifiedOptions::default();
-    let fan: i32 = number(map, "fanout_size").unwrap_or(10).max(2);
+    let fanout: i32 = number(map, "fanout_size").unwrap_or(10).max(2);
     let mebibytes: u64 = number(map, "sstable_size_in_mb").unwrap_or(160);
     UnifiedOptions {
-        scaling: vec![2 - fan],
+        scaling: vec![2 - fanout],
         target_bytes: Some(mebibytes << 20),
         min_bytes: Some(0),
         base_shards: 1,
@@ -125,7 +125,7 @@ mod tests {
         engine_options(&normalize(&map(text)).unwrap())
     }
 
-    fn unified_of(text: &str) -> UnifiedOptions {
+    fn unified_options(text: &str) -> UnifiedOptions {
         match engine(text).strategy {
             StrategyOptions::Unified(options) => options,
             StrategyOptions::TimeWindow(options) => panic!("{options:?}"),
@@ -133,40 +133,41 @@ mod tests {
     }
 
     #[test]
-    fn size_tiered_is_the_tiered_setting() {
-        let plain = unified_of("class=SizeTieredCompactionStrategy");
-        assert_eq!(plain, UnifiedOptions::default());
-        let given = unified_of(
+    fn size_tiered_maps_to_tiered_scaling() {
+        let defaults = unified_options("class=SizeTieredCompactionStrategy");
+        assert_eq!(defaults, UnifiedOptions::default());
+        let configured = unified_options(
             "class=SizeTieredCompactionStrategy min_threshold=6 max_threshold=12 \
              min_sstable_size=60000000",
         );
         let flush_bytes = Some(10_000_000);
-        let expected = UnifiedOptions { scaling: vec![4], overlap_max: 12, flush_bytes, ..plain };
-        assert_eq!(given, expected);
+        let expected =
+            UnifiedOptions { scaling: vec![4], overlap_max: 12, flush_bytes, ..defaults };
+        assert_eq!(configured, expected);
     }
 
     #[test]
-    fn leveled_is_the_levelled_setting() {
-        let plain = unified_of("class=LeveledCompactionStrategy");
-        assert_eq!((plain.scaling, plain.target_bytes), (vec![-8], Some(160 << 20)));
-        assert_eq!((plain.growth, plain.base_shards), (0.0, 1));
-        let given =
-            unified_of("class=LeveledCompactionStrategy sstable_size_in_mb=5 fanout_size=4");
-        assert_eq!((given.scaling, given.target_bytes), (vec![-2], Some(5 << 20)));
+    fn leveled_maps_to_leveled_scaling() {
+        let defaults = unified_options("class=LeveledCompactionStrategy");
+        assert_eq!((defaults.scaling, defaults.target_bytes), (vec![-8], Some(160 << 20)));
+        assert_eq!((defaults.growth, defaults.base_shards), (0.0, 1));
+        let configured =
+            unified_options("class=LeveledCompactionStrategy sstable_size_in_mb=5 fanout_size=4");
+        assert_eq!((configured.scaling, configured.target_bytes), (vec![-2], Some(5 << 20)));
     }
 
     #[test]
-    fn unified_is_itself() {
-        let given = unified_of("class=UnifiedCompactionStrategy scaling_parameters=L4,N");
-        assert_eq!(given.scaling, [-2, 0]);
+    fn unified_options_pass_through() {
+        let configured = unified_options("class=UnifiedCompactionStrategy scaling_parameters=L4,N");
+        assert_eq!(configured.scaling, [-2, 0]);
     }
 
     #[test]
-    fn time_windows_keep_tombstones_until_their_window_goes() {
-        let plain = engine("class=TimeWindowCompactionStrategy");
-        assert_eq!(plain.strategy, StrategyOptions::TimeWindow(TimeWindowOptions::default()));
-        assert_eq!(plain.tombstone_ratio_max, None);
-        let given = engine(
+    fn time_window_disables_tombstone_compaction_by_default() {
+        let defaults = engine("class=TimeWindowCompactionStrategy");
+        assert_eq!(defaults.strategy, StrategyOptions::TimeWindow(TimeWindowOptions::default()));
+        assert_eq!(defaults.tombstone_ratio_max, None);
+        let configured = engine(
             "class=TimeWindowCompactionStrategy compaction_window_size=3 \
              compaction_window_unit=HOURS timestamp_resolution=MILLISECONDS min_threshold=5 \
              max_threshold=9 tombstone_threshold=0.5 expired_sstable_check_frequency_seconds=7",
@@ -177,13 +178,16 @@ mod tests {
             tier: 5,
             files_max: 9,
         };
-        assert_eq!(given.strategy, StrategyOptions::TimeWindow(windows));
-        assert_eq!((given.tombstone_ratio_max, given.expired_check_seconds), (Some(0.5), 7));
+        assert_eq!(configured.strategy, StrategyOptions::TimeWindow(windows));
+        assert_eq!(
+            (configured.tombstone_ratio_max, configured.expired_check_seconds),
+            (Some(0.5), 7)
+        );
     }
 
     #[test]
-    fn what_every_strategy_understands_reaches_the_engine() {
-        let given = engine(
+    fn common_options_reach_engine() {
+        let configured = engine(
             "class=UnifiedCompactionStrategy enabled=FALSE tombstone_threshold=0.3 \
              tombstone_compaction_interval=60 unchecked_tombstone_compaction=True \
              only_purge_repaired_tombstones=true",
@@ -196,6 +200,6 @@ mod tests {
             only_purge_repaired: true,
             ..CompactionOptions::default()
         };
-        assert_eq!(given, expected);
+        assert_eq!(configured, expected);
     }
 }

@@ -1,4 +1,4 @@
-//! What the unified strategy understands: read, and refused in Cassandra's words.
+//! Parsing and validation of `UnifiedCompactionStrategy` options, with Cassandra's messages.
 
 use std::collections::BTreeMap;
 
@@ -7,18 +7,18 @@ use helenus_storage::options::{OverlapInclusion, UnifiedOptions};
 use helenus_common::error::{Error, Result};
 
 const MEBIBYTE: u64 = 1 << 20;
-/// Target and minimum of the files' lengths that hold when none is given.
-const TARGET_BYTES: u64 = 1 << 30;
+/// Default of `target_sstable_size`.
+const DEFAULT_TARGET_BYTES: u64 = 1 << 30;
 
-/// The strategy's options, from a map without those that every strategy understands.
+/// Parses the strategy-specific options in `map`.
 pub(super) fn parse(map: &BTreeMap<String, String>) -> Result<UnifiedOptions> {
     let default = UnifiedOptions::default();
     let text = |name: &str| map.get(name).map(String::as_str);
-    let target_bytes = text("target_sstable_size").map(target).transpose()?;
+    let target_bytes = text("target_sstable_size").map(target_size).transpose()?;
     let flush_bytes = text("flush_size_override").map(flush_size).transpose()?;
-    let target_or_default = target_bytes.unwrap_or(TARGET_BYTES);
+    let target_or_default = target_bytes.unwrap_or(DEFAULT_TARGET_BYTES);
     let min_bytes =
-        text("min_sstable_size").map(|text| minimum(text, target_or_default)).transpose()?;
+        text("min_sstable_size").map(|text| min_size(text, target_or_default)).transpose()?;
     Ok(UnifiedOptions {
         scaling: text("scaling_parameters").map_or(Ok(default.scaling), scaling)?,
         target_bytes,
@@ -26,12 +26,13 @@ pub(super) fn parse(map: &BTreeMap<String, String>) -> Result<UnifiedOptions> {
         flush_bytes,
         base_shards: text("base_shard_count").map_or(Ok(default.base_shards), base_shards)?,
         growth: text("sstable_growth").map_or(Ok(default.growth), growth)?,
-        overlap_max: text("max_sstables_to_compact").map_or(Ok(default.overlap_max), most)?,
+        overlap_max: text("max_sstables_to_compact")
+            .map_or(Ok(default.overlap_max), max_sstables)?,
         overlaps: text("overlap_inclusion_method").map_or(Ok(default.overlaps), inclusion)?,
     })
 }
 
-fn target(text: &str) -> Result<u64> {
+fn target_size(text: &str) -> Result<u64> {
     let name = "target_sstable_size";
     let bytes = size(text)
         .ok_or_else(|| Error::config(format!("{name} {text} is not a valid size in bytes")))?;
@@ -47,17 +48,17 @@ fn flush_size(text: &str) -> Result<u64> {
 
 fn at_least_a_mebibyte(name: &str, text: &str, bytes: u64) -> Result<u64> {
     if bytes < MEBIBYTE {
-        let what = format!("{name} {text} is not acceptable, size must be at least 1.000MiB");
-        return Err(Error::config(what));
+        let message = format!("{name} {text} is not acceptable, size must be at least 1.000MiB");
+        return Err(Error::config(message));
     }
     Ok(bytes)
 }
 
-fn minimum(text: &str, target: u64) -> Result<u64> {
+fn min_size(text: &str, target_size: u64) -> Result<u64> {
     let bytes = size(text).ok_or_else(|| {
         Error::config(format!("{text} is not a valid size in bytes for min_sstable_size"))
     })?;
-    let limit = (target as f64 * 0.5f64.sqrt()).ceil();
+    let limit = (target_size as f64 * 0.5f64.sqrt()).ceil();
     if bytes as f64 >= limit {
         return Err(Error::config(format!(
             "Invalid configuration, min_sstable_size ({text}) should be less than the target size \
@@ -68,8 +69,8 @@ fn minimum(text: &str, target: u64) -> Result<u64> {
     Ok(bytes)
 }
 
-/// Bytes: a number, perhaps with a fraction, and perhaps with a unit: binary (`MiB`, `Mi`) or
-/// decimal (`MB`, `M`).
+/// Parses a byte size: a decimal number with an optional binary (`MiB`, `Mi`) or SI (`MB`, `M`)
+/// unit.
 pub(super) fn size(text: &str) -> Option<u64> {
     let text = text.trim();
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
@@ -96,13 +97,14 @@ pub(super) fn size(text: &str) -> Option<u64> {
 fn base_shards(text: &str) -> Result<u32> {
     let count: i32 = int(text, "base_shard_count")?;
     u32::try_from(count).ok().filter(|count| *count > 0).ok_or_else(|| {
-        let what = format!("Invalid configuration, base_shard_count should be positive: {count}");
-        Error::config(what)
+        let message =
+            format!("Invalid configuration, base_shard_count should be positive: {count}");
+        Error::config(message)
     })
 }
 
-/// Not above 0 is no limit of the user's.
-fn most(text: &str) -> Result<usize> {
+/// A value of 0 or less selects the default limit.
+fn max_sstables(text: &str) -> Result<usize> {
     let count: i32 = int(text, "max_sstables_to_compact")?;
     let default = UnifiedOptions::default().overlap_max;
     Ok(usize::try_from(count).ok().filter(|count| *count > 0).unwrap_or(default))
@@ -113,12 +115,12 @@ fn int(text: &str, name: &str) -> Result<i32> {
         .map_err(|_| Error::config(format!("{text} is not a parsable int (base10) for {name}")))
 }
 
-/// `0.333` or `33.3%`.
+/// Parses a fraction such as `0.333` or `33.3%`.
 fn growth(text: &str) -> Result<f64> {
     let (digits, divisor) = text.strip_suffix('%').map_or((text, 1.0), |digits| (digits, 100.0));
-    let wrong =
+    let invalid =
         || Error::config(format!("sstable_growth {text} is not a valid number between 0 and 1"));
-    let growth = digits.trim().parse::<f64>().map_err(|_| wrong())? / divisor;
+    let growth = digits.trim().parse::<f64>().map_err(|_| invalid())? / divisor;
     if !(0.0..=1.0).contains(&growth) {
         return Err(Error::config(format!("sstable_growth {text} must be between 0 and 1")));
     }
@@ -137,20 +139,20 @@ fn inclusion(text: &str) -> Result<OverlapInclusion> {
     }
 }
 
-/// `T4`, `L10`, `N`, or a number, separated by commas.
+/// Parses a comma-separated list of `T4`, `L10`, `N` or integer values.
 fn scaling(list: &str) -> Result<Vec<i32>> {
     list.split(',').map(|part| scaling_parameter(part.trim())).collect()
 }
 
 fn scaling_parameter(part: &str) -> Result<i32> {
-    let fan = |digits: &str| {
-        let is_plain = digits.bytes().all(|byte| byte.is_ascii_digit());
-        digits.parse::<i32>().ok().filter(|fan| is_plain && *fan >= 2)
+    let fanout = |digits: &str| {
+        let is_digits = digits.bytes().all(|byte| byte.is_ascii_digit());
+        digits.parse::<i32>().ok().filter(|fanout| is_digits && *fanout >= 2)
     };
     let scaling = match part.split_at_checked(1) {
         Some(("N", "")) => Some(0),
-        Some(("T", digits)) => fan(digits).map(|fan| fan - 2),
-        Some(("L", digits)) => fan(digits).map(|fan| 2 - fan),
+        Some(("T", digits)) => fanout(digits).map(|fanout| fanout - 2),
+        Some(("L", digits)) => fanout(digits).map(|fanout| 2 - fanout),
         _ => part.parse().ok(),
     };
     scaling.ok_or_else(|| {
@@ -167,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_those_of_cassandra() {
+    fn sizes_parse_like_cassandra() {
         for (text, bytes) in [
             ("100MiB", 100 << 20),
             ("1 GiB", 1 << 30),
@@ -179,14 +181,14 @@ mod tests {
         ] {
             assert_eq!(size(text), Some(bytes), "{text}");
         }
-        for wrong in ["", "MiB", "-1MiB", "1XB", "1.2.3", "1e999"] {
-            assert_eq!(size(wrong), None, "{wrong}");
+        for invalid in ["", "MiB", "-1MiB", "1XB", "1.2.3", "1e999"] {
+            assert_eq!(size(invalid), None, "{invalid}");
         }
     }
 
     #[test]
-    fn every_option_reaches_the_strategy() {
-        let given = map(
+    fn all_options_are_parsed() {
+        let input = map(
             "scaling_parameters=T4,L10,N,-3,5 target_sstable_size=2GiB min_sstable_size=50MiB \
              base_shard_count=3 sstable_growth=50% max_sstables_to_compact=10 \
              flush_size_override=20MiB overlap_inclusion_method=single",
@@ -201,14 +203,14 @@ mod tests {
             overlap_max: 10,
             overlaps: OverlapInclusion::Single,
         };
-        assert_eq!(parse(&given).unwrap(), expected);
+        assert_eq!(parse(&input).unwrap(), expected);
         assert_eq!(parse(&map("")).unwrap(), UnifiedOptions::default());
         assert_eq!(parse(&map("max_sstables_to_compact=0")).unwrap().overlap_max, 32);
     }
 
     #[test]
-    fn what_cassandra_refuses_is_refused_in_its_words() {
-        for (given, message) in [
+    fn invalid_options_fail_with_cassandra_messages() {
+        for (input, message) in [
             (
                 "scaling_parameters=T4,L1",
                 "Scaling parameter L1 must match N, Lm or Tn where m, n are integers >= 2, or be \
@@ -235,7 +237,7 @@ mod tests {
                  TRANSITIVE].",
             ),
         ] {
-            assert_eq!(parse(&map(given)).unwrap_err().message, message, "{given}");
+            assert_eq!(parse(&map(input)).unwrap_err().message, message, "{input}");
         }
     }
 }

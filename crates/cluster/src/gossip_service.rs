@@ -1,0 +1,604 @@
+//! The gossip service: a task that owns the gossip state machine, feeds it ticks and messages, and
+//! publishes its view of the cluster.
+//!
+//! ```text
+//! internode ── GossipInbox ── bounded queue ──┐
+//! set_state, shadow_round, announce, stop ────┤ the task: Gossip ── messages ── internode
+//!                                             └── View, Signal (readers take no lock)
+//! ```
+//!
+//! Until [`GossipService::announce`] the node is in shadow mode: it queries the seeds in repeated
+//! [`GossipService::shadow_round`]s and reveals no endpoint states to peers. Local state updates
+//! are retained until the state machine applies them, even if the queue is full. Peer messages that
+//! arrive at a full queue are dropped, as the network might drop them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::task::Poll;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use bytes::Bytes;
+use helenus_gossip::{
+    ClusterId, Config, Counters, Event, Generation, GossipView, Gossiper, HeartbeatStatus, HostId,
+    LocalNode, ShadowReport, StateKey, Value,
+};
+use helenus_platform::channel::{self, Receiver, Sender};
+use helenus_platform::clock::Clock;
+use helenus_platform::random::Random;
+use helenus_platform::runtime::Runtime;
+use helenus_platform::signal::Signal;
+
+use super::transport::Liveness;
+use super::wait::with_timeout;
+use helenus_internode::{Internode, Target, Verb};
+
+const INBOX_CAPACITY: usize = 512;
+/// Fatal error reported when peers have removed this node.
+const REMOVED_MESSAGE: &str =
+    "this node has been removed from the cluster: it can rejoin with an empty data directory";
+/// Maximum number of inputs handled before outgoing messages are sent.
+const BATCH_MAX: usize = 64;
+/// Interval between requests to the seeds during a shadow round.
+const SHADOW_INTERVAL: Duration = Duration::from_millis(100);
+/// Duration for which gossip about a removed member is ignored.
+const QUARANTINE_DURATION: Duration = Duration::from_secs(3 * 24 * 3600);
+const NAME_MISMATCH_LOG_INTERVAL: Duration = Duration::from_secs(30);
+/// Maximum wait for shutdown messages to leave the outbound queues.
+const SHUTDOWN_FLUSH_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// Dependencies and settings of the gossip service.
+pub struct GossipOptions {
+    /// Runs the gossip task.
+    pub runtime: Arc<dyn Runtime>,
+    /// The time source.
+    pub clock: Arc<dyn Clock>,
+    /// The source of randomness.
+    pub random: Arc<dyn Random>,
+    /// Carries gossip messages.
+    pub internode: Arc<Internode>,
+    /// Gossip configuration. The cluster id is set when the node announces itself.
+    pub config: Config,
+    /// This node's host id.
+    pub host_id: [u8; 16],
+    /// This node's internode address.
+    pub address: SocketAddr,
+}
+
+impl std::fmt::Debug for GossipOptions {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter
+            .debug_struct("GossipOptions")
+            .field("address", &self.address)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The state with which a node leaves shadow mode and starts gossiping.
+#[derive(Debug, Clone)]
+pub struct Announcement {
+    /// The cluster that the node belongs to.
+    pub cluster_id: [u8; 16],
+    /// The node's generation.
+    pub generation: u64,
+    /// Addresses to contact first.
+    pub seeds: Vec<SocketAddr>,
+    /// The initial application states.
+    pub values: Vec<(StateKey, Value)>,
+}
+
+enum Input {
+    /// A message from the peer at the given address.
+    Message(SocketAddr, Bytes),
+    ShadowRound {
+        seeds: Vec<SocketAddr>,
+        generation: u64,
+        timeout: Duration,
+        reply: Sender<ShadowReport>,
+    },
+    Announce(Announcement, Sender<Result<(), helenus_gossip::Error>>),
+    /// Starts an immediate exchange with these peers.
+    Greet(Vec<SocketAddr>),
+    /// Signals pending application states or removed members.
+    Wake,
+    Stop(Sender<()>),
+}
+
+/// State shared between the task and its handles.
+struct Shared {
+    local_id: HostId,
+    view: ArcSwap<GossipView>,
+    /// Updated on every gossip round and view change.
+    heartbeats: ArcSwap<Vec<HeartbeatStatus>>,
+    /// Updated on every gossip round.
+    counters: ArcSwap<Counters>,
+    /// Peer messages dropped because the inbox was full.
+    dropped_messages: AtomicU64,
+    changed: Signal,
+    /// The reason the node must shut down.
+    fatal_error: OnceLock<String>,
+    pending_states: Mutex<BTreeMap<StateKey, Value>>,
+    removed: Mutex<BTreeSet<HostId>>,
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Converts a host id to its gossip representation.
+#[must_use]
+pub fn gossip_host_id(host_id: &[u8; 16]) -> HostId {
+    HostId(u128::from_be_bytes(*host_id))
+}
+
+/// Entry point for gossip messages from peers.
+#[derive(Clone)]
+pub struct GossipInbox(Sender<Input>, Arc<Shared>);
+
+impl std::fmt::Debug for GossipInbox {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("GossipInbox")
+    }
+}
+
+impl GossipInbox {
+    /// Enqueues a message from the peer at `from`.
+    pub fn receive(&self, from: SocketAddr, message: Bytes) {
+        // Dropping is safe: a later round carries the same information.
+        if self.0.try_send(Input::Message(from, message)).is_err() {
+            self.1.dropped_messages.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+}
+
+/// Handle to the running gossip service. Dropping it ends the task.
+pub struct GossipService {
+    shared: Arc<Shared>,
+    inbox: Sender<Input>,
+    runtime: Arc<dyn Runtime>,
+    internode: Arc<Internode>,
+}
+
+impl std::fmt::Debug for GossipService {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("GossipService").field("local_id", &self.shared.local_id).finish()
+    }
+}
+
+/// Lock-free [`Liveness`] backed by the gossip view.
+struct GossipLiveness(Arc<Shared>);
+
+impl Liveness for GossipLiveness {
+    fn is_up(&self, host_id: &[u8; 16]) -> bool {
+        let host = gossip_host_id(host_id);
+        host == self.0.local_id || self.0.view.load().get(host).is_some_and(|node| node.up)
+    }
+}
+
+/// Lock-free read access to gossip state, for readers that outlive the service.
+#[derive(Clone)]
+pub struct GossipReader(Arc<Shared>);
+
+impl std::fmt::Debug for GossipReader {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_tuple("GossipReader").field(&self.0.local_id).finish()
+    }
+}
+
+impl GossipReader {
+    /// Returns this node's view of the cluster.
+    #[must_use]
+    pub fn view(&self) -> GossipView {
+        GossipView::clone(&self.0.view.load())
+    }
+
+    /// Returns the heartbeat status of every node, sorted by host id, as of the last round or
+    /// later.
+    #[must_use]
+    pub fn heartbeats(&self) -> Arc<Vec<HeartbeatStatus>> {
+        self.0.heartbeats.load_full()
+    }
+
+    /// Returns the gossip counters as of the last round.
+    #[must_use]
+    pub fn counters(&self) -> Counters {
+        **self.0.counters.load()
+    }
+
+    /// Returns the number of peer messages dropped because the inbox was full.
+    #[must_use]
+    pub fn dropped_messages(&self) -> u64 {
+        self.0.dropped_messages.load(Ordering::Relaxed)
+    }
+}
+
+impl GossipService {
+    /// Starts the gossip task in shadow mode.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the cluster name is invalid.
+    pub fn start(options: GossipOptions) -> Result<GossipService, helenus_gossip::Error> {
+        let (inbox, inputs) = channel::bounded(INBOX_CAPACITY);
+        let shared = Arc::new(Shared {
+            local_id: gossip_host_id(&options.host_id),
+            view: ArcSwap::default(),
+            heartbeats: ArcSwap::default(),
+            counters: ArcSwap::default(),
+            dropped_messages: AtomicU64::new(0),
+            changed: Signal::new(),
+            fatal_error: OnceLock::new(),
+            pending_states: Mutex::default(),
+            removed: Mutex::default(),
+        });
+        let (runtime, internode) = (options.runtime.clone(), options.internode.clone());
+        let machine = new_state_machine(&options, options.config.clone(), 1, Vec::new(), &[])?;
+        let task = GossipTask {
+            shared: shared.clone(),
+            interval: machine.1,
+            machine: machine.0,
+            next_tick: Duration::ZERO,
+            is_announced: false,
+            shadow_reply: None,
+            last_name_mismatch_log: None,
+            options,
+        };
+        runtime.spawn("gossip", Box::pin(task.run(inputs)));
+        Ok(GossipService { shared, inbox, runtime, internode })
+    }
+
+    /// Returns the entry point for messages from peers.
+    #[must_use]
+    pub fn inbox(&self) -> GossipInbox {
+        GossipInbox(self.inbox.clone(), self.shared.clone())
+    }
+
+    /// Returns a read handle that may outlive the service.
+    #[must_use]
+    pub fn reader(&self) -> GossipReader {
+        GossipReader(self.shared.clone())
+    }
+
+    /// Returns a liveness source backed by the failure detector.
+    #[must_use]
+    pub fn liveness(&self) -> Arc<dyn Liveness> {
+        Arc::new(GossipLiveness(self.shared.clone()))
+    }
+
+    /// Runs a shadow round against `seeds` for at most `timeout`. Returns `None` if the service has
+    /// stopped.
+    pub async fn shadow_round(
+        &self,
+        seeds: Vec<SocketAddr>,
+        generation: u64,
+        timeout: Duration,
+    ) -> Option<ShadowReport> {
+        let (reply, mut report) = channel::bounded(1);
+        self.inbox.send(Input::ShadowRound { seeds, generation, timeout, reply }).await.ok()?;
+        report.recv().await
+    }
+
+    /// Leaves shadow mode and starts gossiping this node's state.
+    ///
+    /// # Errors
+    ///
+    /// Fails if an application state or the generation is invalid.
+    pub async fn announce(&self, announcement: Announcement) -> Result<(), helenus_gossip::Error> {
+        let (reply, mut done) = channel::bounded(1);
+        drop(self.inbox.send(Input::Announce(announcement, reply)).await);
+        // If the service has stopped, the node is shutting down and there is nothing to announce.
+        done.recv().await.unwrap_or(Ok(()))
+    }
+
+    /// Starts an immediate exchange with `peers`, so that both sides mark each other up at the same
+    /// time.
+    pub fn greet(&self, peers: Vec<SocketAddr>) {
+        // If the queue is full, regular rounds reach these peers later.
+        drop(self.inbox.try_send(Input::Greet(peers)));
+    }
+
+    /// Sets a local application state. It is published once the node has announced itself.
+    pub fn set_state(&self, key: StateKey, value: Value) {
+        locked(&self.shared.pending_states).insert(key, value);
+        drop(self.inbox.try_send(Input::Wake));
+    }
+
+    /// Records that the metadata log has removed this member, so that gossip about it is ignored.
+    pub fn mark_removed(&self, host_id: &[u8; 16]) {
+        let host = gossip_host_id(host_id);
+        if host != self.shared.local_id && locked(&self.shared.removed).insert(host) {
+            drop(self.inbox.try_send(Input::Wake));
+        }
+    }
+
+    /// Returns this node's view of the cluster.
+    #[must_use]
+    pub fn view(&self) -> GossipView {
+        GossipView::clone(&self.shared.view.load())
+    }
+
+    /// Returns the signal that is notified when the view changes or a fatal error occurs.
+    #[must_use]
+    pub fn changed(&self) -> &Signal {
+        &self.shared.changed
+    }
+
+    /// Returns the reason the node must shut down, if any: a duplicate identity or removal from the
+    /// cluster.
+    #[must_use]
+    pub fn fatal_error(&self) -> Option<&str> {
+        self.shared.fatal_error.get().map(String::as_str)
+    }
+
+    /// Returns whether the fatal error is this node's removal from the cluster.
+    #[must_use]
+    pub fn is_removed(&self) -> bool {
+        self.fatal_error() == Some(REMOVED_MESSAGE)
+    }
+
+    /// Announces shutdown to all peers and stops the task. Call this before closing internode
+    /// messaging.
+    pub async fn stop(&self) {
+        let (reply, mut done) = channel::bounded(1);
+        if self.inbox.send(Input::Stop(reply)).await.is_err() {
+            return;
+        }
+        done.recv().await;
+        // Best effort: give the queued shutdown messages a moment to be sent.
+        let step = Duration::from_millis(5);
+        let mut waited = Duration::ZERO;
+        while self.internode.queued_bytes() > 0 && waited < SHUTDOWN_FLUSH_TIMEOUT {
+            self.runtime.sleep(step).await;
+            waited += step;
+        }
+    }
+}
+
+/// Creates a state machine in shadow mode and returns it with its tick interval.
+fn new_state_machine(
+    options: &GossipOptions,
+    config: Config,
+    generation: u64,
+    values: Vec<(StateKey, Value)>,
+    seeds: &[SocketAddr],
+) -> Result<(Gossiper, Duration), helenus_gossip::Error> {
+    let local = LocalNode {
+        host: gossip_host_id(&options.host_id),
+        generation: Generation(generation),
+        address: options.address,
+        values,
+    };
+    let interval = config.interval;
+    let now = options.clock.monotonic();
+    let machine = Gossiper::new(config, local, seeds, options.random.clone(), now)?;
+    Ok((machine, interval))
+}
+
+struct GossipTask {
+    options: GossipOptions,
+    shared: Arc<Shared>,
+    machine: Gossiper,
+    interval: Duration,
+    next_tick: Duration,
+    /// Whether the node has left shadow mode and publishes its state.
+    is_announced: bool,
+    /// Receives the report of the current shadow round.
+    shadow_reply: Option<Sender<ShadowReport>>,
+    last_name_mismatch_log: Option<Duration>,
+}
+
+impl GossipTask {
+    fn now(&self) -> Duration {
+        self.options.clock.monotonic()
+    }
+
+    async fn run(mut self, mut inputs: Receiver<Input>) {
+        loop {
+            let remaining = self.next_tick.saturating_sub(self.now());
+            match with_timeout(&self.options.runtime, Some(remaining), inputs.recv()).await {
+                None => self.tick(),
+                Some(None) => return,
+                Some(Some(first)) => {
+                    let mut next = Some(first);
+                    for _ in 0..BATCH_MAX {
+                        let Some(input) = next.take() else { break };
+                        if let Input::Stop(done) = input {
+                            return self.stop(&done);
+                        }
+                        self.handle_input(input);
+                        if let Poll::Ready(more) = inputs.try_recv() {
+                            next = more;
+                        }
+                    }
+                    next.into_iter().for_each(|input| self.handle_input(input));
+                    if self.next_tick <= self.now() {
+                        self.tick();
+                    }
+                }
+            }
+            self.drain_outputs();
+        }
+    }
+
+    fn tick(&mut self) {
+        let now = self.now();
+        self.machine.tick(now);
+        self.publish_heartbeats();
+        self.shared.counters.store(Arc::new(*self.machine.counters()));
+        // Skip missed ticks rather than catching up.
+        self.next_tick = (self.next_tick + self.interval).max(now);
+    }
+
+    fn handle_input(&mut self, input: Input) {
+        match input {
+            Input::Message(from, bytes) => {
+                let now = self.now();
+                if let Err(error) = self.machine.receive_bytes(now, from, &bytes) {
+                    tracing::debug!(%from, %error, "malformed gossip message");
+                }
+            }
+            Input::ShadowRound { seeds, generation, timeout, reply } => {
+                let config = Config {
+                    interval: SHADOW_INTERVAL,
+                    shadow_timeout: timeout,
+                    ..self.options.config.clone()
+                };
+                match new_state_machine(&self.options, config, generation, Vec::new(), &seeds) {
+                    Ok(machine) => {
+                        self.replace(machine);
+                        self.shadow_reply = Some(reply);
+                    }
+                    Err(error) => tracing::error!(%error, "failed to start shadow round"),
+                }
+            }
+            Input::Announce(announcement, reply) => {
+                drop(reply.try_send(self.announce(announcement)))
+            }
+            Input::Greet(peers) => {
+                let now = self.now();
+                self.machine.gossip_with(now, &peers);
+            }
+            Input::Wake => {}
+            Input::Stop(done) => self.stop(&done),
+        }
+    }
+
+    fn replace(&mut self, (machine, interval): (Gossiper, Duration)) {
+        (self.machine, self.interval) = (machine, interval);
+        self.next_tick = self.now();
+    }
+
+    /// Announces this node to all seeds at once.
+    fn announce(&mut self, announcement: Announcement) -> Result<(), helenus_gossip::Error> {
+        let Announcement { cluster_id, generation, seeds, values } = announcement;
+        let cluster_id = ClusterId(u128::from_be_bytes(cluster_id));
+        let config = Config { cluster_id: Some(cluster_id), ..self.options.config.clone() };
+        let mut next = new_state_machine(&self.options, config, generation, values, &seeds)?;
+        next.0.announce(cluster_id, Generation(generation))?;
+        self.replace(next);
+        self.is_announced = true;
+        self.tick();
+        self.machine.gossip_with(self.now(), &seeds);
+        Ok(())
+    }
+
+    fn stop(&mut self, done: &Sender<()>) {
+        if let Err(error) = self.machine.stop(self.now()) {
+            tracing::debug!(%error, "failed to announce shutdown");
+        }
+        self.send();
+        // The caller may have stopped waiting.
+        let _ = done.try_send(());
+    }
+
+    /// Applies pending local updates, handles events, sends messages and publishes the view.
+    fn drain_outputs(&mut self) {
+        if self.is_announced {
+            self.apply_pending_states();
+            self.evict_removed();
+        }
+        for event in self.machine.take_events() {
+            self.handle_event(event);
+        }
+        self.send();
+        let view = self.machine.view();
+        if !self.shared.view.load().ptr_eq(&view) {
+            // Publish heartbeats first, so that no node appears up with a stale heartbeat age.
+            self.publish_heartbeats();
+            self.shared.view.store(Arc::new(view));
+            self.shared.changed.notify_all();
+        }
+    }
+
+    fn publish_heartbeats(&self) {
+        self.shared.heartbeats.store(Arc::new(self.machine.heartbeats()));
+    }
+
+    fn apply_pending_states(&mut self) {
+        for (key, value) in std::mem::take(&mut *locked(&self.shared.pending_states)) {
+            if let Err(error) = self.machine.set_local_state(key, value) {
+                tracing::warn!(%error, "failed to set local application state");
+            }
+        }
+    }
+
+    /// Evicts each removed member from gossip once it is marked down.
+    fn evict_removed(&mut self) {
+        let mut removed = locked(&self.shared.removed);
+        let machine = &mut self.machine;
+        removed.retain(|host| match machine.remove(*host) {
+            Err(helenus_gossip::Error::NodeIsUp { .. }) => true,
+            Ok(()) => false,
+            Err(_) => {
+                machine.quarantine(*host, Generation::MAX, QUARANTINE_DURATION);
+                false
+            }
+        });
+    }
+
+    fn handle_event(&mut self, event: Event) {
+        match event {
+            Event::ShadowRoundComplete(report) => {
+                if let Some(reply) = self.shadow_reply.take() {
+                    drop(reply.try_send(report));
+                }
+            }
+            Event::DuplicateHostId { generation } => self.fail(format!(
+                "another process is running with this node's host id (its generation \
+                 {generation} is newer than ours): a data directory was copied; stop one \
+                 of the two and restart it with an empty directory"
+            )),
+            Event::LocalNodeRemoved => {
+                tracing::info!("peers report that this node was removed from the cluster");
+                drop(self.shared.fatal_error.set(REMOVED_MESSAGE.to_owned()));
+                self.shared.changed.notify_all();
+            }
+            Event::ClusterNameMismatch { address, name } => self.log_name_mismatch(address, &name),
+            Event::Up(host) => tracing::info!(%host, "node is up"),
+            Event::Down(host) => tracing::info!(%host, "node is down"),
+            _ => {}
+        }
+    }
+
+    fn log_name_mismatch(&mut self, address: SocketAddr, name: &str) {
+        let now = self.now();
+        if self
+            .last_name_mismatch_log
+            .is_some_and(|logged_at| now.saturating_sub(logged_at) < NAME_MISMATCH_LOG_INTERVAL)
+        {
+            return;
+        }
+        self.last_name_mismatch_log = Some(now);
+        let local_name = &self.options.config.cluster_name;
+        tracing::warn!(
+            "ignoring node at {address}: its cluster name is {name:?}, ours is {local_name:?}; \
+             set the same cluster_name on both if they belong to one cluster"
+        );
+    }
+
+    fn fail(&self, reason: String) {
+        tracing::error!("{reason}");
+        // Keep the first error: it is the root cause.
+        drop(self.shared.fatal_error.set(reason));
+        self.shared.changed.notify_all();
+    }
+
+    fn send(&mut self) {
+        for (address, message) in self.machine.take_outputs() {
+            let mut bytes = Vec::new();
+            message.encode(&mut bytes);
+            let target = Target { address, host_id: self.host_at(address) };
+            // On failure, the next round sends the same information.
+            drop(self.options.internode.send(&target, Verb::Gossip, bytes.into()));
+        }
+    }
+
+    /// Returns the host id of the live node at `address`, if known.
+    fn host_at(&self, address: SocketAddr) -> Option<[u8; 16]> {
+        let view = self.shared.view.load();
+        let node = view.nodes().find(|node| node.up && node.address == Some(address))?;
+        Some(node.host.0.to_be_bytes())
+    }
+}

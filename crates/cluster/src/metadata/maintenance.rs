@@ -1,0 +1,179 @@
+//! Background maintenance of the membership. Each member keeps its own record current. The leader
+//! keeps enough voters, demotes dead ones, and raises the feature level to the highest that all
+//! members support.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::propose::AckStatus;
+use super::{Inner, MetadataContext};
+use crate::change::Change;
+use crate::members::{Member, MemberState, VOTERS_MAX};
+use crate::raft::Role;
+use crate::state::ClusterState;
+use crate::transport::Liveness;
+use crate::wait::with_timeout;
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Time allowed for a learner to prove that it is caught up before promotion.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval at which the leader checks voter liveness, when a voter can be spared.
+const LIVENESS_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Downtime after which a voter is demoted. Longer than a machine takes to reboot.
+pub const VOTER_DEMOTION_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+
+pub(super) async fn run(inner: Arc<Inner>, context: MetadataContext) {
+    let mut down = DownVoters::default();
+    loop {
+        let seen = inner.changed.epoch();
+        if inner.is_stopping() || inner.failure.get().is_some() {
+            return;
+        }
+        let is_leader = inner.raft_status.load().role == Role::Leader;
+        let state = inner.state.load_full();
+        let current = inner.clock.monotonic();
+        let track_liveness = is_leader && can_spare_a_voter(&state);
+        down.update(&state, track_liveness.then_some(&*context.liveness), current);
+        let dead = down.down_longer_than(context.voter_demotion_timeout, current);
+        let (action, should_retry) = match local_member_update(&state, &context, inner.host_id) {
+            None if is_leader && !inner.has_left() => {
+                next_leader_action(&inner, &context, &state, dead).await
+            }
+            local => (local, false),
+        };
+        let Some(action) = action else {
+            let changed = inner.changed.wait_past(seen);
+            // Retry actions that are needed but not yet possible.
+            let timeout = should_retry
+                .then_some(RETRY_INTERVAL)
+                .or(track_liveness.then_some(LIVENESS_POLL_INTERVAL));
+            with_timeout(&context.runtime, timeout, changed).await;
+            continue;
+        };
+        let plan = |current: &ClusterState| {
+            // If the state has changed, the action may be obsolete.
+            let unchanged = current.epoch == state.epoch;
+            Ok(if unchanged { vec![action.change()] } else { Vec::new() })
+        };
+        if let Err(error) = inner.commit(plan).await {
+            tracing::warn!(%error, "membership maintenance failed, retrying");
+            context.runtime.sleep(RETRY_INTERVAL).await;
+        }
+    }
+}
+
+/// A pending maintenance change.
+enum Action {
+    /// This node's member record is out of date.
+    UpdateLocalMember(Member),
+    Promote(Member),
+    Demote(Member),
+    /// All members support a higher feature level.
+    RaiseFeatureLevel(u32),
+}
+
+impl Action {
+    fn change(&self) -> Change {
+        match self {
+            Action::UpdateLocalMember(member) => Change::PutMember(member.clone()),
+            Action::Promote(member) => Change::PutMember(Member { voter: true, ..member.clone() }),
+            Action::Demote(member) => Change::PutMember(Member { voter: false, ..member.clone() }),
+            Action::RaiseFeatureLevel(level) => Change::FeatureLevel(*level),
+        }
+    }
+}
+
+/// The time since which each voter has been down, as observed during this node's leadership.
+#[derive(Default)]
+struct DownVoters(BTreeMap<[u8; 16], Duration>);
+
+impl DownVoters {
+    /// Refreshes the set of down voters. Clears it if `liveness` is `None`.
+    fn update(&mut self, state: &ClusterState, liveness: Option<&dyn Liveness>, now: Duration) {
+        let before = std::mem::take(&mut self.0);
+        let Some(liveness) = liveness else { return };
+        let voters = state.members.active().filter(|member| member.voter);
+        let down = voters.map(|member| member.host_id).filter(|host| !liveness.is_up(host));
+        self.0 = down.map(|host| (host, before.get(&host).copied().unwrap_or(now))).collect();
+    }
+
+    fn down_longer_than(&self, timeout: Duration, now: Duration) -> Option<[u8; 16]> {
+        let is_dead = |since: Duration| now.saturating_sub(since) >= timeout;
+        self.0.iter().find(|(_, since)| is_dead(**since)).map(|(host, _)| *host)
+    }
+}
+
+/// Returns whether demoting a dead voter could help. With three voters, as with two, the quorum is
+/// two.
+fn can_spare_a_voter(state: &ClusterState) -> bool {
+    state.members.active().count() > 3
+}
+
+/// Returns an update if this node's member record is out of date.
+fn local_member_update(
+    state: &ClusterState,
+    context: &MetadataContext,
+    host: [u8; 16],
+) -> Option<Action> {
+    let recorded =
+        state.members.get(&host).filter(|recorded| recorded.state != MemberState::Left)?;
+    let desired =
+        desired_record(recorded, &context.local_member, state.members.active().count() == 1);
+    (desired != **recorded).then_some(Action::UpdateLocalMember(desired))
+}
+
+/// Returns the leader's next action, and whether to retry later for a promotion that is not yet
+/// possible. `dead` is a voter that has exceeded the demotion timeout.
+async fn next_leader_action(
+    inner: &Inner,
+    context: &MetadataContext,
+    state: &ClusterState,
+    dead: Option<[u8; 16]>,
+) -> (Option<Action>, bool) {
+    let members = &state.members;
+    let dead = dead.and_then(|host| members.get(&host)).map(|dead| Member::clone(dead));
+    let voters = members.active().filter(|member| member.voter).count();
+    let is_ready = |member: &&Arc<Member>| {
+        let is_learner = member.state == MemberState::Normal && !member.voter;
+        is_learner && context.liveness.is_up(&member.host_id)
+    };
+    let mut should_retry = false;
+    if voters < VOTERS_MAX || dead.is_some() {
+        for candidate in members.active().filter(is_ready) {
+            // A lagging voter would be no more useful than a dead one.
+            let until = inner.clock.monotonic() + CATCH_UP_TIMEOUT;
+            let status = inner.await_member(context, candidate.host_id, state.epoch, until).await;
+            match (status == AckStatus::Applied, &dead) {
+                (false, _) => should_retry = true,
+                (true, Some(dead)) if voters >= VOTERS_MAX => {
+                    return (Some(Action::Demote(dead.clone())), false);
+                }
+                (true, _) => return (Some(Action::Promote(Member::clone(candidate))), false),
+            }
+        }
+    }
+    // Dropping from an even number of voters is equally safe and shrinks the quorum. With an odd
+    // number, a dead voter is demoted only if it can be replaced, since it may return while another
+    // is down.
+    if let Some(dead) = dead.filter(|_| voters % 2 == 0) {
+        return (Some(Action::Demote(dead)), false);
+    }
+    let supported = members.active().map(|member| member.feature_level).min();
+    let level = supported.filter(|supported| *supported > state.feature_level);
+    (level.map(Action::RaiseFeatureLevel), should_retry)
+}
+
+/// Returns `recorded` updated with the local configuration. Data center and rack affect replica
+/// placement, so they change only in a single-node cluster.
+fn desired_record(recorded: &Member, local: &Member, is_only_member: bool) -> Member {
+    let location = if is_only_member { local } else { recorded };
+    Member {
+        internode_address: local.internode_address,
+        cql_address: local.cql_address,
+        feature_level: local.feature_level,
+        data_center: location.data_center.clone(),
+        rack: location.rack.clone(),
+        ..recorded.clone()
+    }
+}

@@ -1,0 +1,310 @@
+//! The Raft driver: a worker that feeds the Raft state machine and persists its state before
+//! sending messages or applying entries. It blocks only on its own disk, including when the disk is
+//! full.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use helenus_platform::channel::{Receiver, Sender};
+
+use super::apply::ApplyTask;
+use super::{Inner, MetadataContext, RaftStatus, locked};
+use crate::metadata_log::{MetadataLog, MetadataLogError, Recovered};
+use crate::raft::{Config, Message, NodeId, ProposeError, Raft, Role, Snapshot, Unpersisted};
+use crate::transport::{RequestBody, Response};
+use crate::wait::with_timeout;
+use helenus_common::error::Error;
+
+const RPC_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// An input to the Raft driver.
+pub(super) enum Input {
+    /// A request to append an entry directly after `base`.
+    Propose { base: u64, config: Option<Config>, payload: Bytes, reply: Sender<Response> },
+    /// A Raft request, or the response to one of ours.
+    Message { from: NodeId, message: Message, reply: Option<Sender<Message>> },
+    /// A request to this peer failed or timed out.
+    RpcFailed(NodeId),
+    /// The applier made progress.
+    Applied,
+    /// The node is stopping.
+    Stop,
+}
+
+pub(super) struct RaftDriver {
+    inner: Arc<Inner>,
+    context: MetadataContext,
+    raft: Raft,
+    log: MetadataLog,
+    inbox: Receiver<Input>,
+    /// Delivers RPC responses back to `inbox`.
+    sender: Sender<Input>,
+    /// Index of the last entry passed to the applier.
+    last_dispatched: u64,
+    /// Inputs received while the disk was full.
+    deferred: VecDeque<Input>,
+    /// Earliest time to retry a snapshot that failed for lack of disk space.
+    next_compaction_at: Duration,
+}
+
+/// The response to an input, sent once all state is persisted.
+enum PendingResponse {
+    None,
+    Proposal(Sender<Response>, Response),
+    Message(Sender<Message>, Message),
+}
+
+impl RaftDriver {
+    pub(super) fn new(
+        inner: Arc<Inner>,
+        context: MetadataContext,
+        log: MetadataLog,
+        recovered: Recovered,
+        inbox: Receiver<Input>,
+        sender: Sender<Input>,
+    ) -> RaftDriver {
+        let Recovered { log: entries, vote, commit, .. } = recovered;
+        let last_dispatched = inner.state.load().epoch;
+        let now = inner.clock.monotonic();
+        let (id, random) = (inner.host_id, context.random.clone());
+        let raft = Raft::new(id, context.timing, random, vote, entries, commit, now);
+        let driver = RaftDriver {
+            inner,
+            context,
+            raft,
+            log,
+            inbox,
+            sender,
+            last_dispatched,
+            deferred: VecDeque::new(),
+            next_compaction_at: Duration::ZERO,
+        };
+        driver.publish_status();
+        driver
+    }
+
+    pub(super) async fn run(mut self) {
+        while !self.inner.is_stopping() {
+            let now = self.inner.clock.monotonic();
+            let wait = self.raft.next_tick().map(|at| at.saturating_sub(now));
+            let input = match self.deferred.pop_front() {
+                Some(input) => Some(Some(input)),
+                None => with_timeout(&self.context.runtime, wait, self.inbox.recv()).await,
+            };
+            let response = match input {
+                None => {
+                    self.raft.tick(self.inner.clock.monotonic());
+                    PendingResponse::None
+                }
+                Some(None | Some(Input::Stop)) => return,
+                Some(Some(input)) => self.handle_input(input),
+            };
+            if let Err(error) = self.persist().await {
+                self.publish_no_leader();
+                self.inner.fail(Error::server(error.to_string()));
+                return;
+            }
+            self.publish_status();
+            self.dispatch_committed();
+            // The caller may have stopped waiting.
+            match response {
+                PendingResponse::None => {}
+                PendingResponse::Proposal(to, reply) => drop(to.try_send(reply)),
+                PendingResponse::Message(to, reply) => drop(to.try_send(reply)),
+            }
+            self.send_messages();
+        }
+    }
+
+    fn handle_input(&mut self, input: Input) -> PendingResponse {
+        let now = self.inner.clock.monotonic();
+        match input {
+            Input::Propose { base, config, payload, reply } => {
+                let wall = self.inner.clock.wall_micros();
+                let response = match self.raft.propose(base, payload, config, wall, now) {
+                    Ok(index) => Response::Accepted(index),
+                    Err(ProposeError::Conflict(last)) => Response::Conflict(last),
+                    Err(ProposeError::NotLeader(leader)) => Response::NotLeader(leader),
+                    Err(ProposeError::MultipleVoterChanges) => Response::Rejected(
+                        "a configuration change may add or remove only one voter".to_owned(),
+                    ),
+                };
+                PendingResponse::Proposal(reply, response)
+            }
+            Input::Message { from, message, reply } => {
+                match (self.raft.receive(from, message, now), reply) {
+                    (Some(message), Some(reply)) => PendingResponse::Message(reply, message),
+                    _ => PendingResponse::None,
+                }
+            }
+            Input::RpcFailed(peer) => {
+                self.raft.on_request_failed(&peer, now);
+                PendingResponse::None
+            }
+            Input::Applied | Input::Stop => PendingResponse::None,
+        }
+    }
+
+    /// Persists Raft state before any of it is revealed. While the disk is full, this member sends
+    /// nothing and appears down to its peers.
+    async fn persist(&mut self) -> Result<(), MetadataLogError> {
+        let unsaved = self.raft.take_unpersisted();
+        let mut logged = false;
+        loop {
+            match self.try_persist(&unsaved) {
+                Err(error @ MetadataLogError::DiskFull { .. }) if !self.inner.is_stopping() => {
+                    if !std::mem::replace(&mut logged, true) {
+                        tracing::warn!(%error, "disk full, metadata log is waiting for space");
+                        self.publish_no_leader();
+                        self.inner.log_disk_full.store(true, Ordering::Relaxed);
+                    }
+                    self.wait_for_disk_space().await;
+                }
+                result => {
+                    self.inner.log_disk_full.store(false, Ordering::Relaxed);
+                    return result;
+                }
+            }
+        }
+    }
+
+    /// Waits for the next retry. Requests that expect a response are dropped meanwhile: otherwise
+    /// they would occupy their connection's capacity for as long as the disk is full.
+    async fn wait_for_disk_space(&mut self) {
+        let deadline = self.inner.clock.monotonic() + DISK_FULL_RETRY_INTERVAL;
+        loop {
+            let remaining = deadline.saturating_sub(self.inner.clock.monotonic());
+            match with_timeout(&self.context.runtime, Some(remaining), self.inbox.recv()).await {
+                None | Some(None | Some(Input::Stop)) => return,
+                Some(Some(Input::Propose { .. } | Input::Message { reply: Some(_), .. })) => {}
+                Some(Some(input)) => self.deferred.push_back(input),
+            }
+        }
+    }
+
+    fn try_persist(&mut self, unsaved: &Unpersisted) -> Result<(), MetadataLogError> {
+        let now = self.inner.clock.monotonic();
+        if let Some(snapshot) = &unsaved.snapshot {
+            let (vote, commit) = (self.raft.hard_state(), self.raft.commit_index());
+            self.log.replace(snapshot, &vote, &unsaved.entries, commit)?;
+            self.raft.on_persisted(now);
+            self.last_dispatched = snapshot.index;
+            self.inner.enqueue_apply(ApplyTask::Snapshot(snapshot.clone()));
+        } else if unsaved.hard_state.is_some() || !unsaved.entries.is_empty() {
+            self.log.save(unsaved.hard_state.as_ref(), &unsaved.entries)?;
+            self.raft.on_persisted(now);
+            // A skipped marker is covered by the next one.
+            ignore_disk_full(self.log.write_marker(self.raft.commit_index()))?;
+        }
+        if self.log.needs_compaction() && now >= self.next_compaction_at {
+            // While the disk is full, the log keeps growing.
+            self.next_compaction_at = now + DISK_FULL_RETRY_INTERVAL;
+            ignore_disk_full(self.compact())?;
+        }
+        Ok(())
+    }
+
+    fn compact(&mut self) -> Result<(), MetadataLogError> {
+        let Some(snapshot) = self.snapshot() else { return Ok(()) };
+        let index = snapshot.index;
+        let rest = self.raft.log().entries_from(index + 1).to_vec();
+        self.log.replace(&snapshot, &self.raft.hard_state(), &rest, self.raft.commit_index())?;
+        self.raft.compact(index);
+        Ok(())
+    }
+
+    /// Publishes a leaderless follower status, so that no proposals are routed to this node.
+    fn publish_no_leader(&self) {
+        let term = self.raft.term();
+        let status = RaftStatus { role: Role::Follower, term, leader: None };
+        self.inner.raft_status.store(Arc::new(status));
+    }
+
+    /// Returns a snapshot of the applied state.
+    fn snapshot(&self) -> Option<Snapshot> {
+        let state = self.inner.state.load_full();
+        let (index, log) = (state.epoch, self.raft.log());
+        let term = log.term_at(index)?;
+        Some(Snapshot { index, term, config: log.config_at(index).clone(), state: state.encode() })
+    }
+
+    fn publish_status(&self) {
+        let raft = &self.raft;
+        let status = RaftStatus { role: raft.role(), term: raft.term(), leader: raft.leader() };
+        if **self.inner.raft_status.load() != status {
+            self.inner.raft_status.store(Arc::new(status));
+            self.inner.changed.notify_all();
+        }
+    }
+
+    fn dispatch_committed(&mut self) {
+        while self.last_dispatched < self.raft.commit_index() {
+            let Some(entry) = self.raft.log().get(self.last_dispatched + 1) else { return };
+            self.inner.enqueue_apply(ApplyTask::Entry(entry.clone()));
+            self.last_dispatched += 1;
+        }
+    }
+
+    fn send_messages(&mut self) {
+        let peers = self.raft.take_snapshot_requests();
+        if !peers.is_empty()
+            && let Some(snapshot) = self.snapshot()
+        {
+            peers.into_iter().for_each(|peer| self.raft.send_snapshot(peer, snapshot.clone()));
+        }
+        for (peer, message) in self.raft.take_messages() {
+            self.send_rpc(peer, message);
+        }
+    }
+
+    /// Sends a Raft request and posts its outcome to the inbox.
+    fn send_rpc(&mut self, peer: NodeId, message: Message) {
+        let Some(to) = self.inner.address_of(&peer) else {
+            // The peer's address is unknown until the entry that adds it is applied.
+            self.raft.on_request_failed(&peer, self.inner.clock.monotonic());
+            return;
+        };
+        let request = self.inner.encode_request(&self.context, peer, RequestBody::Raft(message));
+        let call = self.context.transport.call(to, request);
+        let (runtime, sender) = (self.context.runtime.clone(), self.sender.clone());
+        let inner = self.inner.clone();
+        let guard = super::TaskGuard(self.inner.clone());
+        self.inner.live_tasks.fetch_add(1, Ordering::SeqCst);
+        let rpc = async move {
+            let reply = with_timeout(&runtime, Some(RPC_TIMEOUT), call).await;
+            let reply = reply.and_then(Result::ok).and_then(|reply| Response::decode(&reply).ok());
+            reply.iter().for_each(|reply| inner.check_for_removal(reply));
+            let input = match reply {
+                Some(Response::Raft(message)) => {
+                    Input::Message { from: peer, message, reply: None }
+                }
+                _ => Input::RpcFailed(peer),
+            };
+            // A full inbox drops the response, as the network might.
+            drop(sender.try_send(input));
+            drop(guard);
+        };
+        self.context.runtime.spawn("metadata call", Box::pin(rpc));
+    }
+}
+
+impl Inner {
+    /// Queues work for the applier. The queue is bounded by the size of the log.
+    pub(super) fn enqueue_apply(&self, task: ApplyTask) {
+        locked(&self.apply_queue).push_back(task);
+        self.apply_signal.notify_all();
+    }
+}
+
+/// Ignores disk-full errors, for writes that can be postponed.
+fn ignore_disk_full(result: Result<(), MetadataLogError>) -> Result<(), MetadataLogError> {
+    match result {
+        Err(MetadataLogError::DiskFull { .. }) => Ok(()),
+        result => result,
+    }
+}

@@ -1,0 +1,149 @@
+//! Leader election. A member runs a pre-vote before it increments its term, and members deny votes
+//! while they have recent contact with a leader.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::{Entry, HardState, Message, NodeId, Progress, Raft, Role};
+
+impl Raft {
+    /// Starts a pre-vote or an election.
+    pub(super) fn campaign(&mut self, pre_vote: bool, now: Duration) {
+        self.leader = None;
+        self.role = if pre_vote { Role::PreCandidate } else { Role::Candidate };
+        if !pre_vote {
+            self.hard_state =
+                HardState { term: self.hard_state.term + 1, voted_for: Some(self.id) };
+            self.hard_state_dirty = true;
+        }
+        let term = self.hard_state.term + u64::from(pre_vote);
+        self.votes_granted.clear();
+        self.votes_granted.insert(self.id);
+        let (last_index, last_term) = (self.log.last_index(), self.log.last_term());
+        let request = Message::RequestVote {
+            pre_vote,
+            term,
+            last_log_index: last_index,
+            last_log_term: last_term,
+        };
+        let others = self.config().voters.iter().filter(|voter| **voter != self.id);
+        let requests: Vec<_> = others.map(|voter| (*voter, request.clone())).collect();
+        self.outbox.extend(requests);
+        self.count_votes(now);
+    }
+
+    fn count_votes(&mut self, now: Duration) {
+        if !self.config().is_majority(&self.votes_granted) {
+            return;
+        }
+        match self.role {
+            Role::PreCandidate => self.campaign(false, now),
+            Role::Candidate => {
+                self.become_leader(now);
+                // Append a no-op: entries from earlier terms commit only through an entry of the
+                // current term.
+                let (index, term) = (self.log.last_index() + 1, self.hard_state.term);
+                let payload = Bytes::new();
+                self.log.push(Entry { index, term, wall_micros: 0, config: None, payload });
+                self.broadcast_append(now);
+            }
+            Role::Follower | Role::Leader => {}
+        }
+    }
+
+    pub(super) fn become_leader(&mut self, now: Duration) {
+        self.role = Role::Leader;
+        self.leader = Some(self.id);
+        self.votes_granted.clear();
+        self.peers.clear();
+        self.deadline = now + 2 * self.timeouts.election;
+        self.sync_peers_with_config(now);
+    }
+
+    /// Updates the set of replication targets to match the current configuration.
+    pub(super) fn sync_peers_with_config(&mut self, now: Duration) {
+        let config = self.config().clone();
+        self.peers.retain(|id, _| config.members().any(|member| member == id));
+        let next_index = self.log.last_index() + 1;
+        for id in config.members().filter(|id| **id != self.id) {
+            self.peers.entry(*id).or_insert(Progress {
+                next_index,
+                match_index: 0,
+                in_flight_until: None,
+                last_response: now,
+                next_heartbeat: now,
+                sent_commit_index: 0,
+            });
+        }
+    }
+
+    /// Steps down if a majority has not responded within the maximum election timeout.
+    pub(super) fn check_quorum(&mut self, now: Duration) {
+        self.deadline = now + self.timeouts.election;
+        let is_active = |peer: &&NodeId| {
+            let is_recent =
+                |progress: &Progress| progress.last_response + 2 * self.timeouts.election > now;
+            **peer == self.id || self.peers.get(*peer).is_some_and(is_recent)
+        };
+        let active_voters = self.config().voters.iter().filter(is_active).count();
+        if active_voters < self.config().majority() && self.config().voters.contains(&self.id) {
+            self.become_follower(self.hard_state.term, None, now);
+        }
+    }
+
+    pub(super) fn handle_request_vote(
+        &mut self,
+        from: NodeId,
+        pre_vote: bool,
+        term: u64,
+        last: (u64, u64),
+        now: Duration,
+    ) -> Message {
+        let recent_contact =
+            self.last_leader_contact.is_some_and(|at| at + self.timeouts.election > now);
+        let has_leader = recent_contact || (self.role == Role::Leader && !self.is_sole_voter());
+        let is_up_to_date = last >= (self.log.last_term(), self.log.last_index());
+        if pre_vote {
+            let granted = term > self.hard_state.term && !has_leader && is_up_to_date;
+            let term = if granted { term } else { self.hard_state.term };
+            return Message::RequestVoteResponse { pre_vote, term, granted };
+        }
+        if term > self.hard_state.term && !has_leader {
+            self.become_follower(term, None, now);
+        }
+        let can_vote = self.hard_state.voted_for.is_none_or(|candidate| candidate == from);
+        let granted = term == self.hard_state.term && can_vote && is_up_to_date;
+        if granted {
+            self.hard_state_dirty |= self.hard_state.voted_for.is_none();
+            self.hard_state.voted_for = Some(from);
+            self.reset_election_timer(now);
+        }
+        Message::RequestVoteResponse { pre_vote, term: self.hard_state.term, granted }
+    }
+
+    pub(super) fn handle_vote_response(
+        &mut self,
+        from: NodeId,
+        pre_vote: bool,
+        term: u64,
+        granted: bool,
+        now: Duration,
+    ) {
+        if !granted {
+            if term > self.hard_state.term {
+                self.become_follower(term, None, now);
+            }
+            return;
+        }
+        let expected = match self.role {
+            Role::PreCandidate => (true, self.hard_state.term + 1),
+            Role::Candidate => (false, self.hard_state.term),
+            Role::Follower | Role::Leader => return,
+        };
+        if (pre_vote, term) == expected {
+            self.votes_granted.insert(from);
+            self.count_votes(now);
+        }
+    }
+}

@@ -1,0 +1,209 @@
+//! Log replication: `AppendEntries`, `InstallSnapshot` and commit index advancement.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::{Entry, Log, Message, NodeId, Raft, Role, Snapshot};
+
+/// Byte budget for the entries in one message. At least one entry is always sent.
+const APPEND_BYTES_MAX: usize = 1 << 20;
+
+impl Raft {
+    /// Sends each peer its missing entries, or a heartbeat if one is due.
+    pub(super) fn broadcast_append(&mut self, now: Duration) {
+        let peers: Vec<NodeId> = self.peers.keys().copied().collect();
+        peers.into_iter().for_each(|peer| self.send_append(peer, now));
+    }
+
+    fn send_append(&mut self, to: NodeId, now: Duration) {
+        let is_voter = self.config().voters.contains(&to);
+        let Some(peer) = self.peers.get_mut(&to) else { return };
+        if peer.in_flight_until.is_some_and(|until| until > now) {
+            return;
+        }
+        peer.in_flight_until = None;
+        let is_behind =
+            peer.next_index <= self.log.last_index() || peer.sent_commit_index < self.commit_index;
+        if !is_behind && peer.next_heartbeat > now {
+            return;
+        }
+        let interval =
+            if is_voter { self.timeouts.heartbeat } else { self.timeouts.learner_heartbeat };
+        peer.in_flight_until = Some(now + self.timeouts.retransmit);
+        peer.next_heartbeat = now + interval;
+        peer.sent_commit_index = self.commit_index;
+        let prev_log_index = peer.next_index - 1;
+        let Some(prev_log_term) = self.log.term_at(prev_log_index) else {
+            self.needs_snapshot.insert(to);
+            return;
+        };
+        let (term, leader_commit) = (self.hard_state.term, self.commit_index);
+        let entries = take_batch(self.log.entries_from(prev_log_index + 1));
+        self.outbox.push((
+            to,
+            Message::AppendEntries { term, prev_log_index, prev_log_term, leader_commit, entries },
+        ));
+    }
+
+    /// Sends a snapshot to a peer returned by [`Raft::take_snapshot_requests`].
+    pub fn send_snapshot(&mut self, to: NodeId, snapshot: Snapshot) {
+        let term = self.hard_state.term;
+        if self.role == Role::Leader && self.peers.contains_key(&to) {
+            self.outbox.push((to, Message::InstallSnapshot { term, snapshot }));
+        }
+    }
+
+    /// Follows `from` as the leader of `term`. Returns `false` if the term is stale.
+    fn accept_leader(&mut self, from: NodeId, term: u64, now: Duration) -> bool {
+        // A term has at most one leader, so reject a second claimant.
+        let conflicting_leader =
+            self.leader.is_some_and(|leader| leader != from) && term == self.hard_state.term;
+        if term < self.hard_state.term || conflicting_leader {
+            return false;
+        }
+        self.become_follower(term, Some(from), now);
+        true
+    }
+
+    pub(super) fn handle_append_entries(
+        &mut self,
+        from: NodeId,
+        term: u64,
+        prev: (u64, u64),
+        leader_commit: u64,
+        entries: Vec<Entry>,
+        now: Duration,
+    ) -> Message {
+        let reject = |raft: &Raft, index| Message::AppendEntriesResponse {
+            term: raft.hard_state.term,
+            success: false,
+            index,
+        };
+        let (prev_log_index, prev_log_term) = prev;
+        let mut last = (prev_log_index, prev_log_term);
+        let in_order = entries.iter().all(|entry| {
+            let follows = entry.index == last.0 + 1 && (last.1..=term).contains(&entry.term);
+            last = (entry.index, entry.term);
+            follows
+        });
+        if !in_order || !self.accept_leader(from, term, now) {
+            return reject(self, self.commit_index);
+        }
+        // Committed entries are identical on all members.
+        let prev_matches = prev_log_index <= self.commit_index
+            || self.log.term_at(prev_log_index) == Some(prev_log_term);
+        if !prev_matches {
+            return reject(self, self.commit_index.min(prev_log_index));
+        }
+        for entry in entries {
+            if entry.index <= self.commit_index || self.log.term_at(entry.index) == Some(entry.term)
+            {
+                continue;
+            }
+            self.persisted_index = self.persisted_index.min(entry.index - 1);
+            self.log.replace_from(entry);
+        }
+        // The log is only known to match the leader's up to the last entry of this request.
+        self.commit_index =
+            self.commit_index.max(leader_commit.min(last.0).min(self.log.last_index()));
+        Message::AppendEntriesResponse { term: self.hard_state.term, success: true, index: last.0 }
+    }
+
+    pub(super) fn handle_install_snapshot(
+        &mut self,
+        from: NodeId,
+        term: u64,
+        snapshot: Snapshot,
+        now: Duration,
+    ) -> Message {
+        if !self.accept_leader(from, term, now) {
+            let index = self.commit_index;
+            return Message::AppendEntriesResponse {
+                term: self.hard_state.term,
+                success: false,
+                index,
+            };
+        }
+        let index = snapshot.index;
+        if self.log.term_at(index) == Some(snapshot.term) {
+            // The log already covers the snapshot. Keep it, since later entries may have been
+            // acknowledged.
+            self.commit_index = self.commit_index.max(index);
+        } else if index > self.commit_index {
+            self.log = Log::new(index, snapshot.term, snapshot.config.clone());
+            (self.commit_index, self.persisted_index) = (index, index);
+            self.unpersisted_snapshot = Some(snapshot);
+        }
+        Message::AppendEntriesResponse { term: self.hard_state.term, success: true, index }
+    }
+
+    pub(super) fn handle_append_response(
+        &mut self,
+        from: NodeId,
+        term: u64,
+        success: bool,
+        index: u64,
+        now: Duration,
+    ) {
+        if term > self.hard_state.term {
+            self.become_follower(term, None, now);
+            return;
+        }
+        let last = self.log.last_index();
+        if self.role != Role::Leader || term < self.hard_state.term {
+            return;
+        }
+        let Some(peer) = self.peers.get_mut(&from) else { return };
+        peer.last_response = now;
+        peer.in_flight_until = None;
+        if success {
+            peer.match_index = peer.match_index.max(index.min(last));
+            peer.next_index = peer.match_index + 1;
+        } else {
+            peer.next_index = (index.min(last) + 1).max(peer.match_index + 1);
+            peer.sent_commit_index = 0;
+        }
+        self.advance_commit_index(now);
+        self.send_append(from, now);
+    }
+
+    /// Commits the highest index persisted on a majority, if that entry is from the current term.
+    pub(super) fn advance_commit_index(&mut self, now: Duration) {
+        let config = self.config().clone();
+        let mut index = self.log.last_index();
+        while index > self.commit_index {
+            let has_entry = |id: &NodeId| match *id == self.id {
+                true => self.persisted_index >= index,
+                false => self.peers.get(id).is_some_and(|peer| peer.match_index >= index),
+            };
+            let acks: BTreeSet<NodeId> = config.voters.iter().copied().filter(has_entry).collect();
+            let has_quorum = config.is_majority(&acks);
+            #[cfg(test)]
+            let has_quorum = has_quorum || self.commit_without_quorum;
+            if has_quorum {
+                break;
+            }
+            index -= 1;
+        }
+        let is_current_term = self.log.term_at(index) == Some(self.hard_state.term);
+        if index <= self.commit_index || !(is_current_term || self.is_sole_voter()) {
+            return;
+        }
+        self.commit_index = index;
+        self.broadcast_append(now);
+        if !config.voters.contains(&self.id) && self.log.config_at(index) == &config {
+            // Our removal has committed: step down so that the remaining voters elect a leader.
+            self.become_follower(self.hard_state.term, None, now);
+        }
+    }
+}
+
+fn take_batch(entries: &[Entry]) -> Vec<Entry> {
+    let mut bytes = 0;
+    let fits = |entry: &&Entry| {
+        let is_first = bytes == 0;
+        bytes += 64 + entry.payload.len();
+        is_first || bytes <= APPEND_BYTES_MAX
+    };
+    entries.iter().take_while(fits).cloned().collect()
+}

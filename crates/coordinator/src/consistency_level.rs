@@ -1,0 +1,354 @@
+//! Consistency levels: how many replicas must respond, and which ones count.
+//!
+//! Follows Cassandra's `ConsistencyLevel` and `ReplicaPlans`.
+
+use std::collections::BTreeMap;
+
+use cql_lite::wire::{Consistency, ErrorKind};
+
+use super::placement::{NodeNumber, Placement, Replicas, ReplicationFactors};
+use helenus_common::error::{Error, Result};
+
+/// Replica responses required to satisfy a consistency level.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum BlockFor {
+    /// This many responses from any replicas.
+    Any(usize),
+    /// This many responses from the local data center.
+    LocalDc(usize),
+    /// This many responses from each listed data center.
+    EachDc(BTreeMap<String, usize>),
+}
+
+impl BlockFor {
+    /// Returns the total number of responses required.
+    pub fn total(&self) -> usize {
+        match self {
+            BlockFor::Any(count) | BlockFor::LocalDc(count) => *count,
+            BlockFor::EachDc(counts) => counts.values().sum(),
+        }
+    }
+}
+
+pub(super) fn quorum(factor: usize) -> usize {
+    factor / 2 + 1
+}
+
+impl Placement {
+    /// Returns the keyspace's total replication factor.
+    pub fn replication_factor(&self) -> usize {
+        self.factors.total()
+    }
+
+    /// Returns the responses required for a read at `consistency`. The write-only ANY is treated as
+    /// ONE.
+    pub fn block_for(&self, consistency: Consistency) -> BlockFor {
+        self.block_for_with(&self.factors, consistency)
+    }
+
+    fn block_for_with(&self, factors: &ReplicationFactors, consistency: Consistency) -> BlockFor {
+        let factor = factors.total();
+        match consistency {
+            Consistency::Any | Consistency::One | Consistency::NodeLocal => BlockFor::Any(1),
+            Consistency::Two => BlockFor::Any(2),
+            Consistency::Three => BlockFor::Any(3),
+            Consistency::Quorum | Consistency::Serial => BlockFor::Any(quorum(factor)),
+            Consistency::All => BlockFor::Any(factor),
+            Consistency::LocalOne => BlockFor::LocalDc(1),
+            Consistency::LocalQuorum | Consistency::LocalSerial => {
+                match factors {
+                    ReplicationFactors::PerDataCenter(factors) => {
+                        let local = factors.get(&self.local_data_center).copied();
+                        BlockFor::LocalDc(quorum(local.unwrap_or(0)))
+                    }
+                    // `SimpleStrategy` ignores data centers.
+                    ReplicationFactors::Global(_) => BlockFor::Any(quorum(factor)),
+                }
+            }
+            Consistency::EachQuorum => match factors {
+                ReplicationFactors::Global(factor) => BlockFor::Any(quorum(*factor)),
+                ReplicationFactors::PerDataCenter(factors) => {
+                    let each = factors.iter().filter(|(_, factor)| **factor > 0);
+                    BlockFor::EachDc(each.map(|(name, f)| (name.clone(), quorum(*f))).collect())
+                }
+            },
+        }
+    }
+
+    /// Returns the responses required for a write at `consistency` that is sent to `contacted`.
+    ///
+    /// Each pending replica that counts toward the level adds one. During an ownership transition
+    /// the write must also be readable under the previous replication. While a replication change
+    /// is pending, a quorum write must also reach a quorum of the new replication.
+    ///
+    /// Unlike in Cassandra, ANY also waits for pending replicas (a hint suffices). Otherwise the
+    /// write could end up on no replica.
+    pub fn block_for_write(
+        &self,
+        consistency: Consistency,
+        replicas: &Replicas,
+        contacted: &[NodeNumber],
+    ) -> BlockFor {
+        let mut block_for =
+            self.add_pending_replicas(self.block_for(consistency), &replicas.pending);
+        let is_readable =
+            |factors: &&ReplicationFactors| self.is_readable_locally(factors, consistency);
+        if let Some(before) = self.previous_factors.as_ref().filter(is_readable) {
+            let before = self
+                .add_pending_replicas(self.block_for_with(before, consistency), &replicas.added);
+            block_for = self.combine(block_for, before, replicas);
+        }
+        let is_quorum = matches!(
+            consistency,
+            Consistency::Quorum | Consistency::LocalQuorum | Consistency::EachQuorum
+        );
+        let next = self.next_factors.as_ref().unwrap_or(&self.factors);
+        let is_changing = self.next_factors.is_some() || !replicas.outgoing.is_empty();
+        if is_quorum && is_changing && is_readable(&next) {
+            // Only outgoing replicas that are contacted can respond in place of a remaining one.
+            let outgoing =
+                replicas.outgoing.iter().copied().filter(|number| contacted.contains(number));
+            let outgoing: Vec<NodeNumber> = outgoing.collect();
+            let next = self.add_pending_replicas(self.block_for_with(next, consistency), &outgoing);
+            // A level that the new replication cannot meet is rejected only once that takes effect.
+            let next = self.cap_to_replicas(next, replicas);
+            block_for = self.combine(block_for, next, replicas);
+        }
+        block_for
+    }
+
+    /// Caps the requirement at the number of natural and pending replicas.
+    fn cap_to_replicas(&self, block_for: BlockFor, replicas: &Replicas) -> BlockFor {
+        let write_targets = || {
+            let all = replicas.natural.iter().chain(&replicas.pending);
+            all.filter_map(|number| self.node(*number))
+        };
+        match block_for {
+            BlockFor::Any(count) => BlockFor::Any(count.min(write_targets().count())),
+            BlockFor::LocalDc(count) => BlockFor::LocalDc(
+                count.min(write_targets().filter(|node| node.is_local_dc).count()),
+            ),
+            BlockFor::EachDc(mut counts) => {
+                for (name, count) in &mut counts {
+                    let available =
+                        write_targets().filter(|node| node.data_center == *name).count();
+                    *count = available.min(*count);
+                }
+                BlockFor::EachDc(counts)
+            }
+        }
+    }
+
+    /// Returns whether this data center can serve reads at `consistency` under `factors`.
+    fn is_readable_locally(&self, factors: &ReplicationFactors, consistency: Consistency) -> bool {
+        match (factors, consistency) {
+            (
+                ReplicationFactors::PerDataCenter(factors),
+                Consistency::LocalQuorum | Consistency::LocalOne,
+            ) => factors.get(&self.local_data_center).is_some_and(|factor| *factor > 0),
+            _ => true,
+        }
+    }
+
+    /// Returns a requirement that implies both `first` and `second`.
+    fn combine(&self, first: BlockFor, second: BlockFor, replicas: &Replicas) -> BlockFor {
+        let write_targets = || replicas.natural.iter().chain(&replicas.pending);
+        let is_local =
+            |number: &&NodeNumber| self.node(**number).is_some_and(|node| node.is_local_dc);
+        let (local, all) = (write_targets().filter(is_local).count(), write_targets().count());
+        match (first, second) {
+            (BlockFor::Any(first), BlockFor::Any(second)) => BlockFor::Any(first.max(second)),
+            (BlockFor::LocalDc(first), BlockFor::LocalDc(second)) => {
+                BlockFor::LocalDc(first.max(second))
+            }
+            (BlockFor::EachDc(mut first), BlockFor::EachDc(second)) => {
+                for (name, count) in second {
+                    let required = first.entry(name).or_default();
+                    *required = count.max(*required);
+                }
+                BlockFor::EachDc(first)
+            }
+            // Local responses also count globally, and enough global responses imply enough local
+            // ones. Pick the form that tolerates more failures.
+            (BlockFor::LocalDc(first), BlockFor::Any(second))
+            | (BlockFor::Any(second), BlockFor::LocalDc(first)) => {
+                let (local_required, any_required) =
+                    (first.max(second), second.max(all - local + first));
+                match local_required <= local
+                    && local - local_required >= all.saturating_sub(any_required)
+                {
+                    true => BlockFor::LocalDc(local_required),
+                    false => BlockFor::Any(any_required),
+                }
+            }
+            (BlockFor::EachDc(each), BlockFor::Any(any))
+            | (BlockFor::Any(any), BlockFor::EachDc(each)) => {
+                if any <= each.values().sum() {
+                    return BlockFor::EachDc(each);
+                }
+                let available = |name: &str| {
+                    let nodes = write_targets().filter_map(|number| self.node(*number));
+                    nodes.filter(|node| node.data_center == name).count()
+                };
+                let required_totals =
+                    each.iter().map(|(name, count)| all - available(name) + count);
+                BlockFor::Any(required_totals.fold(any, usize::max))
+            }
+            // These count differently, so require all replicas.
+            (BlockFor::LocalDc(_), BlockFor::EachDc(_))
+            | (BlockFor::EachDc(_), BlockFor::LocalDc(_)) => BlockFor::Any(all),
+        }
+    }
+
+    fn add_pending_replicas(&self, block_for: BlockFor, extra_replicas: &[NodeNumber]) -> BlockFor {
+        let pending = extra_replicas.iter().filter_map(|number| self.node(*number));
+        match block_for {
+            BlockFor::Any(count) => BlockFor::Any(count + extra_replicas.len()),
+            BlockFor::LocalDc(count) => {
+                BlockFor::LocalDc(count + pending.filter(|node| node.is_local_dc).count())
+            }
+            BlockFor::EachDc(mut counts) => {
+                for node in pending {
+                    if let Some(count) = counts.get_mut(&node.data_center) {
+                        *count += 1;
+                    }
+                }
+                BlockFor::EachDc(counts)
+            }
+        }
+    }
+
+    /// Returns whether `nodes` satisfy the requirement.
+    pub fn is_satisfied(&self, block_for: &BlockFor, nodes: &[NodeNumber]) -> bool {
+        self.shortfall(block_for, nodes).is_none()
+    }
+
+    /// Returns how many of `nodes` count toward the requirement.
+    pub fn count_toward(&self, block_for: &BlockFor, nodes: &[NodeNumber]) -> usize {
+        let nodes = || nodes.iter().filter_map(|number| self.node(*number));
+        match block_for {
+            BlockFor::Any(_) => nodes().count(),
+            BlockFor::LocalDc(_) => nodes().filter(|node| node.is_local_dc).count(),
+            BlockFor::EachDc(counts) => {
+                let available = |name: &String| nodes().filter(|n| n.data_center == *name).count();
+                counts.iter().map(|(name, count)| available(name).min(*count)).sum()
+            }
+        }
+    }
+
+    /// Returns `(required, available, data center)` for an Unavailable error if `nodes` are
+    /// insufficient.
+    fn shortfall<'n>(
+        &self,
+        block_for: &'n BlockFor,
+        nodes: &[NodeNumber],
+    ) -> Option<(usize, usize, Option<&'n str>)> {
+        let nodes = || nodes.iter().filter_map(|number| self.node(*number));
+        match block_for {
+            BlockFor::Any(count) => {
+                let available = nodes().count();
+                (available < *count).then_some((*count, available, None))
+            }
+            BlockFor::LocalDc(count) => {
+                let available = nodes().filter(|node| node.is_local_dc).count();
+                (available < *count).then_some((*count, available, None))
+            }
+            BlockFor::EachDc(counts) => counts.iter().find_map(|(name, count)| {
+                let available = nodes().filter(|node| node.data_center == *name).count();
+                (available < *count).then_some((*count, available, Some(name.as_str())))
+            }),
+        }
+    }
+
+    /// Checks that enough replicas are up.
+    ///
+    /// # Errors
+    ///
+    /// Returns Unavailable with the consistency level and the required and live counts.
+    pub fn ensure_available(
+        &self,
+        consistency: Consistency,
+        block_for: &BlockFor,
+        alive: &[NodeNumber],
+    ) -> Result<()> {
+        let Some((required, alive, data_center)) = self.shortfall(block_for, alive) else {
+            return Ok(());
+        };
+        let to_i32 = |count: usize| i32::try_from(count).unwrap_or(i32::MAX);
+        let (required, alive) = (to_i32(required), to_i32(alive));
+        let kind = ErrorKind::Unavailable { consistency, required, alive };
+        let name = consistency.name();
+        let location =
+            data_center.map_or_else(String::new, |data_center| format!(" in DC {data_center}"));
+        Err(Error::new(kind, format!("Cannot achieve consistency level {name}{location}")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::placement::tests::{placement, simple, topology};
+
+    fn total(options: &BTreeMap<String, String>, consistency: Consistency) -> usize {
+        placement(options, &["a", "a", "a", "b", "b", "b"]).block_for(consistency).total()
+    }
+
+    #[test]
+    fn block_for_matches_cassandra() {
+        use Consistency as C;
+        let simple = simple(3);
+        let multi_dc = topology(&[("a", 3), ("b", 2)]);
+        for (consistency, simple_expected, multi_dc_expected) in [
+            (C::Any, 1, 1),
+            (C::One, 1, 1),
+            (C::Two, 2, 2),
+            (C::Three, 3, 3),
+            (C::Quorum, 2, 3),
+            (C::All, 3, 5),
+            (C::LocalQuorum, 2, 2),
+            (C::EachQuorum, 2, 4),
+            (C::LocalOne, 1, 1),
+        ] {
+            assert_eq!(total(&simple, consistency), simple_expected, "{consistency:?}");
+            assert_eq!(total(&multi_dc, consistency), multi_dc_expected, "{consistency:?}");
+        }
+    }
+
+    #[test]
+    fn only_eligible_replicas_satisfy_consistency_level() {
+        let placement =
+            placement(&topology(&[("a", 3), ("b", 3)]), &["a", "a", "a", "b", "b", "b"]);
+        let nodes_in = |data_center: &str| -> Vec<NodeNumber> {
+            (0..6).filter(|n| placement.node(*n).unwrap().data_center == data_center).collect()
+        };
+        let (local, remote) = (nodes_in("a"), nodes_in("b"));
+        let consistency = Consistency::LocalQuorum;
+        let block_for = placement.block_for(consistency);
+        let error = placement.ensure_available(consistency, &block_for, &remote).unwrap_err();
+        let unavailable =
+            ErrorKind::Unavailable { consistency, required: 2, alive: 0 };
+        assert_eq!(
+            (*error.kind, error.message.as_str()),
+            (unavailable, "Cannot achieve consistency level LOCAL_QUORUM")
+        );
+        assert!(placement.is_satisfied(&block_for, &local[..2]));
+        // The count reported to clients includes only eligible replicas.
+        assert_eq!(placement.count_toward(&block_for, &[&local[..1], &remote].concat()), 1);
+        let each = placement.block_for(Consistency::EachQuorum);
+        assert!(!placement.is_satisfied(&each, &[local.as_slice(), &remote[..1]].concat()));
+        assert_eq!(placement.count_toward(&each, &[local.as_slice(), &remote[..1]].concat()), 3);
+        assert!(placement.is_satisfied(&each, &[&local[..2], &remote[..2]].concat()));
+        assert!(placement.is_satisfied(
+            &placement.block_for(Consistency::Quorum),
+            &[&local[..2], &remote[..2]].concat()
+        ));
+    }
+
+    #[test]
+    fn write_blocks_for_each_pending_replica() {
+        let placement = placement(&simple(3), &["a", "a", "a", "a"]);
+        let replicas = Replicas { natural: vec![0, 1, 2], pending: vec![3], ..Replicas::default() };
+        assert_eq!(placement.block_for_write(Consistency::Quorum, &replicas, &[]).total(), 3);
+        assert_eq!(placement.block_for_write(Consistency::One, &replicas, &[]).total(), 2);
+    }
+}

@@ -1,0 +1,147 @@
+//! Redirects hints whose target is no longer a replica, after a ring change or because it left.
+//!
+//! Each becomes a hint for the current replicas and keeps its creation time. If this node is one of
+//! them, it applies the mutation directly.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use helenus_storage::model::{LogPosition, MutationRef};
+
+use super::service::{Hints, InFlightBatch, encode_delivery};
+use super::store::{Hint, HostId};
+use crate::placement::ReplicaNode;
+use crate::requests::Coordinator;
+use crate::{batchlog, failure, replica};
+use helenus_cluster::state::ClusterState;
+use helenus_common::error::{Error, Result};
+use helenus_internode::{Failure, RequestError, ResponseCallback};
+
+/// Delay before retrying after a failed flush or a full store.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Returns the hint's current replicas if `target` is no longer one of them. The list is empty if
+/// the keyspace was dropped.
+pub(super) fn redirect_targets(
+    coordinator: &Coordinator,
+    state: &Arc<ClusterState>,
+    target: HostId,
+    hint: &Hint,
+) -> Option<Vec<ReplicaNode>> {
+    if hint.write_epoch > state.epoch {
+        // The target may have become a replica in an epoch that this node has not seen.
+        return None;
+    }
+    let Ok(mutation) = MutationRef::parse(&hint.mutation) else {
+        return state.members.has_left(&target.0).then(Vec::new);
+    };
+    let Ok(placement) = coordinator.placement(state, mutation.keyspace()) else {
+        return Some(Vec::new());
+    };
+    let replicas = placement.replicas(mutation.key().token.0);
+    let write_targets = replicas.natural.iter().chain(&replicas.pending);
+    let write_targets: Vec<ReplicaNode> =
+        write_targets.filter_map(|number| placement.node(*number)).cloned().collect();
+    write_targets.iter().all(|node| node.host_id != target.0).then_some(write_targets)
+}
+
+/// A hint and its current replicas.
+pub(super) type RedirectedHint = (Hint, Vec<ReplicaNode>);
+
+/// Changes whenever any range's replicas may have changed.
+pub(super) type OwnershipVersion = (u64, u64, bool);
+
+pub(super) fn ownership_version(state: &ClusterState) -> OwnershipVersion {
+    (state.ring_epoch, state.ownership_epoch, state.transition.is_some())
+}
+
+/// Redirects hints to their replicas in `state`, then completes them in `batch`.
+pub(super) async fn redirect_hints(
+    hints: Arc<Hints>,
+    coordinator: Arc<Coordinator>,
+    redirected: Vec<RedirectedHint>,
+    batch: Arc<InFlightBatch>,
+    state: Arc<ClusterState>,
+) {
+    let result = store_all(&hints, &coordinator, &redirected, batch.target, &state).await;
+    match &result {
+        Ok(()) => hints.mark_redirected(&batch, ownership_version(&state)),
+        Err(error) => {
+            tracing::warn!(%error, "failed to redirect hints to current replicas, will retry");
+        }
+    }
+    for _ in redirected {
+        batch
+            .respond(0, if result.is_ok() { Ok(Bytes::new()) } else { Err(RequestError::Timeout) });
+    }
+}
+
+/// Stores all redirected hints and waits until they are durable.
+///
+/// Once any hint is stored, this fails only on shutdown, because a retry would store duplicates.
+async fn store_all(
+    hints: &Hints,
+    coordinator: &Coordinator,
+    redirected: &[RedirectedHint],
+    target: HostId,
+    state: &ClusterState,
+) -> Result<()> {
+    let mut newest = None;
+    for (hint, _) in
+        redirected.iter().filter(|(_, replicas)| replicas.iter().any(|node| node.is_self))
+    {
+        newest = newest.max(apply_locally(coordinator, state, hint)?);
+    }
+    if let Some(position) = newest {
+        batchlog::wait_until_logged(&coordinator.engine, position).await?;
+    }
+    for (hint, replicas) in redirected {
+        for node in replicas.iter().filter(|node| !node.is_self) {
+            let mut is_stored = hints.store_redirected(node.host_id, &hint.as_new());
+            while !is_stored {
+                // Flushing pending hints may free capacity.
+                flush_with_retry(hints).await?;
+                is_stored = hints.store_redirected(node.host_id, &hint.as_new());
+                if is_stored || !state.members.has_left(&target.0) {
+                    // Drop it like any hint that does not fit, rather than block the target's
+                    // remaining hints.
+                    break;
+                }
+                hints.context.runtime.sleep(RETRY_INTERVAL).await;
+                if hints.is_stopping() {
+                    return Err(Error::server("this node is stopping"));
+                }
+            }
+        }
+    }
+    flush_with_retry(hints).await
+}
+
+/// Waits for a successful flush, retrying until shutdown.
+async fn flush_with_retry(hints: &Hints) -> Result<()> {
+    while let Err(error) = hints.wait_for_flush().await {
+        if hints.is_stopping() {
+            return Err(error);
+        }
+        hints.context.runtime.sleep(RETRY_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Applies the hint as if a peer had delivered it.
+///
+/// Uses the ring that selected the replicas, so the write is rejected if a newer stream from this
+/// node may already have passed its token.
+fn apply_locally(
+    coordinator: &Coordinator,
+    state: &ClusterState,
+    hint: &Hint,
+) -> Result<Option<LogPosition>> {
+    match replica::apply(&coordinator.engine, &coordinator.metadata, &encode_delivery(state, hint))
+    {
+        Ok(position) => Ok(Some(position)),
+        Err(Failure { code: failure::UNKNOWN_TABLE | failure::MALFORMED, .. }) => Ok(None),
+        Err(failure) => Err(Error::server(failure.text)),
+    }
+}

@@ -1,0 +1,236 @@
+//! Hint transfer: storing hints on a peer instead of locally.
+//!
+//! A decommissioning node sends hints for targets that are down or rejecting writes to other
+//! members, round-robin. A coordinator with no disk space for its own replica of a write stores a
+//! hint for itself on a peer and later receives it like any other hint.
+//!
+//! The response to `HintStore` is empty and is sent once the hint is durable. Request payload:
+//!
+//! ```text
+//! u8 version (1) | 16 bytes target host id | i64 LE creation time, microseconds since
+//! the Unix epoch | u64 LE write epoch | mutation (storage)
+//! ```
+//!
+//! A transferred hint keeps its creation time, so it expires on the original schedule.
+#![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use helenus_platform::codec::{CodecError, Put, Reader};
+
+use super::service::Hints;
+use super::store::{AcceptResult, HostId, NewHint};
+use crate::failure;
+use helenus_cluster::members::{Member, MemberState};
+use helenus_cluster::state::ClusterState;
+use helenus_common::error::{Error, Result};
+use helenus_internode::{
+    Failure, HandlerOutcome, Request, RequestError, Response, ResponseCallback, ResponseWriter,
+    Target, Verb,
+};
+
+const VERSION: u8 = 1;
+/// Maximum number of peers to try when storing a hint for this node.
+const ATTEMPTS_MAX: u32 = 3;
+/// Timeout per attempt.
+const STORE_TIMEOUT: Duration = Duration::from_secs(5);
+const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Hints are abandoned if no peer accepts any for this long.
+const TRANSFER_STALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Encodes a `HintStore` payload.
+pub(super) fn encode(target: HostId, hint: &NewHint<'_>) -> Bytes {
+    let mut payload = BytesMut::with_capacity(33 + hint.mutation.len());
+    payload.put_u8(VERSION);
+    payload.put_bytes(&target.0);
+    payload.put_i64_le(hint.created_micros);
+    payload.put_u64_le(hint.write_epoch);
+    payload.put_bytes(hint.mutation);
+    payload.freeze()
+}
+
+fn decode(payload: &[u8]) -> std::result::Result<(HostId, NewHint<'_>), CodecError> {
+    let mut reader = Reader::new(payload);
+    let invalid = reader.error("hint transfer version 1");
+    if reader.u8()? != VERSION {
+        return Err(invalid);
+    }
+    let target = reader.bytes(16)?.first_chunk().copied().ok_or(invalid)?;
+    let (created_micros, write_epoch) = (reader.i64_le()?, reader.u64_le()?);
+    Ok((HostId(target), NewHint { mutation: reader.rest(), created_micros, write_epoch }))
+}
+
+/// Returns whether the node is leaving the cluster and must transfer its hints.
+pub(super) fn is_leaving(state: &ClusterState, local: &[u8; 16]) -> bool {
+    let is_departing = |state| matches!(state, MemberState::Leaving | MemberState::LeftRing);
+    state.members.get(local).is_some_and(|local| is_departing(local.state))
+}
+
+impl Hints {
+    /// Picks a live, normal peer to store a hint for `target`, round-robin.
+    pub(super) fn next_transfer_peer<'a>(
+        &self,
+        state: &'a ClusterState,
+        target: HostId,
+    ) -> Option<&'a Arc<Member>> {
+        let is_candidate = |member: &&Arc<Member>| {
+            member.state == MemberState::Normal
+                && ![self.local_host, target.0].contains(&member.host_id)
+                && self.context.liveness.is_up(&member.host_id)
+        };
+        let candidates: Vec<_> = state.members.active().filter(is_candidate).collect();
+        let turn = self.transfer_cursor.fetch_add(1, Ordering::Relaxed);
+        candidates.get(usize::try_from(turn).unwrap_or_default() % candidates.len().max(1)).copied()
+    }
+
+    /// Stores a hint for this node on a peer, because the local disk is full.
+    ///
+    /// Does not wait. A hint that no peer accepts is counted as rejected, and the write is left to
+    /// read repair.
+    pub fn store_on_peer(self: &Arc<Self>, hint: &NewHint<'_>) {
+        if !self.is_enabled() {
+            self.stats().rejected.fetch_add(1, Ordering::Relaxed);
+            return;
+        }
+        let payload = encode(HostId(self.local_host), hint);
+        HintTransfer::send(self, payload, 0);
+    }
+
+    /// Waits until this decommissioning node has transferred all its hints.
+    ///
+    /// If no peer accepts any for `TRANSFER_STALL_TIMEOUT`, the hints are abandoned so that they do
+    /// not block the decommission.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the node is stopping.
+    pub async fn wait_for_transfer(&self) -> Result<()> {
+        let mut delivered = 0;
+        let mut give_up_at = Duration::ZERO;
+        loop {
+            let stored = self.backlog();
+            if stored.is_empty() {
+                return Ok(());
+            }
+            if self.is_stopping() {
+                return Err(Error::server("this node is stopping"));
+            }
+            let (now, count) = (self.now(), self.stats().delivered.load(Ordering::Relaxed));
+            if give_up_at.is_zero() || count != delivered {
+                (delivered, give_up_at) = (count, now + TRANSFER_STALL_TIMEOUT);
+            }
+            if now >= give_up_at {
+                let bytes: u64 =
+                    stored.values().map(|stored| stored.bytes + stored.pending_bytes).sum();
+                let targets = stored.len();
+                tracing::error!(
+                    targets,
+                    bytes,
+                    "abandoning hints that no peer accepts; their targets will miss these \
+                     writes"
+                );
+                return Ok(());
+            }
+            self.flush_soon();
+            self.context.runtime.sleep(TRANSFER_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Handles `HintStore` from a peer that is decommissioning or storing a hint for itself.
+    pub fn receive(
+        self: &Arc<Self>,
+        payload: &Bytes,
+        reply: &mut ResponseWriter<'_>,
+    ) -> HandlerOutcome {
+        let mut reject = |code, text: &str| {
+            reply.fail(&Failure::new(code, text));
+            HandlerOutcome::RESPONDED
+        };
+        let Ok((target, hint)) = decode(payload) else {
+            return reject(failure::MALFORMED, "malformed hint transfer");
+        };
+        if target.0 == self.local_host
+            || is_leaving(&self.context.metadata.state(), &self.local_host)
+        {
+            return reject(failure::STOPPING, "this node cannot store the hint");
+        }
+        // The hint window was checked when the hint was created.
+        if !self.is_enabled()
+            || self.store.accept(target, &hint, Duration::ZERO) != AcceptResult::Accepted
+        {
+            return reject(
+                failure::OVERLOADED,
+                "this node is not accepting more hints for the target",
+            );
+        }
+        self.stats().accepted.fetch_add(1, Ordering::Relaxed);
+        let hints = self.clone();
+        HandlerOutcome::Pending(Box::pin(async move {
+            let flushed = hints.wait_for_flush().await;
+            let result = flushed.map(|()| Bytes::new());
+            let result = result.map_err(|error| Failure::new(failure::ENGINE, error.message));
+            Response { result, hold_until: None }
+        }))
+    }
+}
+
+/// An in-flight request to store a hint for this node on a peer.
+struct HintTransfer {
+    hints: Weak<Hints>,
+    payload: Bytes,
+    /// Number of peers tried so far.
+    attempts: u32,
+}
+
+impl HintTransfer {
+    fn send(hints: &Arc<Hints>, payload: Bytes, prior_attempts: u32) {
+        let internode = &hints.context.internode;
+        let state = hints.context.metadata.state();
+        for attempts in prior_attempts + 1..=ATTEMPTS_MAX {
+            let Some(member) = hints.next_transfer_peer(&state, HostId(hints.local_host)) else {
+                break;
+            };
+            let address = member.internode_address;
+            let target = Target { address, host_id: Some(member.host_id) };
+            let deadline = internode.deadline(STORE_TIMEOUT);
+            let request =
+                Request { verb: Verb::HintStore, payload: payload.clone(), deadline, trace: None };
+            let transfer =
+                HintTransfer { hints: Arc::downgrade(hints), payload: payload.clone(), attempts };
+            if internode.request_with_callback(&target, request, Arc::new(transfer), 0).is_ok() {
+                return;
+            }
+        }
+        hints.stats().rejected.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+impl ResponseCallback for HintTransfer {
+    fn respond(&self, _tag: u32, response: std::result::Result<Bytes, RequestError>) {
+        let Some(hints) = self.hints.upgrade() else { return };
+        match response {
+            Ok(_) => drop(hints.stats().accepted.fetch_add(1, Ordering::Relaxed)),
+            Err(_) => HintTransfer::send(&hints, self.payload.clone(), self.attempts),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::store::Hint;
+    use super::*;
+
+    #[test]
+    fn payload_round_trips_and_rejects_unknown_version() {
+        let hint = Hint { created_micros: -5, write_epoch: 7, mutation: b"mutation".to_vec() };
+        let payload = encode(HostId([3; 16]), &hint.as_new());
+        let (target, decoded) = decode(&payload).unwrap();
+        assert_eq!((target, decoded.created_micros, decoded.write_epoch), (HostId([3; 16]), -5, 7));
+        assert_eq!(decoded.mutation, b"mutation");
+        assert!(decode(&payload[..32]).is_err());
+        assert!(decode(&[&[2], &payload[1..]].concat()).is_err());
+    }
+}

@@ -1,0 +1,179 @@
+//! Ends ownership transitions. The metadata leader polls members until enough of the previous
+//! replicas have observed the new owners.
+
+use std::sync::Arc;
+
+use super::{LIVENESS_POLL_INTERVAL, RETRY_INTERVAL, RangeMovementDriver};
+use crate::coverage::is_transition_complete;
+use helenus_cluster::change::Change;
+use helenus_cluster::raft::Role;
+use helenus_cluster::state::ClusterState;
+use helenus_common::error::Result;
+
+impl RangeMovementDriver {
+    /// Completes ownership transitions while this node is the metadata leader, until stopped.
+    ///
+    /// Runs separately from [`RangeMovementDriver::run`], which may be busy streaming for a long
+    /// time.
+    pub async fn run_progress_barrier(self: Arc<Self>) {
+        loop {
+            let epochs = self.epochs();
+            if self.is_stopping() {
+                return;
+            }
+            let pause = match self.try_complete_transition().await {
+                Ok(true) => continue,
+                Ok(false) => match self.coordinator.metadata.state().transition {
+                    Some(_) => RETRY_INTERVAL,
+                    None => LIVENESS_POLL_INTERVAL,
+                },
+                Err(error) => {
+                    tracing::debug!(%error, "cannot complete ownership transition, retrying");
+                    RETRY_INTERVAL
+                }
+            };
+            self.wait_for_change(epochs, pause).await;
+        }
+    }
+
+    /// Returns whether this call completed a transition.
+    async fn try_complete_transition(&self) -> Result<bool> {
+        let metadata = &self.coordinator.metadata;
+        let (state, is_leader) = (metadata.state(), metadata.raft_status().role == Role::Leader);
+        let Some(transition) = state.transition.as_ref().filter(|_| is_leader) else {
+            return Ok(false);
+        };
+        let since = transition.start_epoch;
+        let acknowledged_by = metadata.applied_by(since).await?;
+        let liveness = self.coordinator.peers().map(|peers| &peers.liveness);
+        let is_up = |host: &[u8; 16]| liveness.is_some_and(|liveness| liveness.is_up(host));
+        if !is_transition_complete(&state, |host| acknowledged_by.contains(host), is_up) {
+            return Ok(false);
+        }
+        let is_same_transition = |current: &ClusterState| {
+            current.transition.as_ref().is_some_and(|h| h.start_epoch == since)
+        };
+        let completion = Change::TransitionComplete { start_epoch: since };
+        metadata
+            .change(|current| {
+                Ok(if is_same_transition(current) { vec![completion.clone()] } else { Vec::new() })
+            })
+            .await?;
+        Ok(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::placement::tests::{member, simple, state};
+    use crate::placement::{Placement, PlacementProvider};
+    use cql_lite::wire::Consistency;
+    use helenus_cluster::members::{Member, MemberState};
+    use helenus_schema::fixtures::sample_table;
+    use helenus_schema::{KeyspaceDefinition, KeyspaceOptions};
+
+    const TOKENS: [i64; 6] = [i64::MIN, -7, 1_500, i64::MAX / 5 + 3_500, i64::MAX / 2, i64::MAX];
+
+    fn apply(state: &ClusterState, change: Change) -> ClusterState {
+        state.with_changes(state.epoch + 1, [2; 16], &[change]).unwrap()
+    }
+
+    fn placement(state: &ClusterState) -> Arc<Placement> {
+        let keyspace = state.schema.keyspace("ks").unwrap().id;
+        PlacementProvider::new([1; 16]).get(&Arc::new(state.clone()), keyspace).unwrap()
+    }
+
+    /// Returns the cluster state before and after a fifth member joins.
+    fn after_bootstrap() -> (ClusterState, ClusterState) {
+        let member = |number: u8| {
+            let state = if number == 5 { MemberState::Joining } else { MemberState::Normal };
+            member(number, "a", state)
+        };
+        let table = Change::Schema(helenus_schema::Change::PutTable(Arc::new(sample_table())));
+        let before = apply(&state(&simple(3), (1..=5).map(member).collect()), table);
+        assert_eq!(before.transition, None);
+        let joined = Member { state: MemberState::Normal, ..member(5) };
+        let after = apply(&before, Change::PutMember(joined));
+        (before, after)
+    }
+
+    #[test]
+    fn former_replicas_receive_writes_until_transition_completes() {
+        let (before, after) = after_bootstrap();
+        let decoded = ClusterState::decode(&after.encode(), after.epoch).unwrap();
+        assert_eq!(decoded.transition, after.transition);
+        let (old, new) = (placement(&before), placement(&decoded));
+        let mut former = 0;
+        for token in TOKENS {
+            let (old_replicas, new_replicas) = (old.replicas(token), new.replicas(token));
+            former += new_replicas.former.len();
+            assert!(
+                old_replicas
+                    .natural
+                    .iter()
+                    .all(|n| new_replicas.natural.contains(n) || new_replicas.former.contains(n))
+            );
+            assert_eq!(new_replicas.pending, new_replicas.former);
+            assert_eq!(new_replicas.receiving().count(), 0);
+            let block_for =
+                new.block_for_write(Consistency::Quorum, new_replicas, &new_replicas.natural);
+            assert_eq!(block_for.total(), 2 + new_replicas.former.len());
+        }
+        assert!(former > 0, "the new member took over no ranges");
+        let completed = apply(&after, Change::TransitionComplete { start_epoch: after.epoch });
+        assert!(
+            TOKENS.iter().all(|token| placement(&completed).replicas(*token).pending.is_empty())
+        );
+        assert_eq!((completed.ownership_epoch, completed.ring_epoch), (after.epoch, after.epoch));
+    }
+
+    #[test]
+    fn transition_completes_once_no_quorum_can_read_old_ring() {
+        let (before, after) = after_bootstrap();
+        let is_complete = |unacknowledged: &[u8], down: &[u8]| {
+            let has_acknowledged = |host: &[u8; 16]| !unacknowledged.contains(&host[0]);
+            is_transition_complete(&after, has_acknowledged, |host| !down.contains(&host[0]))
+        };
+        assert!(is_transition_complete(&before, |_| false, |_| true));
+        assert!(is_complete(&[], &[]) && is_complete(&[5], &[]));
+        assert!(!is_complete(&[1, 2, 3, 4], &[]));
+        // A live former replica would still serve reads at ONE, so it must acknowledge.
+        let former_replica =
+            |token: &i64| placement(&after).replicas(*token).former.first().copied();
+        let former = TOKENS.iter().find_map(former_replica).unwrap();
+        let former = u8::try_from(former).unwrap() + 1;
+        assert!(!is_complete(&[former], &[]));
+        assert!(is_complete(&[former], &[former]));
+    }
+
+    #[test]
+    fn raised_replication_factor_blocks_for_all_until_transition_completes() {
+        let members = (1..=3).map(|number| member(number, "a", MemberState::Normal)).collect();
+        let before = state(&simple(1), members);
+        let keyspace = before.schema.keyspace("ks").unwrap();
+        let raised = KeyspaceDefinition {
+            id: keyspace.id,
+            name: "ks".to_owned(),
+            kind: keyspace.kind,
+            options: KeyspaceOptions { replication: simple(3), durable_writes: true },
+        };
+        let pending = apply(&before, Change::Schema(helenus_schema::Change::PutKeyspace(raised)));
+        let in_transition =
+            apply(&pending, Change::ReplicationChangeComplete { keyspace: keyspace.id });
+        let completed =
+            apply(&in_transition, Change::TransitionComplete { start_epoch: in_transition.epoch });
+        let block_for = |state: &ClusterState, consistency| {
+            let placement = placement(state);
+            let replicas = placement.replicas(7);
+            placement.block_for_write(consistency, replicas, &replicas.natural).total()
+        };
+        for consistency in [Consistency::One, Consistency::Quorum] {
+            assert_eq!(
+                (block_for(&pending, consistency), block_for(&in_transition, consistency)),
+                (3, 3)
+            );
+        }
+        assert_eq!(block_for(&completed, Consistency::Quorum), 2);
+    }
+}

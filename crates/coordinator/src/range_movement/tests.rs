@@ -1,0 +1,66 @@
+//! Tests for draining in-flight writes during decommission.
+
+use std::path::Path;
+
+use helenus_platform::clock::{Clock, ManualClock};
+use helenus_platform::disk::{Disk, MemoryDisk};
+use helenus_platform::random::SeededRandom;
+use helenus_platform::runtime::SimRuntime;
+use helenus_storage::{Engine, Options};
+
+use super::*;
+use crate::placement::tests::member;
+use helenus_cluster::metadata::Metadata;
+use helenus_common::config::Timeouts;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Returns a single node's driver and its simulated clock, whose monotonic time starts at zero.
+fn single_node() -> (Arc<ManualClock>, SimRuntime, Arc<RangeMovementDriver>) {
+    let clock = Arc::new(ManualClock::new(1_700_000_000_000_000));
+    let runtime = SimRuntime::new(1, clock.clone());
+    let (disk, random) = (Arc::new(MemoryDisk::default()), Arc::new(SeededRandom::new(1)));
+    let dir = Path::new("/metadata");
+    disk.create_dir_all(dir).unwrap();
+    let local_member = member(1, "a", MemberState::Normal);
+    let metadata =
+        Metadata::create(disk.clone(), clock.clone(), dir, [1; 16], local_member).unwrap();
+    let options = Options::new("/engine");
+    let engine = Engine::open(options, disk, clock.clone(), random.clone(), &[]).unwrap();
+    let coordinator = Coordinator::new(
+        engine,
+        Arc::new(metadata),
+        clock.clone(),
+        random,
+        Arc::new(runtime.clone()),
+        Timeouts::default(),
+    );
+    let driver = RangeMovementDriver::new(Arc::new(coordinator), Arc::new(runtime.clone()), 1);
+    (clock, runtime, Arc::new(driver))
+}
+
+#[test]
+fn stop_interrupts_drain_at_any_point() {
+    let (clock, runtime, driver) = single_node();
+    let (stopper, sleep) = (driver.clone(), runtime.sleep(SECOND));
+    let stop = async move {
+        sleep.await;
+        stopper.stop();
+    };
+    runtime.spawn("stop", Box::pin(stop));
+    runtime.block_on(1_000, async move { driver.drain_writes().await }).unwrap();
+    assert_eq!(clock.monotonic().as_secs(), 1);
+
+    // Stop immediately after the condition is checked.
+    let (clock, runtime, driver) = single_node();
+    let wait = async move {
+        let is_stopping = || {
+            let was_stopping = driver.is_stopping();
+            driver.stop();
+            was_stopping
+        };
+        driver.wait_until(is_stopping, SECOND).await;
+    };
+    runtime.block_on(1_000, wait).unwrap();
+    assert_eq!(clock.monotonic().as_secs(), 0, "the stop signal was missed until the timeout");
+}

@@ -1,0 +1,60 @@
+//! Estimates how many parts to read concurrently from the rows seen so far, like Cassandra's range
+//! reads.
+//!
+//! A sparse table spans many ranges, and reading them sequentially would cost a round trip each. In
+//! a dense table the first range fills a page, and prefetching would be wasted.
+
+/// Maximum number of parts read concurrently.
+const PARTS_MAX: usize = 32;
+
+/// Row statistics that determine how many parts to prefetch.
+#[derive(Debug)]
+pub(super) struct ConcurrencyFactor {
+    /// Rows requested by the client.
+    page_rows: u64,
+    /// Rows emitted so far.
+    pub(super) rows: u64,
+    /// Parts completed so far.
+    pub(super) parts: u64,
+}
+
+impl ConcurrencyFactor {
+    pub(super) fn new(page_rows: u64) -> ConcurrencyFactor {
+        ConcurrencyFactor { page_rows: page_rows.max(1), rows: 0, parts: 0 }
+    }
+
+    /// Returns the number of parts to prefetch beyond the active one.
+    pub(super) fn prefetch_count(&self) -> usize {
+        if self.parts == 0 {
+            return 0;
+        }
+        // A sink that continues past a full page is assumed to need another one.
+        let remaining = self.page_rows - self.rows % self.page_rows;
+        let needed = remaining.saturating_mul(self.parts).checked_div(self.rows);
+        let needed = needed.map_or(PARTS_MAX, |parts| usize::try_from(parts).unwrap_or(PARTS_MAX));
+        needed.clamp(1, PARTS_MAX) - 1
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn prefetch_count(page_rows: u64, rows: u64, parts: u64) -> usize {
+        ConcurrencyFactor { rows, parts, ..ConcurrencyFactor::new(page_rows) }.prefetch_count()
+    }
+
+    #[test]
+    fn prefetch_count_follows_rows_per_part() {
+        assert_eq!(prefetch_count(100, 0, 0), 0, "no estimate yet");
+        assert_eq!(prefetch_count(100, 0, 1), 31, "all parts were empty");
+        assert_eq!(prefetch_count(100, 10, 1), 8, "90 rows remain at 10 per part");
+        assert_eq!(prefetch_count(100, 90, 9), 0);
+        assert_eq!(prefetch_count(100, 99, 1), 0);
+        assert_eq!(prefetch_count(100, 1, 20), 31);
+        // A filter or an aggregate consumes more than one page.
+        assert_eq!(prefetch_count(100, 110, 11), 8);
+        assert_eq!(prefetch_count(u64::MAX, 5, 3), 31);
+        assert_eq!(prefetch_count(0, 3, 1), 0);
+    }
+}

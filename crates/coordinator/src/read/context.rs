@@ -1,0 +1,280 @@
+//! State shared by all parts of a read: request sending, the deadline, read repairs in flight, and
+//! the commit log position that the response must wait for.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use helenus_storage::model::{KeyspaceId, LogPosition, MutationRef};
+use helenus_storage::{Error, ErrorKind, ReadTracker, WriteOutcome};
+
+use super::response_queue::{ReplicaResponse, ResponseQueue};
+use super::{Contact, Planner, ReadOptions, ReadServices, Speculation};
+use crate::failure;
+use crate::mutation_message::{self, MutationMessage};
+use helenus_internode::{Request, RequestError, Verb};
+
+/// The read pauses while more than this many bytes of read repair are unacknowledged.
+const READ_REPAIR_BYTES_IN_FLIGHT_MAX: usize = 4 << 20;
+
+/// A mutation that brings a stale replica up to date.
+struct ReadRepair {
+    payload: Bytes,
+    /// The stale replica.
+    replica: [u8; 16],
+    /// The node that the mutation was last sent to.
+    recipient: [u8; 16],
+    /// Fallback replicas, preferred first. Emitted rows must be on enough distinct replicas, so a
+    /// spare substitutes for at most one.
+    spares: Vec<Contact>,
+}
+
+/// Per-read state shared by all its parts.
+pub(super) struct ReadContext {
+    pub(super) services: Arc<ReadServices>,
+    pub(super) responses: Arc<ResponseQueue>,
+    /// Requests that could not be sent, queued as error responses.
+    send_failures: Vec<(u32, ReplicaResponse)>,
+    last_tag: u32,
+    pub(super) keyspace: KeyspaceId,
+    pub(super) rows_hint: u64,
+    pub(super) placement_epoch: u64,
+    pub(super) deadline: Duration,
+    /// The read's full timeout.
+    timeout: Duration,
+    speculation: Speculation,
+    /// Resolves pending replicas.
+    planner: Option<Arc<dyn Planner>>,
+    /// Whether to yield to the caller after each page.
+    pub(super) by_page: bool,
+    /// Statistics already recorded locally, consumed by the next local read.
+    pub(super) accounting: ReadTracker,
+    /// Whether the caller flushes outbound requests after this step.
+    pub(super) deferred: bool,
+    /// Commit log position that the client response must wait for.
+    pub(super) hold_until: LogPosition,
+    /// Tombstones scanned locally.
+    pub(super) tombstones: u64,
+    /// Unacknowledged read repairs by request tag.
+    read_repairs: BTreeMap<u32, ReadRepair>,
+    read_repair_bytes: usize,
+    /// Maps each substitute to the stale replica whose read repairs it takes.
+    substitutes: BTreeMap<[u8; 16], [u8; 16]>,
+    /// Whether a read repair failed on every candidate.
+    pub(super) has_read_repair_failed: bool,
+}
+
+impl ReadContext {
+    pub(super) fn new(services: Arc<ReadServices>, options: &ReadOptions) -> ReadContext {
+        let timeout = options.deadline.saturating_sub(services.clock.monotonic());
+        ReadContext {
+            services,
+            responses: Arc::new(ResponseQueue::default()),
+            send_failures: Vec::new(),
+            last_tag: 0,
+            keyspace: options.keyspace,
+            rows_hint: options.rows_hint.max(1),
+            placement_epoch: options.placement_epoch,
+            deadline: options.deadline,
+            timeout,
+            speculation: options.speculation,
+            planner: options.planner.as_ref().map(|(planner, _)| planner.clone()),
+            by_page: options.by_page,
+            accounting: options.accounting,
+            deferred: options.deferred,
+            hold_until: LogPosition::START,
+            tombstones: 0,
+            read_repairs: BTreeMap::new(),
+            read_repair_bytes: 0,
+            substitutes: BTreeMap::new(),
+            has_read_repair_failed: false,
+        }
+    }
+
+    pub(super) fn now(&self) -> Duration {
+        self.services.clock.monotonic()
+    }
+
+    /// Resets the tombstone count and the deadline for a new page.
+    pub(super) fn begin_page(&mut self) {
+        self.tombstones = 0;
+        self.deadline = self.now() + self.timeout;
+    }
+
+    /// Allocates a request tag that is unique within this read.
+    pub(super) fn next_tag(&mut self) -> u32 {
+        self.last_tag = self.last_tag.wrapping_add(1);
+        self.last_tag
+    }
+
+    /// Returns whether speculative retry is enabled.
+    pub(super) fn speculation_enabled(&self) -> bool {
+        self.speculation != Speculation::Never
+    }
+
+    /// Returns when to speculate for a request sent at `now`, or `None` if speculation is disabled.
+    pub(super) fn speculation_deadline(
+        &self,
+        contact: &Contact,
+        now: Duration,
+    ) -> Option<Duration> {
+        let latencies = &self.services.latencies;
+        let delay = latencies.delay(&contact.host_id, self.speculation, self.timeout)?;
+        Some(now + delay)
+    }
+
+    /// Sends a request whose response will carry `tag`.
+    pub(super) fn send(&mut self, contact: &Contact, verb: Verb, payload: Bytes, tag: u32) {
+        let request = Request { verb, payload, deadline: self.deadline, trace: None };
+        let handler = self.responses.clone();
+        let internode = &self.services.internode;
+        let sent = match self.deferred {
+            true => internode.request_deferred(&contact.target, request, handler, tag),
+            false => internode.request_with_callback(&contact.target, request, handler, tag),
+        };
+        if let Err(error) = sent {
+            self.send_failures.push((tag, ReplicaResponse::Remote(Err(error))));
+        }
+    }
+
+    /// Drains new responses, consuming read repair acknowledgements internally.
+    pub(super) fn take_responses(&mut self) -> Vec<(u32, ReplicaResponse)> {
+        let mut received = std::mem::take(&mut self.send_failures);
+        received.extend(self.responses.take());
+        if self.read_repairs.is_empty() {
+            return received;
+        }
+        let mut rejected = Vec::new();
+        received.retain(|(tag, reply)| {
+            let ReplicaResponse::Remote(response) = reply else { return true };
+            let Some(read_repair) = self.read_repairs.remove(tag) else { return true };
+            self.read_repair_bytes -= read_repair.payload.len();
+            rejected
+                .extend(response.as_ref().err().map(|error| (read_repair, is_stale_plan(error))));
+            false
+        });
+        let now = self.now();
+        for (read_repair, is_outdated) in rejected {
+            self.services.latencies.mark_stale(&read_repair.recipient, now);
+            if is_outdated || !self.redirect_read_repair(read_repair) {
+                self.has_read_repair_failed = true;
+                self.services.metrics.read_repair_failures.increment();
+            }
+        }
+        if self.has_send_failures() {
+            received.extend(self.take_responses());
+        }
+        received
+    }
+
+    /// Returns whether send failures are waiting for `take_responses`.
+    pub(super) fn has_send_failures(&self) -> bool {
+        !self.send_failures.is_empty()
+    }
+
+    /// Sends a read repair to a replica, or applies it locally. Falls back to `spares` if the
+    /// replica rejects it.
+    pub(super) fn read_repair(
+        &mut self,
+        contact: &Contact,
+        mutation: &[u8],
+        spares: Vec<Contact>,
+    ) -> Result<(), Error> {
+        self.services.metrics.read_repairs.increment();
+        // Use the read's epoch: the data may predate a truncation that the replica has already
+        // applied.
+        let epoch = self.placement_epoch;
+        let payload = || {
+            let (placement_epoch, write_epoch) = (epoch, epoch);
+            mutation_message::encode(&MutationMessage { placement_epoch, write_epoch, mutation })
+        };
+        self.repair_pending_replicas(mutation, &payload);
+        let recipient = contact.host_id;
+        if !contact.is_self {
+            let read_repair =
+                ReadRepair { payload: payload(), replica: recipient, recipient, spares };
+            self.send_read_repair(contact, read_repair);
+            return Ok(());
+        }
+        match self.services.engine.write_as_of(&[mutation], self.placement_epoch, false) {
+            Ok(WriteOutcome::Done { position, .. }) => {
+                self.hold_until = self.hold_until.max(position);
+                Ok(())
+            }
+            Ok(WriteOutcome::Full) => {
+                let message = "memtable space is exhausted until a flush completes";
+                Err(Error::new(ErrorKind::Full, message))
+            }
+            Err(error) if error.kind() == ErrorKind::DiskFull => {
+                let read_repair =
+                    ReadRepair { payload: payload(), replica: recipient, recipient, spares };
+                if self.redirect_read_repair(read_repair) { Ok(()) } else { Err(error) }
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Sends the read repair to pending replicas, possibly including this node, which may already
+    /// have streamed the partition. Does not wait.
+    fn repair_pending_replicas(&mut self, mutation: &[u8], payload: &dyn Fn() -> Bytes) {
+        let (Some(planner), Ok(parsed)) = (self.planner.clone(), MutationRef::parse(mutation))
+        else {
+            return;
+        };
+        for replica in planner.pending_replicas(self.keyspace, parsed.key().token) {
+            if !replica.is_self {
+                drop(self.services.internode.send(&replica.target, Verb::Mutation, payload()));
+                continue;
+            }
+            let engine = &self.services.engine;
+            let written = engine.write_as_of(&[mutation], self.placement_epoch, false);
+            if let Ok(WriteOutcome::Done { position }) = written {
+                self.hold_until = self.hold_until.max(position);
+            }
+        }
+    }
+
+    /// Sends the read repair to the next eligible spare. Returns `false` if there is none.
+    fn redirect_read_repair(&mut self, mut read_repair: ReadRepair) -> bool {
+        let substitutes = &self.substitutes;
+        let is_free = |spare: &Contact| {
+            substitutes.get(&spare.host_id).is_none_or(|replica| *replica == read_repair.replica)
+        };
+        let Some(index) = read_repair.spares.iter().position(is_free) else { return false };
+        let next = read_repair.spares.remove(index);
+        self.substitutes.insert(next.host_id, read_repair.replica);
+        read_repair.recipient = next.host_id;
+        self.send_read_repair(&next, read_repair);
+        true
+    }
+
+    fn send_read_repair(&mut self, contact: &Contact, read_repair: ReadRepair) {
+        let (tag, payload) = (self.next_tag(), read_repair.payload.clone());
+        self.read_repair_bytes += payload.len();
+        self.read_repairs.insert(tag, read_repair);
+        self.send(contact, Verb::Mutation, payload, tag);
+    }
+
+    /// Returns whether any read repair is unacknowledged.
+    pub(super) fn has_pending_read_repairs(&self) -> bool {
+        !self.read_repairs.is_empty()
+    }
+
+    /// Returns whether the read must wait for acknowledgements before reading further.
+    pub(super) fn is_read_repair_backlogged(&self) -> bool {
+        self.read_repair_bytes > READ_REPAIR_BYTES_IN_FLIGHT_MAX
+    }
+}
+
+impl Drop for ReadContext {
+    fn drop(&mut self) {
+        self.responses.close();
+    }
+}
+
+/// Returns whether the range moved or the table was truncated, so that no other planned replica
+/// should get the repair.
+fn is_stale_plan(error: &RequestError) -> bool {
+    matches!(error, RequestError::Failed(cause) if failure::is_outdated(cause))
+}

@@ -1,0 +1,652 @@
+//! Executes one part of a read: fetches rounds of pages and reconciles them until the part is
+//! exhausted or the sink stops.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use helenus_storage::model::{ColumnSet, RowRef, Slice};
+use helenus_storage::replica::{
+    PageRequest, PagingPosition, ReconcileStatus, Reconciliation, ReplicaCommand, ReplicaRead,
+};
+use helenus_storage::{Budget, ErrorKind, Flow, ReadCommand, ReadStatus, Sink};
+
+use super::context::ReadContext;
+use super::local::LocalRead;
+use super::response_queue::RemoteResult;
+use super::round::{ReplicaPageRequest, RequestState, Round, RoundStatus};
+use super::{Contact, Contacts, PAGE_BYTES_MAX, ReadError, ReadKind, ReadPart, ReadRequest};
+use crate::failure::{ReplicaFailure, is_outdated, reason};
+use crate::replica_read::read_failure;
+use helenus_internode::{RequestError, Verb};
+
+/// Approximate maximum size of a read repair mutation.
+const READ_REPAIR_MUTATION_BYTES_MAX: usize = 1 << 20;
+
+/// Outcome of one executor step.
+pub(super) enum PartStep {
+    Done,
+    Stopped,
+    /// Waiting for replica responses.
+    Pending,
+    /// The work budget is too small for the next step.
+    Yield,
+    TombstoneLimit,
+}
+
+/// Reads one part from its replicas and reconciles the results.
+pub(super) struct ReadExecutor {
+    contacts: Contacts,
+    /// Template for replica requests, without the paging position.
+    base: ReplicaCommand,
+    merge: Reconciliation,
+    /// Contact index of each merge input.
+    inputs: Vec<usize>,
+    /// Contacts that are not inputs and have not failed.
+    spares: VecDeque<usize>,
+    /// Set once replicas diverge. Digests are no longer requested.
+    has_diverged: bool,
+    /// Pages to request next.
+    needed_pages: Option<Vec<PageRequest>>,
+    round: Option<Round>,
+    /// The local read, unless it is on a worker pool.
+    local: Option<LocalRead>,
+    failures: Vec<ReplicaFailure>,
+    local_error: Option<helenus_storage::Error>,
+    /// Whether replicas have confirmed ownership by responding. Later pages skip the check.
+    is_confirmed: bool,
+    /// Whether a replica rejected the plan as stale.
+    is_outdated: bool,
+    /// Tombstones scanned locally in this round.
+    round_tombstones: u64,
+    /// The client's column selection, saved when the read widens to all columns.
+    client_columns: Option<ColumnSet>,
+    /// Work units needed to merge the pages received.
+    merge_cost: u64,
+    has_yielded: bool,
+    /// Outcome reached during prefetch, returned once this part is active.
+    deferred_step: Option<PartStep>,
+    /// Tombstones scanned locally during prefetch.
+    tombstones: u64,
+}
+
+impl ReadExecutor {
+    /// Creates an executor whose first pages are limited to `bytes_max` bytes.
+    pub(super) fn new(
+        part: ReadPart,
+        from: Option<PagingPosition>,
+        bytes_max: usize,
+        context: &ReadContext,
+    ) -> ReadExecutor {
+        let ReadPart { command, contacts } = part;
+        let block_for = contacts.block_for.max(1);
+        let mutation_bytes_max =
+            READ_REPAIR_MUTATION_BYTES_MAX.min(context.services.engine.write_bytes_max() / 2);
+        let merge = Reconciliation::new(
+            command.clone(),
+            from,
+            context.keyspace,
+            block_for,
+            mutation_bytes_max,
+        );
+        let base = ReplicaCommand {
+            rows_max: context.rows_hint,
+            bytes_max,
+            ..ReplicaCommand::new(command)
+        };
+        ReadExecutor {
+            inputs: (0..block_for).collect(),
+            spares: (block_for..contacts.replicas.len()).collect(),
+            contacts: Contacts { block_for, ..contacts },
+            base,
+            merge,
+            has_diverged: false,
+            needed_pages: None,
+            round: None,
+            local: None,
+            failures: Vec::new(),
+            local_error: None,
+            is_confirmed: false,
+            is_outdated: false,
+            round_tombstones: 0,
+            client_columns: None,
+            merge_cost: 0,
+            has_yielded: false,
+            deferred_step: None,
+            tombstones: 0,
+        }
+    }
+
+    /// Requests the first pages before this part becomes active.
+    pub(super) fn start_prefetch(&mut self, context: &mut ReadContext) -> Result<(), ReadError> {
+        // No rows can be emitted before any page arrives.
+        let mut no_sink = |_: &[u8], _: RowRef<'_>| Flow::Stop;
+        match self.merge.run(&mut no_sink)? {
+            ReconcileStatus::NeedsPages(needed_pages) if self.has_enough_replicas() => {
+                self.begin_round(needed_pages, context)
+            }
+            // Too few replicas is an error only if the read reaches this part.
+            ReconcileStatus::NeedsPages(needed_pages) => {
+                self.needed_pages = Some(needed_pages);
+                Ok(())
+            }
+            ReconcileStatus::Done | ReconcileStatus::Stopped => {
+                self.deferred_step = Some(PartStep::Done);
+                Ok(())
+            }
+        }
+    }
+
+    /// Advances a prefetching part. Returns `false` if the budget is exhausted.
+    pub(super) fn advance_prefetch(
+        &mut self,
+        context: &mut ReadContext,
+        budget: &mut Budget,
+    ) -> bool {
+        if self.round.is_none() {
+            return true;
+        }
+        self.speculate_on_slow_replicas(context);
+        if self.deferred_step.is_some() {
+            return true;
+        }
+        // Prefetched tombstones count only once the part is active.
+        let before = context.tombstones;
+        let step = self.advance_local_read(context, budget);
+        self.tombstones += std::mem::replace(&mut context.tombstones, before) - before;
+        match step {
+            Some(PartStep::Yield) => return false,
+            step => self.deferred_step = step,
+        }
+        true
+    }
+
+    /// Makes this the active part.
+    pub(super) fn activate(&mut self, context: &mut ReadContext) {
+        context.tombstones += std::mem::take(&mut self.tombstones);
+        if context.tombstones > self.base.read.tombstones_max {
+            self.deferred_step = Some(PartStep::TombstoneLimit);
+        }
+    }
+
+    /// Returns whether `tag` belongs to a request of the current round.
+    pub(super) fn owns_request(&self, tag: u32) -> bool {
+        self.round
+            .as_ref()
+            .is_some_and(|round| round.requests.iter().any(|request| request.tag == tag))
+    }
+
+    fn has_enough_replicas(&self) -> bool {
+        self.contacts.replicas.len() >= self.contacts.block_for
+    }
+
+    /// Advances as far as possible without waiting.
+    pub(super) fn step(
+        &mut self,
+        context: &mut ReadContext,
+        sink: &mut dyn Sink,
+        budget: &mut Budget,
+    ) -> Result<PartStep, ReadError> {
+        if let Some(step) = self.deferred_step.take() {
+            return Ok(step);
+        }
+        loop {
+            if self.round.is_some() {
+                if let Some(step) = self.advance_local_read(context, budget) {
+                    return Ok(step);
+                }
+                self.speculate_on_slow_replicas(context);
+                if self.local.is_some() {
+                    continue;
+                }
+                if !self.try_finish_round(context)? {
+                    return Ok(PartStep::Pending);
+                }
+                continue;
+            }
+            if let Some(needed_pages) = self.needed_pages.take() {
+                if context.is_read_repair_backlogged() {
+                    self.needed_pages = Some(needed_pages);
+                    return Ok(PartStep::Pending);
+                }
+                self.begin_round(needed_pages, context)?;
+                continue;
+            }
+            if self.merge_cost > budget.units && !std::mem::replace(&mut self.has_yielded, true) {
+                return Ok(PartStep::Yield);
+            }
+            self.has_yielded = false;
+            budget.units = budget.units.saturating_sub(std::mem::take(&mut self.merge_cost));
+            let merged = self.merge.run(sink)?;
+            self.send_read_repairs(context)?;
+            match merged {
+                ReconcileStatus::Done => return Ok(PartStep::Done),
+                ReconcileStatus::Stopped => return Ok(PartStep::Stopped),
+                ReconcileStatus::NeedsPages(needed_pages) => {
+                    self.needed_pages = Some(needed_pages);
+                    if context.by_page && self.is_confirmed {
+                        return Ok(PartStep::Yield);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns when to wake without a response: at the next speculative retry if a spare exists, or
+    /// else at the deadline if a local read is pending, since those have no timeout of their own.
+    pub(super) fn next_wakeup(&self, deadline: Duration) -> Option<Duration> {
+        let round = self.round.as_ref()?;
+        let speculate_at = round.next_speculation().filter(|_| !self.spares.is_empty());
+        let is_pending_local = |request: &ReplicaPageRequest| {
+            let contact = self.contacts.replicas.get(request.contact);
+            matches!(request.state, RequestState::Pending)
+                && contact.is_some_and(|contact| contact.is_self)
+        };
+        speculate_at.or_else(|| round.requests.iter().any(is_pending_local).then_some(deadline))
+    }
+
+    /// Returns the command and position to replan, if the plan was rejected as stale before any
+    /// rows were emitted.
+    pub(super) fn replan_request(&self) -> Option<(ReadCommand, Option<PagingPosition>)> {
+        let round = self.round.as_ref().filter(|_| self.is_outdated && !self.is_confirmed)?;
+        Some((self.command(), round.needed_pages.first()?.from.clone()))
+    }
+
+    /// Returns the command with the client's column selection.
+    pub(super) fn command(&self) -> ReadCommand {
+        let mut command = self.base.read.clone();
+        if let Some(client_columns) = &self.client_columns {
+            command.columns = client_columns.clone();
+        }
+        command
+    }
+
+    pub(super) fn timeout_error(&self) -> ReadError {
+        let block_for = self.contacts.block_for;
+        let received = self.round.as_ref().map_or(0, |round| round.received(block_for));
+        ReadError::Timeout { received, block_for, data_present: self.is_data_present() }
+    }
+
+    /// Returns the error for an unacknowledged read repair.
+    pub(super) fn read_repair_error(&self) -> ReadError {
+        let block_for = self.contacts.block_for;
+        ReadError::Timeout { received: block_for - 1, block_for, data_present: true }
+    }
+
+    fn is_data_present(&self) -> bool {
+        self.has_diverged || self.round.as_ref().is_some_and(Round::has_page)
+    }
+
+    fn begin_round(
+        &mut self,
+        needed_pages: Vec<PageRequest>,
+        context: &mut ReadContext,
+    ) -> Result<(), ReadError> {
+        let block_for = self.contacts.block_for;
+        if !self.has_enough_replicas() {
+            return Err(ReadError::Timeout { received: 0, block_for, data_present: false });
+        }
+        let is_same = |pair: &[PageRequest]| match pair {
+            [a, b] => a.from == b.from && a.only_partition == b.only_partition,
+            _ => true,
+        };
+        let is_shared = !self.has_diverged
+            && block_for > 1
+            && needed_pages.len() == block_for
+            && needed_pages.windows(2).all(is_same);
+        if !is_shared && block_for > 1 {
+            self.has_diverged = true;
+        }
+        let inputs: Vec<usize> = needed_pages.iter().map(|needed| needed.replica).collect();
+        self.round = Some(Round::new(needed_pages, is_shared));
+        self.round_tombstones = 0;
+        let is_self = |input: &&usize| self.input_contact(**input).is_some_and(|c| c.is_self);
+        let data_input = inputs.iter().find(is_self).or(inputs.first()).copied();
+        let mut local = None;
+        for input in inputs {
+            let kind = match is_shared && Some(input) != data_input {
+                true => ReadKind::Digest,
+                false => ReadKind::Page,
+            };
+            let Some(contact) = self.inputs.get(input).copied() else { continue };
+            match self.input_contact(input).is_some_and(|contact| contact.is_self) {
+                // Issue the local read last, so that remote replicas work concurrently.
+                true => local = Some((contact, input)),
+                false => self.send_request(contact, input, kind, context),
+            }
+        }
+        if let Some((contact, input)) = local {
+            self.send_request(contact, input, ReadKind::Page, context);
+        }
+        Ok(())
+    }
+
+    fn input_contact(&self, input: usize) -> Option<&Contact> {
+        self.contacts.replicas.get(*self.inputs.get(input)?)
+    }
+
+    /// Requests the page needed by `input` from `contact`.
+    fn send_request(
+        &mut self,
+        contact: usize,
+        input: usize,
+        kind: ReadKind,
+        context: &mut ReadContext,
+    ) {
+        let (Some(round), Some(replica)) = (&mut self.round, self.contacts.replicas.get(contact))
+        else {
+            return;
+        };
+        let Some(needed) = round.needed_pages.iter().find(|needed| needed.replica == input) else {
+            return;
+        };
+        let mut command = needed.command(&self.base);
+        let (tag, sent_at) = (context.next_tag(), context.now());
+        // A local read triggers speculation only once it needs disk I/O.
+        let speculate_at =
+            if replica.is_self { None } else { context.speculation_deadline(replica, sent_at) };
+        round.requests.push(ReplicaPageRequest {
+            tag,
+            contact,
+            input,
+            sent_at,
+            speculate_at,
+            state: RequestState::Pending,
+        });
+        if replica.is_self {
+            let limit = &mut command.read.tombstones_max;
+            *limit = limit.saturating_sub(context.tombstones);
+            let read =
+                ReplicaRead::new(command).with_tracker(std::mem::take(&mut context.accounting));
+            let (read, host_id) = (Box::new(read), replica.host_id);
+            self.local = Some(LocalRead {
+                tag,
+                read,
+                pool_result: None,
+                tombstones_reported: 0,
+                host_id,
+                sent_at,
+            });
+            return;
+        }
+        let (epoch, is_initial) = (context.placement_epoch, !self.is_confirmed);
+        let payload = ReadRequest::encode(epoch, is_initial, kind, &command);
+        context.send(replica, Verb::Read, payload, tag);
+    }
+
+    /// Requests the page for `input` from the next spare. Returns `false` if there is none.
+    fn speculative_retry(&mut self, input: usize, context: &mut ReadContext) -> bool {
+        let Some(spare) = self.spares.pop_front() else { return false };
+        self.send_request(spare, input, ReadKind::Page, context);
+        true
+    }
+
+    fn speculate_on_slow_replicas(&mut self, context: &mut ReadContext) {
+        let now = context.now();
+        loop {
+            let Some(round) = &mut self.round else { return };
+            let is_overdue = |request: &&mut ReplicaPageRequest| {
+                matches!(request.state, RequestState::Pending)
+                    && request.speculate_at.is_some_and(|deadline| deadline <= now)
+            };
+            let Some(overdue) = round.requests.iter_mut().find(is_overdue) else { return };
+            overdue.speculate_at = None;
+            let (input, contact) = (overdue.input, overdue.contact);
+            let elapsed = now.saturating_sub(overdue.sent_at);
+            // A local read always completes and records its actual latency then.
+            let is_failure = |contact: &&Contact| !elapsed.is_zero() && !contact.is_self;
+            if let Some(contact) = self.contacts.replicas.get(contact).filter(is_failure) {
+                context.services.latencies.record_failure(&contact.host_id, elapsed, now);
+            }
+            if self.speculative_retry(input, context) {
+                context.services.metrics.speculative_retries.increment();
+            }
+        }
+    }
+
+    /// Handles a remote replica's response.
+    pub(super) fn on_response(
+        &mut self,
+        tag: u32,
+        response: RemoteResult,
+        context: &mut ReadContext,
+    ) {
+        let Some(round) = &mut self.round else { return };
+        let Some(request) = round.requests.iter_mut().find(|request| request.tag == tag) else {
+            return;
+        };
+        let Some(contact) = self.contacts.replicas.get(request.contact) else { return };
+        let now = context.now();
+        let latency = now.saturating_sub(request.sent_at);
+        let latencies = &context.services.latencies;
+        match response.and_then(|bytes| RequestState::from_response(&bytes)) {
+            Ok(state) => {
+                latencies.record(&contact.host_id, latency, now);
+                request.state = state;
+            }
+            Err(error) => {
+                latencies.record_failure(&contact.host_id, latency, now);
+                request.state = RequestState::Failed;
+                let (input, is_timeout) = (request.input, error == RequestError::Timeout);
+                if let RequestError::Failed(failure) = error {
+                    self.is_outdated |= is_outdated(&failure);
+                    self.failures.push((contact.target.address, reason(&failure)));
+                }
+                // The request may have timed out on an earlier page's deadline.
+                let has_time = !is_timeout || now < context.deadline;
+                if has_time && self.speculative_retry(input, context) {
+                    context.services.metrics.retries.increment();
+                }
+            }
+        }
+    }
+
+    /// Handles a local read returning from a worker pool.
+    pub(super) fn on_local_result(
+        &mut self,
+        tag: u32,
+        result: Result<LocalRead, helenus_storage::Error>,
+        context: &mut ReadContext,
+    ) {
+        match result {
+            Ok(local) => self.local = Some(local),
+            Err(error) => self.on_local_failure(tag, error, context),
+        }
+    }
+
+    /// Advances the local read, if there is one and it is not on a worker pool.
+    fn advance_local_read(
+        &mut self,
+        context: &mut ReadContext,
+        budget: &mut Budget,
+    ) -> Option<PartStep> {
+        let mut local = self.local.take()?;
+        let is_from_pool = local.pool_result.is_some();
+        let outcome = match local.pool_result.take() {
+            Some(result) => Ok(result),
+            None => context.services.engine.read_replica(&mut local.read, budget),
+        };
+        let tombstones = local.read.tombstones() - local.tombstones_reported;
+        local.tombstones_reported += tombstones;
+        self.round_tombstones += tombstones;
+        context.tombstones += tombstones;
+        context.hold_until = context.hold_until.max(local.read.newest_log_position());
+        let request =
+            self.round.as_mut()?.requests.iter_mut().find(|request| request.tag == local.tag)?;
+        let tag = local.tag;
+        match outcome {
+            Ok(ReadStatus::Yield) if !is_from_pool => {
+                self.local = Some(local);
+                return Some(PartStep::Yield);
+            }
+            Ok(next @ (ReadStatus::Yield | ReadStatus::NeedsBlocks(_))) => {
+                if !is_from_pool && let Some(contact) = self.contacts.replicas.get(request.contact)
+                {
+                    request.speculate_at = context.speculation_deadline(contact, request.sent_at);
+                }
+                let can_shed = !self.spares.is_empty() && context.speculation_enabled();
+                let submitted = local.submit(next, &context.services, &context.responses, can_shed);
+                if let Err(error) = submitted {
+                    self.on_local_failure(tag, error, context);
+                }
+            }
+            Ok(ReadStatus::TombstoneLimit) => return Some(PartStep::TombstoneLimit),
+            Ok(ReadStatus::Done | ReadStatus::Stopped) => {
+                if is_from_pool {
+                    let now = context.now();
+                    let latency = now.saturating_sub(local.sent_at);
+                    context.services.latencies.record(&local.host_id, latency, now);
+                }
+                request.state =
+                    RequestState::Page(Slice::from(local.read.into_page().unwrap_or_default()));
+            }
+            Err(error) => self.on_local_failure(tag, error, context),
+        }
+        None
+    }
+
+    fn on_local_failure(
+        &mut self,
+        tag: u32,
+        error: helenus_storage::Error,
+        context: &mut ReadContext,
+    ) {
+        let Some(round) = &mut self.round else { return };
+        let Some(request) = round.requests.iter_mut().find(|request| request.tag == tag) else {
+            return;
+        };
+        request.state = RequestState::Failed;
+        let (input, contact) = (request.input, request.contact);
+        if let Some(contact) = self.contacts.replicas.get(contact) {
+            self.failures.push((contact.target.address, reason(&read_failure(&error))));
+        }
+        let is_overloaded = error.kind() == ErrorKind::Overloaded;
+        self.local_error = Some(error);
+        if self.speculative_retry(input, context) {
+            context.services.metrics.retries.increment();
+            // Keep this node as a spare in case the others fail.
+            self.spares.extend(is_overloaded.then_some(contact));
+        }
+    }
+
+    /// Evaluates the current round. Returns `true` if it finished or was restarted.
+    fn try_finish_round(&mut self, context: &mut ReadContext) -> Result<bool, ReadError> {
+        let Some(round) = &self.round else { return Ok(true) };
+        let block_for = self.contacts.block_for;
+        match round.status(block_for) {
+            RoundStatus::Waiting => return Ok(false),
+            RoundStatus::Failed(received) => return Err(self.failure_error(received)),
+            RoundStatus::Matched(contacts, page) => {
+                self.assign_inputs(contacts);
+                self.is_confirmed = true;
+                self.charge_merge_cost(&page, block_for);
+                self.end_round(context);
+                self.merge.add_for_all(&page)?;
+            }
+            RoundStatus::Pages(pages) => {
+                self.is_confirmed = true;
+                for (needed, (contact, _)) in round.needed_pages.iter().zip(&pages) {
+                    if let Some(input) = self.inputs.get_mut(needed.replica) {
+                        *input = *contact;
+                    }
+                }
+                for (needed, (_, page)) in self.end_round(context).iter().zip(pages) {
+                    self.charge_merge_cost(&page, 1);
+                    self.merge.add(needed.replica, page)?;
+                }
+            }
+            RoundStatus::Mismatch(contacts) => {
+                context.services.metrics.digest_mismatches.increment();
+                self.assign_inputs(contacts);
+                self.has_diverged = true;
+                // The local page is read again, so do not count its tombstones twice.
+                context.tombstones = context.tombstones.saturating_sub(self.round_tombstones);
+                let client_columns = std::mem::replace(&mut self.base.read.columns, ColumnSet::All);
+                self.client_columns.get_or_insert(client_columns);
+                self.merge.request_all_columns();
+                let needed_pages = self.end_round(context);
+                self.begin_round(needed_pages, context)?;
+            }
+        }
+        Ok(true)
+    }
+
+    fn failure_error(&mut self, received: usize) -> ReadError {
+        let block_for = self.contacts.block_for;
+        let data_present = self.is_data_present();
+        match self.local_error.take() {
+            // Report the local error if it is the only failure, or if it is overload, which the
+            // client can retry on another node.
+            Some(error)
+                if error.kind() == ErrorKind::Overloaded
+                    || block_for == 1 && self.failures.len() == 1 =>
+            {
+                ReadError::Engine(error)
+            }
+            _ if self.failures.is_empty() => {
+                ReadError::Timeout { received, block_for, data_present }
+            }
+            _ => {
+                let failures = std::mem::take(&mut self.failures);
+                ReadError::Failure { received, block_for, data_present, failures }
+            }
+        }
+    }
+
+    /// Makes `contacts` the merge inputs. Existing inputs keep their slots, so each receives its
+    /// own read repairs.
+    fn assign_inputs(&mut self, mut contacts: Vec<usize>) {
+        let is_replaced = |contact: &usize, contacts: &[usize]| !contacts.contains(contact);
+        let replaced: Vec<usize> = (0..self.inputs.len())
+            .filter(|index| self.inputs.get(*index).is_some_and(|c| is_replaced(c, &contacts)))
+            .collect();
+        contacts.retain(|contact| !self.inputs.contains(contact));
+        for (index, contact) in replaced.into_iter().zip(contacts) {
+            if let Some(input) = self.inputs.get_mut(index) {
+                *input = contact;
+            }
+        }
+    }
+
+    /// Ends the round, ignoring any later responses. Replicas that lost to a faster one become
+    /// spares.
+    fn end_round(&mut self, context: &ReadContext) -> Vec<PageRequest> {
+        (self.local, self.local_error) = (None, None);
+        // Page limits may change only between rounds, since all replicas must use the same ones.
+        // Raise them now: a filter may be discarding most rows.
+        self.base.bytes_max = PAGE_BYTES_MAX;
+        if !context.by_page {
+            self.base.rows_max = self.base.rows_max.saturating_mul(2);
+        }
+        let Some(round) = self.round.take() else { return Vec::new() };
+        for request in round.requests {
+            let has_failed = matches!(request.state, RequestState::Failed);
+            if !has_failed && !self.inputs.contains(&request.contact) {
+                self.spares.push_back(request.contact);
+            }
+        }
+        round.needed_pages
+    }
+
+    fn charge_merge_cost(&mut self, page: &[u8], times: usize) {
+        self.merge_cost += (page.len() * times) as u64 / 64;
+    }
+
+    /// Sends stale replicas the emitted data that they lack.
+    fn send_read_repairs(&mut self, context: &mut ReadContext) -> Result<(), ReadError> {
+        if !self.has_diverged {
+            return Ok(());
+        }
+        for read_repair in self.merge.take_read_repairs()? {
+            if let Some(contact) = self.input_contact(read_repair.replica) {
+                let spares =
+                    self.spares.iter().filter_map(|index| self.contacts.replicas.get(*index));
+                let spares = spares.filter(|spare| !spare.is_self).cloned().collect();
+                context.read_repair(contact, &read_repair.mutation, spares)?;
+            }
+        }
+        if self.merge.is_read_repair_incomplete() {
+            return Err(self.read_repair_error());
+        }
+        Ok(())
+    }
+}

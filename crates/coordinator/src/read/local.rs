@@ -1,0 +1,95 @@
+//! The local replica's share of a replicated read.
+//!
+//! Data in memory is read inline. Reads that need disk I/O continue on a worker pool and return
+//! through the response queue like remote ones, so a slow disk does not block a read that another
+//! replica could serve.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use helenus_platform::pool::PoolError;
+use helenus_storage::replica::ReplicaRead;
+use helenus_storage::{Error, ReadStatus};
+
+use super::ReadServices;
+use super::response_queue::{ReplicaResponse, ResponseQueue};
+use crate::replica_read::{self, pool_error};
+
+/// Pool queue length at which a read goes straight to another replica, if there is one. Each queued
+/// page holds memory and would finish too late anyway.
+const POOL_BACKLOG_MAX: usize = 256;
+
+/// A page read from the local replica.
+pub(super) struct LocalRead {
+    /// Tag of the request that this read serves.
+    pub(super) tag: u32,
+    pub(super) read: Box<ReplicaRead>,
+    /// Result of the last step on the pool. Set only just after the read returns from it.
+    pub(super) pool_result: Option<ReadStatus>,
+    /// Tombstones already added to the statement's count.
+    pub(super) tombstones_reported: u64,
+    /// This node's id, for latency tracking.
+    pub(super) host_id: [u8; 16],
+    pub(super) sent_at: Duration,
+}
+
+impl LocalRead {
+    /// Continues the read on a worker pool and queues the result as a response.
+    ///
+    /// If `can_shed` is set, fails early when the pool is backlogged.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the pool is overloaded or shut down.
+    pub(super) fn submit(
+        self,
+        next: ReadStatus,
+        services: &Arc<ReadServices>,
+        queue: &Arc<ResponseQueue>,
+        can_shed: bool,
+    ) -> Result<(), Error> {
+        let workers = &services.workers;
+        let pool = match next {
+            ReadStatus::NeedsBlocks(_) => workers.disk(),
+            _ => workers.compute(),
+        };
+        if can_shed && pool.pending() >= POOL_BACKLOG_MAX {
+            return Err(pool_error(PoolError::Full));
+        }
+        let (services, queue) = (services.clone(), queue.clone());
+        pool.submit(move || self.run_on_pool(next, &services, queue)).map_err(pool_error)
+    }
+
+    fn run_on_pool(mut self, next: ReadStatus, services: &ReadServices, queue: Arc<ResponseQueue>) {
+        if queue.is_closed() {
+            return self.record_abandoned(services);
+        }
+        let mut guard = CompletionGuard { queue, tag: self.tag, result: None };
+        let pool_result = replica_read::step(&services.engine, &mut self.read, next);
+        if guard.queue.is_closed() {
+            self.record_abandoned(services);
+        }
+        guard.result = Some(pool_result.map(|next| LocalRead { pool_result: Some(next), ..self }));
+    }
+
+    /// Records the latency of a read that lost to another replica or timed out. It affects replica
+    /// ranking but not the speculation delay.
+    pub(super) fn record_abandoned(&self, services: &ReadServices) {
+        let now = services.clock.monotonic();
+        services.latencies.record_abandoned(&self.host_id, now.saturating_sub(self.sent_at), now);
+    }
+}
+
+/// Queues the result of the pool's step on drop, even after a panic.
+struct CompletionGuard {
+    queue: Arc<ResponseQueue>,
+    tag: u32,
+    result: Option<Result<LocalRead, Error>>,
+}
+
+impl Drop for CompletionGuard {
+    fn drop(&mut self) {
+        let result = self.result.take().unwrap_or_else(|| Err(pool_error(PoolError::Panicked)));
+        self.queue.push(self.tag, ReplicaResponse::Local(result));
+    }
+}

@@ -1,0 +1,104 @@
+//! Collects replica responses for a read and wakes the read when one arrives.
+
+use std::future::poll_fn;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Poll, Waker};
+
+use bytes::Bytes;
+use helenus_platform::runtime::BoxFuture;
+
+use super::local::LocalRead;
+use helenus_internode::{RequestError, ResponseCallback};
+
+/// Result of one internode request.
+pub(super) type RemoteResult = Result<Bytes, RequestError>;
+
+/// The response to one request.
+pub(super) enum ReplicaResponse {
+    /// A peer's response.
+    Remote(RemoteResult),
+    /// Result of a local read that ran on a worker pool.
+    Local(Result<LocalRead, helenus_storage::Error>),
+}
+
+/// Signals that a read can resume. The responses stay queued in the read itself.
+#[derive(Debug)]
+pub struct ReadReady(());
+
+/// Queues the responses to all requests of a read, at most one per request.
+#[derive(Default)]
+pub(super) struct ResponseQueue(Mutex<Inbox>);
+
+#[derive(Default)]
+struct Inbox {
+    responses: Vec<(u32, ReplicaResponse)>,
+    waker: Option<Waker>,
+    /// Set when the read ends. Later responses are dropped.
+    is_closed: bool,
+}
+
+impl ResponseQueue {
+    fn inbox(&self) -> MutexGuard<'_, Inbox> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Drains the queued responses in arrival order.
+    pub(super) fn take(&self) -> Vec<(u32, ReplicaResponse)> {
+        std::mem::take(&mut self.inbox().responses)
+    }
+
+    /// Drops all queued and future responses.
+    pub(super) fn close(&self) {
+        let mut inbox = self.inbox();
+        inbox.is_closed = true;
+        let responses = std::mem::take(&mut inbox.responses);
+        drop(inbox);
+        drop(responses);
+    }
+
+    /// Returns whether the read has ended.
+    pub(super) fn is_closed(&self) -> bool {
+        self.inbox().is_closed
+    }
+
+    /// Queues the response to request `tag`.
+    pub(super) fn push(&self, tag: u32, response: ReplicaResponse) {
+        let waker = {
+            let mut inbox = self.inbox();
+            if inbox.is_closed {
+                return;
+            }
+            inbox.responses.push((tag, response));
+            inbox.waker.take()
+        };
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+
+    /// Waits for a response or for `timer` to fire. Cancel safe.
+    pub(super) fn wait(
+        self: &Arc<Self>,
+        mut timer: Option<BoxFuture<'static, ()>>,
+    ) -> BoxFuture<'static, ReadReady> {
+        let queue = self.clone();
+        Box::pin(poll_fn(move |context| {
+            let mut inbox = queue.inbox();
+            if !inbox.responses.is_empty() {
+                return Poll::Ready(ReadReady(()));
+            }
+            inbox.waker = Some(context.waker().clone());
+            drop(inbox);
+            match &mut timer {
+                Some(timer) => timer.as_mut().poll(context).map(ReadReady),
+                None => Poll::Pending,
+            }
+        }))
+    }
+}
+
+impl ResponseCallback for ResponseQueue {
+    fn respond(&self, tag: u32, response: RemoteResult) {
+        self.push(tag, ReplicaResponse::Remote(response));
+    }
+}

@@ -1,0 +1,181 @@
+//! Cross-data-center writes. A mutation is sent once to one replica in the remote data center,
+//! which forwards it to the others (`internode/relay.rs`).
+//!
+//! Each replica's acknowledgement returns separately and counts as if it had been contacted
+//! directly. If the forwarder fails, rejects or is slow, the others are contacted directly within
+//! the remaining time, and that result is final. A replica may therefore receive a write twice,
+//! which is idempotent.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use helenus_platform::random::Random;
+
+use super::response_handler::{RemoteResult, WriteResponseHandler, decode_tag, encode_tag};
+use crate::placement::{NodeNumber, Placement};
+use helenus_internode::{
+    Failure, Internode, RELAYS_MAX, RelayTargets, Request, RequestError, ResponseCallback, Verb,
+};
+
+/// Replicas that have not responded within this fraction of the remaining timeout are contacted
+/// directly.
+const FORWARD_TIMEOUT_DIVISOR: u32 = 4;
+/// A slow forwarder is avoided for this long.
+const SLOW_FORWARDER_PENALTY: Duration = Duration::from_secs(10);
+
+/// Removes the remote replicas from `numbers` and groups them by data center.
+pub(super) fn take_remote_groups(
+    placement: &Placement,
+    numbers: &mut Vec<NodeNumber>,
+) -> Vec<Vec<NodeNumber>> {
+    let mut groups: Vec<Vec<NodeNumber>> = Vec::new();
+    let data_center = |number: NodeNumber| placement.node(number).map(|node| &node.data_center);
+    numbers.retain(|number| {
+        if placement.node(*number).is_none_or(|node| node.is_local_dc) {
+            return true;
+        }
+        let accepts_node = |group: &&mut Vec<NodeNumber>| {
+            let first = group.first().and_then(|first| data_center(*first));
+            first == data_center(*number) && group.len() <= RELAYS_MAX
+        };
+        match groups.iter_mut().find(accepts_node) {
+            Some(group) => group.push(*number),
+            None => groups.push(vec![*number]),
+        }
+        false
+    });
+    groups
+}
+
+/// Recently slow forwarders and the time until which each is avoided.
+#[derive(Debug, Default)]
+pub(crate) struct SlowForwarders(Mutex<BTreeMap<[u8; 16], Duration>>);
+
+impl SlowForwarders {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<[u8; 16], Duration>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn record(&self, host: [u8; 16], now: Duration) {
+        self.lock().insert(host, now + SLOW_FORWARDER_PENALTY);
+    }
+
+    /// Picks a random forwarder, preferring those that were not slow.
+    fn choose(
+        &self,
+        placement: &Placement,
+        group: &[NodeNumber],
+        random: &dyn Random,
+        now: Duration,
+    ) -> Option<NodeNumber> {
+        let mut slow = self.lock();
+        slow.retain(|_, until| *until > now);
+        let is_slow = |number: &&NodeNumber| {
+            placement.node(**number).is_some_and(|node| slow.contains_key(&node.host_id))
+        };
+        let healthy = group.iter().filter(|number| !is_slow(number)).count();
+        let pick = |count: usize| usize::try_from(random.below(count as u64)).unwrap_or_default();
+        match healthy {
+            0 => group.get(pick(group.len().max(1))).copied(),
+            _ => group.iter().filter(|number| !is_slow(number)).nth(pick(healthy)).copied(),
+        }
+    }
+}
+
+/// Sends a write to remote data centers.
+pub(super) struct CrossDcSender<'a> {
+    pub(super) internode: &'a Arc<Internode>,
+    pub(super) random: &'a dyn Random,
+    pub(super) slow: &'a Arc<SlowForwarders>,
+    pub(super) handler: &'a Arc<WriteResponseHandler>,
+    pub(super) now: Duration,
+    pub(super) deadline: Duration,
+}
+
+impl CrossDcSender<'_> {
+    /// Sends mutation `index` to one data center's `group` through a forwarder. The caller must
+    /// flush the request (`Internode::flush`).
+    ///
+    /// Returns `false` if nothing was sent.
+    pub(super) fn send(
+        &self,
+        index: usize,
+        placement: &Placement,
+        group: &[NodeNumber],
+        request: &Request,
+    ) -> bool {
+        let chosen = self.slow.choose(placement, group, self.random, self.now);
+        let Some((forwarder, node)) = chosen.and_then(|n| Some((n, placement.node(n)?))) else {
+            return false;
+        };
+        let others = group.iter().filter(|number| **number != forwarder);
+        let other = |number: &NodeNumber| {
+            Some((placement.node(*number)?.target, encode_tag(index, *number)?))
+        };
+        let nodes: Vec<_> = others.filter_map(other).collect();
+        let Some(forwarder_tag) =
+            encode_tag(index, forwarder).filter(|_| nodes.len() + 1 == group.len())
+        else {
+            return false;
+        };
+        let forward_timeout = self.deadline.saturating_sub(self.now) / FORWARD_TIMEOUT_DIVISOR;
+        let to = Arc::new(ForwardedWriteHandler {
+            handler: self.handler.clone(),
+            internode: self.internode.clone(),
+            slow: self.slow.clone(),
+            forwarder,
+            deadline: self.deadline,
+        });
+        let relayed = RelayTargets { callback: to, nodes, deadline: self.now + forward_timeout };
+        let (request, to) = (request.clone(), self.handler.clone());
+        self.internode.request_relayed(&node.target, request, to, forwarder_tag, relayed).is_ok()
+    }
+}
+
+/// Handles the responses of replicas reached through a forwarder.
+struct ForwardedWriteHandler {
+    handler: Arc<WriteResponseHandler>,
+    internode: Arc<Internode>,
+    slow: Arc<SlowForwarders>,
+    forwarder: NodeNumber,
+    deadline: Duration,
+}
+
+impl ForwardedWriteHandler {
+    /// Contacts a replica that did not respond through the forwarder.
+    fn send_directly(&self, tag: u32, is_slow: bool) {
+        let (index, number) = decode_tag(tag);
+        let (target, payload) = {
+            let parts = self.handler.lock();
+            let Some(part) = parts.mutations.get(index) else { return };
+            let Some(node) = part.placement.node(number) else { return };
+            if is_slow
+                && part.waiting.contains(&self.forwarder)
+                && let Some(forwarder) = part.placement.node(self.forwarder)
+            {
+                self.slow.record(forwarder.host_id, self.internode.deadline(Duration::ZERO));
+            }
+            (node.target, part.payload.clone())
+        };
+        let request =
+            Request { verb: Verb::Mutation, payload, deadline: self.deadline, trace: None };
+        let to = self.handler.clone();
+        if let Err(error) = self.internode.request_with_callback(&target, request, to, tag) {
+            self.handler.respond(tag, Err(error));
+        }
+    }
+}
+
+impl ResponseCallback for ForwardedWriteHandler {
+    fn respond(&self, tag: u32, response: RemoteResult) {
+        match &response {
+            // Lower codes come from the transport, not from the replica.
+            Err(RequestError::Failed(failure)) if failure.code < Failure::FIRST_VERB_CODE => {
+                self.send_directly(tag, false);
+            }
+            Ok(_) | Err(RequestError::Failed(_)) => self.handler.respond(tag, response),
+            Err(error) => self.send_directly(tag, *error == RequestError::Timeout),
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! Write planning: selects a mutation's replicas and checks availability.
+
+use std::sync::Arc;
+
+use cql_lite::wire::{Consistency, ResponseCounts};
+use helenus_storage::model::MutationRef;
+
+use super::response_handler::to_i32;
+use crate::consistency_level::BlockFor;
+use crate::placement::{NodeNumber, Placement, Replicas};
+use crate::requests::Coordinator;
+use helenus_cluster::state::ClusterState;
+use helenus_common::error::Result;
+
+/// A mutation's replicas and the responses that it requires.
+pub(super) struct WritePlan {
+    pub(super) placement: Arc<Placement>,
+    pub(super) replicas: Arc<Replicas>,
+    /// Live natural and pending replicas.
+    pub(super) alive: Vec<NodeNumber>,
+    pub(super) block_for: BlockFor,
+}
+
+impl WritePlan {
+    /// Checks that enough replicas are up. ANY always passes, because a hint suffices.
+    pub(super) fn ensure_available(&self, consistency: Consistency) -> Result<()> {
+        match consistency {
+            Consistency::Any => Ok(()),
+            _ => self.placement.ensure_available(consistency, &self.block_for, &self.alive),
+        }
+    }
+}
+
+impl Coordinator {
+    pub(super) fn plan_write(
+        &self,
+        state: &Arc<ClusterState>,
+        record: &[u8],
+        consistency: Consistency,
+    ) -> Result<WritePlan> {
+        let mutation = MutationRef::parse(record)?;
+        let placement = self.placement(state, mutation.keyspace())?;
+        let replicas = placement.replicas(mutation.key().token.0).clone();
+        let mut alive = self.alive(&placement, &replicas.natural);
+        alive.extend(self.alive(&placement, &replicas.pending));
+        let block_for = placement.block_for_write(consistency, &replicas, &alive);
+        Ok(WritePlan { placement, replicas, alive, block_for })
+    }
+
+    /// Checks that enough replicas are up for all `records` and returns the write's initial
+    /// progress.
+    pub(crate) fn check_replicas(
+        &self,
+        state: &Arc<ClusterState>,
+        records: &[&[u8]],
+        consistency: Consistency,
+    ) -> Result<ResponseCounts> {
+        let mut block_for = 0;
+        for record in records {
+            let plan = self.plan_write(state, record, consistency)?;
+            plan.ensure_available(consistency)?;
+            block_for = block_for.max(to_i32(plan.block_for.total()));
+        }
+        Ok(ResponseCounts { consistency, received: 0, block_for })
+    }
+
+    /// Returns the progress of a write with no acknowledgements under the current ring.
+    pub(crate) fn initial_progress(
+        &self,
+        records: &[&[u8]],
+        consistency: Consistency,
+    ) -> ResponseCounts {
+        let state = self.metadata.state();
+        let plan =
+            records.iter().filter_map(|record| self.plan_write(&state, record, consistency).ok());
+        let block_for = plan.map(|plan| to_i32(plan.block_for.total())).max().unwrap_or(1);
+        ResponseCounts { consistency, received: 0, block_for }
+    }
+}

@@ -1,0 +1,236 @@
+//! Tracks replica acknowledgements for each mutation of a write and stores hints for replicas that
+//! miss it.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::Waker;
+
+use bytes::Bytes;
+use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType, failure_reason};
+
+use crate::consistency_level::BlockFor;
+use crate::failure::{self, ReplicaFailure};
+use crate::hints::{Hints, NewHint};
+use crate::mutation_message;
+use crate::placement::{NodeNumber, Placement};
+use crate::read::ReadServices;
+use helenus_common::error::Error;
+use helenus_internode::{RequestError, ResponseCallback};
+
+/// Result of one internode request.
+pub(super) type RemoteResult = std::result::Result<Bytes, RequestError>;
+
+/// Acknowledgement state of one mutation.
+pub(super) struct MutationState {
+    pub(super) placement: Arc<Placement>,
+    pub(super) block_for: BlockFor,
+    pub(super) acked: Vec<NodeNumber>,
+    /// Replicas that were contacted and have not responded.
+    pub(super) waiting: Vec<NodeNumber>,
+    pub(super) failures: Vec<ReplicaFailure>,
+    /// Whether a hint was stored for any replica.
+    pub(super) hinted: bool,
+    /// Whether a replica rejected the plan as stale.
+    pub(super) is_outdated: bool,
+    /// Whether a replica discarded the mutation because of a truncation that this node has not
+    /// seen.
+    pub(super) is_truncated: bool,
+    pub(super) state: MutationStatus,
+    pub(super) payload: Bytes,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum MutationStatus {
+    Pending,
+    Satisfied,
+    /// Too few replicas can still acknowledge.
+    Unsatisfiable,
+}
+
+impl MutationState {
+    /// Records that the local replica rejected the mutation.
+    pub(super) fn mark_local_failed(&mut self) {
+        for local in std::mem::take(&mut self.acked) {
+            let address = self.placement.node(local).map(|node| node.target.address);
+            self.failures.extend(address.map(|address| (address, failure_reason::UNKNOWN)));
+        }
+    }
+
+    /// Updates the status once the consistency level is met or unreachable.
+    pub(super) fn update_status(&mut self) {
+        if self.state != MutationStatus::Pending {
+            return;
+        }
+        if self.placement.is_satisfied(&self.block_for, &self.acked) {
+            self.state = MutationStatus::Satisfied;
+            return;
+        }
+        let possible = [self.acked.as_slice(), &self.waiting].concat();
+        if !self.placement.is_satisfied(&self.block_for, &possible) {
+            self.state = MutationStatus::Unsatisfiable;
+        }
+    }
+}
+
+/// Collects the acknowledgements for all mutations of a request and wakes its waiter.
+pub(super) struct WriteResponseHandler {
+    pub(super) consistency: Consistency,
+    pub(super) kind: WriteType,
+    pub(super) created_micros: i64,
+    pub(super) hints: Arc<Hints>,
+    /// Used to mark replicas that miss a write as stale.
+    pub(super) reads: Arc<ReadServices>,
+    pub(super) progress: Mutex<HandlerState>,
+}
+
+pub(super) struct HandlerState {
+    pub(super) mutations: Vec<MutationState>,
+    pub(super) waker: Option<Waker>,
+}
+
+/// Outcome of a replicated write.
+pub(super) enum ReplicationOutcome {
+    Satisfied,
+    /// Only stored as a hint, which satisfies ANY.
+    Hinted,
+    /// The ring changed, so the write must be replanned.
+    Outdated,
+    Failed(Error),
+}
+
+impl WriteResponseHandler {
+    pub(super) fn lock(&self) -> MutexGuard<'_, HandlerState> {
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn outcome(&self, mutations: &[MutationState]) -> Option<ReplicationOutcome> {
+        let mut is_hinted = false;
+        for mutation in mutations {
+            match mutation.state {
+                MutationStatus::Satisfied => {}
+                MutationStatus::Pending => return None,
+                // Check this before hints: a hinted target may no longer be a replica and may
+                // leave.
+                MutationStatus::Unsatisfiable if mutation.is_outdated => {
+                    return Some(ReplicationOutcome::Outdated);
+                }
+                MutationStatus::Unsatisfiable
+                    if self.consistency == Consistency::Any && mutation.hinted =>
+                {
+                    is_hinted = true;
+                }
+                MutationStatus::Unsatisfiable => {
+                    return Some(ReplicationOutcome::Failed(self.error(mutation)));
+                }
+            }
+        }
+        Some(if is_hinted { ReplicationOutcome::Hinted } else { ReplicationOutcome::Satisfied })
+    }
+
+    fn mutation_progress(&self, mutation: &MutationState) -> ResponseCounts {
+        let received =
+            to_i32(mutation.placement.count_toward(&mutation.block_for, &mutation.acked));
+        ResponseCounts {
+            consistency: self.consistency,
+            received,
+            block_for: to_i32(mutation.block_for.total()),
+        }
+    }
+
+    /// Returns the progress of the first unsatisfied mutation.
+    pub(super) fn progress(&self, mutations: &[MutationState]) -> ResponseCounts {
+        let unsatisfied =
+            mutations.iter().find(|mutation| mutation.state != MutationStatus::Satisfied);
+        let empty = ResponseCounts { consistency: self.consistency, received: 0, block_for: 0 };
+        unsatisfied.or(mutations.first()).map_or(empty, |mutation| self.mutation_progress(mutation))
+    }
+
+    fn error(&self, mutation: &MutationState) -> Error {
+        let (progress, write_type) = (self.mutation_progress(mutation), self.kind);
+        if mutation.failures.is_empty() {
+            let kind = ErrorKind::WriteTimeout { counts: progress, write_type, contentions: None };
+            let received = progress.received;
+            let message = format!("Operation timed out - received only {received} responses.");
+            return Error::new(kind, message);
+        }
+        let acked = mutation.placement.count_toward(&mutation.block_for, &mutation.acked);
+        let (failures, message) = failure::describe_failures(acked, &mutation.failures);
+        Error::new(ErrorKind::WriteFailure { counts: progress, failures, write_type }, message)
+    }
+
+    pub(super) fn store_hint(&self, mutation: &mut MutationState, number: NodeNumber) {
+        let Some(node) = mutation.placement.node(number) else { return };
+        let Ok(message) = mutation_message::decode(&mutation.payload) else { return };
+        self.reads.latencies.mark_stale(&node.host_id, self.reads.clock.monotonic());
+        let hint = NewHint {
+            mutation: message.mutation,
+            created_micros: self.created_micros,
+            write_epoch: message.write_epoch,
+        };
+        match node.is_self {
+            // The local disk is full, so store the hint on a peer.
+            true => self.hints.store_on_peer(&hint),
+            false => mutation.hinted |= self.hints.accept(node.host_id, &hint),
+        }
+    }
+
+    fn record_response(
+        &self,
+        mutation: &mut MutationState,
+        number: NodeNumber,
+        response: RemoteResult,
+    ) {
+        mutation.waiting.retain(|waiting| *waiting != number);
+        match response {
+            Ok(_) => mutation.acked.push(number),
+            Err(error) => {
+                let mut is_truncated = false;
+                if let RequestError::Failed(failure) = &error {
+                    is_truncated = failure.code == failure::TRUNCATED;
+                    mutation.is_truncated |= is_truncated;
+                    mutation.is_outdated |= is_truncated || failure.code == failure::STALE_RING;
+                    let address = mutation.placement.node(number).map(|node| node.target.address);
+                    mutation
+                        .failures
+                        .extend(address.map(|address| (address, failure::reason(failure))));
+                }
+                if !is_truncated && !failure::is_permanent(&error) {
+                    self.store_hint(mutation, number);
+                }
+            }
+        }
+        mutation.update_status();
+    }
+}
+
+impl ResponseCallback for WriteResponseHandler {
+    fn respond(&self, tag: u32, response: RemoteResult) {
+        let (mutation, number) = decode_tag(tag);
+        let mut mutations = self.lock();
+        let Some(mutation) = mutations.mutations.get_mut(mutation) else { return };
+        self.record_response(mutation, number, response);
+        let is_decided = self.outcome(&mutations.mutations).is_some();
+        let waker = mutations.waker.take_if(|_| is_decided);
+        drop(mutations);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+}
+
+/// Converts a replica count for use in an error.
+pub(super) fn to_i32(count: usize) -> i32 {
+    i32::try_from(count).unwrap_or(i32::MAX)
+}
+
+/// Packs a mutation index and a node number into a tag. Both fit in 16 bits: a request has at most
+/// 65,535 statements, and a cluster has fewer members.
+pub(super) fn encode_tag(mutation: usize, number: NodeNumber) -> Option<u32> {
+    let mutation = u16::try_from(mutation).ok()?;
+    Some(u32::from(mutation) << 16 | u32::from(number))
+}
+
+pub(super) fn decode_tag(tag: u32) -> (usize, NodeNumber) {
+    let [index_high, index_low, number_high, number_low] = tag.to_be_bytes();
+    let mutation = u16::from_be_bytes([index_high, index_low]);
+    (usize::from(mutation), u16::from_be_bytes([number_high, number_low]))
+}

@@ -1,0 +1,568 @@
+//! Outbound connection state for one peer and channel: send queue, in-flight requests and backoff.
+//!
+//! The socket is driven by a task (`outbound.rs`) that runs only while connecting or connected.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::Waker;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::Target;
+use super::error::{Rejection, RequestError};
+use super::frame::FRAME_BYTES_TARGET;
+use super::handler::Peer;
+use super::outbound::{self, CloseReason};
+use super::pending::{PendingRequest, PendingRequests, ResponseCallback};
+use super::relay::{Relay, RelayTargets};
+use super::shared::Shared;
+use super::verb::{Channel, Verb};
+
+/// Bytes charged per queued message in addition to its payload.
+const MESSAGE_OVERHEAD: usize = 64;
+
+/// A message queued for sending.
+pub(super) struct OutgoingMessage {
+    pub(super) verb: Verb,
+    pub(super) payload: Bytes,
+    pub(super) deadline: Duration,
+    pub(super) trace: Option<[u8; 16]>,
+    /// The request id, assigned on enqueue; `None` for one-way messages.
+    pub(super) id: Option<u64>,
+    /// Additional recipients that the peer forwards the request to. Set on enqueue.
+    pub(super) relays: Vec<Relay>,
+    /// Set on enqueue.
+    pub(super) queued_at: Duration,
+}
+
+impl OutgoingMessage {
+    fn cost(&self) -> usize {
+        self.payload.len() + MESSAGE_OVERHEAD
+    }
+}
+
+/// The destination of a request's response.
+pub(super) struct ReplyTo {
+    pub(super) callback: Option<Arc<dyn ResponseCallback>>,
+    pub(super) tag: u32,
+    /// Additional recipients that also respond.
+    pub(super) relayed: Option<RelayTargets>,
+}
+
+enum LinkState {
+    /// Not connected. The next message opens a connection.
+    Idle,
+    Connecting,
+    Up {
+        peer: Peer,
+        since: Duration,
+    },
+    /// Removed from the connection table. Holders must look the connection up again.
+    Removed,
+}
+
+struct State {
+    link: LinkState,
+    queue: VecDeque<OutgoingMessage>,
+    /// Cost of queued messages, including those being written.
+    queued_bytes: usize,
+    writing_bytes: usize,
+    pending: PendingRequests,
+    /// The connection task's waker while it is idle.
+    waker: Option<Waker>,
+    /// The task is blocked on the socket, so new messages need not wake it.
+    is_blocked: bool,
+    /// Set to make the task close the socket.
+    abort_reason: Option<Arc<str>>,
+    /// Failures since the last stable connection.
+    failures: u32,
+    retry_at: Duration,
+    last_error: Arc<str>,
+    /// Set if the last handshake was rejected by either side.
+    rejection: Option<Rejection>,
+    /// Time of the first send since anything was last received.
+    silent_since: Option<Duration>,
+    is_probing: bool,
+    last_used_at: Duration,
+}
+
+/// Per-connection counters.
+#[derive(Default)]
+pub(super) struct ConnectionCounters {
+    pub(super) sent: AtomicU64,
+    pub(super) sent_bytes: AtomicU64,
+    pub(super) received: AtomicU64,
+    pub(super) received_bytes: AtomicU64,
+    pub(super) dropped: AtomicU64,
+    pub(super) timeouts: AtomicU64,
+    pub(super) opened: AtomicU64,
+}
+
+pub(super) struct OutboundConnection {
+    pub(super) target: Target,
+    pub(super) channel: Channel,
+    pub(super) shared: Arc<Shared>,
+    /// Messages were queued without waking the connection task.
+    needs_flush: AtomicBool,
+    state: Mutex<State>,
+    pub(super) counters: ConnectionCounters,
+}
+
+/// The reason a message was not enqueued.
+pub(super) enum EnqueueError {
+    Error(RequestError),
+    /// The connection was removed from the table. Retry with a fresh lookup.
+    Removed(Box<(OutgoingMessage, Option<ReplyTo>)>),
+}
+
+/// The connection task's next action.
+pub(super) enum NextAction {
+    /// Send the batch, which may be empty.
+    Batch,
+    Abort(Arc<str>),
+}
+
+/// A point-in-time copy of a connection's state.
+pub(super) struct ConnectionSnapshot {
+    pub(super) peer: Option<Peer>,
+    pub(super) is_connecting: bool,
+    pub(super) queued: usize,
+    pub(super) queued_bytes: usize,
+    pub(super) pending: usize,
+    pub(super) last_error: Option<Arc<str>>,
+    pub(super) rejection: Option<Rejection>,
+}
+
+impl OutboundConnection {
+    pub(super) fn new(target: Target, channel: Channel, shared: Arc<Shared>) -> Arc<Self> {
+        let state = State {
+            link: LinkState::Idle,
+            queue: VecDeque::new(),
+            queued_bytes: 0,
+            writing_bytes: 0,
+            pending: PendingRequests::default(),
+            waker: None,
+            is_blocked: false,
+            abort_reason: None,
+            failures: 0,
+            retry_at: Duration::ZERO,
+            last_error: Arc::from("not yet connected"),
+            rejection: None,
+            silent_since: None,
+            is_probing: false,
+            last_used_at: shared.now(),
+        };
+        let counters = ConnectionCounters::default();
+        let (needs_flush, state) = (AtomicBool::new(false), Mutex::new(state));
+        Arc::new(OutboundConnection { target, channel, shared, needs_flush, state, counters })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Enqueues a message, connecting if necessary. With `deferred`, the task is not woken until
+    /// [`OutboundConnection::flush`].
+    pub(super) fn send(
+        self: &Arc<Self>,
+        mut message: OutgoingMessage,
+        reply_to: Option<ReplyTo>,
+        deferred: bool,
+    ) -> Result<(), EnqueueError> {
+        let now = self.shared.now();
+        let mut state = self.lock();
+        if matches!(state.link, LinkState::Removed) {
+            return Err(EnqueueError::Removed(Box::new((message, reply_to))));
+        }
+        self.check_admission(&state, &message, now).map_err(EnqueueError::Error)?;
+        state.last_used_at = now;
+        let had_work = state.has_work();
+        let cost = message.cost();
+        if let Some(ReplyTo { callback, tag, relayed }) = reply_to {
+            message.id = Some(state.pending.add(callback, tag, message.deadline));
+            if let Some(RelayTargets { callback, nodes, deadline }) = relayed {
+                let relay = |(target, tag): (Target, u32)| {
+                    let id = state.pending.add(Some(callback.clone()), tag, deadline);
+                    let host_id = target.host_id.unwrap_or_default();
+                    Relay { id, host_id, address: target.address }
+                };
+                message.relays = nodes.into_iter().map(relay).collect();
+            }
+        }
+        message.queued_at = now;
+        state.queue.push_back(message);
+        state.queued_bytes += cost;
+        self.shared.queued_bytes.fetch_add(cost, Ordering::Relaxed);
+        let should_connect = matches!(state.link, LinkState::Idle);
+        if should_connect {
+            state.link = LinkState::Connecting;
+            state.abort_reason = None;
+        }
+        let waker = match (state.is_blocked, deferred) {
+            (true, _) => None,
+            (false, true) => {
+                self.needs_flush.store(true, Ordering::SeqCst);
+                self.shared.needs_flush.store(true, Ordering::SeqCst);
+                None
+            }
+            (false, false) => state.waker.take(),
+        };
+        drop(state);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+        if !had_work {
+            self.shared.work.notify_all();
+        }
+        if should_connect {
+            self.shared.spawn("internode", Box::pin(outbound::run(self.clone())));
+        }
+        Ok(())
+    }
+
+    /// Wakes the connection task if deferred messages are queued.
+    pub(super) fn flush(&self) {
+        if self.needs_flush.swap(false, Ordering::SeqCst) {
+            let waker = self.lock().waker.take();
+            if let Some(waker) = waker {
+                waker.wake();
+            }
+        }
+    }
+
+    fn check_admission(
+        &self,
+        state: &State,
+        message: &OutgoingMessage,
+        now: Duration,
+    ) -> Result<(), RequestError> {
+        let limits = &self.shared.limits;
+        if self.shared.stop.is_triggered() {
+            return Err(RequestError::Stopped);
+        }
+        let metrics = &self.shared.metrics;
+        if message.deadline <= now {
+            self.count(&self.counters.dropped, &metrics.expired_before_sending, 1);
+            metrics.record_drop(message.verb);
+            return Err(RequestError::Timeout);
+        }
+        if matches!(state.link, LinkState::Idle) && now < state.retry_at {
+            return Err(RequestError::Unreachable {
+                reason: state.last_error.clone(),
+                sent: false,
+            });
+        }
+        let cost = message.cost();
+        let node_bytes = self.shared.queued_bytes.load(Ordering::Relaxed) + cost;
+        let is_queue_empty = state.queued_bytes == 0;
+        if (state.queued_bytes + cost > limits.queue_bytes && !is_queue_empty)
+            || node_bytes > limits.node_queue_bytes
+            || state.pending.len() >= limits.requests_max
+        {
+            self.count(&self.counters.dropped, &metrics.queue_full, 1);
+            metrics.record_drop(message.verb);
+            return Err(RequestError::QueueFull);
+        }
+        Ok(())
+    }
+
+    /// Adds `count` to the per-connection counter and the node-wide total.
+    pub(super) fn count(
+        &self,
+        counter: &AtomicU64,
+        totals: &[Arc<helenus_telemetry::Counter>; 4],
+        count: u64,
+    ) {
+        if count > 0 {
+            counter.fetch_add(count, Ordering::Relaxed);
+            if let Some(total) = totals.get(self.channel.index()) {
+                total.add(count);
+            }
+        }
+    }
+
+    pub(super) fn on_connected(&self, peer: Peer) {
+        let since = self.shared.now();
+        self.count(&self.counters.opened, &self.shared.metrics.opened, 1);
+        let mut state = self.lock();
+        state.link = LinkState::Up { peer, since };
+        state.rejection = None;
+        (state.silent_since, state.is_probing) = (None, false);
+    }
+
+    /// Moves up to one frame's worth of messages into `batch`, provided that the previous batch
+    /// `is_written`. `waker` is woken when more are queued.
+    pub(super) fn next_batch(
+        &self,
+        batch: &mut Vec<OutgoingMessage>,
+        is_written: bool,
+        waker: &Waker,
+    ) -> NextAction {
+        let now = self.shared.now();
+        let mut expired = 0;
+        let mut state = self.lock();
+        if let Some(reason) = state.abort_reason.take() {
+            return NextAction::Abort(reason);
+        }
+        if is_written {
+            self.release(&mut state);
+            let mut bytes = 0;
+            while bytes < FRAME_BYTES_TARGET {
+                let Some(message) = state.queue.pop_front() else { break };
+                state.writing_bytes += message.cost();
+                if message.deadline <= now {
+                    // The sweep reports the timeout to the caller.
+                    expired += 1;
+                    self.shared.metrics.record_drop(message.verb);
+                    continue;
+                }
+                bytes += message.cost();
+                let queue_time = now.saturating_sub(message.queued_at);
+                self.shared.metrics.record_queue_time(message.verb, queue_time);
+                if let Some(id) = message.id {
+                    state.pending.mark_sent(id);
+                }
+                message.relays.iter().for_each(|relay| state.pending.mark_sent(relay.id));
+                batch.push(message);
+            }
+            if !batch.is_empty() {
+                state.silent_since.get_or_insert(now);
+            } else if expired > 0 {
+                self.release(&mut state);
+            }
+        }
+        state.is_blocked = !is_written;
+        if !state.waker.as_ref().is_some_and(|registered| registered.will_wake(waker)) {
+            state.waker = Some(waker.clone());
+        }
+        drop(state);
+        let metrics = &self.shared.metrics;
+        self.count(&self.counters.dropped, &metrics.expired_before_sending, expired);
+        NextAction::Batch
+    }
+
+    /// Releases the queue capacity of messages that have been written.
+    fn release(&self, state: &mut State) {
+        let bytes = std::mem::take(&mut state.writing_bytes);
+        state.queued_bytes -= bytes.min(state.queued_bytes);
+        self.shared.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
+    }
+
+    /// Records activity from the peer and moves the requests matching `response_ids` into
+    /// `requests`.
+    pub(super) fn on_responses(
+        &self,
+        response_ids: &[u64],
+        requests: &mut Vec<Option<PendingRequest>>,
+    ) {
+        let mut state = self.lock();
+        (state.silent_since, state.is_probing) = (None, false);
+        requests.extend(response_ids.iter().map(|id| state.pending.take(*id)));
+    }
+
+    /// Marks the connection idle if nothing is queued or in flight. Returns whether it did.
+    pub(super) fn try_close_idle(&self) -> bool {
+        let mut state = self.lock();
+        let is_idle = state.queue.is_empty() && state.pending.len() == 0;
+        if is_idle {
+            state.link = LinkState::Idle;
+            (state.waker, state.silent_since) = (None, None);
+        }
+        is_idle
+    }
+
+    /// Returns the time of the last enqueue.
+    pub(super) fn last_used_at(&self) -> Duration {
+        self.lock().last_used_at
+    }
+
+    /// Handles a lost or failed connection: drops the queue and fails in-flight requests.
+    pub(super) fn on_disconnected(&self, end: &CloseReason) {
+        let now = self.shared.now();
+        let (failed, lost, reason) = {
+            let mut state = self.lock();
+            let was_stable = matches!(state.link, LinkState::Up { since, .. }
+                if now.saturating_sub(since) >= self.shared.limits.backoff_max);
+            let was_up = matches!(state.link, LinkState::Up { .. });
+            if was_stable {
+                state.failures = 0;
+            }
+            // Reconnect immediately to a peer that may have restarted; back off from one that is
+            // down.
+            state.retry_at = if was_stable || (was_up && state.failures == 0) {
+                now
+            } else {
+                now + self.backoff(state.failures)
+            };
+            state.failures = state.failures.saturating_add(1);
+            state.link = LinkState::Idle;
+            state.last_error = end.message();
+            state.rejection = match end {
+                CloseReason::Rejected(rejection) => Some(rejection.clone()),
+                _ => None,
+            };
+            state.waker = None;
+            state.is_blocked = false;
+            (state.silent_since, state.is_probing) = (None, false);
+            let one_way = state.queue.iter().filter(|message| message.id.is_none());
+            let lost = one_way.map(|message| self.shared.metrics.record_drop(message.verb)).count();
+            state.queue.clear();
+            state.writing_bytes = state.queued_bytes;
+            self.release(&mut state);
+            (state.pending.take_all(), lost, state.last_error.clone())
+        };
+        let metrics = &self.shared.metrics;
+        self.count(&self.counters.dropped, &metrics.lost, lost as u64);
+        if let Some(counter) = metrics.failed.get(self.channel.index()) {
+            counter.increment();
+        }
+        for request in failed {
+            let error = match end {
+                CloseReason::Stopped => RequestError::Stopped,
+                _ => RequestError::Unreachable { reason: reason.clone(), sent: request.sent },
+            };
+            self.shared.respond(request, Err(error));
+        }
+    }
+
+    /// Returns the exponential backoff after `failures` failures, with 50-100% jitter so that nodes
+    /// do not reconnect in lockstep.
+    fn backoff(&self, failures: u32) -> Duration {
+        let limits = &self.shared.limits;
+        let doubled = limits.backoff_min.saturating_mul(1 << failures.min(16));
+        let capped = doubled.min(limits.backoff_max);
+        let nanos = u64::try_from(capped.as_nanos()).unwrap_or(u64::MAX) / 2;
+        Duration::from_nanos(nanos + self.shared.random.below(nanos.saturating_add(1)))
+    }
+
+    /// Returns the number of failures since the last stable connection.
+    pub(super) fn failures(&self) -> u32 {
+        self.lock().failures
+    }
+
+    /// Allows an immediate reconnect, because the peer is known to be up.
+    pub(super) fn reset_backoff(&self) {
+        self.lock().retry_at = Duration::ZERO;
+    }
+
+    /// Closes the socket if it is open or connecting.
+    pub(super) fn abort(&self, reason: &str) {
+        let waker = {
+            let mut state = self.lock();
+            if !matches!(state.link, LinkState::Connecting | LinkState::Up { .. }) {
+                return;
+            }
+            state.abort_reason = Some(Arc::from(reason));
+            state.waker.take()
+        };
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+
+    /// Marks the connection as removed if it is idle and unused since `before`. Returns whether it
+    /// did.
+    pub(super) fn try_remove(&self, before: Duration) -> bool {
+        let mut state = self.lock();
+        let unused = matches!(state.link, LinkState::Idle) && state.last_used_at <= before;
+        if unused {
+            state.link = LinkState::Removed;
+        }
+        unused
+    }
+
+    /// Expires overdue messages and returns whether any deadlines remain.
+    ///
+    /// `was_paused` means that the last sweep was so long ago that this process may have been
+    /// paused.
+    pub(super) fn sweep(
+        &self,
+        now: Duration,
+        was_paused: bool,
+        expired: &mut Vec<PendingRequest>,
+    ) -> bool {
+        let before = expired.len();
+        let mut dropped = 0;
+        let (waker, has_work) = {
+            let mut state = self.lock();
+            state.pending.take_expired(now, expired);
+            while state.queue.front().is_some_and(|message| message.deadline <= now) {
+                let Some(message) = state.queue.pop_front() else { break };
+                state.queued_bytes -= message.cost().min(state.queued_bytes);
+                self.shared.queued_bytes.fetch_sub(message.cost(), Ordering::Relaxed);
+                self.shared.metrics.record_drop(message.verb);
+                dropped += 1;
+            }
+            let waker = self.check_liveness(&mut state, now, was_paused);
+            (waker, state.has_work())
+        };
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+        let metrics = &self.shared.metrics;
+        self.count(&self.counters.dropped, &metrics.expired_before_sending, dropped);
+        let timeouts =
+            expired.iter().skip(before).filter(|request| request.callback.is_some()).count();
+        self.count(&self.counters.timeouts, &metrics.timeouts, timeouts as u64);
+        has_work
+    }
+
+    fn check_liveness(&self, state: &mut State, now: Duration, was_paused: bool) -> Option<Waker> {
+        let limits = &self.shared.limits;
+        if was_paused && state.silent_since.is_some() {
+            state.silent_since = Some(now);
+        }
+        let silence = now.saturating_sub(state.silent_since?);
+        if silence >= limits.silence_timeout {
+            let reason = format!("no response for {} seconds", silence.as_secs());
+            state.abort_reason = Some(Arc::from(reason));
+            return state.waker.take();
+        }
+        if silence < limits.probe_interval || state.is_probing {
+            return None;
+        }
+        state.is_probing = true;
+        let deadline = now + limits.silence_timeout;
+        let id = Some(state.pending.add(None, 0, deadline));
+        let (payload, relays) = (Bytes::new(), Vec::new());
+        let probe = OutgoingMessage {
+            verb: Verb::Ping,
+            payload,
+            deadline,
+            trace: None,
+            id,
+            relays,
+            queued_at: now,
+        };
+        state.queued_bytes += probe.cost();
+        self.shared.queued_bytes.fetch_add(probe.cost(), Ordering::Relaxed);
+        state.queue.push_back(probe);
+        if state.is_blocked { None } else { state.waker.take() }
+    }
+
+    pub(super) fn snapshot(&self) -> ConnectionSnapshot {
+        let state = self.lock();
+        let peer = match &state.link {
+            LinkState::Up { peer, .. } => Some(peer.clone()),
+            _ => None,
+        };
+        ConnectionSnapshot {
+            is_connecting: matches!(state.link, LinkState::Connecting),
+            queued: state.queue.len(),
+            queued_bytes: state.queued_bytes,
+            pending: state.pending.len(),
+            last_error: (peer.is_none() && state.failures > 0).then(|| state.last_error.clone()),
+            rejection: state.rejection.clone(),
+            peer,
+        }
+    }
+}
+
+impl State {
+    /// Returns whether anything has a deadline.
+    fn has_work(&self) -> bool {
+        !self.queue.is_empty() || self.pending.len() > 0 || self.silent_since.is_some()
+    }
+}

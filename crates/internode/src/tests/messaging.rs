@@ -1,0 +1,364 @@
+//! Requests, responses and one-way messages between healthy nodes.
+
+use super::*;
+
+#[test]
+fn request_round_trips_with_peer_identity() {
+    let fixture = Fixture::new(1);
+    let env = fixture.clone();
+    fixture.run(async move {
+        let (a, b) = (env.node(1).await, env.node(2).await);
+        assert_eq!(a.request(2, Verb::Read, b"hello").await, ok(b"hello"));
+        assert_eq!(b.request(1, Verb::Read, b"").await, ok(b""));
+        let (peer, message) = b.handler.received.lock().unwrap()[0].clone();
+        assert_eq!(peer.host_id, [1; 16]);
+        assert_eq!((peer.address, peer.cluster_id), (address(1), Some(CLUSTER)));
+        assert_eq!((peer.remote.ip(), peer.channel), (ip(1), Channel::Normal));
+        assert_eq!((message.verb, message.is_request), (Verb::Read, true));
+        let remaining = message.deadline - env.now();
+        assert!(
+            remaining > Duration::from_millis(1900) && remaining <= Duration::from_secs(2),
+            "{remaining:?}"
+        );
+        let peer = a.internode.peer(&target(2)).unwrap();
+        assert_eq!((peer.host_id, peer.feature_level), ([2; 16], 1));
+        assert_eq!(a.internode.peer(&target(3)), None);
+        env.clock.set_wall_micros(1_700_000_000_000_000);
+        let clock = a.request(2, Verb::Ping, b"").await.unwrap();
+        let clock = i64::from_be_bytes(clock[..].try_into().unwrap());
+        assert_eq!(clock.div_euclid(1_000_000), 1_700_000_000, "ping bypasses the handler");
+        assert_eq!(b.handler.received().len(), 1);
+    });
+}
+
+/// Collects responses from several nodes.
+#[derive(Default)]
+struct ResponseCollector {
+    responses: Mutex<Vec<(u32, Result<Bytes, RequestError>)>>,
+    changed: Signal,
+}
+
+impl ResponseCallback for ResponseCollector {
+    fn respond(&self, tag: u32, response: Result<Bytes, RequestError>) {
+        self.responses.lock().unwrap().push((tag, response));
+        self.changed.notify_all();
+    }
+}
+
+impl ResponseCollector {
+    /// Waits for `count` responses and returns them sorted by tag.
+    async fn wait_for(&self, count: usize) -> Vec<(u32, Result<Bytes, RequestError>)> {
+        loop {
+            let epoch = self.changed.epoch();
+            if self.responses.lock().unwrap().len() >= count {
+                break;
+            }
+            self.changed.wait_past(epoch).await;
+        }
+        let mut responses = std::mem::take(&mut *self.responses.lock().unwrap());
+        responses.sort_by_key(|(tag, _)| *tag);
+        responses
+    }
+}
+
+#[test]
+fn one_callback_receives_responses_of_three_replicas() {
+    let fixture = Fixture::new(2);
+    let env = fixture.clone();
+    fixture.run(async move {
+        let a = env.node(1).await;
+        let others = [env.node(2).await, env.node(3).await, env.node(4).await];
+        let collector = Arc::new(ResponseCollector::default());
+        let request = Request {
+            verb: Verb::Mutation,
+            payload: Bytes::from_static(b"row"),
+            deadline: a.internode.deadline(Duration::from_secs(1)),
+            trace: Some([7; 16]),
+        };
+        for node in 2..=4 {
+            let to = collector.clone();
+            a.internode
+                .request_with_callback(&target(node), request.clone(), to, u32::from(node))
+                .unwrap();
+        }
+        let responses = collector.wait_for(3).await;
+        assert_eq!(responses, [2, 3, 4].map(|tag| (tag, ok(b"row"))));
+        assert!(others.iter().all(|node| node.handler.received()[0].trace == Some([7; 16])));
+    });
+}
+
+#[test]
+fn one_way_messages_keep_their_order_and_share_frames() {
+    let fixture = Fixture::new(3);
+    let env = fixture.clone();
+    fixture.run(async move {
+        let (a, b) = (env.node(1).await, env.node(2).await);
+        assert!(a.request(2, Verb::Ping, b"").await.is_ok());
+        let writes = a.writes.load(Ordering::SeqCst);
+        for n in 0..500_u32 {
+            a.send(2, Verb::Gossip, &n.big_endian()).unwrap();
+        }
+        assert!(a.request(2, Verb::Ping, b"").await.is_ok());
+        let received = b.handler.payloads();
+        assert_eq!(received.len(), 500);
+        let in_order = received.iter().enumerate();
+        assert!(in_order.clone().all(|(n, p)| p[..] == (n as u32).big_endian()[..]));
+        assert!(b.handler.received().iter().all(|message| !message.is_request));
+        // Messages queued together are written together.
+        let writes = a.writes.load(Ordering::SeqCst) - writes;
+        assert!(writes <= 3, "{writes} writes for 501 messages");
+        assert_eq!(b.metrics.received[0].get(), 502);
+        assert_eq!(a.metrics.sent[0].get(), 502);
+    });
+}
+
+trait ToBytes {
+    fn big_endian(self) -> Vec<u8>;
+}
+
+impl ToBytes for u32 {
+    fn big_endian(self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        bytes.put_u32_be(self);
+        bytes
+    }
+}
+
+#[test]
+fn responses_share_frames() {
+    let fixture = Fixture::new(4);
+    let env = fixture.clone();
+    fixture.run(async move {
+        let (a, b) = (env.node(1).await, env.node(2).await);
+        assert!(a.request(2, Verb::Ping, b"").await.is_ok());
+        assert!(a.request(2, Verb::Read, b"").await.is_ok());
+        let writes = b.writes.load(Ordering::SeqCst);
+        let all: Vec<ResponseFuture> =
+            (0..64).map(|n| a.request(2, Verb::Read, &[n; 200])).collect();
+        for (n, response) in (0..64).zip(all) {
+            assert_eq!(response.await, ok(&[n; 200]));
+        }
+        let writes = b.writes.load(Ordering::SeqCst) - writes;
+        assert!(writes <= 2, "{writes} writes for 64 responses");
+    });
+}
+
+#[test]
+fn large_messages_use_separate_connection() {
+    let fixture = Fixture::new(5);
+    let env = fixture.clone();
+    fixture.run(async move {
+        for compression in [false, true] {
+            let limits = Limits { compression, ..Limits::default() };
+            let base = if compression { 10 } else { 20 };
+            let a = env.node_with(identity(base), limits.clone(), TestHandler::echo()).await;
+            let b = env.node_with(identity(base + 1), limits.clone(), TestHandler::echo()).await;
+            let to = base + 1;
+            let large: Vec<u8> = (0..16 << 20).map(|n| (n / 64 * 7) as u8).collect();
+            let large = a.request_within(to, Verb::Mutation, &large, 60_000);
+            let small = a.request(to, Verb::Mutation, b"small").await;
+            assert_eq!(small, ok(b"small"));
+            if !compression {
+                let received = b.handler.payloads();
+                assert!(received == [&b"small"[..]], "the small message overtakes the large one");
+            }
+            let reply = large.await.unwrap();
+            assert_eq!(reply.len(), 16 << 20);
+            assert!(reply.iter().enumerate().all(|(n, byte)| *byte == (n / 64 * 7) as u8));
+            let received = b.handler.received.lock().unwrap().clone();
+            let channel =
+                |(peer, message): &(Peer, IncomingMessage)| (peer.channel, message.payload.len());
+            let mut channels: Vec<_> = received.iter().map(channel).collect();
+            channels.sort_unstable();
+            assert_eq!(channels, [(Channel::Normal, 5), (Channel::Large, 16 << 20)]);
+            let on_wire = a.metrics.sent_bytes[Channel::Large.index()].get();
+            assert_eq!(on_wire < 8 << 20, compression, "{on_wire} bytes");
+            assert_eq!(b.internode.receiving_bytes(), 0);
+            let too_large = vec![0; limits.message_bytes_max + 1];
+            let result = a.request(to, Verb::Mutation, &too_large).await;
+            assert!(matches!(result, Err(RequestError::TooLarge { .. })), "{result:?}");
+        }
+    });
+}
+
+/// Models a page with a row grown by many writes. Covers both immediate and held responses.
+#[test]
+fn response_may_exceed_message_size() {
+    let fixture = Fixture::new(8);
+    let env = fixture.clone();
+    fixture.run(async move {
+        let a = env.node(1).await;
+        let row: Vec<u8> = (0..40 << 20).map(|n| (n / 64 * 7) as u8).collect();
+        let large_row = row.clone();
+        let handler_fn: HandlerFn = Box::new(move |message, reply| {
+            reply.put_bytes(if message.payload.is_empty() { b"short" } else { &large_row });
+            HandlerOutcome::Responded { hold_until: message.payload.first().map(|n| u64::from(*n)) }
+        });
+        let b = env.node_with(identity(2), Limits::default(), TestHandler::new(handler_fn)).await;
+        let all = [&[0][..], &[3], &[], &[3]];
+        let [now, held_response, short, again] =
+            all.map(|payload| a.request_within(2, Verb::Read, payload, 60_000));
+        assert!(now.await.unwrap() == row);
+        b.handler.set_watermark(3);
+        assert!(held_response.await.unwrap() == row && again.await.unwrap() == row);
+        assert_eq!(short.await, ok(b"short"));
+        assert_eq!(a.outbound(Channel::Normal).opened, 1);
+    });
+}
+
+#[test]
+fn handler_failures_affect_only_their_request() {
+    let fixture = Fixture::new(6);
+    let env = fixture.clone();
+    fixture.run(async move {
+        let a = env.node(1).await;
+        let handler_fn: HandlerFn = Box::new(|message, reply| match &message.payload[..] {
+            b"fail" => {
+                reply.put_bytes(b"partial response");
+                reply.fail(&Failure::new(Failure::FIRST_VERB_CODE + 1, "no such table"));
+                reply.put_bytes(b"ignored");
+                HandlerOutcome::RESPONDED
+            }
+            b"panic" => {
+                reply.put_bytes(b"partial response");
+                panic!("injected fault")
+            }
+            b"panic later" => HandlerOutcome::Pending(Box::pin(async { panic!("injected fault") })),
+            b"too much" => {
+                reply.put_bytes(&vec![0; (17 << 20) + 1]);
+                HandlerOutcome::RESPONDED
+            }
+            b"later" => HandlerOutcome::Pending(Box::pin(async {
+                Response { result: Ok(Bytes::from_static(b"now")), hold_until: None }
+            })),
+            _ => HandlerOutcome::RESPONDED,
+        });
+        let limits = Limits { reassembly_bytes_max: 17 << 20, ..Limits::default() };
+        let b = env.node_with(identity(2), limits, TestHandler::new(handler_fn)).await;
+        let cases: [&[u8]; 6] =
+            [b"fail", b"panic", b"panic later", b"too much", b"later", b"empty"];
+        let all = cases.map(|case| a.request(2, Verb::Read, case));
+        let mut codes = Vec::new();
+        for response in all {
+            codes.push(match response.await {
+                Ok(reply) => Err(reply),
+                Err(RequestError::Failed(failure)) => Ok(failure.code),
+                Err(error) => panic!("{error}"),
+            });
+        }
+        assert_eq!(codes[0], Ok(Failure::FIRST_VERB_CODE + 1));
+        assert_eq!(codes[1..4], [3, 3, 4].map(Ok));
+        assert_eq!(codes[4..], [Err(Bytes::from_static(b"now")), Err(Bytes::new())]);
+        assert_eq!(b.metrics.panics.get(), 2);
+        assert_eq!(a.outbound(Channel::Normal).opened, 1);
+    });
+}
+
+#[test]
+fn non_member_is_limited_to_pre_membership_verbs() {
+    let fixture = Fixture::new(7);
+    let env = fixture.clone();
+    fixture.run(async move {
+        let unjoined = NodeIdentity { cluster_id: None, ..identity(1) };
+        let a = env.node_with(unjoined, Limits::default(), TestHandler::echo()).await;
+        let b = env.node(2).await;
+        assert_eq!(a.request(2, Verb::Join, b"me").await, ok(b"me"));
+        for (from, to, verb) in [(&a, 2, Verb::Mutation), (&b, 1, Verb::Metadata)] {
+            let result = from.request(to, verb, b"").await;
+            let is_expected = matches!(&result, Err(RequestError::Failed(failure))
+                if failure.code == Failure::NOT_A_MEMBER);
+            assert!(is_expected, "{result:?}");
+        }
+        a.internode.set_cluster(CLUSTER);
+        env.sleep(100).await;
+        assert_eq!(a.request(2, Verb::Mutation, b"x").await, ok(b"x"));
+        assert_eq!(b.request(1, Verb::Metadata, b"y").await, ok(b"y"));
+    });
+}
+
+#[test]
+fn simulation_is_deterministic() {
+    let run = |seed| {
+        let fixture = Fixture::new(seed);
+        let env = fixture.clone();
+        let outcome = fixture.run(async move {
+            let (a, b) = (env.node(1).await, env.node(2).await);
+            for n in 0..50 {
+                let both = (a.request(2, Verb::Read, &[n]), b.request(1, Verb::Mutation, &[n]));
+                assert_eq!((both.0.await, both.1.await), (ok(&[n]), ok(&[n])));
+            }
+            env.network.reset(ip(1), ip(2));
+            let mut lost = 0;
+            while a.request(2, Verb::Read, b"").await.is_err() {
+                lost += 1;
+                env.sleep(20).await;
+            }
+            (lost, env.now())
+        });
+        (outcome, fixture.runtime.trace_hash())
+    };
+    assert_eq!(run(8), run(8));
+    assert_ne!(run(8), run(9));
+}
+
+#[test]
+fn relayed_request_is_sent_once_and_each_node_responds() {
+    let inner = Fixture::new(12);
+    let env = inner.clone();
+    inner.run(async move {
+        let inner = env;
+        let a = inner.node(1).await;
+        let handler_fn: HandlerFn = Box::new(|_, reply| {
+            reply.fail(&Failure::new(Failure::FIRST_VERB_CODE + 1, "no such table"));
+            HandlerOutcome::RESPONDED
+        });
+        let b = inner.node(2).await;
+        let c = inner.node_with(identity(3), Limits::default(), TestHandler::new(handler_fn)).await;
+        let collector = Arc::new(ResponseCollector::default());
+        let send_relayed = |others: &[u8], payload: &'static [u8]| {
+            let request = Request {
+                verb: Verb::Mutation,
+                payload: Bytes::from_static(payload),
+                deadline: a.internode.deadline(Duration::from_secs(1)),
+                trace: Some([7; 16]),
+            };
+            let relayed = RelayTargets {
+                callback: collector.clone(),
+                nodes: others.iter().map(|node| (target(*node), u32::from(*node))).collect(),
+                deadline: a.internode.deadline(Duration::from_millis(500)),
+            };
+            let to = collector.clone();
+            a.internode.request_relayed(&target(2), request, to, 2, relayed).unwrap();
+            a.internode.flush();
+        };
+        // Node 4 does not exist.
+        send_relayed(&[3, 4], b"row");
+        let responses = collector.wait_for(3).await;
+        assert_eq!(responses[0], (2, ok(b"row")));
+        let code = |index: usize| match &responses[index] {
+            (tag, Err(RequestError::Failed(failure))) => (*tag, failure.code),
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(
+            code(1),
+            (3, Failure::FIRST_VERB_CODE + 1),
+            "the recipient's failure is preserved"
+        );
+        assert_eq!(code(2), (4, Failure::RELAY_FAILED));
+        let received = c.handler.received.lock().unwrap().clone();
+        assert_eq!(
+            (received.len(), received[0].0.host_id, received[0].1.trace),
+            (1, [2; 16], Some([7; 16]))
+        );
+        assert_eq!((a.metrics.sent[1].get(), b.metrics.relayed.get()), (1, 2));
+
+        // The relaying node dies: every request fails, by its deadline at the latest.
+        inner.network.kill(ip(2));
+        send_relayed(&[3, 4], b"lost");
+        let start = inner.now();
+        let responses = collector.wait_for(3).await;
+        let is_lost = |(_, reply): &(u32, Result<Bytes, RequestError>)| reply.is_err();
+        assert!(responses.iter().all(is_lost), "{responses:?}");
+        assert!(inner.now() - start <= Duration::from_millis(1100));
+    });
+}

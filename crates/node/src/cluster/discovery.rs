@@ -1,0 +1,206 @@
+//! Seed discovery for a node with an empty data directory: decides whether to initialize a cluster
+//! or join one.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use cql_lite::types::text::print_uuid;
+use helenus_gossip::ShadowReport;
+
+use super::addresses::Seeds;
+use super::{Addresses, Messaging};
+use crate::open::{DirectoryState, commit_identity, init_cluster, io, prepare_empty};
+use crate::{OpenError, Platform};
+use helenus_cluster::cluster_init::{InitDecision, WaitReason, decide};
+use helenus_cluster::identity::Identity;
+use helenus_cluster::members::{FEATURE_LEVEL, Member, MemberState};
+use helenus_cluster::metadata::{JoinResponse, Metadata, join};
+use helenus_cluster::pending_join;
+use helenus_common::config::Config;
+
+const SHADOW_ROUND_TIMEOUT: Duration = Duration::from_secs(1);
+const ROUND_INTERVAL: Duration = Duration::from_millis(200);
+/// Delay after every seed has rejected the join request.
+const JOIN_RETRY_DELAY: Duration = Duration::from_secs(2);
+const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Returns the host id to join with. It is persisted so that it survives an interrupted join.
+pub(super) fn host_id(platform: &Platform, config: &Config) -> Result<[u8; 16], OpenError> {
+    prepare_empty(platform, config)?;
+    let (disk, dir) = (platform.disk.as_ref(), &config.data_dir);
+    let path = dir.join(pending_join::FILE_NAME);
+    if let Some(host_id) = pending_join::load(disk, dir).map_err(io("cannot read", &path))? {
+        return Ok(host_id);
+    }
+    let host_id = platform.random.uuid_v4();
+    pending_join::store(disk, dir, host_id).map_err(io("cannot write", &path))?;
+    Ok(host_id)
+}
+
+/// Logs the reason for waiting whenever it changes, and periodically otherwise.
+struct WaitLogger {
+    last_reason: String,
+    logged_at: Duration,
+}
+
+impl WaitLogger {
+    fn log(&mut self, platform: &Platform, reason: String) {
+        let now = platform.clock.monotonic();
+        if self.last_reason != reason || now >= self.logged_at + WAIT_LOG_INTERVAL {
+            tracing::info!("waiting: {reason}");
+            (self.last_reason, self.logged_at) = (reason, now);
+        }
+    }
+}
+
+/// Initializes or joins a cluster, waiting indefinitely for the seeds.
+pub(super) async fn discover(
+    platform: &Platform,
+    config: &Config,
+    addresses: &Addresses,
+    messaging: &Messaging,
+    host_id: [u8; 16],
+) -> Result<DirectoryState, OpenError> {
+    let mut wait_logger = WaitLogger { last_reason: String::new(), logged_at: Duration::ZERO };
+    loop {
+        let seeds =
+            Seeds::resolve(config, addresses, messaging.network.as_ref(), &platform.runtime).await;
+        let seconds = u64::try_from(platform.clock.wall_micros() / 1_000_000).unwrap_or(0).max(1);
+        let targets = seeds.addresses.clone();
+        let Some(report) =
+            messaging.gossip.shadow_round(targets, seconds, SHADOW_ROUND_TIMEOUT).await
+        else {
+            return Err(OpenError::Cluster("the node is stopping".to_owned()));
+        };
+        let delay = match next_action(addresses.internode, &seeds, &report) {
+            InitDecision::Initialize => {
+                prepare_empty(platform, config)?;
+                let directory = init_cluster(platform, config, addresses, Some(host_id))?;
+                let cluster_id = print_uuid(&directory.identity.cluster_id);
+                tracing::info!(cluster_id, "initialized a new cluster");
+                return Ok(directory);
+            }
+            InitDecision::Abort(reason) => return Err(OpenError::Cluster(reason)),
+            InitDecision::Join { seeds, .. } => {
+                match join_via_seeds(platform, config, addresses, messaging, host_id, &seeds).await
+                {
+                    Ok(joined) => return init_joined_directory(platform, config, host_id, joined),
+                    Err(reason) => wait_logger.log(platform, reason),
+                }
+                JOIN_RETRY_DELAY
+            }
+            InitDecision::Wait(reason) => {
+                let unresolved = match seeds.unresolved.as_slice() {
+                    [] => String::new(),
+                    unresolved => format!(" (unresolved seeds: {})", unresolved.join("; ")),
+                };
+                wait_logger.log(platform, format!("{reason}{unresolved}"));
+                ROUND_INTERVAL
+            }
+        };
+        platform.runtime.sleep(delay).await;
+    }
+}
+
+/// Applies the cluster initialization rule, but waits while any seed is unresolved, since that seed
+/// may be the one to initialize.
+fn next_action(addresses: SocketAddr, seeds: &Seeds, report: &ShadowReport) -> InitDecision {
+    let all = seeds.addresses.len() + seeds.unresolved.len();
+    match decide(addresses, &seeds.addresses, report) {
+        InitDecision::Initialize if !seeds.unresolved.is_empty() => {
+            let reachable = seeds.addresses.len();
+            InitDecision::Wait(WaitReason::UnresolvedSeeds { resolved: reachable, total: all })
+        }
+        decision => decision,
+    }
+}
+
+/// Sends a join request to each seed until one succeeds. Returns the last error otherwise.
+async fn join_via_seeds(
+    platform: &Platform,
+    config: &Config,
+    addresses: &Addresses,
+    messaging: &Messaging,
+    host_id: [u8; 16],
+    seeds: &[SocketAddr],
+) -> Result<JoinResponse, String> {
+    let member = Member {
+        host_id,
+        internode_address: addresses.internode,
+        cql_address: addresses.clients,
+        data_center: config.data_center.clone(),
+        rack: config.rack.clone(),
+        tokens: Vec::new(),
+        state: MemberState::Registered,
+        feature_level: FEATURE_LEVEL,
+        voter: false,
+    };
+    let transport = messaging.transport();
+    let mut reason = "no seed belongs to the cluster".to_owned();
+    for seed in seeds {
+        match join(&platform.runtime, transport.as_ref(), *seed, &member).await {
+            Ok(joined) => return Ok(joined),
+            Err(error) => reason = error.message,
+        }
+    }
+    Err(reason)
+}
+
+/// Initializes the data directory of a node whose join request was accepted.
+fn init_joined_directory(
+    platform: &Platform,
+    config: &Config,
+    host_id: [u8; 16],
+    joined: JoinResponse,
+) -> Result<DirectoryState, OpenError> {
+    let JoinResponse { cluster_id, epoch: version, member } = joined;
+    if cluster_id == [0; 16] || member.host_id != host_id || member.tokens.is_empty() {
+        let message = "malformed response to join request";
+        return Err(OpenError::Cluster(message.to_owned()));
+    }
+    prepare_empty(platform, config)?;
+    let metadata = Metadata::create_joining(
+        platform.disk.clone(),
+        platform.clock.clone(),
+        &config.data_dir.join("metadata"),
+        cluster_id,
+        member.host_id,
+    );
+    let identity = Identity {
+        cluster_id,
+        host_id: member.host_id,
+        tokens: member.tokens,
+        ..Identity::generate(platform.random.as_ref())
+    };
+    tracing::info!(cluster_id = print_uuid(&cluster_id), version, "registered with the cluster");
+    commit_identity(platform, config, identity, metadata.map_err(OpenError::Metadata)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use helenus_gossip::{HostId, SeedResponse};
+
+    #[test]
+    fn unresolved_seed_blocks_initialization() {
+        let address = |port| SocketAddr::from(([10, 0, 0, 1], port));
+        let response = |port| SeedResponse {
+            address: address(port),
+            host: HostId(1),
+            cluster_id: None,
+            in_shadow: true,
+        };
+        let report = ShadowReport {
+            responses: vec![response(2)],
+            seeds: 2,
+            cluster_id: None,
+            complete: false,
+            known_generation: None,
+            conflicts: Vec::new(),
+        };
+        let mut seeds = Seeds { addresses: vec![address(1), address(2)], unresolved: Vec::new() };
+        assert_eq!(next_action(address(1), &seeds, &report), InitDecision::Initialize);
+        seeds.unresolved.push("node3: no addresses found".to_owned());
+        assert!(matches!(next_action(address(1), &seeds, &report), InitDecision::Wait(_)));
+    }
+}

@@ -1,0 +1,114 @@
+//! Startup of the internode listener, gossip and message dispatch.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use helenus_gossip::ClusterId;
+use helenus_platform::net::Network;
+
+use super::Addresses;
+use crate::messages::MessageDispatcher;
+use crate::{OpenError, Platform};
+use helenus_cluster::gossip_service::{GossipOptions, GossipService};
+use helenus_cluster::internode_transport::InternodeTransport;
+use helenus_cluster::members::FEATURE_LEVEL;
+use helenus_common::config::Config;
+use helenus_internode::{
+    Internode, InternodeMetrics, Limits, NodeIdentity, RejectReason, Rejection,
+};
+use helenus_telemetry::Registry;
+
+/// The services that a node uses to communicate with its peers.
+pub(crate) struct Messaging {
+    pub(crate) network: Arc<dyn Network>,
+    pub(crate) internode: Arc<Internode>,
+    pub(crate) gossip: GossipService,
+    pub(crate) messages: Arc<MessageDispatcher>,
+    /// Holds the internode metrics. The node registers its other metrics here later.
+    pub(crate) registry: Arc<Registry>,
+}
+
+impl Messaging {
+    /// Starts listening with gossip in shadow mode, in which it reveals only the cluster id, if
+    /// there is one.
+    pub(super) async fn listen(
+        platform: &Platform,
+        network: Arc<dyn Network>,
+        config: &Config,
+        addresses: &Addresses,
+        host_id: [u8; 16],
+        cluster_id: Option<[u8; 16]>,
+    ) -> Result<Messaging, OpenError> {
+        let registry = Arc::new(Registry::new());
+        let internode_platform = helenus_internode::Platform {
+            network: network.clone(),
+            runtime: platform.runtime.clone(),
+            clock: platform.clock.clone(),
+            random: platform.random.clone(),
+        };
+        let identity = NodeIdentity {
+            cluster_id: None,
+            host_id,
+            address: addresses.internode,
+            feature_level: FEATURE_LEVEL,
+        };
+        let metrics = InternodeMetrics::new(&registry);
+        let limits = Limits {
+            compression: config.internode_compression,
+            // There are four connections per peer, so one stalled peer uses at most half of the
+            // memory. Two stalled peers may exhaust it.
+            queue_bytes: config.send_queue_bytes / 8,
+            node_queue_bytes: config.send_queue_bytes,
+            ..Limits::default()
+        };
+        let internode = Internode::new(internode_platform, identity, limits, metrics);
+        let internode = Arc::new(internode);
+        let messages = MessageDispatcher::new();
+        let listen_ip = config.internode_address.unwrap_or(config.listen_address);
+        let address = SocketAddr::new(listen_ip, config.internode_port);
+        internode
+            .listen(address, messages.clone())
+            .await
+            .map_err(|error| cannot_listen(address, &error))?;
+        let gossip = GossipService::start(GossipOptions {
+            runtime: platform.runtime.clone(),
+            clock: platform.clock.clone(),
+            random: platform.random.clone(),
+            internode: internode.clone(),
+            config: helenus_gossip::Config {
+                previous_cluster_id: cluster_id.map(|id| ClusterId(u128::from_be_bytes(id))),
+                ..helenus_gossip::Config::new(&config.cluster_name)
+            },
+            host_id,
+            address: addresses.internode,
+        });
+        let gossip = gossip.map_err(|error| OpenError::Cluster(error.to_string()))?;
+        messages.set_gossip(gossip.inbox());
+        Ok(Messaging { network, internode, gossip, messages, registry })
+    }
+
+    /// Returns the handshake rejection message if a peer reports that another process uses this
+    /// host id.
+    pub(super) fn host_id_conflict(&self) -> Option<String> {
+        let connections = self.internode.connections();
+        let mut rejections = connections.into_iter().filter_map(|connection| connection.rejection);
+        let is_conflict = |rejection: &Rejection| {
+            matches!(rejection.reason, Some(RejectReason::HostIdInUse | RejectReason::ClonedHostId))
+        };
+        rejections.find(is_conflict).map(|rejection| rejection.text)
+    }
+
+    /// Returns the transport for metadata log messages.
+    pub(super) fn transport(&self) -> Arc<InternodeTransport> {
+        Arc::new(InternodeTransport(self.internode.clone()))
+    }
+}
+
+fn cannot_listen(address: SocketAddr, error: &io::Error) -> OpenError {
+    OpenError::Cluster(format!(
+        "cannot listen for internode connections on {address}: {error}; set \
+         listen.internode_address to a local address and listen.internode_port to a free \
+         port"
+    ))
+}

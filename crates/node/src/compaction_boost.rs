@@ -1,0 +1,59 @@
+//! Moves running compactions from low-priority threads to normal-priority ones when compaction
+//! falls behind.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use helenus_storage::Job;
+
+/// Hands compaction jobs from low-priority threads to normal-priority threads.
+#[derive(Default)]
+pub(super) struct CompactionPriorityBoost {
+    /// A lock-free hint of `BoostState::is_requested`, checked after every compaction step.
+    maybe_requested: AtomicBool,
+    state: Mutex<BoostState>,
+}
+
+#[derive(Default)]
+struct BoostState {
+    /// Whether an idle normal-priority thread is waiting for a job.
+    is_requested: bool,
+    jobs: Vec<Job>,
+}
+
+impl CompactionPriorityBoost {
+    /// Drops unclaimed jobs. Called before the engine is closed.
+    pub(super) fn clear(&self) {
+        self.state().jobs.clear();
+    }
+
+    /// Claims an offered job and cancels the request. A caller that stays idle must request again.
+    pub(super) fn take(&self) -> Option<Job> {
+        let mut state = self.state();
+        state.is_requested = false;
+        state.jobs.pop()
+    }
+
+    pub(super) fn request_job(&self) {
+        self.state().is_requested = true;
+        self.maybe_requested.store(true, Ordering::Relaxed);
+    }
+
+    /// Hands over `job` if a thread has requested one, and otherwise returns it.
+    pub(super) fn offer(&self, job: Job) -> Option<Job> {
+        if !self.maybe_requested.load(Ordering::Relaxed) {
+            return Some(job);
+        }
+        let mut state = self.state();
+        self.maybe_requested.store(false, Ordering::Relaxed);
+        if !std::mem::take(&mut state.is_requested) {
+            return Some(job);
+        }
+        state.jobs.push(job);
+        None
+    }
+
+    fn state(&self) -> MutexGuard<'_, BoostState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,109 @@
+//! Enforcement of `disk_failure_policy` and `commit_failure_policy`.
+
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use helenus_platform::signal::Signal;
+use helenus_storage::ErrorKind;
+
+use super::Node;
+use super::background::wait;
+use helenus_common::config::{CommitFailurePolicy, Config, DiskFailurePolicy};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The actions that the failure policies have triggered.
+#[derive(Debug, Default)]
+pub(super) struct FailureState {
+    /// The reason the process must exit.
+    fatal: OnceLock<String>,
+    /// The reason the node stopped serving requests.
+    stopped: OnceLock<String>,
+    changed: Signal,
+}
+
+impl FailureState {
+    /// Returns the reason the process must exit, if any.
+    pub(super) fn fatal(&self) -> Option<&str> {
+        self.fatal.get().map(String::as_str)
+    }
+
+    /// Returns the disk failure that stopped the node from serving requests, if any.
+    pub(super) fn stopped(&self) -> Option<&str> {
+        self.stopped.get().map(String::as_str)
+    }
+
+    /// Signaled when a fatal failure is recorded.
+    pub(super) fn changed(&self) -> &Signal {
+        &self.changed
+    }
+}
+
+/// A policy action, ordered by severity.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum FailureAction {
+    /// Stop serving requests but keep accepting admin commands.
+    Stop,
+    /// Exit the process.
+    Die,
+}
+
+/// Returns whether either policy does more than fail the affected requests.
+pub(super) fn needs_disk_watcher(config: &Config) -> bool {
+    config.disk_failure_policy != DiskFailurePolicy::Ignore
+        || config.commit_failure_policy != CommitFailurePolicy::StopCommit
+}
+
+impl Node {
+    /// Polls for disk failures until a policy is triggered or the node stops.
+    pub(super) async fn watch_disk(self) {
+        let stopped = &self.shared.stopped;
+        loop {
+            let epoch = stopped.epoch();
+            if self.is_stopping() {
+                return;
+            }
+            match self.disk_failure() {
+                Some((FailureAction::Die, reason)) => {
+                    drop(self.shared.faults.fatal.set(reason));
+                    self.shared.faults.changed.notify_all();
+                    return;
+                }
+                Some((FailureAction::Stop, reason)) => {
+                    tracing::error!(
+                        "disk failure policy triggered; not serving requests until \
+                         restart: {reason}"
+                    );
+                    drop(self.shared.faults.stopped.set(reason));
+                    self.engine().drain();
+                    self.stop_messaging().await;
+                    return;
+                }
+                None => {}
+            }
+            wait(self.platform().runtime.as_ref(), POLL_INTERVAL, stopped, epoch).await;
+        }
+    }
+
+    /// Returns the most severe action required by the current failures, with its reason.
+    fn disk_failure(&self) -> Option<(FailureAction, String)> {
+        let (config, engine) = (self.config(), self.engine());
+        let commit_action = match config.commit_failure_policy {
+            CommitFailurePolicy::StopCommit => None,
+            CommitFailurePolicy::Stop => Some(FailureAction::Stop),
+            CommitFailurePolicy::Die => Some(FailureAction::Die),
+        };
+        let corruption_action = |kind| match config.disk_failure_policy {
+            DiskFailurePolicy::Ignore => None,
+            DiskFailurePolicy::Stop => (kind == ErrorKind::Io).then_some(FailureAction::Stop),
+            DiskFailurePolicy::StopParanoid => Some(FailureAction::Stop),
+            DiskFailurePolicy::Die => Some(FailureAction::Die),
+        };
+        let commit = commit_action.and_then(|action| Some((action, engine.failure()?.to_string())));
+        let corruptions = engine.corrupt_sstables().into_iter().filter_map(|corruption| {
+            let reason = format!("{}: {}", corruption.path.display(), corruption.cause);
+            Some((corruption_action(corruption.kind)?, reason))
+        });
+        commit.into_iter().chain(corruptions).max_by_key(|(action, _)| *action)
+    }
+}

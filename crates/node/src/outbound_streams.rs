@@ -1,0 +1,87 @@
+//! Accounting of the data that this node streams to pending replicas.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use helenus_cluster::metadata::Metadata;
+use helenus_internode::{HandlerOutcome, ResponseWriter};
+use helenus_telemetry::Counter;
+
+/// Bytes streamed to each peer. Clones share the same state.
+#[derive(Clone)]
+pub(super) struct OutboundStreams {
+    total: Arc<Counter>,
+    /// Bounded by the number of members seen since startup.
+    by_host: Arc<Mutex<BTreeMap<[u8; 16], StreamProgress>>>,
+}
+
+/// Bytes streamed to one peer since the last ring change, including retries.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct StreamProgress {
+    ring_version: u64,
+    bytes: u64,
+}
+
+impl OutboundStreams {
+    pub(super) fn new(total: Arc<Counter>) -> OutboundStreams {
+        OutboundStreams { total, by_host: Arc::default() }
+    }
+
+    /// Counts the size of a streaming response once it is available.
+    pub(super) fn record(
+        &self,
+        host: [u8; 16],
+        metadata: &Arc<Metadata>,
+        received: HandlerOutcome,
+        reply: &ResponseWriter<'_>,
+    ) -> HandlerOutcome {
+        match received {
+            HandlerOutcome::Pending(response) => {
+                let (streams, metadata) = (self.clone(), metadata.clone());
+                HandlerOutcome::Pending(Box::pin(async move {
+                    let response = response.await;
+                    let bytes = response.result.as_ref().map_or(0, bytes::Bytes::len);
+                    streams.add(host, metadata.ring_epoch(), bytes);
+                    response
+                }))
+            }
+            immediate => {
+                self.add(host, metadata.ring_epoch(), reply.len());
+                immediate
+            }
+        }
+    }
+
+    fn add(&self, host: [u8; 16], ring_version: u64, bytes: usize) {
+        self.total.add(bytes as u64);
+        let mut by_host = self.by_host.lock().unwrap_or_else(PoisonError::into_inner);
+        let progress = by_host.entry(host).or_default();
+        if progress.ring_version < ring_version {
+            *progress = StreamProgress { ring_version, bytes: 0 };
+        }
+        progress.bytes += bytes as u64;
+    }
+
+    /// Returns the bytes streamed to each peer for `ring_version`.
+    pub(super) fn since(&self, ring_version: u64) -> Vec<([u8; 16], u64)> {
+        let by_host = self.by_host.lock().unwrap_or_else(PoisonError::into_inner);
+        let progress = by_host.iter().filter(|(_, progress)| progress.ring_version == ring_version);
+        progress.map(|(host, progress)| (*host, progress.bytes)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn progress_resets_on_ring_change() {
+        let streams = OutboundStreams::new(Arc::default());
+        streams.add([1; 16], 5, 100);
+        streams.add([2; 16], 5, 1);
+        streams.add([1; 16], 5, 10);
+        assert_eq!(streams.since(5), [([1; 16], 110), ([2; 16], 1)]);
+        streams.add([1; 16], 8, 7);
+        assert_eq!((streams.since(8), streams.total.get()), (vec![([1; 16], 7)], 118));
+    }
+}

@@ -1,0 +1,72 @@
+//! Counters for requests that failed to reach their consistency level.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use cql_lite::wire::{Consistency, ErrorKind};
+
+use helenus_common::error::Error;
+use helenus_telemetry::Labels;
+
+/// Values of the `error` label.
+const ERRORS: [&str; 5] =
+    ["unavailable", "read_timeout", "read_failure", "write_timeout", "write_failure"];
+const LEVELS: usize = Consistency::ALL.len();
+
+/// Failure counts by error kind and consistency level.
+#[derive(Debug, Default)]
+pub(super) struct RejectionCounts {
+    counts: [[AtomicU64; LEVELS]; ERRORS.len()],
+}
+
+impl RejectionCounts {
+    /// Counts an error returned to a client. Errors unrelated to consistency are ignored.
+    pub(super) fn record(&self, error: &Error) {
+        let (row, level) = match &*error.kind {
+            ErrorKind::Unavailable { consistency, .. } => (0, *consistency),
+            ErrorKind::ReadTimeout { counts: progress, .. } => (1, progress.consistency),
+            ErrorKind::ReadFailure { counts: progress, .. } => (2, progress.consistency),
+            ErrorKind::WriteTimeout { counts: progress, .. } => (3, progress.consistency),
+            ErrorKind::WriteFailure { counts: progress, .. } => (4, progress.consistency),
+            _ => return,
+        };
+        let level = Consistency::ALL.iter().position(|candidate| *candidate == level);
+        let counts = self.counts.get(row).zip(level);
+        if let Some(count) = counts.and_then(|(counts, level)| counts.get(level)) {
+            count.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the non-zero counts with their labels.
+    pub(super) fn samples(&self) -> Vec<(Labels, f64)> {
+        let mut samples = Vec::new();
+        for (error, counts) in ERRORS.into_iter().zip(&self.counts) {
+            for (level, count) in Consistency::ALL.iter().zip(counts) {
+                let count = count.load(Ordering::Relaxed);
+                if count > 0 {
+                    let labels =
+                        vec![("error", error.to_owned()), ("level", level.name().to_owned())];
+                    samples.push((labels, count as f64));
+                }
+            }
+        }
+        samples
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_are_counted_by_consistency_level() {
+        let rejections = RejectionCounts::default();
+        let consistency = Consistency::Quorum;
+        let kind = ErrorKind::Unavailable { consistency, required: 2, alive: 1 };
+        let error = Error::new(kind, "Cannot achieve consistency level QUORUM");
+        rejections.record(&error);
+        rejections.record(&error);
+        rejections.record(&Error::invalid("something else"));
+        let labels = vec![("error", "unavailable".to_owned()), ("level", "QUORUM".to_owned())];
+        assert_eq!(rejections.samples(), [(labels, 2.0)]);
+    }
+}

@@ -1,0 +1,232 @@
+//! Corrupts each file of a data directory in several ways. The node must either fail with an error
+//! that names the file, or return only correct rows.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
+
+use helenus_platform::random::Random as _;
+
+use super::populated_directory::{
+    DIR, PopulatedDirectory, SNAPSHOT, TABLES, files, overwrite, populate, rows,
+};
+use super::*;
+use crate::snapshots;
+
+/// Returns the corrupted contents of a file, or `None` to delete it.
+type Corruption = fn(Vec<u8>, &SeededRandom) -> Option<Vec<u8>>;
+
+const CORRUPTIONS: [(&str, Corruption); 7] = [
+    ("emptied", |_, _| Some(Vec::new())),
+    ("cut in half", |mut bytes, _| {
+        bytes.truncate(bytes.len() / 2);
+        Some(bytes)
+    }),
+    ("cut by a byte", |mut bytes, _| {
+        bytes.pop();
+        Some(bytes)
+    }),
+    ("removed", |_, _| None),
+    ("replaced by garbage", |mut bytes, random| {
+        random.fill(&mut bytes);
+        Some(bytes)
+    }),
+    ("replaced by zeros", |mut bytes, _| {
+        bytes.fill(0);
+        Some(bytes)
+    }),
+    ("one bit flipped", |mut bytes, random| {
+        if !bytes.is_empty() {
+            let bit = random.below(bytes.len() as u64 * 8) as usize;
+            bytes[bit / 8] ^= 1 << (bit % 8);
+        }
+        Some(bytes)
+    }),
+];
+
+fn replace_file(disk: &FaultyDisk, path: &Path, contents: Option<Vec<u8>>) {
+    match contents {
+        Some(bytes) => overwrite(disk, path, &bytes),
+        None => disk.remove(path).unwrap(),
+    }
+}
+
+/// The result of starting a node on a corrupted directory.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Outcome {
+    Rejected,
+    /// All rows are readable.
+    Intact,
+    /// Some reads fail with an error that names the file.
+    Degraded,
+}
+
+/// Starts a node and checks all its rows. Panics on an incorrect result.
+fn start_outcome(
+    fixture: &Fixture,
+    path: &Path,
+    expected: &dyn Fn(&str) -> Vec<String>,
+    context: &str,
+) -> Outcome {
+    let name = path.file_name().unwrap().to_str().unwrap();
+    let node = match fixture.open() {
+        Ok(node) => node,
+        Err(error) => {
+            let insert = error.to_string();
+            assert!(insert.contains(name), "{context}: error does not name the file: {insert}");
+            return Outcome::Rejected;
+        }
+    };
+    let mut outcome = Outcome::Intact;
+    for table in TABLES {
+        match rows(&node, table) {
+            Ok(rows) => assert!(
+                rows == expected(table),
+                "{context}: {table} has {} rows, not {}",
+                rows.len(),
+                expected(table).len()
+            ),
+            Err(error) => {
+                assert!(error.message.contains(name), "{context}: {table}: {error}");
+                outcome = Outcome::Degraded;
+            }
+        }
+    }
+    // The node accepts writes and reads them back.
+    let insert = "INSERT INTO k.empty (k, c, v) VALUES (1, 2, 'three')";
+    run(&node, insert).unwrap_or_else(|error| panic!("{context}: {error}"));
+    assert_eq!(rows(&node, "empty").unwrap().len(), 1, "{context}");
+    outcome
+}
+
+/// Like `start_outcome`, but restores the snapshot first.
+fn restore_outcome(
+    fixture: &Fixture,
+    path: &Path,
+    expected: &dyn Fn(&str) -> Vec<String>,
+    context: &str,
+) -> Outcome {
+    let name = path.file_name().unwrap().to_str().unwrap();
+    let Platform { disk, clock, random, .. } = fixture.platform();
+    let to = Path::new("/restored");
+    if let Err(error) = snapshots::restore(&disk, &clock, &random, Path::new(SNAPSHOT), to) {
+        let message = error.to_string();
+        assert!(message.contains(name), "{context}: error does not name the file: {message}");
+        return Outcome::Rejected;
+    }
+    let config = Config { data_dir: to.into(), segment_bytes: 1 << 16, ..Config::default() };
+    let node =
+        Node::open(fixture.platform(), config).unwrap_or_else(|error| panic!("{context}: {error}"));
+    for table in TABLES {
+        assert!(rows(&node, table).unwrap() == expected(table), "{context}: {table}");
+    }
+    Outcome::Intact
+}
+
+fn run_case(
+    directory: &PopulatedDirectory,
+    path: &Path,
+    contents: Option<Vec<u8>>,
+    context: &str,
+) -> Result<Outcome, String> {
+    let fixture = Fixture { disk: directory.fixture.disk.fork(1), ..Fixture::new() };
+    replace_file(&fixture.disk, path, contents);
+    let result = catch_unwind(AssertUnwindSafe(|| {
+        if path.starts_with(SNAPSHOT) {
+            restore_outcome(
+                &fixture,
+                path,
+                &|table| directory.snapshot_rows[table].clone(),
+                context,
+            )
+        } else {
+            start_outcome(&fixture, path, &|table| directory.rows[table].clone(), context)
+        }
+    }));
+    fixture.runtime.kill();
+    result.map_err(|panic| match panic.downcast_ref::<String>() {
+        Some(message) => message.clone(),
+        None => format!("{context}: panic without a message"),
+    })
+}
+
+/// Returns the path with its numeric parts replaced by `*`.
+fn file_kind(path: &Path) -> String {
+    let name = path.strip_prefix(DIR).unwrap().display().to_string();
+    let part = |part: &str| match part.split_once(['-', '.']) {
+        Some((_, "sst")) => "*.sst".to_string(),
+        Some((first, _)) if part.len() > 16 => format!("{first}-*"),
+        _ => part.to_string(),
+    };
+    name.split('/').map(part).collect::<Vec<_>>().join("/")
+}
+
+#[test]
+fn corruption_of_any_file_is_reported_or_harmless() {
+    let random = SeededRandom::new(77);
+    let mut outcomes_by_kind = std::collections::BTreeMap::new();
+    let mut failures = Vec::new();
+    for stopped_cleanly in [true, false] {
+        let directory = populate(stopped_cleanly);
+        for (path, bytes) in files(&directory.fixture.disk, Path::new(DIR)) {
+            for (mode, corrupt) in CORRUPTIONS {
+                let shutdown = if stopped_cleanly { "stopped" } else { "killed" };
+                let context = format!("{shutdown}, {} {mode}", path.display());
+                let contents = corrupt(bytes.clone(), &random);
+                match run_case(&directory, &path, contents, &context) {
+                    Ok(outcome) => {
+                        outcomes_by_kind
+                            .entry((file_kind(&path), mode))
+                            .or_insert_with(Vec::new)
+                            .push(outcome);
+                    }
+                    Err(message) => failures.push(message),
+                }
+            }
+        }
+    }
+    assert!(failures.is_empty(), "{}:\n{}", failures.len(), failures.join("\n"));
+    let outcomes = |kind: &str, mode: &str| -> Vec<Outcome> {
+        let matching = outcomes_by_kind
+            .iter()
+            .filter(|((name, shutdown), _)| name.contains(kind) && *shutdown == mode);
+        matching.flat_map(|(_, outcomes)| outcomes.clone()).collect()
+    };
+    // Guard against a vacuous pass in which nothing is detected or everything is rejected.
+    for mode in ["emptied", "cut in half", "removed", "replaced by garbage", "replaced by zeros"] {
+        for kind in ["IDENTITY", "FORMAT", "CURRENT", "engine/manifest", "metadata/snapshot"] {
+            let outcomes = outcomes(kind, mode);
+            assert!(
+                outcomes.iter().all(|o| *o == Outcome::Rejected),
+                "{kind} {mode}: {outcomes:?}"
+            );
+        }
+        let tables = outcomes("engine/tables", mode);
+        assert!(tables.iter().all(|o| *o == Outcome::Degraded), "{mode}: {tables:?}");
+        let locks = outcomes("LOCK", mode);
+        assert!(locks.iter().all(|o| *o == Outcome::Intact), "{mode}: {locks:?}");
+    }
+}
+
+/// Flips single bits anywhere in the engine, metadata and identity files.
+#[test]
+fn random_bit_flips_are_reported_or_harmless() {
+    let random = SeededRandom::new(78);
+    let mut detected = 0;
+    for stopped_cleanly in [true, false] {
+        let directory = populate(stopped_cleanly);
+        let all: Vec<(PathBuf, Vec<u8>)> = files(&directory.fixture.disk, Path::new(DIR))
+            .into_iter()
+            .filter(|(path, bytes)| !bytes.is_empty() && !path.starts_with(SNAPSHOT))
+            .collect();
+        for n in 0..500 {
+            let (path, bytes) = &all[random.below(all.len() as u64) as usize];
+            let mut flipped = bytes.clone();
+            let bit = random.below(bytes.len() as u64 * 8) as usize;
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            let context = format!("iteration {n}, bit {bit} of {}", path.display());
+            let outcome = run_case(&directory, path, Some(flipped), &context).unwrap();
+            detected += u32::from(outcome != Outcome::Intact);
+        }
+    }
+    assert!(detected > 400, "only {detected} of 1000 bit flips were detected");
+}

@@ -1,0 +1,202 @@
+//! Virtual tables: system tables computed from the node's live state.
+//!
+//! A row holds its values in column order: partition key, clustering key, then the remaining
+//! columns by name.
+
+mod clients;
+mod estimates;
+mod gossip;
+mod peers;
+mod stats;
+mod traces;
+
+use std::sync::{Arc, OnceLock};
+
+use cql_lite::types::text::print_uuid;
+use helenus_platform::clock::Clock;
+use helenus_storage::Engine;
+use helenus_storage::model::PartitionKey;
+
+pub(super) use stats::task_id;
+
+use super::cluster::Addresses;
+use super::remote_traces;
+use super::running::RunningRequests;
+use super::statements::StatementCache;
+use helenus_cluster::gossip_service::GossipReader;
+use helenus_cluster::identity::{Identity, IdentityFile};
+use helenus_cluster::metadata::Metadata;
+use helenus_common::config::Config;
+use helenus_common::error::Result;
+use helenus_common::{CQL_VERSION, NATIVE_PROTOCOL_VERSION, PARTITIONER, RELEASE_VERSION};
+use helenus_coordinator::{Coordinator, Workers};
+use helenus_query::source::{RemoteRows, VirtualRow, VirtualTableProvider};
+use helenus_schema::system::rows as schema_rows;
+use helenus_schema::system::values::{Cell, inet, int, text, texts, uuid};
+use helenus_schema::{Schema, Table};
+use helenus_telemetry::{OperationType, TableLatencies, Traces};
+use helenus_transport::Clients;
+
+/// The live state from which virtual tables are computed.
+pub(super) struct NodeVirtualTables {
+    pub(super) config: Config,
+    pub(super) identity: Arc<IdentityFile>,
+    /// The advertised addresses.
+    pub(super) addresses: Addresses,
+    pub(super) metadata: Arc<Metadata>,
+    pub(super) engine: Engine,
+    pub(super) traces: Arc<Traces>,
+    pub(super) statements: Arc<StatementCache>,
+    pub(super) clients: Arc<Clients>,
+    pub(super) gossip_reader: Arc<OnceLock<GossipReader>>,
+    pub(super) workers: Arc<Workers>,
+    pub(super) latencies: Arc<TableLatencies>,
+    pub(super) running: Arc<RunningRequests>,
+    pub(super) clock: Arc<dyn Clock>,
+}
+
+impl VirtualTableProvider for NodeVirtualTables {
+    fn rows(
+        &self,
+        schema: &Schema,
+        table: &Table,
+        keys: Option<&[PartitionKey]>,
+    ) -> Result<Vec<VirtualRow>> {
+        let names: Option<Vec<&[u8]>> = keys.map(|keys| keys.iter().map(|k| &*k.key).collect());
+        let key_filter = names.as_deref();
+        if let Some(rows) = schema_rows::rows(schema, &table.keyspace, &table.name, key_filter) {
+            return Ok(rows);
+        }
+        Ok(match (table.keyspace.as_str(), table.name.as_str()) {
+            ("system", "local") => vec![self.local(schema)],
+            ("system", "peers") => self.peers(schema),
+            ("system", "peers_v2") => self.peers_v2(schema),
+            ("system", "size_estimates") => self.size_estimates(schema, &[None], key_filter),
+            ("system", "table_estimates") => {
+                // With several data centers, Cassandra's local primary ranges are wider than these.
+                self.size_estimates(schema, &[Some("primary"), Some("local_primary")], key_filter)
+            }
+            ("system_traces", "sessions") => self.trace_sessions(keys),
+            ("system_traces", "events") => self.trace_events(keys),
+            ("system_views", "settings") => self.settings(),
+            ("system", "prepared_statements") => self.prepared_statements(),
+            ("system_views", "clients") => self.clients(),
+            ("system_views", "caches") => self.caches(),
+            ("system_views", "thread_pools") => self.thread_pools(),
+            ("system_views", "sstable_tasks") => self.sstable_tasks(schema),
+            ("system_views", "disk_usage") => self.disk_usage(schema),
+            ("system_views", "max_partition_size") => self.max_partition_size(schema),
+            ("system_views", "local_read_latency") => {
+                self.local_latency(schema, OperationType::Read)
+            }
+            ("system_views", "local_scan_latency") => {
+                self.local_latency(schema, OperationType::Range)
+            }
+            ("system_views", "local_write_latency") => {
+                self.local_latency(schema, OperationType::Write)
+            }
+            ("system_views", "coordinator_read_latency") => {
+                self.coordinator_latency(schema, OperationType::Read)
+            }
+            ("system_views", "coordinator_scan_latency") => {
+                self.coordinator_latency(schema, OperationType::Range)
+            }
+            ("system_views", "coordinator_write_latency") => {
+                self.coordinator_latency(schema, OperationType::Write)
+            }
+            ("system_views", "queries") => self.queries(),
+            ("system_views", "system_properties") => system_properties(),
+            ("system_views", "helenus") => self.helenus(),
+            ("system_views", "gossip_info") => self.gossip_info(table),
+            _ => Vec::new(),
+        })
+    }
+
+    fn remote_rows(
+        &self,
+        coordinator: &Coordinator,
+        table: &Arc<Table>,
+        keys: &[PartitionKey],
+    ) -> Option<RemoteRows> {
+        remote_traces::fetch(&self.metadata, coordinator, table, keys)
+    }
+}
+
+impl NodeVirtualTables {
+    fn identity(&self) -> Identity {
+        self.identity.get()
+    }
+
+    fn local(&self, schema: &Schema) -> Vec<Cell> {
+        let config = &self.config;
+        let identity = self.identity();
+        let (clients, internode) = (self.addresses.clients, self.addresses.internode);
+        vec![
+            text("local"),
+            text("COMPLETED"),
+            inet(internode.ip()),
+            int(i32::from(internode.port())),
+            text(&config.cluster_name),
+            text(CQL_VERSION),
+            text(&config.data_center),
+            int(i32::try_from(identity.gossip_generation).unwrap_or(i32::MAX)),
+            uuid(identity.host_id),
+            inet(internode.ip()),
+            int(i32::from(internode.port())),
+            text(NATIVE_PROTOCOL_VERSION),
+            text(PARTITIONER),
+            text(&config.rack),
+            text(RELEASE_VERSION),
+            inet(clients.ip()),
+            int(i32::from(clients.port())),
+            uuid(schema.schema_version),
+            token_set(&identity.tokens),
+            None,
+        ]
+    }
+
+    /// Returns every configuration key. Guardrails and timeouts use Cassandra's unprefixed names.
+    fn settings(&self) -> Vec<Vec<Cell>> {
+        let display_name = |name: &'static str| {
+            let unprefixed = name.strip_prefix("guardrails.").or(name.strip_prefix("timeouts."));
+            unprefixed.unwrap_or(name)
+        };
+        self.config
+            .settings()
+            .map(|(name, value)| vec![text(display_name(name)), text(value)])
+            .collect()
+    }
+
+    /// Returns Helenus-specific state that has no Cassandra table.
+    fn helenus(&self) -> Vec<Vec<Cell>> {
+        let state = self.metadata.state();
+        let leader = self.metadata.raft_status().leader;
+        let voters = state.members.raft_config().voters.len();
+        let rows = [
+            ("version", env!("CARGO_PKG_VERSION").to_owned()),
+            ("feature_level", state.feature_level.to_string()),
+            ("metadata_epoch", state.epoch.to_string()),
+            ("metadata_leader", leader.map(|host| print_uuid(&host)).unwrap_or_default()),
+            ("metadata_voters", voters.to_string()),
+        ];
+        rows.into_iter().map(|(name, value)| vec![text(name), text(value)]).collect()
+    }
+}
+
+/// Encodes tokens as the `set<text>` that drivers expect.
+fn token_set(tokens: &[i64]) -> Cell {
+    let mut tokens: Vec<String> = tokens.iter().map(ToString::to_string).collect();
+    // A set<text> is sorted lexicographically, not numerically.
+    tokens.sort_unstable();
+    texts(tokens)
+}
+
+/// Returns the build's target architecture and operating system.
+fn system_properties() -> Vec<Vec<Cell>> {
+    let properties = [("os.arch", std::env::consts::ARCH), ("os.name", std::env::consts::OS)];
+    properties.map(|(name, value)| vec![text(name), text(value)]).into()
+}
+
+fn saturating_i64(value: u64) -> i64 {
+    i64::try_from(value).unwrap_or(i64::MAX)
+}

@@ -1,0 +1,95 @@
+//! `system.peers` and `system.peers_v2`, from which drivers discover the cluster.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use super::{NodeVirtualTables, token_set};
+use helenus_cluster::gossip_service::{GossipReader, gossip_host_id};
+use helenus_cluster::members::{Member, MemberState};
+use helenus_common::RELEASE_VERSION;
+use helenus_schema::Schema;
+use helenus_schema::system::values::{Cell, inet, int, text, uuid};
+
+impl NodeVirtualTables {
+    /// Returns the peers that own ranges. Joining nodes are hidden from drivers.
+    ///
+    /// Drivers expect one node per address, so if a wiped node has rejoined under a new host id,
+    /// only the newest generation is listed.
+    fn visible_peers(&self) -> Vec<Arc<Member>> {
+        let local_id = self.identity().host_id;
+        let state = self.metadata.state();
+        let owns_ranges = |member: &&Arc<Member>| {
+            matches!(member.state, MemberState::Normal | MemberState::Leaving)
+        };
+        let view = self.gossip_reader.get().map(GossipReader::view);
+        let generation = |member: &Member| {
+            let entry = view.as_ref()?.get(gossip_host_id(&member.host_id))?;
+            Some(entry.generation)
+        };
+        let mut newest: BTreeMap<SocketAddr, &Arc<Member>> = BTreeMap::new();
+        for member in state.members.all().filter(owns_ranges) {
+            let entry = newest.entry(member.cql_address).or_insert(member);
+            if generation(member) > generation(entry) {
+                *entry = member;
+            }
+        }
+        newest.into_values().filter(|member| member.host_id != local_id).cloned().collect()
+    }
+
+    /// Returns the schema version to report for a peer.
+    ///
+    /// Drivers poll for schema agreement after a change. The change itself waits for all live
+    /// members, so the local version is reported unless a peer stays behind, in which case it gets
+    /// a synthetic version that matches no schema.
+    fn peer_schema_version(&self, member: &Member, schema: &Schema) -> [u8; 16] {
+        let view = self.gossip_reader.get().map(GossipReader::view);
+        let endpoint_state =
+            view.as_ref().and_then(|view| view.get(gossip_host_id(&member.host_id)));
+        match endpoint_state.and_then(|endpoint_state| endpoint_state.metadata_epoch) {
+            Some(version) if self.metadata.is_schema_behind(version) => {
+                u128::from(version).to_be_bytes()
+            }
+            _ => schema.schema_version,
+        }
+    }
+
+    pub(super) fn peers(&self, schema: &Schema) -> Vec<Vec<Cell>> {
+        let row = |member: Arc<Member>| {
+            let (internode, clients) = (member.internode_address, member.cql_address);
+            vec![
+                inet(internode.ip()),
+                text(&member.data_center),
+                uuid(member.host_id),
+                inet(internode.ip()),
+                text(&member.rack),
+                text(RELEASE_VERSION),
+                inet(clients.ip()),
+                uuid(self.peer_schema_version(&member, schema)),
+                token_set(&member.tokens),
+            ]
+        };
+        self.visible_peers().into_iter().map(row).collect()
+    }
+
+    pub(super) fn peers_v2(&self, schema: &Schema) -> Vec<Vec<Cell>> {
+        let row = |member: Arc<Member>| {
+            let (internode, clients) = (member.internode_address, member.cql_address);
+            vec![
+                inet(internode.ip()),
+                int(i32::from(internode.port())),
+                text(&member.data_center),
+                uuid(member.host_id),
+                inet(clients.ip()),
+                int(i32::from(clients.port())),
+                inet(internode.ip()),
+                int(i32::from(internode.port())),
+                text(&member.rack),
+                text(RELEASE_VERSION),
+                uuid(self.peer_schema_version(&member, schema)),
+                token_set(&member.tokens),
+            ]
+        };
+        self.visible_peers().into_iter().map(row).collect()
+    }
+}

@@ -1,0 +1,182 @@
+//! Statistics tables in `system_views`.
+//!
+//! Cassandra columns that Helenus does not measure are null.
+
+use std::time::Duration;
+
+use cql_lite::types::functions::time::timeuuid_at;
+use helenus_platform::decaying_histogram::DecayedSnapshot;
+use helenus_platform::pool::PoolStats;
+use helenus_storage::{RunningCompaction, TableStats};
+
+use super::{NodeVirtualTables, saturating_i64};
+use crate::admin::compaction_type;
+use crate::running::RunningRequest;
+use helenus_schema::system::values::{Cell, bigint, double, int, text, uuid};
+use helenus_schema::{Schema, Table, TableSource};
+use helenus_telemetry::OperationType;
+
+const MEBIBYTE: u64 = 1 << 20;
+/// Maximum length of a statement in `system_views.queries`.
+const TASK_CHARS_MAX: usize = 1000;
+
+impl NodeVirtualTables {
+    /// Builds one row per stored table.
+    fn each_table(
+        &self,
+        schema: &Schema,
+        row: impl Fn(&Table, TableStats) -> Option<Vec<Cell>>,
+    ) -> Vec<Vec<Cell>> {
+        let tables = schema.tables().values();
+        let stored = tables.filter(|table| table.source == TableSource::Stored);
+        let rows = stored.filter_map(|table| {
+            let stats = self.engine.table_stats(table.id)?;
+            let mut cells = vec![text(&table.keyspace), text(&table.name)];
+            cells.extend(row(table, stats)?);
+            Some(cells)
+        });
+        rows.collect()
+    }
+
+    pub(super) fn disk_usage(&self, schema: &Schema) -> Vec<Vec<Cell>> {
+        self.each_table(schema, |_, stats| Some(vec![mebibytes(stats.sstable_bytes)]))
+    }
+
+    pub(super) fn max_partition_size(&self, schema: &Schema) -> Vec<Vec<Cell>> {
+        self.each_table(schema, |_, stats| Some(vec![mebibytes(stats.largest_partition_bytes)]))
+    }
+
+    /// Returns the storage engine's latency for each table.
+    pub(super) fn local_latency(&self, schema: &Schema, work: OperationType) -> Vec<Vec<Cell>> {
+        self.each_table(schema, |table, stats| {
+            let latencies = self.engine.table_latencies(table.id)?;
+            Some(match work {
+                OperationType::Read => latency(stats.reads, &latencies.read),
+                OperationType::Range => latency(stats.scans, &latencies.scan),
+                OperationType::Write | OperationType::Other => {
+                    latency(stats.writes, &latencies.write)
+                }
+            })
+        })
+    }
+
+    /// Returns the coordinator latency for each table.
+    pub(super) fn coordinator_latency(
+        &self,
+        schema: &Schema,
+        work: OperationType,
+    ) -> Vec<Vec<Cell>> {
+        let now = self.clock.monotonic();
+        self.each_table(schema, |table, _| {
+            let (count, stats) = self.latencies.stats(table.id, work, now);
+            Some(latency(count, &stats))
+        })
+    }
+
+    /// Returns the deferred requests in flight.
+    pub(super) fn queries(&self) -> Vec<Vec<Cell>> {
+        let now = self.clock.monotonic();
+        let micros = |time: Duration| bigint(i64::try_from(time.as_micros()).unwrap_or(i64::MAX));
+        let row = |(index, request): (usize, RunningRequest)| {
+            let RunningRequest {
+                client,
+                stream,
+                statement,
+                extra_statements,
+                deferred_at: since,
+                ..
+            } = &request;
+            // Embedded clients have no port, so their requests are identified by index.
+            let thread = match client.port() {
+                0 => format!("embedded/{index}"),
+                _ => format!("{client}/{stream}"),
+            };
+            let queue_time = request.queue_time(now);
+            let run_time = now.saturating_sub(*since).saturating_sub(queue_time);
+            let cql: String = statement.text.chars().take(TASK_CHARS_MAX).collect();
+            let task = match extra_statements {
+                0 => cql,
+                extra_statements => format!("{cql} (and {extra_statements} more in a batch)"),
+            };
+            vec![text(thread), micros(queue_time), micros(run_time), text(task)]
+        };
+        self.running.all().into_iter().enumerate().map(row).collect()
+    }
+
+    /// Returns the running compactions.
+    pub(super) fn sstable_tasks(&self, schema: &Schema) -> Vec<Vec<Cell>> {
+        let row = |compaction: RunningCompaction| {
+            let table = schema.tables().get(&compaction.table)?;
+            let sstables = int(i32::try_from(compaction.sstables).unwrap_or(i32::MAX));
+            let [kind, unit] = [compaction_type(compaction.reason), "bytes"].map(text);
+            let ratio = double(compaction.bytes_done as f64 / compaction.bytes.max(1) as f64);
+            let [total, done] = [compaction.bytes, compaction.bytes_done]
+                .map(|bytes| bigint(saturating_i64(bytes)));
+            let (id, names) =
+                (uuid(task_id(&compaction)), [&table.keyspace, &table.name].map(text));
+            Some([&names[..], &[id, ratio, kind, done, sstables, None, total, unit]].concat())
+        };
+        self.engine.running_compactions().into_iter().filter_map(row).collect()
+    }
+
+    pub(super) fn caches(&self) -> Vec<Vec<Cell>> {
+        let cache = self.engine.block_cache();
+        let (hits, misses) = cache.hits_and_misses();
+        let requests = hits + misses;
+        let ratio = if requests == 0 { f64::NAN } else { hits as f64 / requests as f64 };
+        vec![vec![
+            text("chunks"),
+            bigint(saturating_i64(cache.capacity_bytes())),
+            int(i32::try_from(cache.blocks()).unwrap_or(i32::MAX)),
+            bigint(saturating_i64(hits)),
+            double(ratio),
+            None,
+            None,
+            bigint(saturating_i64(requests)),
+            bigint(saturating_i64(cache.used_bytes())),
+        ]]
+    }
+
+    pub(super) fn thread_pools(&self) -> Vec<Vec<Cell>> {
+        let saturating_int = |value: u64| int(i32::try_from(value).unwrap_or(i32::MAX));
+        let row = |(name, stats): (&str, PoolStats)| {
+            let PoolStats { workers, pending: waiting, active, completed, rejected } = stats;
+            vec![
+                text(name),
+                saturating_int(active),
+                saturating_int(workers as u64),
+                bigint(0),
+                bigint(saturating_i64(rejected)),
+                bigint(saturating_i64(completed)),
+                saturating_int(waiting as u64),
+            ]
+        };
+        self.workers.stats().map(row).into()
+    }
+}
+
+/// Returns the task id of a compaction, which is stable while it runs.
+pub(crate) fn task_id(compaction: &RunningCompaction) -> [u8; 16] {
+    timeuuid_at(compaction.started_at.saturating_mul(10), compaction.id.to_be_bytes())
+}
+
+/// Converts to milliseconds with three decimals, like Cassandra.
+fn millis(nanos: u64) -> Cell {
+    double((nanos as f64 / 1e3).round() / 1e3)
+}
+
+fn latency(count: u64, recent: &DecayedSnapshot) -> Vec<Cell> {
+    let DecayedSnapshot { weights, per_second } = recent;
+    vec![
+        bigint(saturating_i64(count)),
+        millis(weights.max()),
+        millis(weights.quantile(0.5)),
+        millis(weights.quantile(0.99)),
+        double((per_second * 1e3).round() / 1e3),
+    ]
+}
+
+/// Rounds up, like Cassandra.
+fn mebibytes(bytes: u64) -> Cell {
+    bigint(saturating_i64(bytes.div_ceil(MEBIBYTE)))
+}

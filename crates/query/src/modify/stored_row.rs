@@ -1,0 +1,57 @@
+//! Column access to a row fetched by a read-before-write.
+
+use helenus_storage::model::{PartitionKey, RowRef, Slice};
+
+use crate::restriction::ColumnRef;
+use crate::row::{CurrentRow, RowShape};
+use helenus_common::error::Result;
+use helenus_schema::Table;
+
+use super::read::ReadSet;
+
+/// A stored row together with its partition's static row, or the static row alone.
+pub(super) struct StoredRow<'r> {
+    shape: RowShape,
+    current: CurrentRow,
+    row: &'r [u8],
+    pub(super) exists: bool,
+}
+
+impl<'r> StoredRow<'r> {
+    pub(super) fn new(
+        table: &Table,
+        reads: &'r ReadSet,
+        key: &PartitionKey,
+        position: Option<&[u8]>,
+    ) -> Result<StoredRow<'r>> {
+        let mut columns = Vec::new();
+        for list in [&table.statics, &table.regulars] {
+            for (index, column) in list.iter().enumerate() {
+                columns.push(ColumnRef { kind: column.kind, index });
+            }
+        }
+        let shape = RowShape::new(table, &columns, &[]);
+        let mut current = CurrentRow::default();
+        let stored = reads.partition_rows(table.id, key);
+        let static_row = stored.and_then(|stored| stored.static_row.as_deref());
+        let parsed = static_row.map(RowRef::parse).transpose()?;
+        let key = PartitionKey { token: key.token, key: Slice::copy(&key.key) };
+        current.enter_partition(&shape, &key, parsed)?;
+        let row = match position {
+            Some(position) => stored.and_then(|stored| stored.rows.get(position)),
+            None => None,
+        };
+        if let (Some(row), Some(position)) = (row, position) {
+            current.load_row(&shape, position, RowRef::parse(row)?)?;
+        }
+        let exists = match position {
+            Some(_) => row.is_some(),
+            None => static_row.is_some(),
+        };
+        Ok(StoredRow { shape, current, row: row.map_or(&[], Vec::as_slice), exists })
+    }
+
+    pub(super) fn value(&self, column: ColumnRef) -> Option<&[u8]> {
+        self.current.value(&self.shape, self.row, column)
+    }
+}

@@ -1,0 +1,156 @@
+//! Sends one request to the embedded node and decodes its response.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use cql_lite::wire::frame::HEADER_BYTES;
+use cql_lite::wire::{
+    FrameHeader, Opcode, ProtocolVersion, Response, ResponseWriter, ResultBody,
+    decode_shared_response, result_kind,
+};
+use helenus_platform::runtime::BoxFuture;
+use helenus_transport::{
+    Client, ConnectionContext, DeferredResponse, Handled, Handler, OperationType, RequestTables,
+    TurnBudget,
+};
+
+use super::Embedded;
+use super::convert::server_error;
+use super::wait::{CommitLogWait, with_timeout};
+use crate::error::{Error, ErrorKind, Result};
+
+/// The protocol version used between the session and the node.
+pub(super) const VERSION: ProtocolVersion = ProtocolVersion::V5;
+/// Work budget of a statement on the caller's thread, after which it continues in the background.
+const TURN_UNITS: u64 = 4_000;
+/// Initial response buffer capacity, enough for a typical row without reallocation.
+const INITIAL_RESPONSE_CAPACITY: usize = 256;
+
+/// A call to a [`Handler`] method with its request already bound.
+pub(super) trait HandlerCall:
+    FnOnce(&dyn Handler, &mut ConnectionContext<'_>, &mut ResponseWriter<'_>) -> Handled
+{
+}
+
+impl<C> HandlerCall for C where
+    C: FnOnce(&dyn Handler, &mut ConnectionContext<'_>, &mut ResponseWriter<'_>) -> Handled
+{
+}
+
+/// A successful response.
+pub(super) struct Reply {
+    pub(super) warnings: Vec<String>,
+    pub(super) response: Response,
+}
+
+/// Creates the error for a malformed response, which indicates a bug.
+pub(super) fn malformed_response(detail: String) -> Error {
+    Error::new(ErrorKind::Failed, format!("malformed response from the node: {detail}"))
+}
+
+/// The state of a request after its synchronous part has run.
+enum Dispatch {
+    Ready { frame: BytesMut, hold_until: Option<u64>, keyspace: Option<String> },
+    Pending(BoxFuture<'static, DeferredResponse>),
+}
+
+impl Embedded {
+    /// Runs `call` on this thread, then waits for the response and for any write to be acknowledged
+    /// by the commit log.
+    ///
+    /// Dropping the future abandons the request, but a write that has started may still be applied.
+    pub(super) async fn send(
+        &self,
+        timeout: Option<Duration>,
+        call: impl HandlerCall,
+    ) -> Result<Reply> {
+        if self.closed.load(Ordering::Relaxed) {
+            return Err(Error::new(ErrorKind::Closed, "the session has been closed"));
+        }
+        let handler = self.handler.as_ref();
+        let dispatched = self.dispatch(handler, call);
+        let (frame, keyspace) = match dispatched {
+            Dispatch::Ready { frame, hold_until, keyspace } => {
+                if let Some(position) =
+                    hold_until.filter(|required| handler.watermark() < *required)
+                {
+                    with_timeout(
+                        self.timer.as_deref(),
+                        timeout,
+                        CommitLogWait::new(handler, position),
+                    )
+                    .await??;
+                }
+                (frame, keyspace)
+            }
+            Dispatch::Pending(future) => {
+                let completion = async {
+                    let response = future.await;
+                    if let Some(position) = response.hold_until {
+                        CommitLogWait::new(handler, position).await?;
+                    }
+                    Ok((response.frame, response.keyspace))
+                };
+                with_timeout(self.timer.as_deref(), timeout, completion).await??
+            }
+        };
+        if let Some(keyspace) = keyspace {
+            self.use_keyspace(keyspace.into());
+        }
+        decode(frame.freeze())
+    }
+
+    fn dispatch(&self, handler: &dyn Handler, call: impl HandlerCall) -> Dispatch {
+        let client = self.client.load();
+        let mut frame = BytesMut::with_capacity(INITIAL_RESPONSE_CAPACITY);
+        let mut budget = TurnBudget { units: TURN_UNITS };
+        let mut context = ConnectionContext {
+            client: &client,
+            stream: 0,
+            tracing: false,
+            budget: &mut budget,
+            memory: None,
+            work: OperationType::default(),
+            tables: RequestTables::None,
+        };
+        let mut writer = ResponseWriter::new(&mut frame, VERSION, 0);
+        match call(handler, &mut context, &mut writer) {
+            Handled::Responded { hold_until } => {
+                let keyspace = writer.finish().keyspace;
+                Dispatch::Ready { frame, hold_until, keyspace }
+            }
+            Handled::Pending(future) => {
+                handler.end_turn();
+                Dispatch::Pending(future)
+            }
+        }
+    }
+
+    fn use_keyspace(&self, keyspace: Arc<str>) {
+        let current = self.client.load();
+        let client = Client { keyspace: Some(keyspace), ..current.as_ref().clone() };
+        self.client.store(Arc::new(client));
+    }
+}
+
+fn decode(frame: Bytes) -> Result<Reply> {
+    let header = FrameHeader::parse(&frame)
+        .ok_or_else(|| malformed_response("missing frame header".into()))?;
+    let opcode = Opcode::from_byte(header.opcode)
+        .ok_or_else(|| malformed_response("unknown opcode".into()))?;
+    if frame.len() < HEADER_BYTES {
+        return Err(malformed_response("missing frame body".into()));
+    }
+    let body = frame.slice(HEADER_BYTES..);
+    if header.flags == 0 && opcode == Opcode::Result && *body == result_kind::VOID.to_be_bytes() {
+        return Ok(Reply { warnings: Vec::new(), response: Response::Result(ResultBody::Void) });
+    }
+    let body = decode_shared_response(VERSION, header.flags, opcode, &body)
+        .map_err(|error| malformed_response(error.to_string()))?;
+    match body.response {
+        Response::Error(error) => Err(server_error(error)),
+        response => Ok(Reply { warnings: body.warnings, response }),
+    }
+}

@@ -1,0 +1,251 @@
+//! Output of `status`, `ring`, `describecluster`, `getendpoints` and `gossipinfo`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+
+use serde_json::Value;
+
+use super::layout::{AddressFormatter, header_row, size_or_unknown, table};
+use super::{Out, parse};
+use helenus_node::admin::{
+    ClusterDescription, DescribedMember, Endpoint, GossipInfo, NodeStatus, RingToken,
+};
+
+/// The note that nodetool prints when effective ownership is undefined.
+const NO_OWNERSHIP: &str = "Note: Non-system keyspaces don't have the same replication settings, \
+                            effective ownership information is meaningless";
+
+fn datacenter_title(out: Out<'_>, datacenter: &str) -> io::Result<()> {
+    let title = format!("Datacenter: {datacenter}");
+    writeln!(out, "{title}\n{}", "=".repeat(title.chars().count()))
+}
+
+/// Formats a percentage, or `?` if it is unknown.
+fn format_percent(percent: Option<f64>, digits: usize) -> String {
+    percent.map_or_else(|| "?".to_owned(), |percent| format!("{percent:.digits$}%"))
+}
+
+pub(in crate::admin) fn status(out: Out<'_>, value: Value) -> io::Result<()> {
+    let nodes: Vec<NodeStatus> = parse(value)?;
+    let pairs = nodes.iter().map(|node| (node.address.as_str(), node.host_id.as_str()));
+    let addresses = AddressFormatter::new(pairs);
+    let datacenters: BTreeSet<&str> = nodes.iter().map(|node| node.datacenter.as_str()).collect();
+    let is_effective = nodes.iter().any(|node| node.effective);
+    let owns = if is_effective { "Owns (effective)" } else { "Owns" };
+    for datacenter in datacenters {
+        datacenter_title(out, datacenter)?;
+        writeln!(out, "Status=Up/Down\n|/ State=Normal/Leaving/Joining/Moving/Drained")?;
+        let mut rows =
+            vec![header_row(["--", "Address", "Load", "Tokens", owns, "Host ID", "Rack"])];
+        for node in nodes.iter().filter(|node| node.datacenter == datacenter) {
+            rows.push(vec![
+                node.status.clone(),
+                addresses.format(&node.address, node.port),
+                size_or_unknown(node.load),
+                node.tokens.to_string(),
+                format_percent(node.owns, 1),
+                node.host_id.clone(),
+                node.rack.clone(),
+            ]);
+        }
+        table(out, &rows)?;
+        writeln!(out)?;
+    }
+    if nodes.iter().any(|node| node.owns.is_none()) {
+        writeln!(out, "{NO_OWNERSHIP}")?;
+    }
+    if nodes.iter().any(|node| node.disk_full) {
+        writeln!(out, "This node's disk is full: writes are rejected until space is freed")?;
+    }
+    match nodes.iter().map(|node| node.corrupt_sstables).sum::<usize>() {
+        0 => Ok(()),
+        count => writeln!(out, "Corrupt SSTables: {count} (see `helenus info`)"),
+    }
+}
+
+pub(in crate::admin) fn ring(out: Out<'_>, value: Value) -> io::Result<()> {
+    let tokens: Vec<RingToken> = parse(value)?;
+    let mut ports: BTreeMap<&str, BTreeSet<u16>> = BTreeMap::new();
+    for entry in &tokens {
+        ports.entry(&entry.address).or_default().insert(entry.port);
+    }
+    let pairs = ports.iter().flat_map(|(ip, ports)| ports.iter().map(|port| (*ip, *port)));
+    let ids: Vec<(&str, String)> = pairs.map(|(ip, port)| (ip, port.to_string())).collect();
+    let addresses = AddressFormatter::new(ids.iter().map(|(ip, id)| (*ip, id.as_str())));
+    let datacenters: BTreeSet<&str> =
+        tokens.iter().map(|entry| entry.datacenter.as_str()).collect();
+    for datacenter in datacenters {
+        datacenter_title(out, datacenter)?;
+        let mut rows =
+            vec![header_row(["Address", "Rack", "Status", "State", "Load", "Owns", "Token"])];
+        for entry in tokens.iter().filter(|entry| entry.datacenter == datacenter) {
+            rows.push(vec![
+                addresses.format(&entry.address, entry.port),
+                entry.rack.clone(),
+                entry.status.clone(),
+                entry.state.clone(),
+                size_or_unknown(entry.load),
+                format_percent(entry.owns, 2),
+                entry.token.to_string(),
+            ]);
+        }
+        table(out, &rows)?;
+        writeln!(out)?;
+    }
+    match tokens.iter().any(|entry| entry.owns.is_none()) {
+        true => writeln!(out, "{NO_OWNERSHIP}"),
+        false => Ok(()),
+    }
+}
+
+pub(in crate::admin) fn describecluster(out: Out<'_>, value: Value) -> io::Result<()> {
+    let cluster: ClusterDescription = parse(value)?;
+    writeln!(out, "Cluster Information:")?;
+    writeln!(out, "\tName: {}\n\tID: {}", cluster.name, cluster.id)?;
+    writeln!(out, "\tPartitioner: {}", cluster.partitioner)?;
+    writeln!(out, "\tSchema versions:")?;
+    for (version, addresses) in &cluster.schema_versions {
+        writeln!(out, "\t\t{version}: [{}]", addresses.join(", "))?;
+    }
+    let count = |predicate: &dyn Fn(&DescribedMember) -> bool| {
+        cluster.members.iter().filter(|member| predicate(member)).count()
+    };
+    writeln!(out, "\nStats for all nodes:")?;
+    writeln!(out, "\tLive: {}", count(&|member| member.up))?;
+    writeln!(out, "\tJoining: {}", count(&|member| member.state == "joining"))?;
+    writeln!(out, "\tLeaving: {}", count(&|member| member.state == "leaving"))?;
+    writeln!(out, "\tUnreachable: {}", count(&|member| !member.up))?;
+    writeln!(out, "\nData Centers:")?;
+    let members = cluster.members.iter();
+    let datacenters: BTreeSet<&str> = members.map(|member| member.datacenter.as_str()).collect();
+    for name in datacenters {
+        let nodes = count(&|member| member.datacenter == name);
+        let down = count(&|member| member.datacenter == name && !member.up);
+        writeln!(out, "\t{name} #Nodes: {nodes} #Down: {down}")?;
+    }
+    writeln!(out, "\nDatabase versions:")?;
+    for (version, addresses) in &cluster.database_versions {
+        writeln!(out, "\t{version}: [{}]", addresses.join(", "))?;
+    }
+    writeln!(out, "\nMetadata:")?;
+    let leader = cluster.leader.as_deref().unwrap_or("unknown");
+    writeln!(out, "\tVersion: {}\n\tTerm: {}", cluster.metadata_epoch, cluster.term)?;
+    writeln!(out, "\tLeader: {leader}\n\tFeature level: {}", cluster.feature_level)?;
+    let mut rows = vec![header_row([
+        "\tAddress",
+        "Up",
+        "State",
+        "Role",
+        "Version",
+        "Clock",
+        "Feature level",
+        "Host ID",
+    ])];
+    for member in &cluster.members {
+        let version = member.metadata_epoch.map(|version| version.to_string());
+        rows.push(vec![
+            format!("\t{}", member.address),
+            member.up.to_string(),
+            member.state.clone(),
+            member.role.clone(),
+            version.unwrap_or_else(|| "?".to_owned()),
+            member.clock_skew_ms.map_or_else(|| "-".to_owned(), |ms| format!("{ms:+} ms")),
+            member.feature_level.to_string(),
+            member.host_id.clone(),
+        ]);
+    }
+    table(out, &rows)?;
+    writeln!(out, "\nKeyspaces:")?;
+    for (name, options) in &cluster.keyspaces {
+        let class = options.get("class").map_or("?", String::as_str);
+        let class = class.rsplit('.').next().unwrap_or(class);
+        let others = options.iter().filter(|(option, _)| *option != "class");
+        let others: Vec<String> = others.map(|(name, value)| format!("{name}={value}")).collect();
+        writeln!(out, "\t{name} -> Replication class: {class} {{{}}}", others.join(", "))?;
+    }
+    Ok(())
+}
+
+pub(in crate::admin) fn getendpoints(out: Out<'_>, value: Value) -> io::Result<()> {
+    let endpoints: Vec<Endpoint> = parse(value)?;
+    let pairs =
+        endpoints.iter().map(|endpoint| (endpoint.address.as_str(), endpoint.host_id.as_str()));
+    let addresses = AddressFormatter::new(pairs);
+    for endpoint in &endpoints {
+        let pending = if endpoint.pending { " (pending)" } else { "" };
+        writeln!(out, "{}{pending}", addresses.format(&endpoint.address, endpoint.port))?;
+    }
+    Ok(())
+}
+
+pub(in crate::admin) fn gossipinfo(out: Out<'_>, value: Value) -> io::Result<()> {
+    let nodes: Vec<GossipInfo> = parse(value)?;
+    for node in &nodes {
+        writeln!(out, "/{}", node.address)?;
+        writeln!(out, "  host id:{}", node.host_id)?;
+        writeln!(out, "  generation:{}\n  heartbeat:{}", node.generation, node.heartbeat)?;
+        let liveness = if node.up { "up" } else { "down" };
+        match node.phi {
+            Some(phi) => {
+                writeln!(out, "  seen:{liveness}, phi {phi:.2}, silent {} ms", node.silent_ms)?
+            }
+            None => writeln!(out, "  seen:{liveness}")?,
+        }
+        for state in &node.states {
+            writeln!(out, "  {}:{}:{}", state.name, state.version, state.value)?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn node(address: &str, status: &str, owns: Option<f64>) -> Value {
+        json!({
+            "datacenter": "dc1", "status": status, "address": address, "port": 7000,
+            "native_address": "10.0.0.1:9042", "load": 2048, "tokens": 16, "owns": owns,
+            "effective": owns.is_some(), "host_id": address, "rack": "r1",
+        })
+    }
+
+    fn render_to_string(show: fn(Out<'_>, Value) -> io::Result<()>, value: Value) -> String {
+        let mut out = Vec::new();
+        show(&mut out, value).unwrap();
+        String::from_utf8(out).unwrap()
+    }
+
+    #[test]
+    fn status_matches_nodetool_layout() {
+        let nodes =
+            json!([node("10.0.0.1", "UN", Some(100.0)), node("10.0.0.12", "DL", Some(5.0))]);
+        assert_eq!(
+            render_to_string(status, nodes),
+            "Datacenter: dc1\n===============\nStatus=Up/Down\n\
+             |/ State=Normal/Leaving/Joining/Moving/Drained\n\
+             --  Address    Load      Tokens  Owns (effective)  Host ID    Rack\n\
+             UN  10.0.0.1   2.00 KiB  16      100.0%            10.0.0.1   r1\n\
+             DL  10.0.0.12  2.00 KiB  16      5.0%              10.0.0.12  r1\n\n"
+        );
+        let unknown = render_to_string(status, json!([node("10.0.0.1", "UN", None)]));
+        assert!(unknown.contains("Owns  Host ID"), "{unknown}");
+        assert!(unknown.ends_with(&format!("{NO_OWNERSHIP}\n")), "{unknown}");
+    }
+
+    #[test]
+    fn getendpoints_prints_ports_only_for_shared_addresses() {
+        let endpoint = |port, host: &str, pending| json!({"address": "10.0.0.1", "port": port, "host_id": host, "pending": pending});
+        let both = json!([endpoint(7000, "a", false), endpoint(7001, "b", true)]);
+        assert_eq!(
+            render_to_string(getendpoints, both),
+            "10.0.0.1:7000\n10.0.0.1:7001 (pending)\n"
+        );
+        assert_eq!(
+            render_to_string(getendpoints, json!([endpoint(7000, "a", false)])),
+            "10.0.0.1\n"
+        );
+    }
+}

@@ -1,0 +1,110 @@
+//! Table, size and address formatting that matches nodetool.
+
+use std::io;
+
+use super::Out;
+
+/// Formats a size as nodetool does: `104.55 KiB`.
+pub(super) fn size(bytes: u64) -> String {
+    const UNITS: [&str; 4] = ["KiB", "MiB", "GiB", "TiB"];
+    if bytes < 1024 {
+        return format!("{bytes} bytes");
+    }
+    let mut value = bytes as f64 / 1024.0;
+    let mut units = UNITS.iter();
+    let mut unit = units.next().unwrap_or(&"KiB");
+    while value >= 1024.0
+        && let Some(larger) = units.next()
+    {
+        value /= 1024.0;
+        unit = larger;
+    }
+    format!("{value:.2} {unit}")
+}
+
+/// Writes rows as left-aligned columns separated by two spaces.
+pub(super) fn table(out: Out<'_>, rows: &[Vec<String>]) -> io::Result<()> {
+    let columns = rows.first().map_or(0, Vec::len);
+    let widths: Vec<usize> = (0..columns)
+        .map(|column| {
+            rows.iter().filter_map(|row| row.get(column)).map(|c| c.chars().count()).max()
+        })
+        .map(Option::unwrap_or_default)
+        .collect();
+    for row in rows {
+        let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}"));
+        let line = cells.collect::<Vec<_>>().join("  ");
+        writeln!(out, "{}", line.trim_end())?;
+    }
+    Ok(())
+}
+
+/// Formats a size, or `?` if it is unknown.
+pub(super) fn size_or_unknown(bytes: Option<u64>) -> String {
+    bytes.map_or_else(|| "?".to_owned(), size)
+}
+
+/// Builds a table's header row.
+pub(super) fn header_row<const N: usize>(names: [&str; N]) -> Vec<String> {
+    names.map(str::to_owned).to_vec()
+}
+
+/// Formats node addresses, including ports only if two nodes share an IP address.
+pub(super) struct AddressFormatter {
+    with_ports: bool,
+}
+
+impl AddressFormatter {
+    /// Creates a formatter from the `(address, host id)` pairs of all nodes in the output.
+    pub(super) fn new<'a>(nodes: impl Iterator<Item = (&'a str, &'a str)>) -> AddressFormatter {
+        let mut nodes: Vec<_> = nodes.collect();
+        nodes.sort_unstable();
+        nodes.dedup();
+        let with_ports = nodes.windows(2).any(|pair| match pair {
+            [left, right] => left.0 == right.0,
+            _ => false,
+        });
+        AddressFormatter { with_ports }
+    }
+
+    pub(super) fn format(&self, address: &str, port: u16) -> String {
+        match self.with_ports {
+            true => format!("{address}:{port}"),
+            false => address.to_owned(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_match_nodetool() {
+        assert_eq!(size(0), "0 bytes");
+        assert_eq!(size(1023), "1023 bytes");
+        assert_eq!(size(107_059), "104.55 KiB");
+        assert_eq!(size(5 << 40), "5.00 TiB");
+        assert_eq!(size(u64::MAX), "16777216.00 TiB");
+    }
+
+    #[test]
+    fn ports_are_shown_only_for_shared_addresses() {
+        let distinct_ips =
+            AddressFormatter::new([("10.0.0.1", "a"), ("10.0.0.2", "b")].into_iter());
+        assert_eq!(distinct_ips.format("10.0.0.1", 7000), "10.0.0.1");
+        let shared_ip = AddressFormatter::new([("10.0.0.1", "a"), ("10.0.0.1", "b")].into_iter());
+        assert_eq!(shared_ip.format("10.0.0.1", 7000), "10.0.0.1:7000");
+        // `ring` lists a node once per token.
+        let repeated = AddressFormatter::new([("10.0.0.1", "a"), ("10.0.0.1", "a")].into_iter());
+        assert_eq!(repeated.format("10.0.0.1", 7000), "10.0.0.1");
+    }
+
+    #[test]
+    fn columns_fit_their_widest_cell() {
+        let rows = [vec!["a".to_string(), "bb".into()], vec!["ccc".into(), "d".into()]];
+        let mut out = Vec::new();
+        table(&mut out, &rows).unwrap();
+        assert_eq!(String::from_utf8(out).unwrap(), "a    bb\nccc  d\n");
+    }
+}

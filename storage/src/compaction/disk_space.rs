@@ -1,0 +1,116 @@
+//! Disk space checks for compaction.
+//!
+//! Inputs are deleted only after the outputs are durable, so both exist for a while. Starting
+//! without enough space would fill the disk and starve flushes and the commit log.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::expiry::DataBounds;
+use super::strategy::{Plan, Reason};
+use crate::engine::EngineInner;
+use crate::error::{Error, ErrorKind, Result};
+use crate::model::{SsTableId, TableId};
+use crate::sstable::SsTable;
+
+/// Removes the largest inputs from `plan` until the output fits on disk. Omitted inputs are left
+/// for a later compaction. `candidates` must contain all inputs.
+///
+/// # Errors
+///
+/// `ErrorKind::DiskFull` if no useful subset fits, or if a requested compaction does not fit
+/// entirely.
+pub(crate) fn fit_to_disk_space(
+    shared: &EngineInner,
+    table: TableId,
+    plan: &mut Plan,
+    candidates: &[&Arc<SsTable>],
+) -> Result<()> {
+    if plan.reason == Reason::Expired {
+        return Ok(());
+    }
+    let inputs = candidates.iter().filter(|file| plan.inputs.contains(&file.id()));
+    let files: Vec<_> =
+        inputs.map(|file| (file.id(), file.file_bytes(), DataBounds::from_sstable(file))).collect();
+    let needed: u64 = files.iter().map(|(_, bytes, _)| bytes).sum();
+    let available = available_bytes(shared);
+    let selected = select_fitting(files, available);
+    let is_all_or_nothing = matches!(plan.reason, Reason::Request | Reason::Split);
+    if selected.len() < plan.inputs.len() && is_all_or_nothing || selected.is_empty() {
+        let message = format!(
+            "not enough disk space for compaction: {needed} bytes needed, {available} available"
+        );
+        let directory = shared.manifest.directory().table(table);
+        return Err(Error::new(ErrorKind::DiskFull, message).at_file(&directory, None));
+    }
+    plan.inputs.retain(|id| selected.contains(id));
+    Ok(())
+}
+
+/// Selects all files if they fit. Otherwise selects the smallest overlapping pair and as many files
+/// overlapping it as fit. Selects nothing if no pair fits, because files that do not overlap would
+/// be rewritten unchanged, repeatedly.
+fn select_fitting(mut files: Vec<(SsTableId, u64, DataBounds)>, available: u64) -> Vec<SsTableId> {
+    files.sort_by_key(|(_, bytes, _)| *bytes);
+    if files.iter().fold(0, |sum: u64, (_, bytes, _)| sum.saturating_add(*bytes)) <= available {
+        return files.into_iter().map(|(id, ..)| id).collect();
+    }
+    let pairs = files.iter().enumerate().filter_map(|(at, first)| {
+        let other = files.iter().skip(at + 1).find(|other| first.2.overlaps(&other.2))?;
+        Some((first.1.saturating_add(other.1), [first, other]))
+    });
+    let smallest = pairs.min_by_key(|(bytes, _)| *bytes).filter(|(bytes, _)| *bytes <= available);
+    let Some((mut sum, pair)) = smallest else { return Vec::new() };
+    let mut chosen = pair.to_vec();
+    for file in &files {
+        let new_sum = sum.saturating_add(file.1);
+        let is_new = chosen.iter().all(|other| other.0 != file.0);
+        if new_sum <= available && is_new && chosen.iter().any(|other| other.2.overlaps(&file.2)) {
+            chosen.push(file);
+            sum = new_sum;
+        }
+    }
+    chosen.into_iter().map(|(id, ..)| *id).collect()
+}
+
+/// Returns the free disk space, minus reservations for memtable flushes, one commit log segment and
+/// running compactions.
+fn available_bytes(shared: &EngineInner) -> u64 {
+    let directory = shared.manifest.directory();
+    // If free space is unknown, proceed and let the write fail on a full disk.
+    let free = directory.disk.free_bytes(&directory.path).unwrap_or(u64::MAX);
+    let compacting = shared.compacting_bytes.load(Ordering::Relaxed);
+    let reserved = shared.memory.bytes() as u64 + shared.options.segment_bytes + compacting;
+    free.saturating_sub(reserved)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::Token;
+
+    #[test]
+    fn smallest_overlapping_files_that_fit_are_selected() {
+        let file = |n: u8, bytes, from, to| {
+            let bounds =
+                DataBounds { token_min: Token(from), token_max: Token(to), timestamp_min: 0 };
+            (SsTableId([n; 16]), bytes, bounds)
+        };
+        let selected_ids = |files: &[_], available| {
+            let selected = select_fitting(files.to_vec(), available);
+            selected.iter().map(|id| id.0[0]).collect::<Vec<_>>()
+        };
+        let files = [file(1, 30, 0, 9), file(2, 10, 0, 4), file(3, 20, 4, 9), file(4, 5, 20, 30)];
+        assert_eq!(selected_ids(&files, 65), [4, 2, 3, 1]);
+        assert_eq!(
+            (selected_ids(&files, 64), selected_ids(&files, 59)),
+            (vec![2, 3, 1], vec![2, 3])
+        );
+        // The only two files that fit do not overlap.
+        assert_eq!(selected_ids(&files, 29), [0; 0]);
+        assert_eq!(
+            (selected_ids(&files[..1], 30), selected_ids(&files[..1], 29)),
+            (vec![1], vec![])
+        );
+    }
+}

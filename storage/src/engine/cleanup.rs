@@ -1,0 +1,173 @@
+//! Cleanup of token ranges that this node no longer replicates.
+//!
+//! If the node regains a range, its stale data must be gone, because other replicas may have
+//! deleted it and purged the tombstones in the meantime.
+//!
+//! The manifest records each cleanup with its log position and the affected SSTables. Replay,
+//! flushes and compactions omit the data, and affected SSTables are rewritten. Flushes and
+//! compactions in progress are restarted. Reads do not filter, so the caller must not read the
+//! ranges until [`EngineInner::has_pending_cleanup`] returns `false`.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::{EngineInner, Table, TableView};
+use crate::error::{Error, ErrorKind, Result};
+use crate::manifest::{Edit, TableState, TokenRanges};
+use crate::memtable::Memtable;
+use crate::model::{LogPosition, PartitionBound, SsTableId, TableId, Token};
+use crate::read::{BlockList, Source, SourceAccess};
+use crate::sstable::{BlockingAccess, SsTable};
+
+impl EngineInner {
+    pub(super) fn cleanup(&self, id: TableId, tokens: &[(Token, Token)]) -> Result<()> {
+        let _close_guard = self.block_close();
+        self.check_open()?;
+        let table = self.table(id)?;
+        let change = table.lock_for_change();
+        let view = table.view.load_full();
+        let sstables = self.sstables_overlapping(&view, tokens);
+        let mut generations = view.flushing.iter().chain([&view.active]);
+        let is_in_memory = generations.any(|generation| {
+            !generation.is_quiescent() || memtable_overlaps(&generation.memtable, tokens)
+        });
+        if !is_in_memory && sstables.is_empty() {
+            return Ok(());
+        }
+        // Switch memtables, so that existing data is flushed separately from later writes.
+        let position = self.log.with_lock(|tail| {
+            if !view.active.is_idle() {
+                table.switch(&change, self.new_generation(id, tail));
+            }
+            tail
+        });
+        let tokens = tokens.to_vec();
+        self.commit(vec![Edit::Cleanup { table: id, position, tokens, sstables }])?;
+        table.cleanup_count.fetch_add(1, Ordering::SeqCst);
+        drop(change);
+        table.needs_compaction.store(true, Ordering::Release);
+        self.flush_signal.notify_all();
+        self.compaction_signal.notify_all();
+        Ok(())
+    }
+
+    /// Returns the SSTables with partitions in these token ranges. Corrupt files that may have some
+    /// are included.
+    fn sstables_overlapping(&self, view: &TableView, tokens: &[(Token, Token)]) -> Vec<SsTableId> {
+        let contains_tokens = |file: &&Arc<SsTable>| {
+            let Some((lowest, highest)) = &file.stats().keys else { return false };
+            let overlaps =
+                |(first, last): &&(Token, Token)| *first <= highest.token && lowest.token <= *last;
+            tokens.iter().filter(overlaps).any(|(first, last)| {
+                self.next_token(file, *first)
+                    .inspect_err(|error| self.record_corruption(error))
+                    .map_or(true, |next| next.is_some_and(|next| next <= *last))
+            })
+        };
+        let open = view.sstables().iter().filter(contains_tokens).map(|file| file.id());
+        let may_overlap = |(lowest, highest): (Token, Token)| {
+            tokens.iter().any(|(first, last)| *first <= highest && lowest <= *last)
+        };
+        let unreadable = view.unreadable.iter().filter(|file| may_overlap(file.tokens()));
+        open.chain(unreadable.map(|file| file.id)).collect()
+    }
+
+    /// Returns the token of the first partition at or after `first`. Blocks on disk I/O.
+    fn next_token(&self, file: &Arc<SsTable>, first: Token) -> Result<Option<Token>> {
+        let mut source = Source::table(file);
+        let (blocks, mut missing) = (BlockingAccess::new(Some(&self.cache)), BlockList::default());
+        let mut access = SourceAccess { blocks: &blocks, missing: &mut missing };
+        source.seek_next(&PartitionBound::Before(first), &mut access)?;
+        Ok(source.key().map(|key| key.token))
+    }
+
+    pub(super) fn has_pending_cleanup(&self, id: TableId) -> Result<bool> {
+        let _close_guard = self.block_close();
+        self.check_not_closed()?;
+        let table = self.table(id)?;
+        let _change = table.lock_for_change();
+        let state = self.manifest.state();
+        let table_state =
+            state.tables.get(&id).filter(|table_state| !table_state.cleanups.is_empty());
+        let Some(table_state) = table_state else { return Ok(false) };
+        let (view, position) = (table.view.load(), table_state.last_cleanup_position());
+        if let Some(file) =
+            view.sstables().iter().find(|file| needs_cleanup(table_state, file.id()))
+        {
+            if let Some((_, cause)) = table.corruptions().get(&file.id()) {
+                let message = "cannot clean up a corrupt SSTable; quarantine it first";
+                let error = Error::new(ErrorKind::Corrupt, format!("{message}: {cause}"));
+                return Err(error.at_file(file.path(), None));
+            }
+            return Ok(true);
+        }
+        // After a restart, replay has put the data into the active memtable.
+        if view.active.may_contain_up_to(position) {
+            table.needs_flush.store(true, Ordering::Release);
+            self.flush_signal.notify_all();
+            return Ok(true);
+        }
+        if view.flushing.iter().any(|generation| generation.start < position) {
+            return Ok(true);
+        }
+        if view.unreadable.iter().any(|file| needs_cleanup(table_state, file.id)) {
+            // Keep the cleanup record, since the file may be restored with the stale partitions.
+            return Ok(false);
+        }
+        // Everything up to `position` is flushed. Mark it covered, so that replay does not restore
+        // the partitions.
+        let covered = Edit::Covered { table: id, start: LogPosition::START, end: position };
+        self.commit(vec![covered, Edit::CleanupComplete { table: id, position }])?;
+        Ok(false)
+    }
+
+    /// Returns the token ranges to remove from `file`.
+    pub(crate) fn cleanup_ranges_for_sstable(&self, table: &Table, file: &SsTable) -> TokenRanges {
+        let state = self.manifest.state();
+        let table_state = state.tables.get(&table.id);
+        table_state.map_or_else(Vec::new, |table_state| {
+            table_state.cleanup_ranges_in_sstable(file.id()).collect()
+        })
+    }
+
+    /// Returns the token ranges to remove from a memtable that ends at `end`.
+    pub(super) fn cleanup_ranges_for_memtable(
+        &self,
+        table: &Table,
+        end: LogPosition,
+    ) -> TokenRanges {
+        let state = self.manifest.state();
+        let table_state = state.tables.get(&table.id);
+        table_state
+            .map_or_else(Vec::new, |table_state| table_state.cleanup_ranges_in_log(end).collect())
+    }
+
+    /// Returns the files that still need cleanup, smallest first.
+    pub(super) fn sstables_needing_cleanup<'a>(
+        &self,
+        table: &Table,
+        files: &[&'a Arc<SsTable>],
+    ) -> Vec<&'a Arc<SsTable>> {
+        let state = self.manifest.state();
+        let table_state =
+            state.tables.get(&table.id).filter(|table_state| !table_state.cleanups.is_empty());
+        let Some(table_state) = table_state else { return Vec::new() };
+        let files_to_clean =
+            files.iter().copied().filter(|file| needs_cleanup(table_state, file.id()));
+        let mut files_to_clean: Vec<&Arc<SsTable>> = files_to_clean.collect();
+        files_to_clean.sort_by_key(|file| file.file_bytes());
+        files_to_clean
+    }
+}
+
+fn needs_cleanup(table_state: &TableState, file: SsTableId) -> bool {
+    table_state.cleanups.iter().any(|cleanup| cleanup.sstables.contains(&file))
+}
+
+fn memtable_overlaps(memtable: &Memtable, tokens: &[(Token, Token)]) -> bool {
+    tokens.iter().any(|(first, last)| {
+        let mut next = Vec::new();
+        memtable.next_partitions(&PartitionBound::Before(*first), &mut next, 1);
+        next.first().is_some_and(|partition| partition.key().token <= *last)
+    })
+}

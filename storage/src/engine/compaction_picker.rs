@@ -1,0 +1,405 @@
+//! Selection of the next compaction.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::table::CompactionState;
+use super::{EngineInner, Table, TableView};
+use crate::compaction::{
+    Candidate, CompactionJob, CompactionRequest, DataBounds, ExpiredSsTable, Plan, Reason,
+    Strategy, TimeWindowStrategy, UnifiedStrategy, droppable, fit_to_disk_space,
+};
+use crate::error::Error;
+use crate::model::{SsTableId, Token};
+use crate::options::StrategyOptions;
+use crate::sstable::SsTable;
+
+/// Interval at which tables are re-evaluated even if their SSTables have not changed.
+const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(60);
+/// Increase in the purgeable ratio required before a tombstone compaction of a file is retried.
+const TOMBSTONE_RETRY_DELTA: f64 = 0.25;
+/// A table with more pending compactions than this has a backlog.
+pub(super) const BACKLOG_THRESHOLD: usize = 2;
+/// Pending compactions above which regular work preempts the next part of a requested or
+/// space-saving compaction. With a lower value those would never finish under full load.
+const PREEMPTION_THRESHOLD: usize = 6;
+
+impl EngineInner {
+    /// Claims the most urgent compaction that is not already running.
+    pub(super) fn next_compaction(self: &Arc<EngineInner>) -> Option<CompactionJob> {
+        let now = self.clock.monotonic();
+        let scan_all_tables = {
+            let mut claims = self.claims.lock();
+            let last = claims.last_compaction_scan.get_or_insert(now);
+            let is_due = now >= *last + FULL_SCAN_INTERVAL;
+            if is_due {
+                *last = now;
+            }
+            is_due
+        };
+        let tables = self.tables.load_full();
+        for table in tables.values() {
+            let needs_compaction = table.needs_compaction.swap(false, Ordering::AcqRel);
+            if !needs_compaction && !scan_all_tables {
+                continue;
+            }
+            if let Some(job) = self.next_table_compaction(table) {
+                // The remaining files may allow another compaction.
+                table.needs_compaction.store(true, Ordering::Release);
+                return Some(job);
+            }
+        }
+        None
+    }
+
+    fn next_table_compaction(self: &Arc<EngineInner>, table: &Arc<Table>) -> Option<CompactionJob> {
+        let mut compactions = table.compactions();
+        // Checked under the lock, so that no compaction starts after `stop_compactions`.
+        if self.is_compaction_postponed(table.id) {
+            table.needs_compaction.store(true, Ordering::Release);
+            return None;
+        }
+        // Loaded under the lock, because files replaced by a finished compaction are no longer
+        // marked busy.
+        let view = table.view.load_full();
+        let now = self.clock.monotonic();
+        compactions.excluded_until.retain(|id, until| now < *until && view.contains(*id));
+        let available: Vec<&Arc<SsTable>> = {
+            let corruptions = table.corruptions();
+            let is_available = |sstable: &&Arc<SsTable>| {
+                let id = sstable.id();
+                let is_excluded = compactions.excluded_until.contains_key(&id)
+                    && self.cleanup_ranges_for_sstable(table, sstable).is_empty();
+                !compactions.busy.contains(&id) && !corruptions.contains_key(&id) && !is_excluded
+            };
+            view.sstables().iter().filter(is_available).collect()
+        };
+        let mut rejected = None;
+        let (plan, space_error) = loop {
+            let is_low_on_space = rejected.is_some();
+            let Some(mut plan) =
+                self.choose_plan(table, &view, &available, &mut compactions, is_low_on_space)
+            else {
+                break rejected.or_else(|| self.cleanup_blocked_on_space(table, &available))?;
+            };
+            let planned = plan.inputs.clone();
+            let fit_result = fit_to_disk_space(self, table.id, &mut plan, &available);
+            let others_running = !compactions.running.is_empty();
+            let requested = compactions.requested.front_mut().filter(|entry| entry.is_planned());
+            match (fit_result, requested) {
+                (Ok(()), requested) => {
+                    if let Some(requested) = requested {
+                        requested.exclude(|id| planned.contains(&id) && !plan.inputs.contains(&id));
+                    }
+                    break (plan, None);
+                }
+                // A running compaction frees space when it finishes, and triggers another attempt.
+                (Err(_), _) if others_running => return None,
+                (Err(error), Some(requested)) if planned.iter().all(|id| requested.claims(*id)) => {
+                    requested.exclude(|id| planned.contains(&id));
+                    rejected = Some((plan, Some(error)));
+                }
+                (Err(error), _) => break (plan, Some(error)),
+            }
+        };
+        let inputs = available.iter().filter(|file| plan.inputs.contains(&file.id()));
+        let inputs: Vec<Arc<SsTable>> = inputs.map(|file| (*file).clone()).collect();
+        compactions
+            .tombstone_attempts
+            .retain(|id, _| view.sstables().iter().any(|t| t.id() == *id));
+        Some(CompactionJob::new(self, table, &mut compactions, plan, inputs, space_error))
+    }
+
+    /// Returns the cleanup plan for the smallest affected file and its error, if it does not fit on
+    /// disk.
+    fn cleanup_blocked_on_space(
+        &self,
+        table: &Table,
+        available: &[&Arc<SsTable>],
+    ) -> Option<(Plan, Option<Error>)> {
+        let smallest = self.sstables_needing_cleanup(table, available).into_iter().next()?;
+        let mut plan = Plan::new(&[&candidate(smallest)], 1, Reason::Cleanup);
+        let rejected = fit_to_disk_space(self, table.id, &mut plan, available).err()?;
+        Some((plan, Some(rejected)))
+    }
+
+    /// Chooses the next compaction. `is_low_on_space` means that a space-saving compaction did not
+    /// fit.
+    fn choose_plan(
+        &self,
+        table: &Table,
+        view: &TableView,
+        available: &[&Arc<SsTable>],
+        compactions: &mut CompactionState,
+        is_low_on_space: bool,
+    ) -> Option<Plan> {
+        let is_enabled = table.options.load().compaction.enabled;
+        let others = |compactions: &CompactionState| -> Vec<&Arc<SsTable>> {
+            let requested = compactions.requested.front();
+            let is_claimed = |id| requested.is_some_and(|entry| entry.claims(id));
+            available.iter().copied().filter(|file| !is_claimed(file.id())).collect()
+        };
+        if is_enabled && compactions.requested.front().is_some_and(CompactionRequest::has_started) {
+            // Do not let flushed SSTables pile up until all parts have finished.
+            let (strategy, now) = (self.strategy(table), self.trusted_clock.now().now);
+            let others: Vec<Candidate> =
+                others(compactions).into_iter().map(|file| candidate(file)).collect();
+            if strategy.pending(&others, now) > PREEMPTION_THRESHOLD
+                && let Some(plan) = strategy.plan_levels(&others, now)
+            {
+                return Some(plan);
+            }
+        }
+        // Cleanup runs even if compaction is disabled, since a caller is waiting for it. If it does
+        // not fit, other compactions may free space.
+        for file in self.sstables_needing_cleanup(table, &others(compactions)) {
+            let file = candidate(file);
+            let shards = self.strategy(table).shards(&[&file]);
+            let mut plan = Plan::new(&[&file], shards, Reason::Cleanup);
+            if fit_to_disk_space(self, table.id, &mut plan, available).is_ok() {
+                return Some(plan);
+            }
+        }
+        match self.plan_requested(table, available, compactions) {
+            ControlFlow::Break(plan) => return plan,
+            ControlFlow::Continue(()) if !is_enabled => return None,
+            ControlFlow::Continue(()) => {}
+        }
+        let others = others(compactions);
+        let no_pending_requests = compactions.requested.is_empty();
+        let expired = self.plan_expired(table, view, &others, compactions);
+        let plan = expired.or_else(|| {
+            self.plan_by_strategy(table, view, &others, compactions, is_low_on_space)
+        })?;
+        if plan.reason != Reason::Duplicates || plan.shards <= 1 || !no_pending_requests {
+            return Some(plan);
+        }
+        // The plan may cover the whole table, so run it in parts.
+        compactions.requested.push_back(CompactionRequest::from_plan(&plan));
+        match self.plan_requested(table, &others, compactions) {
+            ControlFlow::Break(plan) => plan,
+            ControlFlow::Continue(()) => None,
+        }
+    }
+
+    /// Breaks with the next part of a requested compaction, or with `None` if it must wait.
+    /// Continues if automatic compactions may run.
+    fn plan_requested(
+        &self,
+        table: &Table,
+        available: &[&Arc<SsTable>],
+        compactions: &mut CompactionState,
+    ) -> ControlFlow<Option<Plan>> {
+        let CompactionState { requested, busy, running, .. } = compactions;
+        while let Some(first) = requested.front_mut() {
+            if !first.has_started() && !busy.is_empty() {
+                // The request must also include the outputs of running compactions.
+                return ControlFlow::Break(None);
+            }
+            let candidates: Vec<Candidate> = available.iter().map(|file| candidate(file)).collect();
+            first.refresh(&candidates, busy);
+            if running.iter().any(|entry| entry.reason == Reason::Split) {
+                break;
+            }
+            if let Some(plan) = first.plan(&candidates, self.strategy(table).as_ref()) {
+                return ControlFlow::Break(Some(plan));
+            }
+            if !first.is_done() {
+                // The remaining parts are already running.
+                break;
+            }
+            requested.pop_front();
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// Returns the strategy's plan, or else a rewrite of the file with the most purgeable
+    /// tombstones.
+    fn plan_by_strategy(
+        &self,
+        table: &Table,
+        view: &TableView,
+        available: &[&Arc<SsTable>],
+        compactions: &CompactionState,
+        is_low_on_space: bool,
+    ) -> Option<Plan> {
+        let purgeable =
+            |file: &Arc<SsTable>| self.tombstone_compaction_score(table, view, file, compactions);
+        let candidates: Vec<Candidate> = available
+            .iter()
+            .map(|file| Candidate { purgeable: purgeable(file), ..candidate(file) })
+            .collect();
+        let (strategy, now) = (self.strategy(table), self.trusted_clock.now().now);
+        let plan = match is_low_on_space {
+            false => strategy.plan(&candidates, now),
+            true => strategy.plan_levels(&candidates, now),
+        };
+        plan.or_else(|| {
+            let max = table.options.load().compaction.tombstone_ratio_max?;
+            let over_threshold = candidates.iter().filter(|file| file.purgeable > max);
+            let worst = over_threshold.max_by(|a, b| a.purgeable.total_cmp(&b.purgeable))?;
+            Some(Plan::new(&[worst], strategy.shards(&[worst]), Reason::Tombstones))
+        })
+    }
+
+    /// Periodically checks for fully expired SSTables.
+    fn plan_expired(
+        &self,
+        table: &Table,
+        view: &TableView,
+        available: &[&Arc<SsTable>],
+        compactions: &mut CompactionState,
+    ) -> Option<Plan> {
+        let interval = table.options.load().compaction.expired_check_seconds.max(0).unsigned_abs();
+        let now = self.clock.monotonic();
+        let last = compactions.last_expired_check;
+        if last.is_some_and(|last| now < last + Duration::from_secs(interval)) {
+            return None;
+        }
+        compactions.last_expired_check = Some(now);
+        let inputs =
+            self.droppable(table, view, &|id| available.iter().any(|file| file.id() == id));
+        (!inputs.is_empty()).then_some(Plan { inputs, shards: 1, reason: Reason::Expired })
+    }
+
+    /// Returns the eligible SSTables that are fully expired and can be dropped without a rewrite.
+    pub(crate) fn droppable(
+        &self,
+        table: &Table,
+        view: &TableView,
+        is_eligible: &dyn Fn(SsTableId) -> bool,
+    ) -> Vec<SsTableId> {
+        let Some(before) = self.gc_before(table) else { return Vec::new() };
+        let (mut expired, mut others) = (Vec::new(), Vec::new());
+        for file in view.sstables() {
+            let (extent, stats) = (DataBounds::from_sstable(file), file.stats());
+            if stats.max_local_deletion_time < before && is_eligible(file.id()) {
+                let may_shadow_all = stats.may_have_counter_tombstones();
+                let timestamp_max = if may_shadow_all { i64::MAX } else { stats.max_timestamp };
+                expired.push(ExpiredSsTable { id: file.id(), bounds: extent, timestamp_max });
+            } else {
+                others.push(extent);
+            }
+        }
+        if expired.is_empty() || table.options.load().compaction.expired_ignores_overlaps {
+            return expired.iter().map(|file| file.id).collect();
+        }
+        // Be conservative: the contents of unreadable files are unknown, and finding a memtable's
+        // token range would require a scan.
+        others.extend(view.unreadable.iter().map(|file| file.extent()));
+        let non_empty = view.memtables().filter(|memtable| !memtable.is_empty());
+        others.extend(non_empty.map(|memtable| DataBounds {
+            token_min: Token(i64::MIN),
+            token_max: Token(i64::MAX),
+            timestamp_min: memtable.min_timestamp(),
+        }));
+        droppable(expired, &others)
+    }
+
+    /// Returns the time in seconds before which tombstones and expired cells may be purged, or
+    /// `None` if purging is disabled or suspended.
+    fn gc_before(&self, table: &Table) -> Option<i64> {
+        let options = table.options.load();
+        let time = self.trusted_clock.now();
+        if time.is_suspended || options.compaction.only_purge_repaired {
+            return None;
+        }
+        let margin = self.options.expiry_margin_seconds.max(options.gc_grace_seconds);
+        Some(time.now.saturating_sub(margin))
+    }
+
+    /// Builds the compaction strategy from the table's current options.
+    pub(super) fn strategy(&self, table: &Table) -> Box<dyn Strategy> {
+        match &table.options.load().compaction.strategy {
+            StrategyOptions::Unified(options) => {
+                Box::new(UnifiedStrategy::new(options, &self.options))
+            }
+            StrategyOptions::TimeWindow(options) => {
+                Box::new(TimeWindowStrategy::new(options, &self.options))
+            }
+        }
+    }
+
+    /// Estimates the fraction of a file that a single-SSTable compaction would purge, or 0 if the
+    /// file is not eligible.
+    fn tombstone_compaction_score(
+        &self,
+        table: &Table,
+        view: &TableView,
+        file: &Arc<SsTable>,
+        compactions: &CompactionState,
+    ) -> f64 {
+        let options = table.options.load();
+        let compaction = &options.compaction;
+        let written_at = i64::from(file.header().written_at);
+        let age = self.trusted_clock.now().now.saturating_sub(written_at);
+        if compaction.tombstone_ratio_max.is_none() || age < compaction.tombstone_interval_seconds {
+            return 0.0;
+        }
+        let ratio = self.purgeable_ratio(table, file);
+        let previous_ratio = compactions.tombstone_attempts.get(&file.id());
+        if previous_ratio
+            .is_some_and(|previous_ratio| ratio < previous_ratio + TOMBSTONE_RETRY_DELTA)
+        {
+            return 0.0;
+        }
+        if compaction.tombstone_unchecked || ratio == 0.0 {
+            return ratio;
+        }
+        ratio * (1.0 - self.overlap_ratio(view, file))
+    }
+
+    /// Returns the fraction of a file's token range in which older data in other files prevents its
+    /// tombstones from being purged.
+    fn overlap_ratio(&self, view: &TableView, file: &Arc<SsTable>) -> f64 {
+        let span = DataBounds::from_sstable(file);
+        let is_older = |other: &DataBounds| {
+            other.overlaps(&span) && other.timestamp_min <= file.stats().max_timestamp
+        };
+        let files = view.sstables().iter().filter(|other| other.id() != file.id());
+        let unreadable = view.unreadable.iter().map(|file| file.extent());
+        let mut spans: Vec<(i64, i64)> = files
+            .map(|other| DataBounds::from_sstable(other))
+            .chain(unreadable)
+            .filter(is_older)
+            .map(|o| (o.token_min.max(span.token_min).0, o.token_max.min(span.token_max).0))
+            .collect();
+        spans.sort_unstable();
+        let (mut overlap, mut covered_to) = (0.0, i128::from(span.token_min.0));
+        for (from, to) in spans {
+            let (from, to) = (i128::from(from).max(covered_to), i128::from(to) + 1);
+            overlap += (to - from).max(0) as f64;
+            covered_to = covered_to.max(to);
+        }
+        let total = i128::from(span.token_max.0) - i128::from(span.token_min.0) + 1;
+        (overlap / total as f64).clamp(0.0, 1.0)
+    }
+
+    /// Returns the fraction of a file's contents that are tombstones past the grace period.
+    pub(crate) fn purgeable_ratio(&self, table: &Table, sstable: &SsTable) -> f64 {
+        let Some(before) = self.gc_before(table) else { return 0.0 };
+        let stats = sstable.stats();
+        let purgeable = stats.drop_times.count_before(before) as f64;
+        let total = (stats.cells + stats.rows + stats.markers + stats.partitions).max(1) as f64;
+        (purgeable / total).min(1.0)
+    }
+}
+
+/// Describes an SSTable for a compaction strategy, leaving `purgeable` at zero.
+pub(super) fn candidate(sstable: &SsTable) -> Candidate {
+    let DataBounds { token_min, token_max, .. } = DataBounds::from_sstable(sstable);
+    Candidate {
+        id: sstable.id(),
+        file_bytes: sstable.file_bytes(),
+        partitions: sstable.stats().partitions,
+        rows: sstable.stats().rows.saturating_add(sstable.stats().static_rows),
+        row_sketch: sstable.stats().row_sketch.clone(),
+        token_min,
+        token_max,
+        shards: sstable.header().shards,
+        timestamp_max: sstable.stats().max_timestamp,
+        purgeable: 0.0,
+    }
+}

@@ -1,0 +1,108 @@
+//! Validation of a table update before it is applied.
+
+use std::cmp::Ordering;
+
+use crate::error::{Error, Result};
+use crate::model::row::TimestampRange;
+use crate::model::{Entry, RowRef, TableUpdateRef, position};
+
+/// A summary of an update that passed validation.
+#[derive(Clone, Debug)]
+pub(crate) struct UpdateSummary<'a> {
+    /// Number of non-empty rows, excluding the static row.
+    pub(super) rows: u64,
+    /// The last of those rows and its position.
+    pub(super) last: Option<(&'a [u8], RowRef<'a>)>,
+    pub(super) static_row: bool,
+    pub(super) partition_deletion: bool,
+    pub(super) ranges: bool,
+    pub(super) timestamps: TimestampRange,
+}
+
+impl<'a> UpdateSummary<'a> {
+    /// Validates the whole update, so that applying it cannot encounter malformed bytes.
+    pub(super) fn new(update: &TableUpdateRef<'a>) -> Result<UpdateSummary<'a>> {
+        UpdateSummary::validate(update, false)
+    }
+
+    /// Like [`UpdateSummary::new`], but also checks that every row is canonical and within SSTable
+    /// limits. A logged update that cannot be flushed would pin the log forever.
+    pub(crate) fn strict(update: &TableUpdateRef<'a>) -> Result<UpdateSummary<'a>> {
+        UpdateSummary::validate(update, true)
+    }
+
+    #[inline]
+    fn validate(update: &TableUpdateRef<'a>, is_strict: bool) -> Result<UpdateSummary<'a>> {
+        let check = |row: &RowRef<'_>, timestamps: &mut TimestampRange| match is_strict {
+            true => row.validate_into(timestamps),
+            false => check_row(row, timestamps),
+        };
+        let mut timestamps = TimestampRange::NONE;
+        timestamps.add_deletion(update.partition_deletion());
+        let mut static_row = false;
+        if let Some(row) = update.static_row() {
+            let row = RowRef::parse(row)?;
+            check(&row, &mut timestamps)?;
+            static_row = !row.is_empty();
+        }
+        let (mut rows, mut last, mut range_timestamps) = (0, None, TimestampRange::NONE);
+        let mut row = |position: &'a [u8], row: RowRef<'a>| {
+            if position.last() != Some(&position::ROW) {
+                return Err(Error::corrupt("row has an invalid clustering position"));
+            }
+            if is_strict {
+                position::check_row_length(position.len())?;
+            }
+            check(&row, &mut timestamps)?;
+            if !row.is_empty() {
+                rows += 1;
+                last = Some((position, row));
+            }
+            Ok(())
+        };
+        let mut ranges = false;
+        update.walk(&mut row, &mut |start, end, deletion| {
+            if is_strict {
+                position::check_bound_length(start.len().max(end.len()))?;
+            }
+            range_timestamps.add_deletion(deletion);
+            ranges = true;
+            Ok(())
+        })?;
+        timestamps.merge(range_timestamps);
+        let partition_deletion = !update.partition_deletion().is_none();
+        Ok(UpdateSummary { rows, last, static_row, partition_deletion, ranges, timestamps })
+    }
+
+    /// Returns whether the update has no effect.
+    pub(super) fn is_empty(&self) -> bool {
+        !self.partition_deletion && !self.static_row && !self.ranges && self.rows == 0
+    }
+
+    /// Returns the row if the update contains exactly one row and nothing else.
+    pub(super) fn single_row(&self) -> Option<(&'a [u8], RowRef<'a>)> {
+        let has_only_rows = !self.partition_deletion && !self.static_row && !self.ranges;
+        self.last.filter(|_| self.rows == 1 && has_only_rows)
+    }
+}
+
+/// Checks the invariants required to apply a row.
+fn check_row(row: &RowRef<'_>, timestamps: &mut TimestampRange) -> Result<()> {
+    timestamps.add_deletion(row.deletion());
+    if let Some(liveness) = row.liveness() {
+        timestamps.add(liveness.timestamp);
+    }
+    let mut previous: Option<Entry<'_>> = None;
+    for entry in row.entries() {
+        let entry = entry?;
+        if previous.is_some_and(|previous| previous.cmp_sort_key(&entry) != Ordering::Less) {
+            return Err(Error::corrupt("row entries are out of order"));
+        }
+        if let Entry::Cell(cell) = &entry {
+            timestamps.add_shards(cell)?;
+        }
+        timestamps.add(entry.timestamp());
+        previous = Some(entry);
+    }
+    Ok(())
+}

@@ -1,0 +1,301 @@
+//! Row filters for client reads, replica comparison and compaction.
+//!
+//! All functions treat entries hidden by `dropped` as if they had never been written.
+#![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
+
+use crate::error::Result;
+use crate::model::cell::{Cell, CellKind, Liveness};
+use crate::model::merge::{ShadowFilter, newest_original_key};
+use crate::model::row::{Entry, RowRef, RowWriter};
+use crate::model::{ColumnSet, Deletion, DroppedColumns};
+
+/// The result of filtering a row for a read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub struct LiveRowStats {
+    /// Whether the row has a live liveness or any live cell, selected or not.
+    pub exists: bool,
+    /// Number of live cells written.
+    pub cells: u32,
+    /// Number of deletions, tombstones and expired cells scanned.
+    pub tombstones: u32,
+}
+
+/// Appends to `out` the part of a merged row that is visible at `now` (seconds since the Unix
+/// epoch) under the range or partition deletion `covering`.
+///
+/// The output has the live cells of `columns`, the liveness if it is live, and the original key.
+/// Nothing is appended if the row does not exist.
+pub fn live_row(
+    row: RowRef<'_>,
+    covering: Deletion,
+    now: i64,
+    columns: &ColumnSet,
+    dropped: &DroppedColumns,
+    out: &mut Vec<u8>,
+) -> Result<LiveRowStats> {
+    let start = out.len();
+    let stats = match fully_live_stats(row, covering, columns, dropped)? {
+        Some(stats) => {
+            out.extend_from_slice(row.bytes());
+            stats
+        }
+        None => write_live(row, covering, now, columns, dropped, out)?,
+    };
+    if !stats.exists {
+        out.truncate(start);
+    }
+    Ok(stats)
+}
+
+/// Like [`live_row`], but returns `row` itself if it is fully visible, and otherwise writes to
+/// `scratch`. The row is `None` if it does not exist.
+#[inline]
+pub fn live_row_ref<'a>(
+    row: RowRef<'a>,
+    covering: Deletion,
+    now: i64,
+    columns: &ColumnSet,
+    dropped: &DroppedColumns,
+    scratch: &'a mut Vec<u8>,
+) -> Result<(LiveRowStats, Option<RowRef<'a>>)> {
+    if let Some(stats) = fully_live_stats(row, covering, columns, dropped)? {
+        return Ok((stats, stats.exists.then_some(row)));
+    }
+    scratch.clear();
+    let stats = write_live(row, covering, now, columns, dropped, scratch)?;
+    let live = if stats.exists { Some(RowRef::parse(scratch)?) } else { None };
+    Ok((stats, live))
+}
+
+/// Fast path: returns the stats if every entry is selected and live without a TTL.
+#[inline]
+fn fully_live_stats(
+    row: RowRef<'_>,
+    covering: Deletion,
+    columns: &ColumnSet,
+    dropped: &DroppedColumns,
+) -> Result<Option<LiveRowStats>> {
+    let is_plain = covering.is_none()
+        && row.deletion().is_none()
+        && row.liveness().is_none_or(|liveness| !liveness.is_expiring());
+    if !is_plain {
+        return Ok(None);
+    }
+    let mut cells = 0;
+    for entry in row.entries() {
+        match entry? {
+            entry @ Entry::Cell(Cell {
+                kind: CellKind::Live | CellKind::Counter, column, ..
+            }) if columns.contains(column) && !dropped.hides(&entry) => {
+                cells += 1;
+            }
+            _ => return Ok(None),
+        }
+    }
+    let exists = row.liveness().is_some() || cells > 0;
+    Ok(Some(LiveRowStats { exists, cells, tombstones: 0 }))
+}
+
+fn write_live(
+    row: RowRef<'_>,
+    covering: Deletion,
+    now: i64,
+    columns: &ColumnSet,
+    dropped: &DroppedColumns,
+    out: &mut Vec<u8>,
+) -> Result<LiveRowStats> {
+    let mut stats = LiveRowStats::default();
+    if !row.deletion().is_none() {
+        stats.tombstones += 1;
+    }
+    let deletion = covering.newer(row.deletion());
+    let mut liveness = row.liveness().filter(|info| !deletion.deletes(info.timestamp));
+    if liveness.is_some_and(|info| !info.is_live(now)) {
+        stats.tombstones += 1;
+        liveness = None;
+    }
+    stats.exists = liveness.is_some();
+    let mut writer = RowWriter::new(out, liveness, Deletion::NONE, row.original_key());
+    let mut shadow = ShadowFilter::new(deletion);
+    let mut scratch = Vec::new();
+    for entry in row.entries() {
+        match shadow.apply(entry?, &mut scratch)? {
+            Some(entry) if dropped.hides(&entry) => {}
+            Some(Entry::Cell(cell)) if cell.is_live(now) => {
+                stats.exists = true;
+                if columns.contains(cell.column) {
+                    stats.cells += 1;
+                    writer.push(&Entry::Cell(cell));
+                }
+            }
+            Some(_) => stats.tombstones += 1,
+            None => {}
+        }
+    }
+    writer.finish_allow_empty();
+    Ok(stats)
+}
+
+/// Returns whether the row is entirely live without TTLs, so that [`purge_row`] would never change
+/// it. May return false negatives.
+pub(crate) fn is_permanently_live(
+    row: RowRef<'_>,
+    covering: Deletion,
+    dropped: &DroppedColumns,
+) -> Result<bool> {
+    Ok(fully_live_stats(row, covering, &ColumnSet::All, dropped)?.is_some_and(|stats| stats.exists))
+}
+
+/// Appends to `out` the part of a merged row that compaction retains at `now` (seconds since the
+/// Unix epoch) under the deletion `covering`.
+///
+/// Expired cells lose their values. A tombstone is dropped if `purge(timestamp,
+/// local_deletion_time)` confirms that it can shadow no data at or below that timestamp. A counter
+/// tombstone shadows every shard, so it passes `i64::MAX`. Returns `false`, appending nothing, if
+/// the result is empty.
+pub fn purge_row(
+    row: RowRef<'_>,
+    covering: Deletion,
+    now: i64,
+    purge: &dyn Fn(i64, i64) -> bool,
+    dropped: &DroppedColumns,
+    out: &mut Vec<u8>,
+) -> Result<bool> {
+    let mut deletion = row.deletion();
+    let shadow = covering.newer(deletion);
+    let purgeable = |deletion: Deletion| purge(deletion.timestamp, deletion.local_deletion_time);
+    if deletion <= covering || !deletion.is_none() && purgeable(deletion) {
+        deletion = Deletion::NONE;
+    }
+    let is_retained = |info: &Liveness| {
+        let written_at = info.expiry.saturating_sub(i64::from(info.ttl));
+        !shadow.deletes(info.timestamp) && (info.is_live(now) || !purge(info.timestamp, written_at))
+    };
+    let liveness = row.liveness().filter(is_retained);
+    let original_key = newest_original_key(&[row], covering)?;
+    let mut writer = RowWriter::new(out, liveness, deletion, original_key);
+    let mut shadow = ShadowFilter::new(shadow);
+    let mut scratch = Vec::new();
+    for entry in row.entries() {
+        match shadow.apply(entry?, &mut scratch)? {
+            Some(entry) if dropped.hides(&entry) => {}
+            Some(Entry::Cell(cell)) => {
+                if let Some(retained) = purge_cell(cell, now, purge) {
+                    writer.push(&Entry::Cell(retained));
+                }
+            }
+            Some(entry @ Entry::ColumnDeletion(_, deletion)) if !purgeable(deletion) => {
+                writer.push(&entry);
+            }
+            _ => {}
+        }
+    }
+    Ok(writer.finish())
+}
+
+/// The result of [`canonical_row`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub struct CanonicalRowStats {
+    /// Whether anything remained and was appended.
+    pub is_non_empty: bool,
+    /// See [`LiveRowStats::exists`].
+    pub exists: bool,
+    /// See [`LiveRowStats::tombstones`].
+    pub tombstones: u32,
+}
+
+/// Appends to `out` the canonical form of a merged row, which replicas compare, at `now` (seconds
+/// since the Unix epoch) under the deletion `covering`.
+///
+/// It omits shadowed data, the values of expired cells, and tombstones with a local deletion time
+/// before `gc_before`. Unlike [`purge_row`], it does not depend on other SSTables, so equal
+/// versions produce equal bytes on every replica.
+///
+/// Values of unselected columns are omitted, except for counters. Those cells only determine
+/// whether the row exists, whichever replica's version wins.
+pub fn canonical_row(
+    row: RowRef<'_>,
+    covering: Deletion,
+    now: i64,
+    gc_before: i64,
+    columns: &ColumnSet,
+    dropped: &DroppedColumns,
+    out: &mut Vec<u8>,
+) -> Result<CanonicalRowStats> {
+    if let Some(LiveRowStats { exists, .. }) = fully_live_stats(row, covering, columns, dropped)? {
+        if exists {
+            out.extend_from_slice(row.bytes());
+        }
+        return Ok(CanonicalRowStats { is_non_empty: exists, exists, tombstones: 0 });
+    }
+    let is_past_grace = |local_deletion_time: i64| local_deletion_time < gc_before;
+    let mut stats = CanonicalRowStats::default();
+    let mut deletion = row.deletion();
+    let shadow = covering.newer(deletion);
+    if !deletion.is_none() {
+        stats.tombstones += 1;
+        if deletion <= covering || is_past_grace(deletion.local_deletion_time) {
+            deletion = Deletion::NONE;
+        }
+    }
+    let mut liveness = row.liveness().filter(|info| !shadow.deletes(info.timestamp));
+    if let Some(info) = liveness {
+        stats.exists = info.is_live(now);
+        stats.tombstones += u32::from(!stats.exists);
+        if !stats.exists && is_past_grace(info.expiry.saturating_sub(i64::from(info.ttl))) {
+            liveness = None;
+        }
+    }
+    let original_key = newest_original_key(&[row], covering)?;
+    let mut writer = RowWriter::new(out, liveness, deletion, original_key);
+    let mut shadow = ShadowFilter::new(shadow);
+    let mut scratch = Vec::new();
+    for entry in row.entries() {
+        match shadow.apply(entry?, &mut scratch)? {
+            Some(entry) if dropped.hides(&entry) => {}
+            Some(Entry::Cell(cell)) if cell.is_live(now) => {
+                stats.exists = true;
+                let keeps_value = columns.contains(cell.column) || cell.kind == CellKind::Counter;
+                writer.push(&Entry::Cell(if keeps_value { cell } else { without_value(cell) }));
+            }
+            Some(Entry::Cell(cell)) => {
+                stats.tombstones += 1;
+                if let Some(retained) = purge_cell(cell, now, &|_, time| is_past_grace(time)) {
+                    writer.push(&Entry::Cell(retained));
+                }
+            }
+            Some(entry @ Entry::ColumnDeletion(_, deletion)) => {
+                stats.tombstones += 1;
+                if !is_past_grace(deletion.local_deletion_time) {
+                    writer.push(&entry);
+                }
+            }
+            None => {}
+        }
+    }
+    stats.is_non_empty = writer.finish();
+    Ok(stats)
+}
+
+fn without_value(cell: Cell<'_>) -> Cell<'_> {
+    Cell { value: &[], original_path: None, ..cell }
+}
+
+fn purge_cell<'a>(cell: Cell<'a>, now: i64, purge: &dyn Fn(i64, i64) -> bool) -> Option<Cell<'a>> {
+    if cell.is_live(now) {
+        return Some(cell);
+    }
+    let deleted_at = cell.local_deletion_time().unwrap_or(i64::MAX);
+    // A counter tombstone shadows shards of any timestamp.
+    let is_counter_tombstone = matches!(cell.kind, CellKind::CounterTombstone { .. });
+    let shadowed_max = if is_counter_tombstone { i64::MAX } else { cell.timestamp };
+    if purge(shadowed_max, deleted_at) {
+        return None;
+    }
+    match cell.kind {
+        CellKind::Expiring { ttl, expiry } => {
+            Some(Cell { kind: CellKind::Expired { ttl, expiry }, value: &[], ..cell })
+        }
+        _ => Some(cell),
+    }
+}

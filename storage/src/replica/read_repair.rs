@@ -1,0 +1,279 @@
+//! Read repair: builds mutations from the data that a replica is missing.
+#![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
+
+use std::cmp::Ordering;
+
+use crate::error::{ErrorKind, Result};
+use crate::model::mutation::TableUpdateBuilder;
+use crate::model::row::{Entries, RowWriter};
+use crate::model::{
+    CellKind, ColumnSet, Deletion, Entry, KeyspaceId, MutationBuilder, PartitionKey, PositionRange,
+    RowRef, Slice, TableId,
+};
+
+/// A read repair mutation for a stale replica.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReadRepair {
+    /// Index of the replica.
+    pub replica: usize,
+    /// The encoded single-partition mutation.
+    pub mutation: Vec<u8>,
+}
+
+/// Estimated encoding overhead per item.
+const OVERHEAD_BYTES: usize = 64;
+
+/// Builds a sequence of size-limited, single-partition mutations.
+pub(super) struct MutationBatcher {
+    keyspace: KeyspaceId,
+    table: TableId,
+    bytes_max: usize,
+    builder: Option<MutationBuilder>,
+    bytes: usize,
+    /// The open range tombstone: its start in read order and its deletion.
+    range: Option<(Slice, Deletion)>,
+    finished: Vec<Vec<u8>>,
+    /// Set if data was omitted because it is too large for a mutation.
+    pub(super) is_incomplete: bool,
+}
+
+impl MutationBatcher {
+    pub(super) fn new(keyspace: KeyspaceId, table: TableId, bytes_max: usize) -> MutationBatcher {
+        MutationBatcher {
+            keyspace,
+            table,
+            bytes_max,
+            builder: None,
+            bytes: 0,
+            range: None,
+            finished: Vec::new(),
+            is_incomplete: false,
+        }
+    }
+
+    /// Adds a partition deletion.
+    pub(super) fn partition_deletion(&mut self, key: &PartitionKey, deletion: Deletion) {
+        self.update(key, 0).partition_deletion(deletion);
+    }
+
+    /// Like [`MutationBatcher::row`], for the static row.
+    pub(super) fn static_row(
+        &mut self,
+        key: &PartitionKey,
+        merged: RowRef<'_>,
+        local: Option<RowRef<'_>>,
+        columns: &ColumnSet,
+    ) -> Result<bool> {
+        let mut diff = RowDiff::new(merged, local, columns, self.bytes_max)?;
+        while let Some(row) = diff.next()? {
+            self.update(key, row.len()).static_row(row)?;
+        }
+        Ok(diff.has_unfetched_differences)
+    }
+
+    /// Adds the part of `merged` that `local` is missing. Returns whether it is also missing values
+    /// that this read did not fetch.
+    pub(super) fn row(
+        &mut self,
+        key: &PartitionKey,
+        position: &[u8],
+        merged: RowRef<'_>,
+        local: Option<RowRef<'_>>,
+        columns: &ColumnSet,
+    ) -> Result<bool> {
+        let mut diff = RowDiff::new(merged, local, columns, self.bytes_max)?;
+        while let Some(row) = diff.next()? {
+            self.update(key, position.len() + row.len()).row(position, row);
+        }
+        Ok(diff.has_unfetched_differences)
+    }
+
+    /// Sets the range deletion to write from `position` onwards, in read order.
+    pub(super) fn range(
+        &mut self,
+        key: &PartitionKey,
+        position: &Slice,
+        deletion: Deletion,
+        reversed: bool,
+    ) {
+        let written = self.range.as_ref().map_or(Deletion::NONE, |(_, deletion)| *deletion);
+        if written == deletion {
+            return;
+        }
+        if let Some((start, deletion)) = self.range.take() {
+            let position = position.clone();
+            let range = match reversed {
+                false => PositionRange { start, end: position },
+                true => PositionRange { start: position, end: start },
+            };
+            let bytes = range.start.len() + range.end.len();
+            self.update(key, bytes).range_tombstone(&range, deletion);
+        }
+        self.range = (!deletion.is_none()).then(|| (position.clone(), deletion));
+    }
+
+    /// Finishes the current partition's mutation, if any. An unclosed range tombstone is dropped.
+    pub(super) fn end_partition(&mut self) -> Result<()> {
+        self.range = None;
+        self.bytes = 0;
+        let Some(builder) = self.builder.take() else { return Ok(()) };
+        match builder.finish() {
+            Ok(mutation) => self.finished.push(mutation),
+            // A cell that just fit the limit may exceed it together with a different original key.
+            Err(error) if error.kind() == ErrorKind::TooLarge => self.is_incomplete = true,
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Takes the finished mutations.
+    pub(super) fn take(&mut self) -> Vec<Vec<u8>> {
+        std::mem::take(&mut self.finished)
+    }
+
+    /// Returns the current partition's update, starting a new mutation if `bytes` more would not
+    /// fit.
+    fn update(&mut self, key: &PartitionKey, bytes: usize) -> &mut TableUpdateBuilder {
+        let bytes = bytes + OVERHEAD_BYTES;
+        if self.bytes > 0 && self.bytes + bytes > self.bytes_max {
+            let range = self.range.take();
+            if self.end_partition().is_err() {
+                self.is_incomplete = true;
+            }
+            self.range = range;
+        }
+        self.bytes += bytes;
+        let (keyspace, table) = (self.keyspace, self.table);
+        let new = || MutationBuilder::new(keyspace, key.as_ref());
+        self.builder.get_or_insert_with(new).table(table)
+    }
+}
+
+/// The part of a merged row that one replica is missing, split into size-limited rows.
+struct RowDiff<'a> {
+    merged: RowRef<'a>,
+    columns: &'a ColumnSet,
+    bytes_max: usize,
+    entries: Entries<'a>,
+    local: Entries<'a>,
+    local_next: Option<Entry<'a>>,
+    /// An entry that did not fit in the previous row.
+    overflow: Option<Entry<'a>>,
+    header: Option<RowHeader>,
+    /// Whether the whole merged row must be written.
+    needs_full_row: bool,
+    row: Vec<u8>,
+    /// Set if the replica is missing a live cell of an unselected column, whose value is
+    /// unavailable.
+    has_unfetched_differences: bool,
+}
+
+type RowHeader = (Option<crate::model::Liveness>, Deletion);
+
+const EMPTY_ROW: &[u8] = &[0, 0, 0, 0, 0, 0, 0, 0, 0];
+
+impl<'a> RowDiff<'a> {
+    fn new(
+        merged: RowRef<'a>,
+        local: Option<RowRef<'a>>,
+        columns: &'a ColumnSet,
+        bytes_max: usize,
+    ) -> Result<RowDiff<'a>> {
+        let local = match local {
+            Some(local) => local,
+            None => RowRef::parse(EMPTY_ROW)?,
+        };
+        // An original key wins by its row's newest timestamp, so it must be sent with the whole
+        // row.
+        let needs_full_row =
+            merged.original_key().is_some() && merged.original_key() != local.original_key();
+        let liveness =
+            merged.liveness().filter(|_| needs_full_row || merged.liveness() != local.liveness());
+        let deletion = match needs_full_row || merged.deletion() != local.deletion() {
+            true => merged.deletion(),
+            false => Deletion::NONE,
+        };
+        let mut entries = local.entries();
+        let local_next = entries.next().transpose()?;
+        Ok(RowDiff {
+            merged,
+            columns,
+            bytes_max,
+            entries: merged.entries(),
+            local: entries,
+            local_next,
+            overflow: None,
+            header: Some((liveness, deletion)),
+            needs_full_row,
+            row: Vec::new(),
+            has_unfetched_differences: false,
+        })
+    }
+
+    /// Returns the next row of missing data, if any.
+    fn next(&mut self) -> Result<Option<&[u8]>> {
+        let mut row = std::mem::take(&mut self.row);
+        row.clear();
+        let (liveness, deletion) = self.header.take().unwrap_or((None, Deletion::NONE));
+        let mut writer = RowWriter::new(&mut row, liveness, deletion, self.merged.original_key());
+        let mut bytes = 0;
+        while let Some(entry) = self.next_entry()? {
+            let entry_bytes = estimated_size(&entry);
+            if bytes > 0 && bytes + entry_bytes > self.bytes_max {
+                self.overflow = Some(entry);
+                break;
+            }
+            bytes += entry_bytes;
+            writer.push(&entry);
+        }
+        let is_non_empty = writer.finish();
+        self.row = row;
+        Ok(is_non_empty.then_some(&self.row))
+    }
+
+    /// Returns the next missing entry that can be sent.
+    fn next_entry(&mut self) -> Result<Option<Entry<'a>>> {
+        if let Some(entry) = self.overflow.take() {
+            return Ok(Some(entry));
+        }
+        while let Some(entry) = self.entries.next().transpose()? {
+            let is_on_replica = self.is_on_replica(&entry)?;
+            if is_on_replica && !self.needs_full_row {
+                continue;
+            }
+            match &entry {
+                Entry::Cell(cell)
+                    if matches!(cell.kind, CellKind::Live | CellKind::Expiring { .. })
+                        && !self.columns.contains(cell.column) =>
+                {
+                    self.has_unfetched_differences |= !is_on_replica;
+                }
+                _ => return Ok(Some(entry)),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns whether the replica has exactly this entry.
+    fn is_on_replica(&mut self, entry: &Entry<'_>) -> Result<bool> {
+        while let Some(local) = &self.local_next {
+            match local.cmp_sort_key(entry) {
+                Ordering::Less => self.local_next = self.local.next().transpose()?,
+                Ordering::Equal => return Ok(local == entry),
+                Ordering::Greater => return Ok(false),
+            }
+        }
+        Ok(false)
+    }
+}
+
+fn estimated_size(entry: &Entry<'_>) -> usize {
+    match entry {
+        Entry::ColumnDeletion(..) => OVERHEAD_BYTES,
+        Entry::Cell(cell) => {
+            let path = cell.path.map_or(0, <[u8]>::len);
+            let original_path = cell.original_path.map_or(0, <[u8]>::len);
+            OVERHEAD_BYTES + path + original_path + cell.value.len()
+        }
+    }
+}

@@ -1,0 +1,488 @@
+//! SSTable corruption: affected reads fail with an error that names the file, other reads succeed,
+//! deleted data is not resurrected, and the file can be quarantined.
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use helenus_platform::disk::{Disk, FaultyDisk, PowerCutOptions};
+use helenus_storage::model::{PartitionBound, Token};
+use helenus_storage::{
+    CompactionOptions, Compression, ErrorKind, JobKind, Options, Partitions, ReadCommand, Result,
+    TableOptions,
+};
+
+use crate::behaviors::{TABLE, delete, put, read_partition};
+use crate::collect::{Paging, ResultPartition, read};
+use crate::harness::{TestDb, key, small_options};
+
+/// Manual compaction only, no grace period, and no compression, so that each large row gets its own
+/// block.
+fn table_options() -> TableOptions {
+    let compaction = CompactionOptions { enabled: false, ..CompactionOptions::default() };
+    let compression = Compression::None;
+    TableOptions { gc_grace_seconds: 0, compaction, compression, ..TableOptions::default() }
+}
+
+fn open_db() -> TestDb {
+    // Make compaction write a single file.
+    let options = Options { sstable_bytes_min: 1 << 20, ..small_options() };
+    let mut db = TestDb::new(1, options, &[(TABLE, table_options())]);
+    db.open().unwrap();
+    db
+}
+
+fn sstables(db: &TestDb) -> Vec<PathBuf> {
+    let files = db.files().into_iter().map(|(path, _)| path);
+    files.filter(|path| path.extension().is_some_and(|end| end == "sst")).collect()
+}
+
+/// Returns key numbers sorted by token. All tokens are distinct.
+fn keys() -> Vec<u8> {
+    let mut keys: Vec<u8> = (0..40).map(|n| n * 2).collect();
+    keys.sort_by_key(|n| key(*n).token);
+    keys
+}
+
+/// Creates one SSTable for the lower half of the keys and one for the upper half.
+fn db_with_two_sstables() -> (TestDb, PathBuf, PathBuf) {
+    let db = open_db();
+    let mut files = Vec::new();
+    for half in keys().chunks(20) {
+        for &n in half {
+            db.write(&[&put(n, 1, 100, 10)]).unwrap();
+        }
+        db.flush().unwrap();
+        files.extend(sstables(&db).into_iter().find(|path| !files.contains(path)));
+    }
+    let [low, high] = files.try_into().unwrap();
+    (db, low, high)
+}
+
+fn rows(db: &TestDb, command: &ReadCommand) -> Result<usize> {
+    let partitions = read(db.engine(), command, Paging::NONE)?;
+    Ok(partitions.iter().map(|partition: &ResultPartition| partition.rows.len()).sum())
+}
+
+fn range(db: &TestDb, start: PartitionBound, end: PartitionBound) -> ReadCommand {
+    ReadCommand::new(TABLE, Partitions::Range { start, end }, db.now())
+}
+
+fn all(db: &TestDb) -> ReadCommand {
+    range(db, PartitionBound::Min, PartitionBound::Max)
+}
+
+fn read_file(disk: &FaultyDisk, path: &Path) -> Vec<u8> {
+    let file = disk.open(path).unwrap();
+    let mut bytes = vec![0; file.len().unwrap() as usize];
+    file.read_exact_at(0, &mut bytes).unwrap();
+    bytes
+}
+
+fn overwrite(disk: &FaultyDisk, path: &Path, bytes: &[u8]) {
+    if !disk.exists(path).unwrap() {
+        disk.create(path).unwrap();
+    }
+    let file = disk.open_write(path).unwrap();
+    file.set_len(0).unwrap();
+    file.write_all_at(0, bytes).unwrap();
+    file.sync_data().unwrap();
+    disk.sync_dir(path.parent().unwrap()).unwrap();
+}
+
+fn reopen(db: &mut TestDb) {
+    db.close().unwrap();
+    db.open().unwrap();
+}
+
+fn file_name(path: &Path) -> &str {
+    path.file_name().unwrap().to_str().unwrap()
+}
+
+type Corruption = (&'static str, fn(&FaultyDisk, &Path));
+
+const CORRUPTIONS: [Corruption; 6] = [
+    ("header", |disk, path| disk.flip_bit(path, 20 * 8).unwrap()),
+    ("footer", |disk, path| {
+        let bits = read_file(disk, path).len() as u64 * 8;
+        disk.flip_bit(path, bits - 40 * 8).unwrap();
+    }),
+    ("emptied", |disk, path| overwrite(disk, path, b"")),
+    ("truncated", |disk, path| {
+        let bytes = read_file(disk, path);
+        overwrite(disk, path, &bytes[..bytes.len() / 2]);
+    }),
+    ("garbage", |disk, path| overwrite(disk, path, &[0x5a; 5000])),
+    ("removed", |disk, path| {
+        disk.remove(path).unwrap();
+        disk.sync_dir(path.parent().unwrap()).unwrap();
+    }),
+];
+
+#[test]
+fn corrupt_sstable_fails_only_affected_reads() {
+    for (label, corrupt) in CORRUPTIONS {
+        let (mut db, low, _) = db_with_two_sstables();
+        let original = read_file(&db.disk, &low);
+        db.close().unwrap();
+        corrupt(&db.disk, &low);
+        db.open().unwrap_or_else(|error| panic!("{label}: {error}"));
+        let assert_fails = |db: &TestDb, command: &ReadCommand| {
+            let error = rows(db, command).expect_err(label);
+            assert_eq!(error.kind(), ErrorKind::Corrupt, "{label}");
+            assert!(error.to_string().contains(file_name(&low)), "{label}: {error}");
+        };
+        let keys = keys();
+        let token = |n: usize| key(keys[n]).token;
+        keys[..20].iter().for_each(|&n| assert_fails(&db, &read_partition(&db, n)));
+        for &n in &keys[20..] {
+            assert_eq!(rows(&db, &read_partition(&db, n)).unwrap(), 1, "{label}");
+        }
+        assert_fails(&db, &all(&db));
+        assert_fails(&db, &range(&db, PartitionBound::Min, PartitionBound::Before(token(1))));
+        let upper = range(&db, PartitionBound::Before(token(20)), PartitionBound::Max);
+        assert_eq!(rows(&db, &upper).unwrap(), 20, "{label}");
+        // A multi-partition read fails when it reaches an affected partition.
+        let key_at = |n: usize| key(keys[n]);
+        let listed = Partitions::Many(vec![key_at(30), key_at(3)]);
+        assert_fails(&db, &ReadCommand::new(TABLE, listed, db.now()));
+
+        let corruptions = db.engine().corrupt_sstables();
+        assert_eq!(corruptions.len(), 1, "{label}: {corruptions:?}");
+        assert!(
+            corruptions[0].is_unreadable && corruptions[0].path == low,
+            "{label}: {corruptions:?}"
+        );
+        assert_eq!(corruptions[0].file_bytes, original.len() as u64);
+        let stats = db.engine().table_stats(TABLE).unwrap();
+        assert_eq!((stats.sstables, stats.corrupt_sstables), (2, 1));
+        assert_eq!(db.engine().metrics().sstables_corrupt_now.get(), 1);
+
+        // Writes continue, and compaction does not touch the corrupt file.
+        for &n in &keys {
+            db.write(&[&put(n, 2, 100, 20)]).unwrap();
+        }
+        db.flush().unwrap();
+        assert_fails(&db, &read_partition(&db, keys[0]));
+        db.compact().unwrap();
+        assert_eq!(db.engine().table_stats(TABLE).unwrap().sstables, 2, "{label}");
+        assert_eq!(db.disk.exists(&low).unwrap(), label != "removed");
+        assert_eq!(rows(&db, &upper).unwrap(), 40, "{label}");
+
+        // Restoring the file from a backup recovers all data.
+        db.close().unwrap();
+        overwrite(&db.disk, &low, &original);
+        db.open().unwrap();
+        assert_eq!(db.engine().corrupt_sstables(), []);
+        assert_eq!(rows(&db, &all(&db)).unwrap(), 80, "{label}");
+    }
+}
+
+#[test]
+fn scan_succeeds_up_to_corrupt_sstable() {
+    let (mut db, _, high) = db_with_two_sstables();
+    db.close().unwrap();
+    db.disk.flip_bit(&high, 20 * 8).unwrap();
+    db.open().unwrap();
+    let first = key(keys()[20]).token;
+    let lower = range(&db, PartitionBound::Min, PartitionBound::Before(first));
+    assert_eq!(rows(&db, &lower).unwrap(), 20);
+    let overlapping = range(&db, PartitionBound::Min, PartitionBound::After(first));
+    assert!(rows(&db, &overlapping).is_err());
+    // Ranges after the file's last key are unaffected.
+    let last = key(*keys().last().unwrap()).token;
+    let beyond = range(&db, PartitionBound::After(last), PartitionBound::Max);
+    assert_eq!(rows(&db, &beyond).unwrap(), 0);
+    let between = range(&db, PartitionBound::After(Token(first.0)), PartitionBound::Max);
+    assert!(rows(&db, &between).is_err());
+}
+
+/// Creates a row in one SSTable and its tombstone, past the grace period, in another.
+fn db_with_deleted_row() -> (TestDb, PathBuf) {
+    let db = open_db();
+    db.write(&[&put(0, 1, 100, 10)]).unwrap();
+    db.write(&[&put(2, 1, 100, 10)]).unwrap();
+    db.flush().unwrap();
+    let old = sstables(&db).pop().unwrap();
+    db.write(&[&delete(0, 1, 20, db.now())]).unwrap();
+    db.write(&[&put(4, 1, 100, 10)]).unwrap();
+    db.flush().unwrap();
+    db.clock.advance(Duration::from_secs(3600));
+    db.engine().trust_clock();
+    (db, old)
+}
+
+fn tombstones(db: &TestDb) -> u64 {
+    db.engine().table_stats(TABLE).unwrap().tombstones
+}
+
+#[test]
+fn tombstone_overlapping_unreadable_sstable_is_kept() {
+    for (label, corrupt) in CORRUPTIONS {
+        let (mut db, old) = db_with_deleted_row();
+        let original = read_file(&db.disk, &old);
+        db.close().unwrap();
+        corrupt(&db.disk, &old);
+        db.open().unwrap();
+        db.engine().trust_clock();
+        db.compact().unwrap();
+        assert_eq!(tombstones(&db), 1, "{label}");
+        db.close().unwrap();
+        overwrite(&db.disk, &old, &original);
+        db.open().unwrap();
+        assert_eq!(
+            rows(&db, &read_partition(&db, 0)).unwrap(),
+            0,
+            "{label}: a deleted row was resurrected"
+        );
+        assert_eq!(rows(&db, &read_partition(&db, 2)).unwrap(), 1, "{label}");
+        // Once the file is restored or quarantined, the tombstone can be purged.
+        db.engine().trust_clock();
+        db.compact().unwrap();
+        assert_eq!(tombstones(&db), 0, "{label}");
+        assert_eq!(rows(&db, &read_partition(&db, 0)).unwrap(), 0, "{label}");
+    }
+}
+
+#[test]
+fn corrupt_block_is_located_and_not_cached() {
+    // One partition per block.
+    let mut db = open_db();
+    for n in 0..40 {
+        db.write(&[&put(n * 2, 1, 1000, 10)]).unwrap();
+    }
+    db.flush().unwrap();
+    let path = sstables(&db).pop().unwrap();
+    reopen(&mut db);
+    let before = db.engine().block_cache().blocks();
+    db.disk.flip_bit(&path, 4000 * 8).unwrap();
+    let failed = |db: &TestDb| -> Vec<u8> {
+        let failed = (0..40).filter(|n| {
+            rows(db, &read_partition(db, n * 2)).is_err_and(|error| {
+                assert_eq!(error.kind(), ErrorKind::Corrupt);
+                let text = error.to_string();
+                assert!(text.contains(file_name(&path)) && text.contains("at byte"), "{text}");
+                true
+            })
+        });
+        failed.collect()
+    };
+    let first = failed(&db);
+    assert!(!first.is_empty() && first.len() < 10, "{first:?}");
+    assert_eq!(failed(&db), first);
+    assert!(rows(&db, &all(&db)).is_err());
+    let corruptions = db.engine().corrupt_sstables();
+    assert_eq!(corruptions.len(), 1, "{corruptions:?}");
+    assert!(!corruptions[0].is_unreadable && corruptions[0].path == path, "{corruptions:?}");
+    // Compaction now skips the corrupt file and merges the others.
+    for _ in 0..2 {
+        db.write(&[&put(1, 1, 100, 10)]).unwrap();
+        db.flush().unwrap();
+    }
+    db.compact().unwrap();
+    let remaining = sstables(&db);
+    assert_eq!(remaining.len(), 2, "{remaining:?}");
+    assert!(remaining.contains(&path));
+    assert_eq!(failed(&db), first);
+    // If the corrupt block had been cached, reads would still fail after the bit is restored.
+    assert!(db.engine().block_cache().blocks() > before);
+    db.disk.flip_bit(&path, 4000 * 8).unwrap();
+    assert!(failed(&db).is_empty());
+    assert_eq!(rows(&db, &all(&db)).unwrap(), 41);
+}
+
+#[test]
+fn compaction_skips_sstable_after_finding_corrupt_block() {
+    let db = open_db();
+    for n in 0..40 {
+        db.write(&[&put(n * 2, 1, 1000, 10)]).unwrap();
+    }
+    db.write(&[&delete(1, 1, 20, db.now())]).unwrap();
+    db.flush().unwrap();
+    let path = sstables(&db).pop().unwrap();
+    db.disk.flip_bit(&path, 4000 * 8).unwrap();
+    for _ in 0..2 {
+        db.write(&[&put(1, 1, 100, 10)]).unwrap();
+        db.flush().unwrap();
+    }
+    db.engine().compact(TABLE).unwrap();
+    let error = db.run_jobs(JobKind::Compaction).unwrap_err();
+    assert!(error.to_string().contains(file_name(&path)), "{error}");
+    assert_eq!(sstables(&db).len(), 3, "a failed compaction must leave no output");
+    assert_eq!(db.engine().corrupt_sstables().len(), 1);
+    db.clock.advance(Duration::from_secs(120));
+    db.compact().unwrap();
+    let remaining = sstables(&db);
+    assert_eq!(remaining.len(), 2, "{remaining:?}");
+    assert!(remaining.contains(&path));
+    assert_eq!(rows(&db, &read_partition(&db, 1)).unwrap(), 0);
+}
+
+#[test]
+fn quarantine_persists_across_restart() {
+    for (label, corrupt) in CORRUPTIONS {
+        let (mut db, low, high) = db_with_two_sstables();
+        db.close().unwrap();
+        corrupt(&db.disk, &low);
+        db.open().unwrap();
+        let engine = db.engine();
+        let error = engine.quarantine(file_name(&high)).unwrap_err();
+        assert!(error.to_string().contains("passes verification"), "{error}");
+        let error = engine.quarantine("letters.txt").unwrap_err();
+        assert!(error.to_string().contains("not a valid SSTable file name"), "{error}");
+        let unknown = "00112233445566778899aabbccddeeff.sst";
+        assert_eq!(engine.quarantine(unknown).unwrap_err().kind(), ErrorKind::NotFound);
+        // Accepts the full path, as shown in log messages.
+        let quarantined = engine.quarantine(&low.display().to_string()).unwrap();
+        assert!(quarantined.starts_with(db.options.dir.join("damaged")), "{quarantined:?}");
+        for _ in 0..2 {
+            assert!(!db.disk.exists(&low).unwrap(), "{label}");
+            assert_eq!(db.disk.exists(&quarantined).unwrap(), label != "removed", "{label}");
+            assert_eq!(db.engine().corrupt_sstables(), []);
+            assert_eq!(rows(&db, &all(&db)).unwrap(), 20, "{label}");
+            assert_eq!(rows(&db, &read_partition(&db, keys()[0])).unwrap(), 0, "{label}");
+            assert_eq!(
+                db.engine().quarantine(file_name(&low)).unwrap_err().kind(),
+                ErrorKind::NotFound
+            );
+            reopen(&mut db);
+        }
+    }
+}
+
+#[test]
+fn quarantine_survives_power_cut_at_any_call() {
+    let prepared = || {
+        let (mut db, low, _) = db_with_two_sstables();
+        db.close().unwrap();
+        db.disk.flip_bit(&low, 20 * 8).unwrap();
+        db.open().unwrap();
+        (db, low)
+    };
+    let calls = {
+        let (db, low) = prepared();
+        let before = db.disk.calls();
+        db.engine().quarantine(file_name(&low)).unwrap();
+        db.disk.calls() - before
+    };
+    let (mut completed, mut rolled_back) = (0, 0);
+    for call in 1..=calls {
+        let (mut db, low) = prepared();
+        db.disk.cut_at_call(db.disk.calls() + call);
+        drop(db.engine().quarantine(file_name(&low)));
+        db.disk.power_cut(PowerCutOptions::default());
+        db.drop_engine();
+        db.open().unwrap_or_else(|error| panic!("cut at call {call}: {error}"));
+        let quarantined = db.options.dir.join("damaged/00000001").join(file_name(&low));
+        let is_quarantined = db.disk.exists(&quarantined).unwrap();
+        if db.engine().corrupt_sstables().is_empty() {
+            completed += 1;
+            assert!(is_quarantined, "cut at call {call}: the file is gone");
+        } else {
+            rolled_back += 1;
+            assert!(db.disk.exists(&low).unwrap(), "cut at call {call}: the file is gone");
+            db.engine().quarantine(file_name(&low)).unwrap();
+        }
+        assert!(db.disk.exists(&quarantined).unwrap() && !db.disk.exists(&low).unwrap());
+        assert_eq!(rows(&db, &all(&db)).unwrap(), 20, "cut at call {call}");
+    }
+    assert!(completed > 0 && rolled_back > 2, "{completed} completed, {rolled_back} rolled back");
+}
+
+#[test]
+fn truncate_and_drop_remove_corrupt_sstable() {
+    for drops in [true, false] {
+        for (label, corrupt) in CORRUPTIONS {
+            let (mut db, low, _) = db_with_two_sstables();
+            db.close().unwrap();
+            corrupt(&db.disk, &low);
+            db.open().unwrap();
+            if drops {
+                db.engine().drop_table(TABLE).unwrap();
+                db.tables.clear();
+            } else {
+                db.engine().truncate(TABLE, 1).unwrap();
+                assert_eq!(rows(&db, &all(&db)).unwrap(), 0, "{label}");
+            }
+            assert!(sstables(&db).is_empty(), "{label}");
+            reopen(&mut db);
+            assert_eq!(db.engine().corrupt_sstables(), [], "{label}");
+        }
+    }
+}
+
+#[test]
+fn snapshot_includes_corrupt_sstable_or_reports_it_missing() {
+    let (mut db, low, _) = db_with_two_sstables();
+    db.close().unwrap();
+    db.disk.flip_bit(&low, 20 * 8).unwrap();
+    db.open().unwrap();
+    let dir = db.options.dir.join("../kept");
+    db.disk.create_dir_all(&dir).unwrap();
+    let snapshot = db.engine().begin_snapshot(&[(TABLE, dir.clone())]).unwrap();
+    let files = snapshot.poll().unwrap().unwrap();
+    assert!(files.iter().any(|file| file.path.ends_with(file_name(&low))), "{files:?}");
+    db.disk.remove(&low).unwrap();
+    db.disk.remove_dir_all(&dir).unwrap();
+    db.disk.create_dir_all(&dir).unwrap();
+    let snapshot = db.engine().begin_snapshot(&[(TABLE, dir)]).unwrap();
+    let error = snapshot.poll().unwrap().unwrap_err();
+    assert!(error.to_string().contains(file_name(&low)), "{error}");
+}
+
+#[test]
+fn missing_table_directory_fails_open() {
+    let (mut db, low, _) = db_with_two_sstables();
+    db.close().unwrap();
+    db.disk.remove_dir_all(low.parent().unwrap()).unwrap();
+    let error = db.open().unwrap_err();
+    assert!(error.to_string().contains("tables/00000001"), "{error}");
+}
+
+/// With a stale manifest, the orphan files may be the only copy of the table's rows.
+#[test]
+fn orphans_are_kept_while_an_sstable_is_missing() {
+    let (mut db, low, _) = db_with_two_sstables();
+    let leftover = read_file(&db.disk, &low);
+    db.compact().unwrap();
+    let merged = sstables(&db).pop().unwrap();
+    db.close().unwrap();
+    overwrite(&db.disk, &low, &leftover);
+    let original = read_file(&db.disk, &merged);
+    db.disk.remove(&merged).unwrap();
+    db.open().unwrap();
+    assert_eq!(db.engine().corrupt_sstables().len(), 1);
+    assert!(db.disk.exists(&low).unwrap());
+    db.close().unwrap();
+    overwrite(&db.disk, &merged, &original);
+    db.open().unwrap();
+    assert!(!db.disk.exists(&low).unwrap(), "orphans must be removed once the table is intact");
+    assert_eq!(rows(&db, &all(&db)).unwrap(), 40);
+}
+
+/// Verification covers data that no request has read, and continues after each corrupt file.
+#[test]
+fn verification_finds_corruption_in_unread_data() {
+    let (db, low, high) = db_with_two_sstables();
+    let verify = || {
+        db.engine().verify(TABLE).unwrap();
+        assert!(db.engine().is_verifying(TABLE));
+        db.run_jobs(JobKind::Verification).unwrap();
+        assert!(!db.engine().is_verifying(TABLE));
+        db.engine().corrupt_sstables()
+    };
+    assert!(verify().is_empty());
+    for path in [&low, &high] {
+        db.disk.flip_bit(path, 200 * 8).unwrap();
+    }
+    assert!(db.engine().corrupt_sstables().is_empty(), "nothing has read the files yet");
+    let corruptions = verify();
+    assert_eq!(corruptions.len(), 2, "{corruptions:?}");
+    for path in [low, high] {
+        let corruption = corruptions.iter().find(|corruption| corruption.path == path).unwrap();
+        assert!(
+            !corruption.is_unreadable && corruption.kind == ErrorKind::Corrupt,
+            "{corruption:?}"
+        );
+    }
+}

@@ -1,0 +1,172 @@
+//! Low disk space: work that does not fit is not started, and failures leave no partial state.
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use helenus_storage::model::{Cell, ColumnId, RowBuilder};
+use helenus_storage::{CompactionOptions, ErrorKind, JobKind, Options, TableOptions};
+
+use crate::behaviors::{TABLE, mutation, position, put, read_partition, rows};
+use crate::collect::{Paging, read};
+use crate::harness::{TestDb, small_options};
+
+fn db() -> TestDb {
+    db_with(small_options())
+}
+
+fn db_with(options: Options) -> TestDb {
+    let compaction = CompactionOptions { enabled: false, ..CompactionOptions::default() };
+    let table = TableOptions { compaction, ..TableOptions::default() };
+    let mut db = TestDb::new(1, options, &[(TABLE, table)]);
+    db.open().unwrap();
+    db
+}
+
+/// Flushes an SSTable with `count` rows.
+fn flush_rows(db: &TestDb, first: u32, count: u32) {
+    for n in first..first + count {
+        db.write(&[&put(0, n, 100, 10)]).unwrap();
+    }
+    db.flush().unwrap();
+}
+
+fn sstables(db: &TestDb) -> u64 {
+    db.engine().table_stats(TABLE).unwrap().sstables
+}
+
+/// The free space in the manifest's last block varies by round, so that in some rounds a small edit
+/// would fit but the truncation's does not.
+#[test]
+fn truncate_on_full_disk_is_atomic() {
+    let db = db();
+    let (mut rejected, mut succeeded) = (0, 0);
+    for round in 0..30 {
+        for n in 0..12 {
+            flush_rows(&db, n, 1);
+        }
+        db.disk.set_full(true);
+        let truncated = db.engine().truncate(TABLE, round + 1);
+        assert!(db.engine().failure().is_none(), "round {round}: {truncated:?}");
+        db.disk.set_full(false);
+        let remaining = rows(&read(db.engine(), &read_partition(&db, 0), Paging::NONE).unwrap());
+        match truncated {
+            Ok(()) => {
+                assert_eq!(remaining, 0);
+                succeeded += 1;
+            }
+            Err(error) => {
+                assert_eq!((error.kind(), remaining), (ErrorKind::DiskFull, 12));
+                rejected += 1;
+                db.engine().truncate(TABLE, round + 1).unwrap();
+            }
+        }
+    }
+    assert!(rejected > 0 && succeeded > 0, "{rejected} rejected, {succeeded} succeeded");
+}
+
+#[test]
+fn compaction_without_space_fails_before_writing() {
+    let db = db();
+    for n in 0..3 {
+        flush_rows(&db, n * 40, 40);
+    }
+    let files = db.files();
+    db.disk.set_free_bytes(20 << 10);
+    db.engine().compact(TABLE).unwrap();
+    let error = db.run_jobs(JobKind::Compaction).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::DiskFull, "{error}");
+    assert_eq!(db.engine().aborted_compactions()[&TABLE].failed, 1);
+    assert_eq!((db.files(), db.engine().is_compacting(TABLE)), (files, false));
+    db.disk.set_free_bytes(1 << 30);
+    db.clock.advance(std::time::Duration::from_secs(61));
+    db.compact().unwrap();
+    assert_eq!(sstables(&db), 1);
+}
+
+/// Fails each disk call in turn, covering both the temporary and the final file name.
+#[test]
+fn failed_flush_or_compaction_leaves_no_file() {
+    let prepared = || {
+        let db = db();
+        flush_rows(&db, 0, 40);
+        flush_rows(&db, 20, 40);
+        db.write(&[&put(0, 100, 100, 10)]).unwrap();
+        db
+    };
+    for run in [TestDb::flush, TestDb::compact] {
+        let db = prepared();
+        let before = db.disk.calls();
+        run(&db).unwrap();
+        let mut failed = 0;
+        for n in 0..db.disk.calls() - before {
+            let db = prepared();
+            db.disk.fail_one_call_after(n, std::io::ErrorKind::StorageFull);
+            let Err(error) = run(&db) else { continue };
+            // A file stays if the manifest may reference it or if its removal failed.
+            if db.engine().failure().is_some() || error.to_string().contains("removing") {
+                continue;
+            }
+            let files = db.files();
+            let remaining =
+                files.iter().filter(|(path, _)| path.to_string_lossy().contains(".sst"));
+            assert_eq!(remaining.count() as u64, sstables(&db), "call {n}: {error}: {files:?}");
+            failed += 1;
+        }
+        assert!(failed >= 4, "{failed}");
+    }
+}
+
+/// Otherwise the same merge would be retried forever and block smaller ones.
+#[test]
+fn largest_input_is_omitted_when_space_is_short() {
+    let db = db();
+    flush_rows(&db, 0, 60);
+    for n in 0..3 {
+        flush_rows(&db, n * 20, 20);
+    }
+    let sizes = || {
+        let files = db.engine().table_files(TABLE);
+        let mut sizes: Vec<u64> = files.iter().map(|(_, bytes)| *bytes).collect();
+        sizes.sort_unstable();
+        sizes
+    };
+    let before = sizes();
+    // Enough for the three small SSTables plus the log's reservation.
+    db.disk.set_free_bytes(db.options.segment_bytes + before.iter().sum::<u64>() - 1);
+    db.engine().alter_table(TABLE, TableOptions::default()).unwrap();
+    db.run_jobs(JobKind::Compaction).unwrap();
+    let after = sizes();
+    assert!(after.len() == 2 && after.contains(&before[3]), "{before:?} became {after:?}");
+}
+
+#[test]
+fn oversized_row_does_not_block_other_compactions() {
+    let db = db_with(Options { merged_row_bytes_max: 2500, ..small_options() });
+    let grow = |column| {
+        let mut row = RowBuilder::new();
+        row.cell(Cell::live(ColumnId(column), 10, &[column as u8; 1000]));
+        let row = row.finish().unwrap();
+        let grown = mutation(0, |mutation| {
+            mutation.table(TABLE).row(&position(0), &row);
+        });
+        db.write(&[&grown]).unwrap();
+    };
+    for column in 0..3 {
+        grow(column);
+        db.flush().unwrap();
+        // Write partitions on both sides of the oversized one.
+        for key in 2..20 {
+            db.write(&[&put(key, column, 100, 10)]).unwrap();
+        }
+        db.flush().unwrap();
+    }
+    assert_eq!(db.compact().unwrap_err().kind(), ErrorKind::TooLarge);
+    db.compact().unwrap();
+    assert_eq!(sstables(&db), 3 + 1);
+    // A flush must succeed regardless of the row's size.
+    (10..15).for_each(grow);
+    db.flush().unwrap();
+    let partitions = read(db.engine(), &read_partition(&db, 0), Paging::NONE).unwrap();
+    assert_eq!(partitions[0].rows[0].1.cells.len(), 8);
+    // The merge is retried after a day.
+    db.clock.advance(std::time::Duration::from_secs(24 * 3600));
+    assert_eq!(db.compact().unwrap_err().kind(), ErrorKind::TooLarge);
+}

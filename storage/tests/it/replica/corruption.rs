@@ -1,0 +1,61 @@
+//! Corrupt pages, and pages for a different command, produce errors that name the replica and never
+//! panic.
+
+use helenus_platform::random::{Random, SeededRandom};
+use helenus_storage::model::PartitionBound;
+use helenus_storage::replica::{ReconcileStatus, Reconciliation, ReplicaCommand, page_mutations};
+use helenus_storage::{Partitions, ReadCommand, Result};
+
+use super::cluster::TestCluster;
+use crate::collect::Collector;
+use crate::harness::KEYSPACE;
+use crate::ops::{self, WIDE};
+
+/// Reconciles `page` with a valid page. Any result is acceptable except a panic.
+fn merge(command: &ReadCommand, good: &[u8], page: Vec<u8>) -> Result<()> {
+    let mut merge = Reconciliation::new(command.clone(), None, KEYSPACE, 2, 1 << 20);
+    let mut sink = Collector::default();
+    assert!(matches!(merge.run(&mut sink), Ok(ReconcileStatus::NeedsPages(_))));
+    merge.add(0, good.to_vec())?;
+    merge.add(1, page)?;
+    merge.run(&mut sink)?;
+    merge.take_read_repairs()?;
+    Ok(())
+}
+
+#[test]
+fn corrupt_pages_are_reported_without_panic() {
+    let random = SeededRandom::new(77);
+    let mut cluster = TestCluster::new(77, 1, 1_000_000);
+    for _ in 0..60 {
+        let mutation = cluster.encode(&ops::write(&random, 3));
+        cluster.replicas[0].write(&[&mutation]).unwrap();
+    }
+    let all = || Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
+    for reversed in [false, true] {
+        let mut read = ReadCommand::new(WIDE, all(), cluster.now());
+        read.reversed = reversed;
+        let page = cluster.page(0, &ReplicaCommand::new(read.clone())).into_page().unwrap();
+        assert!(page.len() > 1000, "{} bytes", page.len());
+        for end in 0..page.len() {
+            let cut = page[..end].to_vec();
+            let error = merge(&read, &page, cut.clone()).unwrap_err().to_string();
+            assert!(error.contains("the page of replica 1"), "{error}");
+            assert!(page_mutations(cut, &read, None, KEYSPACE, 1000).is_err(), "cut at {end}");
+        }
+        for at in 0..page.len() {
+            let mut flipped = page.clone();
+            flipped[at] ^= 1 << random.below(8);
+            let _ = page_mutations(flipped.clone(), &read, None, KEYSPACE, 1000);
+            let _ = merge(&read, &page, flipped);
+        }
+        let mut longer = page.clone();
+        longer.push(0);
+        assert!(merge(&read, &page, longer).is_err());
+        read.reversed = !reversed;
+        assert!(
+            merge(&read, &page, page.clone()).is_err(),
+            "a page in the wrong direction must be rejected"
+        );
+    }
+}
