@@ -4,7 +4,7 @@ use std::future::poll_fn;
 use std::io::Write;
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::Poll;
 
 use helenus_platform::clock::RealClock;
@@ -13,6 +13,7 @@ use helenus_platform::net::{TokioNetwork, bind_unix};
 use helenus_platform::open_files::raise_open_file_limit;
 use helenus_platform::random::RealRandom;
 use helenus_platform::runtime::{TokioRuntime, shutdown_signal};
+use parking_lot::Mutex;
 
 use helenus_common::config::Config;
 use helenus_node::admin::AdminSocket;
@@ -54,7 +55,7 @@ pub(super) fn run(config: &Config) -> Result<(), String> {
                 let dir = dir.display();
                 tracing::warn!(%error, %dir, "failed to bind admin socket; admin commands are unavailable");
             });
-            *admin_slot.lock().unwrap_or_else(PoisonError::into_inner) = socket.ok();
+            *admin_slot.lock() = socket.ok();
         });
         let Either::First(node) = race(start, stop.as_mut()).await else {
             tracing::info!("shutdown requested during cluster discovery");
@@ -80,7 +81,7 @@ pub(super) fn run(config: &Config) -> Result<(), String> {
             Some(ShutdownReason::Left) => tracing::info!("decommission complete, shutting down"),
             Some(ShutdownReason::Failed(reason)) => tracing::error!("fatal error, shutting down: {reason}"),
         }
-        drop(admin.lock().unwrap_or_else(PoisonError::into_inner).take());
+        drop(admin.lock().take());
         server.stop().await;
         node.stop_messaging().await;
         // Flush so that the next start has nothing to replay. On failure the data is still in the

@@ -19,8 +19,8 @@
 mod cpu;
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -37,6 +37,7 @@ use helenus_platform::random::RealRandom;
 use helenus_platform::runtime::TokioRuntime;
 use helenus_platform::signal::Signal;
 use helenus_telemetry::Registry;
+use parking_lot::Mutex;
 
 const PAYLOAD_BYTES: usize = 200;
 
@@ -102,7 +103,7 @@ impl Load {
 impl ResponseCallback for Load {
     fn respond(&self, _tag: u32, response: Result<Bytes, RequestError>) {
         if let Err(error) = response {
-            *self.failed.lock().unwrap() = Some(error);
+            *self.failed.lock() = Some(error);
         }
         if self.completed.fetch_add(1, Ordering::Relaxed) + 1 == self.count {
             self.done.notify_all();
@@ -136,7 +137,7 @@ fn run(load: &Arc<Load>, runtime: &TokioRuntime, in_flight: u64) -> (Duration, D
     }
     runtime.block_on(load.done.wait_past(epoch));
     let elapsed = start.elapsed();
-    assert_eq!(*load.failed.lock().unwrap(), None);
+    assert_eq!(*load.failed.lock(), None);
     (process_cpu_time(std::process::id()) - cpu, elapsed)
 }
 

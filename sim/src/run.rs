@@ -2,7 +2,7 @@
 //! each followed by a restart and verification.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_common::config::{Config, DurabilityMode};
@@ -13,6 +13,7 @@ use helenus_platform::disk::{FaultyDisk, PowerCutOptions};
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::runtime::SimRuntime;
 use helenus_transport::Handler;
+use parking_lot::Mutex;
 
 use crate::early_ack::EarlyAckHandler;
 use crate::oracle::{Oracle, Violation};

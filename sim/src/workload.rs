@@ -1,13 +1,14 @@
 //! The single-node workload.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_driver::value::Counter;
 use helenus_driver::{Error, Prepared, Session};
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::runtime::{Runtime, SimRuntime};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::oracle::{Oracle, Value};
 
@@ -86,7 +87,7 @@ pub(crate) struct WorkloadContext {
 }
 
 pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 /// A client that writes its own keys and reads all keys.

@@ -3,8 +3,8 @@
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -202,7 +202,7 @@ impl LoadDriver {
         }
         let slot = usize::try_from(self.index).unwrap_or(0);
         let Some(recorder) = self.phase.recorders.get(slot) else { return };
-        let mut recorder = recorder.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recorder = recorder.lock();
         (0..missing).for_each(|_| recorder.record_failure("request timed out"));
     }
 
@@ -229,7 +229,7 @@ impl LoadDriver {
         let latency = self.phase.clock.monotonic().saturating_sub(in_flight.scheduled_at);
         let slot = usize::try_from(self.index).unwrap_or(0);
         let Some(recorder) = self.phase.recorders.get(slot) else { return };
-        let mut recorder = recorder.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recorder = recorder.lock();
         match response {
             Response::Error(error) => recorder.record_failure(&error.message),
             Response::Result(ResultBody::Rows(rows)) if rows.is_empty() => {

@@ -11,8 +11,8 @@ mod tests;
 mod workload;
 
 use std::net::{SocketAddr, ToSocketAddrs};
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
@@ -20,6 +20,7 @@ use cql_lite::wire::{Consistency, ProtocolVersion};
 use helenus_platform::clock::{Clock, RealClock};
 use helenus_platform::net::{Network, TokioNetwork};
 use helenus_platform::runtime::{Runtime, TokioRuntime};
+use parking_lot::Mutex;
 
 use connection::Connection;
 use helenus_common::config::parse_duration;

@@ -1,8 +1,8 @@
 //! Benchmark measurements: per-second progress lines and the final summary.
 
 use std::io::Write;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -170,7 +170,7 @@ impl Phase {
     fn progress_line(&self) -> String {
         let (mut merged, mut errors) = (new_histogram(), 0);
         for recorder in &self.recorders {
-            let mut recorder = recorder.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut recorder = recorder.lock();
             errors += recorder.errors;
             if let (Some(merged), Some(current_second)) =
                 (&mut merged, recorder.current_second.take())
@@ -199,7 +199,7 @@ impl Phase {
         let (mut reads, mut writes) = (new_histogram(), new_histogram());
         let (mut errors, mut misses, mut first_error) = (0, 0, None);
         for recorder in &self.recorders {
-            let recorder = recorder.lock().unwrap_or_else(PoisonError::into_inner);
+            let recorder = recorder.lock();
             for (merged, histogram) in
                 [(&mut reads, &recorder.reads), (&mut writes, &recorder.writes)]
             {

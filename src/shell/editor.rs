@@ -1,9 +1,10 @@
 //! The line editor: multi-line input, completion, syntax highlighting and history.
 
 use std::borrow::Cow;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use cql_lite::lexer::{KeywordClass, Lexer, TokenKind};
+use parking_lot::Mutex;
 use reedline::{
     Color, ColumnarMenu, Completer, CompletionResult, EditCommand, Emacs, Highlighter, KeyCode,
     KeyModifiers, MenuBuilder, Prompt, PromptEditMode, PromptHistorySearch,
@@ -25,11 +26,11 @@ pub(super) struct CompletionState(Arc<Mutex<(Arc<Schema>, Option<String>)>>);
 impl CompletionState {
     /// Replaces the schema and keyspace used for completion.
     pub(super) fn set(&self, schema: Arc<Schema>, keyspace: Option<String>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = (schema, keyspace);
+        *self.0.lock() = (schema, keyspace);
     }
 
     fn get(&self) -> (Arc<Schema>, Option<String>) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 }
 

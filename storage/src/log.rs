@@ -15,12 +15,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
 use helenus_platform::random::Random;
 use helenus_platform::signal::Signal;
+use parking_lot::Mutex;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::{LogPosition, TableId};
@@ -131,10 +132,6 @@ impl Counters {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl CommitLog {
     /// Opens or creates the log in `dir`, which must exist.
     ///
@@ -228,7 +225,7 @@ impl CommitLog {
         if head.size() > self.record_bytes_max + RECORD_FRAMING_MAX {
             return Err(self.too_large(head.size()));
         }
-        let mut tail = lock(&self.tail);
+        let mut tail = self.tail.lock();
         if !precondition() {
             return Ok(AppendOutcome::PreconditionFailed);
         }
@@ -258,7 +255,7 @@ impl CommitLog {
     /// Runs `action` under the append lock, passing the tail position. Earlier records end at or
     /// before it, and later ones start at or after it.
     pub fn with_lock<T>(&self, action: impl FnOnce(LogPosition) -> T) -> T {
-        let tail = lock(&self.tail);
+        let tail = self.tail.lock();
         action(LogPosition(tail.position()))
     }
 
@@ -302,7 +299,7 @@ impl CommitLog {
     /// Returns the error if the last segment allocation ran out of disk space. Records that fit in
     /// the active segment are still accepted.
     pub fn disk_full_error(&self) -> Option<Arc<Error>> {
-        lock(&self.tail).disk_full_error()
+        self.tail.lock().disk_full_error()
     }
 
     /// Returns the maximum total mutation size of one record.
@@ -324,7 +321,7 @@ impl CommitLog {
         covered: &dyn Fn(TableId, LogPosition, LogPosition) -> bool,
         release: &dyn Fn(BTreeSet<LogPosition>) -> Result<()>,
     ) -> Result<usize> {
-        let _recycling_guard = lock(&self.recycling);
+        let _recycling_guard = self.recycling.lock();
         let segments = self.ledger.covered(self.durable().0, covered);
         if segments.is_empty() {
             return Ok(0);
@@ -352,7 +349,7 @@ impl CommitLog {
     fn gaps_without(&self, removed: &[SealedSegment]) -> BTreeSet<LogPosition> {
         let links = {
             // The append lock keeps segments from moving from the tail to the ledger.
-            let tail = lock(&self.tail);
+            let tail = self.tail.lock();
             let mut links = self.ledger.links();
             links.extend(tail.segments().map(|segment| (segment.base(), segment.previous())));
             links
@@ -397,7 +394,7 @@ impl CommitLog {
     }
 
     fn check_open(&self) -> Result<()> {
-        match &lock(&self.tail).state {
+        match &self.tail.lock().state {
             LogState::Open => Ok(()),
             LogState::Closed => Err(closed()),
             LogState::Failed(error) => Err(log_failed(error)),
@@ -409,7 +406,7 @@ impl CommitLog {
     fn fail(&self, error: Error) -> Error {
         let caller_error = log_failed(&error);
         let error = self.failed.get_or_init(|| Arc::new(error)).clone();
-        lock(&self.tail).state = LogState::Failed(error);
+        self.tail.lock().state = LogState::Failed(error);
         self.watermark_signal.notify_all();
         self.work_signal.notify_all();
         caller_error

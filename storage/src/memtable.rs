@@ -17,7 +17,6 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::error::Result;
 use crate::model::row::TimestampRange;
@@ -37,6 +36,7 @@ mod token_map;
 pub use partition::{MemIter, MemPartition};
 pub(crate) use summary::UpdateSummary;
 
+use parking_lot::{Mutex, MutexGuard};
 use slot::{PartitionWrite, Slot};
 use token_map::TokenMap;
 
@@ -234,7 +234,7 @@ impl Shard {
 
     /// Ignores poisoning, since nothing panics while modifying a shard.
     fn lock(&self) -> MutexGuard<'_, ShardState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Estimates the partitions up to `token`, which lies at `fraction` of the shard's range.

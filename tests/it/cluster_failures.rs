@@ -3,9 +3,10 @@
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use scylla::client::session::Session;
 use scylla::policies::retry::FallthroughRetryPolicy;
 use scylla::response::PagingState;
@@ -63,7 +64,7 @@ impl Client {
             let result = self.write_and_read(key).await;
             let pause = if result.is_ok() { 5 } else { 100 };
             {
-                let mut observations = self.observations.lock().unwrap();
+                let mut observations = self.observations.lock();
                 observations.longest_outage =
                     observations.longest_outage.max(last_success.elapsed());
                 match result {
@@ -82,7 +83,7 @@ impl Client {
         let value = value(key);
         let written = self.writer.execute_unpaged(&self.insert, (key, &value)).await;
         written.map_err(|error| error.to_string())?;
-        self.observations.lock().unwrap().keys.insert(key);
+        self.observations.lock().keys.insert(key);
         let read = self.reader.execute_unpaged(&self.select, (key,)).await;
         let rows = read.map_err(|error| error.to_string())?.into_rows_result().unwrap();
         let row: Option<(Vec<u8>,)> = rows.maybe_first_row().unwrap();
@@ -156,15 +157,15 @@ impl Workload {
     }
 
     fn acknowledged(&self) -> BTreeSet<i32> {
-        self.observations.lock().unwrap().keys.clone()
+        self.observations.lock().keys.clone()
     }
 
     /// Waits until `rows` more writes are acknowledged.
     async fn await_more(&self, rows: usize) {
-        let count = || self.observations.lock().unwrap().keys.len();
+        let count = || self.observations.lock().keys.len();
         let (deadline, expected) = (Instant::now() + Duration::from_secs(30), count() + rows);
         while count() < expected {
-            let error = self.observations.lock().unwrap().errors.last().cloned();
+            let error = self.observations.lock().errors.last().cloned();
             assert!(Instant::now() < deadline, "clients are making no progress: {error:?}");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -193,7 +194,7 @@ impl Workload {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         let catch_up_time = recovered_at.elapsed();
-        let longest_outage = std::mem::take(&mut self.observations.lock().unwrap().longest_outage);
+        let longest_outage = std::mem::take(&mut self.observations.lock().longest_outage);
         eprintln!(
             "{failure}: longest outage {longest_outage:.2?}, caught up after {catch_up_time:.1?}"
         );
@@ -204,11 +205,11 @@ impl Workload {
     }
 
     async fn stop(self) -> Observations {
-        self.observations.lock().unwrap().should_stop = true;
+        self.observations.lock().should_stop = true;
         for client in self.clients {
             client.await.unwrap();
         }
-        std::mem::take(&mut *self.observations.lock().unwrap())
+        std::mem::take(&mut *self.observations.lock())
     }
 }
 

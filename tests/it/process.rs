@@ -5,9 +5,11 @@ use std::net::{SocketAddr, TcpListener};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// A temporary directory, removed on drop.
 pub(crate) struct TempDir(PathBuf);
@@ -83,7 +85,7 @@ impl Node {
                     panicked.store(true, Ordering::SeqCst);
                 }
                 eprintln!("{port} {line}");
-                log_output.lock().unwrap().push_str(&line);
+                log_output.lock().push_str(&line);
             }
         });
         node
@@ -91,13 +93,13 @@ impl Node {
 
     /// Returns the log output so far.
     pub(crate) fn log(&self) -> String {
-        self.log_output.lock().unwrap().clone()
+        self.log_output.lock().clone()
     }
 
     /// Waits until the log contains `text`.
     pub(crate) fn wait_for_log(&self, text: &str) {
         let deadline = Instant::now() + Duration::from_secs(30);
-        while !self.log_output.lock().unwrap().contains(text) {
+        while !self.log_output.lock().contains(text) {
             assert!(Instant::now() < deadline, "timed out waiting for log message '{text}'");
             std::thread::sleep(Duration::from_millis(5));
         }
@@ -110,7 +112,7 @@ impl Node {
             self.child.wait().unwrap();
             // Let the reader thread collect the remaining output.
             std::thread::sleep(Duration::from_millis(100));
-            panic!("the node failed to start: {line}{}", self.log_output.lock().unwrap());
+            panic!("the node failed to start: {line}{}", self.log_output.lock());
         }
     }
 

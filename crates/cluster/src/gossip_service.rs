@@ -15,7 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -30,6 +30,7 @@ use helenus_platform::clock::Clock;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::Signal;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::transport::Liveness;
 use super::wait::with_timeout;
@@ -124,7 +125,7 @@ struct Shared {
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 /// Converts a host id to its gossip representation.

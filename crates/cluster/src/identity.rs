@@ -23,12 +23,13 @@
 #![deny(clippy::indexing_slicing)]
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use helenus_platform::checksum::crc32;
 use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_platform::disk::Disk;
 use helenus_platform::random::Random;
+use parking_lot::{Mutex, MutexGuard};
 
 const MAGIC: &[u8; 4] = b"HMID";
 const FORMAT_VERSION: u16 = 4;
@@ -306,7 +307,7 @@ impl IdentityFile {
     }
 
     fn lock(&self) -> MutexGuard<'_, Identity> {
-        self.identity.lock().unwrap_or_else(PoisonError::into_inner)
+        self.identity.lock()
     }
 }
 

@@ -32,7 +32,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -43,6 +43,7 @@ use helenus_platform::disk::Disk;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::{BoxFuture, Runtime};
 use helenus_platform::signal::Signal;
+use parking_lot::{Mutex, MutexGuard};
 
 use self::apply::ApplyTask;
 use self::raft_driver::{Input, RaftDriver};
@@ -563,7 +564,7 @@ fn server_error(error: &MetadataLogError) -> Error {
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 /// Decrements `live_tasks` when a task ends for any reason.

@@ -1,6 +1,7 @@
 //! Configuration, client-visible errors and version constants shared by all layers of a node.
 
 pub mod config;
+pub mod context;
 pub mod error;
 #[cfg(feature = "fault-injection")]
 pub mod fault_injection;

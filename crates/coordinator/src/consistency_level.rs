@@ -325,8 +325,7 @@ mod tests {
         let consistency = Consistency::LocalQuorum;
         let block_for = placement.block_for(consistency);
         let error = placement.ensure_available(consistency, &block_for, &remote).unwrap_err();
-        let unavailable =
-            ErrorKind::Unavailable { consistency, required: 2, alive: 0 };
+        let unavailable = ErrorKind::Unavailable { consistency, required: 2, alive: 0 };
         assert_eq!(
             (*error.kind, error.message.as_str()),
             (unavailable, "Cannot achieve consistency level LOCAL_QUORUM")

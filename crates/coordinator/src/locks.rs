@@ -136,7 +136,7 @@ fn stripe_index((table, key): (u32, &[u8])) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
+    use parking_lot::Mutex;
     use std::time::Duration;
 
     use super::*;
@@ -164,17 +164,17 @@ mod tests {
                 let work = async move {
                     let keys = [[0], [request % 3], [2 - request % 3]];
                     let guard = locks.lock(keys.iter().map(|key| (7, &key[..]))).await;
-                    counters.lock().unwrap().0 += 1;
-                    assert_eq!(counters.lock().unwrap().0, 1);
+                    counters.lock().0 += 1;
+                    assert_eq!(counters.lock().0, 1);
                     sleeper.sleep(Duration::from_millis(1)).await;
-                    counters.lock().unwrap().0 -= 1;
-                    counters.lock().unwrap().1 += 1;
+                    counters.lock().0 -= 1;
+                    counters.lock().1 += 1;
                     drop(guard);
                 };
                 runtime.spawn("request", Box::pin(work));
             }
             runtime.run_for(Duration::from_secs(1));
-            assert_eq!(*counters.lock().unwrap(), (0, 20));
+            assert_eq!(*counters.lock(), (0, 20));
         }
     }
 }

@@ -10,10 +10,11 @@
 //! ([`OwnershipTransition`](helenus_cluster::transition::OwnershipTransition)).
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use helenus_storage::model::{KeyspaceId, PartitionBound, Token};
+use parking_lot::Mutex;
 
 use super::coverage::stale_replicas;
 use helenus_cluster::members::Member;
@@ -371,7 +372,7 @@ impl PlacementProvider {
     }
 
     fn rebuild(&self, state: &Arc<ClusterState>) -> Arc<PlacementCache> {
-        let _guard = self.rebuild_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.rebuild_lock.lock();
         let cache = self.cache.load_full();
         if cache.epoch == state.epoch {
             return cache;

@@ -11,8 +11,8 @@ mod plan;
 mod response_handler;
 
 use std::future::poll_fn;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -21,6 +21,7 @@ use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType};
 use helenus_platform::runtime::BoxFuture;
 use helenus_storage::model::{LogPosition, MutationRef};
 use helenus_storage::{ErrorKind as StorageErrorKind, WriteOutcome};
+use parking_lot::Mutex;
 
 use super::batchlog;
 use super::hints::Hints;

@@ -3,12 +3,13 @@
 //! The socket is driven by a task (`outbound.rs`) that runs only while connecting or connected.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::Target;
 use super::error::{Rejection, RequestError};
@@ -160,7 +161,7 @@ impl OutboundConnection {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Enqueues a message, connecting if necessary. With `deferred`, the task is not woken until

@@ -2,11 +2,12 @@
 //! connections on demand.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use helenus_platform::stop::StopFlag;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::error::{RejectReason, Rejection};
 use super::handler::Peer;
@@ -87,7 +88,7 @@ impl Drop for Registration {
 
 impl Registry {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<InboundState>>> {
-        self.connections.lock().unwrap_or_else(PoisonError::into_inner)
+        self.connections.lock()
     }
 
     pub(super) fn all(&self) -> Vec<Arc<InboundState>> {

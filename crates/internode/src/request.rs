@@ -2,10 +2,11 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::error::RequestError;
 use super::pending::ResponseCallback;
@@ -23,7 +24,7 @@ pub(super) struct ResponseSlot(Mutex<Slot>);
 impl ResponseCallback for ResponseSlot {
     fn respond(&self, _tag: u32, response: Result<Bytes, RequestError>) {
         let waker = {
-            let mut slot = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut slot = self.0.lock();
             slot.response = Some(response);
             slot.waker.take()
         };
@@ -52,7 +53,7 @@ impl Future for ResponseFuture {
             // The error is missing only when polled after completion.
             Err(error) => Poll::Ready(Err(error.take().unwrap_or(RequestError::Stopped))),
             Ok(shared) => {
-                let mut slot = shared.0.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut slot = shared.0.lock();
                 if let Some(response) = slot.response.take() {
                     return Poll::Ready(response);
                 }

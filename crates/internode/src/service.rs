@@ -3,8 +3,8 @@
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -159,8 +159,7 @@ impl Internode {
         if self.shared.needs_flush.load(Ordering::Relaxed)
             && self.shared.needs_flush.swap(false, Ordering::SeqCst)
         {
-            let connections =
-                self.shared.connections.read().unwrap_or_else(PoisonError::into_inner);
+            let connections = self.shared.connections.read();
             connections.values().for_each(|connection| connection.flush());
         }
     }
@@ -278,7 +277,7 @@ impl Drop for Internode {
         self.stop();
         // Break the reference cycle between the connections and the shared state.
         let connections = &self.shared.connections;
-        std::mem::take(&mut *connections.write().unwrap_or_else(PoisonError::into_inner));
+        std::mem::take(&mut *connections.write());
     }
 }
 

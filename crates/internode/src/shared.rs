@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use helenus_platform::random::Random;
 use helenus_platform::runtime::{BoxFuture, Runtime};
 use helenus_platform::signal::Signal;
 use helenus_platform::stop::StopFlag;
+use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::error::RequestError;
 use super::handshake::Hello;
@@ -114,7 +115,7 @@ impl Shared {
     }
 
     pub(super) fn lock_identity(&self) -> MutexGuard<'_, NodeIdentity> {
-        self.identity.lock().unwrap_or_else(PoisonError::into_inner)
+        self.identity.lock()
     }
 
     pub(super) fn hello(&self, expected: Option<[u8; 16]>, channel: Channel) -> Hello {
@@ -168,12 +169,10 @@ impl Shared {
     fn connection(self: &Arc<Self>, target: Target, channel: Channel) -> Arc<OutboundConnection> {
         let key = (target, channel);
         let connections = &self.connections;
-        if let Some(connection) =
-            connections.read().unwrap_or_else(PoisonError::into_inner).get(&key)
-        {
+        if let Some(connection) = connections.read().get(&key) {
             return connection.clone();
         }
-        let mut connections = connections.write().unwrap_or_else(PoisonError::into_inner);
+        let mut connections = connections.write();
         if connections.len() >= EVICTION_THRESHOLD {
             let before = self.now().saturating_sub(self.limits.idle_timeout);
             connections.retain(|_, connection| !connection.try_remove(before));
@@ -187,7 +186,7 @@ impl Shared {
     }
 
     pub(super) fn outbound_connections(&self) -> Vec<Arc<OutboundConnection>> {
-        self.connections.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+        self.connections.read().values().cloned().collect()
     }
 
     /// Rate-limits log messages that peers can trigger. Returns the number suppressed since the

@@ -2,9 +2,9 @@
 //! falls behind.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use helenus_storage::Job;
+use parking_lot::{Mutex, MutexGuard};
 
 /// Hands compaction jobs from low-priority threads to normal-priority threads.
 #[derive(Default)]
@@ -54,6 +54,6 @@ impl CompactionPriorityBoost {
     }
 
     fn state(&self) -> MutexGuard<'_, BoostState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }

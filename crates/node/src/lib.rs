@@ -40,7 +40,7 @@ mod virtual_tables;
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use helenus_platform::clock::Clock;
@@ -49,6 +49,7 @@ use helenus_platform::random::Random;
 use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::Signal;
 use helenus_storage::{Engine, JobKind};
+use parking_lot::Mutex;
 
 use helenus_cluster::gossip_service::{GossipReader, GossipService};
 use helenus_cluster::identity::{Identity, IdentityError, IdentityFile};
@@ -293,7 +294,7 @@ impl Node {
         shared.workers.close();
         shared.metrics_endpoint.get().inspect(|metrics_endpoint| metrics_endpoint.stop());
         // No task of this node writes to the directory after this point.
-        drop(shared.lock.lock().unwrap_or_else(PoisonError::into_inner).take());
+        drop(shared.lock.lock().take());
         result
     }
 

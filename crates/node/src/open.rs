@@ -3,7 +3,7 @@
 use std::error::Error as _;
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use cql_lite::types::text::print_uuid;
@@ -12,6 +12,7 @@ use helenus_platform::signal::Signal;
 use helenus_storage::log::PERIODIC_WRITE_INTERVAL_DEFAULT;
 use helenus_storage::model::counter::CounterId;
 use helenus_storage::{Durability, Engine, ErrorKind, ErrorLocation, Options};
+use parking_lot::Mutex;
 
 use super::applier::{EngineApplier, cleanup_ranges, engine_tables, regained_table_ranges};
 use super::cluster::{Addresses, ClockSkews};

@@ -1,11 +1,12 @@
 //! Accounting of the data that this node streams to pending replicas.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use helenus_cluster::metadata::Metadata;
 use helenus_internode::{HandlerOutcome, ResponseWriter};
 use helenus_telemetry::Counter;
+use parking_lot::Mutex;
 
 /// Bytes streamed to each peer. Clones share the same state.
 #[derive(Clone)]
@@ -54,7 +55,7 @@ impl OutboundStreams {
 
     fn add(&self, host: [u8; 16], ring_version: u64, bytes: usize) {
         self.total.add(bytes as u64);
-        let mut by_host = self.by_host.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut by_host = self.by_host.lock();
         let progress = by_host.entry(host).or_default();
         if progress.ring_version < ring_version {
             *progress = StreamProgress { ring_version, bytes: 0 };
@@ -64,7 +65,7 @@ impl OutboundStreams {
 
     /// Returns the bytes streamed to each peer for `ring_version`.
     pub(super) fn since(&self, ring_version: u64) -> Vec<([u8; 16], u64)> {
-        let by_host = self.by_host.lock().unwrap_or_else(PoisonError::into_inner);
+        let by_host = self.by_host.lock();
         let progress = by_host.iter().filter(|(_, progress)| progress.ring_version == ring_version);
         progress.map(|(host, progress)| (*host, progress.bytes)).collect()
     }

@@ -3,10 +3,11 @@
 //! Fast path requests complete within a few hundred microseconds and are not listed.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_query::Prepared;
+use parking_lot::{Mutex, MutexGuard};
 
 /// Number of independently locked shards. All requests of a connection use the same shard.
 const SHARDS: usize = 32;
@@ -53,7 +54,7 @@ impl RunningRequests {
         // Client ports are allocated sequentially, so they spread evenly.
         let shard = usize::from(client.port()) % SHARDS;
         #[expect(clippy::indexing_slicing, reason = "taken modulo the length")]
-        self.shards[shard].lock().unwrap_or_else(PoisonError::into_inner)
+        self.shards[shard].lock()
     }
 
     /// Lists a request until the returned ticket is dropped.
@@ -86,7 +87,7 @@ impl RunningRequests {
     pub(super) fn all(&self) -> Vec<RunningRequest> {
         let mut all = Vec::new();
         for shard in &self.shards {
-            let shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
+            let shard = shard.lock();
             all.extend(shard.slots.iter().flatten().cloned());
         }
         all.sort_by_key(|request| request.deferred_at);

@@ -2,11 +2,12 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use helenus_gossip::StateKey;
 use helenus_gossip::state::encode_address;
 use helenus_platform::net::Network;
+use parking_lot::Mutex;
 
 use super::Node;
 use helenus_telemetry::{Kind, MetricsEndpoint, Registry};
@@ -23,13 +24,13 @@ pub(super) struct MetricsService(Mutex<Option<(Arc<Registry>, Option<MetricsEndp
 
 impl MetricsService {
     fn registry(&self) -> Option<Arc<Registry>> {
-        let metrics = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let metrics = self.0.lock();
         metrics.as_ref().map(|(registry, _)| registry.clone())
     }
 
     /// Stops the endpoint and clears the registry, whose callbacks hold references to the node.
     pub(super) fn stop(&self) {
-        let metrics = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let metrics = self.0.lock().take();
         metrics.inspect(|(registry, _)| registry.clear());
     }
 }

@@ -2,8 +2,9 @@
 //! uses threads; simulation uses one thread and a seeded interleaving.
 
 use std::fmt;
-use std::sync::{Mutex, PoisonError};
 use std::thread;
+
+use parking_lot::Mutex;
 
 use crate::random::{Random, SeededRandom};
 
@@ -45,7 +46,7 @@ impl ForkJoin for Threads {
     fn fork_join(&self, name: &'static str, jobs: Vec<ForkJob<'_>>) {
         let helpers = jobs.len().saturating_sub(1);
         let queue = Mutex::new(jobs);
-        let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let next = || queue.lock().pop();
         let work = || {
             while let Some(mut job) = next() {
                 while job() {}
@@ -123,14 +124,14 @@ mod tests {
         let jobs = (0..4).map(|job_index| {
             let (seen, mut remaining) = (&seen, job_index + 1);
             let job: ForkJob<'_> = Box::new(move || {
-                seen.lock().unwrap().push(job_index);
+                seen.lock().push(job_index);
                 remaining -= 1;
                 remaining > 0
             });
             job
         });
         fork.fork_join("test", jobs.collect());
-        seen.into_inner().unwrap()
+        seen.into_inner()
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! Rate limiting for log messages that clients or persistent failures can trigger repeatedly.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 /// Messages allowed per window. Further ones are only counted.
 const MESSAGES_PER_WINDOW: u32 = 10;
@@ -22,7 +23,7 @@ impl LogRateLimiter {
     /// Returns `None` if the message must be suppressed, and otherwise the number suppressed since
     /// the last one.
     pub fn admit(&self, now: Duration) -> Option<u64> {
-        let mut window = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut window = self.0.lock();
         if now >= window.start + WINDOW {
             (window.start, window.logged) = (now, 0);
         }

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_platform::clock::Clock;
+use parking_lot::Mutex;
 
 /// Maximum number of traces. The oldest is evicted first.
 const SESSIONS_MAX: usize = 512;
@@ -100,8 +101,8 @@ impl Trace {
         self.lock().duration
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Progress> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, Progress> {
+        self.progress.lock()
     }
 }
 
@@ -144,7 +145,7 @@ impl Traces {
             clock: self.clock.clone(),
             progress: Mutex::default(),
         });
-        let mut sessions = self.sessions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sessions = self.sessions.lock();
         if sessions.len() >= SESSIONS_MAX {
             sessions.pop_front();
         }
@@ -154,7 +155,7 @@ impl Traces {
 
     /// Returns all retained traces, oldest first.
     pub fn all(&self) -> Vec<Arc<Trace>> {
-        let sessions = self.sessions.lock().unwrap_or_else(PoisonError::into_inner);
+        let sessions = self.sessions.lock();
         sessions.iter().cloned().collect()
     }
 }

@@ -5,11 +5,12 @@
 //! permanently stale.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::Waker;
 
 use cql_lite::wire::Event;
 use helenus_platform::signal::{Signal, WaiterSlot};
+use parking_lot::{Mutex, MutexGuard};
 
 /// Maximum number of events that a connection may lag behind.
 pub const RETAINED_EVENTS: usize = 1024;
@@ -58,7 +59,7 @@ impl EventHub {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -1,7 +1,7 @@
 //! A test handler whose behavior is scripted by the statement text.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 
 use cql_lite::types::CqlType;
 use cql_lite::wire::{
@@ -12,6 +12,7 @@ use helenus_platform::channel::{Receiver, Sender, bounded};
 use helenus_platform::clock::ManualClock;
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::signal::Signal;
+use parking_lot::Mutex;
 
 use super::handler::{ConnectionContext, DeferredResponse, Handled, Handler, Position};
 use super::{Clients, EventHub, Limits, MemoryPool, ServerMetrics, Services};
@@ -66,17 +67,17 @@ impl FakeHandler {
 
     /// Returns the number of in-flight `later` requests, excluding cancelled ones.
     pub(super) fn deferred_count(&self) -> usize {
-        self.gate.lock().unwrap().iter().filter(|gate| !gate.is_closed()).count()
+        self.gate.lock().iter().filter(|gate| !gate.is_closed()).count()
     }
 
     /// Completes the `index`-th unfinished `later` request.
     pub(super) fn finish_later(&self, index: usize) {
-        self.gate.lock().unwrap().remove(index).try_send(()).unwrap();
+        self.gate.lock().remove(index).try_send(()).unwrap();
     }
 
     fn wait(&self) -> Receiver<()> {
         let (sender, receiver) = bounded(1);
-        self.gate.lock().unwrap().push(sender);
+        self.gate.lock().push(sender);
         receiver
     }
 
@@ -179,7 +180,7 @@ impl Handler for FakeHandler {
     }
 
     fn failure(&self) -> Option<ErrorBody> {
-        self.failure.lock().unwrap().clone()
+        self.failure.lock().clone()
     }
 }
 

@@ -4,9 +4,10 @@
 //! single remedy works for all drivers. docs/drivers.md describes their behaviour and the limits.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use cql_lite::wire::ProtocolVersion;
+use parking_lot::Mutex;
 
 /// A connection tracks at least this many statements, and at most twice as many.
 const TRACKED_STATEMENTS: usize = 512;
@@ -57,7 +58,7 @@ struct Generations {
 impl PreparedVersions {
     /// Records a PREPARE, evicting the oldest statements if necessary.
     pub fn insert(&self, id: [u8; 16], version: u64) {
-        let mut generations = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut generations = self.0.lock();
         if generations.current.len() >= TRACKED_STATEMENTS {
             generations.previous = std::mem::take(&mut generations.current);
         }
@@ -66,7 +67,7 @@ impl PreparedVersions {
 
     /// Returns the version that the connection last prepared.
     pub fn get(&self, id: &[u8; 16]) -> Option<u64> {
-        let generations = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let generations = self.0.lock();
         generations.current.get(id).or_else(|| generations.previous.get(id)).copied()
     }
 }

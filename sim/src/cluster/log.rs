@@ -2,10 +2,11 @@
 //! also feeds the trace hash.
 
 use std::fmt::{Debug, Write as _};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::runtime::SimRuntime;
+use parking_lot::Mutex;
 use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};

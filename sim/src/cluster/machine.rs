@@ -4,8 +4,8 @@ use std::cell::{Cell, RefCell};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use helenus_common::config::{Config, DurabilityMode};
@@ -15,6 +15,7 @@ use helenus_platform::disk::{Disk, FaultyDisk, PowerCutOptions};
 use helenus_platform::net::{Network, SimNetwork};
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::runtime::{SimGroup, SimRuntime};
+use parking_lot::Mutex;
 
 use super::Options;
 use super::hints::HINT_PERSIST_TIME;

@@ -31,8 +31,8 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 use std::io::ErrorKind;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use helenus_cluster::state::ClusterState;
@@ -42,6 +42,7 @@ use helenus_platform::disk::PowerCutOptions;
 use helenus_platform::net::{Latency, SimNetwork};
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::runtime::{Runtime, SimRuntime};
+use parking_lot::Mutex;
 
 pub use faults::{Fault, FaultKind, FaultSet};
 pub use hints::HintCoverage;

@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
@@ -11,6 +11,7 @@ use helenus_cluster::ring::Strategy;
 use helenus_platform::net::SimNetwork;
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::runtime::{Runtime, SimRuntime};
+use parking_lot::Mutex;
 
 use super::client::{Client, QueryParams};
 use super::log::EventLog;

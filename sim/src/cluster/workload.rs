@@ -6,8 +6,8 @@ mod unique_keys;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, ErrorKind, Rows};
@@ -15,6 +15,7 @@ use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::net::{SimHost, SimNetwork};
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::runtime::{Runtime, SimRuntime};
+use parking_lot::Mutex;
 
 use super::Workload;
 use super::client::{Client, QueryError, QueryParams};

@@ -89,7 +89,7 @@ pub(super) fn run(
     let summary = importer.summary();
     Sink::print(&summary)?;
     feed_result.and(finish_result)?;
-    let fatal = stats.fatal.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take();
+    let fatal = stats.fatal.lock().take();
     let failed =
         stats.parse_errors.load(Ordering::Relaxed) + stats.insert_errors.load(Ordering::Relaxed);
     match fatal {

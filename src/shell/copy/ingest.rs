@@ -2,8 +2,8 @@
 
 use std::collections::HashMap;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use cql_lite::types::CqlType;
 use cql_lite::types::text::json::{Json, from_json, parse_json};
@@ -13,6 +13,7 @@ use cql_lite::wire::{
     ValuesBuilder,
 };
 use helenus_platform::channel::Receiver;
+use parking_lot::Mutex;
 
 use super::csv::Field;
 use super::options::CopyOptions;
@@ -65,18 +66,18 @@ pub(super) struct ImportStats {
 
 impl ImportStats {
     fn record_failure(&self, record: &[u8], reason: String) {
-        let mut failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failed = self.failed.lock();
         failed.push((record.to_vec(), reason));
     }
 
     /// Takes the records that failed since the last call.
     pub(super) fn take_failed(&self) -> Vec<(Vec<u8>, String)> {
-        std::mem::take(&mut *self.failed.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.failed.lock())
     }
 
     fn abort(&self, failure: ShellError) {
         self.stop.store(true, Ordering::SeqCst);
-        let mut fatal = self.fatal.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut fatal = self.fatal.lock();
         fatal.get_or_insert(failure);
     }
 }

@@ -1,8 +1,9 @@
 //! Throughput limit shared by all compactions.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 /// Shorter delays are not worth the cost of sleeping.
 const MIN_DELAY: Duration = Duration::from_millis(10);
@@ -20,7 +21,7 @@ impl RateLimiter {
     /// Sets the rate and clears any accumulated delay.
     pub(crate) fn set_rate(&self, bytes_per_second: u64) {
         self.bytes_per_second.store(bytes_per_second, Ordering::Relaxed);
-        *self.next_free_at.lock().unwrap_or_else(PoisonError::into_inner) = Duration::ZERO;
+        *self.next_free_at.lock() = Duration::ZERO;
     }
 
     /// Returns the rate in bytes per second; 0 means unlimited.
@@ -33,7 +34,7 @@ impl RateLimiter {
         if self.rate() == 0 {
             return None;
         }
-        let next_free_at = *self.next_free_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let next_free_at = *self.next_free_at.lock();
         (next_free_at > now + MIN_DELAY).then_some(next_free_at)
     }
 
@@ -41,7 +42,7 @@ impl RateLimiter {
     pub(crate) fn consume(&self, bytes: u64, now: Duration) {
         let bytes_per_second = self.rate();
         if bytes_per_second > 0 && bytes > 0 {
-            let mut next_free_at = self.next_free_at.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut next_free_at = self.next_free_at.lock();
             let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(bytes_per_second);
             let time = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
             *next_free_at = (*next_free_at).max(now).saturating_add(time);

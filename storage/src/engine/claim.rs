@@ -1,9 +1,11 @@
 //! Exclusive claims on background work, and its retry state.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::EngineInner;
 use crate::error::Error;
@@ -31,7 +33,7 @@ pub(crate) struct ClaimState {
 
 impl Claims {
     pub(crate) fn lock(&self) -> MutexGuard<'_, ClaimState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

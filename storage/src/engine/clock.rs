@@ -6,9 +6,10 @@
 //! at the monotonic rate, and purging is suspended until the wall clock is corrected, stays stable
 //! for a day, or is confirmed by an operator. A backward jump only delays purging.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use helenus_platform::clock::Clock;
+use parking_lot::{Mutex, MutexGuard};
 
 /// Time for which a clock must be stable after a jump before it is trusted again.
 const STABLE_SECONDS: i64 = 24 * 3600;
@@ -121,7 +122,7 @@ impl TrustedClock {
     }
 
     fn lock(&self) -> MutexGuard<'_, ClockState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

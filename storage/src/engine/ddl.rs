@@ -1,8 +1,8 @@
 //! Creating, altering, dropping and truncating tables.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 
 use super::{EngineInner, Table, TableView};
 use crate::error::{Error, Result};
@@ -21,7 +21,7 @@ impl EngineInner {
     ) -> Result<()> {
         let _close_guard = self.block_close();
         self.check_open()?;
-        let _ddl_guard = self.ddl.lock().unwrap_or_else(PoisonError::into_inner);
+        let _ddl_guard = self.ddl.lock();
         if self.tables.load().contains_key(&id) {
             return self.alter_table(id, options);
         }
@@ -66,7 +66,7 @@ impl EngineInner {
     pub(super) fn drop_table(&self, id: TableId) -> Result<()> {
         let _close_guard = self.block_close();
         self.check_open()?;
-        let _ddl_guard = self.ddl.lock().unwrap_or_else(PoisonError::into_inner);
+        let _ddl_guard = self.ddl.lock();
         let table = self.tables.load().get(&id).cloned();
         if table.is_none() && !self.manifest.state().tables.contains_key(&id) {
             return Ok(());

@@ -48,13 +48,14 @@ mod write;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
 use helenus_platform::random::Random;
 use helenus_platform::signal::Signal;
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 pub use compactions::{AbortedCompactions, RunningCompaction};
 pub use corruption::CorruptSsTable;
@@ -152,7 +153,7 @@ impl EngineInner {
     /// Returns a guard that must be held while writing files. Check `is_closed` only after
     /// acquiring it.
     pub(crate) fn block_close(&self) -> RwLockReadGuard<'_, ()> {
-        self.close_lock.read().unwrap_or_else(PoisonError::into_inner)
+        self.close_lock.read()
     }
 
     /// Fails if the engine is closed, drained or has failed.
@@ -589,7 +590,7 @@ impl Engine {
         shared.flush_signal.notify_all();
         shared.compaction_signal.notify_all();
         shared.verify_signal.notify_all();
-        let _exclusive = shared.close_lock.write().unwrap_or_else(PoisonError::into_inner);
+        let _exclusive = shared.close_lock.write();
         let closed = shared.log.close().and_then(|()| {
             // Record the segment list to detect files that go missing before the next open.
             let files = open::log_files(shared.manifest.directory())?;

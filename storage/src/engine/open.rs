@@ -15,13 +15,14 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicU8, AtomicU64};
-use std::sync::{Arc, Mutex, OnceLock, RwLock};
+use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::{Disk, Entry};
 use helenus_platform::random::Random;
 use helenus_platform::signal::Signal;
+use parking_lot::{Mutex, RwLock};
 
 use super::corruption::UnreadableSsTable;
 use super::health::Health;

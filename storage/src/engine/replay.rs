@@ -12,10 +12,11 @@
 //! and the oldest failure is returned.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use helenus_platform::fork::ForkJob;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::flush::FlushJob;
 use super::open::Tables;
@@ -137,7 +138,7 @@ fn pending_segments(segments: Vec<ReplaySegment>) -> VecDeque<PendingSegment> {
 
 impl Replayer<'_> {
     fn progress(&self) -> MutexGuard<'_, ReplayProgress> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+        self.progress.lock()
     }
 
     /// Replays one slice. Returns `false` when the worker is out of segments or memory is full.
@@ -162,7 +163,7 @@ impl Replayer<'_> {
     /// Starts the next segment. Returns `false` if none is left or replay has failed.
     fn start_next_segment(&self, worker: &mut ReplayWorker) -> bool {
         let next = {
-            let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut pending = self.pending.lock();
             if self.progress().failed.is_some() { None } else { pending.pop_front() }
         };
         let Some(PendingSegment { index, start, end, segment }) = next else { return false };

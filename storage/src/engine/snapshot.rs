@@ -10,9 +10,10 @@
 //! snapshot atomically.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use helenus_platform::disk::Disk;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{EngineInner, Table, TableView};
 use crate::error::{Error, ErrorKind, Result};
@@ -45,7 +46,7 @@ pub(super) struct SnapshotPin {
 
 impl SnapshotPin {
     fn linked(&self) -> MutexGuard<'_, Option<Result<Vec<SnapshotFile>>>> {
-        self.linked.lock().unwrap_or_else(PoisonError::into_inner)
+        self.linked.lock()
     }
 }
 

@@ -1,11 +1,12 @@
 //! Per-table state: the memtables and SSTables visible to readers, and the locks for changing them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::JobStep;
 use super::compactions::AbortedCompactions;
@@ -165,20 +166,20 @@ impl Table {
 
     /// Acquires the lock for changing the table's set of memtables and SSTables.
     pub(crate) fn lock_for_change(&self) -> MutexGuard<'_, ()> {
-        self.change_lock.lock().unwrap_or_else(PoisonError::into_inner)
+        self.change_lock.lock()
     }
 
     pub(crate) fn compactions(&self) -> MutexGuard<'_, CompactionState> {
-        self.compactions.lock().unwrap_or_else(PoisonError::into_inner)
+        self.compactions.lock()
     }
 
     /// Returns the corruption detected in open SSTables.
     pub(crate) fn corruptions(&self) -> MutexGuard<'_, CorruptionMap> {
-        self.corruptions.lock().unwrap_or_else(PoisonError::into_inner)
+        self.corruptions.lock()
     }
 
     pub(super) fn pins(&self) -> MutexGuard<'_, Vec<Arc<SnapshotPin>>> {
-        self.pins.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pins.lock()
     }
 
     pub(crate) fn is_dropped(&self) -> bool {

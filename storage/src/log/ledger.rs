@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::model::{LogPosition, TableId};
 
@@ -38,7 +39,7 @@ pub(crate) struct SegmentLedger(Mutex<Vec<SealedSegment>>);
 
 impl SegmentLedger {
     fn lock(&self) -> MutexGuard<'_, Vec<SealedSegment>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(crate) fn push(&self, sealed: SealedSegment) {

@@ -11,11 +11,12 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::{Disk, File};
 use helenus_platform::random::Random;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::format::{SEGMENT_HEADER_BYTES, SegmentHeader};
 use crate::error::{Error, Result};
@@ -104,7 +105,7 @@ impl SegmentStore {
     }
 
     fn spares(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.spares.lock().unwrap_or_else(PoisonError::into_inner)
+        self.spares.lock()
     }
 
     fn io_error(&self, message: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error {

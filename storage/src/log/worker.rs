@@ -8,12 +8,14 @@
 //!    everything before it is synced: survives a power loss
 //! ```
 
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::MutexGuard;
 
 use super::options::Durability;
 use super::segment::Segment;
-use super::{CommitLog, LogState, lock};
+use super::{CommitLog, LogState};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The next action after [`CommitLog::sync_step`].
@@ -115,12 +117,12 @@ impl CommitLog {
     ///
     /// One or two workers may call this. With two, writing continues during a slow periodic sync.
     pub fn sync_step(&self) -> SyncStep {
-        let mut worker = lock(&self.worker);
+        let mut worker = self.worker.lock();
         let result = self.step(&mut worker).and_then(|step| match step {
             // Take the sync lock before releasing the worker lock, so that syncs complete in write
             // order.
             WorkerAction::Sync(unsynced) => {
-                let sync_guard = lock(&self.syncing);
+                let sync_guard = self.syncing.lock();
                 // The sync may be slow, so hand any newly appended records to the other worker.
                 self.release(worker);
                 self.sync_segments(sync_guard, &unsynced, || ())?;
@@ -142,7 +144,7 @@ impl CommitLog {
 
     fn step(&self, worker: &mut Worker) -> Result<WorkerAction> {
         let now = self.clock.monotonic();
-        let status = lock(&self.tail).status();
+        let status = self.tail.lock().status();
         if !status.open {
             return Ok(WorkerAction::Next(SyncStep::Idle));
         }
@@ -166,7 +168,7 @@ impl CommitLog {
                 worker.due = worker.due.max(worker.idle_since + interval / 2);
                 worker.poll_at = None;
                 if worker.in_flight > 1 && !interval.is_zero() {
-                    lock(&self.tail).suppress_wakeup();
+                    self.tail.lock().suppress_wakeup();
                     worker.poll_at = Some(worker.due);
                 }
             }
@@ -178,7 +180,7 @@ impl CommitLog {
             } else {
                 worker.poll_at = None;
                 worker.in_flight = 0;
-                lock(&self.tail).enable_wakeup();
+                self.tail.lock().enable_wakeup();
             }
         }
         if let Durability::Periodic { sync_every, .. } = self.durability
@@ -191,7 +193,7 @@ impl CommitLog {
             next_at = Some(next_at.map_or(due, |at| at.min(due)));
         }
         self.prepare_next(worker, now)?;
-        let status = lock(&self.tail).status();
+        let status = self.tail.lock().status();
         if status.has_data {
             return Ok(WorkerAction::Next(SyncStep::Again));
         }
@@ -211,7 +213,7 @@ impl CommitLog {
 
     /// Writes and syncs everything appended so far, regardless of the durability mode.
     pub fn sync(&self) -> Result<()> {
-        let mut worker = lock(&self.worker);
+        let mut worker = self.worker.lock();
         self.check_open()?;
         let result = self.write(&mut worker).and_then(|()| self.sync_written(&mut worker));
         self.release(worker);
@@ -220,8 +222,8 @@ impl CommitLog {
 
     /// Rejects further records and syncs the log, so that the next start finds no torn tail.
     pub fn close(&self) -> Result<()> {
-        let worker = &mut *lock(&self.worker);
-        match &lock(&self.tail).state {
+        let worker = &mut *self.worker.lock();
+        match &self.tail.lock().state {
             LogState::Open => {}
             LogState::Closed => return Ok(()),
             LogState::Failed(error) => return Err(log_failed(error)),
@@ -229,7 +231,7 @@ impl CommitLog {
         // Sync twice, so that the seal records everything before it as durable.
         let written = self.write(worker).and_then(|()| self.sync_written(worker));
         let closed = written.and_then(|()| {
-            lock(&self.tail).close(&self.ledger);
+            self.tail.lock().close(&self.ledger);
             self.write(worker)?;
             self.sync_written(worker)
         });
@@ -242,7 +244,7 @@ impl CommitLog {
             return Err(Error::new(ErrorKind::Closed, "an earlier commit log write failed"));
         }
         let buffer = std::mem::take(&mut worker.buffer);
-        let (mut closed, mut open) = lock(&self.tail).take(buffer);
+        let (mut closed, mut open) = self.tail.lock().take(buffer);
         let durable = self.durable().0;
         let (mut bytes, mut records) = (0, 0);
         for group in closed.iter_mut().chain(&mut open) {
@@ -272,7 +274,7 @@ impl CommitLog {
         worker.buffer = last.bytes;
         worker.buffer.clear();
         worker.buffer.shrink_to(RETAINED_BUFFER_BYTES_MAX);
-        lock(&self.tail).written(bytes);
+        self.tail.lock().written(bytes);
         self.counters.record_write(bytes);
         self.publish_written(worker.written);
         Ok(())
@@ -284,10 +286,10 @@ impl CommitLog {
         // Count before publishing, or a writer that returns immediately would be counted twice.
         let update_in_flight = || {
             if self.durability.acknowledges_after_sync() {
-                worker.in_flight = lock(&self.tail).on_records_durable(worker.in_flight);
+                worker.in_flight = self.tail.lock().on_records_durable(worker.in_flight);
             }
         };
-        self.sync_segments(lock(&self.syncing), &unsynced, update_in_flight)?;
+        self.sync_segments(self.syncing.lock(), &unsynced, update_in_flight)?;
         worker.idle_since = self.clock.monotonic();
         Ok(())
     }
@@ -319,17 +321,17 @@ impl CommitLog {
     /// while the active segment has space.
     fn prepare_next(&self, worker: &mut Worker, now: Duration) -> Result<()> {
         let (base, previous) = {
-            let tail = lock(&self.tail);
+            let tail = self.tail.lock();
             if !tail.status().needs_next || now < worker.retry_at {
                 return Ok(());
             }
             (tail.active().limit(), tail.active().base())
         };
         match self.store.create(base, self.segment_bytes, Some(previous)) {
-            Ok(segment) => lock(&self.tail).set_next(Ok(segment)),
+            Ok(segment) => self.tail.lock().set_next(Ok(segment)),
             Err(error) if error.kind() == ErrorKind::DiskFull => {
                 worker.retry_at = now + RETRY_AFTER;
-                lock(&self.tail).set_next(Err(Arc::new(error)));
+                self.tail.lock().set_next(Err(Arc::new(error)));
             }
             Err(error) => return Err(error),
         }
@@ -343,7 +345,7 @@ impl CommitLog {
     fn write_sync_marker(&self, worker: &mut Worker) -> Result<()> {
         let durable = self.durable().0;
         worker.recorded_durable = durable;
-        let Some(mut group) = lock(&self.tail).take_sync_marker() else { return Ok(()) };
+        let Some(mut group) = self.tail.lock().take_sync_marker() else { return Ok(()) };
         group.finish(durable);
         let segment = &group.segment;
         worker.torn = true;
@@ -394,11 +396,11 @@ mod tests {
         assert!(log.written() < first);
         // Simulate a writer that arrives after the failed write but before the log is marked as
         // failed.
-        lock(&log.tail).state = LogState::Open;
+        log.tail.lock().state = LogState::Open;
         let second = append();
         log.write_out(second);
         assert!(log.written() < first);
-        lock(&log.tail).state = LogState::Open;
+        log.tail.lock().state = LogState::Open;
         assert!(log.sync().is_err());
         assert!(log.durable() < first);
     }

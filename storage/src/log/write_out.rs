@@ -12,11 +12,12 @@
 //! Checking while still holding the lock would miss a record appended between the check and the
 //! release.
 
-use std::sync::{MutexGuard, TryLockError};
 use std::time::Duration;
 
+use parking_lot::MutexGuard;
+
 use super::worker::Worker;
-use super::{CommitLog, LogState, lock};
+use super::{CommitLog, LogState};
 use crate::model::LogPosition;
 
 /// Larger writes are left to the worker, since copying them takes longer than waking a thread and
@@ -57,7 +58,7 @@ impl CommitLog {
         if self.durability.acknowledges_after_sync() {
             return self.wake_worker();
         }
-        let mut status = lock(&self.tail).status();
+        let mut status = self.tail.lock().status();
         for _ in 0..ROUNDS_MAX {
             if !status.has_data || !status.open {
                 return;
@@ -65,18 +66,14 @@ impl CommitLog {
             if status.bytes > WRITE_OUT_BYTES_MAX {
                 break;
             }
-            let mut worker = match self.worker.try_lock() {
-                Ok(worker) => worker,
-                Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
-                // The holder checks the tail after releasing the lock.
-                Err(TryLockError::WouldBlock) => return,
-            };
+            // The holder checks the tail after releasing the lock.
+            let Some(mut worker) = self.worker.try_lock() else { return };
             let started_at = self.clock.monotonic();
             if started_at < worker.slow_until {
                 self.release(worker);
                 break;
             }
-            if !matches!(lock(&self.tail).state, LogState::Open) {
+            if !matches!(self.tail.lock().state, LogState::Open) {
                 return self.release(worker);
             }
             let was_synced = worker.has_synced_all();
@@ -89,7 +86,7 @@ impl CommitLog {
                 return;
             }
             // Check only after releasing the lock; see the module documentation.
-            status = lock(&self.tail).status();
+            status = self.tail.lock().status();
             // The worker schedules the sync and creates the next segment.
             if was_synced || status.needs_next {
                 self.work_signal.notify_all();
@@ -101,7 +98,7 @@ impl CommitLog {
 
     /// Wakes the worker if it has not been notified of the waiting records.
     fn wake_worker(&self) {
-        let wake = lock(&self.tail).should_wake_worker();
+        let wake = self.tail.lock().should_wake_worker();
         if wake {
             self.work_signal.notify_all();
         }
@@ -116,7 +113,7 @@ impl CommitLog {
 
     /// Returns whether records are waiting that the worker may not have been woken for.
     pub(super) fn has_waiting_records(&self) -> bool {
-        let status = lock(&self.tail).status();
+        let status = self.tail.lock().status();
         status.open && status.waiting > 0
     }
 }

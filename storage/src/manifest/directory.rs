@@ -17,9 +17,10 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use helenus_platform::disk::{Disk, DiskLock, File};
+use parking_lot::Mutex;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::TableId;
@@ -64,7 +65,7 @@ impl Directory {
 
     /// Releases the lock, so that the directory can be reopened. Nothing may be written afterwards.
     pub(crate) fn release(&self) {
-        drop(self.lock.lock().unwrap_or_else(PoisonError::into_inner).take());
+        drop(self.lock.lock().take());
     }
 
     /// Returns the commit log directory.

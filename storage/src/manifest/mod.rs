@@ -14,10 +14,11 @@ mod state;
 mod tests;
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use helenus_platform::disk::Disk;
 use helenus_platform::random::Random;
+use parking_lot::{Mutex, MutexGuard};
 
 pub(crate) use directory::Directory;
 pub(crate) use edit::{Edit, TokenRanges};
@@ -103,7 +104,7 @@ impl Manifest {
 
     /// Returns the current state.
     pub(crate) fn state(&self) -> Arc<ManifestState> {
-        lock(&self.state).clone()
+        self.state.lock().clone()
     }
 
     pub(crate) fn directory(&self) -> &Directory {
@@ -112,13 +113,13 @@ impl Manifest {
 
     /// Commits `edits` atomically and durably.
     pub(crate) fn commit(&self, edits: &[Edit]) -> Result<()> {
-        self.commit_locked(&mut lock(&self.writer), edits)
+        self.commit_locked(&mut self.writer.lock(), edits)
     }
 
     /// Reserves disk space for `edits`, or others of the same size. Other commits block until the
     /// reservation is committed or dropped.
     pub(crate) fn reserve(&self, edits: &[Edit]) -> Result<Reservation<'_>> {
-        let writer = lock(&self.writer);
+        let writer = self.writer.lock();
         writer.check()?;
         writer.file.reserve(edits)?;
         Ok(Reservation { manifest: self, writer })
@@ -140,7 +141,7 @@ impl Manifest {
                 return Err(Error::new(kind, message).at(location));
             }
         }
-        *lock(&self.state) = Arc::new(state.clone());
+        *self.state.lock() = Arc::new(state.clone());
         if writer.file.needs_rollover() {
             // The edits are durable in the old file, so this commit has not failed.
             match self.roll(writer, &state) {
@@ -154,7 +155,7 @@ impl Manifest {
 
     /// Returns the fatal error after which edits are rejected, if any.
     pub(crate) fn failure(&self) -> Option<Arc<Error>> {
-        lock(&self.writer).failed.clone()
+        self.writer.lock().failed.clone()
     }
 
     fn roll(&self, writer: &mut ManifestWriter, state: &ManifestState) -> Result<(), AppendError> {
@@ -167,7 +168,7 @@ impl Manifest {
     /// Allocates a unique SSTable id: the directory's 8-byte instance id, then a big-endian
     /// sequence number.
     pub(crate) fn next_id(&self) -> Result<SsTableId> {
-        let mut writer = lock(&self.writer);
+        let mut writer = self.writer.lock();
         if writer.next_id >= self.state().reserved {
             let next = writer.next_id + ID_RESERVATION_BATCH;
             self.commit_locked(&mut writer, &[Edit::ReserveIds { next }])?;
@@ -209,8 +210,4 @@ fn remove_other_manifests(directory: &Directory, number: u64) -> Result<()> {
         directory.disk.remove(path).map_err(|e| Error::io("removing an old manifest", path, e))?;
     }
     Ok(())
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -96,7 +96,7 @@ fn rollover_is_postponed_while_disk_is_full() {
     // Make the rollover threshold fall in the middle of a block, where an edit still fits.
     open().commit(&(1..=100).map(create).collect::<Vec<_>>()).unwrap();
     let manifest = open();
-    let number = || lock(&manifest.writer).file.number;
+    let number = || manifest.writer.lock().file.number;
     let edits = |next| vec![Edit::ReserveIds { next: 1 << 50 | next }; 50];
     // Each commit is 450 bytes.
     let (first, rounds) = (number(), 3000);

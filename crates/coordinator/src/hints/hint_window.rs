@@ -8,10 +8,11 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_platform::disk::Disk;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::store::HostId;
 
@@ -91,7 +92,7 @@ impl DowntimeTracker {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<HostId, Downtime>> {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.peers.lock()
     }
 
     /// Records that `target` is down. Called periodically from a single thread; may block on disk

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use helenus_platform::clock::Clock;
 use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::Signal;
 use helenus_storage::model::MutationRef;
+use parking_lot::Mutex;
 
 use super::dispatch::{DispatchOptions, HintDispatch};
 use super::flushes::FlushTracker;
@@ -139,7 +140,7 @@ impl InFlightBatch {
         let succeeded = !self.failed.load(Ordering::SeqCst);
         let (target, cursor, count) = (self.target, self.cursor, self.count);
         hints.in_flight.fetch_sub(count, Ordering::Relaxed);
-        lock(&hints.delivery_results).push(DeliveryResult {
+        hints.delivery_results.lock().push(DeliveryResult {
             target,
             cursor,
             hints: count,
@@ -164,10 +165,6 @@ impl GcGraceLookup for SchemaGcGrace {
         }
         smallest
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl std::fmt::Debug for Hints {
@@ -232,11 +229,11 @@ impl Hints {
         batch: &InFlightBatch,
         ownership: redirect::OwnershipVersion,
     ) {
-        lock(&self.redirected).insert(batch.target, (batch.cursor, ownership));
+        self.redirected.lock().insert(batch.target, (batch.cursor, ownership));
     }
 
     fn is_redirected(&self, batch: &InFlightBatch, ownership: redirect::OwnershipVersion) -> bool {
-        let redirected = lock(&self.redirected).get(&batch.target).copied();
+        let redirected = self.redirected.lock().get(&batch.target).copied();
         redirected.is_some_and(|(until, recorded)| batch.cursor <= until && ownership == recorded)
     }
 
@@ -403,7 +400,7 @@ impl Hints {
     }
 
     fn process_delivery_results(&self, dispatch: &mut HintDispatch, now: Duration) {
-        let delivered = std::mem::take(&mut *lock(&self.delivery_results));
+        let delivered = std::mem::take(&mut *self.delivery_results.lock());
         for DeliveryResult { target, cursor, hints, succeeded } in delivered {
             if !succeeded {
                 self.stats.failed_batches.fetch_add(1, Ordering::Relaxed);

@@ -3,11 +3,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_platform::disk::{Disk, File};
 use helenus_platform::random::Random;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::format::{
     HEADER_BYTES, HINT_HEADER_BYTES, HINT_OVERHEAD_BYTES, Header, HintFileError, HintHeader,
@@ -573,11 +574,11 @@ impl HintStore {
     }
 
     fn files(&self) -> MutexGuard<'_, HintFiles> {
-        self.files.lock().unwrap_or_else(PoisonError::into_inner)
+        self.files.lock()
     }
 
     fn pending(&self) -> MutexGuard<'_, PendingHints> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending.lock()
     }
 }
 

@@ -31,14 +31,15 @@ mod tests;
 use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 
 use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::Signal;
 use helenus_storage::model::{KeyspaceId, TableId};
+use parking_lot::Mutex;
 
 use super::batchlog;
 use super::placement::{PlacedRange, Placement};
@@ -147,7 +148,7 @@ impl RangeMovementDriver {
 
     /// Returns the streaming progress, or `None` if this node has nothing to stream.
     pub fn progress(&self) -> Option<StreamingProgress> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.progress.lock().clone()
     }
 
     /// Returns the counters since startup.
@@ -156,7 +157,7 @@ impl RangeMovementDriver {
     }
 
     fn set_progress(&self, progress: Option<StreamingProgress>) {
-        *self.progress.lock().unwrap_or_else(PoisonError::into_inner) = progress;
+        *self.progress.lock() = progress;
     }
 
     /// Stops [`RangeMovementDriver::run`] at its next wait or page boundary.

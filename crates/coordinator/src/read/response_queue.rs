@@ -1,11 +1,12 @@
 //! Collects replica responses for a read and wakes the read when one arrives.
 
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Poll, Waker};
 
 use bytes::Bytes;
 use helenus_platform::runtime::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::local::LocalRead;
 use helenus_internode::{RequestError, ResponseCallback};
@@ -39,7 +40,7 @@ struct Inbox {
 
 impl ResponseQueue {
     fn inbox(&self) -> MutexGuard<'_, Inbox> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Drains the queued responses in arrival order.

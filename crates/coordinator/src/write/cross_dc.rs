@@ -7,10 +7,11 @@
 //! which is idempotent.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_platform::random::Random;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::response_handler::{RemoteResult, WriteResponseHandler, decode_tag, encode_tag};
 use crate::placement::{NodeNumber, Placement};
@@ -54,7 +55,7 @@ pub(crate) struct SlowForwarders(Mutex<BTreeMap<[u8; 16], Duration>>);
 
 impl SlowForwarders {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<[u8; 16], Duration>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn record(&self, host: [u8; 16], now: Duration) {

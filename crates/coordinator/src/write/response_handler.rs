@@ -1,11 +1,12 @@
 //! Tracks replica acknowledgements for each mutation of a write and stores hints for replicas that
 //! miss it.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::Waker;
 
 use bytes::Bytes;
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType, failure_reason};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::consistency_level::BlockFor;
 use crate::failure::{self, ReplicaFailure};
@@ -99,7 +100,7 @@ pub(super) enum ReplicationOutcome {
 
 impl WriteResponseHandler {
     pub(super) fn lock(&self) -> MutexGuard<'_, HandlerState> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+        self.progress.lock()
     }
 
     pub(super) fn outcome(&self, mutations: &[MutationState]) -> Option<ReplicationOutcome> {

@@ -4,7 +4,7 @@
 use std::future::{Future, pending};
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -29,6 +29,7 @@ use helenus_schema::Change;
 use helenus_storage::model::LogPosition;
 use helenus_storage::{Budget, Engine, JobKind, JobStep, Options, TableOptions, WriteOutcome};
 use helenus_telemetry::Registry;
+use parking_lot::Mutex;
 
 use crate::harness::{START, TestDb, small_options};
 use crate::ops::{COUNTERS, WIDE};
@@ -101,7 +102,7 @@ pub(crate) struct TestHandler {
 
 impl TestHandler {
     pub(crate) fn set_behavior(&self, behavior: ReplicaBehavior) {
-        *self.behavior.lock().unwrap() = behavior;
+        *self.behavior.lock() = behavior;
     }
 }
 
@@ -112,7 +113,7 @@ impl MessageHandler for TestHandler {
         message: IncomingMessage,
         reply: &mut ResponseWriter<'_>,
     ) -> HandlerOutcome {
-        let behavior = *self.behavior.lock().unwrap();
+        let behavior = *self.behavior.lock();
         match message.verb {
             Verb::Read => match behavior {
                 ReplicaBehavior::HangReads => HandlerOutcome::Pending(Box::pin(pending())),

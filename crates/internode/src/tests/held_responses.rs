@@ -28,7 +28,7 @@ fn held_responses_are_released_in_batches() {
             "an unheld response overtakes held ones"
         );
         assert_eq!(a.outbound(Channel::Normal).pending, 30);
-        assert_eq!(b.handler.write_requests.lock().unwrap().last(), Some(&30));
+        assert_eq!(b.handler.write_requests.lock().last(), Some(&30));
         let writes = b.writes.load(Ordering::SeqCst);
         b.handler.set_watermark(20);
         for (n, response) in (1..=20).zip(first) {
@@ -39,7 +39,7 @@ fn held_responses_are_released_in_batches() {
         // The log fails permanently: positions it had reached succeed, the rest fail.
         b.handler.watermark.store(25, Ordering::SeqCst);
         let failure = Failure::new(200, "the disk failed");
-        *b.handler.failure.lock().unwrap() = Some(failure.clone());
+        *b.handler.failure.lock() = Some(failure.clone());
         b.handler.watermark_signal.notify_all();
         for (n, response) in (21..=30).zip(later) {
             let expected =

@@ -10,7 +10,7 @@ fn request_round_trips_with_peer_identity() {
         let (a, b) = (env.node(1).await, env.node(2).await);
         assert_eq!(a.request(2, Verb::Read, b"hello").await, ok(b"hello"));
         assert_eq!(b.request(1, Verb::Read, b"").await, ok(b""));
-        let (peer, message) = b.handler.received.lock().unwrap()[0].clone();
+        let (peer, message) = b.handler.received.lock()[0].clone();
         assert_eq!(peer.host_id, [1; 16]);
         assert_eq!((peer.address, peer.cluster_id), (address(1), Some(CLUSTER)));
         assert_eq!((peer.remote.ip(), peer.channel), (ip(1), Channel::Normal));
@@ -40,7 +40,7 @@ struct ResponseCollector {
 
 impl ResponseCallback for ResponseCollector {
     fn respond(&self, tag: u32, response: Result<Bytes, RequestError>) {
-        self.responses.lock().unwrap().push((tag, response));
+        self.responses.lock().push((tag, response));
         self.changed.notify_all();
     }
 }
@@ -50,12 +50,12 @@ impl ResponseCollector {
     async fn wait_for(&self, count: usize) -> Vec<(u32, Result<Bytes, RequestError>)> {
         loop {
             let epoch = self.changed.epoch();
-            if self.responses.lock().unwrap().len() >= count {
+            if self.responses.lock().len() >= count {
                 break;
             }
             self.changed.wait_past(epoch).await;
         }
-        let mut responses = std::mem::take(&mut *self.responses.lock().unwrap());
+        let mut responses = std::mem::take(&mut *self.responses.lock());
         responses.sort_by_key(|(tag, _)| *tag);
         responses
     }
@@ -165,7 +165,7 @@ fn large_messages_use_separate_connection() {
             let reply = large.await.unwrap();
             assert_eq!(reply.len(), 16 << 20);
             assert!(reply.iter().enumerate().all(|(n, byte)| *byte == (n / 64 * 7) as u8));
-            let received = b.handler.received.lock().unwrap().clone();
+            let received = b.handler.received.lock().clone();
             let channel =
                 |(peer, message): &(Peer, IncomingMessage)| (peer.channel, message.payload.len());
             let mut channels: Vec<_> = received.iter().map(channel).collect();
@@ -345,7 +345,7 @@ fn relayed_request_is_sent_once_and_each_node_responds() {
             "the recipient's failure is preserved"
         );
         assert_eq!(code(2), (4, Failure::RELAY_FAILED));
-        let received = c.handler.received.lock().unwrap().clone();
+        let received = c.handler.received.lock().clone();
         assert_eq!(
             (received.len(), received[0].0.host_id, received[0].1.trace),
             (1, [2; 16], Some([7; 16]))

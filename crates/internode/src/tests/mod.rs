@@ -11,8 +11,8 @@ mod reconnect;
 use std::future::Future;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -23,6 +23,7 @@ use helenus_platform::net::{Listener, Network, SimNetwork, Stream};
 use helenus_platform::random::SeededRandom;
 use helenus_platform::runtime::{BoxFuture, Runtime, SimRuntime};
 use helenus_platform::signal::Signal;
+use parking_lot::Mutex;
 
 use super::*;
 
@@ -86,7 +87,7 @@ impl TestHandler {
     }
 
     fn received(&self) -> Vec<IncomingMessage> {
-        self.received.lock().unwrap().iter().map(|(_, message)| message.clone()).collect()
+        self.received.lock().iter().map(|(_, message)| message.clone()).collect()
     }
 
     fn payloads(&self) -> Vec<Bytes> {
@@ -106,7 +107,7 @@ impl MessageHandler for TestHandler {
         message: IncomingMessage,
         reply: &mut ResponseWriter<'_>,
     ) -> HandlerOutcome {
-        self.received.lock().unwrap().push((from.clone(), message.clone()));
+        self.received.lock().push((from.clone(), message.clone()));
         (self.handler_fn)(message, reply)
     }
 
@@ -115,7 +116,7 @@ impl MessageHandler for TestHandler {
     }
 
     fn write_out(&self, position: Position) {
-        self.write_requests.lock().unwrap().push(position);
+        self.write_requests.lock().push(position);
     }
 
     fn watermark_signal(&self) -> &Signal {
@@ -123,7 +124,7 @@ impl MessageHandler for TestHandler {
     }
 
     fn failure(&self) -> Option<Failure> {
-        self.failure.lock().unwrap().clone()
+        self.failure.lock().clone()
     }
 }
 

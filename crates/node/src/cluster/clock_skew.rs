@@ -4,11 +4,11 @@
 //! writes. Skew is measured with pings, reported and logged.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use cql_lite::types::text::print_uuid;
 use helenus_platform::codec::Reader;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::Node;
 use helenus_cluster::wait::with_timeout;
@@ -27,7 +27,7 @@ pub(crate) struct ClockSkews(Mutex<BTreeMap<[u8; 16], i64>>);
 
 impl ClockSkews {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<[u8; 16], i64>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns the latest measurement for each peer that responded.

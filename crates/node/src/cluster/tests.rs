@@ -8,7 +8,7 @@ mod replication;
 mod slow_disk;
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, Event, ResultBody, StatusChangeKind, TopologyChangeKind};
@@ -17,6 +17,7 @@ use helenus_platform::disk::{FaultyDisk, PowerCutOptions};
 use helenus_platform::net::{Latency, SimNetwork};
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::runtime::{SimGroup, SimRuntime};
+use parking_lot::Mutex;
 
 use crate::tests::run_at;
 use crate::{Node, Platform};
@@ -115,7 +116,7 @@ impl TestCluster {
         let start_result = machine.start_result.clone();
         let task = async move {
             let node = start.await.map_err(|error| error.to_string());
-            *start_result.lock().unwrap() = Some(node);
+            *start_result.lock() = Some(node);
         };
         runtime.spawn("start", Box::pin(task));
     }
@@ -142,7 +143,7 @@ impl TestCluster {
     }
 
     fn outcome(&self, index: usize) -> Option<Result<Node, String>> {
-        self.machines[index].start_result.lock().unwrap().clone()
+        self.machines[index].start_result.lock().clone()
     }
 
     fn has_started(&self, index: usize) -> bool {

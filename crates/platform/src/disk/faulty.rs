@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use super::tree::Node;
 use super::{Disk, DiskLock, Entry, File, LockError};
@@ -26,11 +26,12 @@ pub use control::{CallKind, PowerCutOptions};
 use control::{Faults, InjectedError};
 use inode::Inode;
 use namespace::Namespace;
+use parking_lot::{Mutex, MutexGuard};
 
 type Shared<T> = Arc<Mutex<T>>;
 
 fn locked<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
+    shared.lock()
 }
 
 struct State {

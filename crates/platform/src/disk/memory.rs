@@ -6,7 +6,9 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::tree::{Node, Tree};
 use super::{Disk, DiskLock, Entry, File, LockError};
@@ -69,7 +71,7 @@ impl MemoryDisk {
     }
 
     fn namespace(&self) -> MutexGuard<'_, Namespace> {
-        self.namespace.lock().unwrap_or_else(PoisonError::into_inner)
+        self.namespace.lock()
     }
 
     fn open_as(&self, path: &Path, writable: bool) -> io::Result<Arc<dyn File>> {
@@ -191,8 +193,8 @@ struct MemoryFile {
     writable: bool,
 }
 
-fn read(bytes: &SharedContent) -> std::sync::RwLockReadGuard<'_, Content> {
-    bytes.read().unwrap_or_else(PoisonError::into_inner)
+fn read(bytes: &SharedContent) -> parking_lot::RwLockReadGuard<'_, Content> {
+    bytes.read()
 }
 
 impl MemoryFile {
@@ -200,7 +202,7 @@ impl MemoryFile {
         if !self.writable {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
-        modify(&mut self.bytes.write().unwrap_or_else(PoisonError::into_inner));
+        modify(&mut self.bytes.write());
         Ok(())
     }
 }

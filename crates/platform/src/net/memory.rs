@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::BytesMut;
+use parking_lot::Mutex;
 
 use super::{Listener, Network, Stream};
 use crate::runtime::BoxFuture;
@@ -28,10 +29,6 @@ struct Pipe {
 }
 
 type Shared<T> = Arc<Mutex<T>>;
-
-fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 fn wake(waker: Option<Waker>) {
     if let Some(waker) = waker {
@@ -55,7 +52,7 @@ pub struct MemoryNetwork {
 
 impl std::fmt::Debug for MemoryNetwork {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_set().entries(lock(&self.listeners).keys()).finish()
+        formatter.debug_set().entries(self.listeners.lock().keys()).finish()
     }
 }
 
@@ -67,7 +64,7 @@ impl MemoryNetwork {
     }
 
     fn free_port(&self) -> u16 {
-        let mut next = lock(&self.next_port);
+        let mut next = self.next_port.lock();
         *next = next.wrapping_add(1).max(1);
         // Stay above commonly configured ports.
         next.saturating_add(32_768)
@@ -81,8 +78,8 @@ impl Network for MemoryNetwork {
                 address.set_port(self.free_port());
             }
             let backlog = Shared::<Backlog>::default();
-            let mut listeners = lock(&self.listeners);
-            if listeners.get(&address).is_some_and(|old| !lock(old).closed) {
+            let mut listeners = self.listeners.lock();
+            if listeners.get(&address).is_some_and(|old| !old.lock().closed) {
                 return Err(io::ErrorKind::AddrInUse.into());
             }
             listeners.insert(address, backlog.clone());
@@ -92,14 +89,14 @@ impl Network for MemoryNetwork {
 
     fn connect(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
         Box::pin(async move {
-            let backlog = lock(&self.listeners).get(&address).cloned();
+            let backlog = self.listeners.lock().get(&address).cloned();
             let backlog = backlog.ok_or(io::ErrorKind::ConnectionRefused)?;
             let (outbound, inbound) = (Shared::<Pipe>::default(), Shared::<Pipe>::default());
             let client = MemoryStream { input: inbound.clone(), output: outbound.clone() };
             let server = MemoryStream { input: outbound, output: inbound };
             let from = SocketAddr::new(address.ip(), self.free_port());
             let acceptor = {
-                let mut backlog = lock(&backlog);
+                let mut backlog = backlog.lock();
                 if backlog.closed || backlog.pending.len() >= BACKLOG_MAX {
                     return Err(io::ErrorKind::ConnectionRefused.into());
                 }
@@ -126,7 +123,7 @@ impl Listener for MemoryListener {
         &mut self,
         context: &mut Context<'_>,
     ) -> Poll<io::Result<(Box<dyn Stream>, SocketAddr)>> {
-        let mut backlog = lock(&self.backlog);
+        let mut backlog = self.backlog.lock();
         match backlog.pending.pop_front() {
             Some((stream, from)) => Poll::Ready(Ok((Box::new(stream), from))),
             None => {
@@ -140,7 +137,7 @@ impl Listener for MemoryListener {
 impl Drop for MemoryListener {
     fn drop(&mut self) {
         let unaccepted = {
-            let mut backlog = lock(&self.backlog);
+            let mut backlog = self.backlog.lock();
             backlog.closed = true;
             std::mem::take(&mut backlog.pending)
         };
@@ -160,7 +157,7 @@ impl Stream for MemoryStream {
         buffer: &mut BytesMut,
         max: usize,
     ) -> Poll<io::Result<usize>> {
-        let mut pipe = lock(&self.input);
+        let mut pipe = self.input.lock();
         if pipe.bytes.is_empty() {
             if pipe.write_closed {
                 return Poll::Ready(Ok(0));
@@ -177,7 +174,7 @@ impl Stream for MemoryStream {
     }
 
     fn poll_write(&mut self, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let mut pipe = lock(&self.output);
+        let mut pipe = self.output.lock();
         if pipe.read_closed || pipe.write_closed {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
@@ -196,7 +193,7 @@ impl Stream for MemoryStream {
 
     fn poll_shutdown(&mut self, _context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let reader = {
-            let mut pipe = lock(&self.output);
+            let mut pipe = self.output.lock();
             pipe.write_closed = true;
             pipe.reader.take()
         };
@@ -208,12 +205,12 @@ impl Stream for MemoryStream {
 impl Drop for MemoryStream {
     fn drop(&mut self) {
         let reader = {
-            let mut pipe = lock(&self.output);
+            let mut pipe = self.output.lock();
             pipe.write_closed = true;
             pipe.reader.take()
         };
         let writer = {
-            let mut pipe = lock(&self.input);
+            let mut pipe = self.input.lock();
             pipe.read_closed = true;
             pipe.writer.take()
         };

@@ -8,12 +8,13 @@ use std::cell::{Cell, RefCell};
 use std::future::Future;
 use std::io;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, JoinHandle, Thread};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::{BoxFuture, Runtime};
@@ -99,8 +100,8 @@ impl TokioRuntime {
         self.lock_workers().iter().any(|worker| worker.thread().id() == current)
     }
 
-    fn lock_workers(&self) -> std::sync::MutexGuard<'_, Vec<JoinHandle<()>>> {
-        self.workers.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_workers(&self) -> parking_lot::MutexGuard<'_, Vec<JoinHandle<()>>> {
+        self.workers.lock()
     }
 }
 

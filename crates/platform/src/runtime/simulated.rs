@@ -15,9 +15,11 @@ mod tests;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
 
 pub use self::group::SimGroup;
 use self::group::{Group, ROOT};
@@ -37,7 +39,7 @@ struct ReadyQueue(Mutex<Vec<u64>>);
 
 impl ReadyQueue {
     fn lock(&self) -> MutexGuard<'_, Vec<u64>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn push(&self, task: u64) {
@@ -91,7 +93,7 @@ struct Inner {
 
 impl Inner {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn spawn(
@@ -196,12 +198,12 @@ impl SimRuntime {
             "block_on",
             Box::pin(async move {
                 let value = future.await;
-                *slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(value);
+                *slot.lock() = Some(value);
             }),
         );
         let poll_limit = self.polls() + polls_max;
         loop {
-            if let Some(value) = result.lock().unwrap_or_else(PoisonError::into_inner).take() {
+            if let Some(value) = result.lock().take() {
                 return Ok(value);
             }
             if self.polls() >= poll_limit || !self.step() {

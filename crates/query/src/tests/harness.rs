@@ -1,7 +1,7 @@
 //! A single in-memory node for statement tests.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::BytesMut;
 use cql_lite::types::CqlType;
@@ -18,6 +18,7 @@ use helenus_platform::runtime::SimRuntime;
 use helenus_storage::model::PartitionKey;
 use helenus_storage::model::counter::CounterId;
 use helenus_storage::{Budget, Engine, Options};
+use parking_lot::Mutex;
 
 use crate::source::{VirtualRow, VirtualTableProvider};
 use crate::{Execution, ExecutionParams, Guardrails, Prepared, Services, Step, prepare};
@@ -190,11 +191,11 @@ impl Node {
     }
 
     pub(super) fn use_keyspace(&self, name: &str) {
-        *self.keyspace.lock().unwrap() = Some(name.to_owned());
+        *self.keyspace.lock() = Some(name.to_owned());
     }
 
     pub(super) fn prepare(&self, cql: &str) -> Result<Arc<Prepared>> {
-        let keyspace = self.keyspace.lock().unwrap().clone();
+        let keyspace = self.keyspace.lock().clone();
         let schema = self.services.metadata.schema();
         prepare(&schema, keyspace.as_deref(), cql, None).map(Arc::new)
     }
@@ -212,7 +213,7 @@ impl Node {
         let version = ProtocolVersion::V5;
         let mut out = BytesMut::new();
         let mut writer = ResponseWriter::new(&mut out, version, 1);
-        let keyspace = self.keyspace.lock().unwrap().clone();
+        let keyspace = self.keyspace.lock().clone();
         let params = ExecutionParams {
             options,
             keyspace: keyspace.as_deref(),

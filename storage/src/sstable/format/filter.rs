@@ -20,9 +20,8 @@
 //! key.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
-use std::sync::{Mutex, PoisonError};
-
 use helenus_platform::codec::{CodecError, Put, Reader};
+use parking_lot::Mutex;
 
 use super::composite::{put_token, read_token};
 use crate::model::Token;
@@ -219,7 +218,7 @@ impl FilterParams {
     /// Returns the smallest parameters that achieve `fp_rate`. The result is cached, because
     /// computing it takes longer than writing a small SSTable and most tables use the same rate.
     fn for_fp_rate(fp_rate: f64) -> FilterParams {
-        let mut last = CACHED_PARAMS.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = CACHED_PARAMS.lock();
         match *last {
             Some((cached_rate, params)) if cached_rate == fp_rate => params,
             _ => last.insert((fp_rate, FilterParams::compute(fp_rate))).1,

@@ -3,13 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use helenus_platform::channel;
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::runtime::{BoxFuture, Runtime, SimRuntime};
+use parking_lot::Mutex;
 
 use super::super::{Metadata, locked};
 use crate::raft::NodeId;

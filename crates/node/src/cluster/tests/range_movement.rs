@@ -144,12 +144,12 @@ fn concurrent_decommissions_preserve_replication_factor() {
         let (node, results) = (cluster.node(index), results.clone());
         let decommission = async move {
             let failure = node.decommission(false).await.err().map(|error| error.message);
-            results.lock().unwrap().push(failure);
+            results.lock().push(failure);
         };
         cluster.runtime.spawn("decommission", Box::pin(decommission));
     }
-    cluster.run_until("both decommissions finish", |_| results.lock().unwrap().len() == 2);
-    let results = results.lock().unwrap();
+    cluster.run_until("both decommissions finish", |_| results.lock().len() == 2);
+    let results = results.lock();
     let failure: Vec<&String> = results.iter().flatten().collect();
     assert!(failure.len() == 1 && failure[0].contains("nodes would remain"), "{failure:?}");
 }

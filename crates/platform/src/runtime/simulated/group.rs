@@ -2,8 +2,10 @@
 //! paused or slowed together.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{BoxFuture, FORK_PARALLELISM, Inner, Runtime, SimRuntime};
 use crate::clock::{Clock, ManualClock};
@@ -170,7 +172,7 @@ struct SkewedClock {
 
 impl SkewedClock {
     fn lock(&self) -> MutexGuard<'_, Skew> {
-        self.skew.lock().unwrap_or_else(PoisonError::into_inner)
+        self.skew.lock()
     }
 
     /// Applies `change` after folding the accumulated drift into the offset.

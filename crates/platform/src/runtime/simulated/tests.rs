@@ -124,13 +124,10 @@ fn current_group_is_reported_during_poll() {
     let fixture = TwoGroups::new(1);
     let (runtime, seen) = (fixture.runtime.clone(), Arc::new(Mutex::new(None)));
     let slot = seen.clone();
-    let probe = async move { *slot.lock().unwrap() = runtime.current_group_name() };
+    let probe = async move { *slot.lock() = runtime.current_group_name() };
     fixture.groups[1].runtime().spawn("probe", Box::pin(probe));
     fixture.run(1);
-    assert_eq!(
-        (seen.lock().unwrap().as_deref(), fixture.runtime.current_group_name()),
-        (Some("two"), None)
-    );
+    assert_eq!((seen.lock().as_deref(), fixture.runtime.current_group_name()), (Some("two"), None));
 }
 
 #[test]

@@ -144,7 +144,7 @@ fn log_failure_fails_held_responses() {
     harness.query(2, "hold 20");
     harness.run();
     harness.handler.watermark.store(10, Ordering::SeqCst);
-    *harness.handler.failure.lock().unwrap() = Some(ErrorBody::server("the log failed"));
+    *harness.handler.failure.lock() = Some(ErrorBody::server("the log failed"));
     harness.handler.signal.notify_all();
     harness.connection.release(Waker::noop());
     let error = Response::Error(ErrorBody::server("the log failed"));

@@ -1,0 +1,38 @@
+//! Per-request state that is passed through every layer and across the network.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use helenus_telemetry::Trace;
+
+/// The deadline, timestamp, origin and trace of one request.
+///
+/// The coordinator creates it from a client request. Internode messages carry the remaining time
+/// and the trace id, from which a replica creates a context of its own.
+#[derive(Debug, Clone)]
+pub struct RequestContext {
+    /// When the request times out, on this node's monotonic clock.
+    pub deadline: Duration,
+    /// When this node received the request, in microseconds since the Unix epoch.
+    pub timestamp_micros: i64,
+    /// The client or peer that sent the request, or `None` for background work.
+    pub origin: Option<SocketAddr>,
+    /// The trace that records the request's events, if the client enabled tracing.
+    pub trace: Option<Arc<Trace>>,
+}
+
+impl RequestContext {
+    /// Records a trace event. `activity` is evaluated only if the request is traced.
+    #[inline]
+    pub fn trace_event(&self, activity: impl FnOnce() -> String) {
+        if let Some(trace) = &self.trace {
+            trace.event(activity());
+        }
+    }
+
+    /// Returns the tracing session id to send with internode requests.
+    pub fn trace_id(&self) -> Option<[u8; 16]> {
+        self.trace.as_ref().map(|trace| trace.start.id)
+    }
+}
