@@ -171,7 +171,7 @@ impl Fixture {
             tables: RequestTables::None,
         };
         let mut writer = ResponseWriter::new(&mut frame, VERSION, 0);
-        let pending = match call(self.node(), &mut context, &mut writer) {
+        let pending = match call(self.node().request_handler(), &mut context, &mut writer) {
             Handled::Responded { .. } => {
                 writer.finish();
                 None

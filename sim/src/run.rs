@@ -140,8 +140,10 @@ impl Simulation {
             }
         };
         let handler: Arc<dyn Handler> = match self.options.injected_bug {
-            Some(InjectedBug::AckBeforeWatermark) => Arc::new(EarlyAckHandler(node.clone())),
-            None => Arc::new(node.clone()),
+            Some(InjectedBug::AckBeforeWatermark) => {
+                Arc::new(EarlyAckHandler(node.request_handler().clone()))
+            }
+            None => Arc::new(node.request_handler().clone()),
         };
         let session = Session::from_handler(handler);
         let prepared = self.block_on({

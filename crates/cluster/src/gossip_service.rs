@@ -2,7 +2,7 @@
 //! publishes its view of the cluster.
 //!
 //! ```text
-//! internode ── GossipInbox ── bounded queue ──┐
+//! internode ── Gossip verb ── bounded queue ──┐
 //! set_state, shadow_round, announce, stop ────┤ the task: Gossip ── messages ── internode
 //!                                             └── View, Signal (readers take no lock)
 //! ```
@@ -34,7 +34,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::transport::Liveness;
 use super::wait::with_timeout;
-use helenus_internode::{Internode, Target, Verb};
+use helenus_internode::{HandlerOutcome, Internode, Target, Verb, VerbRegistry};
 
 const INBOX_CAPACITY: usize = 512;
 /// Fatal error reported when peers have removed this node.
@@ -134,26 +134,6 @@ pub fn gossip_host_id(host_id: &[u8; 16]) -> HostId {
     HostId(u128::from_be_bytes(*host_id))
 }
 
-/// Entry point for gossip messages from peers.
-#[derive(Clone)]
-pub struct GossipInbox(Sender<Input>, Arc<Shared>);
-
-impl std::fmt::Debug for GossipInbox {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str("GossipInbox")
-    }
-}
-
-impl GossipInbox {
-    /// Enqueues a message from the peer at `from`.
-    pub fn receive(&self, from: SocketAddr, message: Bytes) {
-        // Dropping is safe: a later round carries the same information.
-        if self.0.try_send(Input::Message(from, message)).is_err() {
-            self.1.dropped_messages.fetch_add(1, Ordering::Relaxed);
-        }
-    }
-}
-
 /// Handle to the running gossip service. Dropping it ends the task.
 pub struct GossipService {
     shared: Arc<Shared>,
@@ -250,10 +230,17 @@ impl GossipService {
         Ok(GossipService { shared, inbox, runtime, internode })
     }
 
-    /// Returns the entry point for messages from peers.
-    #[must_use]
-    pub fn inbox(&self) -> GossipInbox {
-        GossipInbox(self.inbox.clone(), self.shared.clone())
+    /// Registers the handler for [`Verb::Gossip`].
+    pub fn register_verbs(&self, verbs: &VerbRegistry) {
+        let (inbox, shared) = (self.inbox.clone(), self.shared.clone());
+        verbs.register(Verb::Gossip, move |from, message, _| {
+            // Dropping is safe: a later round carries the same information.
+            if inbox.try_send(Input::Message(from.address, message.payload)).is_err() {
+                shared.dropped_messages.fetch_add(1, Ordering::Relaxed);
+            }
+            // Gossip replies with separate one-way messages.
+            HandlerOutcome::RESPONDED
+        });
     }
 
     /// Returns a read handle that may outlive the service.

@@ -7,8 +7,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use helenus_platform::runtime::BoxFuture;
 
+use super::metadata::Metadata;
 use super::transport::{MemberAddress, MetadataTransport, TransportError, is_join};
-use helenus_internode::{Internode, Request, Target, Verb};
+use helenus_internode::{
+    Failure, HandlerOutcome, Internode, Request, Response, Target, Verb, VerbRegistry,
+};
 
 /// Longer than any caller's own timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -29,5 +32,23 @@ impl MetadataTransport for InternodeTransport {
         let request = Request { verb, payload: request, deadline, trace: None };
         let response = self.0.request(&Target { address, host_id }, request);
         Box::pin(async move { response.await.map_err(|error| TransportError(error.to_string())) })
+    }
+}
+
+/// Registers `metadata` as the handler for [`Verb::Join`] and [`Verb::Metadata`].
+pub fn register_metadata_verbs(verbs: &VerbRegistry, metadata: &Arc<Metadata>) {
+    for verb in [Verb::Join, Verb::Metadata] {
+        let metadata = metadata.clone();
+        verbs.register(verb, move |from, message, reply| {
+            if is_join(&message.payload) != (verb == Verb::Join) {
+                let text = "the payload does not match the verb";
+                reply.fail(&Failure::new(Failure::NOT_A_MEMBER, text));
+                return HandlerOutcome::RESPONDED;
+            }
+            let response = metadata.handle(Some(from.host_id), message.payload);
+            HandlerOutcome::Pending(Box::pin(async move {
+                Response { result: Ok(response.await), hold_until: None }
+            }))
+        });
     }
 }

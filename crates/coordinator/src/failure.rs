@@ -9,7 +9,7 @@ use cql_lite::wire::{Failures, failure_reason};
 use helenus_internode::{Failure, RequestError};
 
 /// The node has not opened its data yet.
-pub const STARTING: u16 = Failure::FIRST_VERB_CODE;
+pub const STARTING: u16 = Failure::STARTING;
 /// The request cannot be decoded.
 pub const MALFORMED: u16 = Failure::FIRST_VERB_CODE + 1;
 /// The table does not exist at the request's metadata epoch.

@@ -69,6 +69,8 @@ impl Failure {
     pub const RELAY_FAILED: u16 = 5;
     /// The first verb-specific code.
     pub const FIRST_VERB_CODE: u16 = 100;
+    /// The service that handles the verb has not started yet. Reserved for every verb.
+    pub const STARTING: u16 = Self::FIRST_VERB_CODE;
 
     /// Creates a failure, truncating `text` to [`Failure::TEXT_BYTES_MAX`].
     pub fn new(code: u16, text: impl Into<String>) -> Self {

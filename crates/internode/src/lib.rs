@@ -58,6 +58,7 @@ mod status;
 #[cfg(test)]
 mod tests;
 mod verb;
+mod verb_registry;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -82,6 +83,7 @@ pub use request::ResponseFuture;
 pub use service::{Internode, Request};
 pub use status::{ConnectionInfo, ConnectionState, Direction};
 pub use verb::{Channel, Verb};
+pub use verb_registry::{CommitLog, VerbRegistry};
 
 /// Platform services used by internode messaging.
 #[derive(Clone)]

@@ -1,5 +1,12 @@
 //! Client request handling: the fast path on the connection's task, and deferred requests.
 
+mod forwarded_cas;
+mod rejections;
+mod running;
+mod slow_query;
+mod statements;
+mod traced;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,23 +17,31 @@ use cql_lite::wire::{
 };
 use helenus_platform::cpu::yield_cpu;
 use helenus_platform::pool::PoolError;
+use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::Signal;
-use helenus_storage::Budget;
 use helenus_storage::model::LogPosition;
+use helenus_storage::{Budget, Engine};
 
-use super::Node;
-use super::running::RequestTicket;
-use super::slow::SlowQueryTimer;
-use super::statements::{CachedStatement, StatementCache};
-use helenus_cluster::gossip_service::GossipService;
+use helenus_cluster::metadata::Metadata;
 use helenus_common::error::{Error, Result};
 use helenus_coordinator::Workers;
-use helenus_query::{Execution, ExecutionParams, Prepared, Step, prepare as prepare_statement};
-use helenus_telemetry::{OperationType, RequestTables, Trace};
+use helenus_query::{
+    Execution, ExecutionParams, Prepared, Services, Step, prepare as prepare_statement,
+};
+use helenus_telemetry::{LogRateLimiter, OperationType, RequestTables, Trace, Traces};
 use helenus_transport::{
     Client, ConnectionContext, DeferredResponse, Handled, Handler, Position, ResponseReservation,
     overloaded,
 };
+
+use crate::serving::ServingStatus;
+use running::RequestTicket;
+use slow_query::SlowQueryTimer;
+use statements::CachedStatement;
+
+pub(crate) use rejections::RejectionCounts;
+pub(crate) use running::{RunningRequest, RunningRequests};
+pub(crate) use statements::StatementCache;
 
 /// Work budget of a small request, tens of microseconds. Enough for any response that is still
 /// allowed when memory is exhausted.
@@ -38,7 +53,40 @@ const WORKER_BACKLOG_MAX: usize = 256;
 /// tiny.
 const LONG_PAGE_ROWS: i32 = 1_000;
 
-impl Handler for Node {
+/// Executes the CQL requests of a node's clients. Clones share the same state.
+#[derive(Clone)]
+pub struct RequestHandler {
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    services: Services,
+    workers: Arc<Workers>,
+    runtime: Arc<dyn Runtime>,
+    status: ServingStatus,
+    state: RequestState,
+    /// Zero disables the slow query log.
+    slow_query_threshold: Duration,
+    slow_query_log_limiter: LogRateLimiter,
+    failure_log_limiter: LogRateLimiter,
+}
+
+/// The state that requests update, and that virtual tables and metrics report.
+#[derive(Clone)]
+pub(crate) struct RequestState {
+    pub(crate) statements: Arc<StatementCache>,
+    pub(crate) running: Arc<RunningRequests>,
+    pub(crate) rejections: Arc<RejectionCounts>,
+    pub(crate) traces: Arc<Traces>,
+}
+
+impl std::fmt::Debug for RequestHandler {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("RequestHandler").finish_non_exhaustive()
+    }
+}
+
+impl Handler for RequestHandler {
     fn query(
         &self,
         context: &mut ConnectionContext<'_>,
@@ -142,8 +190,8 @@ impl Handler for Node {
                 }
             }
         }
-        if !self.is_serving() {
-            return self.reject(out, self.not_serving_error());
+        if !self.shared.status.is_serving() {
+            return self.reject(out, self.shared.status.not_serving_error());
         }
         context.work = OperationType::Write;
         context.tables = RequestTables::from_ids(
@@ -204,7 +252,33 @@ impl Handler for Node {
     }
 }
 
-impl Node {
+impl RequestHandler {
+    pub(crate) fn new(
+        services: Services,
+        workers: Arc<Workers>,
+        runtime: Arc<dyn Runtime>,
+        status: ServingStatus,
+        state: RequestState,
+        slow_query_threshold: Duration,
+    ) -> RequestHandler {
+        let shared = Shared {
+            services,
+            workers,
+            runtime,
+            status,
+            state,
+            slow_query_threshold,
+            slow_query_log_limiter: LogRateLimiter::default(),
+            failure_log_limiter: LogRateLimiter::default(),
+        };
+        RequestHandler { shared: Arc::new(shared) }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn is_serving(&self) -> bool {
+        self.shared.status.is_serving()
+    }
+
     fn start_statement(
         &self,
         context: &mut ConnectionContext<'_>,
@@ -212,8 +286,8 @@ impl Node {
         params: ExecutionParams<'_>,
         out: &mut ResponseWriter<'_>,
     ) -> Handled {
-        if !self.is_serving() {
-            return self.reject(out, self.not_serving_error());
+        if !self.shared.status.is_serving() {
+            return self.reject(out, self.shared.status.not_serving_error());
         }
         context.work = prepared.work();
         context.tables = prepared.tables();
@@ -284,16 +358,21 @@ impl Node {
                     return Handled::RESPONDED;
                 }
                 let response = out.detach();
-                let now = self.platform().clock.monotonic();
+                let now = self.services().clock.monotonic();
                 let slow_timer =
                     summary.and_then(|summary| self.start_slow_query_timer(context, &summary, now));
                 let ticket =
                     summary.map(|RequestSummary { prepared, extra_statements, .. }| {
                         let from = (context.client.address, context.stream);
-                        self.shared.running.register(from, prepared.clone(), extra_statements, now)
+                        self.shared.state.running.register(
+                            from,
+                            prepared.clone(),
+                            extra_statements,
+                            now,
+                        )
                     });
-                let node = self.clone();
-                let deferred = DeferredRequest { node, execution, response, reserved, ticket };
+                let handler = self.clone();
+                let deferred = DeferredRequest { handler, execution, response, reserved, ticket };
                 Handled::Pending(Box::pin(deferred.resume_timed(step, slow_timer)))
             }
             Err(error) => {
@@ -304,14 +383,14 @@ impl Node {
     }
 
     /// Runs an execution that does not belong to a client connection to completion.
-    pub(super) async fn run_detached(
+    async fn run_detached(
         &self,
         execution: Execution,
         response: DetachedResponse,
     ) -> DeferredResponse {
-        let node = self.clone();
+        let handler = self.clone();
         let mut deferred =
-            DeferredRequest { node, execution, response, reserved: None, ticket: None };
+            DeferredRequest { handler, execution, response, reserved: None, ticket: None };
         match deferred.step(SMALL_UNITS) {
             Ok(step) => deferred.resume(step).await,
             Err(error) => deferred.reject(error),
@@ -328,7 +407,7 @@ impl Node {
         skip_metadata: bool,
     ) -> std::result::Result<Arc<Prepared>, ErrorBody> {
         let (key, digest) = id.split_first_chunk().ok_or_else(|| unprepared(id))?;
-        let mut cached = self.statements().get(key).ok_or_else(|| unprepared(id))?;
+        let mut cached = self.shared.state.statements.get(key).ok_or_else(|| unprepared(id))?;
         let prepared = &cached.prepared;
         if !prepared.is_current(&self.metadata().schema()) {
             cached = self.prepare_and_cache(prepared.keyspace.as_deref(), &prepared.text, None)?;
@@ -347,65 +426,46 @@ impl Node {
     ) -> Result<CachedStatement> {
         let schema = self.metadata().schema();
         let prepared = prepare_statement(&schema, keyspace, text, trace)?;
-        Ok(self.statements().put(prepared, schema.version))
+        Ok(self.shared.state.statements.put(prepared, schema.version))
     }
 
     fn reject(&self, out: &mut ResponseWriter<'_>, error: Error) -> Handled {
-        self.shared.rejections.record(&error);
+        self.shared.state.rejections.record(&error);
         out.error(&ErrorBody::from(error));
         Handled::RESPONDED
     }
 
-    fn statements(&self) -> &StatementCache {
-        &self.shared.statements
+    pub(crate) fn services(&self) -> &Services {
+        &self.shared.services
     }
 
-    /// Returns whether the node accepts client statements.
-    pub(super) fn is_serving(&self) -> bool {
-        !self.engine().is_drained() && !self.has_stale_schema()
+    fn engine(&self) -> &Engine {
+        &self.shared.services.engine
     }
 
-    /// Returns whether a full disk prevents this node from applying a schema change that its peers
-    /// have applied. It could otherwise acknowledge writes that a truncation then discards.
-    fn has_stale_schema(&self) -> bool {
-        if !self.metadata().is_disk_full() {
-            return false;
-        }
-        let local_epoch = self.metadata().state().required_epoch();
-        let view = self.gossip().map(GossipService::view).unwrap_or_default();
-        view.nodes().any(|node| node.required_epoch > Some(local_epoch))
+    fn metadata(&self) -> &Metadata {
+        &self.shared.services.metadata
     }
 
-    /// Returns the error for a node that is not serving. Its kind makes drivers try another node.
-    pub(super) fn not_serving_error(&self) -> Error {
-        let message = match (self.engine().is_drained(), self.shared.faults.stopped()) {
-            (false, _) => {
-                "The node's disk is full and it cannot apply schema changes: it serves no \
-                 requests until space is freed"
-            }
-            (true, Some(_)) => {
-                "The node's disk has failed: it serves no requests until it is restarted"
-            }
-            (true, None) => "The node is drained: it serves no requests until it is restarted",
-        };
-        Error::new(ErrorKind::Bootstrapping, message)
+    fn workers(&self) -> &Workers {
+        &self.shared.workers
     }
 }
 
 /// Identifies a request for diagnostics.
 #[derive(Clone, Copy)]
-pub(super) struct RequestSummary<'a> {
-    pub(super) prepared: &'a Arc<Prepared>,
+struct RequestSummary<'a> {
+    prepared: &'a Arc<Prepared>,
     /// Number of further statements in the same batch.
-    pub(super) extra_statements: usize,
-    pub(super) values: &'a Values<'a>,
+    extra_statements: usize,
+    values: &'a Values<'a>,
     /// Whether this continues a paged read with a large page size.
     is_long: bool,
 }
 
 /// A request that could not complete on its connection's task.
 struct DeferredRequest {
-    node: Node,
+    handler: RequestHandler,
     execution: Execution,
     response: DetachedResponse,
     /// Memory reserved for the response.
@@ -421,9 +481,9 @@ impl DeferredRequest {
         resume_timed: Option<SlowQueryTimer>,
     ) -> DeferredResponse {
         let Some(resume_timed) = resume_timed else { return self.resume(first_step).await };
-        let node = self.node.clone();
+        let handler = self.handler.clone();
         let completed = self.resume(first_step).await;
-        node.log_if_slow(&resume_timed);
+        handler.log_if_slow(&resume_timed);
         completed
     }
 
@@ -456,10 +516,10 @@ impl DeferredRequest {
                     let stream = self.response.stream();
                     let version = self.response.with(|out| out.version());
                     self.update_ticket(RequestTicket::mark_queued);
-                    let node = self.node.clone();
+                    let handler = self.handler.clone();
                     let pool = match pending {
-                        Step::NeedsBlocks(_) => node.workers().disk(),
-                        _ => node.workers().compute(),
+                        Step::NeedsBlocks(_) => handler.workers().disk(),
+                        _ => handler.workers().compute(),
                     };
                     let result = pool.run(move || self.work(pending)).await;
                     match result {
@@ -499,13 +559,13 @@ impl DeferredRequest {
     /// Updates this request's entry in the list of running requests.
     fn update_ticket(&self, update: impl FnOnce(&RequestTicket, Duration)) {
         if let Some(ticket) = &self.ticket {
-            update(ticket, self.node.platform().clock.monotonic());
+            update(ticket, self.handler.services().clock.monotonic());
         }
     }
 
     fn try_work(&mut self, step: Step) -> Result<Step> {
-        let node = self.node.clone();
-        let services = node.services();
+        let handler = self.handler.clone();
+        let services = handler.services();
         match step {
             Step::NeedsBlocks(blocks) => {
                 self.execution.trace_event(|| format!("Reading {} blocks from disk", blocks.len()));
@@ -525,8 +585,8 @@ impl DeferredRequest {
     }
 
     fn step(&mut self, units: u64) -> Result<Step> {
-        let node = self.node.clone();
-        let services = node.services();
+        let handler = self.handler.clone();
+        let services = handler.services();
         let mut budget = Budget::new(units);
         let execution = &mut self.execution;
         let step = self.response.with(|out| execution.step(services, out, &mut budget))?;
@@ -542,8 +602,8 @@ impl DeferredRequest {
     }
 
     fn reject(self, error: Error) -> DeferredResponse {
-        self.node.log_failure(&error);
-        self.node.shared.rejections.record(&error);
+        self.handler.log_failure(&error);
+        self.handler.shared.state.rejections.record(&error);
         error_response(self.response, &ErrorBody::from(error))
     }
 }

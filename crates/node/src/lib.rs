@@ -15,27 +15,21 @@ mod background;
 mod cluster;
 mod compaction_boost;
 mod failure_policy;
-mod forwarded_cas;
 mod gossip_states;
 mod handler;
-pub mod messages;
 mod metrics;
 mod open;
 mod outbound_streams;
 mod queues;
 mod ready;
-mod rejections;
 mod remote_traces;
 mod replication;
-mod running;
 mod schema_events;
 mod serve;
-mod slow;
+mod serving;
 mod snapshots;
-mod statements;
 #[cfg(test)]
 mod tests;
-mod traced;
 mod virtual_tables;
 
 use std::path::PathBuf;
@@ -60,18 +54,17 @@ use helenus_common::config::Config;
 use helenus_coordinator::{Timestamps, Workers};
 use helenus_internode::Internode;
 use helenus_query::Services;
-use helenus_telemetry::{LogRateLimiter, TableLatencies, Traces};
+use helenus_telemetry::TableLatencies;
 use helenus_transport::{Clients, EventHub, ServerMetrics};
 
 use cluster::{Addresses, ClockSkews, Messaging};
 use failure_policy::FailureState;
-use rejections::RejectionCounts;
+use handler::RequestState;
 use replication::Replication;
-use running::RunningRequests;
 use snapshots::Snapshots;
-use statements::StatementCache;
 
 pub use cluster::ShutdownReason;
+pub use handler::RequestHandler;
 pub use open::OpenError;
 pub use queues::QueueUsage;
 pub use serve::ServerHandle;
@@ -113,23 +106,18 @@ struct NodeState {
     /// Monotonic time at which the node was opened.
     opened_at: Duration,
     // Internally synchronized.
-    services: Services,
-    statements: Arc<StatementCache>,
+    handler: RequestHandler,
+    requests: RequestState,
     clients: Arc<Clients>,
     /// Gossip state for the virtual tables. Set together with `messaging`.
     gossip_reader: Arc<OnceLock<GossipReader>>,
     snapshots: Arc<Snapshots>,
-    slow_query_log_limiter: LogRateLimiter,
-    failure_log_limiter: LogRateLimiter,
-    rejections: RejectionCounts,
-    faults: FailureState,
+    faults: Arc<FailureState>,
     clock_skews: ClockSkews,
     workers: Arc<Workers>,
     events: Arc<EventHub>,
-    traces: Arc<Traces>,
     /// Per-table client request latencies.
     latencies: Arc<TableLatencies>,
-    running: Arc<RunningRequests>,
     // Set once during startup.
     server_metrics: OnceLock<Arc<ServerMetrics>>,
     metrics_endpoint: OnceLock<serve::MetricsService>,
@@ -172,27 +160,33 @@ impl Node {
         &self.shared.platform
     }
 
+    /// Returns the handler that executes client requests.
+    #[must_use]
+    pub fn request_handler(&self) -> &RequestHandler {
+        &self.shared.handler
+    }
+
     /// Returns the storage engine.
     #[must_use]
     pub fn engine(&self) -> &Engine {
-        &self.shared.services.engine
+        &self.shared.handler.services().engine
     }
 
     /// Returns the cluster metadata service.
     #[must_use]
     pub fn metadata(&self) -> &Metadata {
-        &self.shared.services.metadata
+        &self.shared.handler.services().metadata
     }
 
     /// Returns the generator of server-side write timestamps.
     #[must_use]
     pub fn timestamps(&self) -> &Timestamps {
-        &self.shared.services.timestamps
+        &self.shared.handler.services().timestamps
     }
 
     /// Returns the services that statements execute against.
     pub(crate) fn services(&self) -> &Services {
-        &self.shared.services
+        self.shared.handler.services()
     }
 
     /// Returns the thread pools for blocking and long-running work.
@@ -219,7 +213,7 @@ impl Node {
         let shared = &self.shared;
         applier::renew_counter_id(
             &shared.identity,
-            &shared.services.counter_id,
+            &shared.handler.services().counter_id,
             self.platform().clock.wall_micros(),
         )
     }
@@ -227,13 +221,6 @@ impl Node {
     /// Returns the internode service, or `None` on a standalone node.
     pub(crate) fn internode(&self) -> Option<&Arc<Internode>> {
         self.shared.messaging.get().map(|messaging| &messaging.internode)
-    }
-
-    /// Starts serving replica requests. Until this is called, peers receive a "starting" error.
-    pub fn set_replica_handler(&self, replica: Arc<dyn messages::ReplicaHandler>) {
-        if let Some(messaging) = self.shared.messaging.get() {
-            messaging.messages.set_replica(replica);
-        }
     }
 
     /// Returns the source of peer liveness. Without gossip, every node is considered up.
@@ -272,25 +259,26 @@ impl Node {
         let shared = &self.shared;
         self.stop_messaging().await;
         // Stop this before the flush task, which an in-flight schema change may be waiting for.
-        shared.services.metadata.stop().await;
+        shared.handler.services().metadata.stop().await;
         if shared.stopping.swap(true, Ordering::SeqCst) {
             shared.background.wait_idle().await;
             return Ok(());
         }
         for kind in JobKind::ALL {
-            shared.services.engine.work_signal(kind).notify_all();
+            shared.handler.services().engine.work_signal(kind).notify_all();
         }
         shared.stopped.notify_all();
         shared.replication.get().inspect(|replication| replication.stop());
         shared.background.wait_idle().await;
         shared.compaction_boost.clear();
-        let result = shared.services.engine.close().map_err(OpenError::Engine).and_then(|()| {
-            let stopped = shared.identity.update(|identity| {
-                identity.timestamp_ceiling = shared.services.timestamps.last();
-                identity.stopped_cleanly = true;
+        let result =
+            shared.handler.services().engine.close().map_err(OpenError::Engine).and_then(|()| {
+                let stopped = shared.identity.update(|identity| {
+                    identity.timestamp_ceiling = shared.handler.services().timestamps.last();
+                    identity.stopped_cleanly = true;
+                });
+                stopped.map_err(OpenError::Identity)
             });
-            stopped.map_err(OpenError::Identity)
-        });
         shared.workers.close();
         shared.metrics_endpoint.get().inspect(|metrics_endpoint| metrics_endpoint.stop());
         // No task of this node writes to the directory after this point.

@@ -33,7 +33,7 @@ impl Node {
             "helenus_prepared_statements",
             "Prepared statements in the cache.",
             Kind::Gauge,
-            move || unlabeled(node.shared.statements.len() as f64),
+            move || unlabeled(node.shared.requests.statements.len() as f64),
         );
         let node = self.clone();
         registry.ask(
@@ -41,7 +41,7 @@ impl Node {
             "Requests that failed to reach their consistency level, by error and \
              consistency level.",
             Kind::Counter,
-            move || node.shared.rejections.samples(),
+            move || node.shared.requests.rejections.samples(),
         );
         let node = self.clone();
         registry.ask(

@@ -17,10 +17,11 @@ use parking_lot::Mutex;
 use super::applier::{EngineApplier, cleanup_ranges, engine_tables, regained_table_ranges};
 use super::cluster::{Addresses, ClockSkews};
 use super::failure_policy::FailureState;
-use super::rejections::RejectionCounts;
-use super::running::RunningRequests;
+use super::handler::RunningRequests;
+use super::handler::StatementCache;
+use super::handler::{RequestHandler, RequestState};
+use super::serving::ServingStatus;
 use super::snapshots::Snapshots;
-use super::statements::StatementCache;
 use super::virtual_tables::NodeVirtualTables;
 use super::{Node, NodeState, Platform, background, compaction_boost};
 use helenus_cluster::identity::{Identity, IdentityError, IdentityFile};
@@ -34,7 +35,7 @@ use helenus_coordinator::{
     Coordinator, LocalCounterId, PartitionLocks, Timestamps, Workers, batchlog,
 };
 use helenus_query::{Guardrails, Services};
-use helenus_telemetry::{LogRateLimiter, TableLatencies, Traces};
+use helenus_telemetry::{TableLatencies, Traces};
 use helenus_transport::{Clients, EventHub};
 
 /// Entries that an interrupted initialization or join may leave in the directory.
@@ -360,10 +361,26 @@ impl Node {
             clock: platform.clock.clone(),
             workers: workers.clone(),
         };
+        let faults = Arc::<FailureState>::default();
+        let requests = RequestState { statements, running, rejections: Arc::default(), traces };
+        let status = ServingStatus {
+            engine: virtual_tables.engine.clone(),
+            metadata: metadata.clone(),
+            gossip: Arc::clone(&gossip_reader),
+            faults: faults.clone(),
+        };
+        let handler = RequestHandler::new(
+            services(&platform, metadata, virtual_tables, floor),
+            workers.clone(),
+            platform.runtime.clone(),
+            status,
+            requests.clone(),
+            config.slow_query_threshold,
+        );
         Ok(Node {
             shared: Arc::new(NodeState {
-                services: services(&platform, metadata, virtual_tables, floor),
-                statements,
+                handler,
+                requests,
                 clients,
                 gossip_reader,
                 config,
@@ -372,18 +389,13 @@ impl Node {
                 dir,
                 opened_at: locked.started_at,
                 snapshots,
-                slow_query_log_limiter: LogRateLimiter::default(),
-                failure_log_limiter: LogRateLimiter::default(),
-                rejections: RejectionCounts::default(),
-                faults: FailureState::default(),
+                faults,
                 clock_skews: ClockSkews::default(),
                 server_metrics: OnceLock::new(),
                 metrics_endpoint: OnceLock::new(),
                 workers,
                 events: EventHub::new(),
-                traces,
                 latencies,
-                running,
                 messaging: OnceLock::new(),
                 liveness: OnceLock::new(),
                 replication: OnceLock::new(),
@@ -409,7 +421,7 @@ impl Node {
             identity: shared.identity.clone(),
             events: shared.events.clone(),
             latencies: shared.latencies.clone(),
-            counter_id: shared.services.counter_id.clone(),
+            counter_id: shared.handler.services().counter_id.clone(),
             clock: platform.clock.clone(),
             disk_full: AtomicBool::new(false),
         });

@@ -16,7 +16,7 @@ use helenus_storage::model::PartitionKey;
 use helenus_cluster::metadata::Metadata;
 use helenus_common::error::{Error, ErrorKind, Result};
 use helenus_coordinator::{Coordinator, failure};
-use helenus_internode::{Failure, HandlerOutcome, Request, ResponseWriter, Target, Verb};
+use helenus_internode::{Failure, HandlerOutcome, Request, Target, Verb, VerbRegistry};
 use helenus_query::decorate_key;
 use helenus_query::source::{RemoteRows, VirtualRow, VirtualTableProvider};
 use helenus_schema::{Schema, Table};
@@ -89,18 +89,19 @@ pub(super) fn fetch(
     }))
 }
 
-/// Responds to a peer's [`Verb::TraceRead`] request.
-pub(super) fn serve(
-    virtual_tables: &dyn VirtualTableProvider,
-    schema: &Schema,
-    payload: &[u8],
-    reply: &mut ResponseWriter<'_>,
-) -> HandlerOutcome {
-    match local_rows(virtual_tables, schema, payload) {
-        Ok(rows) => reply.put_bytes(&encode_rows(&rows)),
-        Err(error) => reply.fail(&Failure::new(failure::MALFORMED, error.message)),
-    }
-    HandlerOutcome::RESPONDED
+/// Registers the handler for [`Verb::TraceRead`].
+pub(super) fn register_verbs(
+    verbs: &VerbRegistry,
+    virtual_tables: Arc<dyn VirtualTableProvider>,
+    metadata: Arc<Metadata>,
+) {
+    verbs.register(Verb::TraceRead, move |_, message, reply| {
+        match local_rows(&*virtual_tables, &metadata.schema(), &message.payload) {
+            Ok(rows) => reply.put_bytes(&encode_rows(&rows)),
+            Err(error) => reply.fail(&Failure::new(failure::MALFORMED, error.message)),
+        }
+        HandlerOutcome::RESPONDED
+    });
 }
 
 fn local_rows(

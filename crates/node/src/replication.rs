@@ -8,54 +8,43 @@ use helenus_platform::runtime::BoxFuture;
 
 use super::background::wait;
 use super::cluster::Messaging;
-use super::forwarded_cas::ForwardedCasHandler;
-use super::messages::ReplicaHandler;
 use super::outbound_streams::OutboundStreams;
 use super::{Node, OpenError, remote_traces};
-use helenus_cluster::metadata::Metadata;
 use helenus_coordinator::batchlog::Replay;
 use helenus_coordinator::hints::{DowntimeTracker, HintOptions, HintStore, Hints, HintsContext};
 use helenus_coordinator::read::{ReadMetrics, ReadServices};
 use helenus_coordinator::replica_read::ReplicaReader;
 use helenus_coordinator::{
     CounterLeader, Peers, RangeMovementDriver, Replica, ReplicaWrites, StreamingStats,
-    WriteWaitQueue, batchlog,
+    WriteWaitQueue, batchlog, failure,
 };
-use helenus_internode::{HandlerOutcome, IncomingMessage, Peer, ResponseWriter, Verb};
-use helenus_query::source::VirtualTableProvider;
+use helenus_internode::{CommitLog, Failure, Position, Verb};
+use helenus_platform::signal::Signal;
+use helenus_storage::Engine;
+use helenus_storage::model::LogPosition;
 use helenus_telemetry::{Counter, Gauge};
 
 const BATCHLOG_REPLAY_INTERVAL: Duration = Duration::from_secs(10);
 
-struct ReplicaDispatcher {
-    replica: Replica,
-    forwarded_cas: ForwardedCasHandler,
-    outbound_streams: OutboundStreams,
-    metadata: Arc<Metadata>,
-    virtual_tables: Arc<dyn VirtualTableProvider>,
-}
+/// Exposes the engine's commit log to internode connections.
+struct EngineCommitLog(Engine);
 
-impl ReplicaHandler for ReplicaDispatcher {
-    fn receive(
-        &self,
-        from: &Peer,
-        message: IncomingMessage,
-        reply: &mut ResponseWriter<'_>,
-    ) -> HandlerOutcome {
-        match message.verb {
-            Verb::Conditional => self.forwarded_cas.receive(message),
-            Verb::TraceRead => remote_traces::serve(
-                &*self.virtual_tables,
-                &self.metadata.schema(),
-                &message.payload,
-                reply,
-            ),
-            Verb::StreamRange => {
-                let received = self.replica.receive(&message, reply);
-                self.outbound_streams.record(from.host_id, &self.metadata, received, reply)
-            }
-            _ => self.replica.receive(&message, reply),
-        }
+impl CommitLog for EngineCommitLog {
+    fn watermark(&self) -> Position {
+        self.0.acknowledged_position().0
+    }
+
+    fn write_out(&self, position: Position) {
+        self.0.submit_deferred_writes(LogPosition(position));
+    }
+
+    fn watermark_signal(&self) -> &Signal {
+        self.0.watermark_signal()
+    }
+
+    fn failure(&self) -> Option<Failure> {
+        let text = format!("the node rejects writes until it is restarted: {}", self.0.failure()?);
+        Some(Failure::new(failure::ENGINE, text))
     }
 }
 
@@ -89,7 +78,7 @@ impl Node {
     #[expect(clippy::too_many_lines, reason = "constructs the services in dependency order")]
     pub(super) fn start_replication(&self, messaging: &Messaging) -> Result<(), OpenError> {
         let (shared, platform, internode) = (&self.shared, self.platform(), &messaging.internode);
-        let services = &shared.services;
+        let services = shared.handler.services();
         let local_id = self.identity().host_id;
         let options = HintOptions::new(shared.dir.join("hints"));
         let dir = options.dir.clone();
@@ -137,7 +126,6 @@ impl Node {
             }),
             hints: hints.clone(),
         });
-        let forwarded_cas = ForwardedCasHandler::new(self);
         let replica = Replica {
             counters,
             hints: hints.clone(),
@@ -163,16 +151,32 @@ impl Node {
             "helenus_stream_sessions_sent_bytes_total",
             "Bytes streamed to other nodes.",
         ));
-        let metadata = services.metadata.clone();
-        let virtual_tables = services.virtual_tables.clone();
-        let dispatcher = ReplicaDispatcher {
-            replica,
-            forwarded_cas,
-            outbound_streams: outbound_streams.clone(),
-            metadata,
-            virtual_tables,
-        };
-        self.set_replica_handler(Arc::new(dispatcher));
+        let (verbs, replica) = (&messaging.verbs, Arc::new(replica));
+        verbs.set_commit_log(EngineCommitLog(services.engine.clone()));
+        for verb in [
+            Verb::Mutation,
+            Verb::HintedMutation,
+            Verb::Read,
+            Verb::CounterMutation,
+            Verb::BatchStore,
+            Verb::BatchRemove,
+            Verb::HintStore,
+        ] {
+            let replica = replica.clone();
+            verbs.register(verb, move |_, message, reply| replica.receive(&message, reply));
+        }
+        let (streams, metadata) = (outbound_streams.clone(), services.metadata.clone());
+        verbs.register(Verb::StreamRange, move |from, message, reply| {
+            let received = replica.receive(&message, reply);
+            streams.record(from.host_id, &metadata, received, reply)
+        });
+        shared.handler.register_verbs(verbs);
+        remote_traces::register_verbs(
+            verbs,
+            services.virtual_tables.clone(),
+            services.metadata.clone(),
+        );
+        verbs.finish_registration();
         let (coordinator, rate) = (services.coordinator.clone(), self.config().stream_throughput);
         let range_movements =
             Arc::new(RangeMovementDriver::new(coordinator, platform.runtime.clone(), rate));
@@ -237,17 +241,18 @@ impl Node {
             if self.is_stopping() {
                 return;
             }
-            let failure = match batchlog::replay_batches(&self.shared.services.coordinator).await {
-                Ok(Replay { found: abandoned, replayed: count, failure }) => {
-                    if count > 0 {
-                        metrics.replayed.add(count as u64);
-                        tracing::info!(count, "replayed abandoned batches");
+            let failure =
+                match batchlog::replay_batches(&self.shared.handler.services().coordinator).await {
+                    Ok(Replay { found: abandoned, replayed: count, failure }) => {
+                        if count > 0 {
+                            metrics.replayed.add(count as u64);
+                            tracing::info!(count, "replayed abandoned batches");
+                        }
+                        metrics.abandoned.set(abandoned as i64);
+                        failure
                     }
-                    metrics.abandoned.set(abandoned as i64);
-                    failure
-                }
-                Err(error) => Some(error),
-            };
+                    Err(error) => Some(error),
+                };
             if let Some(error) = failure {
                 metrics.failed.increment();
                 tracing::warn!(%error, "batchlog replay failed, retrying");

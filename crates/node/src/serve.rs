@@ -120,7 +120,7 @@ impl Node {
         );
         let metrics = Arc::new(ServerMetrics::new(&registry, self.shared.latencies.clone()));
         let services = Services {
-            handler: Arc::new(self.clone()),
+            handler: Arc::new(self.request_handler().clone()),
             events: self.events().clone(),
             clients: self.shared.clients.clone(),
             limits: Arc::new(limits),

@@ -20,9 +20,9 @@ use helenus_storage::model::PartitionKey;
 pub(super) use stats::task_id;
 
 use super::cluster::Addresses;
+use super::handler::RunningRequests;
+use super::handler::StatementCache;
 use super::remote_traces;
-use super::running::RunningRequests;
-use super::statements::StatementCache;
 use helenus_cluster::gossip_service::GossipReader;
 use helenus_cluster::identity::{Identity, IdentityFile};
 use helenus_cluster::metadata::Metadata;

@@ -92,7 +92,7 @@ fn open_blocking(
         runtime: node_runtime,
     };
     let node = Node::open(platform, config).map_err(storage_error)?;
-    let handler = Arc::new(node.clone());
+    let handler = Arc::new(node.request_handler().clone());
     let timer: Arc<dyn Runtime> = runtime.clone();
     Ok(Embedded::new(handler, Some(timer), Some(OwnedNode { node, runtime, dir: Some(dir) })))
 }

@@ -8,14 +8,13 @@ use helenus_gossip::ClusterId;
 use helenus_platform::net::Network;
 
 use super::Addresses;
-use crate::messages::MessageDispatcher;
 use crate::{OpenError, Platform};
 use helenus_cluster::gossip_service::{GossipOptions, GossipService};
 use helenus_cluster::internode_transport::InternodeTransport;
 use helenus_cluster::members::FEATURE_LEVEL;
 use helenus_common::config::Config;
 use helenus_internode::{
-    Internode, InternodeMetrics, Limits, NodeIdentity, RejectReason, Rejection,
+    Internode, InternodeMetrics, Limits, NodeIdentity, RejectReason, Rejection, VerbRegistry,
 };
 use helenus_telemetry::Registry;
 
@@ -24,7 +23,7 @@ pub(crate) struct Messaging {
     pub(crate) network: Arc<dyn Network>,
     pub(crate) internode: Arc<Internode>,
     pub(crate) gossip: GossipService,
-    pub(crate) messages: Arc<MessageDispatcher>,
+    pub(crate) verbs: Arc<VerbRegistry>,
     /// Holds the internode metrics. The node registers its other metrics here later.
     pub(crate) registry: Arc<Registry>,
 }
@@ -64,11 +63,11 @@ impl Messaging {
         };
         let internode = Internode::new(internode_platform, identity, limits, metrics);
         let internode = Arc::new(internode);
-        let messages = MessageDispatcher::new();
+        let verbs = Arc::new(VerbRegistry::default());
         let listen_ip = config.internode_address.unwrap_or(config.listen_address);
         let address = SocketAddr::new(listen_ip, config.internode_port);
         internode
-            .listen(address, messages.clone())
+            .listen(address, verbs.clone())
             .await
             .map_err(|error| cannot_listen(address, &error))?;
         let gossip = GossipService::start(GossipOptions {
@@ -84,8 +83,8 @@ impl Messaging {
             address: addresses.internode,
         });
         let gossip = gossip.map_err(|error| OpenError::Cluster(error.to_string()))?;
-        messages.set_gossip(gossip.inbox());
-        Ok(Messaging { network, internode, gossip, messages, registry })
+        gossip.register_verbs(&verbs);
+        Ok(Messaging { network, internode, gossip, verbs, registry })
     }
 
     /// Returns the handshake rejection message if a peer reports that another process uses this

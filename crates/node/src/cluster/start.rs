@@ -21,6 +21,7 @@ use crate::open::{
 use crate::{Node, OpenError, Platform};
 use helenus_cluster::gossip_service::Announcement;
 use helenus_cluster::identity::Identity;
+use helenus_cluster::internode_transport::register_metadata_verbs;
 use helenus_cluster::members::{FEATURE_LEVEL, MemberState};
 use helenus_cluster::transport::NoTransport;
 use helenus_cluster::wait::with_timeout;
@@ -356,8 +357,7 @@ async fn join_cluster(
     };
     messaging.internode.set_cluster(identity.cluster_id);
     await_stale_connections_closed(node, &messaging).await;
-    messaging.messages.set_engine(node.engine().clone());
-    messaging.messages.set_metadata(shared.services.metadata.clone());
+    register_metadata_verbs(&messaging.verbs, &node.services().metadata);
     let transport = messaging.transport();
     drop(shared.liveness.set(messaging.gossip.liveness()));
     drop(shared.gossip_reader.set(messaging.gossip.reader()));

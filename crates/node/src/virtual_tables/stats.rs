@@ -11,7 +11,7 @@ use helenus_storage::{RunningCompaction, TableStats};
 
 use super::{NodeVirtualTables, saturating_i64};
 use crate::admin::compaction_type;
-use crate::running::RunningRequest;
+use crate::handler::RunningRequest;
 use helenus_schema::system::values::{Cell, bigint, double, int, text, uuid};
 use helenus_schema::{Schema, Table, TableSource};
 use helenus_telemetry::OperationType;

@@ -110,7 +110,10 @@ fn schema_changes_apply_after_disk_space_is_freed() {
         cluster.execute(index, &format!("INSERT INTO k.t (a) VALUES ({row})"), QUORUM);
     }
     // The node has not applied the truncation, so writes that it coordinated would be lost.
-    assert_eq!([0, 1, 2].map(|index| cluster.node(index).is_serving()), [true, false, true]);
+    assert_eq!(
+        [0, 1, 2].map(|index| cluster.node(index).request_handler().is_serving()),
+        [true, false, true]
+    );
     cluster.runtime.run_for(Duration::from_secs(30));
     let version = |cluster: &TestCluster, index| cluster.node(index).metadata().state().epoch;
     assert!(version(&cluster, FULL) < version(&cluster, 0));
@@ -121,6 +124,9 @@ fn schema_changes_apply_after_disk_space_is_freed() {
         let cql = format!("SELECT a FROM k.{table}");
         cluster.run_until(table, |cluster| cluster.count(FULL, &cql, Consistency::One) == 20);
     }
-    assert!(cluster.node(FULL).engine().failure().is_none() && cluster.node(FULL).is_serving());
+    assert!(
+        cluster.node(FULL).engine().failure().is_none()
+            && cluster.node(FULL).request_handler().is_serving()
+    );
     run_at(&cluster.node(FULL), "CREATE TABLE k.last (a int PRIMARY KEY)", QUORUM).unwrap();
 }

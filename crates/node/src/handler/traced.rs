@@ -9,8 +9,8 @@ use cql_lite::wire::{
     Batch, ColumnSpec, Execute, Prepare, Query, QueryOptions, ResponseWriter, Values,
 };
 
-use super::Node;
-use super::remote_traces::session_id;
+use super::RequestHandler;
+use crate::remote_traces::session_id;
 use helenus_query::Prepared;
 use helenus_telemetry::{Trace, TraceStart};
 use helenus_transport::{ConnectionContext, DeferredResponse, Handled, Handler, Position};
@@ -22,7 +22,7 @@ const VALUES_MAX: usize = 32;
 /// Longer bound values are shown only by their length.
 const VALUE_BYTES_MAX: usize = 256;
 
-impl Node {
+impl RequestHandler {
     pub(super) fn trace_query(
         &self,
         context: &ConnectionContext<'_>,
@@ -80,12 +80,12 @@ impl Node {
         request: &'static str,
         parameters: BTreeMap<String, String>,
     ) -> Arc<Trace> {
-        let platform = self.platform();
-        let ticks = platform.clock.wall_micros().saturating_mul(TICKS_PER_MICRO);
-        let id = session_id(ticks, platform.random.uuid_v4(), self.metadata().host_id());
+        let services = self.services();
+        let ticks = services.clock.wall_micros().saturating_mul(TICKS_PER_MICRO);
+        let id = session_id(ticks, services.random.uuid_v4(), self.metadata().host_id());
         // Set the id now, so that it is carried along if the response is detached.
         out.tracing_id(id);
-        self.shared.traces.begin(TraceStart {
+        self.shared.state.traces.begin(TraceStart {
             id,
             command,
             request,
@@ -109,19 +109,19 @@ impl Node {
                     return Handled::Responded { hold_until };
                 };
                 let response = out.detach();
-                let node = self.clone();
+                let handler = self.clone();
                 Handled::Pending(Box::pin(async move {
-                    node.wait_for_log(position, &trace).await;
+                    handler.wait_for_log(position, &trace).await;
                     trace.finish();
                     DeferredResponse::new(response, Some(position))
                 }))
             }
             Handled::Pending(response) => {
-                let node = self.clone();
+                let handler = self.clone();
                 Handled::Pending(Box::pin(async move {
                     let response = response.await;
                     if let Some(position) = response.hold_until {
-                        node.wait_for_log(position, &trace).await;
+                        handler.wait_for_log(position, &trace).await;
                     }
                     trace.finish();
                     response

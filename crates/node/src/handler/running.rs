@@ -14,14 +14,14 @@ const SHARDS: usize = 32;
 
 /// A deferred request in flight.
 #[derive(Debug, Clone)]
-pub(super) struct RunningRequest {
-    pub(super) client: SocketAddr,
-    pub(super) stream: i16,
-    pub(super) statement: Arc<Prepared>,
+pub(crate) struct RunningRequest {
+    pub(crate) client: SocketAddr,
+    pub(crate) stream: i16,
+    pub(crate) statement: Arc<Prepared>,
     /// Number of further statements in the same batch.
-    pub(super) extra_statements: usize,
+    pub(crate) extra_statements: usize,
     /// The time at which the request left the fast path.
-    pub(super) deferred_at: Duration,
+    pub(crate) deferred_at: Duration,
     /// Time spent queued for a worker, excluding the current wait.
     queue_time: Duration,
     /// The start of the current wait for a worker, if any.
@@ -30,7 +30,7 @@ pub(super) struct RunningRequest {
 
 impl RunningRequest {
     /// Returns the total time spent queued for a worker.
-    pub(super) fn queue_time(&self, now: Duration) -> Duration {
+    pub(crate) fn queue_time(&self, now: Duration) -> Duration {
         let current_wait =
             self.queued_since.map_or(Duration::ZERO, |start| now.saturating_sub(start));
         self.queue_time + current_wait
@@ -45,7 +45,7 @@ struct Shard {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct RunningRequests {
+pub(crate) struct RunningRequests {
     shards: [Mutex<Shard>; SHARDS],
 }
 
@@ -58,7 +58,7 @@ impl RunningRequests {
     }
 
     /// Lists a request until the returned ticket is dropped.
-    pub(super) fn register(
+    pub(crate) fn register(
         self: &Arc<Self>,
         (client, stream): (SocketAddr, i16),
         statement: Arc<Prepared>,
@@ -84,7 +84,7 @@ impl RunningRequests {
     }
 
     /// Returns a snapshot of the running requests, oldest first.
-    pub(super) fn all(&self) -> Vec<RunningRequest> {
+    pub(crate) fn all(&self) -> Vec<RunningRequest> {
         let mut all = Vec::new();
         for shard in &self.shards {
             let shard = shard.lock();
@@ -97,7 +97,7 @@ impl RunningRequests {
 
 /// Keeps a request in the list until dropped.
 #[derive(Debug)]
-pub(super) struct RequestTicket {
+pub(crate) struct RequestTicket {
     running: Arc<RunningRequests>,
     client: SocketAddr,
     slot: usize,
@@ -105,12 +105,12 @@ pub(super) struct RequestTicket {
 
 impl RequestTicket {
     /// Records that the request was queued for a worker.
-    pub(super) fn mark_queued(&self, now: Duration) {
+    pub(crate) fn mark_queued(&self, now: Duration) {
         self.update(|request| request.queued_since = Some(now));
     }
 
     /// Records that a worker picked up the request.
-    pub(super) fn mark_running(&self, now: Duration) {
+    pub(crate) fn mark_running(&self, now: Duration) {
         self.update(|request| {
             request.queue_time = request.queue_time(now);
             request.queued_since = None;

@@ -9,8 +9,7 @@ use std::time::Duration;
 use cql_lite::lexer::{Lexer, TokenKind};
 use cql_lite::wire::{BoundValue, Values};
 
-use super::Node;
-use super::handler::RequestSummary;
+use super::{RequestHandler, RequestSummary};
 use helenus_common::error::Error;
 use helenus_query::Prepared;
 use helenus_transport::ConnectionContext;
@@ -83,7 +82,7 @@ fn redact_literals(text: &str) -> String {
     redacted.chars().take(STATEMENT_CHARS_MAX).collect()
 }
 
-impl Node {
+impl RequestHandler {
     /// Starts timing a deferred request. Returns `None` if the slow query log is disabled.
     pub(super) fn start_slow_query_timer(
         &self,
@@ -91,7 +90,7 @@ impl Node {
         summary: &RequestSummary<'_>,
         now: Duration,
     ) -> Option<SlowQueryTimer> {
-        if self.config().slow_query_threshold.is_zero() {
+        if self.shared.slow_query_threshold.is_zero() {
             return None;
         }
         Some(SlowQueryTimer {
@@ -107,9 +106,9 @@ impl Node {
 
     /// Logs a completed request if it exceeded the slow query threshold.
     pub(super) fn log_if_slow(&self, timer: &SlowQueryTimer) {
-        let now = self.platform().clock.monotonic();
+        let now = self.services().clock.monotonic();
         let elapsed = now.saturating_sub(timer.started);
-        if elapsed >= self.config().slow_query_threshold
+        if elapsed >= self.shared.slow_query_threshold
             && let Some(suppressed) = self.shared.slow_query_log_limiter.admit(now)
         {
             tracing::warn!(
@@ -130,7 +129,7 @@ impl Node {
         let is_internal = matches!(*error.kind, helenus_common::error::ErrorKind::Server);
         if is_internal
             && let Some(suppressed) =
-                self.shared.failure_log_limiter.admit(self.platform().clock.monotonic())
+                self.shared.failure_log_limiter.admit(self.services().clock.monotonic())
         {
             tracing::error!(%error, suppressed, "request failed with an internal error");
         }

@@ -13,8 +13,8 @@ const PLAN_BYTES: u64 = 2048;
 
 /// A plan, with the state needed to detect clients that have cached stale metadata for it.
 #[derive(Clone)]
-pub(super) struct CachedStatement {
-    pub(super) prepared: Arc<Prepared>,
+pub(crate) struct CachedStatement {
+    pub(crate) prepared: Arc<Prepared>,
     metadata_digest: [u8; 16],
     /// The schema version at which this digest was cached. Unlike the digest, it does not repeat
     /// when a change is reverted, which a client may have observed on another connection.
@@ -24,7 +24,7 @@ pub(super) struct CachedStatement {
 
 impl CachedStatement {
     /// Builds the PREPARE response and records that `client` has the current metadata.
-    pub(super) fn prepare_response(&self, client: &Client) -> cql_lite::wire::Prepared {
+    pub(crate) fn prepare_response(&self, client: &Client) -> cql_lite::wire::Prepared {
         let mut response = self.prepared.to_response();
         match &client.metadata_refresh {
             MetadataRefresh::InResponse => {}
@@ -40,7 +40,7 @@ impl CachedStatement {
 
     /// Whether `client` must re-prepare before executing. `digest` is the suffix of the statement
     /// id that it sent, empty unless the id is versioned.
-    pub(super) fn is_stale_for(&self, client: &Client, digest: &[u8], skip_metadata: bool) -> bool {
+    pub(crate) fn is_stale_for(&self, client: &Client, digest: &[u8], skip_metadata: bool) -> bool {
         if !digest.is_empty() {
             return digest != self.metadata_digest;
         }
@@ -66,23 +66,23 @@ impl Weighter<[u8; 16], CachedStatement> for StatementWeighter {
 }
 
 /// Prepared statements by id.
-pub(super) struct StatementCache {
+pub(crate) struct StatementCache {
     statements: Cache<[u8; 16], CachedStatement, StatementWeighter>,
 }
 
 impl StatementCache {
-    pub(super) fn new(bytes_max: usize) -> Self {
+    pub(crate) fn new(bytes_max: usize) -> Self {
         let bytes_max = bytes_max as u64;
         let items = usize::try_from(bytes_max / PLAN_BYTES).unwrap_or(1).max(1);
         Self { statements: Cache::with_weighter(items, bytes_max, StatementWeighter) }
     }
 
-    pub(super) fn get(&self, id: &[u8; 16]) -> Option<CachedStatement> {
+    pub(crate) fn get(&self, id: &[u8; 16]) -> Option<CachedStatement> {
         self.statements.get(id)
     }
 
     /// Caches a statement that was planned against `schema_version`.
-    pub(super) fn put(&self, mut prepared: Prepared, schema_version: u64) -> CachedStatement {
+    pub(crate) fn put(&self, mut prepared: Prepared, schema_version: u64) -> CachedStatement {
         let metadata_digest = prepared.metadata_digest();
         let mut has_changeable_markers = prepared.has_udt_markers();
         let previous = self.get(&prepared.id);
@@ -105,11 +105,11 @@ impl StatementCache {
     }
 
     /// Returns all cached statements, in no particular order.
-    pub(super) fn all(&self) -> Vec<Arc<Prepared>> {
+    pub(crate) fn all(&self) -> Vec<Arc<Prepared>> {
         self.statements.iter().map(|(_, cached)| cached.prepared).collect()
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.statements.len()
     }
 }

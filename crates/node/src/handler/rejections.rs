@@ -14,13 +14,13 @@ const LEVELS: usize = Consistency::ALL.len();
 
 /// Failure counts by error kind and consistency level.
 #[derive(Debug, Default)]
-pub(super) struct RejectionCounts {
+pub(crate) struct RejectionCounts {
     counts: [[AtomicU64; LEVELS]; ERRORS.len()],
 }
 
 impl RejectionCounts {
     /// Counts an error returned to a client. Errors unrelated to consistency are ignored.
-    pub(super) fn record(&self, error: &Error) {
+    pub(crate) fn record(&self, error: &Error) {
         let (row, level) = match &*error.kind {
             ErrorKind::Unavailable { consistency, .. } => (0, *consistency),
             ErrorKind::ReadTimeout { counts: progress, .. } => (1, progress.consistency),
@@ -37,7 +37,7 @@ impl RejectionCounts {
     }
 
     /// Returns the non-zero counts with their labels.
-    pub(super) fn samples(&self) -> Vec<(Labels, f64)> {
+    pub(crate) fn samples(&self) -> Vec<(Labels, f64)> {
         let mut samples = Vec::new();
         for (error, counts) in ERRORS.into_iter().zip(&self.counts) {
             for (level, count) in Consistency::ALL.iter().zip(counts) {

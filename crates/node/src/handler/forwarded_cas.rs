@@ -8,34 +8,36 @@ use cql_lite::wire::{
     decode_request,
 };
 
-use super::{Node, NodeState};
+use super::{RequestHandler, Shared};
 use helenus_cluster::wait::with_timeout;
 use helenus_common::error::{Error, Result};
 use helenus_coordinator::{ConditionalRequest, failure};
-use helenus_internode::{Failure, HandlerOutcome, IncomingMessage, Response};
+use helenus_internode::{Failure, HandlerOutcome, IncomingMessage, Response, Verb, VerbRegistry};
 use helenus_query::{Execution, ExecutionParams, Prepared, prepare};
 
-/// Handles forwarded CAS requests. Holds a weak reference because the node owns the handler.
-pub(super) struct ForwardedCasHandler(Weak<NodeState>);
-
-impl ForwardedCasHandler {
-    pub(super) fn new(node: &Node) -> ForwardedCasHandler {
-        ForwardedCasHandler(Arc::downgrade(&node.shared))
+impl RequestHandler {
+    /// Registers the handler for [`Verb::Conditional`].
+    pub(crate) fn register_verbs(&self, verbs: &VerbRegistry) {
+        // A strong reference would form a cycle through the coordinator and internode messaging.
+        let shared = Arc::downgrade(&self.shared);
+        verbs.register(Verb::Conditional, move |_, message, _| {
+            Self::receive_forwarded_cas(&shared, message)
+        });
     }
 
-    pub(super) fn receive(&self, message: IncomingMessage) -> HandlerOutcome {
-        let node = self.0.upgrade().map(|shared| Node { shared });
+    fn receive_forwarded_cas(shared: &Weak<Shared>, message: IncomingMessage) -> HandlerOutcome {
+        let handler = shared.upgrade().map(|shared| RequestHandler { shared });
         HandlerOutcome::Pending(Box::pin(async move {
-            let Some(node) = node else {
+            let Some(handler) = handler else {
                 return failure_response(Failure::new(failure::STOPPING, "the node is closed"));
             };
             // After the deadline the coordinator reports an unknown outcome. A request that is
             // still queued must not run later or delay others.
-            let remaining = message.deadline.saturating_sub(node.platform().clock.monotonic());
+            let remaining = message.deadline.saturating_sub(handler.services().clock.monotonic());
             let result = with_timeout(
-                &node.platform().runtime,
+                &handler.shared.runtime,
                 Some(remaining),
-                node.execute_forwarded_cas(message),
+                handler.execute_forwarded_cas(message),
             )
             .await;
             result.unwrap_or_else(|| {
@@ -43,18 +45,12 @@ impl ForwardedCasHandler {
             })
         }))
     }
-}
 
-fn failure_response(failure: Failure) -> Response {
-    Response { result: Err(failure), hold_until: None }
-}
-
-impl Node {
     async fn execute_forwarded_cas(&self, message: IncomingMessage) -> Response {
-        if !self.is_serving() {
+        if !self.shared.status.is_serving() {
             return failure_response(Failure::new(
                 failure::STOPPING,
-                self.not_serving_error().message,
+                self.shared.status.not_serving_error().message,
             ));
         }
         let coordinator = &self.services().coordinator;
@@ -116,4 +112,8 @@ impl Node {
             _ => Err(malformed(&"expected a query or a batch")),
         }
     }
+}
+
+fn failure_response(failure: Failure) -> Response {
+    Response { result: Err(failure), hold_until: None }
 }

@@ -1,0 +1,184 @@
+//! Dispatch of inbound messages to the handlers that services register by verb.
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use helenus_platform::signal::Signal;
+
+use super::error::Failure;
+use super::handler::{
+    HandlerOutcome, IncomingMessage, MessageHandler, Peer, Position, ResponseWriter,
+};
+use super::verb::Verb;
+
+/// One more than the highest verb code.
+const SLOTS: usize = 32;
+
+type VerbHandler =
+    Box<dyn Fn(&Peer, IncomingMessage, &mut ResponseWriter<'_>) -> HandlerOutcome + Send + Sync>;
+
+/// The commit log that held responses wait for. See [`MessageHandler`] for the contract of each
+/// method.
+pub trait CommitLog: Send + Sync {
+    /// Returns the position up to which held responses may be sent.
+    fn watermark(&self) -> Position;
+
+    /// Starts writing the log up to `position`, without waiting.
+    fn write_out(&self, position: Position);
+
+    /// Returns the signal that is notified when the watermark or the failure changes.
+    fn watermark_signal(&self) -> &Signal;
+
+    /// Returns the log's permanent failure, if any.
+    fn failure(&self) -> Option<Failure>;
+}
+
+/// A [`MessageHandler`] that dispatches each message to the handler registered for its verb.
+///
+/// A node listens before most of its services exist, so each service registers its verbs when it
+/// starts. A verb without a handler fails with [`Failure::STARTING`] until
+/// [`VerbRegistry::finish_registration`], and with [`Failure::UNKNOWN_VERB`] afterwards. Dispatch
+/// takes no lock.
+#[derive(Default)]
+pub struct VerbRegistry {
+    /// Indexed by verb code.
+    handlers: [OnceLock<VerbHandler>; SLOTS],
+    is_complete: AtomicBool,
+    commit_log: OnceLock<Box<dyn CommitLog>>,
+    /// Used until the commit log is set. No response is held before then, so no waiter ever
+    /// switches from this signal to the log's.
+    placeholder_signal: Signal,
+}
+
+impl std::fmt::Debug for VerbRegistry {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let registered = Verb::ALL.into_iter().filter(|verb| self.handler(*verb).is_some());
+        formatter.debug_set().entries(registered).finish()
+    }
+}
+
+impl VerbRegistry {
+    /// Registers the handler for `verb`. See [`MessageHandler::receive`] for its contract.
+    ///
+    /// A handler that holds responses must be registered after [`VerbRegistry::set_commit_log`].
+    ///
+    /// # Panics
+    ///
+    /// Panics if `verb` already has a handler.
+    pub fn register(
+        &self,
+        verb: Verb,
+        handler: impl Fn(&Peer, IncomingMessage, &mut ResponseWriter<'_>) -> HandlerOutcome
+        + Send
+        + Sync
+        + 'static,
+    ) {
+        let slot = self.handlers.get(verb as usize);
+        let is_new = slot.is_some_and(|slot| slot.set(Box::new(handler)).is_ok());
+        assert!(is_new, "{verb:?} already has a handler");
+    }
+
+    /// Sets the commit log that held responses wait for.
+    ///
+    /// # Panics
+    ///
+    /// Panics if it is already set.
+    pub fn set_commit_log(&self, log: impl CommitLog + 'static) {
+        assert!(self.commit_log.set(Box::new(log)).is_ok(), "the commit log is already set");
+    }
+
+    /// Declares that every service has registered its verbs.
+    pub fn finish_registration(&self) {
+        self.is_complete.store(true, Ordering::Release);
+    }
+
+    fn handler(&self, verb: Verb) -> Option<&VerbHandler> {
+        self.handlers.get(verb as usize)?.get()
+    }
+}
+
+impl MessageHandler for VerbRegistry {
+    fn receive(
+        &self,
+        from: &Peer,
+        message: IncomingMessage,
+        reply: &mut ResponseWriter<'_>,
+    ) -> HandlerOutcome {
+        // Read this first, so that a verb registered in between is not reported as unknown.
+        let is_complete = self.is_complete.load(Ordering::Acquire);
+        let verb = message.verb;
+        if let Some(handler) = self.handler(verb) {
+            return handler(from, message, reply);
+        }
+        reply.fail(&match is_complete {
+            true => {
+                Failure::new(Failure::UNKNOWN_VERB, format!("this node does not serve {verb:?}"))
+            }
+            false => Failure::new(Failure::STARTING, "the node is starting"),
+        });
+        HandlerOutcome::RESPONDED
+    }
+
+    fn watermark(&self) -> Position {
+        self.commit_log.get().map_or(0, |log| log.watermark())
+    }
+
+    fn write_out(&self, position: Position) {
+        if let Some(log) = self.commit_log.get() {
+            log.write_out(position);
+        }
+    }
+
+    fn watermark_signal(&self) -> &Signal {
+        self.commit_log.get().map_or(&self.placeholder_signal, |log| log.watermark_signal())
+    }
+
+    fn failure(&self) -> Option<Failure> {
+        self.commit_log.get()?.failure()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use bytes::{Bytes, BytesMut};
+    use helenus_platform::codec::Put;
+
+    use super::*;
+    use crate::Channel;
+
+    /// Returns the encoded response to a request.
+    fn response(verbs: &VerbRegistry, verb: Verb) -> String {
+        let address = ([10, 0, 0, 1], 7000).into();
+        let from = Peer {
+            host_id: Default::default(),
+            address,
+            remote: address,
+            cluster_id: None,
+            feature_level: 1,
+            channel: Channel::Normal,
+        };
+        let (payload, deadline) = (Bytes::new(), Duration::ZERO);
+        let message = IncomingMessage { verb, payload, deadline, trace: None, is_request: true };
+        let mut out = BytesMut::new();
+        verbs.receive(&from, message, &mut ResponseWriter::new(&mut out, Some(1)));
+        String::from_utf8_lossy(&out).into_owned()
+    }
+
+    #[test]
+    fn unregistered_verb_fails_as_starting_then_as_unknown() {
+        let verbs = VerbRegistry::default();
+        assert!(response(&verbs, Verb::Read).contains("the node is starting"));
+        for verb in Verb::ALL.into_iter().filter(|verb| *verb != Verb::Repair) {
+            verbs.register(verb, move |_, _, reply| {
+                reply.put_bytes(verb.name().as_bytes());
+                HandlerOutcome::RESPONDED
+            });
+            assert!(response(&verbs, verb).ends_with(verb.name()));
+        }
+        assert!(response(&verbs, Verb::Repair).contains("the node is starting"));
+        verbs.finish_registration();
+        assert!(response(&verbs, Verb::Repair).contains("does not serve Repair"));
+    }
+}

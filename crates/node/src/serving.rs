@@ -1,0 +1,51 @@
+//! Decides whether the node accepts client statements.
+
+use std::sync::{Arc, OnceLock};
+
+use helenus_cluster::gossip_service::GossipReader;
+use helenus_cluster::metadata::Metadata;
+use helenus_common::error::{Error, ErrorKind};
+use helenus_storage::Engine;
+
+use crate::failure_policy::FailureState;
+
+/// The conditions under which a node rejects all statements.
+pub(crate) struct ServingStatus {
+    pub(crate) engine: Engine,
+    pub(crate) metadata: Arc<Metadata>,
+    pub(crate) gossip: Arc<OnceLock<GossipReader>>,
+    pub(crate) faults: Arc<FailureState>,
+}
+
+impl ServingStatus {
+    /// Returns whether the node accepts client statements.
+    pub(crate) fn is_serving(&self) -> bool {
+        !self.engine.is_drained() && !self.has_stale_schema()
+    }
+
+    /// Returns whether a full disk prevents this node from applying a schema change that its peers
+    /// have applied. It could otherwise acknowledge writes that a truncation then discards.
+    fn has_stale_schema(&self) -> bool {
+        if !self.metadata.is_disk_full() {
+            return false;
+        }
+        let local_epoch = self.metadata.state().required_epoch();
+        let view = self.gossip.get().map(GossipReader::view).unwrap_or_default();
+        view.nodes().any(|node| node.required_epoch > Some(local_epoch))
+    }
+
+    /// Returns the error for a node that is not serving. Its kind makes drivers try another node.
+    pub(crate) fn not_serving_error(&self) -> Error {
+        let message = match (self.engine.is_drained(), self.faults.stopped()) {
+            (false, _) => {
+                "The node's disk is full and it cannot apply schema changes: it serves no \
+                 requests until space is freed"
+            }
+            (true, Some(_)) => {
+                "The node's disk has failed: it serves no requests until it is restarted"
+            }
+            (true, None) => "The node is drained: it serves no requests until it is restarted",
+        };
+        Error::new(ErrorKind::Bootstrapping, message)
+    }
+}
