@@ -4,8 +4,9 @@
 //! and counter response.
 
 use bytes::Bytes;
-use helenus_coordinator::read::{PAGE_BYTES_MAX, ReadRequest, ReadResponse};
-use helenus_coordinator::{counters, mutation_message};
+use helenus_coordinator::counters;
+use helenus_replica::mutation_message;
+use helenus_replica::read_message::{PAGE_BYTES_MAX, ReadRequest, ReadResponse};
 
 use crate::pages::parse_hex_example;
 

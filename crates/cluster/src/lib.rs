@@ -3,6 +3,8 @@
 
 pub mod change;
 pub mod cluster_init;
+#[cfg(feature = "fixtures")]
+pub mod fixtures;
 pub mod gossip_service;
 pub mod identity;
 pub mod inspect;

@@ -92,6 +92,12 @@ impl ClusterState {
         self.schema.version.max(self.ring_epoch).max(self.ownership_epoch)
     }
 
+    /// Returns whether `host` has reported that it finished streaming for the current ring and, if
+    /// it is leaving, transferred its batchlog and hints.
+    pub fn has_finished_streaming(&self, host: &[u8; 16]) -> bool {
+        self.streamed_epochs.get(host).is_some_and(|epoch| *epoch >= self.ring_epoch)
+    }
+
     /// Returns the epoch of the table's last truncation, or 0 if it was never truncated.
     pub fn truncated_at(&self, table: TableId) -> u64 {
         self.truncated.get(&table).copied().unwrap_or(0)

@@ -5,17 +5,7 @@
 //! acknowledged. If the coordinator dies or gives up in between, the batchlog replicas replay the
 //! mutations later. As in Cassandra, batches are not isolated: reads may observe part of one.
 //!
-//! Batches are stored in a local table that is not part of the schema, one partition per batch:
-//!
-//! ```text
-//! key    16 bytes batch id
-//! value  static row: u8 version (2) | i64 LE creation time, microseconds | u64 LE write epoch
-//!        | varint count | count x (varint length, mutation in storage format)
-//! ```
-//!
 //! A decommissioning node transfers its stored batches to peers before it leaves.
-//!
-//! The `BatchStore` payload is the id followed by the value; the `BatchRemove` payload is the id.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 #[cfg(test)]
@@ -25,20 +15,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType};
-use helenus_platform::codec::{Put, Reader};
-use helenus_platform::murmur3;
-use helenus_storage::model::{
-    Cell, ColumnId, Deletion, Entry, KeyspaceId, Liveness, LogPosition, MutationBuilder,
-    MutationRef, PartitionBound, PartitionKey, PartitionKeyRef, RowBuilder, RowRef, TableId, Token,
-};
-use helenus_storage::{
-    Cursor, Engine, Flow, Partitions, ReadCommand, ReadStatus, Sink, TableOptions, WriteOutcome,
-};
+use helenus_replica::batchlog::{Batch, decode, encode, remove, store, stored_batches};
+use helenus_storage::model::{LogPosition, MutationRef};
+use helenus_storage::{Engine, WriteOutcome};
 
 use super::hints::{GcGraceLookup, SchemaGcGrace};
 use super::locks::PartitionGuard;
 use super::placement::ReplicaNode;
-use super::range_movement::has_finished_streaming;
 use super::requests::{Coordinator, Peers};
 use super::write::{WriteOptions, WriteStart, to_indeterminate};
 use helenus_cluster::members::MemberState;
@@ -46,136 +29,8 @@ use helenus_cluster::state::ClusterState;
 use helenus_common::error::{Error, Result};
 use helenus_internode::{Failure, Request, RequestError, Verb};
 
-/// Id of the batchlog table. The schema never allocates it.
-pub const TABLE: TableId = TableId(u32::MAX - 1);
-/// Id of the batchlog table's keyspace.
-pub const KEYSPACE: KeyspaceId = KeyspaceId(u32::MAX - 1);
-const COLUMN: ColumnId = ColumnId(1);
-const VERSION: u8 = 2;
-const ID_BYTES: usize = 16;
 /// A batch is replayed once it is older than this many write timeouts.
 const REPLAY_AGE_IN_TIMEOUTS: u32 = 2;
-/// Maximum number of batches per replay pass.
-const REPLAY_BATCHES_MAX: usize = 128;
-
-/// Returns the ids and options with which the engine opens the batchlog table.
-pub fn engine_table() -> (TableId, KeyspaceId, TableOptions) {
-    // The table is not replicated, so tombstones can be purged at once.
-    (TABLE, KEYSPACE, TableOptions { gc_grace_seconds: 0, ..TableOptions::default() })
-}
-
-fn partition_key(id: &[u8]) -> PartitionKeyRef<'_> {
-    PartitionKeyRef { token: Token(murmur3::token(id)), key: id }
-}
-
-/// A decoded batchlog entry.
-#[derive(Debug, PartialEq)]
-struct Batch<'a> {
-    created_micros: i64,
-    /// Metadata epoch at which the batch was created.
-    write_epoch: u64,
-    /// Serialized mutations.
-    records: Vec<&'a [u8]>,
-}
-
-fn encode(created_micros: i64, write_epoch: u64, records: &[&[u8]]) -> Vec<u8> {
-    let mut value = vec![VERSION];
-    value.put_i64_le(created_micros);
-    value.put_u64_le(write_epoch);
-    value.put_varint(records.len() as u64);
-    records.iter().for_each(|record| value.put_bytes_varint(record));
-    value
-}
-
-fn decode(value: &[u8]) -> Result<Batch<'_>> {
-    let read = || {
-        let mut reader = Reader::new(value);
-        let bad_version = reader.error("batchlog entry version 2");
-        if reader.u8()? != VERSION {
-            return Err(bad_version);
-        }
-        let (created_micros, write_epoch) = (reader.i64_le()?, reader.u64_le()?);
-        let count = reader.varint()?;
-        let mut records = Vec::new();
-        for _ in 0..count {
-            records.push(reader.bytes_varint(value.len())?);
-        }
-        Ok(Batch { created_micros, write_epoch, records })
-    };
-    read().map_err(|error| Error::server(format!("malformed batchlog entry: {error}")))
-}
-
-/// Stores the batch in a `BatchStore` payload.
-///
-/// # Errors
-///
-/// Fails if the payload is malformed or the engine rejects the write.
-pub fn store(engine: &Engine, payload: &[u8]) -> Result<WriteOutcome> {
-    let split = payload.split_at_checked(ID_BYTES);
-    let (id, value) =
-        split.ok_or_else(|| Error::server("batchlog message has no valid batch id"))?;
-    let Batch { created_micros, records, .. } = decode(value)?;
-    for record in records {
-        MutationRef::parse(record)?.validate()?;
-    }
-    let mut row = RowBuilder::new();
-    row.liveness(Liveness::new(created_micros)).cell(Cell::live(COLUMN, created_micros, value));
-    let mut mutation = MutationBuilder::new(KEYSPACE, partition_key(id));
-    mutation.table(TABLE).static_row(&row.finish()?)?;
-    Ok(engine.write_deferred(&[&mutation.finish()?])?)
-}
-
-/// Removes a batch from the batchlog.
-///
-/// # Errors
-///
-/// Fails if `id` is malformed or the engine rejects the write.
-pub fn remove(engine: &Engine, id: &[u8], now_micros: i64) -> Result<()> {
-    if id.len() != ID_BYTES {
-        return Err(Error::server("batchlog message has no valid batch id"));
-    }
-    let mut mutation = MutationBuilder::new(KEYSPACE, partition_key(id));
-    // Use a maximal timestamp so that the deletion wins regardless of clock skew.
-    let deletion = Deletion::new(i64::MAX - 1, now_micros.div_euclid(1_000_000).max(0));
-    mutation.table(TABLE).partition_deletion(deletion);
-    // If the memtables are full the entry stays and is replayed, which is idempotent.
-    let _ = engine.write(&[&mutation.finish()?])?;
-    Ok(())
-}
-
-/// Collects batches created before a cutoff, so that in-flight batches do not crowd out abandoned
-/// ones.
-struct BatchCollector {
-    before_micros: i64,
-    batches: Vec<(Vec<u8>, Vec<u8>)>,
-}
-
-impl Sink for BatchCollector {
-    fn partition(&mut self, key: &PartitionKey, row: Option<RowRef<'_>>) -> Flow {
-        let entries = row.into_iter().flat_map(|row| row.entries());
-        let cells = entries.filter_map(|entry| match entry {
-            Ok(Entry::Cell(cell)) if cell.column == COLUMN => Some(cell.value.to_vec()),
-            _ => None,
-        });
-        let is_old = |value: &Vec<u8>| {
-            // Keep undecodable entries so that replay reports them.
-            decode(value).map_or(true, |batch| batch.created_micros < self.before_micros)
-        };
-        if let Some(value) = cells.last().filter(is_old) {
-            self.batches.push((key.key.to_vec(), value));
-        }
-        if self.batches.len() >= REPLAY_BATCHES_MAX { Flow::Stop } else { Flow::Continue }
-    }
-
-    fn row(&mut self, _: &[u8], _: RowRef<'_>) -> Flow {
-        Flow::Continue
-    }
-
-    fn end_partition(&mut self) -> Flow {
-        Flow::Continue
-    }
-}
-
 /// Returns live peers in order of preference as batchlog replicas: local data center first, then
 /// not leaving, then in another rack.
 fn ranked_peers(
@@ -200,15 +55,6 @@ fn ranked_peers(
     ranked.into_iter().map(|(_, node)| node.clone()).collect()
 }
 
-/// Returns whether `host` is leaving and has already transferred its batches, so accepts no more.
-pub(super) fn is_closed(state: &ClusterState, host: &[u8; 16]) -> bool {
-    match state.members.get(host).map(|member| member.state) {
-        Some(MemberState::Leaving) => has_finished_streaming(state, host),
-        Some(MemberState::LeftRing | MemberState::Left) => true,
-        _ => false,
-    }
-}
-
 /// Transfers batches created before `before_micros` to peers for replay and returns their count.
 ///
 /// Used during decommission. Blocks on disk I/O.
@@ -217,13 +63,11 @@ pub(super) fn is_closed(state: &ClusterState, host: &[u8; 16]) -> bool {
 ///
 /// Fails on engine errors or if no peer accepts a batch. That batch and all later ones stay on this
 /// node.
-pub(super) async fn transfer_batches(
-    coordinator: &Coordinator,
-    before_micros: i64,
-) -> Result<usize> {
+pub async fn transfer_batches(coordinator: &Coordinator, before_micros: i64) -> Result<usize> {
     let mut count = 0;
     loop {
-        let batches = stored_batches(coordinator, before_micros)?;
+        let batches =
+            stored_batches(&coordinator.engine, coordinator.clock.wall_micros(), before_micros)?;
         if batches.is_empty() {
             return Ok(count);
         }
@@ -256,21 +100,6 @@ async fn transfer_batch(coordinator: &Coordinator, id: &[u8], value: &[u8]) -> R
         }
     }
     Err(Error::server(format!("cannot transfer a batchlog entry to a peer: {last_error}")))
-}
-
-/// Returns up to `REPLAY_BATCHES_MAX` batches created before `before_micros`.
-fn stored_batches(
-    coordinator: &Coordinator,
-    before_micros: i64,
-) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
-    let all = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
-    let now = coordinator.clock.wall_micros();
-    let command = ReadCommand::new(TABLE, all, now.div_euclid(1_000_000));
-    let mut collector = BatchCollector { before_micros, batches: Vec::new() };
-    match coordinator.engine.read_blocking(&command, &mut Cursor::new(&command), &mut collector)? {
-        ReadStatus::Done | ReadStatus::Stopped => Ok(collector.batches),
-        outcome => Err(Error::server(format!("batchlog scan ended unexpectedly: {outcome:?}"))),
-    }
 }
 
 /// Stores a batch coordinated by this node in the local batchlog.
@@ -440,7 +269,11 @@ pub async fn replay_batches(coordinator: &Arc<Coordinator>) -> Result<Replay> {
     let now = coordinator.clock.wall_micros();
     let age = coordinator.timeouts.write * REPLAY_AGE_IN_TIMEOUTS;
     let age = i64::try_from(age.as_micros()).unwrap_or(i64::MAX);
-    let batches = stored_batches(coordinator, now.saturating_sub(age))?;
+    let batches = stored_batches(
+        &coordinator.engine,
+        coordinator.clock.wall_micros(),
+        now.saturating_sub(age),
+    )?;
     let mut replay = Replay { found: batches.len(), replayed: 0, failure: None };
     for (id, value) in batches {
         let batch = match decode(&value) {

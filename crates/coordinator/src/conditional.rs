@@ -28,14 +28,14 @@ use helenus_platform::runtime::BoxFuture;
 use helenus_storage::model::{KeyspaceId, Token};
 
 use super::consistency_level::BlockFor;
-use super::failure;
 use super::placement::ReplicaNode;
-use super::replica::{catch_up, stale_ring};
 use super::requests::Coordinator;
 use super::write::{CATCH_UP_TIMEOUT, REPLAN_ATTEMPTS_MAX, indeterminate_error};
 use helenus_cluster::state::ClusterState;
 use helenus_common::error::{Error, Result};
 use helenus_internode::{Failure, IncomingMessage, Request, RequestError, Verb};
+use helenus_replica::failure;
+use helenus_replica::write::{catch_up, stale_ring};
 
 const VERSION: u8 = 1;
 const HEADER_LEN: usize = 25;

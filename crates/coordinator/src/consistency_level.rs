@@ -30,7 +30,8 @@ impl BlockFor {
     }
 }
 
-pub(super) fn quorum(factor: usize) -> usize {
+/// Returns the size of a majority of `factor` replicas.
+pub fn quorum(factor: usize) -> usize {
     factor / 2 + 1
 }
 
@@ -287,7 +288,8 @@ impl Placement {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::placement::tests::{placement, simple, topology};
+    use crate::placement::tests::placement;
+    use helenus_cluster::fixtures::{simple, topology};
 
     fn total(options: &BTreeMap<String, String>, consistency: Consistency) -> usize {
         placement(options, &["a", "a", "a", "b", "b", "b"]).block_for(consistency).total()

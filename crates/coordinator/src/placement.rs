@@ -16,7 +16,7 @@ use arc_swap::ArcSwap;
 use helenus_storage::model::{KeyspaceId, PartitionBound, Token};
 use parking_lot::Mutex;
 
-use super::coverage::stale_replicas;
+use super::quorums::stale_replicas;
 use helenus_cluster::members::Member;
 use helenus_cluster::ring::{MemberIndex, ReplicaMap, Ring, Strategy};
 use helenus_cluster::state::ClusterState;
@@ -59,7 +59,7 @@ pub struct Replicas {
     /// replicas afterwards.
     pub outgoing: Vec<NodeNumber>,
     /// The subset of `natural` that must first stream from peers, because too many of the remaining
-    /// replicas may have missed a write (`coverage.rs`).
+    /// replicas may have missed a write (`quorums.rs`).
     pub catching_up: Vec<NodeNumber>,
 }
 
@@ -73,7 +73,7 @@ impl Replicas {
 
 /// A keyspace's replication factors.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum ReplicationFactors {
+pub enum ReplicationFactors {
     /// One factor that ignores data centers.
     Global(usize),
     /// A factor for each data center.
@@ -108,12 +108,14 @@ pub struct Placement {
     pub epoch: u64,
     /// All members that have not left.
     pub nodes: Arc<[ReplicaNode]>,
-    pub(super) factors: ReplicationFactors,
+    /// Current replication factors.
+    pub factors: ReplicationFactors,
     /// Factors before the ownership transition, if different.
     pub(super) previous_factors: Option<ReplicationFactors>,
     /// Factors after all range movements complete, if different.
     pub(super) next_factors: Option<ReplicationFactors>,
-    pub(super) local_data_center: String,
+    /// This node's data center.
+    pub local_data_center: String,
     /// Last token of each range, ascending. The first range also covers tokens above the last
     /// entry.
     ends: Vec<i64>,
@@ -134,11 +136,8 @@ pub struct PlacedRange {
 }
 
 impl Placement {
-    pub(super) fn new(
-        state: &ClusterState,
-        keyspace: &Keyspace,
-        local_number: &[u8; 16],
-    ) -> Placement {
+    /// Computes the keyspace's placement as seen from `local_host`.
+    pub fn new(state: &ClusterState, keyspace: &Keyspace, local_host: &[u8; 16]) -> Placement {
         let parse_strategy = |replication: &BTreeMap<String, String>| match keyspace.kind {
             // Validated at creation. An unparsable strategy yields no replicas.
             KeyspaceKind::User => {
@@ -153,8 +152,8 @@ impl Placement {
             .previous_replication
             .get(&keyspace.id)
             .map_or_else(|| next.clone(), parse_strategy);
-        let nodes = nodes(state, local_number);
-        let local = state.members.get(local_number);
+        let nodes = nodes(state, local_host);
+        let local = state.members.get(local_host);
         let before = state.transition.as_ref().map(|transition| {
             let replication = transition.replications.get(&keyspace.id);
             (transition.ring.clone(), replication.map_or_else(|| strategy.clone(), parse_strategy))
@@ -283,7 +282,8 @@ impl Placement {
         self.nodes.get(usize::from(number))
     }
 
-    pub(super) fn resolve_nodes(&self, numbers: &[NodeNumber]) -> Vec<&ReplicaNode> {
+    /// Returns the members with the given numbers.
+    pub fn resolve_nodes(&self, numbers: &[NodeNumber]) -> Vec<&ReplicaNode> {
         numbers.iter().filter_map(|number| self.node(*number)).collect()
     }
 
@@ -293,7 +293,7 @@ impl Placement {
     }
 
     /// Returns the last token of each range. Replicas are constant between consecutive tokens.
-    pub(super) fn ends(&self) -> impl Iterator<Item = i64> + '_ {
+    pub fn ends(&self) -> impl Iterator<Item = i64> + '_ {
         self.ends.iter().copied()
     }
 
@@ -415,49 +415,8 @@ impl PlacementProvider {
 pub(super) mod tests {
     use super::*;
     use helenus_cluster::change::Change;
+    use helenus_cluster::fixtures::{member, simple, state, topology};
     use helenus_cluster::members::MemberState;
-    use helenus_schema::{KeyspaceDefinition, KeyspaceOptions};
-
-    pub(crate) fn simple(factor: usize) -> BTreeMap<String, String> {
-        let class = "org.apache.cassandra.locator.SimpleStrategy".to_owned();
-        let factor = ("replication_factor".to_owned(), factor.to_string());
-        BTreeMap::from([("class".to_owned(), class), factor])
-    }
-
-    pub(crate) fn topology(factors: &[(&str, usize)]) -> BTreeMap<String, String> {
-        let class = "org.apache.cassandra.locator.NetworkTopologyStrategy".to_owned();
-        let mut options = BTreeMap::from([("class".to_owned(), class)]);
-        options.extend(factors.iter().map(|(name, factor)| (name.to_string(), factor.to_string())));
-        options
-    }
-
-    pub(crate) fn member(number: u8, data_center: &str, state: MemberState) -> Member {
-        Member {
-            host_id: [number; 16],
-            internode_address: ([10, 0, 0, number], 7000).into(),
-            cql_address: ([10, 0, 0, number], 9042).into(),
-            data_center: data_center.to_owned(),
-            rack: "rack1".to_owned(),
-            tokens: (0..4).map(|index| i64::from(number) * 1000 + index * (i64::MAX / 5)).collect(),
-            state,
-            feature_level: 1,
-            voter: true,
-        }
-    }
-
-    /// Returns a state with the given members and one keyspace, `ks`.
-    pub(crate) fn state(options: &BTreeMap<String, String>, members: Vec<Member>) -> ClusterState {
-        let empty = ClusterState::empty().unwrap();
-        let definition = KeyspaceDefinition {
-            id: empty.schema.next_keyspace_id(),
-            name: "ks".to_owned(),
-            kind: KeyspaceKind::User,
-            options: KeyspaceOptions { replication: options.clone(), durable_writes: true },
-        };
-        let mut changes = vec![Change::Schema(helenus_schema::Change::PutKeyspace(definition))];
-        changes.extend(members.into_iter().map(Change::PutMember));
-        empty.with_changes(1, [1; 16], &changes).unwrap()
-    }
 
     fn placement_for(state: &ClusterState, local_host: u8) -> Placement {
         Placement::new(state, state.schema.keyspace("ks").unwrap(), &[local_host; 16])

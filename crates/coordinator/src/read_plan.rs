@@ -479,7 +479,8 @@ fn parse_speculation(text: &str) -> Speculation {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::placement::tests::{placement, simple, topology};
+    use crate::placement::tests::placement;
+    use helenus_cluster::fixtures::{simple, topology};
     use helenus_storage::model::{Slice, Token};
 
     #[test]

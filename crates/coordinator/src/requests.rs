@@ -10,17 +10,18 @@ use helenus_storage::Engine;
 use helenus_storage::model::KeyspaceId;
 
 use super::counters::CounterLeader;
-use super::coverage;
 use super::hints::Hints;
 use super::placement::{NodeNumber, Placement, PlacementProvider};
+use super::quorums;
 use super::read::ReadServices;
-use super::write::{SlowForwarders, WriteWaitQueue};
+use super::write::SlowForwarders;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::transport::Liveness;
 use helenus_common::config::Timeouts;
 use helenus_common::error::{Error, Result};
 use helenus_internode::Internode;
+use helenus_replica::WriteWaitQueue;
 
 /// Services that a node needs to work with peers.
 #[derive(Clone)]
@@ -39,9 +40,12 @@ pub struct Peers {
 
 /// Executes client requests against their replicas.
 pub struct Coordinator {
-    pub(super) engine: Engine,
-    pub(super) metadata: Arc<Metadata>,
-    pub(super) clock: Arc<dyn Clock>,
+    /// Local storage engine.
+    pub engine: Engine,
+    /// Cluster metadata.
+    pub metadata: Arc<Metadata>,
+    /// Clock.
+    pub clock: Arc<dyn Clock>,
     pub(super) random: Arc<dyn Random>,
     pub(super) timeouts: Timeouts,
     placements: PlacementProvider,
@@ -136,7 +140,7 @@ impl Coordinator {
         keyspace: KeyspaceId,
         is_available: impl Fn(&[u8; 16]) -> bool,
     ) -> Result<()> {
-        coverage::check_majorities(&*self.placement(state, keyspace)?, is_available)
+        quorums::check_majorities(&*self.placement(state, keyspace)?, is_available)
     }
 
     /// Returns whether the member is considered up.
@@ -145,7 +149,7 @@ impl Coordinator {
     }
 
     /// Returns the live subset of `numbers`.
-    pub(super) fn alive(&self, placement: &Placement, numbers: &[NodeNumber]) -> Vec<NodeNumber> {
+    pub fn alive(&self, placement: &Placement, numbers: &[NodeNumber]) -> Vec<NodeNumber> {
         numbers.iter().copied().filter(|number| self.is_up(placement, *number)).collect()
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A node that has not applied it still returns the rows. A truncation is therefore complete once a
 //! majority of every range's replicas has applied it: they reject reads planned earlier
-//! (`replica_read.rs`), and every quorum includes one of them.
+//! (`ReplicaReader`), and every quorum includes one of them.
 
 use helenus_cluster::change::Change;
 use helenus_cluster::metadata::ChangeOutcome;
@@ -10,8 +10,8 @@ use helenus_cluster::state::ClusterState;
 use helenus_common::error::{Error, ErrorKind, Result};
 use helenus_schema::Table;
 
-use super::coverage;
 use super::placement::Placement;
+use super::quorums;
 use super::requests::Coordinator;
 
 impl Coordinator {
@@ -42,7 +42,7 @@ impl Coordinator {
         if let Some(before) = changed.state.before_transition() {
             // Nodes that have not seen the ownership change still read from the previous replicas.
             let placement = Placement::new(&before, keyspace, &self.metadata.host_id());
-            confirmed = confirmed.and(coverage::check_majorities(&placement, has_applied));
+            confirmed = confirmed.and(quorums::check_majorities(&placement, has_applied));
         }
         if confirmed.is_err() {
             let unconfirmed = changed.lagging.iter().chain(&changed.down);

@@ -5,7 +5,6 @@
 //! out get a hint. A single [`WriteResponseHandler`] collects all acknowledgements of a request. It
 //! needs no task or timer, because the internode layer reports timeouts.
 
-mod backpressure;
 mod cross_dc;
 mod plan;
 mod response_handler;
@@ -26,7 +25,6 @@ use parking_lot::Mutex;
 use super::batchlog;
 use super::hints::Hints;
 use super::locks::PartitionGuard;
-use super::mutation_message::{self, MutationMessage};
 use super::placement::{NodeNumber, Placement, Replicas};
 use super::requests::{Coordinator, Peers};
 use helenus_cluster::state::ClusterState;
@@ -34,8 +32,8 @@ use helenus_common::error::{Error, Result};
 #[cfg(feature = "fault-injection")]
 use helenus_common::fault_injection::InjectedFault;
 use helenus_internode::{Request, ResponseCallback, Verb};
+use helenus_replica::mutation_message::{self, MutationMessage};
 
-pub use backpressure::WriteWaitQueue;
 use cross_dc::CrossDcSender;
 pub(super) use cross_dc::SlowForwarders;
 use plan::WritePlan;
@@ -240,7 +238,7 @@ impl Coordinator {
 
     /// Stops coordinating client writes. The first call returns how long in-flight writes may still
     /// take.
-    pub(super) fn close(&self) -> Option<Duration> {
+    pub fn close(&self) -> Option<Duration> {
         // A logged batch waits for the batchlog, for memtable space, and for its replicas.
         let drain_time =
             (self.timeouts.write * 3).max(self.timeouts.counter_write + self.timeouts.write);
@@ -248,7 +246,7 @@ impl Coordinator {
     }
 
     /// Returns whether this node has stopped coordinating client writes.
-    pub(super) fn is_closed(&self) -> bool {
+    pub fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::Relaxed)
     }
 
@@ -544,6 +542,60 @@ impl Coordinator {
                 }
             }
         }
+    }
+
+    /// Returns whether clients with requests in flight should be throttled.
+    pub fn needs_backpressure(&self) -> bool {
+        self.write_queue.is_congested()
+    }
+
+    /// Returns the bytes of client writes waiting for memtable space.
+    pub fn waiting_bytes(&self) -> usize {
+        self.write_queue.bytes()
+    }
+
+    /// Returns the limit on waiting bytes, above which writes are rejected.
+    pub fn waiting_bytes_max(&self) -> usize {
+        self.write_queue.bytes_max()
+    }
+
+    /// Writes once memtable space is available, holding `locks` until the local mutations are
+    /// applied.
+    #[cold]
+    pub(super) fn write_with_backpressure(
+        self: &Arc<Self>,
+        records: &[&[u8]],
+        write_epoch: u64,
+        options: WriteOptions,
+        mut locks: Option<PartitionGuard>,
+    ) -> WriteStart {
+        let records: Vec<Bytes> =
+            records.iter().map(|record| Bytes::copy_from_slice(record)).collect();
+        let coordinator = self.clone();
+        // This runs outside a connection turn.
+        let options = WriteOptions { deferred: false, ..options };
+        WriteStart::Pending(ReplicatedWrite::from_future(async move {
+            let records: Vec<&[u8]> = records.iter().map(|record| &**record).collect();
+            let write = || coordinator.try_write(&records, write_epoch, options, &mut locks);
+            let result = coordinator.await_memtable_space(&records, options.kind, write).await;
+            drop(locks);
+            match result? {
+                WriteStart::Local(position) => Ok(Some(position)),
+                WriteStart::Pending(write) => write.outcome().await,
+            }
+        }))
+    }
+
+    /// Retries `write` until memtable space is available or the write timeout expires.
+    pub(crate) async fn await_memtable_space<T>(
+        &self,
+        records: &[&[u8]],
+        kind: WriteType,
+        write: impl FnMut() -> Result<T>,
+    ) -> Result<T> {
+        let bytes = records.iter().map(|record| record.len()).sum();
+        let deadline = self.clock.monotonic() + self.write_timeout(kind);
+        self.write_queue.retry(bytes, deadline, Error::is_overload, write).await
     }
 }
 

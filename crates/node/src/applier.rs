@@ -14,9 +14,10 @@ use helenus_cluster::identity::{IdentityError, IdentityFile};
 use helenus_cluster::metadata::Applier;
 use helenus_cluster::state::ClusterState;
 use helenus_common::error::{Error, Result};
-use helenus_coordinator::{LocalCounterId, regained_ranges};
+use helenus_coordinator::LocalCounterId;
 use helenus_schema::{Change, Schema, Table, TableSource};
 use helenus_telemetry::TableLatencies;
+use helenus_topology::regained_ranges;
 use helenus_transport::EventHub;
 
 /// Creates, alters and drops the engine's tables.

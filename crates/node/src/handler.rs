@@ -24,10 +24,10 @@ use helenus_storage::{Budget, Engine};
 
 use helenus_cluster::metadata::Metadata;
 use helenus_common::error::{Error, Result};
-use helenus_coordinator::Workers;
 use helenus_query::{
     Execution, ExecutionParams, Prepared, Services, Step, prepare as prepare_statement,
 };
+use helenus_replica::Workers;
 use helenus_telemetry::{LogRateLimiter, OperationType, RequestTables, Trace, Traces};
 use helenus_transport::{
     Client, ConnectionContext, DeferredResponse, Handled, Handler, Position, ResponseReservation,

@@ -51,9 +51,10 @@ use helenus_cluster::metadata::Metadata;
 use helenus_cluster::ring::Ring;
 use helenus_cluster::transport::{AlwaysUp, Liveness};
 use helenus_common::config::Config;
-use helenus_coordinator::{Timestamps, Workers};
+use helenus_coordinator::Timestamps;
 use helenus_internode::Internode;
 use helenus_query::Services;
+use helenus_replica::Workers;
 use helenus_telemetry::TableLatencies;
 use helenus_transport::{Clients, EventHub, ServerMetrics};
 

@@ -9,10 +9,10 @@ use super::Node;
 use helenus_cluster::gossip_service::GossipReader;
 use helenus_cluster::metadata::MetadataStats;
 use helenus_cluster::raft::Role;
-use helenus_coordinator::StreamingStats;
 use helenus_coordinator::hints::{HintBacklog, HintStats};
 use helenus_internode::{Channel, ConnectionInfo, Direction};
 use helenus_telemetry::{Kind, Labels, Registry};
+use helenus_topology::StreamingStats;
 
 /// A metric's name, help text and accessor.
 type MetricDef<T, R> = (&'static str, &'static str, fn(&T) -> R);

@@ -31,10 +31,9 @@ use helenus_cluster::pending_join;
 use helenus_cluster::raft::RaftTimeouts;
 use helenus_cluster::transport::{MetadataTransport, NoTransport};
 use helenus_common::config::{Config, DurabilityMode};
-use helenus_coordinator::{
-    Coordinator, LocalCounterId, PartitionLocks, Timestamps, Workers, batchlog,
-};
+use helenus_coordinator::{Coordinator, LocalCounterId, PartitionLocks, Timestamps};
 use helenus_query::{Guardrails, Services};
+use helenus_replica::{Workers, batchlog};
 use helenus_telemetry::{TableLatencies, Traces};
 use helenus_transport::{Clients, EventHub};
 

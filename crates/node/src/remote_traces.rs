@@ -15,10 +15,11 @@ use helenus_storage::model::PartitionKey;
 
 use helenus_cluster::metadata::Metadata;
 use helenus_common::error::{Error, ErrorKind, Result};
-use helenus_coordinator::{Coordinator, failure};
+use helenus_coordinator::Coordinator;
 use helenus_internode::{Failure, HandlerOutcome, Request, Target, Verb, VerbRegistry};
 use helenus_query::decorate_key;
 use helenus_query::source::{RemoteRows, VirtualRow, VirtualTableProvider};
+use helenus_replica::failure;
 use helenus_schema::{Schema, Table};
 
 const VERSION: u8 = 1;

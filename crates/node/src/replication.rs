@@ -13,16 +13,14 @@ use super::{Node, OpenError, remote_traces};
 use helenus_coordinator::batchlog::Replay;
 use helenus_coordinator::hints::{DowntimeTracker, HintOptions, HintStore, Hints, HintsContext};
 use helenus_coordinator::read::{ReadMetrics, ReadServices};
-use helenus_coordinator::replica_read::ReplicaReader;
-use helenus_coordinator::{
-    CounterLeader, Peers, RangeMovementDriver, Replica, ReplicaWrites, StreamingStats,
-    WriteWaitQueue, batchlog, failure,
-};
+use helenus_coordinator::{CounterLeader, Peers, Replica, batchlog};
 use helenus_internode::{CommitLog, Failure, Position, Verb};
 use helenus_platform::signal::Signal;
+use helenus_replica::{ReplicaReader, ReplicaWrites, WriteWaitQueue, failure};
 use helenus_storage::Engine;
 use helenus_storage::model::LogPosition;
 use helenus_telemetry::{Counter, Gauge};
+use helenus_topology::{RangeMovementDriver, StreamingStats};
 
 const BATCHLOG_REPLAY_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -229,7 +227,7 @@ impl Node {
     }
 
     /// Returns the progress of inbound streaming, if any is in progress.
-    pub(crate) fn stream_progress(&self) -> Option<helenus_coordinator::StreamingProgress> {
+    pub(crate) fn stream_progress(&self) -> Option<helenus_topology::StreamingProgress> {
         self.shared.replication.get()?.range_movements.progress()
     }
 

@@ -16,16 +16,16 @@ use helenus_storage::{Cursor, Engine, ReadStatus};
 
 use super::local_id::LocalCounterId;
 use super::message::{CounterMutation, encode_error, unassigned_counter_id};
-use crate::failure;
 use crate::locks::PartitionLocks;
 use crate::partition_rows::{PartitionRows, RowSelection};
-use crate::replica::{catch_up, stale_ring};
 use crate::requests::Coordinator;
-use crate::workers::Workers;
 use crate::write::{WriteOptions, WriteStart};
 use helenus_cluster::metadata::Metadata;
 use helenus_common::error::{Error, Result};
 use helenus_internode::{Failure, HandlerOutcome, IncomingMessage, Response};
+use helenus_replica::Workers;
+use helenus_replica::failure;
+use helenus_replica::write::{catch_up, stale_ring};
 
 /// Applies counter updates for which this node is the leader.
 pub struct CounterLeader {

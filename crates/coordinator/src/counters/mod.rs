@@ -23,12 +23,12 @@ pub use leader::CounterLeader;
 pub use local_id::LocalCounterId;
 pub use message::{CounterMutation, decode_leader_response, unassigned_counter_id};
 
-use super::failure;
 use super::placement::{Placement, ReplicaNode};
 use super::requests::{Coordinator, Peers};
 use super::write::{CATCH_UP_TIMEOUT, REPLAN_ATTEMPTS_MAX, ReplicatedWrite, indeterminate_error};
 use helenus_common::error::{Error, Result};
 use helenus_internode::{Request, RequestError, Verb};
+use helenus_replica::failure;
 
 impl Coordinator {
     /// Returns whether this node leads counter updates for the partition.

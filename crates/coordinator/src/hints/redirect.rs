@@ -11,12 +11,13 @@ use helenus_storage::model::{LogPosition, MutationRef};
 
 use super::service::{Hints, InFlightBatch, encode_delivery};
 use super::store::{Hint, HostId};
+use crate::batchlog;
 use crate::placement::ReplicaNode;
 use crate::requests::Coordinator;
-use crate::{batchlog, failure, replica};
 use helenus_cluster::state::ClusterState;
 use helenus_common::error::{Error, Result};
 use helenus_internode::{Failure, RequestError, ResponseCallback};
+use helenus_replica::{failure, write};
 
 /// Delay before retrying after a failed flush or a full store.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -138,8 +139,7 @@ fn apply_locally(
     state: &ClusterState,
     hint: &Hint,
 ) -> Result<Option<LogPosition>> {
-    match replica::apply(&coordinator.engine, &coordinator.metadata, &encode_delivery(state, hint))
-    {
+    match write::apply(&coordinator.engine, &coordinator.metadata, &encode_delivery(state, hint)) {
         Ok(position) => Ok(Some(position)),
         Err(Failure { code: failure::UNKNOWN_TABLE | failure::MALFORMED, .. }) => Ok(None),
         Err(failure) => Err(Error::server(failure.text)),

@@ -23,15 +23,15 @@ use super::store::{
     AcceptResult, GcGraceLookup, Hint, HintBacklog, HintCursor, HintStore, HostId, NewHint,
 };
 use super::{redirect, transfer};
-use crate::mutation_message::{self, MutationMessage};
 use crate::requests::Coordinator;
-use crate::{batchlog, failure};
 use helenus_cluster::members::MemberState;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::transport::Liveness;
 use helenus_common::error::{Error, Result};
 use helenus_internode::{Internode, Request, RequestError, ResponseCallback, Target, Verb};
+use helenus_replica::mutation_message::{self, MutationMessage};
+use helenus_replica::{batchlog, failure};
 use helenus_schema::Schema;
 
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);

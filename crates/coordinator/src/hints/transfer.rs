@@ -23,7 +23,6 @@ use helenus_platform::codec::{CodecError, Put, Reader};
 
 use super::service::Hints;
 use super::store::{AcceptResult, HostId, NewHint};
-use crate::failure;
 use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::state::ClusterState;
 use helenus_common::error::{Error, Result};
@@ -31,6 +30,7 @@ use helenus_internode::{
     Failure, HandlerOutcome, Request, RequestError, Response, ResponseCallback, ResponseWriter,
     Target, Verb,
 };
+use helenus_replica::failure;
 
 const VERSION: u8 = 1;
 /// Maximum number of peers to try when storing a hint for this node.

@@ -11,9 +11,9 @@ use helenus_storage::{Error, ErrorKind, ReadTracker, WriteOutcome};
 
 use super::response_queue::{ReplicaResponse, ResponseQueue};
 use super::{Contact, Planner, ReadOptions, ReadServices, Speculation};
-use crate::failure;
-use crate::mutation_message::{self, MutationMessage};
 use helenus_internode::{Request, RequestError, Verb};
+use helenus_replica::failure;
+use helenus_replica::mutation_message::{self, MutationMessage};
 
 /// The read pauses while more than this many bytes of read repair are unacknowledged.
 const READ_REPAIR_BYTES_IN_FLIGHT_MAX: usize = 4 << 20;

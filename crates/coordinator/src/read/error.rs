@@ -2,8 +2,8 @@
 
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts};
 
-use crate::failure::{self, ReplicaFailure};
 use helenus_common::error::Error;
+use helenus_replica::failure::{self, ReplicaFailure};
 
 /// Reason a replicated read failed. Counts follow Cassandra's conventions.
 #[derive(Debug)]

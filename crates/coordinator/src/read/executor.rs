@@ -14,10 +14,11 @@ use super::context::ReadContext;
 use super::local::LocalRead;
 use super::response_queue::RemoteResult;
 use super::round::{ReplicaPageRequest, RequestState, Round, RoundStatus};
-use super::{Contact, Contacts, PAGE_BYTES_MAX, ReadError, ReadKind, ReadPart, ReadRequest};
-use crate::failure::{ReplicaFailure, is_outdated, reason};
-use crate::replica_read::read_failure;
+use super::{Contact, Contacts, ReadError, ReadPart};
 use helenus_internode::{RequestError, Verb};
+use helenus_replica::failure::{ReplicaFailure, is_outdated, reason};
+use helenus_replica::read::read_failure;
+use helenus_replica::read_message::{PAGE_BYTES_MAX, ReadKind, ReadRequest};
 
 /// Approximate maximum size of a read repair mutation.
 const READ_REPAIR_MUTATION_BYTES_MAX: usize = 1 << 20;

@@ -13,7 +13,7 @@ use helenus_storage::{Error, ReadStatus};
 
 use super::ReadServices;
 use super::response_queue::{ReplicaResponse, ResponseQueue};
-use crate::replica_read::{self, pool_error};
+use helenus_replica::read::{pool_error, step};
 
 /// Pool queue length at which a read goes straight to another replica, if there is one. Each queued
 /// page holds memory and would finish too late anyway.
@@ -65,7 +65,7 @@ impl LocalRead {
             return self.record_abandoned(services);
         }
         let mut guard = CompletionGuard { queue, tag: self.tag, result: None };
-        let pool_result = replica_read::step(&services.engine, &mut self.read, next);
+        let pool_result = step(&services.engine, &mut self.read, next);
         if guard.queue.is_closed() {
             self.record_abandoned(services);
         }

@@ -34,7 +34,6 @@ mod error;
 mod executor;
 mod latency;
 mod local;
-mod message;
 mod metrics;
 mod replan;
 mod replicated;
@@ -50,14 +49,11 @@ use helenus_storage::model::{KeyspaceId, Token};
 use helenus_storage::replica::PagingPosition;
 use helenus_storage::{Engine, ReadCommand, ReadTracker};
 
-use crate::workers::Workers;
 use helenus_internode::{Internode, Target};
+use helenus_replica::Workers;
 
 pub use error::ReadError;
 pub use latency::{Latencies, Speculation};
-pub use message::{
-    PAGE_BYTES_MAX, READ_MESSAGE_VERSION, ReadKind, ReadRequest, ReadResponse, put_digest, put_page,
-};
 pub use metrics::ReadMetrics;
 pub use replicated::{ReadStep, ReplicatedRead};
 pub use response_queue::ReadReady;

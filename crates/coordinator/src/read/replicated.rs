@@ -13,7 +13,8 @@ use super::context::ReadContext;
 use super::executor::{PartStep, ReadExecutor};
 use super::replan::{REPLAN_POLL_INTERVAL, Replanner};
 use super::response_queue::{ReadReady, ReplicaResponse};
-use super::{PAGE_BYTES_MAX, ReadError, ReadOptions, ReadPart, ReadServices};
+use super::{ReadError, ReadOptions, ReadPart, ReadServices};
+use helenus_replica::read_message::PAGE_BYTES_MAX;
 
 /// Total size limit for the first pages of all prefetched parts, excluding each page's last row.
 const PREFETCH_BYTES_MAX: usize = 2 << 20;

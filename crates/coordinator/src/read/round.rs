@@ -7,9 +7,9 @@ use bytes::Bytes;
 use helenus_storage::model::Slice;
 use helenus_storage::replica::{PageRequest, digest};
 
-use super::ReadResponse;
-use crate::failure;
 use helenus_internode::{Failure, RequestError};
+use helenus_replica::failure;
+use helenus_replica::read_message::ReadResponse;
 
 /// State of one replica request.
 #[derive(Debug)]

@@ -9,13 +9,13 @@ use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType, failure_
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::consistency_level::BlockFor;
-use crate::failure::{self, ReplicaFailure};
 use crate::hints::{Hints, NewHint};
-use crate::mutation_message;
 use crate::placement::{NodeNumber, Placement};
 use crate::read::ReadServices;
 use helenus_common::error::Error;
 use helenus_internode::{RequestError, ResponseCallback};
+use helenus_replica::failure::{self, ReplicaFailure};
+use helenus_replica::mutation_message;
 
 /// Result of one internode request.
 pub(super) type RemoteResult = std::result::Result<Bytes, RequestError>;

@@ -13,8 +13,6 @@ use helenus_cluster::metadata::{Applier, Metadata, MetadataContext, VOTER_DEMOTI
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::transport::{AlwaysUp, NoTransport};
 use helenus_coordinator::read::{Contact, Latencies, ReadMetrics, ReadServices};
-use helenus_coordinator::replica_read::ReplicaReader;
-use helenus_coordinator::{Workers, mutation_message};
 use helenus_internode::{
     Failure, HandlerOutcome, IncomingMessage, Internode, InternodeMetrics, Limits, MessageHandler,
     NodeIdentity, Peer, Platform, Position, Request, RequestError, ResponseWriter, Target, Verb,
@@ -25,6 +23,8 @@ use helenus_platform::net::SimNetwork;
 use helenus_platform::random::SeededRandom;
 use helenus_platform::runtime::{Runtime, SimRuntime};
 use helenus_platform::signal::Signal;
+use helenus_replica::ReplicaReader;
+use helenus_replica::{Workers, mutation_message};
 use helenus_schema::Change;
 use helenus_storage::model::LogPosition;
 use helenus_storage::{Budget, Engine, JobKind, JobStep, Options, TableOptions, WriteOutcome};
@@ -118,7 +118,7 @@ impl MessageHandler for TestHandler {
             Verb::Read => match behavior {
                 ReplicaBehavior::HangReads => HandlerOutcome::Pending(Box::pin(pending())),
                 ReplicaBehavior::FailReads => {
-                    reply.fail(&Failure::new(helenus_coordinator::failure::ENGINE, ""));
+                    reply.fail(&Failure::new(helenus_replica::failure::ENGINE, ""));
                     HandlerOutcome::RESPONDED
                 }
                 ReplicaBehavior::Healthy
@@ -130,7 +130,7 @@ impl MessageHandler for TestHandler {
                     return HandlerOutcome::Pending(Box::pin(pending()));
                 }
                 if behavior == ReplicaBehavior::RejectWrites {
-                    reply.fail(&Failure::new(helenus_coordinator::failure::ENGINE, ""));
+                    reply.fail(&Failure::new(helenus_replica::failure::ENGINE, ""));
                     return HandlerOutcome::RESPONDED;
                 }
                 let mutation = mutation_message::decode(&message.payload).unwrap().mutation;

@@ -6,10 +6,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use helenus_cluster::change::Change;
 use helenus_cluster::members::Member;
-use helenus_coordinator::failure;
-use helenus_coordinator::read::{PAGE_BYTES_MAX, ReadKind, ReadRequest, ReadResponse};
 use helenus_internode::{RequestError, Verb};
 use helenus_platform::random::SeededRandom;
+use helenus_replica::failure;
+use helenus_replica::read_message::{PAGE_BYTES_MAX, ReadKind, ReadRequest, ReadResponse};
 use helenus_storage::model::{
     Cell, ColumnId, Deletion, MutationBuilder, PartitionBound, RowBuilder, TableId,
 };

@@ -11,9 +11,10 @@ use cql_lite::wire::{
 use super::{RequestHandler, Shared};
 use helenus_cluster::wait::with_timeout;
 use helenus_common::error::{Error, Result};
-use helenus_coordinator::{ConditionalRequest, failure};
+use helenus_coordinator::ConditionalRequest;
 use helenus_internode::{Failure, HandlerOutcome, IncomingMessage, Response, Verb, VerbRegistry};
 use helenus_query::{Execution, ExecutionParams, Prepared, prepare};
+use helenus_replica::failure;
 
 impl RequestHandler {
     /// Registers the handler for [`Verb::Conditional`].

@@ -10,7 +10,7 @@ use helenus_storage::model::Token;
 
 use crate::services::Services;
 use helenus_common::error::Error;
-use helenus_coordinator::failure::describe_failures;
+use helenus_replica::failure::describe_failures;
 use helenus_schema::Table;
 
 /// Maximum length of a statement quoted in a warning, as in Cassandra.

@@ -1,5 +1,4 @@
-//! The replica side of requests: dispatches messages from remote coordinators and applies their
-//! mutations.
+//! Applies mutations from remote coordinators.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,53 +7,14 @@ use helenus_platform::clock::Clock;
 use helenus_storage::model::{LogPosition, MutationRef};
 use helenus_storage::{Engine, ErrorKind, WriteOutcome};
 
-use super::counters::CounterLeader;
-use super::hints::Hints;
+use super::backpressure::WriteWaitQueue;
 use super::mutation_message::{self, MutationMessage};
-use super::replica_read::ReplicaReader;
-use super::write::WriteWaitQueue;
 use super::{batchlog, failure};
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
 #[cfg(feature = "fault-injection")]
 use helenus_common::fault_injection::InjectedFault;
 use helenus_internode::{Failure, HandlerOutcome, IncomingMessage, Response, ResponseWriter, Verb};
-
-/// Handles all requests that remote coordinators send to this replica.
-#[derive(Debug)]
-pub struct Replica {
-    /// Applies mutations.
-    pub writes: ReplicaWrites,
-    /// Serves reads.
-    pub reads: ReplicaReader,
-    /// Leads counter updates.
-    pub counters: Arc<CounterLeader>,
-    /// Stores hints transferred by decommissioning nodes and by nodes with a full disk.
-    pub hints: Arc<Hints>,
-}
-
-impl Replica {
-    /// Handles one message, on its connection's task.
-    pub fn receive(
-        &self,
-        message: &IncomingMessage,
-        reply: &mut ResponseWriter<'_>,
-    ) -> HandlerOutcome {
-        match message.verb {
-            Verb::Mutation | Verb::HintedMutation => self.writes.receive(message, reply),
-            Verb::Read | Verb::StreamRange => self.reads.receive(message, reply),
-            Verb::CounterMutation => self.counters.receive(message),
-            Verb::BatchStore => self.writes.store_batch(message, reply),
-            Verb::BatchRemove => self.writes.remove_batch(message),
-            Verb::HintStore => self.hints.receive(&message.payload, reply),
-            verb => {
-                let reason = format!("this node does not serve {verb:?}");
-                reply.fail(&Failure::new(Failure::UNKNOWN_VERB, reason));
-                HandlerOutcome::RESPONDED
-            }
-        }
-    }
-}
 
 /// Applies mutations from remote coordinators.
 pub struct ReplicaWrites {
@@ -102,7 +62,8 @@ impl ReplicaWrites {
         self.write(message, epoch, apply, reply)
     }
 
-    fn store_batch(
+    /// Stores a batchlog entry.
+    pub fn store_batch(
         &self,
         message: &IncomingMessage,
         reply: &mut ResponseWriter<'_>,
@@ -134,7 +95,8 @@ impl ReplicaWrites {
         }
     }
 
-    fn remove_batch(&self, message: &IncomingMessage) -> HandlerOutcome {
+    /// Removes a batchlog entry.
+    pub fn remove_batch(&self, message: &IncomingMessage) -> HandlerOutcome {
         let now = self.clock.wall_micros();
         if let Err(error) = batchlog::remove(&self.engine, &message.payload, now) {
             tracing::warn!(%error, "failed to remove completed batch from batchlog");
@@ -173,11 +135,7 @@ impl ReplicaWrites {
 }
 
 /// Waits until this node has reached `epoch`.
-pub(super) async fn catch_up(
-    metadata: &Metadata,
-    epoch: u64,
-    timeout: Duration,
-) -> Result<(), Failure> {
+pub async fn catch_up(metadata: &Metadata, epoch: u64, timeout: Duration) -> Result<(), Failure> {
     let reached = metadata.wait_for_epoch(epoch, timeout).await;
     if reached >= epoch {
         return Ok(());
@@ -191,7 +149,7 @@ pub(super) async fn catch_up(
 ///
 /// Its sender may not know of a pending replica. Rejecting such writes guarantees that a later
 /// stream from this node includes every write sent only to the old replicas.
-pub(super) fn stale_ring(epoch: u64, ring_version: u64) -> Failure {
+pub fn stale_ring(epoch: u64, ring_version: u64) -> Failure {
     let reason = format!(
         "request was planned at epoch {epoch}, but the ring changed at epoch {ring_version}"
     );
@@ -199,7 +157,7 @@ pub(super) fn stale_ring(epoch: u64, ring_version: u64) -> Failure {
 }
 
 /// Builds the failure for a sender that has not seen a truncation.
-pub(super) fn truncated(epoch: u64) -> Failure {
+pub(crate) fn truncated(epoch: u64) -> Failure {
     let reason = format!("table was truncated after epoch {epoch}");
     Failure::new(failure::TRUNCATED, reason)
 }
@@ -209,11 +167,7 @@ fn malformed() -> Failure {
 }
 
 /// Applies a mutation unless it was planned on an outdated ring.
-pub(super) fn apply(
-    engine: &Engine,
-    metadata: &Metadata,
-    payload: &[u8],
-) -> Result<LogPosition, Failure> {
+pub fn apply(engine: &Engine, metadata: &Metadata, payload: &[u8]) -> Result<LogPosition, Failure> {
     write(engine, metadata, &mutation_message::decode(payload).map_err(|_| malformed())?)
 }
 
@@ -309,7 +263,7 @@ fn memtable_full() -> Failure {
 }
 
 /// Maps an engine error to the failure sent to the coordinator.
-pub(super) fn engine_failure(error: &helenus_storage::Error) -> Failure {
+fn engine_failure(error: &helenus_storage::Error) -> Failure {
     let code = match error.kind() {
         ErrorKind::NotFound => failure::UNKNOWN_TABLE,
         ErrorKind::Full | ErrorKind::Overloaded => failure::OVERLOADED,

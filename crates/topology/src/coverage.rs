@@ -4,79 +4,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use cql_lite::wire::{Consistency, ErrorKind};
 use helenus_storage::model::{KeyspaceId, Token};
 
-use super::consistency_level::quorum;
-use super::placement::{NodeNumber, Placement, ReplicaNode, Replicas, ReplicationFactors};
 use helenus_cluster::state::ClusterState;
 use helenus_common::error::{Error, Result};
+use helenus_coordinator::quorums::{quorum, stale_replicas};
+use helenus_coordinator::{NodeNumber, Placement, ReplicaNode, Replicas, ReplicationFactors};
 use helenus_schema::{Keyspace, KeyspaceKind};
-
-/// A quorum size and the replicas it is drawn from.
-type Quorum<'a> = (usize, Vec<&'a ReplicaNode>);
-
-/// Returns the global quorum and the quorum of `data_center`.
-fn quorums<'a>(
-    (factors, replicas): (&ReplicationFactors, &[&'a ReplicaNode]),
-    data_center: &str,
-) -> (Quorum<'a>, Option<Quorum<'a>>) {
-    let all = (quorum(factors.total()), replicas.to_vec());
-    let local = match factors {
-        ReplicationFactors::Global(_) => Some(all.clone()),
-        ReplicationFactors::PerDataCenter(factors) => {
-            let factor = factors.get(data_center).copied().filter(|factor| *factor > 0);
-            let local = replicas.iter().copied().filter(|node| node.data_center == data_center);
-            factor.map(|factor| (quorum(factor), local.collect()))
-        }
-    };
-    (all, local)
-}
-
-/// Returns the replicas that survive a topology or replication change but must first stream from
-/// their peers.
-///
-/// After the change, every write acknowledged by a quorum must again be on a quorum, both globally
-/// and in each data center. New replicas have all data by the time they join.
-pub(super) fn stale_replicas<'a>(
-    before: (&ReplicationFactors, &[&ReplicaNode]),
-    after: (&ReplicationFactors, &[&'a ReplicaNode]),
-) -> Vec<&'a ReplicaNode> {
-    let contains = |nodes: &[&ReplicaNode], node: &ReplicaNode| {
-        nodes.iter().any(|candidate| candidate.host_id == node.host_id)
-    };
-    // In the worst case, every removed replica was among those that have the write.
-    let is_enough = |(write_quorum, write_nodes): &Quorum<'_>,
-                     (read_quorum, read_nodes): &Quorum<'_>| {
-        let new = read_nodes.iter().filter(|node| !contains(before.1, node)).count();
-        let removed = write_nodes.iter().filter(|node| !contains(read_nodes, node)).count();
-        write_quorum + new >= read_quorum + removed
-    };
-    let all = before.1.iter().chain(after.1);
-    let data_centers: BTreeSet<&str> = all.map(|node| node.data_center.as_str()).collect();
-    let needs_catch_up = |data_center: &&str| {
-        let ((all, local), (all_after, local_after)) =
-            (quorums(before, data_center), quorums(after, data_center));
-        let is_local_enough = match (&local, &local_after) {
-            (Some(local), Some(local_after)) => is_enough(local, local_after),
-            // No write before, or no read after, can use this consistency level.
-            _ => true,
-        };
-        !is_enough(&all, &all_after) || !is_local_enough
-    };
-    let data_centers: BTreeSet<&str> = data_centers.into_iter().filter(needs_catch_up).collect();
-    let is_stale = |node: &&&ReplicaNode| {
-        let is_affected = match after.0 {
-            // Any replica may be queried from any data center.
-            ReplicationFactors::Global(_) => !data_centers.is_empty(),
-            ReplicationFactors::PerDataCenter(_) => {
-                data_centers.contains(node.data_center.as_str())
-            }
-        };
-        is_affected && contains(before.1, node)
-    };
-    after.1.iter().filter(is_stale).copied().collect()
-}
 
 /// The subset of a range's replicas being checked.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -159,44 +93,6 @@ pub(super) fn check_sources(
             Scope::DataCenter,
             &format!(" in data center {data_center}"),
         )
-    })
-}
-
-/// Checks that `is_available` holds for a majority of each range's replicas, and for a majority in
-/// each data center if replication is per data center.
-///
-/// # Errors
-///
-/// Returns Unavailable for the first range without a majority.
-pub(super) fn check_majorities(
-    placement: &Placement,
-    is_available: impl Fn(&[u8; 16]) -> bool,
-) -> Result<()> {
-    let check = |owners: &[&ReplicaNode], consistency| {
-        let (alive, required) = (
-            owners.iter().filter(|node| is_available(&node.host_id)).count(),
-            owners.len() / 2 + 1,
-        );
-        if owners.is_empty() || alive >= required {
-            return Ok(());
-        }
-        let to_i32 = |count: usize| i32::try_from(count).unwrap_or(i32::MAX);
-        let (required, alive) = (to_i32(required), to_i32(alive));
-        let kind = ErrorKind::Unavailable { consistency, required, alive };
-        Err(Error::new(kind, format!("Cannot achieve consistency level {}", consistency.name())))
-    };
-    placement.ranges().iter().try_for_each(|range| {
-        let owners = placement.resolve_nodes(&range.replicas.natural);
-        check(&owners, Consistency::Quorum)?;
-        if let ReplicationFactors::Global(_) = placement.factors {
-            return Ok(());
-        }
-        let data_centers: BTreeSet<&str> =
-            owners.iter().map(|node| node.data_center.as_str()).collect();
-        data_centers.into_iter().try_for_each(|data_center| {
-            let local = owners.iter().copied().filter(|node| node.data_center == data_center);
-            check(&local.collect::<Vec<_>>(), Consistency::EachQuorum)
-        })
     })
 }
 
@@ -345,61 +241,19 @@ pub(super) fn is_transition_complete(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::placement::tests::{member, simple, state, topology};
     use helenus_cluster::change::Change;
+    use helenus_cluster::fixtures::{altered_state, member, simple, state, topology};
     use helenus_cluster::members::MemberState;
-    use helenus_schema::{KeyspaceDefinition, KeyspaceOptions};
 
     type Replication = std::collections::BTreeMap<String, String>;
 
-    /// Returns the first node's placement while the keyspace changes replication, with one node per
-    /// entry of `data_centers`.
     fn altered_placement(
         data_centers: &[&str],
         before: &Replication,
         after: &Replication,
     ) -> Placement {
-        let members =
-            (1..).zip(data_centers).map(|(at, name)| member(at, name, MemberState::Normal));
-        let state = state(before, members.collect());
-        let keyspace = state.schema.keyspace("ks").unwrap();
-        let definition = KeyspaceDefinition {
-            id: keyspace.id,
-            name: keyspace.name.clone(),
-            kind: keyspace.kind,
-            options: KeyspaceOptions { replication: after.clone(), durable_writes: true },
-        };
-        let change = Change::Schema(helenus_schema::Change::PutKeyspace(definition));
-        let state = state.with_changes(state.epoch + 1, [2; 16], &[change]).unwrap();
+        let state = altered_state(data_centers, before, after);
         Placement::new(&state, state.schema.keyspace("ks").unwrap(), &[1; 16])
-    }
-
-    /// Returns whether any remaining replica must stream first.
-    fn needs_catch_up(data_centers: &[&str], before: &Replication, after: &Replication) -> bool {
-        let placement = altered_placement(data_centers, before, after);
-        placement.ranges().iter().any(|range| !range.replicas.catching_up.is_empty())
-    }
-
-    #[test]
-    fn remaining_replicas_stream_if_quorums_may_not_intersect() {
-        let single_dc = ["a"; 5];
-        for (before, after, expected) in
-            [(3, 2, true), (3, 1, true), (2, 1, false), (5, 4, true), (4, 3, false), (1, 3, false)]
-        {
-            let actual = needs_catch_up(&single_dc, &simple(before), &simple(after));
-            assert_eq!(actual, expected, "{before} to {after}");
-        }
-        let both = topology(&[("a", 3), ("b", 3)]);
-        let data_centers = ["a", "a", "a", "b", "b", "b"];
-        assert!(needs_catch_up(&data_centers, &both, &topology(&[("a", 3)])));
-        assert!(needs_catch_up(&data_centers, &both, &topology(&[("a", 1), ("b", 3)])));
-        // Replicas in the other data center are unaffected.
-        let fewer = altered_placement(&data_centers, &both, &topology(&[("a", 3), ("b", 2)]));
-        let catching_up =
-            fewer.ranges().into_iter().flat_map(|range| range.replicas.catching_up.clone());
-        assert_eq!(catching_up.collect::<BTreeSet<_>>(), BTreeSet::from([3, 4, 5]));
-        assert!(!needs_catch_up(&data_centers, &topology(&[("a", 3)]), &both));
-        assert!(!needs_catch_up(&single_dc, &simple(3), &topology(&[("a", 3)])));
     }
 
     #[test]
@@ -408,7 +262,7 @@ mod tests {
         let with =
             |state: &ClusterState, change| state.with_changes(state.epoch + 1, [2; 16], &[change]);
         let all = (1..=3)
-            .map(|number| super::super::placement::tests::member(number, "a", MemberState::Normal));
+            .map(|number| helenus_cluster::fixtures::member(number, "a", MemberState::Normal));
         let before = state(&simple(1), all.collect());
         let after = with(&before, member(2, MemberState::Leaving)).unwrap();
         let all: usize = [1, 2, 3]
@@ -445,40 +299,6 @@ mod tests {
                 }
             }
         }
-    }
-
-    #[test]
-    fn writes_reach_quorum_of_pending_replication() {
-        let block_for = |before, after, consistency| {
-            let placement = altered_placement(&["a"; 5], &simple(before), &simple(after));
-            let replicas = placement.replicas(7);
-            placement.block_for_write(consistency, replicas, &replicas.natural).total()
-        };
-        assert_eq!(block_for(3, 1, Consistency::Quorum), 3);
-        assert_eq!(block_for(5, 3, Consistency::Quorum), 4);
-        assert_eq!(block_for(3, 3, Consistency::Quorum), 2);
-        assert_eq!(block_for(3, 1, Consistency::One), 1);
-        // Capped at the replica count when the new replication factor cannot reach a quorum.
-        let placement = altered_placement(&["a"; 2], &simple(2), &simple(5));
-        let replicas = placement.replicas(7);
-        let block_for = placement.block_for_write(Consistency::Quorum, replicas, &replicas.natural);
-        assert_eq!(block_for.total(), 2);
-        // Same nodes, one of which is alone in its data center.
-        let after = topology(&[("a", 2), ("b", 1)]);
-        let placement = altered_placement(&["b", "a", "a"], &simple(3), &after);
-        let replicas = placement.replicas(7);
-        let block_for =
-            placement.block_for_write(Consistency::LocalQuorum, replicas, &replicas.natural);
-        assert!(
-            !placement.is_satisfied(&block_for, &[1, 2])
-                && placement.is_satisfied(&block_for, &[0, 1, 2])
-        );
-        // An outgoing replica that is down is not contacted, so it cannot stand in for a remaining
-        // one.
-        let placement = altered_placement(&["a"; 5], &simple(3), &simple(1));
-        let replicas = placement.replicas(7);
-        let up = [&replicas.catching_up[..], &replicas.outgoing[..1]].concat();
-        assert_eq!(placement.block_for_write(Consistency::Quorum, replicas, &up).total(), 2);
     }
 
     #[test]

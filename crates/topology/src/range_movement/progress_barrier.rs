@@ -66,10 +66,10 @@ impl RangeMovementDriver {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::placement::tests::{member, simple, state};
-    use crate::placement::{Placement, PlacementProvider};
     use cql_lite::wire::Consistency;
+    use helenus_cluster::fixtures::{member, simple, state};
     use helenus_cluster::members::{Member, MemberState};
+    use helenus_coordinator::{Placement, PlacementProvider};
     use helenus_schema::fixtures::sample_table;
     use helenus_schema::{KeyspaceDefinition, KeyspaceOptions};
 

@@ -9,7 +9,7 @@ use helenus_platform::runtime::SimRuntime;
 use helenus_storage::{Engine, Options};
 
 use super::*;
-use crate::placement::tests::member;
+use helenus_cluster::fixtures::member;
 use helenus_cluster::metadata::Metadata;
 use helenus_common::config::Timeouts;
 

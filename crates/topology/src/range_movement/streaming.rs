@@ -16,10 +16,10 @@ use helenus_storage::{Partitions, ReadCommand, WriteOutcome};
 
 use super::RangeMovementDriver;
 use crate::coverage::check_sources;
-use crate::placement::{PlacedRange, Placement, ReplicaNode};
-use crate::read::{PAGE_BYTES_MAX, ReadKind, ReadRequest, ReadResponse};
 use helenus_common::error::{Error, Result};
+use helenus_coordinator::{PlacedRange, Placement, ReplicaNode};
 use helenus_internode::{Request, Verb};
+use helenus_replica::read_message::{PAGE_BYTES_MAX, ReadKind, ReadRequest, ReadResponse};
 
 const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Attempts per page before the source is considered failed.

@@ -22,7 +22,6 @@
 //! read can then return it before the movement completes but not afterwards, until a hint delivers
 //! it.
 
-mod completion;
 mod progress_barrier;
 mod streaming;
 #[cfg(test)]
@@ -41,17 +40,15 @@ use helenus_platform::signal::Signal;
 use helenus_storage::model::{KeyspaceId, TableId};
 use parking_lot::Mutex;
 
-use super::batchlog;
-use super::placement::{PlacedRange, Placement};
-use super::requests::Coordinator;
 use helenus_cluster::change::Change;
 use helenus_cluster::members::MemberState;
 use helenus_cluster::raft::Role;
 use helenus_cluster::state::ClusterState;
 use helenus_common::error::{Error, Result};
+use helenus_coordinator::{Coordinator, PlacedRange, Placement, batchlog};
 use helenus_schema::{KeyspaceKind, Table, TableSource};
 
-use completion::completion_changes;
+use crate::completion::completion_changes;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const CLEANUP_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -223,7 +220,7 @@ impl RangeMovementDriver {
         let pending = self.pending_ranges(state)?;
         let (host, ring_version) = (self.local_host, state.ring_epoch);
         let is_leaving = member.state == MemberState::Leaving;
-        if (is_leaving || !pending.is_empty()) && !has_finished_streaming(state, &host) {
+        if (is_leaving || !pending.is_empty()) && !state.has_finished_streaming(&host) {
             if !pending.is_empty() {
                 self.stream_pending_ranges(state, &pending).await?;
             }
@@ -412,10 +409,4 @@ impl RangeMovementDriver {
         tracing::info!(bytes = progress.bytes, "streaming complete");
         Ok(())
     }
-}
-
-/// Returns whether `host` has reported that it finished streaming for the current ring and, if it
-/// is leaving, transferred its batchlog and hints.
-pub(super) fn has_finished_streaming(state: &ClusterState, host: &[u8; 16]) -> bool {
-    state.streamed_epochs.get(host).is_some_and(|version| *version >= state.ring_epoch)
 }

@@ -62,7 +62,7 @@ fn member_completion(state: &ClusterState, member: &Member) -> Option<Change> {
     let next = match member.state {
         MemberState::Joining => MemberState::Normal,
         // Leaving earlier would lose its batchlog and hints.
-        MemberState::Leaving if super::has_finished_streaming(state, &member.host_id) => {
+        MemberState::Leaving if state.has_finished_streaming(&member.host_id) => {
             MemberState::LeftRing
         }
         _ => return None,
@@ -72,13 +72,13 @@ fn member_completion(state: &ClusterState, member: &Member) -> Option<Change> {
 
 fn can_complete(state: &ClusterState, changes: &[Change]) -> Result<bool> {
     let after = state.with_changes(state.epoch + 1, [0; 16], changes)?;
-    Ok(is_covered(state, &after, |host| super::has_finished_streaming(state, host)))
+    Ok(is_covered(state, &after, |host| state.has_finished_streaming(host)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::placement::tests::{member, simple, state};
+    use helenus_cluster::fixtures::{member, simple, state};
 
     const LOCAL: u8 = 4;
 

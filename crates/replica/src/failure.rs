@@ -35,7 +35,7 @@ pub const TRUNCATED: u16 = Failure::FIRST_VERB_CODE + 9;
 pub type ReplicaFailure = (SocketAddr, u16);
 
 /// Maps a replica failure to a native protocol failure reason.
-pub(super) fn reason(failure: &Failure) -> u16 {
+pub fn reason(failure: &Failure) -> u16 {
     match failure.code {
         TOMBSTONES => failure_reason::READ_TOO_MANY_TOMBSTONES,
         UNKNOWN_TABLE => failure_reason::INCOMPATIBLE_SCHEMA,
@@ -62,12 +62,12 @@ pub fn describe_failures(received: usize, failed: &[ReplicaFailure]) -> (Failure
 }
 
 /// Returns whether the sender must catch up with the replica's metadata and replan the request.
-pub(super) fn is_outdated(failure: &Failure) -> bool {
+pub fn is_outdated(failure: &Failure) -> bool {
     matches!(failure.code, STALE_RING | TRUNCATED)
 }
 
 /// Returns whether a retry would fail in the same way.
-pub(super) fn is_permanent(error: &RequestError) -> bool {
+pub fn is_permanent(error: &RequestError) -> bool {
     match error {
         RequestError::Failed(failure) => {
             matches!(failure.code, UNKNOWN_TABLE | MALFORMED)

@@ -4,16 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
-use cql_lite::wire::WriteType;
 use helenus_platform::clock::Clock;
 use helenus_platform::runtime::Runtime;
 use helenus_storage::Engine;
-
-use super::{ReplicatedWrite, WriteOptions, WriteStart};
-use crate::locks::PartitionGuard;
-use crate::requests::Coordinator;
-use helenus_common::error::{Error, Result};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Minimum size charged for a waiting write.
@@ -34,7 +27,7 @@ pub struct WriteWaitQueue {
 
 impl WriteWaitQueue {
     /// Creates the queue for client writes.
-    pub(crate) fn for_clients(
+    pub fn for_clients(
         engine: Engine,
         clock: Arc<dyn Clock>,
         runtime: Arc<dyn Runtime>,
@@ -53,19 +46,30 @@ impl WriteWaitQueue {
         WriteWaitQueue { bytes_max: PEERS_BYTES_MAX, ..base }
     }
 
-    fn is_congested(&self) -> bool {
+    /// Returns the bytes of waiting writes.
+    pub fn bytes(&self) -> usize {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the limit on waiting bytes, above which writes are rejected.
+    pub fn bytes_max(&self) -> usize {
+        self.bytes_max
+    }
+
+    /// Returns whether the senders of writes should be throttled.
+    pub fn is_congested(&self) -> bool {
         self.bytes.load(Ordering::Relaxed) > self.bytes_max / 4
     }
 
     /// Retries a write of `bytes` bytes while it fails with an `is_full` error, until `deadline`
     /// passes or the queue is full.
-    pub(crate) async fn retry<T, E>(
+    pub async fn retry<T, E>(
         &self,
         bytes: usize,
         deadline: Duration,
         is_full: impl Fn(&E) -> bool,
-        mut write: impl FnMut() -> std::result::Result<T, E>,
-    ) -> std::result::Result<T, E> {
+        mut write: impl FnMut() -> Result<T, E>,
+    ) -> Result<T, E> {
         let is_expired = || self.clock.monotonic() >= deadline;
         let mut permit = None;
         loop {
@@ -104,61 +108,5 @@ struct WaitPermit<'a> {
 impl Drop for WaitPermit<'_> {
     fn drop(&mut self) {
         self.queue.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
-}
-
-impl Coordinator {
-    /// Returns whether clients with requests in flight should be throttled.
-    pub fn needs_backpressure(&self) -> bool {
-        self.write_queue.is_congested()
-    }
-
-    /// Returns the bytes of client writes waiting for memtable space.
-    pub fn waiting_bytes(&self) -> usize {
-        self.write_queue.bytes.load(Ordering::Relaxed)
-    }
-
-    /// Returns the limit on waiting bytes, above which writes are rejected.
-    pub fn waiting_bytes_max(&self) -> usize {
-        self.write_queue.bytes_max
-    }
-
-    /// Writes once memtable space is available, holding `locks` until the local mutations are
-    /// applied.
-    #[cold]
-    pub(super) fn write_with_backpressure(
-        self: &Arc<Self>,
-        records: &[&[u8]],
-        write_epoch: u64,
-        options: WriteOptions,
-        mut locks: Option<PartitionGuard>,
-    ) -> WriteStart {
-        let records: Vec<Bytes> =
-            records.iter().map(|record| Bytes::copy_from_slice(record)).collect();
-        let coordinator = self.clone();
-        // This runs outside a connection turn.
-        let options = WriteOptions { deferred: false, ..options };
-        WriteStart::Pending(ReplicatedWrite::from_future(async move {
-            let records: Vec<&[u8]> = records.iter().map(|record| &**record).collect();
-            let write = || coordinator.try_write(&records, write_epoch, options, &mut locks);
-            let result = coordinator.await_memtable_space(&records, options.kind, write).await;
-            drop(locks);
-            match result? {
-                WriteStart::Local(position) => Ok(Some(position)),
-                WriteStart::Pending(write) => write.outcome().await,
-            }
-        }))
-    }
-
-    /// Retries `write` until memtable space is available or the write timeout expires.
-    pub(crate) async fn await_memtable_space<T>(
-        &self,
-        records: &[&[u8]],
-        kind: WriteType,
-        write: impl FnMut() -> Result<T>,
-    ) -> Result<T> {
-        let bytes = records.iter().map(|record| record.len()).sum();
-        let deadline = self.clock.monotonic() + self.write_timeout(kind);
-        self.write_queue.retry(bytes, deadline, Error::is_overload, write).await
     }
 }

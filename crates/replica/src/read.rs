@@ -13,9 +13,9 @@ use helenus_storage::replica::{ReplicaRead, digest};
 use helenus_storage::{Budget, Engine, Error, ErrorKind, ErrorLocation, ReadStatus};
 
 use super::failure;
-use super::read::{ReadKind, ReadRequest, put_digest, put_page};
-use super::replica::{catch_up, stale_ring, truncated};
+use super::read_message::{ReadKind, ReadRequest, put_digest, put_page};
 use super::workers::Workers;
+use super::write::{catch_up, stale_ring, truncated};
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
 use helenus_internode::{Failure, HandlerOutcome, IncomingMessage, Response, ResponseWriter};
@@ -177,7 +177,7 @@ fn check_current(state: &ClusterState, request: &ReadRequest) -> Result<(), Fail
 }
 
 /// Runs one step of a read on a thread that may block on disk I/O.
-pub(super) fn step(
+pub fn step(
     engine: &Engine,
     read: &mut ReplicaRead,
     previous: ReadStatus,
@@ -210,7 +210,7 @@ fn tombstone_failure(read: &ReplicaRead) -> Failure {
 }
 
 /// Maps a read error to the failure sent to the coordinator.
-pub(super) fn read_failure(error: &Error) -> Failure {
+pub fn read_failure(error: &Error) -> Failure {
     let code = match (error.kind(), error.location()) {
         (ErrorKind::NotFound, ErrorLocation::File { .. }) => failure::ENGINE,
         (ErrorKind::NotFound, _) => failure::UNKNOWN_TABLE,
@@ -223,7 +223,7 @@ pub(super) fn read_failure(error: &Error) -> Failure {
 }
 
 /// Maps a worker pool error to a storage error.
-pub(super) fn pool_error(error: PoolError) -> Error {
+pub fn pool_error(error: PoolError) -> Error {
     let kind = match error {
         PoolError::Full => ErrorKind::Overloaded,
         PoolError::Closed => ErrorKind::Closed,

@@ -1,0 +1,251 @@
+//! The local batchlog table, which holds logged batches until their coordinator has written them.
+//!
+//! Batches are stored in a local table that is not part of the schema, one partition per batch:
+//!
+//! ```text
+//! key    16 bytes batch id
+//! value  static row: u8 version (2) | i64 LE creation time, microseconds | u64 LE write epoch
+//!        | varint count | count x (varint length, mutation in storage format)
+//! ```
+//!
+//! The `BatchStore` payload is the id followed by the value; the `BatchRemove` payload is the id.
+#![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
+
+use helenus_cluster::members::MemberState;
+use helenus_cluster::state::ClusterState;
+use helenus_common::error::{Error, Result};
+use helenus_platform::codec::{Put, Reader};
+use helenus_platform::murmur3;
+use helenus_storage::model::{
+    Cell, ColumnId, Deletion, Entry, KeyspaceId, Liveness, MutationBuilder, MutationRef,
+    PartitionBound, PartitionKey, PartitionKeyRef, RowBuilder, RowRef, TableId, Token,
+};
+use helenus_storage::{
+    Cursor, Engine, Flow, Partitions, ReadCommand, ReadStatus, Sink, TableOptions, WriteOutcome,
+};
+
+/// Id of the batchlog table. The schema never allocates it.
+pub const TABLE: TableId = TableId(u32::MAX - 1);
+/// Id of the batchlog table's keyspace.
+pub const KEYSPACE: KeyspaceId = KeyspaceId(u32::MAX - 1);
+const COLUMN: ColumnId = ColumnId(1);
+const VERSION: u8 = 2;
+const ID_BYTES: usize = 16;
+/// Maximum number of batches per replay pass.
+const REPLAY_BATCHES_MAX: usize = 128;
+
+/// Returns the ids and options with which the engine opens the batchlog table.
+pub fn engine_table() -> (TableId, KeyspaceId, TableOptions) {
+    // The table is not replicated, so tombstones can be purged at once.
+    (TABLE, KEYSPACE, TableOptions { gc_grace_seconds: 0, ..TableOptions::default() })
+}
+
+fn partition_key(id: &[u8]) -> PartitionKeyRef<'_> {
+    PartitionKeyRef { token: Token(murmur3::token(id)), key: id }
+}
+
+/// A decoded batchlog entry.
+#[derive(Debug, PartialEq)]
+pub struct Batch<'a> {
+    /// Creation time in microseconds since the Unix epoch.
+    pub created_micros: i64,
+    /// Metadata epoch at which the batch was created.
+    pub write_epoch: u64,
+    /// Serialized mutations.
+    pub records: Vec<&'a [u8]>,
+}
+
+/// Encodes a batchlog entry.
+pub fn encode(created_micros: i64, write_epoch: u64, records: &[&[u8]]) -> Vec<u8> {
+    let mut value = vec![VERSION];
+    value.put_i64_le(created_micros);
+    value.put_u64_le(write_epoch);
+    value.put_varint(records.len() as u64);
+    records.iter().for_each(|record| value.put_bytes_varint(record));
+    value
+}
+
+/// Decodes a batchlog entry.
+pub fn decode(value: &[u8]) -> Result<Batch<'_>> {
+    let read = || {
+        let mut reader = Reader::new(value);
+        let bad_version = reader.error("batchlog entry version 2");
+        if reader.u8()? != VERSION {
+            return Err(bad_version);
+        }
+        let (created_micros, write_epoch) = (reader.i64_le()?, reader.u64_le()?);
+        let count = reader.varint()?;
+        let mut records = Vec::new();
+        for _ in 0..count {
+            records.push(reader.bytes_varint(value.len())?);
+        }
+        Ok(Batch { created_micros, write_epoch, records })
+    };
+    read().map_err(|error| Error::server(format!("malformed batchlog entry: {error}")))
+}
+
+/// Stores the batch in a `BatchStore` payload.
+///
+/// # Errors
+///
+/// Fails if the payload is malformed or the engine rejects the write.
+pub fn store(engine: &Engine, payload: &[u8]) -> Result<WriteOutcome> {
+    let split = payload.split_at_checked(ID_BYTES);
+    let (id, value) =
+        split.ok_or_else(|| Error::server("batchlog message has no valid batch id"))?;
+    let Batch { created_micros, records, .. } = decode(value)?;
+    for record in records {
+        MutationRef::parse(record)?.validate()?;
+    }
+    let mut row = RowBuilder::new();
+    row.liveness(Liveness::new(created_micros)).cell(Cell::live(COLUMN, created_micros, value));
+    let mut mutation = MutationBuilder::new(KEYSPACE, partition_key(id));
+    mutation.table(TABLE).static_row(&row.finish()?)?;
+    Ok(engine.write_deferred(&[&mutation.finish()?])?)
+}
+
+/// Removes a batch from the batchlog.
+///
+/// # Errors
+///
+/// Fails if `id` is malformed or the engine rejects the write.
+pub fn remove(engine: &Engine, id: &[u8], now_micros: i64) -> Result<()> {
+    if id.len() != ID_BYTES {
+        return Err(Error::server("batchlog message has no valid batch id"));
+    }
+    let mut mutation = MutationBuilder::new(KEYSPACE, partition_key(id));
+    // Use a maximal timestamp so that the deletion wins regardless of clock skew.
+    let deletion = Deletion::new(i64::MAX - 1, now_micros.div_euclid(1_000_000).max(0));
+    mutation.table(TABLE).partition_deletion(deletion);
+    // If the memtables are full the entry stays and is replayed, which is idempotent.
+    let _ = engine.write(&[&mutation.finish()?])?;
+    Ok(())
+}
+
+/// Collects batches created before a cutoff, so that in-flight batches do not crowd out abandoned
+/// ones.
+struct BatchCollector {
+    before_micros: i64,
+    batches: Vec<(Vec<u8>, Vec<u8>)>,
+}
+
+impl Sink for BatchCollector {
+    fn partition(&mut self, key: &PartitionKey, row: Option<RowRef<'_>>) -> Flow {
+        let entries = row.into_iter().flat_map(|row| row.entries());
+        let cells = entries.filter_map(|entry| match entry {
+            Ok(Entry::Cell(cell)) if cell.column == COLUMN => Some(cell.value.to_vec()),
+            _ => None,
+        });
+        let is_old = |value: &Vec<u8>| {
+            // Keep undecodable entries so that replay reports them.
+            decode(value).map_or(true, |batch| batch.created_micros < self.before_micros)
+        };
+        if let Some(value) = cells.last().filter(is_old) {
+            self.batches.push((key.key.to_vec(), value));
+        }
+        if self.batches.len() >= REPLAY_BATCHES_MAX { Flow::Stop } else { Flow::Continue }
+    }
+
+    fn row(&mut self, _: &[u8], _: RowRef<'_>) -> Flow {
+        Flow::Continue
+    }
+
+    fn end_partition(&mut self) -> Flow {
+        Flow::Continue
+    }
+}
+
+/// Returns whether `host` is leaving and has already transferred its batches, so accepts no more.
+pub fn is_closed(state: &ClusterState, host: &[u8; 16]) -> bool {
+    match state.members.get(host).map(|member| member.state) {
+        Some(MemberState::Leaving) => state.has_finished_streaming(host),
+        Some(MemberState::LeftRing | MemberState::Left) => true,
+        _ => false,
+    }
+}
+
+/// Returns up to `REPLAY_BATCHES_MAX` batches created before `before_micros`.
+pub fn stored_batches(
+    engine: &Engine,
+    now: i64,
+    before_micros: i64,
+) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
+    let all = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
+    let command = ReadCommand::new(TABLE, all, now.div_euclid(1_000_000));
+    let mut collector = BatchCollector { before_micros, batches: Vec::new() };
+    match engine.read_blocking(&command, &mut Cursor::new(&command), &mut collector)? {
+        ReadStatus::Done | ReadStatus::Stopped => Ok(collector.batches),
+        outcome => Err(Error::server(format!("batchlog scan ended unexpectedly: {outcome:?}"))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use helenus_platform::clock::ManualClock;
+    use helenus_platform::disk::MemoryDisk;
+    use helenus_platform::random::SeededRandom;
+    use helenus_storage::Options;
+    use std::sync::Arc;
+
+    #[test]
+    fn leaving_node_accepts_batches_until_transfer_completes() {
+        use helenus_cluster::change::Change;
+        use helenus_cluster::fixtures::{member, simple, state};
+        let host = [2; 16];
+        let cluster_with = |member_state| {
+            state(
+                &simple(1),
+                vec![member(1, "a", MemberState::Normal), member(2, "a", member_state)],
+            )
+        };
+        assert!(!is_closed(&cluster_with(MemberState::Normal), &host));
+        let leaving = cluster_with(MemberState::Leaving);
+        assert!(!is_closed(&leaving, &host));
+        let received = |ring_version| {
+            let received = Change::StreamingComplete { host, ring_epoch: ring_version };
+            leaving.with_changes(leaving.epoch + 1, [2; 16], &[received]).unwrap()
+        };
+        assert!(is_closed(&received(leaving.ring_epoch), &host));
+        // A completion for an older ring does not count.
+        assert!(!is_closed(&received(leaving.ring_epoch - 1), &host));
+    }
+
+    fn batches(engine: &Engine, before: i64) -> Vec<(Vec<u8>, Vec<u8>)> {
+        let all = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
+        let command = ReadCommand::new(TABLE, all, 5);
+        let mut collector = BatchCollector { before_micros: before, batches: Vec::new() };
+        let _ = engine.read_blocking(&command, &mut Cursor::new(&command), &mut collector).unwrap();
+        collector.batches
+    }
+
+    #[test]
+    fn batch_is_stored_until_removed_and_malformed_payloads_are_rejected() {
+        let (disk, clock) =
+            (Arc::new(MemoryDisk::default()), Arc::new(ManualClock::new(5_000_000)));
+        let random = Arc::new(SeededRandom::new(1));
+        let table = engine_table();
+        let options = Options::new("/engine");
+        let engine = Engine::open(options, disk, clock, random, &[table]).unwrap();
+        let mut row = RowBuilder::new();
+        row.liveness(Liveness::new(7));
+        let mut mutation = MutationBuilder::new(KeyspaceId(3), partition_key(b"key"));
+        mutation.table(TableId(4)).static_row(&row.finish().unwrap()).unwrap();
+        let record = mutation.finish().unwrap();
+        let value = encode(5_000_000, 12, &[&record, &record]);
+        let payload = [&[9; ID_BYTES][..], &value].concat();
+        assert!(matches!(store(&engine, &payload).unwrap(), WriteOutcome::Done { .. }));
+        assert!(batches(&engine, 5_000_000).is_empty(), "batch is still in flight");
+        let stored = batches(&engine, 5_000_001);
+        assert_eq!(stored, [(vec![9; ID_BYTES], value)]);
+        let records = vec![&record[..], &record[..]];
+        let batch = Batch { created_micros: 5_000_000, write_epoch: 12, records };
+        assert_eq!(decode(&stored[0].1).unwrap(), batch);
+        for end in [0, 10, 20, payload.len() - 1] {
+            assert!(store(&engine, &payload[..end]).is_err(), "truncated at {end}");
+        }
+        remove(&engine, &[9; ID_BYTES], 6_000_000).unwrap();
+        assert!(batches(&engine, i64::MAX).is_empty());
+        assert!(remove(&engine, b"no id", 6_000_000).is_err());
+    }
+}
