@@ -13,13 +13,14 @@ use cql_lite::wire::{
 };
 use helenus_common::config::{Config, DurabilityMode};
 use helenus_node::{Node, OpenError, Platform, ServerHandle};
+use helenus_platform::budget::Budget;
 use helenus_platform::clock::ManualClock;
 use helenus_platform::disk::{Disk, MemoryDisk};
 use helenus_platform::net::MemoryNetwork;
 use helenus_platform::random::SeededRandom;
 use helenus_platform::runtime::{BoxFuture, Runtime, SimRuntime};
 use helenus_transport::{
-    Client, ConnectionContext, Handled, Handler, OperationType, RequestTables, TurnBudget,
+    Client, ConnectionContext, Handled, Handler, OperationType, RequestTables,
 };
 
 /// 2026-01-01, in microseconds since the epoch.
@@ -160,7 +161,7 @@ impl Fixture {
             metadata_refresh: Default::default(),
         };
         let mut frame = BytesMut::new();
-        let mut budget = TurnBudget { units: 4_000 };
+        let mut budget = Budget::new(4_000);
         let mut context = ConnectionContext {
             client: &client,
             stream: 0,

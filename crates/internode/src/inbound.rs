@@ -1,6 +1,6 @@
 //! Inbound connection task: reads frames, dispatches messages and writes responses in batches.
 //!
-//! A response is sent immediately, when the watermark reaches its position (`held.rs`), or when its
+//! A response is sent immediately, when the watermark reaches its position, or when its
 //! deferred request completes. The connection stops reading while too many responses are held,
 //! unsent or in progress, or while no memory is available for the next frame. Memory is therefore
 //! bounded regardless of the peer's behavior, and backpressure fills the peer's queue.
@@ -17,6 +17,8 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use helenus_platform::channel::{Receiver, Sender, bounded};
 use helenus_platform::codec::Put;
+use helenus_platform::held::HeldResponses;
+use helenus_platform::memory::MemoryPermit;
 use helenus_platform::net::Stream;
 use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::WaiterSlot;
@@ -27,9 +29,7 @@ use super::error::Failure;
 use super::fragment;
 use super::frame::{Decoded, FrameWriter, body_bytes_max, next_frame};
 use super::handler::{HandlerOutcome, IncomingMessage, MessageHandler, Response, ResponseWriter};
-use super::held::HeldResponses;
-use super::memory::Reservation;
-use super::message::{Message, MessageHeader, MessageReader, RESPONSE_HEADER_BYTES};
+use super::message::{Message, MessageHeader, MessageReader, RESPONSE_HEADER_BYTES, put_failure};
 use super::registry::{InboundState, Registration};
 use super::relay::forward;
 use super::service::Request;
@@ -41,6 +41,11 @@ use helenus_telemetry::Counter;
 const ROUNDS_MAX: usize = 4;
 /// Size of one socket read.
 const READ_BYTES: usize = 64 << 10;
+/// Input that a connection may buffer without a permit. A larger frame reserves its full size from
+/// the node-wide pool before it is read, and stays in the socket while the pool is exhausted.
+const UNRESERVED_BYTES: usize = 192 << 10;
+/// Completed deferred requests that can be queued. Further ones wait on their own tasks.
+const COMPLETION_QUEUE_CAPACITY: usize = 64;
 
 /// The outcome of a turn.
 enum Turn {
@@ -69,7 +74,8 @@ pub(super) struct InboundConnection {
     /// The frame being processed and its arrival time.
     frame: Option<(MessageReader, Duration)>,
     out: FrameWriter,
-    held: HeldResponses,
+    /// Tagged with their request ids.
+    held: HeldResponses<u64>,
     completion_rx: Receiver<Completed>,
     /// Cloned for each deferred request.
     completion_tx: Sender<Completed>,
@@ -77,7 +83,8 @@ pub(super) struct InboundConnection {
     pending_bytes: usize,
     /// Raised on drop to cancel deferred requests.
     closed: Arc<StopFlag>,
-    reservation: Reservation,
+    /// Covers a large frame until its messages are handled.
+    frame_permit: MemoryPermit,
     /// Set while waiting for the rest of a large frame.
     frame_timer: Option<BoxFuture<'static, ()>>,
     /// Fires at the next idle check.
@@ -88,6 +95,7 @@ pub(super) struct InboundConnection {
     /// Set at shutdown to bound the wait for outstanding responses.
     drain_timer: Option<BoxFuture<'static, ()>>,
     watermark_slot: WaiterSlot,
+    memory_slot: WaiterSlot,
     stop_slot: WaiterSlot,
     close_slot: WaiterSlot,
 }
@@ -101,7 +109,7 @@ impl InboundConnection {
         input: BytesMut,
         lz4: bool,
     ) -> Self {
-        let (completion_tx, completion_rx) = bounded(shared.limits.pending_max);
+        let (completion_tx, completion_rx) = bounded(COMPLETION_QUEUE_CAPACITY);
         InboundConnection {
             handler,
             registration,
@@ -115,7 +123,7 @@ impl InboundConnection {
             pending: 0,
             pending_bytes: 0,
             closed: Arc::default(),
-            reservation: Reservation::new(shared.receive_memory.clone()),
+            frame_permit: shared.receive_memory.empty_permit(),
             frame_timer: None,
             // Computed before the timer is created, so the timer cannot fire before it.
             idle_deadline: shared.now() + max_idle_time(&shared),
@@ -123,6 +131,7 @@ impl InboundConnection {
             waker: None,
             drain_timer: None,
             watermark_slot: WaiterSlot::default(),
+            memory_slot: WaiterSlot::default(),
             stop_slot: WaiterSlot::default(),
             close_slot: WaiterSlot::default(),
             shared,
@@ -179,7 +188,7 @@ impl InboundConnection {
             let message = messages.next().map_err(invalid_data)?;
             if messages.is_empty() {
                 self.frame = None;
-                self.reservation.release();
+                self.frame_permit.shrink(0);
             }
             match message {
                 Some(Message::Request(head, payload)) => self.handle(&head, payload, received_at),
@@ -321,7 +330,7 @@ impl InboundConnection {
             _ if needs_fragmenting => {
                 for message in fragment::split(out, start, id) {
                     match held_until {
-                        Some(until) => self.held.push(&message, id, until),
+                        Some(until) => self.held.push(&message, until, id),
                         None => {
                             self.out.begin().extend_from_slice(&message);
                             self.out.end();
@@ -330,7 +339,7 @@ impl InboundConnection {
                 }
             }
             Some(until) => {
-                self.held.push(out.get(start..).unwrap_or_default(), id, until);
+                self.held.push(out.get(start..).unwrap_or_default(), until, id);
                 out.truncate(start);
             }
             None => self.out.end(),
@@ -397,9 +406,15 @@ impl InboundConnection {
     fn release_now(&mut self) {
         // Read the failure first: positions reached before the log failed are still valid.
         let failure = self.handler.failure();
-        self.held.release(self.handler.watermark(), &mut self.out);
+        self.held.release(self.handler.watermark(), |message, _| {
+            self.out.begin().extend_from_slice(message);
+            self.out.end();
+        });
         if let Some(failure) = failure {
-            self.held.fail(&failure, &mut self.out);
+            for id in self.held.discard_all() {
+                put_failure(self.out.begin(), id, &failure);
+                self.out.end();
+            }
         }
     }
 
@@ -482,6 +497,15 @@ impl InboundConnection {
             && self.out.len() == 0
     }
 
+    /// Reserves memory for a frame of `bytes`. On failure, `waker` is woken when some is freed.
+    fn poll_reserve(&mut self, bytes: usize, waker: &Waker) -> bool {
+        if bytes <= UNRESERVED_BYTES || self.frame_permit.try_grow(bytes) {
+            return true;
+        }
+        self.shared.receive_memory.freed().register(&mut self.memory_slot, waker);
+        self.frame_permit.try_grow(bytes)
+    }
+
     /// Reads from the socket. Returns `false` at end of stream.
     fn read(
         &mut self,
@@ -489,12 +513,13 @@ impl InboundConnection {
         missing: usize,
         frame: usize,
     ) -> Poll<io::Result<bool>> {
-        if !self.reservation.poll_reserve(frame, context.waker()) {
+        if !self.poll_reserve(frame, context.waker()) {
             self.accepted().is_paused.store(true, Ordering::Relaxed);
             return Poll::Pending;
         }
         self.accepted().is_paused.store(false, Ordering::Relaxed);
-        if self.reservation.is_active() && self.frame_timer.is_none() {
+        let is_large = self.frame_permit.bytes() > 0;
+        if is_large && self.frame_timer.is_none() {
             let mut timer = self.shared.runtime.sleep(self.shared.limits.frame_timeout);
             // Register the waker. An already expired timer is handled in the next round.
             if timer.as_mut().poll(context).is_ready() {
@@ -503,7 +528,7 @@ impl InboundConnection {
             self.frame_timer = Some(timer);
         }
         // Do not read beyond the reserved memory.
-        let max = if self.reservation.is_active() { missing } else { READ_BYTES.max(missing) };
+        let max = if is_large { missing } else { READ_BYTES.max(missing) };
         let read = ready!(self.stream.poll_read(context, &mut self.input, max))?;
         self.accepted().record_activity(self.shared.now());
         let counter = &self.accepted().received_bytes;
@@ -561,6 +586,7 @@ impl Future for InboundConnection {
 impl Drop for InboundConnection {
     fn drop(&mut self) {
         self.closed.trigger();
+        self.shared.receive_memory.freed().unregister(&mut self.memory_slot);
         self.shared.stop.unregister(&mut self.stop_slot);
         self.handler.watermark_signal().unregister(&mut self.watermark_slot);
     }

@@ -8,7 +8,7 @@
 //! Internode ── outbound_connection.rs ── outbound.rs ══ TCP ══ listener.rs ── inbound.rs ── MessageHandler
 //!              queue,                    frames out,           handshake      frames in,
 //!              in-flight requests,       responses in                         responses out,
-//!              backoff                                                        held.rs
+//!              backoff                                                        held responses
 //! ```
 //!
 //! - **Batching.** Queued messages are sent as one frame in one write, as are the responses of one
@@ -38,12 +38,10 @@ mod fragment;
 mod frame;
 mod handler;
 mod handshake;
-mod held;
 mod identity;
 mod inbound;
 mod limits;
 mod listener;
-mod memory;
 mod message;
 mod metrics;
 mod outbound;

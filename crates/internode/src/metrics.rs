@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::verb::{Channel, Verb};
-use helenus_telemetry::{Counter, Histogram, HistogramSnapshot, Registry, Unit};
+use helenus_platform::histogram::BucketCounts;
+use helenus_telemetry::{Counter, LatencyHistogram, Registry};
 
 /// One counter for each channel.
 type PerChannel = [Arc<Counter>; 4];
@@ -42,7 +43,7 @@ pub struct InternodeMetrics {
     /// Messages dropped for any reason, in the order of [`Verb::ALL`].
     dropped_verbs: [Arc<Counter>; Verb::ALL.len()],
     /// Time spent in outbound queues, in the same order.
-    queue_time: [Arc<Histogram>; Verb::ALL.len()],
+    queue_time: [Arc<LatencyHistogram>; Verb::ALL.len()],
 }
 
 /// Statistics for one verb since startup.
@@ -52,8 +53,8 @@ pub struct VerbStats {
     pub verb: Verb,
     /// Number of dropped messages.
     pub dropped: u64,
-    /// Time that sent messages spent in the outbound queue, including connection setup.
-    pub queue_time: HistogramSnapshot,
+    /// Nanoseconds that sent messages spent in the outbound queue, including connection setup.
+    pub queue_time: BucketCounts,
 }
 
 /// Dropped messages, labeled by channel and reason.
@@ -128,7 +129,6 @@ impl InternodeMetrics {
                 registry.histogram(
                     "helenus_internode_queue_time_seconds",
                     "Time that internode messages spent in the outbound queue.",
-                    Unit::Seconds,
                     vec![("verb", verb.name().to_owned())],
                 )
             }),
@@ -138,7 +138,7 @@ impl InternodeMetrics {
     pub(super) fn record_queue_time(&self, verb: Verb, queue_time: Duration) {
         let index = Verb::ALL.iter().position(|candidate| *candidate == verb);
         if let Some(histogram) = index.and_then(|index| self.queue_time.get(index)) {
-            histogram.record_duration(queue_time);
+            histogram.record(queue_time);
         }
     }
 
@@ -153,9 +153,10 @@ impl InternodeMetrics {
     /// Returns per-verb statistics since startup.
     pub fn by_verb(&self) -> Vec<VerbStats> {
         let all = Verb::ALL.into_iter().zip(&self.dropped_verbs).zip(&self.queue_time);
-        let to_stats = |((verb, dropped), queue_time): ((Verb, &Arc<Counter>), &Arc<Histogram>)| {
-            VerbStats { verb, dropped: dropped.get(), queue_time: queue_time.snapshot() }
-        };
+        let to_stats =
+            |((verb, dropped), queue_time): ((Verb, &Arc<Counter>), &Arc<LatencyHistogram>)| {
+                VerbStats { verb, dropped: dropped.get(), queue_time: queue_time.snapshot() }
+            };
         all.map(to_stats).collect()
     }
 }

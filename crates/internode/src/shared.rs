@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use helenus_platform::clock::Clock;
+use helenus_platform::memory::MemoryPool;
 use helenus_platform::net::Network;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::{BoxFuture, Runtime};
@@ -20,7 +21,6 @@ use super::error::RequestError;
 use super::handshake::Hello;
 use super::identity::{NodeIdentity, SUPPORTED_VERSIONS};
 use super::limits::Limits;
-use super::memory::ReceiveMemory;
 use super::metrics::InternodeMetrics;
 use super::outbound_connection::{EnqueueError, OutboundConnection, OutgoingMessage, ReplyTo};
 use super::pending::PendingRequest;
@@ -54,7 +54,7 @@ pub(super) struct Shared {
     pub(super) work: Signal,
     /// Inbound connections.
     pub(super) registry: Registry,
-    pub(super) receive_memory: Arc<ReceiveMemory>,
+    pub(super) receive_memory: Arc<MemoryPool>,
     pub(super) stop: StopFlag,
     tasks: AtomicUsize,
     /// Notified when the last task has ended.
@@ -80,7 +80,7 @@ impl Shared {
             random,
             is_member: AtomicBool::new(identity.cluster_id.is_some()),
             identity: Mutex::new(identity),
-            receive_memory: ReceiveMemory::new(limits.receive_bytes.max(frame_max)),
+            receive_memory: MemoryPool::new(limits.receive_bytes.max(frame_max)),
             limits,
             metrics,
             connections: RwLock::default(),

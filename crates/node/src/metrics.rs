@@ -29,14 +29,14 @@ impl Node {
         self.register_hints(registry);
         self.register_streaming(registry);
         let node = self.clone();
-        registry.ask(
+        registry.callback(
             "helenus_prepared_statements",
             "Prepared statements in the cache.",
             Kind::Gauge,
             move || unlabeled(node.shared.requests.statements.len() as f64),
         );
         let node = self.clone();
-        registry.ask(
+        registry.callback(
             "helenus_request_failures_total",
             "Requests that failed to reach their consistency level, by error and \
              consistency level.",
@@ -44,21 +44,21 @@ impl Node {
             move || node.shared.requests.rejections.samples(),
         );
         let node = self.clone();
-        registry.ask(
+        registry.callback(
             "helenus_ready",
             "1 if the node serves clients as a member of its cluster.",
             Kind::Gauge,
             move || unlabeled(f64::from(node.readiness().is_ok())),
         );
         let node = self.clone();
-        registry.ask(
+        registry.callback(
             "helenus_writes_waiting_bytes",
             "Bytes of client writes waiting for memtable space.",
             Kind::Gauge,
             move || unlabeled(node.services().coordinator.waiting_bytes() as f64),
         );
         let node = self.clone();
-        registry.ask(
+        registry.callback(
             "helenus_pending_tasks",
             "Pending tasks by pool, as in `helenus tpstats`.",
             Kind::Gauge,
@@ -73,7 +73,7 @@ impl Node {
         for (index, (name, help, _)) in self.engine().metrics().all().into_iter().enumerate() {
             let engine = self.engine().clone();
             let kind = if name.ends_with("_now") { Kind::Gauge } else { Kind::Counter };
-            registry.ask(metric_name(name, kind), help, kind, move || {
+            registry.callback(metric_name(name, kind), help, kind, move || {
                 unlabeled(engine.metrics().all().get(index).map_or(0, |(_, _, value)| *value) as f64)
             });
         }
@@ -82,7 +82,7 @@ impl Node {
     #[expect(clippy::too_many_lines, reason = "a flat list of metric registrations")]
     fn register_members(&self, registry: &Registry) {
         let node = self.clone();
-        registry.ask(
+        registry.callback(
             "helenus_members",
             "Cluster members by state and liveness, as seen by this node.",
             Kind::Gauge,
@@ -98,7 +98,7 @@ impl Node {
             },
         );
         let node = self.clone();
-        registry.ask(
+        registry.callback(
             "helenus_gossip_phi",
             "Failure detector phi value per peer. A peer is convicted at 4.",
             Kind::Gauge,
@@ -134,7 +134,7 @@ impl Node {
         ];
         for (name, help, read) in counters {
             let node = self.clone();
-            registry.ask(name, help, Kind::Counter, move || {
+            registry.callback(name, help, Kind::Counter, move || {
                 node.shared
                     .gossip_reader
                     .get()
@@ -142,7 +142,7 @@ impl Node {
             });
         }
         let node = self.clone();
-        registry.ask(
+        registry.callback(
             "helenus_clock_skew_seconds",
             "Offset of a peer's clock from the local clock; positive if the peer is ahead.",
             Kind::Gauge,
@@ -168,7 +168,7 @@ impl Node {
         ];
         for (name, help, read) in stats {
             let node = self.clone();
-            registry.ask(name, help, Kind::Gauge, move || unlabeled(read(&node) as f64));
+            registry.callback(name, help, Kind::Gauge, move || unlabeled(read(&node) as f64));
         }
         type Definition = (Kind, &'static str, &'static str, fn(&MetadataStats) -> u64);
         let stats: [Definition; 3] = [
@@ -194,19 +194,16 @@ impl Node {
         ];
         for (kind, name, help, read) in stats {
             let node = self.clone();
-            registry.ask(
-                name,
-                help,
-                kind,
-                move || unlabeled(read(&node.metadata().stats()) as f64),
-            );
+            registry.callback(name, help, kind, move || {
+                unlabeled(read(&node.metadata().stats()) as f64)
+            });
         }
     }
 
     fn register_connections(&self, registry: &Registry) {
         let by_channel = |direction, (name, help, read): MetricDef<ConnectionInfo, usize>| {
             let node = self.clone();
-            registry.ask(name, help, Kind::Gauge, move || {
+            registry.callback(name, help, Kind::Gauge, move || {
                 let connections =
                     node.internode().map_or_else(Vec::new, |internode| internode.connections());
                 let sample = |channel: Channel| {
@@ -244,7 +241,7 @@ impl Node {
             ),
         );
         let node = self.clone();
-        registry.ask(
+        registry.callback(
             "helenus_internode_reconnects_total",
             "Outbound connections that were re-established.",
             Kind::Counter,
@@ -294,7 +291,7 @@ impl Node {
         ];
         for (name, help, read) in counters {
             let node = self.clone();
-            registry.ask(name, help, Kind::Counter, move || {
+            registry.callback(name, help, Kind::Counter, move || {
                 node.hints().map_or_else(Vec::new, |hints| {
                     unlabeled(read(hints.stats()).load(Relaxed) as f64)
                 })
@@ -311,7 +308,7 @@ impl Node {
         ];
         for (name, help, read) in gauges {
             let node = self.clone();
-            registry.ask(name, help, Kind::Gauge, move || {
+            registry.callback(name, help, Kind::Gauge, move || {
                 let stored = node.hints().map(|hints| hints.backlog()).unwrap_or_default();
                 let labels = |host_id| vec![("host_id", print_uuid(host_id))];
                 stored.iter().map(|(id, counts)| (labels(id), read(counts) as f64)).collect()
@@ -345,13 +342,13 @@ impl Node {
         ];
         for (name, help, read) in counters {
             let node = self.clone();
-            registry.ask(name, help, Kind::Counter, move || {
+            registry.callback(name, help, Kind::Counter, move || {
                 let counts = node.stream_counts();
                 counts.map_or_else(Vec::new, |counts| unlabeled(read(counts).load(Relaxed) as f64))
             });
         }
         let node = self.clone();
-        registry.ask(
+        registry.callback(
             "helenus_stream_sessions_ranges_remaining",
             "Per-table ranges that remain to be streamed to this node.",
             Kind::Gauge,

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::Node;
 use helenus_telemetry::{Kind, MetricsEndpoint, Registry};
-use helenus_transport::{Limits, MemoryPool, Server, ServerMetrics, Services};
+use helenus_transport::{Limits, Server, ServerMetrics, Services};
 
 /// A handle to a node's running native protocol server.
 #[derive(Debug)]
@@ -110,9 +110,9 @@ impl Node {
             stall_timeout: config.stall_timeout,
             ..Limits::default()
         };
-        let memory = MemoryPool::new(&limits);
+        let memory = limits.memory_pool();
         let gauge_memory = memory.clone();
-        registry.ask(
+        registry.callback(
             "helenus_connection_memory_bytes",
             "Memory used by client connections beyond their reserved share.",
             Kind::Gauge,

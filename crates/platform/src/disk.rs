@@ -13,11 +13,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+#[cfg(feature = "simulation")]
 pub mod faulty;
 mod memory;
 mod real;
 mod tree;
 
+#[cfg(feature = "simulation")]
 pub use faulty::{FaultyDisk, PowerCutOptions};
 pub use memory::MemoryDisk;
 pub use real::RealDisk;

@@ -1,4 +1,10 @@
-//! A histogram with logarithmic buckets.
+//! Histograms with logarithmic buckets.
+//!
+//! [`Histogram`] records values with one atomic addition, without locks or allocation.
+//! [`DecayingHistogram`] adds decay over time. Both are read through a [`BucketCounts`] snapshot.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 /// Values below this get one bucket each. Above it, there are four buckets per power of two.
 const LINEAR_BUCKETS: u64 = 8;
@@ -28,7 +34,19 @@ pub fn bucket_upper_bound(bucket: usize) -> u64 {
     ((5 + quarter) << (power - 2)) - 1
 }
 
-/// A histogram of `u64` values. All statistics are 0 when it is empty.
+/// Returns the upper bound of the bucket that holds `quantile`, or 0 if all `counts` are 0.
+fn quantile_of(mut counts: impl Iterator<Item = u64> + Clone, quantile: f64) -> u64 {
+    let count = counts.clone().fold(0, u64::saturating_add);
+    let rank = ((count as f64 * quantile).ceil() as u64).max(1);
+    let mut total = 0_u64;
+    let bucket = counts.position(|count| {
+        total = total.saturating_add(count);
+        total >= rank
+    });
+    bucket.map_or(0, bucket_upper_bound)
+}
+
+/// The counts of a histogram at one point in time. All statistics are 0 when it is empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BucketCounts {
     /// Counts by bucket, up to the last non-empty one.
@@ -65,13 +83,7 @@ impl BucketCounts {
     /// Returns an upper bound on the given quantile. The exact value is at most 20% lower.
     #[must_use]
     pub fn quantile(&self, quantile: f64) -> u64 {
-        let rank = ((self.count() as f64 * quantile).ceil() as u64).max(1);
-        let mut total = 0_u64;
-        let bucket = self.buckets.iter().position(|count| {
-            total = total.saturating_add(*count);
-            total >= rank
-        });
-        bucket.map_or(0, bucket_upper_bound)
+        quantile_of(self.buckets.iter().copied(), quantile)
     }
 
     /// Returns an upper bound on the maximum, with the precision of [`BucketCounts::quantile`].
@@ -101,6 +113,149 @@ impl BucketCounts {
         }
         sum / self.count().max(1) as f64
     }
+}
+
+/// A histogram that can be updated concurrently.
+#[derive(Debug)]
+pub struct Histogram {
+    buckets: [AtomicU64; BUCKETS],
+}
+
+impl Default for Histogram {
+    fn default() -> Histogram {
+        Histogram { buckets: [const { AtomicU64::new(0) }; BUCKETS] }
+    }
+}
+
+impl Histogram {
+    /// Records `count` occurrences of `value`.
+    #[inline]
+    pub fn record(&self, value: u64, count: u64) {
+        if let Some(bucket) = self.buckets.get(bucket_index(value)) {
+            bucket.fetch_add(count, Ordering::Relaxed);
+        }
+    }
+
+    /// Halves every count `times` times, rounding down.
+    pub fn halve(&self, times: u32) {
+        let halve = |count: u64| (count > 0).then(|| count.checked_shr(times).unwrap_or(0));
+        for bucket in &self.buckets {
+            // `Err` only means that the bucket was empty.
+            let _ = bucket.fetch_update(Ordering::Relaxed, Ordering::Relaxed, halve);
+        }
+    }
+
+    /// Iterates over the counts of all buckets, in ascending order.
+    pub fn counts(&self) -> impl Iterator<Item = u64> + Clone + '_ {
+        self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed))
+    }
+
+    /// Like [`BucketCounts::quantile`], without allocating a snapshot. May return 0 if the counts
+    /// are halved concurrently.
+    #[must_use]
+    pub fn quantile(&self, quantile: f64) -> u64 {
+        quantile_of(self.counts(), quantile)
+    }
+
+    /// Returns a copy of the current counts.
+    #[must_use]
+    pub fn snapshot(&self) -> BucketCounts {
+        let mut buckets: Vec<u64> = self.counts().collect();
+        buckets.truncate(buckets.iter().rposition(|count| *count > 0).map_or(0, |last| last + 1));
+        BucketCounts { buckets }
+    }
+}
+
+/// The fixed-point weight of a sample in the minute in which it is recorded.
+const UNIT_WEIGHT: u64 = 1 << 10;
+const SECONDS_PER_MINUTE: u64 = 60;
+
+/// A histogram that weights recent samples most.
+///
+/// The first access in each new minute halves all counts, so a sample weighs 1 in the current
+/// minute, 1/2 in the next, and so on. It disappears after ten minutes.
+#[derive(Debug)]
+pub struct DecayingHistogram {
+    created_at: Duration,
+    /// The minute to which the counts have been decayed.
+    minute: AtomicU64,
+    weights: Histogram,
+}
+
+fn minute_of(now: Duration) -> u64 {
+    now.as_secs() / SECONDS_PER_MINUTE
+}
+
+impl DecayingHistogram {
+    /// Creates an empty histogram. Every `now` passed to it must come from the same monotonic
+    /// clock.
+    #[must_use]
+    pub fn new(now: Duration) -> DecayingHistogram {
+        let weights = Histogram::default();
+        DecayingHistogram { created_at: now, minute: AtomicU64::new(minute_of(now)), weights }
+    }
+
+    /// Records `value`. When sampling, `weight` is the number of values that it represents.
+    #[inline]
+    pub fn record(&self, value: u64, weight: u32, now: Duration) {
+        if minute_of(now) > self.minute.load(Ordering::Relaxed) {
+            self.decay(minute_of(now));
+        }
+        self.weights.record(value, UNIT_WEIGHT * u64::from(weight));
+    }
+
+    /// Records a duration in nanoseconds.
+    #[inline]
+    pub fn record_duration(&self, duration: Duration, weight: u32, now: Duration) {
+        self.record(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX), weight, now);
+    }
+
+    #[cold]
+    fn decay(&self, minute: u64) {
+        // Only the thread that advances the minute decays the counts.
+        let before = self.minute.fetch_max(minute, Ordering::Relaxed);
+        let halvings = u32::try_from(minute.saturating_sub(before)).unwrap_or(u32::MAX);
+        if halvings > 0 {
+            self.weights.halve(halvings);
+        }
+    }
+
+    /// Returns the current distribution and rate.
+    #[must_use]
+    pub fn snapshot(&self, now: Duration) -> DecayedSnapshot {
+        self.decay(minute_of(now));
+        let weights = self.weights.snapshot();
+        // Avoid extrapolating from less than a second.
+        let seconds = self.weighted_seconds(now).max(1.0);
+        let per_second = weights.count() as f64 / UNIT_WEIGHT as f64 / seconds;
+        DecayedSnapshot { weights, per_second }
+    }
+
+    /// Returns the observation time, decayed in the same way as the samples.
+    fn weighted_seconds(&self, now: Duration) -> f64 {
+        let mut minute = minute_of(now);
+        let mut end = now.as_secs_f64();
+        let (mut seconds, mut weight) = (0.0, 1.0);
+        while weight * UNIT_WEIGHT as f64 >= 1.0 {
+            let start = (minute * SECONDS_PER_MINUTE) as f64;
+            seconds += weight * (end - start.max(self.created_at.as_secs_f64())).max(0.0);
+            (end, weight) = (start, weight / 2.0);
+            match minute.checked_sub(1) {
+                Some(before) => minute = before,
+                None => break,
+            }
+        }
+        seconds
+    }
+}
+
+/// A snapshot of a [`DecayingHistogram`].
+#[derive(Debug, Clone, Default)]
+pub struct DecayedSnapshot {
+    /// The decayed weight of each bucket, for quantiles and the mean.
+    pub weights: BucketCounts,
+    /// The rate of samples per second.
+    pub per_second: f64,
 }
 
 #[cfg(test)]
@@ -136,5 +291,26 @@ mod tests {
         assert!(counts.max() >= 1_000_000 && counts.max() < 1_250_000);
         assert!((counts.mean() / 500_500.0 - 1.0).abs() < 0.1, "{}", counts.mean());
         assert_eq!(counts.count(), 1000);
+    }
+
+    fn seconds(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    #[test]
+    fn rate_is_steady_and_old_samples_decay() {
+        let histogram = DecayingHistogram::new(seconds(30));
+        for second in 30..1200 {
+            // One sample represents eight values.
+            histogram.record(5, 8, seconds(second));
+            let rate = histogram.snapshot(seconds(second + 1)).per_second;
+            assert!((rate - 8.0).abs() < 0.3, "after {second} s: {rate}");
+        }
+        // After a few minutes of larger values, they dominate the distribution.
+        (1200..1500).for_each(|second| histogram.record(50, 1, seconds(second)));
+        let weights = histogram.snapshot(seconds(1500)).weights;
+        assert_eq!((weights.quantile(0.5), weights.min()), (55, 5));
+        let later = histogram.snapshot(seconds(1500 + 60 * 20));
+        assert_eq!((later.weights.max(), later.per_second), (0, 0.0));
     }
 }

@@ -1,15 +1,21 @@
 //! Platform abstractions: traits for clock, randomness, tasks, disk and network, each with a real
-//! and a simulated implementation. Also channels, bounds-checked byte codecs and histograms.
+//! and a simulated implementation. Also the primitives that all layers share: channels, signals,
+//! memory permits, work budgets, bounds-checked byte codecs and histograms.
+//!
+//! The simulated runtime, the simulated network and the faulty disk require the `simulation`
+//! feature. The in-memory disk and network are always available.
 
+pub mod budget;
 pub mod channel;
 pub mod checksum;
 pub mod clock;
 pub mod codec;
 pub mod cpu;
-pub mod decaying_histogram;
 pub mod disk;
 pub mod fork;
+pub mod held;
 pub mod histogram;
+pub mod memory;
 pub mod murmur3;
 pub mod net;
 pub mod open_files;

@@ -3,6 +3,7 @@
 
 pub mod memory;
 pub mod real;
+#[cfg(feature = "simulation")]
 pub mod simulated;
 #[cfg(test)]
 mod tests;
@@ -18,6 +19,7 @@ use bytes::BytesMut;
 
 pub use memory::MemoryNetwork;
 pub use real::TokioNetwork;
+#[cfg(feature = "simulation")]
 pub use simulated::{Latency, SimHost, SimNetwork};
 pub use unix::{bind_unix, connect_unix};
 

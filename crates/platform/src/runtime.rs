@@ -2,6 +2,7 @@
 //! block on disk get dedicated threads. The simulated runtime runs both on one thread, from a seed.
 
 pub mod real;
+#[cfg(feature = "simulation")]
 pub mod simulated;
 
 use std::future::Future;
@@ -11,6 +12,7 @@ use std::time::Duration;
 use crate::fork::ForkJoin;
 
 pub use real::{Interrupts, TokioRuntime, block_on, shutdown_signal};
+#[cfg(feature = "simulation")]
 pub use simulated::{SimGroup, SimRuntime, Stalled};
 
 /// A boxed future that can move between threads.

@@ -5,6 +5,9 @@
 //! while a waiter registers and then checks the state. Both use sequentially consistent operations
 //! on `epoch` and `waiter_count`, so either the notifier sees the waiter or the waiter sees the new
 //! state. Without waiters, a notification costs one atomic addition and one load.
+//!
+//! The commit log notifies signals on the request path. That rules out the `event-listener` crate,
+//! which takes a lock on every notification and allocates for every polled waiter.
 
 use std::future::Future;
 use std::pin::Pin;

@@ -1,10 +1,10 @@
 //! Write backpressure: writes that find the memtables full wait for a flush.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use helenus_platform::clock::Clock;
+use helenus_platform::memory::MemoryPool;
 use helenus_platform::runtime::Runtime;
 use helenus_storage::Engine;
 
@@ -21,8 +21,7 @@ pub struct WriteWaitQueue {
     engine: Engine,
     clock: Arc<dyn Clock>,
     runtime: Arc<dyn Runtime>,
-    bytes: AtomicUsize,
-    bytes_max: usize,
+    memory: Arc<MemoryPool>,
 }
 
 impl WriteWaitQueue {
@@ -32,8 +31,7 @@ impl WriteWaitQueue {
         clock: Arc<dyn Clock>,
         runtime: Arc<dyn Runtime>,
     ) -> WriteWaitQueue {
-        let (bytes, bytes_max) = (AtomicUsize::new(0), CLIENTS_BYTES_MAX);
-        WriteWaitQueue { engine, clock, runtime, bytes, bytes_max }
+        WriteWaitQueue { engine, clock, runtime, memory: MemoryPool::new(CLIENTS_BYTES_MAX) }
     }
 
     /// Creates the queue for writes from remote coordinators.
@@ -42,23 +40,22 @@ impl WriteWaitQueue {
         clock: Arc<dyn Clock>,
         runtime: Arc<dyn Runtime>,
     ) -> WriteWaitQueue {
-        let base = WriteWaitQueue::for_clients(engine, clock, runtime);
-        WriteWaitQueue { bytes_max: PEERS_BYTES_MAX, ..base }
+        WriteWaitQueue { engine, clock, runtime, memory: MemoryPool::new(PEERS_BYTES_MAX) }
     }
 
     /// Returns the bytes of waiting writes.
     pub fn bytes(&self) -> usize {
-        self.bytes.load(Ordering::Relaxed)
+        self.memory.reserved()
     }
 
     /// Returns the limit on waiting bytes, above which writes are rejected.
     pub fn bytes_max(&self) -> usize {
-        self.bytes_max
+        self.memory.limit()
     }
 
     /// Returns whether the senders of writes should be throttled.
     pub fn is_congested(&self) -> bool {
-        self.bytes.load(Ordering::Relaxed) > self.bytes_max / 4
+        self.memory.reserved() > self.memory.limit() / 4
     }
 
     /// Retries a write of `bytes` bytes while it fails with an `is_full` error, until `deadline`
@@ -78,7 +75,7 @@ impl WriteWaitQueue {
                 result => return result,
             };
             if permit.is_none() {
-                permit = self.acquire(bytes);
+                permit = self.memory.try_acquire(bytes.max(WRITE_BYTES_MIN));
             }
             if permit.is_none() {
                 return Err(rejection);
@@ -88,25 +85,5 @@ impl WriteWaitQueue {
                 self.runtime.sleep(POLL_INTERVAL).await;
             }
         }
-    }
-
-    /// Reserves queue capacity for a waiting write, or returns `None` if the queue is full.
-    fn acquire(&self, bytes: usize) -> Option<WaitPermit<'_>> {
-        let permit = WaitPermit { queue: self, bytes: bytes.max(WRITE_BYTES_MIN) };
-        // Add first. If that exceeds the limit, dropping the permit undoes it.
-        let before = self.bytes.fetch_add(permit.bytes, Ordering::Relaxed);
-        (before + permit.bytes <= self.bytes_max).then_some(permit)
-    }
-}
-
-/// Queue capacity held by a waiting write and released on drop.
-struct WaitPermit<'a> {
-    queue: &'a WriteWaitQueue,
-    bytes: usize,
-}
-
-impl Drop for WaitPermit<'_> {
-    fn drop(&mut self) {
-        self.queue.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }

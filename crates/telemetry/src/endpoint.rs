@@ -14,10 +14,12 @@ use bytes::BytesMut;
 use helenus_platform::net::{Listener, Network, Stream, accept_until, write_all};
 use helenus_platform::runtime::Runtime;
 use helenus_platform::stop::StopFlag;
+use prometheus_client::encoding::prometheus_text::CONTENT_TYPE;
 
-use super::registry::Registry;
+use crate::{ReadinessCheck, Registry};
 
 const REQUEST_BYTES_MAX: usize = 8 << 10;
+const HEADERS_MAX: usize = 64;
 /// Time limit for reading a request and writing its response.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent connections. Excess ones are closed.
@@ -29,9 +31,6 @@ pub struct MetricsEndpoint {
     shared: Arc<EndpointState>,
 }
 
-/// A readiness check. Returns a status message, or the reason the node is not ready.
-pub type ReadinessCheck = Box<dyn Fn() -> Result<String, String> + Send + Sync>;
-
 struct EndpointState {
     registry: Arc<Registry>,
     ready: ReadinessCheck,
@@ -42,7 +41,10 @@ struct EndpointState {
 
 impl std::fmt::Debug for MetricsEndpoint {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("Endpoint").field("address", &self.address).finish_non_exhaustive()
+        formatter
+            .debug_struct("MetricsEndpoint")
+            .field("address", &self.address)
+            .finish_non_exhaustive()
     }
 }
 
@@ -103,7 +105,8 @@ impl Exchange {
     async fn run(self, mut stream: Box<dyn Stream>) {
         let mut timeout = self.shared.runtime.sleep(EXCHANGE_TIMEOUT);
         let serve = async {
-            let response = self.respond(&read_request(&mut *stream).await?);
+            let request = read_request(&mut *stream).await?;
+            let response = self.respond(request.as_ref());
             write_all(&mut *stream, response.as_bytes()).await?;
             poll_fn(|context| stream.poll_shutdown(context)).await
         };
@@ -116,23 +119,19 @@ impl Exchange {
         .await;
     }
 
-    fn respond(&self, request: &[u8]) -> String {
-        let line = request.split(|byte| *byte == b'\r' || *byte == b'\n').next();
-        let line = String::from_utf8_lossy(line.unwrap_or_default()).into_owned();
-        let mut words = line.split(' ');
-        let (method, path) = (words.next().unwrap_or(""), words.next().unwrap_or(""));
-        let path = path.split('?').next().unwrap_or("");
-        let (status, body) = match (method, path) {
-            ("GET", "/metrics") => ("200 OK", self.shared.registry.render()),
-            ("GET", "/ready") => match (self.shared.ready)() {
+    fn respond(&self, request: Option<&Request>) -> String {
+        let (status, body) = match request.map(|request| (&*request.method, &*request.path)) {
+            Some(("GET", "/metrics")) => ("200 OK", self.shared.registry.render()),
+            Some(("GET", "/ready")) => match (self.shared.ready)() {
                 Ok(message) => ("200 OK", message + "\n"),
                 Err(reason) => ("503 Service Unavailable", reason + "\n"),
             },
-            ("GET", _) => ("404 Not Found", "see /metrics and /ready\n".to_owned()),
-            _ => ("405 Method Not Allowed", "only GET\n".to_owned()),
+            Some(("GET", _)) => ("404 Not Found", "see /metrics and /ready\n".to_owned()),
+            Some(_) => ("405 Method Not Allowed", "only GET is supported\n".to_owned()),
+            None => ("400 Bad Request", "malformed or oversized request\n".to_owned()),
         };
         format!(
-            "HTTP/1.0 {status}\r\nContent-Type: text/plain; version=0.0.4; charset=utf-8\r\n\
+            "HTTP/1.0 {status}\r\nContent-Type: {CONTENT_TYPE}\r\n\
              Content-Length: {}\r\nConnection: close\r\n\r\n{body}",
             body.len()
         )
@@ -145,16 +144,29 @@ impl Drop for Exchange {
     }
 }
 
-/// Reads until the end of the headers or the request size limit.
-async fn read_request(stream: &mut dyn Stream) -> io::Result<BytesMut> {
-    let mut request = BytesMut::new();
-    while !request.windows(4).any(|end| end == b"\r\n\r\n") && request.len() < REQUEST_BYTES_MAX {
-        let remaining = REQUEST_BYTES_MAX - request.len();
-        if poll_fn(|context| stream.poll_read(context, &mut request, remaining)).await? == 0 {
+struct Request {
+    method: String,
+    /// The path without its query string.
+    path: String,
+}
+
+/// Reads a request head. Returns `None` if it is malformed, truncated or too large.
+async fn read_request(stream: &mut dyn Stream) -> io::Result<Option<Request>> {
+    let mut bytes = BytesMut::new();
+    while bytes.len() < REQUEST_BYTES_MAX {
+        let remaining = REQUEST_BYTES_MAX - bytes.len();
+        if poll_fn(|context| stream.poll_read(context, &mut bytes, remaining)).await? == 0 {
             break;
         }
+        let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
+        let mut head = httparse::Request::new(&mut headers);
+        let Ok(status) = head.parse(&bytes) else { break };
+        if let (true, Some(method), Some(target)) = (status.is_complete(), head.method, head.path) {
+            let path = target.split_once('?').map_or(target, |(path, _)| path);
+            return Ok(Some(Request { method: method.to_owned(), path: path.to_owned() }));
+        }
     }
-    Ok(request)
+    Ok(None)
 }
 
 #[cfg(test)]
@@ -206,7 +218,9 @@ mod tests {
             let other = exchange(&network, address, b"POST /metrics HTTP/1.0\r\n\r\n").await;
             assert!(other.starts_with("HTTP/1.0 405"));
             let other = exchange(&network, address, &[b'x'; REQUEST_BYTES_MAX]).await;
-            assert!(other.starts_with("HTTP/1.0 405"));
+            assert!(other.starts_with("HTTP/1.0 400"));
+            let other = exchange(&network, address, b"GET /metrics SMTP\r\n\r\n").await;
+            assert!(other.starts_with("HTTP/1.0 400"));
             // An incomplete request times out, and dropping the handle stops the endpoint.
             assert_eq!(exchange(&network, address, b"GET").await, "");
             drop(endpoint);

@@ -3,6 +3,8 @@
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
+use helenus_platform::histogram::{BucketCounts, Histogram};
+
 /// A monotonically increasing counter.
 #[derive(Debug, Default)]
 #[repr(align(64))]
@@ -51,146 +53,35 @@ impl Gauge {
     }
 }
 
-/// The unit of a histogram's values.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Unit {
-    /// Recorded in nanoseconds and exported in seconds.
-    Seconds,
-    /// Exported as recorded, such as bytes or item counts.
-    Plain,
+/// The distribution and sum of durations since startup.
+#[derive(Debug, Default)]
+pub struct LatencyHistogram {
+    nanos: Histogram,
+    sum_nanos: AtomicU64,
 }
 
-/// Log2 of the first bucket's upper bound.
-const FIRST_POWER: u32 = 10;
-/// Number of buckets with a finite bound. Bounds start at 1024 and grow alternately by 3/2 and 4/3,
-/// up to 2^35 (34 s or 32 GiB).
-const FINITE_BUCKETS: usize = 2 * 25 + 1;
-
-/// A histogram with exponential buckets.
-#[derive(Debug)]
-pub struct Histogram {
-    unit: Unit,
-    /// The last bucket counts overflows.
-    buckets: [AtomicU64; FINITE_BUCKETS + 1],
-    sum: AtomicU64,
-}
-
-impl Histogram {
-    /// Creates an empty histogram.
-    pub fn new(unit: Unit) -> Self {
-        Histogram {
-            unit,
-            buckets: std::array::from_fn(|_| AtomicU64::new(0)),
-            sum: AtomicU64::new(0),
-        }
-    }
-
-    /// Records a value in the recording unit.
-    #[inline]
-    pub fn record(&self, value: u64) {
-        if let Some(bucket) = self.buckets.get(bucket_index(value)) {
-            bucket.fetch_add(1, Ordering::Relaxed);
-        }
-        self.sum.fetch_add(value, Ordering::Relaxed);
-    }
-
+impl LatencyHistogram {
     /// Records a duration.
     #[inline]
-    pub fn record_duration(&self, duration: Duration) {
-        self.record(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX));
+    pub fn record(&self, duration: Duration) {
+        let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
+        self.nanos.record(nanos, 1);
+        self.sum_nanos.fetch_add(nanos, Ordering::Relaxed);
     }
 
-    /// Returns a copy of the current counts.
-    pub fn snapshot(&self) -> HistogramSnapshot {
-        let counts = self.buckets.each_ref().map(|bucket| bucket.load(Ordering::Relaxed));
-        HistogramSnapshot { unit: self.unit, counts, sum: self.sum.load(Ordering::Relaxed) }
-    }
-}
-
-/// Returns the first bucket whose upper bound is at least `value`.
-fn bucket_index(value: u64) -> usize {
-    // Upper bounds are inclusive.
-    let below = value.saturating_sub(1);
-    let power = below.checked_ilog2().unwrap_or(0);
-    if power < FIRST_POWER {
-        return 0;
-    }
-    let upper_half = below >> (power - 1) & 1;
-    let index = 2 * (power - FIRST_POWER) as usize + upper_half as usize + 1;
-    index.min(FINITE_BUCKETS)
-}
-
-/// Returns the upper bound of a finite bucket.
-fn bucket_bound(bucket: usize) -> u64 {
-    let power = FIRST_POWER + (bucket / 2) as u32;
-    let base = 1_u64 << power;
-    if bucket.is_multiple_of(2) { base } else { base + base / 2 }
-}
-
-/// A point-in-time copy of a histogram.
-#[derive(Debug, Clone)]
-pub struct HistogramSnapshot {
-    unit: Unit,
-    counts: [u64; FINITE_BUCKETS + 1],
-    sum: u64,
-}
-
-impl HistogramSnapshot {
-    /// Creates a snapshot without any values.
-    pub fn empty(unit: Unit) -> HistogramSnapshot {
-        HistogramSnapshot { unit, counts: [0; FINITE_BUCKETS + 1], sum: 0 }
-    }
-
-    /// Merges `other`, which must have the same unit, into this snapshot.
-    pub fn merge(&mut self, other: &HistogramSnapshot) {
-        debug_assert_eq!(self.unit, other.unit);
-        self.counts
-            .iter_mut()
-            .zip(&other.counts)
-            .for_each(|(count, other_count)| *count += other_count);
-        self.sum = self.sum.wrapping_add(other.sum);
-    }
-
-    /// Returns a lower bound on the smallest value, which is at most 50% larger, or 0 if there are
-    /// no values.
-    pub fn min(&self) -> f64 {
-        match self.counts.iter().position(|count| *count > 0) {
-            None | Some(0) => 0.0,
-            Some(bucket) => self.to_export_unit(bucket_bound(bucket - 1)),
-        }
-    }
-
-    /// Returns the number of recorded values.
+    /// Returns the number of recorded durations.
     pub fn count(&self) -> u64 {
-        self.counts.iter().sum()
+        self.nanos.counts().sum()
     }
 
-    /// Returns the sum of the values in the export unit.
-    pub fn sum(&self) -> f64 {
-        self.to_export_unit(self.sum)
+    /// Returns the sum of the recorded durations.
+    pub fn sum(&self) -> Duration {
+        Duration::from_nanos(self.sum_nanos.load(Ordering::Relaxed))
     }
 
-    /// Returns each bucket's upper bound in the export unit, with its cumulative count.
-    pub fn cumulative(&self) -> impl Iterator<Item = (f64, u64)> {
-        let mut total = 0;
-        self.counts.iter().take(FINITE_BUCKETS).enumerate().map(move |(bucket, count)| {
-            total += count;
-            (self.to_export_unit(bucket_bound(bucket)), total)
-        })
-    }
-
-    /// Returns an upper bound on the given quantile. The true value is at most a third lower.
-    pub fn quantile(&self, quantile: f64) -> f64 {
-        let rank = (self.count() as f64 * quantile).ceil() as u64;
-        let bucket = self.cumulative().find(|(_, total)| *total >= rank.max(1));
-        bucket.map_or(f64::INFINITY, |(bound, _)| bound)
-    }
-
-    fn to_export_unit(&self, value: u64) -> f64 {
-        match self.unit {
-            Unit::Seconds => value as f64 / 1e9,
-            Unit::Plain => value as f64,
-        }
+    /// Returns the current distribution, in nanoseconds.
+    pub fn snapshot(&self) -> BucketCounts {
+        self.nanos.snapshot()
     }
 }
 
@@ -199,51 +90,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_land_in_first_fitting_bucket() {
-        for value in [0, 1, 1023, 1024, 1025, 1536, 1537, 2048, 2049, 1 << 35, (1 << 35) + 1] {
-            let bucket = bucket_index(value);
-            if bucket < FINITE_BUCKETS {
-                assert!(value <= bucket_bound(bucket), "{value}");
-            } else {
-                assert!(value > bucket_bound(FINITE_BUCKETS - 1), "{value}");
-            }
-            if bucket > 0 {
-                assert!(value > bucket_bound(bucket - 1), "{value}");
-            }
-        }
-        assert_eq!(bucket_index(u64::MAX), FINITE_BUCKETS);
-        assert_eq!(bucket_bound(FINITE_BUCKETS - 1), 1 << 35);
-    }
-
-    #[test]
-    fn snapshots_merge() {
-        let (first, second) = (Histogram::new(Unit::Seconds), Histogram::new(Unit::Seconds));
-        first.record(3000);
-        second.record(1 << 20);
-        let mut merged = HistogramSnapshot::empty(Unit::Seconds);
-        assert_eq!((merged.count(), merged.min()), (0, 0.0));
-        merged.merge(&first.snapshot());
-        merged.merge(&second.snapshot());
-        assert_eq!(
-            (merged.count(), merged.quantile(0.5), merged.quantile(1.0)),
-            (2, 3.072e-6, 1.048576e-3)
-        );
-        assert_eq!(merged.min(), 2.048e-6);
-    }
-
-    #[test]
     fn quantiles_are_within_bucket_precision() {
-        let histogram = Histogram::new(Unit::Seconds);
-        for micros in 1..=1000 {
-            histogram.record_duration(Duration::from_micros(micros));
-        }
-        let snapshot = histogram.snapshot();
-        assert_eq!(snapshot.count(), 1000);
-        assert!((snapshot.sum() - 0.5005).abs() < 1e-9);
-        assert_eq!(snapshot.min(), 0.0);
+        let histogram = LatencyHistogram::default();
+        (1..=1000).for_each(|micros| histogram.record(Duration::from_micros(micros)));
+        assert_eq!((histogram.count(), histogram.sum()), (1000, Duration::from_micros(500_500)));
         for quantile in [0.5, 0.9, 0.99] {
-            let bound = snapshot.quantile(quantile);
-            assert!(bound >= quantile * 1e-3 && bound <= quantile * 1.5e-3, "{quantile}: {bound}");
+            let millis = histogram.snapshot().quantile(quantile) as f64 / 1e6;
+            assert!(millis >= quantile && millis <= quantile * 1.25, "{quantile}: {millis}");
         }
     }
 }

@@ -8,8 +8,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Cache};
-use helenus_platform::decaying_histogram::{DecayedSnapshot, DecayingHistogram};
-use helenus_platform::histogram::BucketCounts;
+use helenus_platform::histogram::{BucketCounts, DecayedSnapshot, DecayingHistogram};
 use helenus_storage::model::TableId;
 
 use super::OperationType;

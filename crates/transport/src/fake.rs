@@ -15,7 +15,7 @@ use helenus_platform::signal::Signal;
 use parking_lot::Mutex;
 
 use super::handler::{ConnectionContext, DeferredResponse, Handled, Handler, Position};
-use super::{Clients, EventHub, Limits, MemoryPool, ServerMetrics, Services};
+use super::{Clients, EventHub, Limits, ServerMetrics, Services};
 use helenus_telemetry::Registry;
 
 /// Supports `void`, `hold N`, `rows N` (one row of N bytes), `use KS`, `work N`, `panic`, `silent`,
@@ -53,7 +53,7 @@ impl FakeHandler {
             handler: self.clone(),
             events: EventHub::new(),
             clients: Clients::new(),
-            memory: MemoryPool::new(&limits),
+            memory: limits.memory_pool(),
             limits: Arc::new(limits),
             clock,
             metrics: Arc::new(ServerMetrics::new(registry, Arc::default())),

@@ -12,6 +12,7 @@ use bytes::BytesMut;
 use cql_lite::wire::{
     Batch, DetachedResponse, ErrorBody, Execute, Prepare, ProtocolVersion, Query, ResponseWriter,
 };
+use helenus_platform::budget::Budget;
 use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::Signal;
 
@@ -153,8 +154,9 @@ pub struct ConnectionContext<'a> {
     pub stream: i16,
     /// Whether the client requested tracing.
     pub tracing: bool,
-    /// The remaining budget of this turn. The handler deducts the work it does.
-    pub budget: &'a mut TurnBudget,
+    /// The remaining budget of this turn. The handler deducts the work it does, and defers a
+    /// request that exhausts it.
+    pub budget: &'a mut Budget,
     /// The memory account for deferred responses; `None` if the caller bounds memory itself.
     pub memory: Option<&'a Arc<ResponseMemory>>,
     /// The operation type, set by the handler for latency metrics.
@@ -176,26 +178,4 @@ pub struct Client {
     pub options: Arc<[(String, String)]>,
     /// How the client learns that a prepared statement's metadata has changed.
     pub metadata_refresh: MetadataRefresh,
-}
-
-/// The work remaining in a connection's turn.
-///
-/// Each row, each cell and every 64 bytes of data cost one unit. A request that exhausts the budget
-/// is deferred.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TurnBudget {
-    /// Remaining units.
-    pub units: u64,
-}
-
-impl TurnBudget {
-    /// Deducts `units`, saturating at zero.
-    pub fn spend(&mut self, units: u64) {
-        self.units = self.units.saturating_sub(units);
-    }
-
-    /// Returns whether the budget is exhausted.
-    pub fn is_spent(&self) -> bool {
-        self.units == 0
-    }
 }

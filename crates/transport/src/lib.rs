@@ -22,12 +22,10 @@ mod tests;
 pub use clients::{ClientState, Clients};
 pub use connection::{CQL_VERSION, Connection, Services, Turn, overloaded};
 pub use events::{EventHub, Lagged, RETAINED_EVENTS, Subscription};
-pub use handler::{
-    Client, ConnectionContext, DeferredResponse, Handled, Handler, Position, TurnBudget,
-};
+pub use handler::{Client, ConnectionContext, DeferredResponse, Handled, Handler, Position};
 pub use helenus_telemetry::{OperationType, RequestTables};
 pub use limits::Limits;
 pub use listener::Server;
-pub use memory::{MemoryPool, ResponseMemory, ResponseReservation};
+pub use memory::{ResponseMemory, ResponseReservation};
 pub use metadata_refresh::{MetadataRefresh, PreparedVersions};
 pub use metrics::{RequestStats, ServerMetrics};

@@ -25,8 +25,8 @@ pub struct Limits {
     pub node_pending_max: usize,
     /// Requests that a connection executes before yielding.
     pub turn_requests_max: usize,
-    /// Work units before yielding; see [`TurnBudget`](super::TurnBudget). A unit takes 50 ns within
-    /// a partition, and up to 200 ns in a scan of many small partitions.
+    /// Work units before yielding; see [`Budget`](helenus_platform::budget::Budget).
+    /// A unit takes 50 ns within a partition, and up to 200 ns in a scan of many small partitions.
     pub turn_units: u64,
     /// Maximum deferred requests per connection.
     pub pending_max: usize,

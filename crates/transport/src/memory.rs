@@ -14,7 +14,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use helenus_platform::signal::Signal;
+use helenus_platform::memory::{MemoryPermit, MemoryPool};
 
 use super::limits::Limits;
 use helenus_common::config::CONNECTION_BYTES;
@@ -27,151 +27,48 @@ const STEP_BYTES: usize = 64 << 10;
 /// be undone. The limit can therefore be exceeded by this much per in-flight request.
 pub(super) const SMALL_RESPONSE_BYTES: usize = 4 << 10;
 
-/// The memory pool shared by all connections.
+impl Limits {
+    /// Creates the pool shared by all connections: the memory left after their base allowances.
+    pub fn memory_pool(&self) -> Arc<MemoryPool> {
+        let base_total = self.connections_max.saturating_mul(BASE_BYTES);
+        let limit = self.bytes_in_flight_max.saturating_sub(base_total);
+        MemoryPool::with_resume_threshold(limit, limit - limit / 8)
+    }
+}
+
+/// The memory of one connection's buffers: [`BASE_BYTES`] plus a multiple of [`STEP_BYTES`] from
+/// the pool.
 #[derive(Debug)]
-pub struct MemoryPool {
-    shared_bytes_max: usize,
-    /// Maximum bytes of deferred responses per connection.
-    connection_bytes_max: usize,
-    reserved: CachePadded<AtomicUsize>,
-    /// Set when a reservation fails; cleared once usage falls to the resume threshold.
-    exhausted: CachePadded<AtomicBool>,
-    /// Notified when `exhausted` is cleared.
-    freed: Signal,
-}
-
-/// Aligns a value to its own cache line.
-#[derive(Debug, Default)]
-#[repr(align(64))]
-struct CachePadded<T>(T);
-
-impl MemoryPool {
-    /// Creates a pool of the memory that `limits` leave after the per-connection allowances.
-    pub fn new(limits: &Limits) -> Arc<Self> {
-        let base_total = limits.connections_max.saturating_mul(BASE_BYTES);
-        Arc::new(MemoryPool {
-            shared_bytes_max: limits.bytes_in_flight_max.saturating_sub(base_total),
-            connection_bytes_max: limits.connection_bytes_in_flight_max,
-            reserved: CachePadded::default(),
-            exhausted: CachePadded::default(),
-            freed: Signal::new(),
-        })
-    }
-
-    /// Returns the bytes reserved from the pool.
-    pub fn reserved(&self) -> usize {
-        self.reserved.0.load(Ordering::Relaxed)
-    }
-
-    /// Returns whether a reservation has failed and the pool is still nearly full.
-    #[inline]
-    pub(super) fn is_low(&self) -> bool {
-        self.exhausted.0.load(Ordering::SeqCst)
-            && self.reserved.0.load(Ordering::SeqCst) > self.resume_threshold()
-    }
-
-    /// Returns whether a reservation has failed since waiters were last woken.
-    pub(super) fn is_exhausted(&self) -> bool {
-        self.exhausted.0.load(Ordering::SeqCst)
-    }
-
-    /// Returns the usage at or below which waiters are woken.
-    fn resume_threshold(&self) -> usize {
-        self.shared_bytes_max - self.shared_bytes_max / 8
-    }
-
-    /// Returns the signal for freed memory. Register with it, then retry.
-    pub(super) fn freed(&self) -> &Signal {
-        &self.freed
-    }
-
-    fn try_acquire(&self, bytes: usize) -> bool {
-        let add_within_limit = |reserved: usize| {
-            reserved.checked_add(bytes).filter(|after| *after <= self.shared_bytes_max)
-        };
-        let reserved = &self.reserved.0;
-        if reserved.fetch_update(Ordering::SeqCst, Ordering::SeqCst, add_within_limit).is_ok() {
-            return true;
-        }
-        // Set the flag, then retry: either the retry sees a concurrent release, or the releasing
-        // thread sees the flag.
-        self.exhausted.0.store(true, Ordering::SeqCst);
-        reserved.fetch_update(Ordering::SeqCst, Ordering::SeqCst, add_within_limit).is_ok()
-    }
-
-    /// Acquires `bytes` even if that exceeds the limit.
-    fn force_acquire(&self, bytes: usize) {
-        if !self.try_acquire(bytes) {
-            self.reserved.0.fetch_add(bytes, Ordering::SeqCst);
-        }
-    }
-
-    fn release(&self, bytes: usize) {
-        let after = self.reserved.0.fetch_sub(bytes, Ordering::SeqCst).saturating_sub(bytes);
-        if self.exhausted.0.load(Ordering::SeqCst)
-            && after <= self.resume_threshold()
-            && self.exhausted.0.swap(false, Ordering::SeqCst)
-        {
-            self.freed.notify_all();
-        }
-    }
-}
-
-/// One connection's reservation from the pool.
-#[derive(Debug)]
-pub(super) struct ConnectionReservation {
-    memory: Arc<MemoryPool>,
-    /// Bytes beyond [`BASE_BYTES`]; a multiple of [`STEP_BYTES`].
-    reserved: usize,
-}
+pub(super) struct ConnectionReservation(MemoryPermit);
 
 fn shared_bytes_for(bytes: usize) -> usize {
     bytes.saturating_sub(BASE_BYTES).next_multiple_of(STEP_BYTES)
 }
 
 impl ConnectionReservation {
-    pub(super) fn new(memory: Arc<MemoryPool>) -> Self {
-        ConnectionReservation { memory, reserved: 0 }
+    pub(super) fn new(pool: &Arc<MemoryPool>) -> Self {
+        ConnectionReservation(pool.empty_permit())
     }
 
     /// Returns the bytes that the connection may currently use.
     pub(super) fn capacity(&self) -> usize {
-        BASE_BYTES + self.reserved
+        BASE_BYTES + self.0.bytes()
     }
 
     /// Grows the capacity to at least `bytes`. Returns `false` if the pool has too little left.
     #[inline]
     pub(super) fn try_grow(&mut self, bytes: usize) -> bool {
-        let additional = shared_bytes_for(bytes).saturating_sub(self.reserved);
-        let is_reserved = additional == 0 || self.memory.try_acquire(additional);
-        if is_reserved {
-            self.reserved += additional;
-        }
-        is_reserved
+        self.0.try_grow(shared_bytes_for(bytes))
     }
 
     /// Grows the capacity to `bytes` that are already in use, even beyond the limit.
     pub(super) fn force_grow(&mut self, bytes: usize) {
-        let additional = shared_bytes_for(bytes).saturating_sub(self.reserved);
-        if additional > 0 {
-            self.memory.force_acquire(additional);
-            self.reserved += additional;
-        }
+        self.0.force_grow(shared_bytes_for(bytes));
     }
 
     /// Releases the reservation in excess of `bytes`.
     pub(super) fn shrink(&mut self, bytes: usize) {
-        let excess = self.reserved.saturating_sub(shared_bytes_for(bytes));
-        if excess > 0 {
-            self.reserved -= excess;
-            self.memory.release(excess);
-        }
-    }
-}
-
-impl Drop for ConnectionReservation {
-    fn drop(&mut self) {
-        self.shrink(0);
+        self.0.shrink(shared_bytes_for(bytes));
     }
 }
 
@@ -180,6 +77,7 @@ impl Drop for ConnectionReservation {
 pub struct ResponseMemory {
     memory: Arc<MemoryPool>,
     bytes: AtomicUsize,
+    bytes_max: usize,
     /// Whether the last large response was rejected.
     last_failed: AtomicBool,
     /// Whether a response was rejected since the connection last checked.
@@ -187,9 +85,14 @@ pub struct ResponseMemory {
 }
 
 impl ResponseMemory {
-    pub(super) fn new(memory: Arc<MemoryPool>) -> Arc<Self> {
-        let [last_failed, has_rejection] = [(); 2].map(|()| AtomicBool::new(false));
-        Arc::new(ResponseMemory { memory, bytes: AtomicUsize::new(0), last_failed, has_rejection })
+    pub(super) fn new(memory: Arc<MemoryPool>, bytes_max: usize) -> Arc<Self> {
+        Arc::new(ResponseMemory {
+            memory,
+            bytes: AtomicUsize::new(0),
+            bytes_max,
+            last_failed: AtomicBool::new(false),
+            has_rejection: AtomicBool::new(false),
+        })
     }
 
     /// Records that a response was rejected.
@@ -218,7 +121,7 @@ impl ResponseMemory {
 
     /// Returns an empty reservation for a new response.
     pub fn reserve(self: &Arc<Self>) -> ResponseReservation {
-        ResponseReservation { account: self.clone(), bytes: 0, working_bytes: 0 }
+        ResponseReservation { account: self.clone(), permit: self.memory.empty_permit(), bytes: 0 }
     }
 }
 
@@ -226,9 +129,10 @@ impl ResponseMemory {
 #[derive(Debug)]
 pub struct ResponseReservation {
     account: Arc<ResponseMemory>,
+    /// Covers `bytes` and the working memory; see [`Self::try_resize_working`].
+    permit: MemoryPermit,
+    /// The size of the response.
     bytes: usize,
-    /// See [`Self::try_resize_working`].
-    working_bytes: usize,
 }
 
 impl ResponseReservation {
@@ -240,20 +144,18 @@ impl ResponseReservation {
         if additional == 0 {
             return true;
         }
-        let ResponseMemory { memory, bytes: account_bytes, .. } = &*self.account;
+        let (account, total) = (&*self.account, self.permit.bytes() + additional);
         if bytes <= SMALL_RESPONSE_BYTES {
-            memory.force_acquire(additional);
+            self.permit.force_grow(total);
+        } else if account.bytes.load(Ordering::Relaxed) + additional <= account.bytes_max
+            && self.permit.try_grow(total)
+        {
+            account.set_last_failed(false);
         } else {
-            let exceeds_connection_limit =
-                account_bytes.load(Ordering::Relaxed) + additional > memory.connection_bytes_max;
-            let is_rejected = exceeds_connection_limit || !memory.try_acquire(additional);
-            if is_rejected {
-                self.account.record_rejection();
-                return false;
-            }
-            self.account.set_last_failed(false);
+            account.record_rejection();
+            return false;
         }
-        account_bytes.fetch_add(additional, Ordering::Relaxed);
+        account.bytes.fetch_add(additional, Ordering::Relaxed);
         self.bytes += additional;
         true
     }
@@ -262,20 +164,14 @@ impl ResponseReservation {
     /// node limit.
     #[must_use]
     pub fn try_resize_working(&mut self, bytes: usize) -> bool {
-        if bytes == self.working_bytes {
-            return true;
-        }
-        let memory = &self.account.memory;
-        let additional = bytes.saturating_sub(self.working_bytes);
-        if additional == 0 {
-            memory.release(self.working_bytes - bytes);
-        } else if bytes <= SMALL_RESPONSE_BYTES {
-            memory.force_acquire(additional);
-        } else if !memory.try_acquire(additional) {
+        let total = self.bytes + bytes;
+        if bytes <= SMALL_RESPONSE_BYTES {
+            self.permit.force_grow(total);
+        } else if !self.permit.try_grow(total) {
             self.account.record_rejection();
             return false;
         }
-        self.working_bytes = bytes;
+        self.permit.shrink(total);
         true
     }
 
@@ -302,7 +198,7 @@ impl ResponseReservation {
         let excess = self.bytes.saturating_sub(bytes);
         if excess > 0 {
             self.account.bytes.fetch_sub(excess, Ordering::Relaxed);
-            self.account.memory.release(excess);
+            self.permit.shrink(self.permit.bytes() - excess);
             self.bytes -= excess;
         }
     }
@@ -310,9 +206,6 @@ impl ResponseReservation {
 
 impl Drop for ResponseReservation {
     fn drop(&mut self) {
-        if self.working_bytes > 0 {
-            self.account.memory.release(self.working_bytes);
-        }
         self.shrink(0);
     }
 }
@@ -323,18 +216,18 @@ mod tests {
 
     /// Returns a pool of ten steps for ten connections.
     fn memory() -> Arc<MemoryPool> {
-        MemoryPool::new(&Limits {
+        Limits {
             connections_max: 10,
             bytes_in_flight_max: 10 * BASE_BYTES + 10 * STEP_BYTES,
-            connection_bytes_in_flight_max: 5 * STEP_BYTES,
             ..Limits::default()
-        })
+        }
+        .memory_pool()
     }
 
     #[test]
     fn light_connection_does_not_use_pool() {
         let memory = memory();
-        let mut reservation = ConnectionReservation::new(memory.clone());
+        let mut reservation = ConnectionReservation::new(&memory);
         assert!(reservation.try_grow(BASE_BYTES));
         assert_eq!(memory.reserved(), 0);
         assert!(reservation.try_grow(BASE_BYTES + 1));
@@ -348,10 +241,8 @@ mod tests {
     #[test]
     fn exhausted_pool_rejects_and_release_wakes_waiters() {
         let memory = memory();
-        let (mut greedy, mut other) = (
-            ConnectionReservation::new(memory.clone()),
-            ConnectionReservation::new(memory.clone()),
-        );
+        let (mut greedy, mut other) =
+            (ConnectionReservation::new(&memory), ConnectionReservation::new(&memory));
         assert!(greedy.try_grow(BASE_BYTES + 10 * STEP_BYTES));
         assert!(!memory.is_low(), "no reservation has failed");
         assert!(other.try_grow(BASE_BYTES));
@@ -375,17 +266,17 @@ mod tests {
     #[test]
     fn response_memory_is_bounded_except_for_small_responses() {
         let memory = memory();
-        let account = ResponseMemory::new(memory.clone());
+        let account = ResponseMemory::new(memory.clone(), 5 * STEP_BYTES);
         let (mut first, mut second) = (account.reserve(), account.reserve());
         assert!(first.try_grow(3 * STEP_BYTES));
         assert!(second.try_grow(2 * STEP_BYTES));
         assert!(!second.try_grow(2 * STEP_BYTES + 1), "the connection limit is five steps");
         assert!(account.reserve().try_grow(SMALL_RESPONSE_BYTES));
-        let other_account = ResponseMemory::new(memory.clone());
+        let other_account = ResponseMemory::new(memory.clone(), 5 * STEP_BYTES);
         let mut third = other_account.reserve();
         assert!(third.try_grow(5 * STEP_BYTES));
         assert!(!first.cannot_be_satisfied(), "the pool has not rejected a reservation yet");
-        let third_account = ResponseMemory::new(memory.clone());
+        let third_account = ResponseMemory::new(memory.clone(), 5 * STEP_BYTES);
         assert!(
             !third_account.reserve().try_grow(SMALL_RESPONSE_BYTES + 1),
             "the node limit is ten steps"
@@ -409,7 +300,7 @@ mod tests {
             for _ in 0..4 {
                 scope.spawn(|| {
                     for _ in 0..2_000 {
-                        let mut reservation = ConnectionReservation::new(memory.clone());
+                        let mut reservation = ConnectionReservation::new(&memory);
                         loop {
                             let epoch = memory.freed().epoch();
                             if reservation.try_grow(BASE_BYTES + 4 * STEP_BYTES) {
@@ -427,7 +318,7 @@ mod tests {
     #[test]
     fn working_memory_counts_only_toward_node_limit() {
         let memory = memory();
-        let account = ResponseMemory::new(memory.clone());
+        let account = ResponseMemory::new(memory.clone(), 5 * STEP_BYTES);
         let mut reservation = account.reserve();
         assert!(
             reservation.try_resize_working(8 * STEP_BYTES),

@@ -6,8 +6,7 @@ use std::time::Duration;
 use cql_lite::wire::Opcode;
 
 use helenus_telemetry::{
-    Counter, Gauge, Histogram, HistogramSnapshot, OperationType, Registry, RequestTables,
-    TableLatencies, Unit,
+    Counter, Gauge, LatencyHistogram, OperationType, Registry, RequestTables, TableLatencies,
 };
 
 /// The type of a client request.
@@ -76,7 +75,7 @@ pub struct ServerMetrics {
     /// Events sent to clients.
     pub(super) events: Arc<Counter>,
     /// Time from reading a request until its response can be sent, by kind and work.
-    latency: [[Arc<Histogram>; 4]; 4],
+    latency: [[Arc<LatencyHistogram>; 4]; 4],
     /// The same latency per table.
     pub(super) tables: Arc<TableLatencies>,
 }
@@ -111,7 +110,6 @@ impl ServerMetrics {
                 registry.histogram(
                     "helenus_request_seconds",
                     "Time from reading a request until its response can be sent.",
-                    Unit::Seconds,
                     vec![("kind", kind.to_owned()), ("work", work.to_owned())],
                 )
             })
@@ -143,16 +141,14 @@ impl ServerMetrics {
     pub(super) fn record_response(&self, timing: &Timing, now: Duration) {
         let by_work = self.latency.get(timing.kind as usize);
         if let Some(histogram) = by_work.and_then(|kinds| kinds.get(timing.work as usize)) {
-            histogram.record_duration(now.saturating_sub(timing.started_at));
+            histogram.record(now.saturating_sub(timing.started_at));
         }
     }
 
-    /// Returns the latency histogram for one operation type.
-    pub fn latency(&self, work: OperationType) -> HistogramSnapshot {
-        let mut merged = HistogramSnapshot::empty(Unit::Seconds);
+    /// Returns the number of completed requests of one operation type.
+    pub fn completed(&self, work: OperationType) -> u64 {
         let histograms = self.latency.iter().filter_map(|kind| kind.get(work as usize));
-        histograms.for_each(|histogram| merged.merge(&histogram.snapshot()));
-        merged
+        histograms.map(|histogram| histogram.count()).sum()
     }
 
     /// Returns a snapshot of request activity.
@@ -162,7 +158,7 @@ impl ServerMetrics {
         RequestStats {
             deferred: read_gauge(&self.deferred),
             paused: read_gauge(&self.paused),
-            completed: histograms.map(|histogram| histogram.snapshot().count()).sum(),
+            completed: histograms.map(|histogram| histogram.count()).sum(),
             overloaded: self.overloaded.get(),
         }
     }

@@ -10,10 +10,10 @@ use cql_lite::wire::{
     FrameHeader, Opcode, ProtocolVersion, Response, ResponseWriter, ResultBody,
     decode_shared_response, result_kind,
 };
+use helenus_platform::budget::Budget;
 use helenus_platform::runtime::BoxFuture;
 use helenus_transport::{
     Client, ConnectionContext, DeferredResponse, Handled, Handler, OperationType, RequestTables,
-    TurnBudget,
 };
 
 use super::Embedded;
@@ -105,7 +105,7 @@ impl Embedded {
     fn dispatch(&self, handler: &dyn Handler, call: impl HandlerCall) -> Dispatch {
         let client = self.client.load();
         let mut frame = BytesMut::with_capacity(INITIAL_RESPONSE_CAPACITY);
-        let mut budget = TurnBudget { units: TURN_UNITS };
+        let mut budget = Budget::new(TURN_UNITS);
         let mut context = ConnectionContext {
             client: &client,
             stream: 0,

@@ -10,7 +10,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use cql_lite::types::names::maybe_quote;
-use helenus_platform::channel::{Receiver, SendError, Sender, bounded};
+use helenus_platform::channel::{Receiver, Sender, TrySendError, bounded};
 use helenus_platform::runtime::Runtime;
 
 use super::csv::{Dialect, ScanState};
@@ -219,9 +219,9 @@ impl Importer<'_> {
                 next_worker += 1;
                 match worker.try_send(chunk) {
                     Ok(()) => break,
-                    Err(SendError::Full(rejected)) => chunk = rejected,
+                    Err(TrySendError::Full(rejected)) => chunk = rejected,
                     // The worker has recorded its error in `stats`.
-                    Err(SendError::Closed(_)) => return Ok(()),
+                    Err(TrySendError::Closed(_)) => return Ok(()),
                 }
                 if next_worker.is_multiple_of(workers.len()) {
                     self.pause(source.read)?;

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use helenus_platform::clock::Clock;
-use helenus_platform::decaying_histogram::{DecayedSnapshot, DecayingHistogram};
+use helenus_platform::histogram::{DecayedSnapshot, DecayingHistogram};
 
 use super::Table;
 use crate::read::Partitions;

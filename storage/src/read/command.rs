@@ -1,4 +1,6 @@
-//! Read commands, sinks and work budgets.
+//! Read commands and sinks.
+
+pub use helenus_platform::budget::Budget;
 
 use super::blocks::BlockList;
 use crate::error::{Error, Result};
@@ -119,33 +121,6 @@ pub enum Flow {
     NextPartition,
     /// End the read with `ReadStatus::Stopped`.
     Stop,
-}
-
-/// The work that a call may do before it must yield.
-#[derive(Clone, Copy, Debug)]
-pub struct Budget {
-    /// Remaining units. Visiting a row or cell costs one, as do each 64 bytes.
-    pub units: u64,
-}
-
-impl Budget {
-    /// A budget that never runs out.
-    pub const UNLIMITED: Budget = Budget { units: u64::MAX };
-
-    /// Creates a budget of `units`.
-    pub fn new(units: u64) -> Budget {
-        Budget { units }
-    }
-
-    /// Charges for visiting one row of `bytes` bytes.
-    pub fn spend_row(&mut self, bytes: usize) {
-        self.units = self.units.saturating_sub(1 + bytes as u64 / 64);
-    }
-
-    /// Returns whether the budget is used up.
-    pub fn is_exhausted(&self) -> bool {
-        self.units == 0
-    }
 }
 
 /// The outcome of one call to `read`.

@@ -5,17 +5,16 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use helenus_platform::histogram::Histogram;
 
-/// Four buckets per power of two microseconds, up to about two minutes.
-const BUCKETS: usize = 108;
 /// Samples required before percentiles are used.
-const SAMPLES_MIN: u32 = 20;
+const SAMPLES_MIN: u64 = 20;
 /// Sample count at which all buckets are halved, so that recent samples dominate.
-const DECAY_THRESHOLD: u32 = 1024;
+const DECAY_THRESHOLD: u64 = 1024;
 /// Weight of a new sample in the moving average, as a shift: 1/8.
 const MEAN_SHIFT: u32 = 3;
 /// A node's score is reset after this long without a sample.
@@ -60,9 +59,11 @@ impl std::fmt::Debug for Latencies {
     }
 }
 
+#[derive(Default)]
 struct HostLatency {
-    buckets: [AtomicU32; BUCKETS],
-    count: AtomicU32,
+    /// Recent latencies in microseconds.
+    histogram: Histogram,
+    count: AtomicU64,
     /// Exponential moving average in microseconds.
     mean: AtomicU64,
     /// `mean` with hysteresis, used for ranking.
@@ -77,48 +78,12 @@ fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
-fn bucket_index(micros: u64) -> usize {
-    let micros = micros.max(4);
-    let power = micros.ilog2();
-    let bucket = (power as usize - 1) * 4 + ((micros >> (power - 2)) & 3) as usize;
-    bucket.min(BUCKETS - 1)
-}
-
-/// Returns a bucket's inclusive upper bound.
-fn bucket_end(bucket: usize) -> Duration {
-    let (power, quarter) = (bucket / 4 + 1, (bucket % 4) as u64);
-    Duration::from_micros(((5 + quarter) << power.saturating_sub(2)) - 1)
-}
-
 impl HostLatency {
-    fn new() -> HostLatency {
-        let zero = AtomicU64::default;
-        let buckets = std::array::from_fn(|_| AtomicU32::new(0));
-        HostLatency {
-            buckets,
-            count: AtomicU32::new(0),
-            mean: zero(),
-            score: zero(),
-            last_sample_at: zero(),
-            stale_until: zero(),
-        }
-    }
-
-    /// Adds a sample to the histogram.
     fn add_sample(&self, latency: Duration) {
-        let latency = micros(latency);
-        if let Some(bucket) = self.buckets.get(bucket_index(latency)) {
-            bucket.fetch_add(1, Ordering::Relaxed);
-        }
-        let count = self.count.fetch_add(1, Ordering::Relaxed) + 1;
-        if count >= DECAY_THRESHOLD {
-            let mut remaining = 0;
-            for bucket in &self.buckets {
-                let half = bucket.load(Ordering::Relaxed) / 2;
-                bucket.store(half, Ordering::Relaxed);
-                remaining += half;
-            }
-            self.count.store(remaining, Ordering::Relaxed);
+        self.histogram.record(micros(latency), 1);
+        if self.count.fetch_add(1, Ordering::Relaxed) + 1 >= DECAY_THRESHOLD {
+            self.histogram.halve(1);
+            self.count.store(self.histogram.counts().sum(), Ordering::Relaxed);
         }
     }
 
@@ -145,20 +110,8 @@ impl HostLatency {
     }
 
     fn percentile(&self, percent: f64) -> Option<Duration> {
-        if self.count.load(Ordering::Relaxed) < SAMPLES_MIN {
-            return None;
-        }
-        let counts = || self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed));
-        let total: u32 = counts().sum();
-        let target_rank = f64::from(total) * percent / 100.0;
-        let mut cumulative = 0.0;
-        for (bucket, count) in counts().enumerate() {
-            cumulative += f64::from(count);
-            if count > 0 && cumulative >= target_rank {
-                return Some(bucket_end(bucket));
-            }
-        }
-        None
+        (self.count.load(Ordering::Relaxed) >= SAMPLES_MIN)
+            .then(|| Duration::from_micros(self.histogram.quantile(percent / 100.0)))
     }
 }
 
@@ -198,7 +151,7 @@ impl Latencies {
         if let Some(host) = self.hosts.load().get(host_id) {
             return record(host);
         }
-        let host = Arc::new(HostLatency::new());
+        let host = Arc::new(HostLatency::default());
         record(&host);
         self.hosts.rcu(|hosts| {
             let mut hosts = BTreeMap::clone(hosts);
@@ -275,15 +228,6 @@ mod tests {
         let mut hosts = [1, 2, 3];
         hosts.sort_by_cached_key(|host| latencies.rank(&[*host; 16], now));
         hosts
-    }
-
-    #[test]
-    fn bucket_error_is_within_a_quarter() {
-        for n in [4_u64, 5, 7, 8, 100, 1000, 1023, 1024, 999_999, 60_000_000] {
-            let end = micros(bucket_end(bucket_index(n)));
-            assert!(end >= n && end <= n + n / 4 + 1, "{n} in a bucket up to {end}");
-        }
-        assert_eq!(bucket_index(u64::MAX), BUCKETS - 1);
     }
 
     #[test]

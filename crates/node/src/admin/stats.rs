@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use cql_lite::types::text::print_uuid;
-use helenus_platform::decaying_histogram::DecayedSnapshot;
+use helenus_platform::histogram::DecayedSnapshot;
 use helenus_storage::model::LogPosition;
 use serde::{Deserialize, Serialize};
 

@@ -13,7 +13,7 @@ use crate::cluster::local_state;
 use helenus_common::error::Result;
 use helenus_internode::{Channel, ConnectionInfo, ConnectionState, Direction, VerbStats};
 use helenus_schema::KeyspaceKind;
-use helenus_telemetry::{HistogramSnapshot, OperationType};
+use helenus_telemetry::OperationType;
 
 /// Streaming, read repair and internode statistics (`nodetool netstats`).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -178,25 +178,6 @@ pub struct Percentiles {
     pub p99: f64,
     pub min: f64,
     pub max: f64,
-}
-
-impl Percentiles {
-    fn from_snapshot(snapshot: &HistogramSnapshot) -> Percentiles {
-        let count = snapshot.count();
-        // JSON cannot represent infinity. The highest finite bucket bound is 34 s.
-        let micros = |seconds: f64| (seconds * 1e6).min(1e9);
-        let at = |quantile| if count == 0 { 0.0 } else { micros(snapshot.quantile(quantile)) };
-        Percentiles {
-            count,
-            p50: at(0.5),
-            p75: at(0.75),
-            p95: at(0.95),
-            p98: at(0.98),
-            p99: at(0.99),
-            min: micros(snapshot.min()),
-            max: at(1.0),
-        }
-    }
 }
 
 fn connection_stats(view: ConnectionInfo) -> ConnectionStats {
@@ -377,7 +358,7 @@ impl Node {
             dropped: verbs.iter().map(|verb| (name(verb), verb.dropped)).collect(),
             queue_wait: verbs
                 .iter()
-                .map(|verb| (name(verb), Percentiles::from_snapshot(&verb.queue_time)))
+                .map(|verb| (name(verb), percentiles(&verb.queue_time, 1e3)))
                 .collect(),
         }
     }
@@ -386,7 +367,7 @@ impl Node {
         let now = self.platform().clock.monotonic();
         let summarize = |work| {
             let serving = self.shared.server_metrics.get();
-            let count = serving.map_or(0, |serving| serving.latency(work).count());
+            let count = serving.map_or(0, |serving| serving.completed(work));
             // A decaying histogram only preserves the distribution, so report the lifetime count.
             let recent = self.shared.latencies.aggregate(work, now);
             Percentiles { count, ..percentiles(&recent, 1e3) }

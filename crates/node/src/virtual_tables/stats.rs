@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use cql_lite::types::functions::time::timeuuid_at;
-use helenus_platform::decaying_histogram::DecayedSnapshot;
+use helenus_platform::histogram::DecayedSnapshot;
 use helenus_platform::pool::PoolStats;
 use helenus_storage::{RunningCompaction, TableStats};
 

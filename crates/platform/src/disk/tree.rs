@@ -113,7 +113,10 @@ impl<F: Clone> Tree<F> {
         missing.reverse();
         Ok(missing)
     }
+}
 
+#[cfg(feature = "simulation")]
+impl<F: Clone> Tree<F> {
     /// Removes every entry whose parent directory does not exist.
     pub(super) fn drop_orphans(&mut self) {
         let mut reachable = Tree::default();

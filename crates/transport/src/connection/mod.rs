@@ -28,7 +28,9 @@ use cql_lite::wire::frame::EVENT_STREAM;
 use cql_lite::wire::{
     ErrorBody, Event, EventKind, FrameHeader, ProtocolVersion, Response, ResponseWriter,
 };
+use helenus_platform::budget::Budget;
 use helenus_platform::clock::Clock;
+use helenus_platform::memory::MemoryPool;
 use helenus_platform::signal::WaiterSlot;
 
 pub(super) use backpressure::ReadCapacity;
@@ -38,9 +40,9 @@ pub(super) use request::{CompletedRequest, DeferredRequest};
 
 use super::clients::{ClientRegistration, Clients};
 use super::events::{EventHub, Subscription};
-use super::handler::{Client, Handler, TurnBudget};
+use super::handler::{Client, Handler};
 use super::limits::Limits;
-use super::memory::{ConnectionReservation, MemoryPool, ResponseMemory};
+use super::memory::{ConnectionReservation, ResponseMemory};
 use super::metrics::ServerMetrics;
 use helenus_telemetry::TableRecorder;
 use input::{Decoded, Input};
@@ -143,8 +145,11 @@ impl Connection {
         let registration = services.clients.register(address);
         Connection {
             tables: TableRecorder::new(services.metrics.tables.clone()),
-            reservation: ConnectionReservation::new(services.memory.clone()),
-            response_memory: ResponseMemory::new(services.memory.clone()),
+            reservation: ConnectionReservation::new(&services.memory),
+            response_memory: ResponseMemory::new(
+                services.memory.clone(),
+                services.limits.connection_bytes_in_flight_max,
+            ),
             expected_response_bytes: services.limits.expected_response_bytes,
             reserved_read_bytes: 0,
             throws_on_overload: false,
@@ -208,7 +213,7 @@ impl Connection {
 
     /// Executes buffered requests, up to the limits of one turn.
     pub fn turn(&mut self) -> Turn {
-        let mut budget = TurnBudget { units: self.services.limits.turn_units };
+        let mut budget = Budget::new(self.services.limits.turn_units);
         self.now = self.services.clock.monotonic();
         self.reserved_read_bytes = 0;
         for _ in 0..self.services.limits.turn_requests_max {
@@ -229,7 +234,7 @@ impl Connection {
                 Decoded::Incomplete(missing) => return Turn::NeedInput(missing),
                 Decoded::Corrupt(error) => self.reject_corrupt(&error.message),
             }
-            if budget.is_spent() {
+            if budget.is_exhausted() {
                 break;
             }
         }

@@ -1,11 +1,10 @@
 //! Output buffering: ready frames, frames held for the commit log, and encoded network bytes.
 
-use std::collections::VecDeque;
-
 use bytes::{Buf, BytesMut};
 use cql_lite::wire::compression::compress_frame;
 use cql_lite::wire::segment::wrap_envelopes;
 use cql_lite::wire::{Compression, ErrorBody, ProtocolVersion, ResponseWriter};
+use helenus_platform::held::HeldResponses;
 
 use super::input::Framing;
 use crate::handler::Position;
@@ -25,11 +24,6 @@ struct ByteQueue {
 }
 
 impl ByteQueue {
-    fn push(&mut self, bytes: &[u8]) {
-        self.bytes.extend_from_slice(bytes);
-        self.peak = self.peak.max(self.bytes.len());
-    }
-
     fn pop(&mut self, bytes: usize) {
         self.bytes.advance(bytes.min(self.bytes.len()));
         if self.bytes.is_empty() && self.peak > RETAINED_BUFFER_BYTES {
@@ -45,27 +39,10 @@ pub(super) struct Output {
     compression: Option<Compression>,
     /// Frames that are ready to send.
     pub(super) ready: BytesMut,
-    held: HeldResponses,
+    /// Tagged with their stream ids and timings.
+    held: HeldResponses<(i16, Timing)>,
     /// Encoded bytes for the network.
     wire: ByteQueue,
-}
-
-/// Responses held for the commit log. They are released in FIFO order, which delays a response by
-/// at most one extra sync.
-#[derive(Debug, Default)]
-struct HeldResponses {
-    frames: ByteQueue,
-    entries: VecDeque<HeldEntry>,
-    /// The highest position that a response was held for.
-    max_position: Position,
-}
-
-#[derive(Debug)]
-struct HeldEntry {
-    until: Position,
-    stream: i16,
-    bytes: usize,
-    timing: Timing,
 }
 
 impl Output {
@@ -114,58 +91,45 @@ impl Output {
     /// Holds the finished frame at `start` of `ready` until the log reaches `until`.
     pub(super) fn hold(&mut self, start: usize, until: Position, stream: i16, timing: Timing) {
         let frame = self.ready.get(start..).unwrap_or_default();
-        self.held.entries.push_back(HeldEntry { until, stream, bytes: frame.len(), timing });
-        self.held.frames.push(frame);
-        self.held.max_position = self.held.max_position.max(until);
+        self.held.push(frame, until, (stream, timing));
         self.ready.truncate(start);
     }
 
     /// Releases responses held for positions up to `watermark`, calling `on_release` for each.
     pub(super) fn release(&mut self, watermark: Position, mut on_release: impl FnMut(&Timing)) {
-        let mut bytes = 0;
-        while let Some(entry) = self.held.entries.front().filter(|e| e.until <= watermark) {
-            bytes += entry.bytes;
-            on_release(&entry.timing);
-            self.held.entries.pop_front();
-        }
-        if bytes > 0 {
-            let released = self.held.frames.bytes.get(..bytes).unwrap_or_default();
-            self.ready.extend_from_slice(released);
-            self.held.frames.pop(bytes);
-        }
+        self.held.release(watermark, |frame, (_, timing)| {
+            self.ready.extend_from_slice(frame);
+            on_release(timing);
+        });
     }
 
     /// Replaces every held response with `error` and returns their number.
     pub(super) fn fail_held(&mut self, error: &ErrorBody, version: ProtocolVersion) -> usize {
-        self.held.frames = ByteQueue::default();
-        let entries = std::mem::take(&mut self.held.entries);
-        for entry in &entries {
-            let mut writer = ResponseWriter::new(&mut self.ready, version, entry.stream);
+        let discarded = self.held.discard_all();
+        let count = discarded.len();
+        for (stream, _) in discarded {
+            let mut writer = ResponseWriter::new(&mut self.ready, version, stream);
             writer.error(error);
             writer.finish();
         }
-        entries.len()
+        count
     }
 
     pub(super) fn has_held(&self) -> bool {
-        !self.held.entries.is_empty()
+        !self.held.is_empty()
     }
 
     pub(super) fn max_held_position(&self) -> Position {
-        self.held.max_position
+        self.held.max_position()
     }
 
     pub(super) fn held_bytes(&self) -> usize {
-        // Include the per-entry overhead, which dominates for small responses.
-        self.held.frames.bytes.len() + self.held.entries.len() * size_of::<HeldEntry>()
+        self.held.bytes()
     }
 
     /// Returns the total capacity of the buffers.
     pub(super) fn buffer_bytes(&self) -> usize {
-        self.ready.capacity()
-            + self.wire.bytes.capacity()
-            + self.held.frames.bytes.capacity()
-            + self.held.entries.capacity() * size_of::<HeldEntry>()
+        self.ready.capacity() + self.wire.bytes.capacity() + self.held.capacity()
     }
 
     /// Frees empty buffers.
@@ -176,10 +140,7 @@ impl Output {
         if self.wire.bytes.is_empty() {
             self.wire = ByteQueue::default();
         }
-        if self.held.entries.is_empty() {
-            self.held =
-                HeldResponses { max_position: self.held.max_position, ..HeldResponses::default() };
-        }
+        self.held.free_if_empty();
     }
 
     /// Returns the bytes that are ready but not yet sent.

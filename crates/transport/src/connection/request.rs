@@ -13,12 +13,13 @@ use cql_lite::wire::{
     DetachedResponse, ErrorBody, EventKind, FrameHeader, Opcode, ProtocolVersion, Request,
     RequestBody, Response, ResponseWriter, StatementSource, decode_request,
 };
+use helenus_platform::budget::Budget;
 use helenus_platform::runtime::BoxFuture;
 
 use super::handshake;
 use super::input::Framing;
 use super::{Connection, Stage, overloaded};
-use crate::handler::{ConnectionContext, DeferredResponse, Handled, Position, TurnBudget};
+use crate::handler::{ConnectionContext, DeferredResponse, Handled, Position};
 use crate::memory::{BASE_BYTES, ConnectionReservation, ResponseMemory};
 use crate::metadata_refresh::MetadataRefresh;
 use crate::metrics::{RequestKind, ServerMetrics, Timing};
@@ -110,7 +111,7 @@ fn panic_error(panic: &(dyn Any + Send), metrics: &ServerMetrics) -> ErrorBody {
 
 impl Connection {
     /// Processes and consumes the frame at the front of the input.
-    pub(super) fn process_frame(&mut self, header: FrameHeader, budget: &mut TurnBudget) {
+    pub(super) fn process_frame(&mut self, header: FrameHeader, budget: &mut Budget) {
         budget.spend(REQUEST_UNITS);
         let buffer = self.input.take();
         if let Err(error) = self.decode(&header, buffer.body(&header), budget) {
@@ -123,7 +124,7 @@ impl Connection {
         &mut self,
         header: &FrameHeader,
         body: &[u8],
-        budget: &mut TurnBudget,
+        budget: &mut Budget,
     ) -> Result<(), ErrorBody> {
         let version = self.check_header(header)?;
         let opcode = Opcode::from_byte(header.opcode)
@@ -201,7 +202,7 @@ impl Connection {
         header: &FrameHeader,
         opcode: Opcode,
         body: &[u8],
-        budget: &mut TurnBudget,
+        budget: &mut Budget,
     ) -> Result<(), ErrorBody> {
         let decoded = decode_request(version, header.flags, opcode, body)
             .map_err(|error| ErrorBody::protocol(error.to_string()))?;
@@ -300,7 +301,7 @@ impl Connection {
             _ => RETAINED_PER_TEXT_BYTE,
         };
         (body_bytes > UNTRACKED_REQUEST_BYTES).then(|| {
-            let mut reservation = ConnectionReservation::new(self.services.memory.clone());
+            let mut reservation = ConnectionReservation::new(&self.services.memory);
             reservation.force_grow(BASE_BYTES.saturating_add(body_bytes.saturating_mul(factor)));
             reservation
         })
@@ -312,7 +313,7 @@ impl Connection {
         kind: RequestKind,
         body: &RequestBody<'_>,
         body_bytes: usize,
-        budget: &mut TurnBudget,
+        budget: &mut Budget,
     ) {
         self.registration.count_request();
         let since = self.now;

@@ -37,7 +37,7 @@ fn open(version: ProtocolVersion, throws: bool, limits: Limits) -> Harness {
 
 /// Reserves the entire shared pool.
 fn hog(harness: &Harness) -> ConnectionReservation {
-    let mut hog = ConnectionReservation::new(harness.connection.services.memory.clone());
+    let mut hog = ConnectionReservation::new(&harness.connection.services.memory);
     hog.force_grow(BASE_BYTES + 1024 * KIB);
     hog
 }

@@ -1,0 +1,176 @@
+//! Memory accounting: a shared pool with a byte limit, and permits that hold part of it.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use crate::signal::Signal;
+
+/// Aligns a value to its own cache line.
+#[derive(Debug, Default)]
+#[repr(align(64))]
+struct CachePadded<T>(T);
+
+/// A byte limit shared by [`MemoryPermit`]s.
+///
+/// To wait for memory, register with [`MemoryPool::freed`] and then retry.
+#[derive(Debug)]
+pub struct MemoryPool {
+    limit: usize,
+    resume_threshold: usize,
+    reserved: CachePadded<AtomicUsize>,
+    /// Set when a reservation fails; cleared by a release to `resume_threshold` or below.
+    exhausted: CachePadded<AtomicBool>,
+    freed: Signal,
+}
+
+impl MemoryPool {
+    /// Creates a pool of `limit` bytes that wakes its waiters on any release.
+    pub fn new(limit: usize) -> Arc<MemoryPool> {
+        MemoryPool::with_resume_threshold(limit, limit)
+    }
+
+    /// Creates a pool of `limit` bytes that wakes its waiters only once usage has fallen to
+    /// `resume_threshold`.
+    pub fn with_resume_threshold(limit: usize, resume_threshold: usize) -> Arc<MemoryPool> {
+        Arc::new(MemoryPool {
+            limit,
+            resume_threshold,
+            reserved: CachePadded::default(),
+            exhausted: CachePadded::default(),
+            freed: Signal::new(),
+        })
+    }
+
+    /// Returns a permit for zero bytes.
+    pub fn empty_permit(self: &Arc<Self>) -> MemoryPermit {
+        MemoryPermit { pool: self.clone(), bytes: 0 }
+    }
+
+    /// Returns a permit for `bytes`, or `None` if the pool has too little left.
+    pub fn try_acquire(self: &Arc<Self>, bytes: usize) -> Option<MemoryPermit> {
+        self.try_reserve(bytes).then(|| MemoryPermit { pool: self.clone(), bytes })
+    }
+
+    /// Returns the size of the pool in bytes.
+    pub fn limit(&self) -> usize {
+        self.limit
+    }
+
+    /// Returns the bytes held by permits.
+    #[inline]
+    pub fn reserved(&self) -> usize {
+        self.reserved.0.load(Ordering::SeqCst)
+    }
+
+    /// Returns whether a reservation has failed since waiters were last woken.
+    #[inline]
+    pub fn is_exhausted(&self) -> bool {
+        self.exhausted.0.load(Ordering::SeqCst)
+    }
+
+    /// Returns whether a reservation has failed and usage is still above the resume threshold.
+    #[inline]
+    pub fn is_low(&self) -> bool {
+        self.is_exhausted() && self.reserved() > self.resume_threshold
+    }
+
+    /// Returns the signal that is notified when a failed reservation is worth retrying.
+    pub fn freed(&self) -> &Signal {
+        &self.freed
+    }
+
+    fn try_reserve(&self, bytes: usize) -> bool {
+        let add = |reserved: usize| reserved.checked_add(bytes).filter(|sum| *sum <= self.limit);
+        let try_add = || self.reserved.0.fetch_update(Ordering::SeqCst, Ordering::SeqCst, add);
+        if try_add().is_ok() {
+            return true;
+        }
+        // Set the flag, then retry: either the retry sees a concurrent release, or the releasing
+        // thread sees the flag.
+        self.exhausted.0.store(true, Ordering::SeqCst);
+        try_add().is_ok()
+    }
+
+    fn release(&self, bytes: usize) {
+        let after = self.reserved.0.fetch_sub(bytes, Ordering::SeqCst).saturating_sub(bytes);
+        if self.is_exhausted()
+            && after <= self.resume_threshold
+            && self.exhausted.0.swap(false, Ordering::SeqCst)
+        {
+            self.freed.notify_all();
+        }
+    }
+}
+
+/// Bytes reserved from a [`MemoryPool`] and released on drop. A call that does not change the size
+/// touches no shared state.
+#[derive(Debug)]
+pub struct MemoryPermit {
+    pool: Arc<MemoryPool>,
+    bytes: usize,
+}
+
+impl MemoryPermit {
+    /// Returns the reserved bytes.
+    #[inline]
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Grows the permit to at least `bytes`. Returns `false` if the pool has too little left.
+    #[inline]
+    #[must_use]
+    pub fn try_grow(&mut self, bytes: usize) -> bool {
+        if bytes > self.bytes && self.pool.try_reserve(bytes - self.bytes) {
+            self.bytes = bytes;
+        }
+        self.bytes >= bytes
+    }
+
+    /// Grows the permit to at least `bytes`, even beyond the limit. For memory already in use.
+    #[inline]
+    pub fn force_grow(&mut self, bytes: usize) {
+        if !self.try_grow(bytes) {
+            self.pool.reserved.0.fetch_add(bytes - self.bytes, Ordering::SeqCst);
+            self.bytes = bytes;
+        }
+    }
+
+    /// Shrinks the permit to at most `bytes`.
+    #[inline]
+    pub fn shrink(&mut self, bytes: usize) {
+        if bytes < self.bytes {
+            self.pool.release(self.bytes - bytes);
+            self.bytes = bytes;
+        }
+    }
+}
+
+impl Drop for MemoryPermit {
+    fn drop(&mut self) {
+        self.shrink(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn permits_share_the_limit_and_release_wakes_waiters() {
+        let pool = MemoryPool::new(100);
+        let mut first = pool.try_acquire(60).unwrap();
+        assert!(first.try_grow(60) && first.try_grow(10));
+        assert_eq!((first.bytes(), pool.reserved()), (60, 60));
+        let mut second = pool.empty_permit();
+        assert!(!second.try_grow(41) && pool.try_acquire(usize::MAX).is_none());
+        let epoch = pool.freed().epoch();
+        first.shrink(59);
+        assert_eq!(pool.freed().epoch(), epoch + 1);
+        assert!(second.try_grow(41));
+        second.force_grow(50);
+        assert_eq!(pool.reserved(), 109);
+        drop((first, second));
+        assert_eq!(pool.reserved(), 0);
+    }
+}
