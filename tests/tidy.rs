@@ -93,7 +93,8 @@ fn ends_statement(line: &str) -> bool {
 /// The workspace's library crates, lowest layer first. A crate may depend only on lower layers.
 const LAYERS: &[&[&str]] = &[
     &["crates/platform"],
-    &["cql-lite", "storage", "gossip", "crates/telemetry"],
+    &["cql-lite", "storage", "gossip"],
+    &["crates/telemetry"],
     &["crates/common"],
     &["crates/schema", "crates/internode", "crates/transport"],
     &["crates/cluster"],

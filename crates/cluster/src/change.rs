@@ -187,7 +187,7 @@ pub(super) fn check_version(reader: &mut Reader<'_>, subject: &str, supported: u
     let version = reader.u8().map_err(|error| decode_error(&error))?;
     if version != supported {
         return Err(Error::server(format!(
-            "metadata log: {subject} has format version {version}, but this build supports \
+            "metadata log: {subject} has format version {version}, but this build supports up to \
              {supported}: use the release that wrote it"
         )));
     }

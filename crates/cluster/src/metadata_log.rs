@@ -64,7 +64,7 @@ pub enum MetadataLogError {
     },
     /// A file has an unsupported format version.
     #[error(
-        "metadata log: {path} has format version {version}, but this build supports \
+        "metadata log: {path} has format version {version}, but this build supports up to \
          {supported}: use the release that wrote it"
     )]
     UnsupportedVersion {

@@ -32,8 +32,8 @@ const NOW: i64 = 1_700_000_000;
 
 /// Returns the bytes of a document's dump, checking each line against its annotation.
 fn dump(document: &str) -> Vec<u8> {
-    let (_, rest) = document.split_once("missing hex block").expect("a dump begins");
-    let (dump, _) = rest.split_once("unterminated hex block").expect("a dump ends");
+    let (_, rest) = document.split_once("```hex\n").expect("missing hex block");
+    let (dump, _) = rest.split_once("```").expect("unterminated hex block");
     let mut all = Vec::new();
     for line in dump.lines() {
         let mut parts = line.split('|');

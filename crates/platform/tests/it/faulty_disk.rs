@@ -187,11 +187,7 @@ fn later_sync_does_not_recover_failed_sync() {
         assert!(disk.sync_dir(path("/d")).is_err());
         disk.fail_sync(false);
         file.sync_data().unwrap();
-        assert_eq!(
-            contents(&disk, "the data must remain in the cache"),
-            b"bytes",
-            "the cache still shows them"
-        );
+        assert_eq!(contents(&disk, "/d/f"), b"bytes", "the data must remain in the cache");
         disk.power_cut(CLEAN);
         lost += usize::from(contents(&disk, "/d/f").is_empty());
     }

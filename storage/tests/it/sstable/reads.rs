@@ -37,16 +37,8 @@ fn absent_key_reads_no_block_and_present_key_reads_two() {
     let false_positives = (0..10_000).filter(|n| find(n * 10 + 1, b"some key").1 > 0).count();
     assert!(false_positives < 200, "{false_positives}");
     assert!(!find(50_000, b"some other key").0);
-    assert_eq!(
-        find(50_000, b"the cursor pins its blocks"),
-        (true, 0),
-        "the cursor holds its blocks"
-    );
-    assert_eq!(
-        find(20_000, b"the cursor pins the index block"),
-        (true, 1),
-        "the cursor holds the index block"
-    );
+    assert_eq!(find(50_000, b"some key"), (true, 0), "the cursor pins its blocks");
+    assert_eq!(find(20_000, b"some key"), (true, 1), "the cursor pins the index block");
     let access = FlakyAccess::new(&table, 0, 1);
     let mut fresh = table.cursor();
     let target = key(70_000, b"some key");
