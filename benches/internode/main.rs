@@ -25,6 +25,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use cpu::{print_cost, process_cpu_time};
+use helenus_common::{ClusterId, HostId};
 use helenus_internode::{
     Failure, HandlerOutcome, IncomingMessage, Internode, InternodeMetrics, Limits, MessageHandler,
     NodeIdentity, Peer, Platform, Position, Request, RequestError, ResponseCallback,
@@ -120,8 +121,8 @@ fn node(runtime: &Arc<TokioRuntime>, number: u8) -> Internode {
         random: Arc::new(RealRandom::new().unwrap()),
     };
     let identity = NodeIdentity {
-        cluster_id: Some([9; 16]),
-        host_id: [number; 16],
+        cluster_id: Some(ClusterId([9; 16])),
+        host_id: HostId([number; 16]),
         address: SocketAddr::from(([127, 0, 0, 1], 0)),
         feature_level: 1,
     };
@@ -155,7 +156,7 @@ fn main() {
     let handler = Arc::new(EchoHandler(Signal::new()));
     let local = SocketAddr::from(([127, 0, 0, 1], 0));
     let address = server_runtime.block_on(replica.listen(local, handler)).unwrap();
-    let target = Target { address, host_id: Some([2; 16]) };
+    let target = Target { address, host_id: Some(HostId([2; 16])) };
     let internode = Arc::new(node(&client_runtime, 1));
     for in_flight in concurrencies {
         let count = if full { 40_000 * in_flight.min(50) } else { 500 };

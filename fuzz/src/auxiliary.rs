@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use helenus_cluster::inspect;
 use helenus_cluster::metadata::Metadata;
-use helenus_coordinator::hints::{self, GcGraceLookup, HintOptions, HintStore, HostId, NewHint};
+use helenus_common::{ClusterId, HostId};
+use helenus_coordinator::hints::{self, GcGraceLookup, HintOptions, HintStore, NewHint};
 use helenus_node::{inspect_snapshot, restore};
 use helenus_platform::checksum::crc32;
 use helenus_platform::clock::{Clock, ManualClock};
@@ -47,7 +48,8 @@ pub(crate) static AUXILIARY_FILES: LazyLock<Vec<(PathBuf, Vec<u8>)>> = LazyLock:
     let disk: Arc<dyn Disk> = fixture.disk.clone();
     disk.create_dir_all(Path::new(METADATA)).unwrap();
     let state = fixture.node().metadata().state();
-    Metadata::export(&state, &disk, Path::new(METADATA), [1; 16], [2; 16]).unwrap();
+    Metadata::export(&state, &disk, Path::new(METADATA), ClusterId([1; 16]), HostId([2; 16]))
+        .unwrap();
     let store = open_hints(&disk).unwrap();
     for mutation in crate::seeds::mutations() {
         let hint = NewHint { mutation: &mutation, created_micros: NOW_MICROS, write_epoch: 1 };

@@ -10,7 +10,7 @@ use helenus_gossip::{
 use helenus_platform::codec::{Put, Reader};
 use helenus_platform::random::SeededRandom;
 
-const CLUSTER: ClusterId = ClusterId(1);
+const CLUSTER: ClusterId = ClusterId::from_u128(1);
 const GENERATION: u64 = 1_790_000_000;
 const NODES_MAX: usize = 8;
 const MESSAGE_BYTES_MAX: usize = 4096;
@@ -23,7 +23,7 @@ fn node(number: u8) -> Gossiper {
     let mut config = Config::new("c");
     (config.nodes_max, config.message_bytes_max) = (NODES_MAX, MESSAGE_BYTES_MAX);
     let local = LocalNode {
-        host: HostId(u128::from(number)),
+        host: HostId::from_u128(u128::from(number)),
         generation: Generation(GENERATION),
         address: address(number),
         values: vec![(StateKey::RACK, Value::from(&b"r"[..]))],
@@ -84,7 +84,7 @@ fn check_invariants(
     }
     let view = gossip.view();
     assert!(view.nodes().len() <= NODES_MAX);
-    let local_state = view.get(HostId(1)).expect("the local node is in its own view");
+    let local_state = view.get(HostId::from_u128(1)).expect("the local node is in its own view");
     assert_eq!(local_state.generation, Generation(GENERATION));
     assert_eq!(local_state.address, Some(address(1)));
     for node in view.nodes() {

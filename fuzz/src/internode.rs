@@ -7,6 +7,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use helenus_common::{ClusterId, HostId};
 use helenus_internode::{
     Channel, Failure, HandlerOutcome, Handshake, Hello, IncomingMessage, Internode,
     InternodeMetrics, Limits, MessageHandler, NodeIdentity, Peer, Platform, Position, Request,
@@ -25,8 +26,8 @@ const POLLS_MAX: u64 = 1_000_000;
 
 fn identity(number: u8) -> NodeIdentity {
     NodeIdentity {
-        cluster_id: Some([9; 16]),
-        host_id: [number; 16],
+        cluster_id: Some(ClusterId([9; 16])),
+        host_id: HostId([number; 16]),
         address: SocketAddr::from(([10, 0, 0, number], 7000)),
         feature_level: 1,
     }
@@ -173,7 +174,7 @@ async fn fuzz_acceptor(fixture: Fixture, bytes: BytesMut) -> BytesMut {
     assert_eq!(node.receiving_bytes(), 0);
     assert!(node.connections().is_empty());
     let other = fixture.node(3);
-    let target = Target { address: identity(2).address, host_id: Some([2; 16]) };
+    let target = Target { address: identity(2).address, host_id: Some(HostId([2; 16])) };
     assert_eq!(other.request(&target, request(&other)).await, Ok(Bytes::from_static(b"row")));
     received
 }
@@ -187,7 +188,7 @@ async fn fuzz_initiator(fixture: Fixture, bytes: BytesMut) -> BytesMut {
     let node = fixture.node(2);
     let host = fixture.network.host(identity(1).address.ip());
     let mut listener = host.bind(identity(1).address).await.expect("the address is free");
-    let target = Target { address: identity(1).address, host_id: Some([1; 16]) };
+    let target = Target { address: identity(1).address, host_id: Some(HostId([1; 16])) };
     let responses = [node.request(&target, request(&node)), node.request(&target, request(&node))];
     let accepted = poll_fn(|context| listener.poll_accept(context)).await;
     let (mut stream, _) = accepted.expect("accept should succeed");

@@ -88,7 +88,7 @@ impl Config {
                 "it must be 1 to 255 bytes long",
             ),
             (
-                self.cluster_id != Some(ClusterId(0)),
+                self.cluster_id != Some(ClusterId::NIL),
                 "cluster_id",
                 "zero".to_owned(),
                 "it must be nonzero",

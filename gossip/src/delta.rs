@@ -133,7 +133,7 @@ mod tests {
 
     fn source(entries: &ApplicationStates, heartbeat: u64) -> DeltaSource<'_> {
         DeltaSource {
-            host: HostId(7),
+            host: HostId::from_u128(7),
             generation: Generation(101),
             heartbeat,
             latest_version: 9,

@@ -27,7 +27,7 @@ pub struct DigestWindow {
 
 impl DigestWindow {
     /// The window that covers all host ids.
-    pub const ALL: DigestWindow = DigestWindow { start: HostId(0), end: HostId(0) };
+    pub const ALL: DigestWindow = DigestWindow { start: HostId::NIL, end: HostId::NIL };
 
     /// Returns whether the window covers all host ids.
     #[must_use]
@@ -53,8 +53,9 @@ mod tests {
     #[test]
     fn window_wraps_around() {
         let inside = |start, end| {
-            let window = DigestWindow { start: HostId(start), end: HostId(end) };
-            (0..6).filter(|host| window.contains(HostId(*host))).collect::<Vec<u128>>()
+            let window =
+                DigestWindow { start: HostId::from_u128(start), end: HostId::from_u128(end) };
+            (0..6).filter(|host| window.contains(HostId::from_u128(*host))).collect::<Vec<u128>>()
         };
         assert_eq!(inside(2, 4), [2, 3]);
         assert_eq!(inside(4, 2), [0, 1, 4, 5]);

@@ -2,15 +2,57 @@
 
 use std::fmt;
 
-/// A node's host id: a UUID that is permanently assigned to its data directory.
-///
-/// Host ids are ordered by their bytes.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct HostId(pub u128);
+macro_rules! uuid_newtype {
+    ($(#[$doc:meta])* $name:ident) => {
+        $(#[$doc])*
+        ///
+        /// Ids are ordered by their bytes and displayed as hyphenated UUIDs.
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        pub struct $name(pub [u8; 16]);
 
-/// A cluster's id: a UUID generated at cluster initialization. Never zero.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct ClusterId(pub u128);
+        impl $name {
+            /// The all-zero id, which encodes an absent id on disk and on the wire.
+            pub const NIL: $name = $name([0; 16]);
+
+            /// Returns the id whose bytes are `value` in big-endian order.
+            pub const fn from_u128(value: u128) -> $name {
+                $name(value.to_be_bytes())
+            }
+
+            /// Returns the bytes of the id as a big-endian integer.
+            pub const fn as_u128(self) -> u128 {
+                u128::from_be_bytes(self.0)
+            }
+
+            /// Returns `None` for [`NIL`](Self::NIL), and the id otherwise.
+            pub fn non_nil(self) -> Option<$name> {
+                (self != $name::NIL).then_some(self)
+            }
+        }
+
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                hyphenated(self.as_u128(), f)
+            }
+        }
+
+        impl fmt::Debug for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                hyphenated(self.as_u128(), f)
+            }
+        }
+    };
+}
+
+uuid_newtype! {
+    /// A node's host id: a UUID that is permanently assigned to its data directory.
+    HostId
+}
+
+uuid_newtype! {
+    /// A cluster's id: a UUID generated at cluster initialization.
+    ClusterId
+}
 
 /// A number that increases on every start of a node. By convention it is the start time in seconds
 /// since the Unix epoch, or the previous generation plus one if that is higher.
@@ -36,30 +78,6 @@ fn hyphenated(id: u128, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     write!(f, "{a:08x}-{b:04x}-{c:04x}-{d:04x}-{e:012x}")
 }
 
-impl fmt::Display for HostId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        hyphenated(self.0, f)
-    }
-}
-
-impl fmt::Debug for HostId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        hyphenated(self.0, f)
-    }
-}
-
-impl fmt::Display for ClusterId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        hyphenated(self.0, f)
-    }
-}
-
-impl fmt::Debug for ClusterId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        hyphenated(self.0, f)
-    }
-}
-
 impl fmt::Display for Generation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
@@ -75,7 +93,7 @@ mod tests {
 
     #[test]
     fn ids_display_as_uuids() {
-        let id = HostId(0x0123_4567_89ab_cdef_0011_2233_4455_6677);
+        let id = HostId::from_u128(0x0123_4567_89ab_cdef_0011_2233_4455_6677);
         assert_eq!(id.to_string(), "01234567-89ab-cdef-0011-223344556677");
     }
 

@@ -18,7 +18,7 @@
 //! use helenus_platform::random::SeededRandom;
 //!
 //! let address = "127.0.0.1:7000".parse()?;
-//! let local = LocalNode { host: HostId(1), generation: Generation(1), address, values: vec![] };
+//! let local = LocalNode { host: HostId::from_u128(1), generation: Generation(1), address, values: vec![] };
 //! let random = Arc::new(SeededRandom::new(7));
 //! let mut gossip = Gossiper::new(Config::new("test"), local, &[], random, Duration::ZERO)?;
 //! gossip.tick(Duration::from_millis(500));

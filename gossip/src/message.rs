@@ -150,14 +150,14 @@ impl Message {
             if self.shadow { FLAG_SHADOW } else { 0 } | if complete { FLAG_COMPLETE } else { 0 },
         );
         rest.put_bytes_varint(self.cluster_name.as_bytes());
-        rest.put_u128_be(self.cluster_id.map_or(0, |id| id.0));
-        rest.put_u128_be(self.host.0);
+        rest.put_u128_be(self.cluster_id.map_or(0, |id| id.as_u128()));
+        rest.put_u128_be(self.host.as_u128());
         rest.put_varint(self.generation.0);
         rest.put_varint(self.exchange_id);
         match &self.body {
             Body::Syn { window, digests } => {
-                rest.put_u128_be(window.start.0);
-                rest.put_u128_be(window.end.0);
+                rest.put_u128_be(window.start.as_u128());
+                rest.put_u128_be(window.end.as_u128());
                 put_digests(digests, self.generation, &mut rest);
             }
             Body::Ack { requests, deltas, .. } => {
@@ -186,7 +186,7 @@ pub(crate) fn digest_len(digest: &GossipDigest, base: Generation) -> usize {
 fn put_digests(digests: &[GossipDigest], base: Generation, out: &mut Vec<u8>) {
     out.put_varint(digests.len() as u64);
     for digest in digests {
-        out.put_u128_be(digest.host.0);
+        out.put_u128_be(digest.host.as_u128());
         out.put_zigzag(digest.generation.0.wrapping_sub(base.0) as i64);
         out.put_varint(digest.version);
     }
@@ -195,7 +195,7 @@ fn put_digests(digests: &[GossipDigest], base: Generation, out: &mut Vec<u8>) {
 fn put_deltas(deltas: &[EndpointDelta], base: Generation, out: &mut Vec<u8>) {
     out.put_varint(deltas.len() as u64);
     for delta in deltas {
-        out.put_u128_be(delta.host.0);
+        out.put_u128_be(delta.host.as_u128());
         out.put_zigzag(delta.generation.0.wrapping_sub(base.0) as i64);
         out.put_varint(delta.after);
         out.put_varint(delta.heartbeat.saturating_sub(delta.after));

@@ -62,27 +62,27 @@ mod tests {
     #[test]
     fn only_old_generations_are_quarantined_until_expiry() {
         let mut quarantine = Quarantine::new(10);
-        quarantine.add(HostId(1), Generation(5), 100);
-        assert!(quarantine.contains(HostId(1), Generation(4)));
-        assert!(quarantine.contains(HostId(1), Generation(5)));
-        assert!(!quarantine.contains(HostId(1), Generation(6)));
-        assert!(!quarantine.contains(HostId(2), Generation(5)));
+        quarantine.add(HostId::from_u128(1), Generation(5), 100);
+        assert!(quarantine.contains(HostId::from_u128(1), Generation(4)));
+        assert!(quarantine.contains(HostId::from_u128(1), Generation(5)));
+        assert!(!quarantine.contains(HostId::from_u128(1), Generation(6)));
+        assert!(!quarantine.contains(HostId::from_u128(2), Generation(5)));
         quarantine.sweep(99);
-        assert!(quarantine.contains(HostId(1), Generation(5)));
+        assert!(quarantine.contains(HostId::from_u128(1), Generation(5)));
         quarantine.sweep(100);
-        assert!(!quarantine.contains(HostId(1), Generation(5)));
+        assert!(!quarantine.contains(HostId::from_u128(1), Generation(5)));
     }
 
     #[test]
     fn size_is_bounded_and_entries_are_never_weakened() {
         let mut quarantine = Quarantine::new(3);
-        quarantine.add(HostId(9), Generation::REMOVED, 1000);
-        quarantine.add(HostId(9), Generation(1), 2);
+        quarantine.add(HostId::from_u128(9), Generation::REMOVED, 1000);
+        quarantine.add(HostId::from_u128(9), Generation(1), 2);
         for host in 0..5 {
-            quarantine.add(HostId(host), Generation(1), 10 + host as u64);
+            quarantine.add(HostId::from_u128(host), Generation(1), 10 + host as u64);
         }
         assert_eq!(quarantine.len(), 3);
-        assert!(quarantine.contains(HostId(9), Generation(70)));
-        assert!(!quarantine.contains(HostId(0), Generation(1)));
+        assert!(quarantine.contains(HostId::from_u128(9), Generation(70)));
+        assert!(!quarantine.contains(HostId::NIL, Generation(1)));
     }
 }

@@ -13,6 +13,7 @@
 //! ```
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
+use helenus_common::HostId;
 use helenus_platform::codec::{Put, Reader};
 use helenus_storage::model::KeyspaceId;
 
@@ -45,7 +46,7 @@ pub enum Change {
     /// also means that its batchlog has been transferred to peers.
     StreamingComplete {
         /// The member's host id.
-        host: [u8; 16],
+        host: HostId,
         /// The ring epoch (see [`ClusterState`](super::state::ClusterState)).
         ring_epoch: u64,
     },
@@ -69,12 +70,13 @@ impl From<helenus_schema::Change> for Change {
 }
 
 /// Identifies a proposal, so that the proposer can recognize its entry in the log.
-pub type ProposalId = [u8; 16];
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ProposalId(pub [u8; 16]);
 
 /// Encodes the payload of a log entry.
 pub fn encode_payload(id: &ProposalId, changes: &[Change]) -> Vec<u8> {
     let mut bytes = vec![PAYLOAD_VERSION];
-    bytes.put_bytes(id);
+    bytes.put_bytes(&id.0);
     put_changes(changes, &mut bytes);
     bytes
 }
@@ -87,8 +89,7 @@ pub fn encode_payload(id: &ProposalId, changes: &[Change]) -> Vec<u8> {
 pub fn decode_payload(bytes: &[u8]) -> Result<(ProposalId, Vec<Change>)> {
     let mut reader = Reader::new(bytes);
     check_version(&mut reader, "entry", PAYLOAD_VERSION)?;
-    let id = reader.bytes(16).map_err(|error| decode_error(&error))?;
-    let id = id.try_into().unwrap_or_default();
+    let id = ProposalId(reader.array().map_err(|error| decode_error(&error))?);
     Ok((id, read_changes(&mut reader)?))
 }
 
@@ -112,7 +113,7 @@ pub(super) fn put_changes(changes: &[Change], out: &mut Vec<u8>) {
             }
             Change::StreamingComplete { host, ring_epoch } => {
                 out.put_u8(STREAMING_COMPLETE);
-                out.put_bytes(host);
+                out.put_bytes(&host.0);
                 out.put_u64_le(*ring_epoch);
             }
             Change::ReplicationChangeComplete { keyspace } => {
@@ -156,7 +157,7 @@ fn read_change(reader: &mut Reader<'_>) -> Result<Change> {
             Ok(Some(Change::FeatureLevel(level)))
         }
         STREAMING_COMPLETE => {
-            let host = reader.bytes(16)?.try_into().unwrap_or_default();
+            let host = HostId(reader.array()?);
             Ok(Some(Change::StreamingComplete { host, ring_epoch: reader.u64_le()? }))
         }
         REPLICATION_CHANGE_COMPLETE => {

@@ -153,8 +153,8 @@ mod tests {
         let responses: Vec<SeedResponse> = others
             .map(|(node, cluster)| SeedResponse {
                 address: address(node),
-                host: HostId(node as u128),
-                cluster_id: cluster.map(ClusterId),
+                host: HostId::from_u128(node as u128),
+                cluster_id: cluster.map(ClusterId::from_u128),
                 in_shadow: cluster.is_none(),
             })
             .collect();
@@ -204,7 +204,7 @@ mod tests {
                                     clusters[node] = Some(node as u128 + 1);
                                 }
                                 InitDecision::Join { cluster_id, .. } => {
-                                    clusters[node] = Some(cluster_id.0);
+                                    clusters[node] = Some(cluster_id.as_u128());
                                 }
                                 InitDecision::Wait(_) => {}
                                 InitDecision::Abort(reason) => panic!("{order:?}: {reason}"),
@@ -238,7 +238,9 @@ mod tests {
                         initialized += 1;
                         clusters[node] = Some(node as u128 + 1);
                     }
-                    InitDecision::Join { cluster_id, .. } => clusters[node] = Some(cluster_id.0),
+                    InitDecision::Join { cluster_id, .. } => {
+                        clusters[node] = Some(cluster_id.as_u128())
+                    }
                     InitDecision::Wait(_) | InitDecision::Abort(_) => {}
                 }
             }
@@ -269,7 +271,8 @@ mod tests {
     #[test]
     fn joins_existing_cluster_and_aborts_on_conflicting_clusters() {
         let one = report(0, &[None, Some(9), None], |_| true);
-        let expected = InitDecision::Join { cluster_id: ClusterId(9), seeds: vec![address(1)] };
+        let expected =
+            InitDecision::Join { cluster_id: ClusterId::from_u128(9), seeds: vec![address(1)] };
         assert_eq!(decide(address(0), &seeds(3), &one), expected);
         let two = report(0, &[None, Some(9), Some(8)], |_| true);
         let InitDecision::Abort(reason) = decide(address(0), &seeds(3), &two) else { panic!() };

@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use crate::change::ProposalId;
+use helenus_common::HostId;
 use helenus_schema::{KeyspaceDefinition, KeyspaceKind, KeyspaceOptions};
 
 use crate::change::Change;
@@ -27,7 +29,7 @@ pub fn topology(factors: &[(&str, usize)]) -> BTreeMap<String, String> {
 /// Returns a member whose host id, addresses and tokens derive from `number`.
 pub fn member(number: u8, data_center: &str, state: MemberState) -> Member {
     Member {
-        host_id: [number; 16],
+        host_id: HostId([number; 16]),
         internode_address: ([10, 0, 0, number], 7000).into(),
         cql_address: ([10, 0, 0, number], 9042).into(),
         data_center: data_center.to_owned(),
@@ -50,7 +52,7 @@ pub fn state(options: &BTreeMap<String, String>, members: Vec<Member>) -> Cluste
     };
     let mut changes = vec![Change::Schema(helenus_schema::Change::PutKeyspace(definition))];
     changes.extend(members.into_iter().map(Change::PutMember));
-    empty.with_changes(1, [1; 16], &changes).unwrap()
+    empty.with_changes(1, ProposalId([1; 16]), &changes).unwrap()
 }
 
 /// Returns a cluster with one member per entry of `data_centers`, whose keyspace is changing its
@@ -70,5 +72,5 @@ pub fn altered_state(
         options: KeyspaceOptions { replication: after.clone(), durable_writes: true },
     };
     let change = Change::Schema(helenus_schema::Change::PutKeyspace(definition));
-    state.with_changes(state.epoch + 1, [2; 16], &[change]).unwrap()
+    state.with_changes(state.epoch + 1, ProposalId([2; 16]), &[change]).unwrap()
 }

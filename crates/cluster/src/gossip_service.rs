@@ -63,7 +63,7 @@ pub struct GossipOptions {
     /// Gossip configuration. The cluster id is set when the node announces itself.
     pub config: Config,
     /// This node's host id.
-    pub host_id: [u8; 16],
+    pub host_id: HostId,
     /// This node's internode address.
     pub address: SocketAddr,
 }
@@ -81,7 +81,7 @@ impl std::fmt::Debug for GossipOptions {
 #[derive(Debug, Clone)]
 pub struct Announcement {
     /// The cluster that the node belongs to.
-    pub cluster_id: [u8; 16],
+    pub cluster_id: ClusterId,
     /// The node's generation.
     pub generation: u64,
     /// Addresses to contact first.
@@ -128,12 +128,6 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock()
 }
 
-/// Converts a host id to its gossip representation.
-#[must_use]
-pub fn gossip_host_id(host_id: &[u8; 16]) -> HostId {
-    HostId(u128::from_be_bytes(*host_id))
-}
-
 /// Handle to the running gossip service. Dropping it ends the task.
 pub struct GossipService {
     shared: Arc<Shared>,
@@ -152,9 +146,8 @@ impl std::fmt::Debug for GossipService {
 struct GossipLiveness(Arc<Shared>);
 
 impl Liveness for GossipLiveness {
-    fn is_up(&self, host_id: &[u8; 16]) -> bool {
-        let host = gossip_host_id(host_id);
-        host == self.0.local_id || self.0.view.load().get(host).is_some_and(|node| node.up)
+    fn is_up(&self, host_id: &HostId) -> bool {
+        *host_id == self.0.local_id || self.0.view.load().get(*host_id).is_some_and(|node| node.up)
     }
 }
 
@@ -204,7 +197,7 @@ impl GossipService {
     pub fn start(options: GossipOptions) -> Result<GossipService, helenus_gossip::Error> {
         let (inbox, inputs) = channel::bounded(INBOX_CAPACITY);
         let shared = Arc::new(Shared {
-            local_id: gossip_host_id(&options.host_id),
+            local_id: options.host_id,
             view: ArcSwap::default(),
             heartbeats: ArcSwap::default(),
             counters: ArcSwap::default(),
@@ -294,8 +287,8 @@ impl GossipService {
     }
 
     /// Records that the metadata log has removed this member, so that gossip about it is ignored.
-    pub fn mark_removed(&self, host_id: &[u8; 16]) {
-        let host = gossip_host_id(host_id);
+    pub fn mark_removed(&self, host_id: &HostId) {
+        let host = *host_id;
         if host != self.shared.local_id && locked(&self.shared.removed).insert(host) {
             drop(self.inbox.try_send(Input::Wake));
         }
@@ -353,7 +346,7 @@ fn new_state_machine(
     seeds: &[SocketAddr],
 ) -> Result<(Gossiper, Duration), helenus_gossip::Error> {
     let local = LocalNode {
-        host: gossip_host_id(&options.host_id),
+        host: options.host_id,
         generation: Generation(generation),
         address: options.address,
         values,
@@ -461,7 +454,6 @@ impl GossipTask {
     /// Announces this node to all seeds at once.
     fn announce(&mut self, announcement: Announcement) -> Result<(), helenus_gossip::Error> {
         let Announcement { cluster_id, generation, seeds, values } = announcement;
-        let cluster_id = ClusterId(u128::from_be_bytes(cluster_id));
         let config = Config { cluster_id: Some(cluster_id), ..self.options.config.clone() };
         let mut next = new_state_machine(&self.options, config, generation, values, &seeds)?;
         next.0.announce(cluster_id, Generation(generation))?;
@@ -584,9 +576,9 @@ impl GossipTask {
     }
 
     /// Returns the host id of the live node at `address`, if known.
-    fn host_at(&self, address: SocketAddr) -> Option<[u8; 16]> {
+    fn host_at(&self, address: SocketAddr) -> Option<HostId> {
         let view = self.shared.view.load();
         let node = view.nodes().find(|node| node.up && node.address == Some(address))?;
-        Some(node.host.0.to_be_bytes())
+        Some(node.host)
     }
 }

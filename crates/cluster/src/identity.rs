@@ -25,6 +25,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use helenus_common::{ClusterId, HostId};
 use helenus_platform::checksum::crc32;
 use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_platform::disk::Disk;
@@ -45,9 +46,9 @@ pub const TOKENS_DEFAULT: usize = 16;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// The cluster that this node initialized or joined.
-    pub cluster_id: [u8; 16],
+    pub cluster_id: ClusterId,
     /// The node's permanent host id.
-    pub host_id: [u8; 16],
+    pub host_id: HostId,
     /// Distinguishes this node's counter shards across an unclean shutdown or a restore from an
     /// older copy of the data directory.
     pub counter_generation: u32,
@@ -125,8 +126,8 @@ impl Identity {
         tokens.sort_unstable();
         tokens.dedup();
         Self {
-            cluster_id: random.uuid_v4(),
-            host_id: random.uuid_v4(),
+            cluster_id: ClusterId(random.uuid_v4()),
+            host_id: HostId(random.uuid_v4()),
             counter_generation: 1,
             timestamp_ceiling: 0,
             metadata_epoch: 0,
@@ -200,9 +201,8 @@ impl Identity {
             return Ok(Err(version));
         }
         let flags = reader.u16_le()?;
-        let id = |bytes: &[u8]| bytes.try_into().unwrap_or([0; 16]);
-        let cluster_id = id(reader.bytes(16)?);
-        let host_id = id(reader.bytes(16)?);
+        let cluster_id = ClusterId(reader.array()?);
+        let host_id = HostId(reader.array()?);
         let counter_generation = reader.u32_le()?;
         let timestamp_ceiling = reader.i64_le()?;
         let metadata_epoch = if version >= 2 { reader.u64_le()? } else { 0 };
@@ -256,8 +256,8 @@ impl Identity {
         let mut bytes = MAGIC.to_vec();
         bytes.put_u16_le(FORMAT_VERSION);
         bytes.put_u16_le(if self.stopped_cleanly { STOPPED_CLEANLY } else { 0 });
-        bytes.put_bytes(&self.cluster_id);
-        bytes.put_bytes(&self.host_id);
+        bytes.put_bytes(&self.cluster_id.0);
+        bytes.put_bytes(&self.host_id.0);
         bytes.put_u32_le(self.counter_generation);
         bytes.put_i64_le(self.timestamp_ceiling);
         bytes.put_u64_le(self.metadata_epoch);

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use helenus_common::HostId;
 use helenus_platform::disk::Disk;
 
 use super::change::{Change, decode_payload};
@@ -24,9 +25,8 @@ pub fn identity(
     emit: &mut dyn FnMut(&str),
 ) -> Result<(), IdentityError> {
     let Some(identity) = Identity::load(disk, dir)? else { return Ok(()) };
-    let uuid = |id| uuid::Uuid::from_bytes(id);
-    emit(&format!("identity of host {}", uuid(identity.host_id)));
-    emit(&format!("  cluster            {}", uuid(identity.cluster_id)));
+    emit(&format!("identity of host {}", identity.host_id));
+    emit(&format!("  cluster            {}", identity.cluster_id));
     emit(&format!("  counter generation {}", identity.counter_generation));
     emit(&format!("  timestamp ceiling  {} µs", identity.timestamp_ceiling));
     emit(&format!("  metadata epoch     {}", identity.metadata_epoch));
@@ -49,7 +49,7 @@ pub fn metadata(
     emit: &mut dyn FnMut(&str),
 ) -> Result<(), MetadataLogError> {
     let contents = metadata_log::read(disk.as_ref(), path)?;
-    let cluster = uuid::Uuid::from_bytes(contents.cluster_id);
+    let cluster = contents.cluster_id;
     emit(&format!("metadata of cluster {cluster}, from epoch {}", contents.base));
     if let Some(Snapshot { state, term, config, .. }) = &contents.snapshot {
         let (base, bytes) = (contents.base, state.len());
@@ -68,20 +68,16 @@ pub fn metadata(
             describe(decode_payload(&entry.payload).map(|(_, changes)| changes), emit);
         }
     }
-    let voted_for = contents.vote.voted_for.map_or("none".to_owned(), format_host_id);
+    let voted_for = contents.vote.voted_for.map_or("none".to_owned(), |host| host.to_string());
     emit(&format!("  voted for {voted_for} in term {}", contents.vote.term));
     emit(&format!("  committed up to epoch {}", contents.commit));
     Ok(())
 }
 
-fn format_host_id(host: [u8; 16]) -> String {
-    uuid::Uuid::from_bytes(host).to_string()
-}
-
 fn describe_config(config: &Config, emit: &mut dyn FnMut(&str)) {
     for (role, hosts) in [("voters", &config.voters), ("learners", &config.learners)] {
         if !hosts.is_empty() {
-            let hosts: Vec<String> = hosts.iter().copied().map(format_host_id).collect();
+            let hosts: Vec<String> = hosts.iter().map(HostId::to_string).collect();
             emit(&format!("    {role} {}", hosts.join(" ")));
         }
     }
@@ -99,7 +95,6 @@ fn describe_change(change: &Change, emit: &mut dyn FnMut(&str)) {
         Change::Schema(change) => describe_schema_change(change, emit),
         Change::FeatureLevel(level) => emit(&format!("    feature level {level}")),
         Change::StreamingComplete { host, ring_epoch: ring_version } => {
-            let host = format_host_id(*host);
             emit(&format!("    member {host} finished streaming for ring epoch {ring_version}"));
         }
         Change::ReplicationChangeComplete { keyspace } => {
@@ -109,7 +104,7 @@ fn describe_change(change: &Change, emit: &mut dyn FnMut(&str)) {
             emit(&format!("    ownership transition from epoch {since} complete"));
         }
         Change::PutMember(member) => {
-            let (host, state, voter) = (format_host_id(member.host_id), member.state, member.voter);
+            let (host, state, voter) = (member.host_id, member.state, member.voter);
             let voter = if voter { ", voter" } else { "" };
             let (dc, rack, tokens) = (&member.data_center, &member.rack, member.tokens.len());
             emit(&format!("    member {host} {state}{voter}, {dc} {rack}, {tokens} tokens"));

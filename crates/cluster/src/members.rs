@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use helenus_common::HostId;
 use helenus_platform::codec::{CodecError, Put, Reader};
 
 use super::raft;
@@ -64,7 +65,7 @@ impl std::fmt::Display for MemberState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     /// The node's permanent host id.
-    pub host_id: [u8; 16],
+    pub host_id: HostId,
     /// The address for internode connections.
     pub internode_address: SocketAddr,
     /// The address for client connections.
@@ -102,7 +103,7 @@ impl Member {
     /// address:  u8 4 or 6 | 4 or 16 bytes | u16 BE port       text: varint length | UTF-8
     /// ```
     pub fn encode(&self, out: &mut Vec<u8>) {
-        out.put_bytes(&self.host_id);
+        out.put_bytes(&self.host_id.0);
         out.put_u8(self.state as u8);
         out.put_u8(u8::from(self.voter));
         out.put_varint(u64::from(self.feature_level));
@@ -116,7 +117,7 @@ impl Member {
 
     /// Decodes a member written by [`Member::encode`].
     pub fn decode(reader: &mut Reader<'_>) -> Result<Member, CodecError> {
-        let host_id = reader.bytes(16)?.try_into().unwrap_or_default();
+        let host_id = HostId(reader.array()?);
         let error = reader.error("member state");
         let state = MemberState::from_byte(reader.u8()?).ok_or(error)?;
         let voter = reader.u8()? != 0;
@@ -179,7 +180,7 @@ fn read_name(reader: &mut Reader<'_>) -> Result<String, CodecError> {
 /// All members, including those that have left.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
-    by_host: BTreeMap<[u8; 16], Arc<Member>>,
+    by_host: BTreeMap<HostId, Arc<Member>>,
 }
 
 impl Members {
@@ -191,12 +192,12 @@ impl Members {
     }
 
     /// Returns the member with the given host id.
-    pub fn get(&self, host_id: &[u8; 16]) -> Option<&Arc<Member>> {
+    pub fn get(&self, host_id: &HostId) -> Option<&Arc<Member>> {
         self.by_host.get(host_id)
     }
 
     /// Returns whether the host is a former member.
-    pub fn has_left(&self, host_id: &[u8; 16]) -> bool {
+    pub fn has_left(&self, host_id: &HostId) -> bool {
         self.get(host_id).is_some_and(|member| member.state == MemberState::Left)
     }
 
@@ -212,7 +213,7 @@ impl Members {
 
     /// Returns the Raft configuration: voters and learners.
     pub fn raft_config(&self) -> raft::Config {
-        let host_ids = |voter: bool| -> BTreeSet<[u8; 16]> {
+        let host_ids = |voter: bool| -> BTreeSet<HostId> {
             let matching = self.active().filter(|member| member.voter == voter);
             matching.map(|member| member.host_id).collect()
         };
@@ -244,7 +245,7 @@ impl Members {
     /// # Errors
     ///
     /// See [`Members::ring`].
-    pub fn ring_for_hosts(&self, hosts: &BTreeSet<[u8; 16]>) -> Result<Ring, RingError> {
+    pub fn ring_for_hosts(&self, hosts: &BTreeSet<HostId>) -> Result<Ring, RingError> {
         let members = self.active().filter(|member| hosts.contains(&member.host_id));
         Ring::new(members.map(|member| member.to_ring_member()).collect())
     }

@@ -35,8 +35,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use crate::change::ProposalId;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use helenus_common::{ClusterId, HostId};
 use helenus_platform::channel::{self, Sender};
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
@@ -51,7 +53,7 @@ pub use self::stats::MetadataStats;
 use super::change::{Change, encode_payload};
 use super::members::{FEATURE_LEVEL, Member, Members};
 use super::metadata_log::{MetadataLog, MetadataLogError, Recovered};
-use super::raft::{Entry, HardState, NodeId, RaftTimeouts, Role, Snapshot};
+use super::raft::{Entry, HardState, RaftTimeouts, Role, Snapshot};
 use super::state::ClusterState;
 use super::transport::{
     Liveness, MemberAddress, MetadataTransport, Request, RequestBody, Response,
@@ -133,8 +135,8 @@ pub struct Metadata {
 /// State shared by the handle, the Raft driver, the applier and the maintenance task.
 struct Inner {
     // Immutable after open.
-    cluster_id: [u8; 16],
-    host_id: NodeId,
+    cluster_id: ClusterId,
+    host_id: HostId,
     clock: Arc<dyn Clock>,
     // Set once.
     context: OnceLock<(MetadataContext, Sender<Input>)>,
@@ -161,7 +163,7 @@ struct Inner {
     counters: stats::Counters,
     // Individually locked.
     /// Members whose current address differs from the one in the cluster state.
-    address_overrides: Mutex<BTreeMap<NodeId, SocketAddr>>,
+    address_overrides: Mutex<BTreeMap<HostId, SocketAddr>>,
     /// Taken by `start`.
     opened: Mutex<Option<(MetadataLog, Recovered)>>,
     apply_queue: Mutex<VecDeque<ApplyTask>>,
@@ -178,7 +180,7 @@ pub struct RaftStatus {
     /// The current term.
     pub term: u64,
     /// The current leader, if known.
-    pub leader: Option<NodeId>,
+    pub leader: Option<HostId>,
 }
 
 impl std::fmt::Debug for Metadata {
@@ -197,7 +199,7 @@ impl Metadata {
         disk: Arc<dyn Disk>,
         clock: Arc<dyn Clock>,
         dir: &Path,
-        cluster_id: [u8; 16],
+        cluster_id: ClusterId,
         initial_member: Member,
     ) -> Result<Self> {
         let host_id = initial_member.host_id;
@@ -209,7 +211,7 @@ impl Metadata {
             term: 1,
             wall_micros: clock.wall_micros(),
             config: Some(Arc::new(config)),
-            payload: encode_payload(&cluster_id, &changes).into(),
+            payload: encode_payload(&ProposalId(cluster_id.0), &changes).into(),
         };
         let vote = HardState { term: 1, voted_for: Some(host_id) };
         MetadataLog::create(disk.as_ref(), dir, cluster_id, None, &vote, &[entry])
@@ -227,8 +229,8 @@ impl Metadata {
         disk: Arc<dyn Disk>,
         clock: Arc<dyn Clock>,
         dir: &Path,
-        cluster_id: [u8; 16],
-        host_id: NodeId,
+        cluster_id: ClusterId,
+        host_id: HostId,
     ) -> Result<Self> {
         MetadataLog::create(disk.as_ref(), dir, cluster_id, None, &HardState::default(), &[])
             .map_err(|error| server_error(&error))?;
@@ -244,8 +246,8 @@ impl Metadata {
         disk: Arc<dyn Disk>,
         clock: Arc<dyn Clock>,
         dir: &Path,
-        cluster_id: [u8; 16],
-        host_id: NodeId,
+        cluster_id: ClusterId,
+        host_id: HostId,
         committed: u64,
     ) -> Result<Self> {
         let (log, mut recovered) = MetadataLog::open(disk, dir, cluster_id, committed)
@@ -305,8 +307,8 @@ impl Metadata {
         state: &ClusterState,
         disk: &Arc<dyn Disk>,
         dir: &Path,
-        cluster_id: [u8; 16],
-        host_id: NodeId,
+        cluster_id: ClusterId,
+        host_id: HostId,
     ) -> Result<()> {
         let local_member = state.members.get(&host_id).map(|member| Member::clone(member));
         let local_member = local_member.map(|member| Member { voter: true, ..member });
@@ -384,13 +386,13 @@ impl Metadata {
 
     /// Returns the cluster id.
     #[must_use]
-    pub fn cluster_id(&self) -> [u8; 16] {
+    pub fn cluster_id(&self) -> ClusterId {
         self.inner.cluster_id
     }
 
     /// Returns this node's host id.
     #[must_use]
-    pub fn host_id(&self) -> NodeId {
+    pub fn host_id(&self) -> HostId {
         self.inner.host_id
     }
 
@@ -401,7 +403,7 @@ impl Metadata {
 
     /// Records a live member's address as learned through gossip. Metadata requests use it until
     /// the log catches up, so the group recovers even if every address changes at once.
-    pub fn update_address(&self, host: NodeId, address: SocketAddr) {
+    pub fn update_address(&self, host: HostId, address: SocketAddr) {
         self.inner.update_address(host, address);
     }
 
@@ -439,7 +441,7 @@ impl Metadata {
 
     /// Handles a request from another member. `peer` is the sender's host id as established by the
     /// transport, if known.
-    pub fn handle(&self, peer: Option<NodeId>, request: Bytes) -> BoxFuture<'static, Bytes> {
+    pub fn handle(&self, peer: Option<HostId>, request: Bytes) -> BoxFuture<'static, Bytes> {
         let inner = self.inner.clone();
         Box::pin(async move {
             let reply = match Request::decode(&request) {
@@ -530,7 +532,7 @@ impl Inner {
         receiver.recv().await
     }
 
-    fn encode_request(&self, context: &MetadataContext, to: NodeId, body: RequestBody) -> Bytes {
+    fn encode_request(&self, context: &MetadataContext, to: HostId, body: RequestBody) -> Bytes {
         let (cluster_id, from) = (self.cluster_id, self.host_id);
         let from_address = context.local_member.internode_address;
         Request { cluster_id, from, from_address, to, body }.encode()
@@ -538,7 +540,7 @@ impl Inner {
 
     /// Remembers a member's current address until the log records it. Otherwise a member that
     /// changed address could not be reached to commit that change.
-    fn update_address(&self, host: NodeId, address: SocketAddr) {
+    fn update_address(&self, host: HostId, address: SocketAddr) {
         let state = self.state.load();
         let Some(member) = state.members.get(&host) else { return };
         let mut address_overrides = locked(&self.address_overrides);
@@ -549,7 +551,7 @@ impl Inner {
         }
     }
 
-    fn address_of(&self, host: &NodeId) -> Option<MemberAddress> {
+    fn address_of(&self, host: &HostId) -> Option<MemberAddress> {
         let overridden = locked(&self.address_overrides).get(host).copied();
         let committed = || self.state.load().members.get(host).map(|m| m.internode_address);
         let address = overridden.or_else(committed)?;

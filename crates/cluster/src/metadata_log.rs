@@ -23,6 +23,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use helenus_common::ClusterId;
 use helenus_platform::codec::Reader;
 use helenus_platform::disk::{Disk, File};
 
@@ -129,7 +130,7 @@ pub struct MetadataLog {
     // Immutable after open.
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    cluster_id: [u8; 16],
+    cluster_id: ClusterId,
     salt: u32,
     // Updated by writes.
     base: u64,
@@ -184,7 +185,7 @@ impl MetadataLog {
     pub fn create(
         disk: &dyn Disk,
         dir: &Path,
-        cluster_id: [u8; 16],
+        cluster_id: ClusterId,
         snapshot: Option<&Snapshot>,
         vote: &HardState,
         entries: &[Entry],
@@ -211,7 +212,7 @@ impl MetadataLog {
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
-        cluster_id: [u8; 16],
+        cluster_id: ClusterId,
         committed: u64,
     ) -> Result<(Self, Recovered)> {
         let names = list_file_names(disk.as_ref(), dir)?;
@@ -400,7 +401,7 @@ fn leaves_unknown_state(result: &Result<()>) -> bool {
 
 /// Encodes a complete log file, ending in a marker.
 fn encode_log_file(
-    cluster_id: &[u8; 16],
+    cluster_id: &ClusterId,
     base: (u64, u64),
     vote: &HardState,
     entries: &[Entry],
@@ -455,7 +456,7 @@ fn read_file(disk: &dyn Disk, path: &Path) -> Result<Vec<u8>> {
 fn read_snapshot(
     disk: &dyn Disk,
     dir: &Path,
-    cluster_id: &[u8; 16],
+    cluster_id: &ClusterId,
     index: u64,
 ) -> Result<Snapshot> {
     let path = dir.join(snapshot_name(index));
@@ -466,7 +467,7 @@ fn read_snapshot(
 #[derive(Debug)]
 pub struct FileContents {
     /// The cluster that the file belongs to.
-    pub cluster_id: [u8; 16],
+    pub cluster_id: ClusterId,
     /// The base index: the snapshot's last entry, or the entry preceding the log.
     pub base: u64,
     /// The snapshot, for a snapshot file.
@@ -493,7 +494,7 @@ pub fn read(disk: &dyn Disk, path: &Path) -> Result<FileContents> {
     let mut reader = Reader::new(&bytes);
     let is_snapshot = reader.bytes(4).map_err(truncated)? == SNAPSHOT_MAGIC;
     reader.skip(4).map_err(truncated)?;
-    let cluster_id: [u8; 16] = reader.bytes(16).map_err(truncated)?.try_into().unwrap_or([0; 16]);
+    let cluster_id = ClusterId(reader.array().map_err(truncated)?);
     let base = reader.u64_le().map_err(truncated)?;
     let scan = FileScanner { path, cluster_id: &cluster_id, index: base };
     if is_snapshot {

@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use helenus_common::HostId;
 use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_storage::model::KeyspaceId;
 
@@ -35,7 +36,7 @@ pub struct OwnershipTransition {
 
 impl OwnershipTransition {
     /// Returns the host ids of the previous ring's members.
-    pub fn owners(&self) -> BTreeSet<[u8; 16]> {
+    pub fn owners(&self) -> BTreeSet<HostId> {
         self.ring.members().iter().map(|member| member.host_id).collect()
     }
 
@@ -50,7 +51,7 @@ impl OwnershipTransition {
         out.put_u64_le(transition.start_epoch);
         let owners = transition.owners();
         out.put_varint(owners.len() as u64);
-        owners.iter().for_each(|host| out.put_bytes(host));
+        owners.iter().for_each(|host| out.put_bytes(&host.0));
         put_replications(&transition.replications, out);
     }
 }
@@ -59,7 +60,7 @@ impl OwnershipTransition {
 /// members.
 pub(super) struct EncodedTransition {
     start_epoch: u64,
-    owners: BTreeSet<[u8; 16]>,
+    owners: BTreeSet<HostId>,
     replications: BTreeMap<KeyspaceId, Replication>,
 }
 
@@ -79,7 +80,7 @@ impl EncodedTransition {
         }
         let mut owners = BTreeSet::new();
         for _ in 0..count {
-            owners.insert(reader.bytes(16)?.try_into().unwrap_or_default());
+            owners.insert(HostId(reader.array()?));
         }
         Ok(Some(EncodedTransition {
             start_epoch,

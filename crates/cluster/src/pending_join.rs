@@ -14,6 +14,7 @@
 use std::io;
 use std::path::Path;
 
+use helenus_common::HostId;
 use helenus_platform::checksum::crc32;
 use helenus_platform::codec::{Put, Reader};
 use helenus_platform::disk::Disk;
@@ -31,7 +32,7 @@ const FILE_BYTES: u64 = 26;
 /// # Errors
 ///
 /// Fails on I/O errors, and with `InvalidData` if the file is corrupt.
-pub fn load(disk: &dyn Disk, dir: &Path) -> io::Result<Option<[u8; 16]>> {
+pub fn load(disk: &dyn Disk, dir: &Path) -> io::Result<Option<HostId>> {
     let path = dir.join(FILE_NAME);
     if !disk.exists(&path)? {
         return Ok(None);
@@ -52,13 +53,13 @@ pub fn load(disk: &dyn Disk, dir: &Path) -> io::Result<Option<[u8; 16]>> {
     decode(&bytes).map(Some).ok_or_else(corrupt)
 }
 
-fn decode(bytes: &[u8]) -> Option<[u8; 16]> {
+fn decode(bytes: &[u8]) -> Option<HostId> {
     let (body, checksum) = bytes.split_last_chunk::<4>()?;
     let mut reader = Reader::new(body);
     let is_valid = Reader::new(checksum).u32_le() == Ok(crc32(body))
         && reader.bytes(4) == Ok(MAGIC)
         && reader.u16_le() == Ok(FORMAT_VERSION);
-    is_valid.then(|| reader.rest().first_chunk().copied()).flatten()
+    is_valid.then(|| reader.rest().first_chunk().copied().map(HostId)).flatten()
 }
 
 /// Durably stores `host_id` in `dir`.
@@ -66,10 +67,10 @@ fn decode(bytes: &[u8]) -> Option<[u8; 16]> {
 /// # Errors
 ///
 /// Fails on I/O errors.
-pub fn store(disk: &dyn Disk, dir: &Path, host_id: [u8; 16]) -> io::Result<()> {
+pub fn store(disk: &dyn Disk, dir: &Path, host_id: HostId) -> io::Result<()> {
     let mut bytes = MAGIC.to_vec();
     bytes.put_u16_le(FORMAT_VERSION);
-    bytes.put_bytes(&host_id);
+    bytes.put_bytes(&host_id.0);
     let checksum = crc32(&bytes);
     bytes.put_u32_le(checksum);
     let temporary = dir.join(TEMP_FILE_NAME);
@@ -104,9 +105,9 @@ mod tests {
         let dir = Path::new("/data");
         disk.create_dir_all(dir).unwrap();
         assert_eq!(load(&disk, dir).unwrap(), None);
-        store(&disk, dir, [7; 16]).unwrap();
-        store(&disk, dir, [9; 16]).unwrap();
-        assert_eq!(load(&disk, dir).unwrap(), Some([9; 16]));
+        store(&disk, dir, HostId([7; 16])).unwrap();
+        store(&disk, dir, HostId([9; 16])).unwrap();
+        assert_eq!(load(&disk, dir).unwrap(), Some(HostId([9; 16])));
         let file = disk.open_write(&dir.join(FILE_NAME)).unwrap();
         let mut bytes = [0; FILE_BYTES as usize];
         file.read_exact_at(0, &mut bytes).unwrap();

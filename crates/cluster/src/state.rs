@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use helenus_common::HostId;
 use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_storage::model::{KeyspaceId, TableId};
 
@@ -52,7 +53,7 @@ pub struct ClusterState {
     /// new replicas have the data.
     pub previous_replication: Arc<BTreeMap<KeyspaceId, Replication>>,
     /// The ring epoch for which each member has completed streaming.
-    pub streamed_epochs: Arc<BTreeMap<[u8; 16], u64>>,
+    pub streamed_epochs: Arc<BTreeMap<HostId, u64>>,
     /// The epoch of each table's last truncation.
     truncated: Arc<BTreeMap<TableId, u64>>,
     /// Oldest first.
@@ -94,7 +95,7 @@ impl ClusterState {
 
     /// Returns whether `host` has reported that it finished streaming for the current ring and, if
     /// it is leaving, transferred its batchlog and hints.
-    pub fn has_finished_streaming(&self, host: &[u8; 16]) -> bool {
+    pub fn has_finished_streaming(&self, host: &HostId) -> bool {
         self.streamed_epochs.get(host).is_some_and(|epoch| *epoch >= self.ring_epoch)
     }
 
@@ -214,7 +215,7 @@ impl ClusterState {
         after: &mut ClusterState,
         completed: BTreeMap<KeyspaceId, Replication>,
     ) -> Result<()> {
-        let owners = |ring: &Ring| -> BTreeSet<[u8; 16]> {
+        let owners = |ring: &Ring| -> BTreeSet<HostId> {
             ring.members().iter().map(|member| member.host_id).collect()
         };
         let before = owners(&self.ring);
@@ -361,13 +362,13 @@ impl ClusterState {
         bytes.put_varint(self.recent_proposals.len() as u64);
         for (epoch, id) in self.recent_proposals.iter() {
             bytes.put_u64_le(*epoch);
-            bytes.put_bytes(id);
+            bytes.put_bytes(&id.0);
         }
         bytes.put_u64_le(self.ring_epoch);
         put_replications(&self.previous_replication, &mut bytes);
         bytes.put_varint(self.streamed_epochs.len() as u64);
         for (host, epoch) in self.streamed_epochs.iter() {
-            bytes.put_bytes(host);
+            bytes.put_bytes(&host.0);
             bytes.put_u64_le(*epoch);
         }
         bytes.put_u64_le(self.ownership_epoch);
@@ -429,7 +430,7 @@ struct EncodedState {
     recent_proposals: VecDeque<(u64, ProposalId)>,
     ring_epoch: u64,
     previous_replication: BTreeMap<KeyspaceId, Replication>,
-    streamed_epochs: BTreeMap<[u8; 16], u64>,
+    streamed_epochs: BTreeMap<HostId, u64>,
     ownership_epoch: u64,
     transition: Option<ownership_transition::EncodedTransition>,
     changes: Vec<Change>,
@@ -467,7 +468,7 @@ impl EncodedState {
         let mut recent_proposals = VecDeque::new();
         for _ in 0..count {
             let epoch = reader.u64_le()?;
-            recent_proposals.push_back((epoch, reader.bytes(16)?.try_into().unwrap_or_default()));
+            recent_proposals.push_back((epoch, ProposalId(reader.array()?)));
         }
         let ring_epoch = reader.u64_le()?;
         let previous_replication = read_replications(reader)?;
@@ -493,10 +494,10 @@ impl EncodedState {
 
 type DecodeResult<T> = std::result::Result<T, CodecError>;
 
-fn read_streamed_epochs(reader: &mut Reader<'_>) -> DecodeResult<BTreeMap<[u8; 16], u64>> {
+fn read_streamed_epochs(reader: &mut Reader<'_>) -> DecodeResult<BTreeMap<HostId, u64>> {
     let mut streamed_epochs = BTreeMap::new();
     for _ in 0..reader.varint()? {
-        let host = reader.bytes(16)?.try_into().unwrap_or_default();
+        let host = HostId(reader.array()?);
         streamed_epochs.insert(host, reader.u64_le()?);
     }
     Ok(streamed_epochs)

@@ -25,11 +25,12 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
+use helenus_common::{ClusterId, HostId};
 use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_platform::runtime::BoxFuture;
 
 use super::members::{Member, put_address, read_address};
-use super::raft::{Config, ENTRY_BYTES_MAX, Message, NodeId};
+use super::raft::{Config, ENTRY_BYTES_MAX, Message};
 
 const VERSION: u8 = 1;
 /// Maximum length of a rejection reason, in bytes.
@@ -39,7 +40,7 @@ const REASON_BYTES_MAX: usize = 4096;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemberAddress {
     /// The expected host id, if known. The connection must not be to any other node.
-    pub host_id: Option<NodeId>,
+    pub host_id: Option<HostId>,
     /// The member's internode address.
     pub address: SocketAddr,
 }
@@ -79,7 +80,7 @@ impl MetadataTransport for NoTransport {
 /// Reports which members are believed to be up.
 pub trait Liveness: Send + Sync {
     /// Returns whether the member is up, in which case schema changes wait for it.
-    fn is_up(&self, host_id: &NodeId) -> bool;
+    fn is_up(&self, host_id: &HostId) -> bool;
 }
 
 /// Treats every member as up.
@@ -87,7 +88,7 @@ pub trait Liveness: Send + Sync {
 pub struct AlwaysUp;
 
 impl Liveness for AlwaysUp {
-    fn is_up(&self, _host_id: &NodeId) -> bool {
+    fn is_up(&self, _host_id: &HostId) -> bool {
         true
     }
 }
@@ -95,12 +96,12 @@ impl Liveness for AlwaysUp {
 /// A request with its sender and receiver.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Request {
-    pub(super) cluster_id: [u8; 16],
-    pub(super) from: NodeId,
+    pub(super) cluster_id: ClusterId,
+    pub(super) from: HostId,
     /// The sender's current address, which may be newer than the one in the log.
     pub(super) from_address: SocketAddr,
     /// All zeros addresses any node.
-    pub(super) to: NodeId,
+    pub(super) to: HostId,
     pub(super) body: RequestBody,
 }
 
@@ -118,9 +119,9 @@ pub(super) enum Response {
     Raft(Message),
     Accepted(u64),
     Conflict(u64),
-    NotLeader(Option<NodeId>),
+    NotLeader(Option<HostId>),
     Applied(u64),
-    Joined { cluster_id: [u8; 16], epoch: u64, member: Member },
+    Joined { cluster_id: ClusterId, epoch: u64, member: Member },
     Left,
 }
 
@@ -140,10 +141,10 @@ impl Request {
             RequestBody::AwaitEpoch { .. } => 3,
             RequestBody::Join(_) => 4,
         });
-        out.put_bytes(&self.cluster_id);
-        out.put_bytes(&self.from);
+        out.put_bytes(&self.cluster_id.0);
+        out.put_bytes(&self.from.0);
         put_address(&mut out, &self.from_address);
-        out.put_bytes(&self.to);
+        out.put_bytes(&self.to.0);
         match &self.body {
             RequestBody::Raft(message) => message.encode(&mut out),
             RequestBody::Propose { base, config, payload } => {
@@ -166,10 +167,10 @@ impl Request {
     pub(super) fn decode(bytes: &[u8]) -> Result<Request, CodecError> {
         let mut reader = Reader::new(bytes);
         let kind = read_kind(&mut reader)?;
-        let cluster_id = read_id(&mut reader)?;
-        let from = read_id(&mut reader)?;
+        let cluster_id = ClusterId(reader.array()?);
+        let from = HostId(reader.array()?);
         let from_address = read_address(&mut reader)?;
-        let to = read_id(&mut reader)?;
+        let to = HostId(reader.array()?);
         let unknown_kind = reader.error("request kind");
         let body = match kind {
             1 => RequestBody::Raft(Message::decode(reader.rest())?),
@@ -217,7 +218,7 @@ impl Response {
             Response::NotLeader(leader) => {
                 out.put_u8(4);
                 out.put_u8(u8::from(leader.is_some()));
-                leader.iter().for_each(|leader| out.put_bytes(leader));
+                leader.iter().for_each(|leader| out.put_bytes(&leader.0));
             }
             Response::Applied(epoch) => {
                 out.put_u8(5);
@@ -225,7 +226,7 @@ impl Response {
             }
             Response::Joined { cluster_id, epoch, member } => {
                 out.put_u8(6);
-                out.put_bytes(cluster_id);
+                out.put_bytes(&cluster_id.0);
                 out.put_u64_le(*epoch);
                 member.encode(&mut out);
             }
@@ -247,11 +248,11 @@ impl Response {
             3 => Response::Conflict(reader.u64_le()?),
             4 => Response::NotLeader(match reader.u8()? {
                 0 => None,
-                _ => Some(read_id(&mut reader)?),
+                _ => Some(HostId(reader.array()?)),
             }),
             5 => Response::Applied(reader.u64_le()?),
             6 => Response::Joined {
-                cluster_id: read_id(&mut reader)?,
+                cluster_id: ClusterId(reader.array()?),
                 epoch: reader.u64_le()?,
                 member: Member::decode(&mut reader)?,
             },
@@ -268,8 +269,4 @@ fn read_kind(reader: &mut Reader<'_>) -> Result<u8, CodecError> {
         return Err(error);
     }
     reader.u8()
-}
-
-fn read_id(reader: &mut Reader<'_>) -> Result<[u8; 16], CodecError> {
-    Ok(reader.bytes(16)?.try_into().unwrap_or_default())
 }

@@ -7,6 +7,8 @@ pub mod error;
 pub mod fault_injection;
 pub mod suggest;
 
+pub use helenus_gossip::{ClusterId, HostId};
+
 /// The Cassandra release reported to clients. Drivers use it to select their schema queries.
 pub const RELEASE_VERSION: &str = "5.0.9";
 /// The CQL version reported to clients.

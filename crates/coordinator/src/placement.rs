@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use helenus_common::HostId;
 use helenus_storage::model::{KeyspaceId, PartitionBound, Token};
 use parking_lot::Mutex;
 
@@ -27,7 +28,7 @@ use helenus_schema::{Keyspace, KeyspaceKind};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaNode {
     /// The member's host id.
-    pub host_id: [u8; 16],
+    pub host_id: HostId,
     /// Internode endpoint.
     pub target: Target,
     /// Data center name.
@@ -137,7 +138,7 @@ pub struct PlacedRange {
 
 impl Placement {
     /// Computes the keyspace's placement as seen from `local_host`.
-    pub fn new(state: &ClusterState, keyspace: &Keyspace, local_host: &[u8; 16]) -> Placement {
+    pub fn new(state: &ClusterState, keyspace: &Keyspace, local_host: &HostId) -> Placement {
         let parse_strategy = |replication: &BTreeMap<String, String>| match keyspace.kind {
             // Validated at creation. An unparsable strategy yields no replicas.
             KeyspaceKind::User => {
@@ -327,7 +328,7 @@ impl PlacedRange {
 }
 
 /// Returns all members that have not left, as seen from `local_host`.
-pub(super) fn nodes(state: &ClusterState, local_host: &[u8; 16]) -> Arc<[ReplicaNode]> {
+pub(super) fn nodes(state: &ClusterState, local_host: &HostId) -> Arc<[ReplicaNode]> {
     let local_dc = state.members.get(local_host).map(|member| member.data_center.clone());
     let node = |member: &Arc<Member>| ReplicaNode {
         host_id: member.host_id,
@@ -342,7 +343,7 @@ pub(super) fn nodes(state: &ClusterState, local_host: &[u8; 16]) -> Arc<[Replica
 /// Lazily computes and caches the placements of all keyspaces.
 #[derive(Debug)]
 pub struct PlacementProvider {
-    local_host: [u8; 16],
+    local_host: HostId,
     cache: ArcSwap<PlacementCache>,
     rebuild_lock: Mutex<()>,
 }
@@ -357,7 +358,7 @@ struct PlacementCache {
 
 impl PlacementProvider {
     /// Creates an empty cache for node `local_host`.
-    pub fn new(local_host: [u8; 16]) -> PlacementProvider {
+    pub fn new(local_host: HostId) -> PlacementProvider {
         PlacementProvider { local_host, cache: ArcSwap::default(), rebuild_lock: Mutex::new(()) }
     }
 
@@ -415,11 +416,12 @@ impl PlacementProvider {
 pub(super) mod tests {
     use super::*;
     use helenus_cluster::change::Change;
+    use helenus_cluster::change::ProposalId;
     use helenus_cluster::fixtures::{member, simple, state, topology};
     use helenus_cluster::members::MemberState;
 
     fn placement_for(state: &ClusterState, local_host: u8) -> Placement {
-        Placement::new(state, state.schema.keyspace("ks").unwrap(), &[local_host; 16])
+        Placement::new(state, state.schema.keyspace("ks").unwrap(), &HostId([local_host; 16]))
     }
 
     /// Returns the first node's placement, with one node per entry of `data_centers`.
@@ -482,12 +484,12 @@ pub(super) mod tests {
 
     #[test]
     fn cache_returns_placement_of_requested_state() {
-        let placements = PlacementProvider::new([1; 16]);
+        let placements = PlacementProvider::new(HostId([1; 16]));
         let one = Arc::new(state(&simple(1), vec![member(1, "a", MemberState::Normal)]));
         let ks = one.schema.keyspace("ks").unwrap().id;
         assert!(placements.get(&one, ks).unwrap().is_local_only());
         let more = Change::PutMember(member(2, "a", MemberState::Normal));
-        let two = Arc::new(one.with_changes(2, [2; 16], &[more]).unwrap());
+        let two = Arc::new(one.with_changes(2, ProposalId([2; 16]), &[more]).unwrap());
         assert!(!placements.get(&two, ks).unwrap().is_local_only());
         assert!(placements.get(&one, ks).unwrap().is_local_only());
         assert_eq!(placements.get(&two, ks).unwrap().epoch, 2);

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use cql_lite::wire::{Consistency, ErrorKind};
+use helenus_common::HostId;
 use helenus_common::error::{Error, Result};
 
 pub use crate::consistency_level::quorum;
@@ -81,7 +82,7 @@ pub fn stale_replicas<'a>(
 /// Returns Unavailable for the first range without a majority.
 pub(super) fn check_majorities(
     placement: &Placement,
-    is_available: impl Fn(&[u8; 16]) -> bool,
+    is_available: impl Fn(&HostId) -> bool,
 ) -> Result<()> {
     let check = |owners: &[&ReplicaNode], consistency| {
         let (alive, required) = (
@@ -124,7 +125,7 @@ mod tests {
         after: &Replication,
     ) -> Placement {
         let state = altered_state(data_centers, before, after);
-        Placement::new(&state, state.schema.keyspace("ks").unwrap(), &[1; 16])
+        Placement::new(&state, state.schema.keyspace("ks").unwrap(), &HostId([1; 16]))
     }
 
     /// Returns whether any remaining replica must stream first.

@@ -502,10 +502,10 @@ mod tests {
             placement(&topology(&[("a", 3), ("b", 3)]), &["a", "a", "a", "b", "b", "b"]);
         let placement = placement(&topology(&[("a", 2), ("b", 2)]), &["a", "a", "b", "b"]);
         let ordered = |consistency, rank: &dyn Fn(u8) -> ReplicaRank| -> (Vec<u8>, usize) {
-            let rank = |node: &ReplicaNode| rank(node.host_id[0]);
+            let rank = |node: &ReplicaNode| rank(node.host_id.0[0]);
             let contacts =
                 contacts(&placement, &placement.block_for(consistency), vec![2, 3, 1, 0], 0, &rank);
-            (contacts.replicas.iter().map(|c| c.host_id[0]).collect(), contacts.block_for)
+            (contacts.replicas.iter().map(|c| c.host_id.0[0]).collect(), contacts.block_for)
         };
         // The local nodes rank equally, and node 4 is the faster remote one.
         let hosts = |consistency, stale| {
@@ -520,7 +520,7 @@ mod tests {
             0,
             &|_| ReplicaRank::default(),
         );
-        let local = each.replicas.iter().filter(|contact| contact.host_id[0] <= 3).count();
+        let local = each.replicas.iter().filter(|contact| contact.host_id.0[0] <= 3).count();
         assert_eq!((local, each.replicas.len(), each.block_for), (2, 4, 4), "no spares");
         let (all, block_for) = hosts(Consistency::Quorum, 0);
         assert_eq!((all, block_for), (vec![1, 2, 4, 3], 3));
@@ -544,7 +544,7 @@ mod tests {
             });
             all.replicas[..2]
                 .iter()
-                .for_each(|contact| request_counts[usize::from(contact.host_id[0]) - 1] += 1);
+                .for_each(|contact| request_counts[usize::from(contact.host_id.0[0]) - 1] += 1);
         }
         assert_eq!(request_counts[0], 1000, "this node");
         assert!(

@@ -3,6 +3,7 @@
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
+use helenus_common::HostId;
 use helenus_platform::clock::Clock;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::Runtime;
@@ -123,7 +124,7 @@ impl Coordinator {
     }
 
     /// Returns whether `host` is this node or a peer that is considered up.
-    pub fn is_member_up(&self, host: &[u8; 16]) -> bool {
+    pub fn is_member_up(&self, host: &HostId) -> bool {
         let known_up = |peers: &Peers| peers.liveness.is_up(host);
         *host == self.metadata.host_id() || self.peers.get().is_some_and(known_up)
     }
@@ -138,7 +139,7 @@ impl Coordinator {
         &self,
         state: &Arc<ClusterState>,
         keyspace: KeyspaceId,
-        is_available: impl Fn(&[u8; 16]) -> bool,
+        is_available: impl Fn(&HostId) -> bool,
     ) -> Result<()> {
         quorums::check_majorities(&*self.placement(state, keyspace)?, is_available)
     }

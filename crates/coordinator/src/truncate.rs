@@ -7,6 +7,7 @@
 use helenus_cluster::change::Change;
 use helenus_cluster::metadata::ChangeOutcome;
 use helenus_cluster::state::ClusterState;
+use helenus_common::HostId;
 use helenus_common::error::{Error, ErrorKind, Result};
 use helenus_schema::Table;
 
@@ -37,7 +38,7 @@ impl Coordinator {
             return Ok(changed);
         };
         let has_applied =
-            |host: &[u8; 16]| !changed.lagging.contains(host) && !changed.down.contains(host);
+            |host: &HostId| !changed.lagging.contains(host) && !changed.down.contains(host);
         let mut confirmed = self.check_majorities(&changed.state, keyspace.id, has_applied);
         if let Some(before) = changed.state.before_transition() {
             // Nodes that have not seen the ownership change still read from the previous replicas.
@@ -46,7 +47,7 @@ impl Coordinator {
         }
         if confirmed.is_err() {
             let unconfirmed = changed.lagging.iter().chain(&changed.down);
-            let unconfirmed = unconfirmed.map(|host| uuid::Uuid::from_bytes(*host).to_string());
+            let unconfirmed = unconfirmed.map(HostId::to_string);
             return Err(to_truncate_error(Error::server(format!(
                 "the truncation is committed, but too few replicas have confirmed it; \
                  reads may return rows until these hosts apply it: {}",

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::codec::Put;
 use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::Signal;
@@ -54,13 +55,13 @@ pub trait MessageHandler: Send + Sync {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
     /// The peer's host id.
-    pub host_id: [u8; 16],
+    pub host_id: HostId,
     /// The peer's advertised address.
     pub address: SocketAddr,
     /// The remote address of the socket.
     pub remote: SocketAddr,
     /// The peer's cluster id, if it has joined a cluster.
-    pub cluster_id: Option<[u8; 16]>,
+    pub cluster_id: Option<ClusterId>,
     /// The highest feature level the peer supports. Newer formats must not be sent to it.
     pub feature_level: u32,
     /// The connection's channel.

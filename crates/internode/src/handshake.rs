@@ -20,6 +20,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use bytes::{Buf, BytesMut};
+use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::checksum::crc32;
 use helenus_platform::codec::{CodecError, Put, Reader};
 
@@ -48,7 +49,7 @@ pub struct Hello {
     /// Random id chosen at startup.
     pub instance: u64,
     /// The expected host id of the acceptor, if known.
-    pub expected: Option<[u8; 16]>,
+    pub expected: Option<HostId>,
     /// The [`Channel`](super::Channel) code.
     pub channel: u8,
     /// Whether the initiator offers LZ4 compression.
@@ -90,7 +91,7 @@ impl Handshake {
                 put_identity(&mut content, &hello.identity, hello.instance);
                 content.put_u8(if hello.lz4 { FLAG_LZ4 } else { 0 });
                 content.put_u8(hello.channel);
-                content.put_bytes(&hello.expected.unwrap_or_default());
+                content.put_bytes(&hello.expected.unwrap_or(HostId::NIL).0);
                 HELLO
             }
             Handshake::Welcome(welcome) => {
@@ -145,8 +146,8 @@ impl Handshake {
 }
 
 fn put_identity(out: &mut Vec<u8>, identity: &NodeIdentity, instance: u64) {
-    out.put_bytes(&identity.cluster_id.unwrap_or_default());
-    out.put_bytes(&identity.host_id);
+    out.put_bytes(&identity.cluster_id.unwrap_or(ClusterId::NIL).0);
+    out.put_bytes(&identity.host_id.0);
     out.put_u64_be(instance);
     out.put_u32_be(identity.feature_level);
     put_address(out, identity.address);
@@ -167,23 +168,13 @@ pub(super) fn put_address(out: &mut impl Put, address: SocketAddr) {
     out.put_u16_be(address.port());
 }
 
-fn read_id(reader: &mut Reader<'_>) -> Result<[u8; 16], CodecError> {
-    let bytes = reader.bytes(16)?;
-    bytes.first_chunk().copied().ok_or_else(|| reader.error("an id"))
-}
-
-/// Maps the all-zero id to `None`.
-fn nonzero(id: [u8; 16]) -> Option<[u8; 16]> {
-    (id != [0; 16]).then_some(id)
-}
-
 /// Reads a host id, which must be nonzero.
-pub(super) fn read_host_id(reader: &mut Reader<'_>) -> Result<[u8; 16], CodecError> {
-    nonzero(read_id(reader)?).ok_or_else(|| reader.error("a host id"))
+pub(super) fn read_host_id(reader: &mut Reader<'_>) -> Result<HostId, CodecError> {
+    HostId(reader.array()?).non_nil().ok_or_else(|| reader.error("a host id"))
 }
 
 fn read_identity(reader: &mut Reader<'_>) -> Result<(NodeIdentity, u64), CodecError> {
-    let cluster_id = nonzero(read_id(reader)?);
+    let cluster_id = ClusterId(reader.array()?).non_nil();
     let host_id = read_host_id(reader)?;
     let (instance, feature_level) = (reader.u64_be()?, reader.u32_be()?);
     let address = read_address(reader)?;
@@ -208,7 +199,7 @@ fn parse(kind: u8, content: &[u8]) -> Result<Handshake, CodecError> {
             let versions = VersionRange { lowest: reader.u8()?, highest: reader.u8()? };
             let (identity, instance) = read_identity(&mut reader)?;
             let (lz4, channel) = (reader.u8()? & FLAG_LZ4 != 0, reader.u8()?);
-            let expected = nonzero(read_id(&mut reader)?);
+            let expected = HostId(reader.array()?).non_nil();
             Ok(Handshake::Hello(Hello { versions, identity, instance, expected, channel, lz4 }))
         }
         WELCOME => {
@@ -238,8 +229,8 @@ mod tests {
 
     fn identity(address: &str) -> NodeIdentity {
         NodeIdentity {
-            cluster_id: Some([7; 16]),
-            host_id: [1; 16],
+            cluster_id: Some(ClusterId([7; 16])),
+            host_id: HostId([1; 16]),
             address: address.parse().unwrap(),
             feature_level: 3,
         }
@@ -251,7 +242,7 @@ mod tests {
             versions,
             identity: identity("10.0.0.1:7000"),
             instance: 99,
-            expected: Some([2; 16]),
+            expected: Some(HostId([2; 16])),
             channel: 200,
             lz4: true,
         };

@@ -2,6 +2,8 @@
 
 use std::net::SocketAddr;
 
+use helenus_gossip::{ClusterId, HostId};
+
 use super::error::{RejectReason, Rejection};
 use super::handshake::{Hello, Welcome};
 use super::verb::Channel;
@@ -30,18 +32,13 @@ impl VersionRange {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NodeIdentity {
     /// The cluster id; `None` until the node has initialized or joined a cluster.
-    pub cluster_id: Option<[u8; 16]>,
+    pub cluster_id: Option<ClusterId>,
     /// The node's permanent id.
-    pub host_id: [u8; 16],
+    pub host_id: HostId,
     /// The advertised internode address.
     pub address: SocketAddr,
     /// The highest feature level that the node supports.
     pub feature_level: u32,
-}
-
-/// Converts an id to a UUID for display.
-pub(super) fn display_id(id: [u8; 16]) -> uuid::Uuid {
-    uuid::Uuid::from_bytes(id)
 }
 
 /// Validates a peer's `hello`. Host id conflicts with other live nodes are checked by the registry.
@@ -85,8 +82,7 @@ pub(super) fn validate_hello(
             format!(
                 "peer belongs to cluster {}, this node to {}: remove the address from the \
                  seed list",
-                display_id(theirs),
-                display_id(ours)
+                theirs, ours
             ),
         ));
     }
@@ -99,8 +95,7 @@ pub(super) fn validate_hello(
                 "expected host {} but found {} at this address: gossip will report a \
                  reassigned address; if this persists, check the internode addresses of \
                  both nodes",
-                display_id(expected),
-                display_id(identity.host_id)
+                expected, identity.host_id
             ),
         ));
     }
@@ -128,23 +123,19 @@ pub(super) fn validate_welcome(hello: &Hello, welcome: &Welcome) -> Result<(), R
     match hello.expected {
         Some(expected) if expected != welcome.identity.host_id => Err(Rejection::new(
             RejectReason::HostIdMismatch,
-            format!(
-                "expected host {} but connected to {}",
-                display_id(expected),
-                display_id(welcome.identity.host_id)
-            ),
+            format!("expected host {} but connected to {}", expected, welcome.identity.host_id),
         )),
         _ => Ok(()),
     }
 }
 
-pub(super) fn duplicate_host_id(host_id: [u8; 16]) -> Rejection {
+pub(super) fn duplicate_host_id(host_id: HostId) -> Rejection {
     Rejection::new(
         RejectReason::ClonedHostId,
         format!(
             "two nodes have the host id {}: a data directory was copied; stop one of them \
              and restart it with an empty directory",
-            display_id(host_id)
+            host_id
         ),
     )
 }
@@ -155,8 +146,8 @@ mod tests {
 
     fn identity(id: u8, cluster: Option<u8>) -> NodeIdentity {
         NodeIdentity {
-            cluster_id: cluster.map(|c| [c; 16]),
-            host_id: [id; 16],
+            cluster_id: cluster.map(|c| ClusterId([c; 16])),
+            host_id: HostId([id; 16]),
             address: SocketAddr::from(([10, 0, 0, id], 7000)),
             feature_level: 1,
         }
@@ -187,9 +178,9 @@ mod tests {
             reason(&Hello { instance: 7, ..hello(1, None) }),
             Err(RejectReason::SelfConnection)
         );
-        let targeted = Hello { expected: Some([3; 16]), ..hello(2, None) };
+        let targeted = Hello { expected: Some(HostId([3; 16])), ..hello(2, None) };
         assert_eq!(reason(&targeted), Err(RejectReason::HostIdMismatch));
-        let targeted = Hello { expected: Some([1; 16]), ..hello(2, None) };
+        let targeted = Hello { expected: Some(HostId([1; 16])), ..hello(2, None) };
         assert!(reason(&targeted).is_ok());
         assert_eq!(
             reason(&Hello { channel: 9, ..hello(2, None) }),
@@ -211,7 +202,7 @@ mod tests {
 
     #[test]
     fn initiator_validates_welcome() {
-        let sent_hello = Hello { expected: Some([2; 16]), ..hello(1, Some(9)) };
+        let sent_hello = Hello { expected: Some(HostId([2; 16])), ..hello(1, Some(9)) };
         let welcome_from = |id, cluster| Welcome {
             version: 1,
             identity: identity(id, cluster),

@@ -61,6 +61,7 @@ mod verb_registry;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use helenus_gossip::HostId;
 use helenus_platform::clock::Clock;
 use helenus_platform::net::Network;
 use helenus_platform::random::Random;
@@ -108,5 +109,5 @@ pub struct Target {
     /// The address to connect to.
     pub address: SocketAddr,
     /// The expected host id; `None` for a seed known only by address.
-    pub host_id: Option<[u8; 16]>,
+    pub host_id: Option<HostId>,
 }

@@ -216,6 +216,8 @@ fn parse(message: Bytes) -> Result<Message, CodecError> {
 
 #[cfg(test)]
 mod tests {
+    use helenus_gossip::HostId;
+
     use super::*;
 
     fn request(id: Option<u64>, trace: Option<[u8; 16]>, micros: u64) -> Message {
@@ -232,7 +234,7 @@ mod tests {
             0 => "10.0.0.1:7000".parse().unwrap(),
             _ => "[fd00::1]:7001".parse().unwrap(),
         };
-        let relay = |id| Relay { id, host_id: [id as u8; 16], address: address(id) };
+        let relay = |id| Relay { id, host_id: HostId([id as u8; 16]), address: address(id) };
         Message::Request(
             MessageHeader { relays: (1..=count).map(relay).collect(), ..header },
             payload,

@@ -9,6 +9,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 use bytes::Bytes;
+use helenus_gossip::HostId;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::Target;
@@ -186,7 +187,7 @@ impl OutboundConnection {
             if let Some(RelayTargets { callback, nodes, deadline }) = relayed {
                 let relay = |(target, tag): (Target, u32)| {
                     let id = state.pending.add(Some(callback.clone()), tag, deadline);
-                    let host_id = target.host_id.unwrap_or_default();
+                    let host_id = target.host_id.unwrap_or(HostId::NIL);
                     Relay { id, host_id, address: target.address }
                 };
                 message.relays = nodes.into_iter().map(relay).collect();

@@ -11,7 +11,6 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::error::{RejectReason, Rejection};
 use super::handler::Peer;
-use super::identity::display_id;
 use super::limits::Limits;
 
 /// The shared state of an inbound connection.
@@ -159,7 +158,7 @@ fn host_id_in_use(peer: &Peer, conflict: &InboundState) -> Rejection {
              directory was copied; stop one of the nodes and restart it with an empty \
              directory (a node that changed address is accepted once its old connections \
              are idle)",
-            display_id(peer.host_id),
+            peer.host_id,
             conflict.peer.address,
             conflict.peer.remote.ip()
         ),

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use helenus_gossip::HostId;
 use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_platform::runtime::BoxFuture;
 
@@ -53,7 +54,7 @@ impl std::fmt::Debug for RelayTargets {
 pub(super) struct Relay {
     /// The request id for this recipient's response.
     pub(super) id: u64,
-    pub(super) host_id: [u8; 16],
+    pub(super) host_id: HostId,
     pub(super) address: std::net::SocketAddr,
 }
 
@@ -62,7 +63,7 @@ pub(super) fn put_relays(out: &mut BytesMut, relays: &[Relay]) {
     out.put_u8(u8::try_from(relays.len()).unwrap_or(u8::MAX));
     for relay in relays {
         out.put_u64_be(relay.id);
-        out.put_bytes(&relay.host_id);
+        out.put_bytes(&relay.host_id.0);
         put_address(out, relay.address);
     }
 }

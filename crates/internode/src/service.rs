@@ -9,6 +9,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
+use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::signal::WaiterSlot;
 
 use super::error::RequestError;
@@ -187,7 +188,7 @@ impl Internode {
     /// Sets the cluster id after the node has initialized or joined a cluster.
     ///
     /// Closes existing connections, whose peers still regard this node as a non-member.
-    pub fn set_cluster(&self, cluster_id: [u8; 16]) {
+    pub fn set_cluster(&self, cluster_id: ClusterId) {
         if self.shared.set_cluster(cluster_id) {
             for connection in self.shared.outbound_connections() {
                 connection.abort("this node joined a cluster");
@@ -198,7 +199,7 @@ impl Internode {
 
     /// Closes all connections to and from a node that has left the cluster. A later message to it
     /// reconnects.
-    pub fn disconnect(&self, host_id: [u8; 16]) {
+    pub fn disconnect(&self, host_id: HostId) {
         for connection in self.shared.outbound_connections() {
             let peer = connection.snapshot().peer.map(|peer| peer.host_id);
             if connection.target.host_id == Some(host_id) || peer == Some(host_id) {

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::clock::Clock;
 use helenus_platform::memory::MemoryPool;
 use helenus_platform::net::Network;
@@ -104,7 +105,7 @@ impl Shared {
     }
 
     /// Sets the cluster id and returns whether it changed.
-    pub(super) fn set_cluster(&self, cluster_id: [u8; 16]) -> bool {
+    pub(super) fn set_cluster(&self, cluster_id: ClusterId) -> bool {
         let before = self.lock_identity().cluster_id.replace(cluster_id);
         self.is_member.store(true, Ordering::SeqCst);
         before != Some(cluster_id)
@@ -118,7 +119,7 @@ impl Shared {
         self.identity.lock()
     }
 
-    pub(super) fn hello(&self, expected: Option<[u8; 16]>, channel: Channel) -> Hello {
+    pub(super) fn hello(&self, expected: Option<HostId>, channel: Channel) -> Hello {
         Hello {
             versions: SUPPORTED_VERSIONS,
             identity: self.identity(),

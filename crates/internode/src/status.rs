@@ -4,6 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use helenus_gossip::HostId;
+
 use super::error::Rejection;
 use super::outbound_connection::OutboundConnection;
 use super::registry::InboundState;
@@ -41,7 +43,7 @@ pub struct ConnectionInfo {
     /// The peer's address.
     pub address: SocketAddr,
     /// The peer's host id, if known.
-    pub host_id: Option<[u8; 16]>,
+    pub host_id: Option<HostId>,
     /// The channel.
     pub channel: Channel,
     /// The current state.

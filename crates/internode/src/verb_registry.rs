@@ -152,7 +152,7 @@ mod tests {
     fn response(verbs: &VerbRegistry, verb: Verb) -> String {
         let address = ([10, 0, 0, 1], 7000).into();
         let from = Peer {
-            host_id: Default::default(),
+            host_id: helenus_gossip::HostId::NIL,
             address,
             remote: address,
             cluster_id: None,

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use cql_lite::wire::Event;
+use helenus_common::HostId;
 use helenus_platform::clock::Clock;
 use helenus_storage::model::{KeyspaceId, TableId, Token};
 use helenus_storage::{Engine, ErrorKind, TableOptions};
@@ -188,7 +189,7 @@ type StaleRanges = (Arc<Table>, Vec<(Token, Token)>);
 pub(super) fn regained_table_ranges(
     before: Option<&ClusterState>,
     after: &ClusterState,
-    local_id: &[u8; 16],
+    local_id: &HostId,
     existed_before: impl Fn(&Table) -> bool,
 ) -> Vec<StaleRanges> {
     let mut stale = Vec::new();

@@ -104,7 +104,7 @@ fn status(node: &EndpointView, state: &ClusterState, value: &[u8], is_stopping: 
         Some(Status::Left) => "LEFT",
         Some(Status::Removed) => "removed",
     };
-    let member = state.members.get(&node.host.0.to_be_bytes());
+    let member = state.members.get(&node.host);
     match member.and_then(|member| member.tokens.first()) {
         Some(token) => format!("{name},{token}"),
         None => name.to_owned(),
@@ -132,13 +132,14 @@ mod tests {
             (StateKey(77), Arc::from([0xab_u8])),
         ];
         let address = "10.0.0.1:7000".parse().unwrap();
-        let local = LocalNode { host: HostId(5), generation: Generation(9), address, values };
+        let local =
+            LocalNode { host: HostId::from_u128(5), generation: Generation(9), address, values };
         let random = Arc::new(SeededRandom::new(1));
         let config = Config::new("c");
         let mut gossip = Gossiper::new(config, local, &[], random, std::time::Duration::ZERO);
         let view = gossip.as_mut().unwrap().view();
         let state = ClusterState::empty().unwrap();
-        let states = application_states(view.get(HostId(5)).unwrap(), &state);
+        let states = application_states(view.get(HostId::from_u128(5)).unwrap(), &state);
         let lookup = |name: &str| {
             let entry = states.iter().find(|entry| entry.name == name);
             entry.map(|entry| (entry.version, entry.value.as_str()))

@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use cql_lite::types::text::print_uuid;
-
 use super::Node;
 use helenus_cluster::gossip_service::GossipReader;
 use helenus_cluster::metadata::MetadataStats;
 use helenus_cluster::raft::Role;
+use helenus_common::HostId;
 use helenus_coordinator::hints::{HintBacklog, HintStats};
 use helenus_internode::{Channel, ConnectionInfo, Direction};
 use helenus_telemetry::{Kind, Labels, Registry};
@@ -148,7 +147,7 @@ impl Node {
             Kind::Gauge,
             move || {
                 let skews = node.shared.clock_skews.all();
-                let labels = |host_id| vec![("host_id", print_uuid(host_id))];
+                let labels = |host_id: &HostId| vec![("host_id", host_id.to_string())];
                 skews.iter().map(|(id, micros)| (labels(id), *micros as f64 / 1e6)).collect()
             },
         );
@@ -310,7 +309,7 @@ impl Node {
             let node = self.clone();
             registry.callback(name, help, Kind::Gauge, move || {
                 let stored = node.hints().map(|hints| hints.backlog()).unwrap_or_default();
-                let labels = |host_id| vec![("host_id", print_uuid(host_id))];
+                let labels = |host_id: &HostId| vec![("host_id", host_id.to_string())];
                 stored.iter().map(|(id, counts)| (labels(id), read(counts) as f64)).collect()
             });
         }

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use cql_lite::types::text::print_uuid;
+use helenus_common::HostId;
 use helenus_platform::disk::{Disk, DiskLock, LockError};
 use helenus_platform::signal::Signal;
 use helenus_storage::log::PERIODIC_WRITE_INTERVAL_DEFAULT;
@@ -214,7 +214,7 @@ pub(super) fn init_cluster(
     platform: &Platform,
     config: &Config,
     addresses: &Addresses,
-    host_id: Option<[u8; 16]>,
+    host_id: Option<HostId>,
 ) -> Result<DirectoryState, OpenError> {
     let generated = Identity::generate(platform.random.as_ref());
     let identity = Identity { host_id: host_id.unwrap_or(generated.host_id), ..generated };
@@ -318,7 +318,7 @@ impl Node {
         let metrics = engine.metrics();
         tracing::info!(
             dir = %dir.display(),
-            host_id = print_uuid(&identity.host_id),
+            host_id = %identity.host_id,
             tables = engine.tables().len(),
             stopped_cleanly,
             replayed_records = metrics.replayed_records.get(),
@@ -490,7 +490,7 @@ fn services(
 ) -> Services {
     let counter_id = {
         let identity = virtual_tables.identity.get();
-        CounterId { host: identity.host_id, generation: identity.counter_generation }
+        CounterId { host: identity.host_id.0, generation: identity.counter_generation }
     };
     let coordinator = Coordinator::new(
         virtual_tables.engine.clone(),
@@ -533,7 +533,7 @@ pub(super) fn local_member(config: &Config, identity: &Identity, addresses: &Add
 
 fn engine_options(platform: &Platform, config: &Config, identity: &Identity) -> Options {
     Options {
-        host_id: identity.host_id,
+        host_id: identity.host_id.0,
         durability: match config.durability {
             DurabilityMode::Group => Durability::GROUP,
             DurabilityMode::Periodic => Durability::Periodic {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use helenus_cluster::metadata::Metadata;
+use helenus_common::HostId;
 use helenus_internode::{HandlerOutcome, ResponseWriter};
 use helenus_telemetry::Counter;
 use parking_lot::Mutex;
@@ -13,7 +14,7 @@ use parking_lot::Mutex;
 pub(super) struct OutboundStreams {
     total: Arc<Counter>,
     /// Bounded by the number of members seen since startup.
-    by_host: Arc<Mutex<BTreeMap<[u8; 16], StreamProgress>>>,
+    by_host: Arc<Mutex<BTreeMap<HostId, StreamProgress>>>,
 }
 
 /// Bytes streamed to one peer since the last ring change, including retries.
@@ -31,7 +32,7 @@ impl OutboundStreams {
     /// Counts the size of a streaming response once it is available.
     pub(super) fn record(
         &self,
-        host: [u8; 16],
+        host: HostId,
         metadata: &Arc<Metadata>,
         received: HandlerOutcome,
         reply: &ResponseWriter<'_>,
@@ -53,7 +54,7 @@ impl OutboundStreams {
         }
     }
 
-    fn add(&self, host: [u8; 16], ring_version: u64, bytes: usize) {
+    fn add(&self, host: HostId, ring_version: u64, bytes: usize) {
         self.total.add(bytes as u64);
         let mut by_host = self.by_host.lock();
         let progress = by_host.entry(host).or_default();
@@ -64,7 +65,7 @@ impl OutboundStreams {
     }
 
     /// Returns the bytes streamed to each peer for `ring_version`.
-    pub(super) fn since(&self, ring_version: u64) -> Vec<([u8; 16], u64)> {
+    pub(super) fn since(&self, ring_version: u64) -> Vec<(HostId, u64)> {
         let by_host = self.by_host.lock();
         let progress = by_host.iter().filter(|(_, progress)| progress.ring_version == ring_version);
         progress.map(|(host, progress)| (*host, progress.bytes)).collect()
@@ -78,11 +79,11 @@ mod tests {
     #[test]
     fn progress_resets_on_ring_change() {
         let streams = OutboundStreams::new(Arc::default());
-        streams.add([1; 16], 5, 100);
-        streams.add([2; 16], 5, 1);
-        streams.add([1; 16], 5, 10);
-        assert_eq!(streams.since(5), [([1; 16], 110), ([2; 16], 1)]);
-        streams.add([1; 16], 8, 7);
-        assert_eq!((streams.since(8), streams.total.get()), (vec![([1; 16], 7)], 118));
+        streams.add(HostId([1; 16]), 5, 100);
+        streams.add(HostId([2; 16]), 5, 1);
+        streams.add(HostId([1; 16]), 5, 10);
+        assert_eq!(streams.since(5), [(HostId([1; 16]), 110), (HostId([2; 16]), 1)]);
+        streams.add(HostId([1; 16]), 8, 7);
+        assert_eq!((streams.since(8), streams.total.get()), (vec![(HostId([1; 16]), 7)], 118));
     }
 }

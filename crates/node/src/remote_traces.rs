@@ -10,6 +10,7 @@ use cql_lite::types::frames::put_framed;
 use cql_lite::types::functions::time::timeuuid_at;
 use cql_lite::types::text::print_uuid;
 use cql_lite::wire::Consistency;
+use helenus_common::HostId;
 use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_storage::model::PartitionKey;
 
@@ -28,8 +29,8 @@ const KEYSPACE: &str = "system_traces";
 const FETCHED_BYTES_MAX: usize = 4 << 20;
 
 /// Returns a version 1 UUID that identifies `host_id` as the trace's coordinator.
-pub(super) fn session_id(ticks: i64, random: [u8; 16], host_id: [u8; 16]) -> [u8; 16] {
-    let ([.., a, b, c, d], [.., e, f, g, h]) = (random, host_id);
+pub(super) fn session_id(ticks: i64, random: [u8; 16], host_id: HostId) -> [u8; 16] {
+    let ([.., a, b, c, d], [.., e, f, g, h]) = (random, host_id.0);
     timeuuid_at(ticks, [a, b, c, d, e, f, g, h])
 }
 
@@ -48,7 +49,7 @@ pub(super) fn fetch(
     for id in keys.iter().filter_map(|key| <[u8; 16]>::try_from(&*key.key).ok()) {
         // Several host ids may share a suffix, so query every match.
         let matches = state.members.active().filter(|member| {
-            member.host_id != local && member.host_id.last_chunk::<4>() == id.last_chunk()
+            member.host_id != local && member.host_id.0.last_chunk::<4>() == id.last_chunk()
         });
         sessions.extend(matches.map(|member| (id, Arc::clone(member))));
     }

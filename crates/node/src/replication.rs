@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use helenus_common::HostId;
 use helenus_platform::runtime::BoxFuture;
 
 use super::background::wait;
@@ -219,7 +220,7 @@ impl Node {
     }
 
     /// Returns the bytes streamed to each peer since the last ring change.
-    pub(super) fn bytes_streamed_by_peer(&self) -> Vec<([u8; 16], u64)> {
+    pub(super) fn bytes_streamed_by_peer(&self) -> Vec<(HostId, u64)> {
         let replication = self.shared.replication.get();
         let ring_version = self.metadata().ring_epoch();
         replication

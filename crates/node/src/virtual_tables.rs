@@ -12,7 +12,6 @@ mod traces;
 
 use std::sync::{Arc, OnceLock};
 
-use cql_lite::types::text::print_uuid;
 use helenus_platform::clock::Clock;
 use helenus_storage::Engine;
 use helenus_storage::model::PartitionKey;
@@ -141,7 +140,7 @@ impl NodeVirtualTables {
             text(CQL_VERSION),
             text(&config.data_center),
             int(i32::try_from(identity.gossip_generation).unwrap_or(i32::MAX)),
-            uuid(identity.host_id),
+            uuid(identity.host_id.0),
             inet(internode.ip()),
             int(i32::from(internode.port())),
             text(NATIVE_PROTOCOL_VERSION),
@@ -177,7 +176,7 @@ impl NodeVirtualTables {
             ("version", env!("CARGO_PKG_VERSION").to_owned()),
             ("feature_level", state.feature_level.to_string()),
             ("metadata_epoch", state.epoch.to_string()),
-            ("metadata_leader", leader.map(|host| print_uuid(&host)).unwrap_or_default()),
+            ("metadata_leader", leader.map(|host| host.to_string()).unwrap_or_default()),
             ("metadata_voters", voters.to_string()),
         ];
         rows.into_iter().map(|(name, value)| vec![text(name), text(value)]).collect()

@@ -170,6 +170,14 @@ impl<'a> Reader<'a> {
         Ok((raw >> 1) as i64 ^ -((raw & 1) as i64))
     }
 
+    /// Reads the next `N` bytes into an array.
+    #[inline]
+    pub fn array<const N: usize>(&mut self) -> Result<[u8; N], CodecError> {
+        let (head, rest) = self.rest.split_first_chunk().ok_or_else(|| self.error("bytes"))?;
+        self.rest = rest;
+        Ok(*head)
+    }
+
     /// Reads the next `n` bytes without copying.
     #[inline]
     pub fn bytes(&mut self, n: usize) -> Result<&'a [u8], CodecError> {

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use cql_lite::types::text::print_uuid;
 use cql_lite::wire::{BatchKind, Consistency, QueryOptions, ResponseBody, ResponseWriter, Values};
 use helenus_platform::runtime::BoxFuture;
 use helenus_storage::model::LogPosition;
@@ -464,7 +463,6 @@ fn start_schema_change(
         };
         WaitOutcome::SchemaChanged(changed.map(|changed| {
             planned.warnings.extend(changed.lagging.iter().map(|host| {
-                let host = print_uuid(host);
                 format!(
                     "The schema change is committed, but host {host} has not acknowledged it yet"
                 )

@@ -13,6 +13,7 @@
 
 use helenus_cluster::members::MemberState;
 use helenus_cluster::state::ClusterState;
+use helenus_common::HostId;
 use helenus_common::error::{Error, Result};
 use helenus_platform::codec::{Put, Reader};
 use helenus_platform::murmur3;
@@ -156,7 +157,7 @@ impl Sink for BatchCollector {
 }
 
 /// Returns whether `host` is leaving and has already transferred its batches, so accepts no more.
-pub fn is_closed(state: &ClusterState, host: &[u8; 16]) -> bool {
+pub fn is_closed(state: &ClusterState, host: &HostId) -> bool {
     match state.members.get(host).map(|member| member.state) {
         Some(MemberState::Leaving) => state.has_finished_streaming(host),
         Some(MemberState::LeftRing | MemberState::Left) => true,
@@ -182,6 +183,7 @@ pub fn stored_batches(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use helenus_cluster::change::ProposalId;
     use helenus_platform::clock::ManualClock;
     use helenus_platform::disk::MemoryDisk;
     use helenus_platform::random::SeededRandom;
@@ -192,7 +194,7 @@ mod tests {
     fn leaving_node_accepts_batches_until_transfer_completes() {
         use helenus_cluster::change::Change;
         use helenus_cluster::fixtures::{member, simple, state};
-        let host = [2; 16];
+        let host = HostId([2; 16]);
         let cluster_with = |member_state| {
             state(
                 &simple(1),
@@ -204,7 +206,7 @@ mod tests {
         assert!(!is_closed(&leaving, &host));
         let received = |ring_version| {
             let received = Change::StreamingComplete { host, ring_epoch: ring_version };
-            leaving.with_changes(leaving.epoch + 1, [2; 16], &[received]).unwrap()
+            leaving.with_changes(leaving.epoch + 1, ProposalId([2; 16]), &[received]).unwrap()
         };
         assert!(is_closed(&received(leaving.ring_epoch), &host));
         // A completion for an older ring does not count.

@@ -9,16 +9,18 @@ use std::sync::Arc;
 
 use crate::coverage::is_covered;
 use helenus_cluster::change::Change;
+use helenus_cluster::change::ProposalId;
 use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::metadata::transition_member;
 use helenus_cluster::state::ClusterState;
+use helenus_common::HostId;
 use helenus_common::error::Result;
 
 /// Returns the changes that complete this node's movement or, on the metadata leader, a replication
 /// change. Empty while streaming is outstanding.
 pub(super) fn completion_changes(
     state: &ClusterState,
-    local_change: &[u8; 16],
+    local_change: &HostId,
     is_leader: bool,
 ) -> Result<Vec<Change>> {
     if state.transition.is_some() {
@@ -71,7 +73,7 @@ fn member_completion(state: &ClusterState, member: &Member) -> Option<Change> {
 }
 
 fn can_complete(state: &ClusterState, changes: &[Change]) -> Result<bool> {
-    let after = state.with_changes(state.epoch + 1, [0; 16], changes)?;
+    let after = state.with_changes(state.epoch + 1, ProposalId([0; 16]), changes)?;
     Ok(is_covered(state, &after, |host| state.has_finished_streaming(host)))
 }
 
@@ -83,13 +85,15 @@ mod tests {
     const LOCAL: u8 = 4;
 
     fn apply(state: &ClusterState, changes: &[Change]) -> ClusterState {
-        state.with_changes(state.epoch + 1, [2; 16], changes).unwrap()
+        state.with_changes(state.epoch + 1, ProposalId([2; 16]), changes).unwrap()
     }
 
     fn streamed_by(state: &ClusterState, hosts: &[u8]) -> ClusterState {
         let ring_version = state.ring_epoch;
-        let completion_for =
-            |host: &u8| Change::StreamingComplete { host: [*host; 16], ring_epoch: ring_version };
+        let completion_for = |host: &u8| Change::StreamingComplete {
+            host: HostId([*host; 16]),
+            ring_epoch: ring_version,
+        };
         apply(state, &hosts.iter().map(completion_for).collect::<Vec<_>>())
     }
 
@@ -102,7 +106,7 @@ mod tests {
 
     fn states(changes: &[Change]) -> Vec<(u8, MemberState)> {
         let state = |change: &Change| match change {
-            Change::PutMember(member) => (member.host_id[0], member.state),
+            Change::PutMember(member) => (member.host_id.0[0], member.state),
             other => panic!("{other:?}"),
         };
         changes.iter().map(state).collect()
@@ -111,11 +115,11 @@ mod tests {
     #[test]
     fn joining_node_becomes_normal_after_streaming() {
         let cluster = cluster(&[(LOCAL, MemberState::Joining)]);
-        assert_eq!(completion_changes(&cluster, &[LOCAL; 16], true).unwrap(), []);
+        assert_eq!(completion_changes(&cluster, &HostId([LOCAL; 16]), true).unwrap(), []);
         let cluster = streamed_by(&cluster, &[LOCAL]);
-        let changes = completion_changes(&cluster, &[LOCAL; 16], false).unwrap();
+        let changes = completion_changes(&cluster, &HostId([LOCAL; 16]), false).unwrap();
         assert_eq!(states(&changes), [(LOCAL, MemberState::Normal)]);
-        assert_eq!(completion_changes(&cluster, &[1; 16], true).unwrap(), []);
+        assert_eq!(completion_changes(&cluster, &HostId([1; 16]), true).unwrap(), []);
     }
 
     #[test]
@@ -124,9 +128,9 @@ mod tests {
         let before = cluster(&joining);
         // Completing alone, node 5 would own ranges that only node 4 is streaming.
         let one = streamed_by(&before, &[5]);
-        assert_eq!(completion_changes(&one, &[5; 16], false).unwrap(), []);
+        assert_eq!(completion_changes(&one, &HostId([5; 16]), false).unwrap(), []);
         let all = streamed_by(&before, &[LOCAL, 5]);
-        let changes = completion_changes(&all, &[5; 16], false).unwrap();
+        let changes = completion_changes(&all, &HostId([5; 16]), false).unwrap();
         let both = [(LOCAL, MemberState::Normal), (5, MemberState::Normal)];
         assert_eq!(states(&changes), both);
     }
@@ -136,10 +140,12 @@ mod tests {
         let before = cluster(&[(LOCAL, MemberState::Joining), (5, MemberState::Leaving)]);
         // Without the joining node, the ranges would move to a node that has not streamed them.
         let all = streamed_by(&before, &[1, 2, 3, LOCAL, 5]);
-        let alone =
-            apply(&all, &[member_completion(&all, all.members.get(&[5; 16]).unwrap()).unwrap()]);
+        let alone = apply(
+            &all,
+            &[member_completion(&all, all.members.get(&HostId([5; 16])).unwrap()).unwrap()],
+        );
         assert!(!is_covered(&all, &alone, |_| true));
-        let changes = completion_changes(&all, &[5; 16], false).unwrap();
+        let changes = completion_changes(&all, &HostId([5; 16]), false).unwrap();
         assert_eq!(states(&changes), [(LOCAL, MemberState::Normal), (5, MemberState::LeftRing)]);
     }
 
@@ -150,10 +156,10 @@ mod tests {
         let (normal, leaving) = (MemberState::Normal, MemberState::Leaving);
         let members = vec![member(1, normal), member(2, normal), member(3, leaving)];
         let before = state(&simple(3), members);
-        assert_eq!(completion_changes(&before, &[3; 16], false).unwrap(), []);
+        assert_eq!(completion_changes(&before, &HostId([3; 16]), false).unwrap(), []);
         // The remaining nodes have all data only after streaming.
         let streamed = streamed_by(&before, &[1, 2, 3]);
-        let changes = completion_changes(&streamed, &[3; 16], false).unwrap();
+        let changes = completion_changes(&streamed, &HostId([3; 16]), false).unwrap();
         assert_eq!(states(&changes), [(3, MemberState::LeftRing)]);
     }
 
@@ -161,17 +167,17 @@ mod tests {
     fn leaving_node_waits_for_batchlog_and_hint_transfer() {
         let before = cluster(&[(5, MemberState::Leaving)]);
         let before_transfer = streamed_by(&before, &[1, 2, 3]);
-        assert_eq!(completion_changes(&before_transfer, &[5; 16], true).unwrap(), []);
+        assert_eq!(completion_changes(&before_transfer, &HostId([5; 16]), true).unwrap(), []);
         let transferred = streamed_by(&before_transfer, &[5]);
-        let changes = completion_changes(&transferred, &[5; 16], false).unwrap();
+        let changes = completion_changes(&transferred, &HostId([5; 16]), false).unwrap();
         assert_eq!(states(&changes), [(5, MemberState::LeftRing)]);
         // It leaves only after the ownership transition completes.
         let left_ring = apply(&transferred, &changes);
         let since = left_ring.epoch;
-        assert_eq!(completion_changes(&left_ring, &[5; 16], true).unwrap(), []);
+        assert_eq!(completion_changes(&left_ring, &HostId([5; 16]), true).unwrap(), []);
         let transition_complete =
             apply(&left_ring, &[Change::TransitionComplete { start_epoch: since }]);
-        let left = completion_changes(&transition_complete, &[5; 16], false).unwrap();
+        let left = completion_changes(&transition_complete, &HostId([5; 16]), false).unwrap();
         assert_eq!(states(&left), [(5, MemberState::Left)]);
     }
 }

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use helenus_common::HostId;
 use helenus_storage::model::{KeyspaceId, Token};
 
 use helenus_cluster::state::ClusterState;
@@ -41,7 +42,7 @@ fn are_enough(
 fn is_replaced(
     placement: &Placement,
     node: &ReplicaNode,
-    is_up: &impl Fn(&[u8; 16]) -> bool,
+    is_up: &impl Fn(&HostId) -> bool,
 ) -> bool {
     let is_replacement = |other: &ReplicaNode| {
         other.host_id != node.host_id
@@ -62,7 +63,7 @@ fn is_replaced(
 pub(super) fn check_sources(
     placement: &Placement,
     replicas: &Replicas,
-    is_up: impl Fn(&[u8; 16]) -> bool,
+    is_up: impl Fn(&HostId) -> bool,
 ) -> Result<()> {
     let check = |owners: &[&ReplicaNode], scope, location: &str| {
         let (up, all) = (owners.iter().filter(|node| is_up(&node.host_id)).count(), owners.len());
@@ -101,9 +102,9 @@ pub(super) fn check_sources(
 pub(super) fn is_covered(
     before: &ClusterState,
     after: &ClusterState,
-    has_received: impl Fn(&[u8; 16]) -> bool,
+    has_received: impl Fn(&HostId) -> bool,
 ) -> bool {
-    let local_host = [0; 16];
+    let local_host = HostId::NIL;
     after.schema.keyspaces().values().filter(|k| k.kind == KeyspaceKind::User).all(|keyspace| {
         let Some(old_keyspace) = before.schema.keyspace(&keyspace.name) else { return true };
         let (old, new) = (
@@ -137,7 +138,7 @@ pub(super) fn is_covered(
 pub fn regained_ranges(
     before: Option<&ClusterState>,
     after: &ClusterState,
-    local_host: &[u8; 16],
+    local_host: &HostId,
 ) -> Vec<(KeyspaceId, Vec<(Token, Token)>)> {
     if before.is_some_and(|before| before.ring_epoch == after.ring_epoch) {
         // Streaming does not restart, so data received so far must be kept.
@@ -184,14 +185,14 @@ pub fn regained_ranges(
 /// its own reads at ONE until it reconnects to a peer.
 pub(super) fn is_transition_complete(
     state: &ClusterState,
-    has_acknowledged: impl Fn(&[u8; 16]) -> bool,
-    is_up: impl Fn(&[u8; 16]) -> bool,
+    has_acknowledged: impl Fn(&HostId) -> bool,
+    is_up: impl Fn(&HostId) -> bool,
 ) -> bool {
     let Some(before) = state.before_transition() else { return true };
     if before.ring.members().iter().all(|member| has_acknowledged(&member.host_id)) {
         return true;
     }
-    let local_host = [0; 16];
+    let local_host = HostId::NIL;
     // A keyspace without tables is never read.
     let is_read = |k: &&Arc<Keyspace>| k.kind == KeyspaceKind::User && !k.tables.is_empty();
     state.schema.keyspaces().values().filter(is_read).all(|keyspace| {
@@ -242,6 +243,7 @@ pub(super) fn is_transition_complete(
 mod tests {
     use super::*;
     use helenus_cluster::change::Change;
+    use helenus_cluster::change::ProposalId;
     use helenus_cluster::fixtures::{altered_state, member, simple, state, topology};
     use helenus_cluster::members::MemberState;
 
@@ -253,41 +255,43 @@ mod tests {
         after: &Replication,
     ) -> Placement {
         let state = altered_state(data_centers, before, after);
-        Placement::new(&state, state.schema.keyspace("ks").unwrap(), &[1; 16])
+        Placement::new(&state, state.schema.keyspace("ks").unwrap(), &HostId([1; 16]))
     }
 
     #[test]
     fn regained_range_is_reported_once() {
         let member = |number, state| Change::PutMember(member(number, "a", state));
-        let with =
-            |state: &ClusterState, change| state.with_changes(state.epoch + 1, [2; 16], &[change]);
+        let with = |state: &ClusterState, change| {
+            state.with_changes(state.epoch + 1, ProposalId([2; 16]), &[change])
+        };
         let all = (1..=3)
             .map(|number| helenus_cluster::fixtures::member(number, "a", MemberState::Normal));
         let before = state(&simple(1), all.collect());
         let after = with(&before, member(2, MemberState::Leaving)).unwrap();
         let all: usize = [1, 2, 3]
-            .map(|local_host| regained_ranges(Some(&before), &after, &[local_host; 16]).len())
+            .map(|local_host| {
+                regained_ranges(Some(&before), &after, &HostId([local_host; 16])).len()
+            })
             .iter()
             .sum();
-        assert!(all > 0 && regained_ranges(Some(&before), &after, &[2; 16]).is_empty());
+        assert!(all > 0 && regained_ranges(Some(&before), &after, &HostId([2; 16])).is_empty());
         let again = with(&after, Change::FeatureLevel(7)).unwrap();
-        assert!(
-            (1..=3)
-                .all(|local_host| regained_ranges(Some(&after), &again, &[local_host; 16])
-                    .is_empty())
-        );
-        // After skipping epochs through a snapshot, the node keeps the data it has streamed.
-        let new_owners =
-            after.with_changes(after.epoch + 9, [2; 16], &[Change::FeatureLevel(7)]).unwrap();
         assert!((1..=3).all(|local_host| {
-            regained_ranges(Some(&after), &new_owners, &[local_host; 16]).is_empty()
+            regained_ranges(Some(&after), &again, &HostId([local_host; 16])).is_empty()
+        }));
+        // After skipping epochs through a snapshot, the node keeps the data it has streamed.
+        let new_owners = after
+            .with_changes(after.epoch + 9, ProposalId([2; 16]), &[Change::FeatureLevel(7)])
+            .unwrap();
+        assert!((1..=3).all(|local_host| {
+            regained_ranges(Some(&after), &new_owners, &HostId([local_host; 16])).is_empty()
         }));
         // Regained ranges previously belonged to the leaving node.
         let tokens = |local_host: u8| {
-            let ranges = regained_ranges(Some(&before), &after, &[local_host; 16]);
+            let ranges = regained_ranges(Some(&before), &after, &HostId([local_host; 16]));
             ranges.into_iter().flat_map(|(_, tokens)| tokens).collect::<Vec<_>>()
         };
-        let old = Placement::new(&before, before.schema.keyspace("ks").unwrap(), &[1; 16]);
+        let old = Placement::new(&before, before.schema.keyspace("ks").unwrap(), &HostId([1; 16]));
         for local_host in [1, 3] {
             for (first, last) in tokens(local_host) {
                 for token in [first.0, last.0] {
@@ -309,7 +313,7 @@ mod tests {
         let replicas = placement.replicas(7);
         let host = |number: &NodeNumber| placement.node(*number).unwrap().host_id;
         let check = |up: &[NodeNumber]| {
-            let up: Vec<[u8; 16]> = up.iter().map(host).collect();
+            let up: Vec<HostId> = up.iter().map(host).collect();
             check_sources(&placement, replicas, |host| up.contains(host)).is_ok()
         };
         assert!(check(&[0, 1, 2, 3, 4, 5]) && check(&[0, 1, 3, 4]) && check(&[0, 1, 2, 3]));
@@ -330,8 +334,9 @@ mod tests {
             members.last_mut().unwrap().internode_address = address;
             members.last_mut().unwrap().state = MemberState::Joining;
             let state = state(before, members);
-            let placement = Placement::new(&state, state.schema.keyspace("ks").unwrap(), &[3; 16]);
-            let is_up = |host: &[u8; 16]| up.contains(&host[0]);
+            let placement =
+                Placement::new(&state, state.schema.keyspace("ks").unwrap(), &HostId([3; 16]));
+            let is_up = |host: &HostId| up.contains(&host.0[0]);
             let mut ranges = placement.ranges().into_iter();
             ranges.all(|range| check_sources(&placement, &range.replicas, is_up).is_ok())
         };

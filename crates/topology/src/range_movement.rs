@@ -35,6 +35,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
+use helenus_common::HostId;
 use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::Signal;
 use helenus_storage::model::{KeyspaceId, TableId};
@@ -88,7 +89,7 @@ pub struct RangeMovementDriver {
     // Immutable.
     coordinator: Arc<Coordinator>,
     runtime: Arc<dyn Runtime>,
-    local_host: [u8; 16],
+    local_host: HostId,
     /// Streaming throughput limit.
     bytes_per_second: usize,
     // Internally synchronized.

@@ -144,7 +144,9 @@ impl Simulation {
         let random = SeededRandom::new(seed);
         let machines: Vec<Machine> = (0..nodes)
             .map(|node| Machine {
-                host: HostId(u128::from(random.next_u64()) << 64 | u128::from(random.next_u64())),
+                host: HostId::from_u128(
+                    u128::from(random.next_u64()) << 64 | u128::from(random.next_u64()),
+                ),
                 address: address(node),
                 gossip: None,
                 generation: 0,
@@ -301,7 +303,7 @@ impl Simulation {
     fn on_event(&mut self, node: usize, event: &Event) {
         match event {
             Event::ShadowRoundComplete(report) => {
-                let id = report.cluster_id.unwrap_or(ClusterId(1));
+                let id = report.cluster_id.unwrap_or(ClusterId::from_u128(1));
                 let generation =
                     Generation(START_SECONDS + self.machines[node].started_at / SECOND);
                 let Some(gossip) = self.machines[node].gossip.as_mut() else { return };

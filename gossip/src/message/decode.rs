@@ -48,8 +48,8 @@ pub(super) fn read_message(bytes: &[u8]) -> Result<Message, MessageError> {
         Ok(name) if !name.is_empty() => Arc::from(name),
         _ => return Err(malformed(&reader, "cluster name")),
     };
-    let cluster_id = Some(reader.u128_be()?).filter(|id| *id != 0).map(ClusterId);
-    let host = HostId(reader.u128_be()?);
+    let cluster_id = Some(reader.u128_be()?).filter(|id| *id != 0).map(ClusterId::from_u128);
+    let host = HostId::from_u128(reader.u128_be()?);
     let generation = Generation(reader.varint()?);
     if generation > Generation::MAX {
         return Err(malformed(&reader, "sender generation"));
@@ -57,8 +57,10 @@ pub(super) fn read_message(bytes: &[u8]) -> Result<Message, MessageError> {
     let exchange = reader.varint()?;
     let body = match kind {
         KIND_SYN => {
-            let window =
-                DigestWindow { start: HostId(reader.u128_be()?), end: HostId(reader.u128_be()?) };
+            let window = DigestWindow {
+                start: HostId::from_u128(reader.u128_be()?),
+                end: HostId::from_u128(reader.u128_be()?),
+            };
             let digests = read_digests(&mut reader, generation)?;
             let is_sorted = digests.is_sorted_by(|a, b| a.host < b.host);
             if !is_sorted || !digests.iter().all(|digest| window.contains(digest.host)) {
@@ -112,7 +114,7 @@ fn read_digests(
     let count = read_count(reader, DIGEST_BYTES_MIN)?;
     let mut digests = Vec::with_capacity(count);
     for _ in 0..count {
-        let host = HostId(reader.u128_be()?);
+        let host = HostId::from_u128(reader.u128_be()?);
         let generation = read_generation(reader, base)?;
         digests.push(GossipDigest { host, generation, version: read_version(reader, 0)? });
     }
@@ -132,7 +134,7 @@ fn read_deltas(
 }
 
 fn read_delta(reader: &mut Reader<'_>, base: Generation) -> Result<EndpointDelta, MessageError> {
-    let host = HostId(reader.u128_be()?);
+    let host = HostId::from_u128(reader.u128_be()?);
     let generation = read_generation(reader, base)?;
     let after = read_version(reader, 0)?;
     let heartbeat_version = read_version(reader, after)?;

@@ -19,7 +19,7 @@ fn generation() -> impl Strategy<Value = Generation> {
 prop_compose! {
     fn digest()(host in any::<u128>(), generation in generation(), version in 0u64..1 << 40)
         -> GossipDigest {
-        GossipDigest { host: HostId(host), generation, version }
+        GossipDigest { host: HostId::from_u128(host), generation, version }
     }
 }
 
@@ -44,7 +44,7 @@ fn delta() -> impl Strategy<Value = EndpointDelta> {
                 None if !entries.is_empty() => 0,
                 step => (after + step.unwrap_or(1) * 2) | 1,
             };
-            EndpointDelta { host: HostId(host), generation, after, heartbeat, entries }
+            EndpointDelta { host: HostId::from_u128(host), generation, after, heartbeat, entries }
         },
     )
 }
@@ -54,7 +54,8 @@ fn body() -> impl Strategy<Value = Body> {
     let deltas = || prop::collection::vec(delta(), 0..8);
     prop_oneof![
         (digests(), any::<u128>(), any::<bool>()).prop_map(|(mut digests, bound, all)| {
-            let window = DigestWindow { start: HostId(bound), end: HostId(bound / 2) };
+            let window =
+                DigestWindow { start: HostId::from_u128(bound), end: HostId::from_u128(bound / 2) };
             let window = if all { DigestWindow::ALL } else { window };
             digests.retain(|digest| window.contains(digest.host));
             digests.sort_by_key(|digest| digest.host);
@@ -80,11 +81,11 @@ prop_compose! {
         shadow in any::<bool>(),
         body in body(),
     ) -> Message {
-        let cluster_id = Some(cluster).filter(|id| *id != 0 && !shadow).map(ClusterId);
+        let cluster_id = Some(cluster).filter(|id| *id != 0 && !shadow).map(ClusterId::from_u128);
         Message {
             cluster_name: name.into(),
             cluster_id,
-            host: HostId(host),
+            host: HostId::from_u128(host),
             generation: Generation(generation),
             exchange_id: exchange,
             shadow,
@@ -138,12 +139,16 @@ proptest! {
 }
 
 fn decode_error(change: impl FnOnce(&mut Message)) -> MessageError {
-    let digest = |host| GossipDigest { host: HostId(host), generation: Generation(5), version: 6 };
-    let window = DigestWindow { start: HostId(1), end: HostId(9) };
+    let digest = |host| GossipDigest {
+        host: HostId::from_u128(host),
+        generation: Generation(5),
+        version: 6,
+    };
+    let window = DigestWindow { start: HostId::from_u128(1), end: HostId::from_u128(9) };
     let mut message = Message {
         cluster_name: "c".into(),
         cluster_id: None,
-        host: HostId(1),
+        host: HostId::from_u128(1),
         generation: Generation(5),
         exchange_id: 1,
         shadow: false,
@@ -162,7 +167,7 @@ fn decode_error(change: impl FnOnce(&mut Message)) -> MessageError {
 #[test]
 fn malformed_message_errors_name_the_field() {
     let valid_delta = || EndpointDelta {
-        host: HostId(1),
+        host: HostId::from_u128(1),
         generation: Generation(1),
         after: 3,
         heartbeat: 4,
@@ -184,7 +189,7 @@ fn malformed_message_errors_name_the_field() {
             "invalid digest order",
             Box::new(|m| {
                 let Body::Syn { window, .. } = &mut m.body else { return };
-                window.end = HostId(2);
+                window.end = HostId::from_u128(2);
             }),
         ),
         (
@@ -226,7 +231,7 @@ fn oversized_count_and_message_are_rejected() {
     let message = Message {
         cluster_name: "c".into(),
         cluster_id: None,
-        host: HostId(1),
+        host: HostId::from_u128(1),
         generation: Generation(5),
         exchange_id: 1,
         shadow: false,
@@ -287,11 +292,11 @@ fn hex_dump() -> Vec<u8> {
 
 #[test]
 fn format_document_example_matches_codec() {
-    let host = HostId(0x0123_4567_89ab_4def_8011_2233_4455_6677);
-    let other = HostId(0x7654_3210_fedc_4ba9_8877_6655_4433_2211);
+    let host = HostId::from_u128(0x0123_4567_89ab_4def_8011_2233_4455_6677);
+    let other = HostId::from_u128(0x7654_3210_fedc_4ba9_8877_6655_4433_2211);
     let message = Message {
         cluster_name: "helenus".into(),
-        cluster_id: Some(ClusterId(0xc1c1_c1c1_c1c1_4c1c_8c1c_c1c1_c1c1_c1c1)),
+        cluster_id: Some(ClusterId::from_u128(0xc1c1_c1c1_c1c1_4c1c_8c1c_c1c1_c1c1_c1c1)),
         host,
         generation: Generation(1_795_000_000),
         exchange_id: 300,

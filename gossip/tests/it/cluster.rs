@@ -10,7 +10,7 @@ use helenus_gossip::{
 };
 use helenus_platform::random::SeededRandom;
 
-pub(crate) const CLUSTER: ClusterId = ClusterId(0xc1);
+pub(crate) const CLUSTER: ClusterId = ClusterId::from_u128(0xc1);
 pub(crate) const GENERATION: u64 = 1_790_000_000;
 
 pub(crate) fn address(node: usize) -> SocketAddr {
@@ -19,7 +19,7 @@ pub(crate) fn address(node: usize) -> SocketAddr {
 
 pub(crate) fn host(node: usize) -> HostId {
     // Scramble the ids, so that node order differs from host id order.
-    HostId((node as u128 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835))
+    HostId::from_u128((node as u128 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835))
 }
 
 pub(crate) fn local(node: usize, generation: u64) -> LocalNode {
@@ -38,7 +38,7 @@ pub(crate) fn shadow(
     seeds: &[SocketAddr],
     now: Duration,
 ) -> Gossiper {
-    let seed = local.generation.0 ^ local.host.0 as u64;
+    let seed = local.generation.0 ^ local.host.as_u128() as u64;
     let random = Arc::new(SeededRandom::new(seed));
     Gossiper::new(config.clone(), local, seeds, random, now).unwrap()
 }

@@ -68,12 +68,16 @@ fn responses_are_limited_per_interval() {
 fn fabricated_digests_use_no_table_space() {
     let mut cluster = TestCluster::new(1, Config::new("test"));
     let digests: Vec<GossipDigest> = (1..20_000)
-        .map(|id| GossipDigest { host: HostId(id), generation: Generation(GENERATION), version: 5 })
+        .map(|id| GossipDigest {
+            host: HostId::from_u128(id),
+            generation: Generation(GENERATION),
+            version: 5,
+        })
         .collect();
     let syn = Message {
         cluster_name: "test".into(),
         cluster_id: Some(CLUSTER),
-        host: HostId(1),
+        host: HostId::from_u128(1),
         generation: Generation(GENERATION),
         exchange_id: 1,
         shadow: false,

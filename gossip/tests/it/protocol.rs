@@ -55,7 +55,7 @@ fn foreign_cluster_is_rejected_and_counted() {
     };
     let changes: [fn(&mut Message); 3] = [
         |message| message.cluster_name = "other".into(),
-        |message| message.cluster_id = Some(ClusterId(7)),
+        |message| message.cluster_id = Some(ClusterId::from_u128(7)),
         // A node without a cluster may only send shadow messages.
         |message| message.cluster_id = None,
     ];

@@ -95,7 +95,7 @@ fn removed_host_id_is_a_conflict() {
 #[test]
 fn foreign_cluster_id_gets_no_responses() {
     let mut cluster = TestCluster::converged(3);
-    cluster.config.cluster_id = Some(ClusterId(5));
+    cluster.config.cluster_id = Some(ClusterId::from_u128(5));
     let config = cluster.config.clone();
     let gossip = shadow(&config, local(3, GENERATION), &[address(0)], cluster.now);
     // Its messages carry a different cluster id, so the seed rejects them.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use helenus_cluster::ring::{ReplicaMap, Ring, Strategy};
 use helenus_cluster::state::ClusterState;
+use helenus_common::HostId;
 use helenus_storage::sstable::murmur3_token;
 
 use super::machine::Machine;
@@ -29,7 +30,7 @@ impl Ownership {
     }
 
     /// Returns the host ids of the replicas of `key`.
-    pub(super) fn replicas(&self, key: u64) -> Vec<[u8; 16]> {
+    pub(super) fn replicas(&self, key: u64) -> Vec<HostId> {
         let token = murmur3_token(&partition_key(key).to_be_bytes());
         let members =
             self.map.replicas(token.0).iter().filter_map(|index| self.ring.member(*index));
@@ -106,10 +107,10 @@ impl Cluster {
         locked(&self.ownerships).values().map(|state| Ownership::new(state)).collect()
     }
 
-    pub(super) fn node_number(&self, host: [u8; 16]) -> Result<usize, String> {
+    pub(super) fn node_number(&self, host: HostId) -> Result<usize, String> {
         let is_host =
             |machine: &Machine| machine.node().is_some_and(|node| node.identity().host_id == host);
         let number = self.machines.iter().position(is_host);
-        number.ok_or_else(|| format!("ring member {host:02x?} is not running"))
+        number.ok_or_else(|| format!("ring member {host} is not running"))
     }
 }

@@ -1,15 +1,16 @@
 //! Validation and dispatch of metadata requests from other members.
 
+use helenus_common::HostId;
+
 use super::raft_driver::Input;
 use super::{Inner, STOPPING_MESSAGE, apply, propose};
-use crate::raft::NodeId;
 use crate::transport::{Request, RequestBody, Response};
 
 impl Inner {
-    pub(super) async fn handle_request(&self, peer: Option<NodeId>, request: Request) -> Response {
+    pub(super) async fn handle_request(&self, peer: Option<HostId>, request: Request) -> Response {
         let local_id = self.host_id;
         let reject = |reason: &str| Response::Rejected(reason.to_owned());
-        if request.to != NodeId::default() && request.to != local_id {
+        if request.to != HostId::NIL && request.to != local_id {
             return reject("this address now belongs to a different node");
         }
         if peer.is_some_and(|peer| peer != request.from) {

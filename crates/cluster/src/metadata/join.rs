@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use helenus_common::{ClusterId, HostId};
 use helenus_platform::runtime::Runtime;
 
 use super::{ChangeOutcome, Inner, Metadata};
@@ -23,7 +24,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinResponse {
     /// The cluster that the node now belongs to.
-    pub cluster_id: [u8; 16],
+    pub cluster_id: ClusterId,
     /// An epoch at which the node is a member.
     pub epoch: u64,
     /// The node's member record, including its tokens.
@@ -43,10 +44,10 @@ pub async fn join(
     candidate: &Member,
 ) -> Result<JoinResponse> {
     let request = Request {
-        cluster_id: [0; 16],
+        cluster_id: ClusterId::NIL,
         from: candidate.host_id,
         from_address: candidate.internode_address,
-        to: [0; 16],
+        to: HostId::NIL,
         body: RequestBody::Join(candidate.clone()),
     };
     let to = MemberAddress { host_id: None, address: seed };
@@ -79,7 +80,7 @@ impl Metadata {
     /// does.
     pub async fn set_member_state(
         &self,
-        host: [u8; 16],
+        host: HostId,
         state: MemberState,
     ) -> Result<ChangeOutcome> {
         self.set_member_state_if(host, state, |_| Ok(())).await
@@ -89,7 +90,7 @@ impl Metadata {
     /// the change is planned on, since other members may change state concurrently.
     pub async fn set_member_state_if(
         &self,
-        host: [u8; 16],
+        host: HostId,
         state: MemberState,
         precondition: impl Fn(&ClusterState) -> Result<()> + Send,
     ) -> Result<ChangeOutcome> {
@@ -112,7 +113,7 @@ impl Metadata {
     /// # Errors
     ///
     /// Fails if the member is unknown or owns ranges, or as [`Metadata::change`] does.
-    pub async fn remove_dead_member(&self, host: [u8; 16]) -> Result<ChangeOutcome> {
+    pub async fn remove_dead_member(&self, host: HostId) -> Result<ChangeOutcome> {
         self.change(move |current| {
             let Some(existing) = current.members.get(&host) else {
                 return Err(Error::invalid("no member has that host id"));
@@ -186,11 +187,11 @@ impl Inner {
     /// Registers a joining node, or fails with the reason for rejecting it.
     pub(super) async fn register(
         &self,
-        cluster_id: [u8; 16],
+        cluster_id: ClusterId,
         candidate: Member,
     ) -> Result<Response> {
         let random = self.context()?.0.random.clone();
-        if cluster_id != [0; 16] && cluster_id != self.cluster_id {
+        if cluster_id != ClusterId::NIL && cluster_id != self.cluster_id {
             return Err(Error::invalid(
                 "the node belongs to another cluster; it can join with an empty data \
                  directory",
@@ -208,7 +209,7 @@ impl Inner {
             {
                 return Err(Error::invalid(format!(
                     "host {} already has the address {address}",
-                    uuid::Uuid::from_bytes(other.host_id)
+                    other.host_id
                 )));
             }
             if candidate.feature_level < current.feature_level {
@@ -282,7 +283,7 @@ mod tests {
     fn member(number: u8) -> Member {
         let address = SocketAddr::from(([10, 0, 0, number], 7000));
         Member {
-            host_id: [number; 16],
+            host_id: HostId([number; 16]),
             internode_address: address,
             cql_address: address,
             data_center: "dc1".to_owned(),

@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use helenus_common::HostId;
+
 use super::propose::AckStatus;
 use super::{Inner, MetadataContext};
 use crate::change::Change;
@@ -86,7 +88,7 @@ impl Action {
 
 /// The time since which each voter has been down, as observed during this node's leadership.
 #[derive(Default)]
-struct DownVoters(BTreeMap<[u8; 16], Duration>);
+struct DownVoters(BTreeMap<HostId, Duration>);
 
 impl DownVoters {
     /// Refreshes the set of down voters. Clears it if `liveness` is `None`.
@@ -98,7 +100,7 @@ impl DownVoters {
         self.0 = down.map(|host| (host, before.get(&host).copied().unwrap_or(now))).collect();
     }
 
-    fn down_longer_than(&self, timeout: Duration, now: Duration) -> Option<[u8; 16]> {
+    fn down_longer_than(&self, timeout: Duration, now: Duration) -> Option<HostId> {
         let is_dead = |since: Duration| now.saturating_sub(since) >= timeout;
         self.0.iter().find(|(_, since)| is_dead(**since)).map(|(host, _)| *host)
     }
@@ -114,7 +116,7 @@ fn can_spare_a_voter(state: &ClusterState) -> bool {
 fn local_member_update(
     state: &ClusterState,
     context: &MetadataContext,
-    host: [u8; 16],
+    host: HostId,
 ) -> Option<Action> {
     let recorded =
         state.members.get(&host).filter(|recorded| recorded.state != MemberState::Left)?;
@@ -129,7 +131,7 @@ async fn next_leader_action(
     inner: &Inner,
     context: &MetadataContext,
     state: &ClusterState,
-    dead: Option<[u8; 16]>,
+    dead: Option<HostId>,
 ) -> (Option<Action>, bool) {
     let members = &state.members;
     let dead = dead.and_then(|host| members.get(&host)).map(|dead| Member::clone(dead));

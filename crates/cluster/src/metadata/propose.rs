@@ -7,13 +7,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use helenus_common::HostId;
 use helenus_platform::runtime::BoxFuture;
 
 use super::apply::ApplyTask;
 use super::raft_driver::Input;
 use super::{Inner, Metadata, MetadataContext};
 use crate::change::{Change, ProposalId, decode_payload, encode_payload};
-use crate::raft::{Config, ENTRY_BYTES_MAX, NodeId};
+use crate::raft::{Config, ENTRY_BYTES_MAX};
 use crate::state::{ClusterState, schema_changes};
 use crate::transport::{RequestBody, Response};
 use crate::wait::{join_all, with_timeout};
@@ -34,9 +35,9 @@ pub struct ChangeOutcome {
     /// The state after the change, or the latest state if there was nothing to change.
     pub state: Arc<ClusterState>,
     /// Live members that have not acknowledged applying the change.
-    pub lagging: Vec<NodeId>,
+    pub lagging: Vec<HostId>,
     /// Members that were down and not waited for.
-    pub down: Vec<NodeId>,
+    pub down: Vec<HostId>,
 }
 
 /// A member's progress in applying an epoch.
@@ -93,10 +94,10 @@ impl Metadata {
     /// # Errors
     ///
     /// Fails if the metadata service is not running.
-    pub async fn applied_by(&self, epoch: u64) -> Result<BTreeSet<NodeId>> {
+    pub async fn applied_by(&self, epoch: u64) -> Result<BTreeSet<HostId>> {
         let (inner, state) = (&self.inner, self.state());
         let (context, _) = inner.context()?;
-        let query = |host: NodeId| async move {
+        let query = |host: HostId| async move {
             if host == inner.host_id {
                 return (inner.state.load().epoch >= epoch).then_some(host);
             }
@@ -107,7 +108,7 @@ impl Metadata {
         let queries = state
             .members
             .active()
-            .map(|member| Box::pin(query(member.host_id)) as BoxFuture<'_, Option<NodeId>>);
+            .map(|member| Box::pin(query(member.host_id)) as BoxFuture<'_, Option<HostId>>);
         Ok(join_all(queries.collect()).await.into_iter().flatten().collect())
     }
 }
@@ -200,7 +201,7 @@ impl Inner {
         timeout: Duration,
         mut plan: impl FnMut(&ClusterState) -> Result<Vec<Change>> + Send,
     ) -> Result<Option<u64>> {
-        let id: ProposalId = context.random.uuid_v4();
+        let id = ProposalId(context.random.uuid_v4());
         let mut prepared: Option<Vec<helenus_schema::Change>> = None;
         let mut proposed = false;
         loop {
@@ -299,7 +300,7 @@ impl Inner {
     pub(super) async fn call(
         &self,
         context: &MetadataContext,
-        to: NodeId,
+        to: HostId,
         body: RequestBody,
         timeout: Duration,
     ) -> Option<Response> {
@@ -317,19 +318,19 @@ impl Inner {
         context: &MetadataContext,
         epoch: u64,
         timeout: Duration,
-    ) -> Vec<(NodeId, AckStatus)> {
+    ) -> Vec<(HostId, AckStatus)> {
         let deadline = self.clock.monotonic() + timeout;
         let state = self.state.load_full();
         let peers = state.members.active().map(|member| member.host_id);
-        let peers: Vec<NodeId> = peers.filter(|host| *host != self.host_id).collect();
+        let peers: Vec<HostId> = peers.filter(|host| *host != self.host_id).collect();
         let waits = peers.iter().map(|host| {
             let wait = self.await_member(context, *host, epoch, deadline);
             Box::pin(wait) as BoxFuture<'_, AckStatus>
         });
         let statuses = join_all(waits.collect()).await;
-        let members: Vec<(NodeId, AckStatus)> = peers.into_iter().zip(statuses).collect();
+        let members: Vec<(HostId, AckStatus)> = peers.into_iter().zip(statuses).collect();
         for (host, _) in members.iter().filter(|(_, status)| *status == AckStatus::Lagging) {
-            let host_id = uuid::Uuid::from_bytes(*host);
+            let host_id = *host;
             tracing::warn!(%host_id, epoch, "live member did not apply metadata change in time");
             self.counters.ack_timeouts.fetch_add(1, Ordering::Relaxed);
         }
@@ -340,7 +341,7 @@ impl Inner {
     pub(super) async fn await_member(
         &self,
         context: &MetadataContext,
-        host: NodeId,
+        host: HostId,
         epoch: u64,
         deadline: Duration,
     ) -> AckStatus {

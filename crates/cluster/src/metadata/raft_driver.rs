@@ -8,12 +8,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use helenus_common::HostId;
 use helenus_platform::channel::{Receiver, Sender};
 
 use super::apply::ApplyTask;
 use super::{Inner, MetadataContext, RaftStatus, locked};
 use crate::metadata_log::{MetadataLog, MetadataLogError, Recovered};
-use crate::raft::{Config, Message, NodeId, ProposeError, Raft, Role, Snapshot, Unpersisted};
+use crate::raft::{Config, Message, ProposeError, Raft, Role, Snapshot, Unpersisted};
 use crate::transport::{RequestBody, Response};
 use crate::wait::with_timeout;
 use helenus_common::error::Error;
@@ -27,9 +28,9 @@ pub(super) enum Input {
     /// A request to append an entry directly after `base`.
     Propose { base: u64, config: Option<Config>, payload: Bytes, reply: Sender<Response> },
     /// A Raft request, or the response to one of ours.
-    Message { from: NodeId, message: Message, reply: Option<Sender<Message>> },
+    Message { from: HostId, message: Message, reply: Option<Sender<Message>> },
     /// A request to this peer failed or timed out.
-    RpcFailed(NodeId),
+    RpcFailed(HostId),
     /// The applier made progress.
     Applied,
     /// The node is stopping.
@@ -263,7 +264,7 @@ impl RaftDriver {
     }
 
     /// Sends a Raft request and posts its outcome to the inbox.
-    fn send_rpc(&mut self, peer: NodeId, message: Message) {
+    fn send_rpc(&mut self, peer: HostId, message: Message) {
         let Some(to) = self.inner.address_of(&peer) else {
             // The peer's address is unknown until the entry that adds it is applied.
             self.raft.on_request_failed(&peer, self.inner.clock.monotonic());

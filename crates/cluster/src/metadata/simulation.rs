@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use helenus_common::{ClusterId, HostId};
 use helenus_platform::clock::ManualClock;
 use helenus_platform::disk::{FaultyDisk, PowerCutOptions};
 use helenus_platform::random::SeededRandom;
@@ -23,7 +24,7 @@ use crate::members::MemberState;
 use helenus_schema::{KeyspaceDefinition, KeyspaceKind, KeyspaceOptions, Table, TableSource};
 
 const DIR: &str = "/data";
-const CLUSTER: [u8; 16] = [7; 16];
+const CLUSTER: ClusterId = ClusterId([7; 16]);
 /// Far above what any test needs.
 const POLLS_MAX: u64 = 20_000_000;
 
@@ -102,7 +103,7 @@ pub(super) fn initial_member(number: usize) -> Member {
 pub(super) fn joining_member(number: usize) -> Member {
     let byte = u8::try_from(number + 1).unwrap();
     Member {
-        host_id: [byte; 16],
+        host_id: HostId([byte; 16]),
         internode_address: ([10, 0, 0, byte], 7000).into(),
         cql_address: ([10, 0, 0, byte], 9042).into(),
         data_center: "dc".to_owned(),
@@ -149,7 +150,7 @@ impl TestCluster {
         self.machines.len() - 1
     }
 
-    fn identity(member: &Member, cluster_id: [u8; 16]) -> Identity {
+    fn identity(member: &Member, cluster_id: ClusterId) -> Identity {
         Identity {
             cluster_id,
             host_id: member.host_id,
@@ -325,7 +326,7 @@ impl TestCluster {
     pub(super) fn set_state(
         &self,
         node: usize,
-        host: [u8; 16],
+        host: HostId,
         state: MemberState,
     ) -> Result<ChangeOutcome> {
         let metadata = self.metadata(node);
@@ -350,7 +351,7 @@ impl TestCluster {
         self.clock.monotonic()
     }
 
-    pub(super) fn host(&self, node: usize) -> [u8; 16] {
+    pub(super) fn host(&self, node: usize) -> HostId {
         self.machines[node].member.host_id
     }
 

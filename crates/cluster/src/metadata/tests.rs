@@ -1,6 +1,7 @@
 //! Tests of single nodes and small groups: planning, restarts, joining, leaving and rejected
 //! requests.
 
+use helenus_common::ClusterId;
 use helenus_platform::disk::MemoryDisk;
 
 use super::simulation::{TestCluster, initial_member, joining_member, keyspace};
@@ -64,7 +65,8 @@ fn failed_plan_changes_nothing_and_unstarted_service_rejects_changes() {
     let dir = Path::new("/m");
     disk.create_dir_all(dir).unwrap();
     let clock: Arc<dyn Clock> = Arc::new(helenus_platform::clock::ManualClock::new(0));
-    let metadata = Metadata::create(disk, clock, dir, [1; 16], initial_member(0)).unwrap();
+    let metadata =
+        Metadata::create(disk, clock, dir, ClusterId([1; 16]), initial_member(0)).unwrap();
     let error = helenus_platform::runtime::block_on(metadata.change(|_| Ok(Vec::new())));
     assert!(error.unwrap_err().message.contains("not running"));
 }

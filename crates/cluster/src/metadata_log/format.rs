@@ -25,11 +25,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use helenus_common::{ClusterId, HostId};
 use helenus_platform::checksum::{crc32, crc32_salted};
 use helenus_platform::codec::{CodecError, Put, Reader};
 
 use super::{MetadataLogError, Result};
-use crate::raft::{Config, ENTRY_BYTES_MAX, Entry, HardState, Log, NodeId, Snapshot};
+use crate::raft::{Config, ENTRY_BYTES_MAX, Entry, HardState, Log, Snapshot};
 
 pub(super) const FORMAT_VERSION: u16 = 2;
 pub(super) const LOG_MAGIC: &[u8; 4] = b"HMLG";
@@ -41,8 +42,8 @@ pub(super) const HEADER_BYTES: usize = 4 + 2 + 2 + 16 + 8 + 8 + 4;
 /// Upper bound on an entry record's size beyond its payload, including the configuration.
 const ENTRY_EXTRA_BYTES_MAX: usize = 1 << 20;
 
-pub(super) fn cluster_salt(cluster_id: &[u8; 16]) -> u32 {
-    crc32_salted(0, cluster_id)
+pub(super) fn cluster_salt(cluster_id: &ClusterId) -> u32 {
+    crc32_salted(0, &cluster_id.0)
 }
 
 fn append_checksum(bytes: &mut Vec<u8>, salt: u32, from: usize) {
@@ -52,14 +53,14 @@ fn append_checksum(bytes: &mut Vec<u8>, salt: u32, from: usize) {
 
 pub(super) fn encode_header(
     magic: &[u8; 4],
-    cluster_id: &[u8; 16],
+    cluster_id: &ClusterId,
     index: u64,
     term: u64,
 ) -> Vec<u8> {
     let mut bytes = magic.to_vec();
     bytes.put_u16_le(FORMAT_VERSION);
     bytes.put_u16_le(0);
-    bytes.put_bytes(cluster_id);
+    bytes.put_bytes(&cluster_id.0);
     bytes.put_u64_le(index);
     bytes.put_u64_le(term);
     let checksum = crc32(&bytes);
@@ -81,7 +82,7 @@ pub(super) fn put_vote(out: &mut Vec<u8>, vote: &HardState, salt: u32) {
     let from = out.len();
     out.put_u8(VOTE);
     out.put_u64_le(vote.term);
-    out.put_bytes(&vote.voted_for.unwrap_or_default());
+    out.put_bytes(&vote.voted_for.unwrap_or(HostId::NIL).0);
     append_checksum(out, salt, from);
 }
 
@@ -94,7 +95,7 @@ pub(super) fn encode_marker(commit: u64, offset: u64, salt: u32) -> Vec<u8> {
     out
 }
 
-pub(super) fn encode_snapshot_file(snapshot: &Snapshot, cluster_id: &[u8; 16]) -> Vec<u8> {
+pub(super) fn encode_snapshot_file(snapshot: &Snapshot, cluster_id: &ClusterId) -> Vec<u8> {
     let mut bytes = encode_header(SNAPSHOT_MAGIC, cluster_id, snapshot.index, snapshot.term);
     let from = bytes.len();
     let mut body = Vec::with_capacity(snapshot.state.len() + 64);
@@ -124,7 +125,7 @@ pub(super) struct ScannedLog {
 /// Validates and decodes one file.
 pub(super) struct FileScanner<'a> {
     pub(super) path: &'a Path,
-    pub(super) cluster_id: &'a [u8; 16],
+    pub(super) cluster_id: &'a ClusterId,
     /// The index in the file's name.
     pub(super) index: u64,
 }
@@ -156,7 +157,7 @@ impl FileScanner<'_> {
             return Err(self.corrupt(0, "header checksum mismatch"));
         }
         reader.skip(2).map_err(truncated)?;
-        if reader.bytes(16).map_err(truncated)? != self.cluster_id {
+        if reader.bytes(16).map_err(truncated)? != self.cluster_id.0 {
             return Err(self.corrupt(8, "file belongs to another cluster"));
         }
         if reader.u64_le().map_err(truncated)? != self.index {
@@ -252,8 +253,7 @@ fn read_record(reader: &mut Reader<'_>, salt: u32, scanned: &mut ScannedLog) -> 
         }
         VOTE => {
             let term = body.u64_le().ok()?;
-            let voted_for: NodeId = body.bytes(16).ok()?.try_into().ok()?;
-            let voted_for = Some(voted_for).filter(|id| *id != NodeId::default());
+            let voted_for = HostId(body.array().ok()?).non_nil();
             scanned.vote = HardState { term, voted_for };
             scanned.is_marked = false;
         }

@@ -4,13 +4,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use helenus_common::{ClusterId, HostId};
 use helenus_platform::disk::{Disk, FaultyDisk, MemoryDisk, PowerCutOptions};
 
 use super::*;
 use crate::state::ClusterState;
 
-const CLUSTER: [u8; 16] = [7; 16];
-const HOST: [u8; 16] = [9; 16];
+const CLUSTER: ClusterId = ClusterId([7; 16]);
+const HOST: HostId = HostId([9; 16]);
 const DIR: &str = "/metadata";
 const MARKER_BYTES: usize = 1 + 8 + 8 + 4;
 
@@ -243,7 +244,7 @@ fn missing_or_foreign_files_are_rejected() {
     append(&mut log, 1, b"one");
     log.replace(&snapshot(1, b"one"), &HardState::default(), &[], 1).unwrap();
     drop(log);
-    let other = MetadataLog::open(disk.clone(), Path::new(DIR), [8; 16], 0);
+    let other = MetadataLog::open(disk.clone(), Path::new(DIR), ClusterId([8; 16]), 0);
     assert!(other.is_err_and(|e| e.to_string().contains("another cluster")));
     disk.remove(&Path::new(DIR).join("log-0000000000000001")).unwrap();
     assert!(open(&disk).is_err_and(|e| e.to_string().contains("missing")));

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use helenus_common::HostId;
 use helenus_platform::codec::{CodecError, Put, Reader};
-
-use super::NodeId;
 
 /// Sanity limit for decoding, above the maximum ring size.
 const MEMBERS_MAX: u64 = 16_384;
@@ -13,14 +12,14 @@ const MEMBERS_MAX: u64 = 16_384;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Config {
     /// Members that count toward election and commit quorums.
-    pub voters: BTreeSet<NodeId>,
+    pub voters: BTreeSet<HostId>,
     /// Non-voting members that only replicate the log.
-    pub learners: BTreeSet<NodeId>,
+    pub learners: BTreeSet<HostId>,
 }
 
 impl Config {
     /// Returns whether `nodes` includes a majority of the voters.
-    pub fn is_majority(&self, nodes: &BTreeSet<NodeId>) -> bool {
+    pub fn is_majority(&self, nodes: &BTreeSet<HostId>) -> bool {
         2 * self.voters.intersection(nodes).count() > self.voters.len()
     }
 
@@ -35,7 +34,7 @@ impl Config {
     }
 
     /// Iterates over all members, voters first.
-    pub fn members(&self) -> impl Iterator<Item = &NodeId> {
+    pub fn members(&self) -> impl Iterator<Item = &HostId> {
         self.voters.iter().chain(&self.learners)
     }
 
@@ -43,20 +42,19 @@ impl Config {
     pub fn encode(&self, out: &mut Vec<u8>) {
         for set in [&self.voters, &self.learners] {
             out.put_varint(set.len() as u64);
-            set.iter().for_each(|id| out.put_bytes(id));
+            set.iter().for_each(|id| out.put_bytes(&id.0));
         }
     }
 
     /// Decodes a configuration written by [`Config::encode`].
     pub fn decode(reader: &mut Reader<'_>) -> Result<Config, CodecError> {
-        let mut set = || -> Result<BTreeSet<NodeId>, CodecError> {
+        let mut set = || -> Result<BTreeSet<HostId>, CodecError> {
             let error = reader.error("number of members");
             let count = reader.varint()?;
             if count > MEMBERS_MAX {
                 return Err(error);
             }
-            let id = |bytes: &[u8]| NodeId::try_from(bytes).unwrap_or_default();
-            (0..count).map(|_| reader.bytes(16).map(id)).collect()
+            (0..count).map(|_| reader.array().map(HostId)).collect()
         };
         Ok(Config { voters: set()?, learners: set()? })
     }

@@ -4,8 +4,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use helenus_common::HostId;
 
-use super::{Entry, HardState, Message, NodeId, Progress, Raft, Role};
+use super::{Entry, HardState, Message, Progress, Raft, Role};
 
 impl Raft {
     /// Starts a pre-vote or an election.
@@ -81,7 +82,7 @@ impl Raft {
     /// Steps down if a majority has not responded within the maximum election timeout.
     pub(super) fn check_quorum(&mut self, now: Duration) {
         self.deadline = now + self.timeouts.election;
-        let is_active = |peer: &&NodeId| {
+        let is_active = |peer: &&HostId| {
             let is_recent =
                 |progress: &Progress| progress.last_response + 2 * self.timeouts.election > now;
             **peer == self.id || self.peers.get(*peer).is_some_and(is_recent)
@@ -94,7 +95,7 @@ impl Raft {
 
     pub(super) fn handle_request_vote(
         &mut self,
-        from: NodeId,
+        from: HostId,
         pre_vote: bool,
         term: u64,
         last: (u64, u64),
@@ -124,7 +125,7 @@ impl Raft {
 
     pub(super) fn handle_vote_response(
         &mut self,
-        from: NodeId,
+        from: HostId,
         pre_vote: bool,
         term: u64,
         granted: bool,

@@ -31,14 +31,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use helenus_common::HostId;
 use helenus_platform::random::Random;
 
 pub use config::Config;
 pub use log::{Entry, Log, Snapshot};
 pub use message::{ENTRY_BYTES_MAX, Message, STATE_BYTES_MAX};
-
-/// The host id of a group member.
-pub type NodeId = [u8; 16];
 
 /// Raft timeouts and intervals.
 #[derive(Clone, Copy, Debug)]
@@ -84,7 +82,7 @@ pub struct HardState {
     /// The latest term seen (`currentTerm`).
     pub term: u64,
     /// The candidate that received this member's vote in that term (`votedFor`).
-    pub voted_for: Option<NodeId>,
+    pub voted_for: Option<HostId>,
 }
 
 /// State changed since it was last persisted. Write the fields in declaration order.
@@ -109,7 +107,7 @@ impl Unpersisted {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProposeError {
     /// This member is not the leader. Holds the current leader, if known.
-    NotLeader(Option<NodeId>),
+    NotLeader(Option<HostId>),
     /// Another entry came first. Replan once this index has been applied.
     Conflict(u64),
     /// The configuration would change by more than one voter.
@@ -133,7 +131,7 @@ struct Progress {
 /// One member of a Raft group; see the module documentation.
 pub struct Raft {
     // Immutable.
-    id: NodeId,
+    id: HostId,
     timeouts: RaftTimeouts,
     random: Arc<dyn Random>,
     // Persistent state.
@@ -147,15 +145,15 @@ pub struct Raft {
     // Volatile state.
     commit_index: u64,
     role: Role,
-    leader: Option<NodeId>,
-    votes_granted: BTreeSet<NodeId>,
-    peers: BTreeMap<NodeId, Progress>,
+    leader: Option<HostId>,
+    votes_granted: BTreeSet<HostId>,
+    peers: BTreeMap<HostId, Progress>,
     last_leader_contact: Option<Duration>,
     /// The election timeout, or on a leader the time of the next quorum check.
     deadline: Duration,
-    outbox: Vec<(NodeId, Message)>,
+    outbox: Vec<(HostId, Message)>,
     /// Peers whose next entry has been compacted.
-    needs_snapshot: BTreeSet<NodeId>,
+    needs_snapshot: BTreeSet<HostId>,
     /// Fault injection: commits entries before a majority has them.
     #[cfg(test)]
     pub(crate) commit_without_quorum: bool,
@@ -179,7 +177,7 @@ impl Raft {
     /// A sole voter becomes leader immediately in a new term, and its whole log is committed
     /// because it is a majority on its own. The new term is persisted with its first entry.
     pub fn new(
-        id: NodeId,
+        id: HostId,
         timeouts: RaftTimeouts,
         random: Arc<dyn Random>,
         hard_state: HardState,
@@ -222,7 +220,7 @@ impl Raft {
     }
 
     /// Returns this member's id.
-    pub fn id(&self) -> NodeId {
+    pub fn id(&self) -> HostId {
         self.id
     }
 
@@ -242,7 +240,7 @@ impl Raft {
     }
 
     /// Returns the current leader, if known.
-    pub fn leader(&self) -> Option<NodeId> {
+    pub fn leader(&self) -> Option<HostId> {
         self.leader
     }
 
@@ -262,7 +260,7 @@ impl Raft {
     }
 
     /// Returns the highest index that the leader knows to be replicated on `peer`.
-    pub fn match_index(&self, peer: &NodeId) -> Option<u64> {
+    pub fn match_index(&self, peer: &HostId) -> Option<u64> {
         self.peers.get(peer).map(|peer| peer.match_index)
     }
 
@@ -312,7 +310,7 @@ impl Raft {
     }
 
     /// Handles a message. Send the returned response only after persisting all state.
-    pub fn receive(&mut self, from: NodeId, message: Message, now: Duration) -> Option<Message> {
+    pub fn receive(&mut self, from: HostId, message: Message, now: Duration) -> Option<Message> {
         match message {
             Message::RequestVote {
                 pre_vote: pre,
@@ -392,17 +390,17 @@ impl Raft {
     }
 
     /// Takes the outgoing messages.
-    pub fn take_messages(&mut self) -> Vec<(NodeId, Message)> {
+    pub fn take_messages(&mut self) -> Vec<(HostId, Message)> {
         std::mem::take(&mut self.outbox)
     }
 
     /// Takes the peers that need [`Raft::send_snapshot`].
-    pub fn take_snapshot_requests(&mut self) -> BTreeSet<NodeId> {
+    pub fn take_snapshot_requests(&mut self) -> BTreeSet<HostId> {
         std::mem::take(&mut self.needs_snapshot)
     }
 
     /// Reports that a request to `peer` failed or timed out.
-    pub fn on_request_failed(&mut self, peer: &NodeId, now: Duration) {
+    pub fn on_request_failed(&mut self, peer: &HostId, now: Duration) {
         if let Some(peer) = self.peers.get_mut(peer) {
             peer.in_flight_until = None;
             peer.next_heartbeat = now + self.timeouts.heartbeat;
@@ -421,7 +419,7 @@ impl Raft {
     }
 
     /// Becomes a follower, adopting `term` if it is newer.
-    fn become_follower(&mut self, term: u64, leader: Option<NodeId>, now: Duration) {
+    fn become_follower(&mut self, term: u64, leader: Option<HostId>, now: Duration) {
         if term > self.hard_state.term {
             self.hard_state = HardState { term, voted_for: None };
             self.hard_state_dirty = true;

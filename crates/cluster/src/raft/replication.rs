@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::{Entry, Log, Message, NodeId, Raft, Role, Snapshot};
+use helenus_common::HostId;
+
+use super::{Entry, Log, Message, Raft, Role, Snapshot};
 
 /// Byte budget for the entries in one message. At least one entry is always sent.
 const APPEND_BYTES_MAX: usize = 1 << 20;
@@ -11,11 +13,11 @@ const APPEND_BYTES_MAX: usize = 1 << 20;
 impl Raft {
     /// Sends each peer its missing entries, or a heartbeat if one is due.
     pub(super) fn broadcast_append(&mut self, now: Duration) {
-        let peers: Vec<NodeId> = self.peers.keys().copied().collect();
+        let peers: Vec<HostId> = self.peers.keys().copied().collect();
         peers.into_iter().for_each(|peer| self.send_append(peer, now));
     }
 
-    fn send_append(&mut self, to: NodeId, now: Duration) {
+    fn send_append(&mut self, to: HostId, now: Duration) {
         let is_voter = self.config().voters.contains(&to);
         let Some(peer) = self.peers.get_mut(&to) else { return };
         if peer.in_flight_until.is_some_and(|until| until > now) {
@@ -46,7 +48,7 @@ impl Raft {
     }
 
     /// Sends a snapshot to a peer returned by [`Raft::take_snapshot_requests`].
-    pub fn send_snapshot(&mut self, to: NodeId, snapshot: Snapshot) {
+    pub fn send_snapshot(&mut self, to: HostId, snapshot: Snapshot) {
         let term = self.hard_state.term;
         if self.role == Role::Leader && self.peers.contains_key(&to) {
             self.outbox.push((to, Message::InstallSnapshot { term, snapshot }));
@@ -54,7 +56,7 @@ impl Raft {
     }
 
     /// Follows `from` as the leader of `term`. Returns `false` if the term is stale.
-    fn accept_leader(&mut self, from: NodeId, term: u64, now: Duration) -> bool {
+    fn accept_leader(&mut self, from: HostId, term: u64, now: Duration) -> bool {
         // A term has at most one leader, so reject a second claimant.
         let conflicting_leader =
             self.leader.is_some_and(|leader| leader != from) && term == self.hard_state.term;
@@ -67,7 +69,7 @@ impl Raft {
 
     pub(super) fn handle_append_entries(
         &mut self,
-        from: NodeId,
+        from: HostId,
         term: u64,
         prev: (u64, u64),
         leader_commit: u64,
@@ -111,7 +113,7 @@ impl Raft {
 
     pub(super) fn handle_install_snapshot(
         &mut self,
-        from: NodeId,
+        from: HostId,
         term: u64,
         snapshot: Snapshot,
         now: Duration,
@@ -139,7 +141,7 @@ impl Raft {
 
     pub(super) fn handle_append_response(
         &mut self,
-        from: NodeId,
+        from: HostId,
         term: u64,
         success: bool,
         index: u64,
@@ -172,11 +174,11 @@ impl Raft {
         let config = self.config().clone();
         let mut index = self.log.last_index();
         while index > self.commit_index {
-            let has_entry = |id: &NodeId| match *id == self.id {
+            let has_entry = |id: &HostId| match *id == self.id {
                 true => self.persisted_index >= index,
                 false => self.peers.get(id).is_some_and(|peer| peer.match_index >= index),
             };
-            let acks: BTreeSet<NodeId> = config.voters.iter().copied().filter(has_entry).collect();
+            let acks: BTreeSet<HostId> = config.voters.iter().copied().filter(has_entry).collect();
             let has_quorum = config.is_majority(&acks);
             #[cfg(test)]
             let has_quorum = has_quorum || self.commit_without_quorum;

@@ -1,12 +1,13 @@
 //! Unit tests of the Raft state machine. Group behavior under faults is tested in
 //! `cluster/metadata/simulation/`.
 
+use helenus_common::HostId;
 use helenus_platform::random::SeededRandom;
 
 use super::*;
 
-fn id(number: u8) -> NodeId {
-    [number; 16]
+fn id(number: u8) -> HostId {
+    HostId([number; 16])
 }
 
 fn config(voters: &[u8], learners: &[u8]) -> Config {
@@ -39,7 +40,7 @@ fn at(millis: u64) -> Duration {
 }
 
 /// Delivers messages and responses until none remain.
-fn deliver_all(members: &mut BTreeMap<NodeId, Raft>, now: Duration) {
+fn deliver_all(members: &mut BTreeMap<HostId, Raft>, now: Duration) {
     loop {
         let mut messages = Vec::new();
         for raft in members.values_mut() {
@@ -61,11 +62,11 @@ fn deliver_all(members: &mut BTreeMap<NodeId, Raft>, now: Duration) {
     }
 }
 
-fn group(voters: &[u8]) -> BTreeMap<NodeId, Raft> {
+fn group(voters: &[u8]) -> BTreeMap<HostId, Raft> {
     voters.iter().map(|number| (id(*number), member(*number, config(voters, &[])))).collect()
 }
 
-fn elect(members: &mut BTreeMap<NodeId, Raft>, candidate: u8) -> Duration {
+fn elect(members: &mut BTreeMap<HostId, Raft>, candidate: u8) -> Duration {
     let raft = members.get_mut(&id(candidate)).unwrap();
     let now = raft.next_tick().unwrap();
     raft.tick(now);

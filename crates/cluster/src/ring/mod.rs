@@ -16,6 +16,8 @@ mod tests;
 
 use std::collections::BTreeMap;
 
+use helenus_common::HostId;
+
 pub use allocation::allocate_tokens;
 pub use replica_map::ReplicaMap;
 pub use strategy::{PACKAGE, Strategy, StrategyError, parse_replication_factor};
@@ -40,7 +42,7 @@ impl MemberIndex {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     /// The node's host id.
-    pub host_id: [u8; 16],
+    pub host_id: HostId,
     /// The node's data center.
     pub data_center: String,
     /// The node's rack.
@@ -146,7 +148,7 @@ impl Ring {
     }
 
     /// Returns the index of the member with the given host id.
-    pub fn index_of(&self, host_id: &[u8; 16]) -> Option<MemberIndex> {
+    pub fn index_of(&self, host_id: &HostId) -> Option<MemberIndex> {
         let at = self.members.binary_search_by_key(host_id, |member| member.host_id).ok()?;
         u16::try_from(at).ok().map(MemberIndex)
     }

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use helenus_common::HostId;
 use helenus_platform::random::{Random, SeededRandom};
 
 use super::*;
 
 fn member(number: u16, data_center: &str, rack: &str, tokens: Vec<i64>) -> Member {
-    let mut host_id = [0; 16];
-    host_id[..2].copy_from_slice(&number.to_be_bytes());
+    let host_id = HostId::from_u128(u128::from(number) << 112);
     Member { host_id, data_center: data_center.into(), rack: rack.into(), tokens }
 }
 

@@ -1,6 +1,7 @@
 //! Tests for batchlog replay and expiry.
 
 use super::*;
+use helenus_cluster::change::ProposalId;
 use helenus_storage::model::{
     Deletion, KeyspaceId, MutationBuilder, PartitionKeyRef, TableId, Token,
 };
@@ -18,7 +19,8 @@ fn replay_skips_dropped_tables_and_expired_batches() {
     };
     let first = empty.schema.next_table_id();
     let (short, long, dropped) = (first, TableId(first.0 + 1), TableId(first.0 + 2));
-    let state = empty.with_changes(2, [2; 16], &[table(short, 60), table(long, 3600)]).unwrap();
+    let state =
+        empty.with_changes(2, ProposalId([2; 16]), &[table(short, 60), table(long, 3600)]).unwrap();
     let mut mutation =
         MutationBuilder::new(KeyspaceId(3), PartitionKeyRef { token: Token(1), key: b"key" });
     for table in [short, long, dropped] {

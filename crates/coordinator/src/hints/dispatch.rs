@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::store::HostId;
+use helenus_common::HostId;
 
 /// The batch size is halved per consecutive failure, at most this many times.
 const BATCH_HALVINGS_MAX: u32 = 7;

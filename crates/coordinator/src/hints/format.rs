@@ -27,10 +27,11 @@
 
 use std::path::{Path, PathBuf};
 
+use helenus_common::HostId;
 use helenus_platform::checksum::{crc32, crc32_salted};
 use helenus_platform::codec::{CodecError, Put, Reader};
 
-use super::store::{HostId, NewHint};
+use super::store::NewHint;
 
 pub(super) const MAGIC: &[u8; 8] = b"HELHINTS";
 pub(super) const FORMAT_VERSION: u16 = 2;

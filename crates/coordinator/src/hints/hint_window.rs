@@ -11,10 +11,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use helenus_common::HostId;
 use helenus_platform::disk::Disk;
 use parking_lot::{Mutex, MutexGuard};
-
-use super::store::HostId;
 
 const PERSIST_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -51,13 +50,13 @@ impl std::fmt::Debug for DowntimeTracker {
 }
 
 fn file_name(target: HostId, seconds: u32) -> String {
-    format!("{:032x}-{seconds:08x}.away", u128::from_be_bytes(target.0))
+    format!("{:032x}-{seconds:08x}.away", target.as_u128())
 }
 
 /// Parses a marker file name into the host id and the downtime in seconds.
 fn parse_name(name: &str) -> Option<(HostId, u32)> {
     let (target, seconds) = name.strip_suffix(".away")?.split_once('-')?;
-    let target = HostId(u128::from_str_radix(target, 16).ok()?.to_be_bytes());
+    let target = HostId::from_u128(u128::from_str_radix(target, 16).ok()?);
     let seconds = u32::from_str_radix(seconds, 16).ok()?;
     (file_name(target, seconds) == name).then_some((target, seconds))
 }
@@ -65,8 +64,7 @@ fn parse_name(name: &str) -> Option<(HostId, u32)> {
 /// Describes a downtime marker file, or returns `None` if `name` is not one.
 pub fn describe_downtime_marker(name: &str) -> Option<String> {
     let (target, seconds) = parse_name(name)?;
-    let host = uuid::Uuid::from_bytes(target.0);
-    Some(format!("host {host} has been down for {seconds} s while this node was running"))
+    Some(format!("host {target} has been down for {seconds} s while this node was running"))
 }
 
 impl DowntimeTracker {

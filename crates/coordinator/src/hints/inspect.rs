@@ -40,7 +40,7 @@ pub fn inspect(
         line("hint file with a truncated header; it contains no durable hints");
         return Ok(());
     };
-    let target = uuid::Uuid::from_bytes(header.target.0);
+    let target = header.target;
     line(&format!("hints for host {target}, file {}, {length} bytes", header.sequence));
     let (mut count, mut offset) = (0_u64, HEADER_BYTES);
     loop {

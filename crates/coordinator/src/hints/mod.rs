@@ -29,5 +29,5 @@ pub(super) use service::SchemaGcGrace;
 pub use service::{HintStats, Hints, HintsContext};
 pub use store::{
     AcceptResult, GcGraceLookup, Hint, HintBacklog, HintBatch, HintCursor, HintError, HintOptions,
-    HintStore, HostId, NewHint,
+    HintStore, NewHint,
 };

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use helenus_common::HostId;
 use helenus_storage::model::{LogPosition, MutationRef};
 
 use super::service::{Hints, InFlightBatch, encode_delivery};
-use super::store::{Hint, HostId};
+use super::store::Hint;
 use crate::batchlog;
 use crate::placement::ReplicaNode;
 use crate::requests::Coordinator;
@@ -35,7 +36,7 @@ pub(super) fn redirect_targets(
         return None;
     }
     let Ok(mutation) = MutationRef::parse(&hint.mutation) else {
-        return state.members.has_left(&target.0).then(Vec::new);
+        return state.members.has_left(&target).then(Vec::new);
     };
     let Ok(placement) = coordinator.placement(state, mutation.keyspace()) else {
         return Some(Vec::new());
@@ -44,7 +45,7 @@ pub(super) fn redirect_targets(
     let write_targets = replicas.natural.iter().chain(&replicas.pending);
     let write_targets: Vec<ReplicaNode> =
         write_targets.filter_map(|number| placement.node(*number)).cloned().collect();
-    write_targets.iter().all(|node| node.host_id != target.0).then_some(write_targets)
+    write_targets.iter().all(|node| node.host_id != target).then_some(write_targets)
 }
 
 /// A hint and its current replicas.
@@ -104,7 +105,7 @@ async fn store_all(
                 // Flushing pending hints may free capacity.
                 flush_with_retry(hints).await?;
                 is_stored = hints.store_redirected(node.host_id, &hint.as_new());
-                if is_stored || !state.members.has_left(&target.0) {
+                if is_stored || !state.members.has_left(&target) {
                     // Drop it like any hint that does not fit, rather than block the target's
                     // remaining hints.
                     break;

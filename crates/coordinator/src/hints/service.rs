@@ -10,6 +10,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
+use helenus_common::HostId;
 use helenus_platform::clock::Clock;
 use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::Signal;
@@ -20,7 +21,7 @@ use super::dispatch::{DispatchOptions, HintDispatch};
 use super::flushes::FlushTracker;
 use super::hint_window::DowntimeTracker;
 use super::store::{
-    AcceptResult, GcGraceLookup, Hint, HintBacklog, HintCursor, HintStore, HostId, NewHint,
+    AcceptResult, GcGraceLookup, Hint, HintBacklog, HintCursor, HintStore, NewHint,
 };
 use super::{redirect, transfer};
 use crate::requests::Coordinator;
@@ -60,7 +61,7 @@ pub struct Hints {
     // Immutable.
     pub(super) store: HintStore,
     pub(super) context: HintsContext,
-    pub(super) local_host: [u8; 16],
+    pub(super) local_host: HostId,
     // Internally synchronized.
     work: Signal,
     stopping: AtomicBool,
@@ -178,7 +179,7 @@ impl Hints {
     pub fn new(
         store: HintStore,
         downtime: DowntimeTracker,
-        local_host: [u8; 16],
+        local_host: HostId,
         context: HintsContext,
     ) -> Hints {
         Hints {
@@ -201,8 +202,8 @@ impl Hints {
     }
 
     /// Accepts a hint for `target`. Returns whether it is guaranteed to be retained.
-    pub fn accept(&self, target: [u8; 16], hint: &NewHint<'_>) -> bool {
-        let down_for = self.downtime.down_for(&HostId(target), self.now());
+    pub fn accept(&self, target: HostId, hint: &NewHint<'_>) -> bool {
+        let down_for = self.downtime.down_for(&target, self.now());
         let metadata = &self.context.metadata;
         // With `gc_grace_seconds = 0` the hint would expire immediately.
         let has_grace =
@@ -210,14 +211,13 @@ impl Hints {
         self.accept_with(|| {
             self.is_enabled()
                 && has_grace()
-                && self.store.accept(HostId(target), hint, down_for) == AcceptResult::Accepted
+                && self.store.accept(target, hint, down_for) == AcceptResult::Accepted
         })
     }
 
     /// Stores a redirected hint, ignoring the hint window. Returns `false` if the store is full.
-    pub(super) fn store_redirected(&self, target: [u8; 16], hint: &NewHint<'_>) -> bool {
-        let is_stored =
-            self.store.accept(HostId(target), hint, Duration::ZERO) == AcceptResult::Accepted;
+    pub(super) fn store_redirected(&self, target: HostId, hint: &NewHint<'_>) -> bool {
+        let is_stored = self.store.accept(target, hint, Duration::ZERO) == AcceptResult::Accepted;
         let count = if is_stored { &self.stats.accepted } else { &self.stats.rejected };
         count.fetch_add(1, Ordering::Relaxed);
         is_stored
@@ -290,8 +290,8 @@ impl Hints {
     }
 
     /// Returns the stored and pending hints per target.
-    pub fn backlog(&self) -> BTreeMap<[u8; 16], HintBacklog> {
-        self.store.backlog().into_iter().map(|(host, stats)| (host.0, stats)).collect()
+    pub fn backlog(&self) -> BTreeMap<HostId, HintBacklog> {
+        self.store.backlog()
     }
 
     /// Returns the counters since startup.
@@ -309,8 +309,8 @@ impl Hints {
     /// # Errors
     ///
     /// Fails if a hint file cannot be removed.
-    pub fn truncate(&self, target: Option<[u8; 16]>) -> Result<()> {
-        let result = self.store.truncate(target.map(HostId));
+    pub fn truncate(&self, target: Option<HostId>) -> Result<()> {
+        let result = self.store.truncate(target);
         result.map_err(|error| Error::server(format!("cannot remove hints: {error}")))
     }
 
@@ -365,7 +365,7 @@ impl Hints {
         // too.
         let is_leaving = transfer::is_leaving(state, &self.local_host);
         for member in state.members.all().filter(|member| member.host_id != self.local_host) {
-            let target = HostId(member.host_id);
+            let target = member.host_id;
             if member.state == MemberState::Left {
                 self.downtime.clear(&target);
                 // Its hints are redirected to the current replicas.
@@ -448,12 +448,11 @@ impl Hints {
         }
         let is_leaving = transfer::is_leaving(&state, &self.local_host);
         // A live target may still reject hints, for example on a full disk.
-        let is_up =
-            self.context.liveness.is_up(&target.0) && !dispatch.uses_alternate_route(target);
+        let is_up = self.context.liveness.is_up(&target) && !dispatch.uses_alternate_route(target);
         let is_transfer = is_leaving && !is_up;
         let member = match is_transfer {
             true => self.next_transfer_peer(&state, target),
-            false => state.members.get(&target.0),
+            false => state.members.get(&target),
         };
         let Some(member) = member else {
             self.store.rewind(target);

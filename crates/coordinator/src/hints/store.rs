@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use helenus_common::HostId;
 use helenus_platform::disk::{Disk, File};
 use helenus_platform::random::Random;
 use parking_lot::{Mutex, MutexGuard};
@@ -14,10 +15,6 @@ use super::format::{
     HEADER_BYTES, HINT_HEADER_BYTES, HINT_OVERHEAD_BYTES, Header, HintFileError, HintHeader,
     HintRecord, MUTATION_BYTES_MAX, put_hint, read_record,
 };
-
-/// A node's permanent identifier.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct HostId(pub [u8; 16]);
 
 /// Location and limits of a hint store.
 #[derive(Clone, Debug)]

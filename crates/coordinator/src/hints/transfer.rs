@@ -19,10 +19,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use helenus_common::HostId;
 use helenus_platform::codec::{CodecError, Put, Reader};
 
 use super::service::Hints;
-use super::store::{AcceptResult, HostId, NewHint};
+use super::store::{AcceptResult, NewHint};
 use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::state::ClusterState;
 use helenus_common::error::{Error, Result};
@@ -64,7 +65,7 @@ fn decode(payload: &[u8]) -> std::result::Result<(HostId, NewHint<'_>), CodecErr
 }
 
 /// Returns whether the node is leaving the cluster and must transfer its hints.
-pub(super) fn is_leaving(state: &ClusterState, local: &[u8; 16]) -> bool {
+pub(super) fn is_leaving(state: &ClusterState, local: &HostId) -> bool {
     let is_departing = |state| matches!(state, MemberState::Leaving | MemberState::LeftRing);
     state.members.get(local).is_some_and(|local| is_departing(local.state))
 }
@@ -78,7 +79,7 @@ impl Hints {
     ) -> Option<&'a Arc<Member>> {
         let is_candidate = |member: &&Arc<Member>| {
             member.state == MemberState::Normal
-                && ![self.local_host, target.0].contains(&member.host_id)
+                && ![self.local_host, target].contains(&member.host_id)
                 && self.context.liveness.is_up(&member.host_id)
         };
         let candidates: Vec<_> = state.members.active().filter(is_candidate).collect();
@@ -95,7 +96,7 @@ impl Hints {
             self.stats().rejected.fetch_add(1, Ordering::Relaxed);
             return;
         }
-        let payload = encode(HostId(self.local_host), hint);
+        let payload = encode(self.local_host, hint);
         HintTransfer::send(self, payload, 0);
     }
 
@@ -152,8 +153,7 @@ impl Hints {
         let Ok((target, hint)) = decode(payload) else {
             return reject(failure::MALFORMED, "malformed hint transfer");
         };
-        if target.0 == self.local_host
-            || is_leaving(&self.context.metadata.state(), &self.local_host)
+        if target == self.local_host || is_leaving(&self.context.metadata.state(), &self.local_host)
         {
             return reject(failure::STOPPING, "this node cannot store the hint");
         }
@@ -190,7 +190,7 @@ impl HintTransfer {
         let internode = &hints.context.internode;
         let state = hints.context.metadata.state();
         for attempts in prior_attempts + 1..=ATTEMPTS_MAX {
-            let Some(member) = hints.next_transfer_peer(&state, HostId(hints.local_host)) else {
+            let Some(member) = hints.next_transfer_peer(&state, hints.local_host) else {
                 break;
             };
             let address = member.internode_address;

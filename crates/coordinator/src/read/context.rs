@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use helenus_common::HostId;
 use helenus_storage::model::{KeyspaceId, LogPosition, MutationRef};
 use helenus_storage::{Error, ErrorKind, ReadTracker, WriteOutcome};
 
@@ -22,9 +23,9 @@ const READ_REPAIR_BYTES_IN_FLIGHT_MAX: usize = 4 << 20;
 struct ReadRepair {
     payload: Bytes,
     /// The stale replica.
-    replica: [u8; 16],
+    replica: HostId,
     /// The node that the mutation was last sent to.
-    recipient: [u8; 16],
+    recipient: HostId,
     /// Fallback replicas, preferred first. Emitted rows must be on enough distinct replicas, so a
     /// spare substitutes for at most one.
     spares: Vec<Contact>,
@@ -60,7 +61,7 @@ pub(super) struct ReadContext {
     read_repairs: BTreeMap<u32, ReadRepair>,
     read_repair_bytes: usize,
     /// Maps each substitute to the stale replica whose read repairs it takes.
-    substitutes: BTreeMap<[u8; 16], [u8; 16]>,
+    substitutes: BTreeMap<HostId, HostId>,
     /// Whether a read repair failed on every candidate.
     pub(super) has_read_repair_failed: bool,
 }

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use helenus_common::HostId;
 use helenus_platform::histogram::Histogram;
 
 /// Samples required before percentiles are used.
@@ -50,7 +51,7 @@ pub enum Speculation {
 /// Read latencies of all contacted nodes.
 #[derive(Default)]
 pub struct Latencies {
-    hosts: ArcSwap<BTreeMap<[u8; 16], Arc<HostLatency>>>,
+    hosts: ArcSwap<BTreeMap<HostId, Arc<HostLatency>>>,
 }
 
 impl std::fmt::Debug for Latencies {
@@ -117,7 +118,7 @@ impl HostLatency {
 
 impl Latencies {
     /// Records the latency of a response.
-    pub fn record(&self, host_id: &[u8; 16], latency: Duration, now: Duration) {
+    pub fn record(&self, host_id: &HostId, latency: Duration, now: Duration) {
         self.with_host(host_id, |host| {
             host.add_sample(latency);
             host.update_mean(latency, now);
@@ -128,7 +129,7 @@ impl Latencies {
     ///
     /// Affects ranking only. In the histogram it would delay speculation for the very nodes that
     /// need it.
-    pub(super) fn record_abandoned(&self, host_id: &[u8; 16], latency: Duration, now: Duration) {
+    pub(super) fn record_abandoned(&self, host_id: &HostId, latency: Duration, now: Duration) {
         self.with_host(host_id, |host| host.update_mean(latency, now));
     }
 
@@ -136,18 +137,18 @@ impl Latencies {
     ///
     /// Affects ranking only. In the histogram it would delay speculation for the very nodes that
     /// need it.
-    pub fn record_failure(&self, host_id: &[u8; 16], elapsed: Duration, now: Duration) {
+    pub fn record_failure(&self, host_id: &HostId, elapsed: Duration, now: Duration) {
         self.with_host(host_id, |host| host.update_mean(elapsed.max(FAILURE_PENALTY), now));
     }
 
     /// Marks a node that missed a write or rejected a read repair, and would therefore cause digest
     /// mismatches.
-    pub fn mark_stale(&self, host_id: &[u8; 16], now: Duration) {
+    pub fn mark_stale(&self, host_id: &HostId, now: Duration) {
         let until = micros(now + STALE_PENALTY_DURATION);
         self.with_host(host_id, |host| host.stale_until.store(until, Ordering::Relaxed));
     }
 
-    fn with_host(&self, host_id: &[u8; 16], record: impl Fn(&HostLatency)) {
+    fn with_host(&self, host_id: &HostId, record: impl Fn(&HostLatency)) {
         if let Some(host) = self.hosts.load().get(host_id) {
             return record(host);
         }
@@ -161,7 +162,7 @@ impl Latencies {
     }
 
     /// Drops the statistics of nodes for which `is_member` returns `false`.
-    pub fn retain(&self, mut is_member: impl FnMut(&[u8; 16]) -> bool) {
+    pub fn retain(&self, mut is_member: impl FnMut(&HostId) -> bool) {
         self.hosts.rcu(|hosts| {
             let mut hosts = BTreeMap::clone(hosts);
             hosts.retain(|host_id, _| is_member(host_id));
@@ -174,7 +175,7 @@ impl Latencies {
     /// Stale nodes sort last, and the rest by latency in powers of two. Latencies below the floor
     /// rank equally, so that the fastest node does not attract all reads. A node without recent
     /// samples ranks as fast.
-    pub fn rank(&self, host_id: &[u8; 16], now: Duration) -> (bool, u32) {
+    pub fn rank(&self, host_id: &HostId, now: Duration) -> (bool, u32) {
         let hosts = self.hosts.load();
         let Some(host) = hosts.get(host_id) else { return (false, 0) };
         let is_stale = host.stale_until.load(Ordering::Relaxed) > micros(now);
@@ -185,7 +186,7 @@ impl Latencies {
     /// Returns the speculative retry delay for a node, or `None` if speculation is disabled.
     pub fn delay(
         &self,
-        host_id: &[u8; 16],
+        host_id: &HostId,
         speculation: Speculation,
         timeout: Duration,
     ) -> Option<Duration> {
@@ -206,7 +207,7 @@ impl Latencies {
     }
 
     /// Returns the node's latency at `percent`, clamped between `DELAY_MIN` and half the timeout.
-    fn percentile_delay(&self, host_id: &[u8; 16], percent: f64, timeout: Duration) -> Duration {
+    fn percentile_delay(&self, host_id: &HostId, percent: f64, timeout: Duration) -> Duration {
         let hosts = self.hosts.load();
         let measured = hosts.get(host_id).and_then(|host| host.percentile(percent));
         measured.unwrap_or(DELAY_DEFAULT).max(DELAY_MIN).min(timeout / 2)
@@ -226,26 +227,27 @@ mod tests {
 
     fn order(latencies: &Latencies, now: Duration) -> [u8; 3] {
         let mut hosts = [1, 2, 3];
-        hosts.sort_by_cached_key(|host| latencies.rank(&[*host; 16], now));
+        hosts.sort_by_cached_key(|host| latencies.rank(&HostId([*host; 16]), now));
         hosts
     }
 
     #[test]
     fn delay_is_clamped_percentile_of_recent_samples() {
         let latencies = Latencies::default();
-        let delay = |latencies: &Latencies| latencies.delay(&[1; 16], P99, TIMEOUT).unwrap();
+        let delay =
+            |latencies: &Latencies| latencies.delay(&HostId([1; 16]), P99, TIMEOUT).unwrap();
         assert_eq!(delay(&latencies), DELAY_DEFAULT);
-        (0..980).for_each(|_| latencies.record(&[1; 16], millis(5), millis(1)));
-        (0..20).for_each(|_| latencies.record(&[1; 16], millis(50), millis(1)));
+        (0..980).for_each(|_| latencies.record(&HostId([1; 16]), millis(5), millis(1)));
+        (0..20).for_each(|_| latencies.record(&HostId([1; 16]), millis(50), millis(1)));
         assert!(delay(&latencies) >= millis(50) && delay(&latencies) < millis(63));
         // Old slow samples decay.
-        (0..5000).for_each(|_| latencies.record(&[1; 16], millis(1), millis(1)));
+        (0..5000).for_each(|_| latencies.record(&HostId([1; 16]), millis(1), millis(1)));
         assert_eq!(delay(&latencies), DELAY_MIN);
-        (0..5000).for_each(|_| latencies.record(&[1; 16], TIMEOUT, millis(1)));
+        (0..5000).for_each(|_| latencies.record(&HostId([1; 16]), TIMEOUT, millis(1)));
         assert_eq!(delay(&latencies), TIMEOUT / 2);
-        assert_eq!(latencies.delay(&[1; 16], Speculation::Never, TIMEOUT), None);
+        assert_eq!(latencies.delay(&HostId([1; 16]), Speculation::Never, TIMEOUT), None);
         assert_eq!(
-            latencies.delay(&[1; 16], Speculation::Fixed(millis(7)), TIMEOUT),
+            latencies.delay(&HostId([1; 16]), Speculation::Fixed(millis(7)), TIMEOUT),
             Some(millis(7))
         );
     }
@@ -253,8 +255,8 @@ mod tests {
     #[test]
     fn min_and_max_policies_pick_shorter_and_longer_delay() {
         let latencies = Latencies::default();
-        (0..1000).for_each(|_| latencies.record(&[1; 16], millis(30), millis(1)));
-        let delay = |speculation| latencies.delay(&[1; 16], speculation, TIMEOUT).unwrap();
+        (0..1000).for_each(|_| latencies.record(&HostId([1; 16]), millis(30), millis(1)));
+        let delay = |speculation| latencies.delay(&HostId([1; 16]), speculation, TIMEOUT).unwrap();
         let p99 = delay(P99);
         assert!(p99 >= millis(30) && p99 < millis(38));
         assert_eq!(delay(Speculation::Min(99.0, millis(10))), millis(10));
@@ -268,28 +270,28 @@ mod tests {
         let latencies = Latencies::default();
         let now = millis(1000);
         assert_eq!(order(&latencies, now), [1, 2, 3]);
-        (0..50).for_each(|_| latencies.record(&[1; 16], millis(12), now));
-        (0..50).for_each(|_| latencies.record(&[3; 16], millis(1), now));
+        (0..50).for_each(|_| latencies.record(&HostId([1; 16]), millis(12), now));
+        (0..50).for_each(|_| latencies.record(&HostId([3; 16]), millis(1), now));
         assert_eq!(order(&latencies, now), [1, 2, 3], "all below the latency floor");
-        (0..50).for_each(|_| latencies.record(&[1; 16], millis(200), now));
-        (0..50).for_each(|_| latencies.record(&[2; 16], millis(40), now));
+        (0..50).for_each(|_| latencies.record(&HostId([1; 16]), millis(200), now));
+        (0..50).for_each(|_| latencies.record(&HostId([2; 16]), millis(40), now));
         assert_eq!(order(&latencies, now), [3, 2, 1]);
         for round in 0..200 {
-            latencies.record(&[2; 16], millis(35 + round % 9), now);
-            latencies.record(&[1; 16], millis(180 + round % 50), now);
+            latencies.record(&HostId([2; 16]), millis(35 + round % 9), now);
+            latencies.record(&HostId([1; 16]), millis(180 + round % 50), now);
             assert_eq!(order(&latencies, now), [3, 2, 1]);
         }
-        latencies.mark_stale(&[3; 16], now);
+        latencies.mark_stale(&HostId([3; 16]), now);
         assert_eq!(order(&latencies, now), [2, 1, 3], "a fast but stale node ranks last");
-        let before = latencies.delay(&[2; 16], P99, TIMEOUT);
-        (0..50).for_each(|_| latencies.record_failure(&[2; 16], millis(900), now));
-        assert_eq!(latencies.delay(&[2; 16], P99, TIMEOUT), before);
+        let before = latencies.delay(&HostId([2; 16]), P99, TIMEOUT);
+        (0..50).for_each(|_| latencies.record_failure(&HostId([2; 16]), millis(900), now));
+        assert_eq!(latencies.delay(&HostId([2; 16]), P99, TIMEOUT), before);
         assert_eq!(order(&latencies, now), [1, 2, 3]);
         // Scores and stale marks expire.
         let later = now + SCORE_TTL.max(STALE_PENALTY_DURATION) + millis(1);
-        (0..2).for_each(|_| latencies.record(&[1; 16], millis(100), later));
+        (0..2).for_each(|_| latencies.record(&HostId([1; 16]), millis(100), later));
         assert_eq!(order(&latencies, later), [2, 3, 1]);
-        latencies.retain(|host| *host == [1; 16]);
+        latencies.retain(|host| *host == HostId([1; 16]));
         assert_eq!(latencies.hosts.load().len(), 1);
     }
 }

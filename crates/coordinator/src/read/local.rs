@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use helenus_common::HostId;
 use helenus_platform::pool::PoolError;
 use helenus_storage::replica::ReplicaRead;
 use helenus_storage::{Error, ReadStatus};
@@ -29,7 +30,7 @@ pub(super) struct LocalRead {
     /// Tombstones already added to the statement's count.
     pub(super) tombstones_reported: u64,
     /// This node's id, for latency tracking.
-    pub(super) host_id: [u8; 16],
+    pub(super) host_id: HostId,
     pub(super) sent_at: Duration,
 }
 

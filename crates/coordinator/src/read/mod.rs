@@ -43,6 +43,7 @@ mod round;
 use std::sync::Arc;
 
 use cql_lite::wire::Consistency;
+use helenus_common::HostId;
 use helenus_platform::clock::Clock;
 use helenus_platform::runtime::Runtime;
 use helenus_storage::model::{KeyspaceId, Token};
@@ -87,7 +88,7 @@ impl std::fmt::Debug for ReadServices {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Contact {
     /// The replica's host id.
-    pub host_id: [u8; 16],
+    pub host_id: HostId,
     /// Internode endpoint.
     pub target: Target,
     /// Whether the replica is this node.

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use helenus_common::HostId;
 use helenus_platform::random::Random;
 use parking_lot::{Mutex, MutexGuard};
 
@@ -51,14 +52,14 @@ pub(super) fn take_remote_groups(
 
 /// Recently slow forwarders and the time until which each is avoided.
 #[derive(Debug, Default)]
-pub(crate) struct SlowForwarders(Mutex<BTreeMap<[u8; 16], Duration>>);
+pub(crate) struct SlowForwarders(Mutex<BTreeMap<HostId, Duration>>);
 
 impl SlowForwarders {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<[u8; 16], Duration>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<HostId, Duration>> {
         self.0.lock()
     }
 
-    fn record(&self, host: [u8; 16], now: Duration) {
+    fn record(&self, host: HostId, now: Duration) {
         self.lock().insert(host, now + SLOW_FORWARDER_PENALTY);
     }
 

@@ -12,6 +12,7 @@ use helenus_cluster::members::{FEATURE_LEVEL, Member, MemberState};
 use helenus_cluster::metadata::{Applier, Metadata, MetadataContext, VOTER_DEMOTION_TIMEOUT};
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::transport::{AlwaysUp, NoTransport};
+use helenus_common::{ClusterId, HostId};
 use helenus_coordinator::read::{Contact, Latencies, ReadMetrics, ReadServices};
 use helenus_internode::{
     Failure, HandlerOutcome, IncomingMessage, Internode, InternodeMetrics, Limits, MessageHandler,
@@ -34,7 +35,7 @@ use parking_lot::Mutex;
 use crate::harness::{START, TestDb, small_options};
 use crate::ops::{COUNTERS, WIDE};
 
-const CLUSTER: [u8; 16] = [0xc1; 16];
+const CLUSTER: ClusterId = ClusterId([0xc1; 16]);
 const POLLS_MAX: u64 = 20_000_000;
 
 fn ip(node: usize) -> IpAddr {
@@ -47,8 +48,8 @@ fn identity(node: usize) -> NodeIdentity {
 }
 
 /// Returns the host id of a node.
-pub(crate) fn host_id(node: usize) -> [u8; 16] {
-    [node as u8 + 1; 16]
+pub(crate) fn host_id(node: usize) -> HostId {
+    HostId([node as u8 + 1; 16])
 }
 
 /// Returns the internode endpoint of a node.
@@ -241,7 +242,7 @@ impl Fixture {
         configure: impl FnOnce(&mut Options),
     ) -> TestNode {
         let mut options =
-            Options { host_id: host_id(number), expiry_margin_seconds: 0, ..small_options() };
+            Options { host_id: host_id(number).0, expiry_margin_seconds: 0, ..small_options() };
         configure(&mut options);
         let grace = TableOptions { gc_grace_seconds: 1_000_000, ..TableOptions::default() };
         let tables = [(WIDE, grace.clone()), (COUNTERS, grace)];

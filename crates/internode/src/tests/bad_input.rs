@@ -3,6 +3,7 @@
 
 use std::future::poll_fn;
 
+use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::net::write_all;
 
 use super::*;
@@ -10,7 +11,7 @@ use crate::frame::{Decoded, FrameWriter, next_frame};
 use crate::message::{self, Message, MessageHeader, MessageReader};
 
 fn hello(node: u8) -> Hello {
-    let (expected, lz4) = (Some([2; 16]), false);
+    let (expected, lz4) = (Some(HostId([2; 16])), false);
     Hello {
         versions: SUPPORTED_VERSIONS,
         identity: identity(node),
@@ -110,7 +111,7 @@ fn identity_mismatches_are_rejected_with_reason() {
     let env = fixture.clone();
     fixture.run(async move {
         let b = env.node(2).await;
-        let foreign = NodeIdentity { cluster_id: Some([9; 16]), ..identity(3) };
+        let foreign = NodeIdentity { cluster_id: Some(ClusterId([9; 16])), ..identity(3) };
         let c = env.node_with(foreign, Limits::default(), TestHandler::echo()).await;
         let error_text = |response| match response {
             Err(RequestError::Unreachable { reason: error_text, sent: false }) => error_text,
@@ -123,7 +124,7 @@ fn identity_mismatches_are_rejected_with_reason() {
 
         // The address belongs to a different host id.
         let d = env.unbound_node(identity(4), Limits::default(), TestHandler::echo());
-        let wrong_host = Target { address: address(2), host_id: Some([5; 16]) };
+        let wrong_host = Target { address: address(2), host_id: Some(HostId([5; 16])) };
         let deadline = d.internode.deadline(Duration::from_secs(1));
         let request = Request { verb: Verb::Read, payload: Bytes::new(), deadline, trace: None };
         let text = error_text(d.internode.request(&wrong_host, request.clone()).await);

@@ -1,5 +1,7 @@
 //! Requests, responses and one-way messages between healthy nodes.
 
+use helenus_gossip::HostId;
+
 use super::*;
 
 #[test]
@@ -11,7 +13,7 @@ fn request_round_trips_with_peer_identity() {
         assert_eq!(a.request(2, Verb::Read, b"hello").await, ok(b"hello"));
         assert_eq!(b.request(1, Verb::Read, b"").await, ok(b""));
         let (peer, message) = b.handler.received.lock()[0].clone();
-        assert_eq!(peer.host_id, [1; 16]);
+        assert_eq!(peer.host_id, HostId([1; 16]));
         assert_eq!((peer.address, peer.cluster_id), (address(1), Some(CLUSTER)));
         assert_eq!((peer.remote.ip(), peer.channel), (ip(1), Channel::Normal));
         assert_eq!((message.verb, message.is_request), (Verb::Read, true));
@@ -21,7 +23,7 @@ fn request_round_trips_with_peer_identity() {
             "{remaining:?}"
         );
         let peer = a.internode.peer(&target(2)).unwrap();
-        assert_eq!((peer.host_id, peer.feature_level), ([2; 16], 1));
+        assert_eq!((peer.host_id, peer.feature_level), (HostId([2; 16]), 1));
         assert_eq!(a.internode.peer(&target(3)), None);
         env.clock.set_wall_micros(1_700_000_000_000_000);
         let clock = a.request(2, Verb::Ping, b"").await.unwrap();
@@ -348,7 +350,7 @@ fn relayed_request_is_sent_once_and_each_node_responds() {
         let received = c.handler.received.lock().clone();
         assert_eq!(
             (received.len(), received[0].0.host_id, received[0].1.trace),
-            (1, [2; 16], Some([7; 16]))
+            (1, HostId([2; 16]), Some([7; 16]))
         );
         assert_eq!((a.metrics.sent[1].get(), b.metrics.relayed.get()), (1, 2));
 

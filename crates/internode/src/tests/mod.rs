@@ -17,6 +17,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::codec::Put;
 use helenus_platform::net::{Listener, Network, SimNetwork, Stream};
@@ -27,7 +28,7 @@ use parking_lot::Mutex;
 
 use super::*;
 
-const CLUSTER: [u8; 16] = [0xc1; 16];
+const CLUSTER: ClusterId = ClusterId([0xc1; 16]);
 const POLLS_MAX: u64 = 3_000_000;
 const PORT: u16 = 7000;
 
@@ -42,14 +43,14 @@ fn address(node: u8) -> SocketAddr {
 fn identity(node: u8) -> NodeIdentity {
     NodeIdentity {
         cluster_id: Some(CLUSTER),
-        host_id: [node; 16],
+        host_id: HostId([node; 16]),
         address: address(node),
         feature_level: 1,
     }
 }
 
 fn target(node: u8) -> Target {
-    Target { address: address(node), host_id: Some([node; 16]) }
+    Target { address: address(node), host_id: Some(HostId([node; 16])) }
 }
 
 /// A test node's message handling logic.
@@ -175,7 +176,7 @@ impl Fixture {
         let host = self.network.host(identity.address.ip());
         let network = CountingNetwork { network: Arc::new(host), writes: writes.clone() };
         // Give each restart of a node a different instance id.
-        let seed = self.seed ^ u64::from(identity.host_id[0]) << 32 ^ self.runtime.polls() << 40;
+        let seed = self.seed ^ u64::from(identity.host_id.0[0]) << 32 ^ self.runtime.polls() << 40;
         let platform = Platform {
             network: Arc::new(network),
             runtime: Arc::new(self.runtime.clone()),

@@ -1,5 +1,6 @@
 //! Tests over real TCP, and the example in the format documentation.
 
+use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::clock::RealClock;
 use helenus_platform::codec::Reader;
 use helenus_platform::net::TokioNetwork;
@@ -33,7 +34,7 @@ fn requests_round_trip_over_tcp() {
         runtime.block_on(async {
             let local = SocketAddr::from(([127, 0, 0, 1], 0));
             let address = b.listen(local, TestHandler::echo()).await.unwrap();
-            let target = Target { address, host_id: Some([2; 16]) };
+            let target = Target { address, host_id: Some(HostId([2; 16])) };
             let request = |payload: Vec<u8>| Request {
                 verb: Verb::Mutation,
                 payload: payload.into(),
@@ -102,21 +103,16 @@ fn dump() -> BytesMut {
 
 #[test]
 fn documented_example_matches_encoding() {
-    let id = |hex: u128| -> [u8; 16] {
-        let mut bytes = Vec::new();
-        bytes.put_u128_be(hex);
-        bytes.try_into().unwrap()
-    };
     let hello = Handshake::Hello(Hello {
         versions: VersionRange { lowest: 1, highest: 1 },
         identity: NodeIdentity {
-            cluster_id: Some(id(0xc1c1_c1c1_c1c1_4c1c_8c1c_c1c1_c1c1_c1c1)),
-            host_id: id(0x0123_4567_89ab_4def_8011_2233_4455_6677),
+            cluster_id: Some(ClusterId::from_u128(0xc1c1_c1c1_c1c1_4c1c_8c1c_c1c1_c1c1_c1c1)),
+            host_id: HostId::from_u128(0x0123_4567_89ab_4def_8011_2233_4455_6677),
             address: "10.0.0.1:7000".parse().unwrap(),
             feature_level: 1,
         },
         instance: 42,
-        expected: Some(id(0x7654_3210_fedc_4ba9_8877_6655_4433_2211)),
+        expected: Some(HostId::from_u128(0x7654_3210_fedc_4ba9_8877_6655_4433_2211)),
         channel: Channel::Normal as u8,
         lz4: true,
     });
@@ -127,7 +123,7 @@ fn documented_example_matches_encoding() {
         trace,
         relays: Vec::new(),
     };
-    let trace = Some(id(0xaaaa_aaaa_aaaa_4aaa_8aaa_aaaa_aaaa_aaaa));
+    let trace = Some(0xaaaa_aaaa_aaaa_4aaa_8aaa_aaaa_aaaa_aaaa_u128.to_be_bytes());
     let requests = [
         Message::Request(header(Verb::Mutation, Some(5), None), Bytes::from_static(b"row")),
         Message::Request(header(Verb::Truncate, None, trace), Bytes::from_static(b"t")),

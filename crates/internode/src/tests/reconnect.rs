@@ -1,5 +1,7 @@
 //! Connection loss and reconnection.
 
+use helenus_gossip::HostId;
+
 use super::*;
 
 fn is_unreachable(response: &Result<Bytes, RequestError>, expected_sent: bool) -> bool {
@@ -136,7 +138,7 @@ fn disconnect_closes_both_directions() {
         let (a, b) = (env.node(1).await, env.node(2).await);
         assert!(a.request(2, Verb::Read, b"").await.is_ok());
         assert!(b.request(1, Verb::Read, b"").await.is_ok());
-        a.internode.disconnect([2; 16]);
+        a.internode.disconnect(HostId([2; 16]));
         env.sleep(50).await;
         let is_up = |info: &ConnectionInfo| info.state == ConnectionState::Up;
         assert!(!a.internode.connections().iter().any(is_up));

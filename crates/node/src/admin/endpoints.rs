@@ -1,7 +1,7 @@
 //! Replica lookup for a partition key (`getendpoints`).
 
 use cql_lite::types::partition_key::compose;
-use cql_lite::types::text::{parse, print_uuid};
+use cql_lite::types::text::parse;
 use helenus_platform::murmur3;
 use serde::{Deserialize, Serialize};
 
@@ -92,7 +92,7 @@ impl Node {
             Some(Endpoint {
                 address: node.target.address.ip().to_string(),
                 port: node.target.address.port(),
-                host_id: print_uuid(&node.host_id),
+                host_id: node.host_id.to_string(),
                 pending,
             })
         };

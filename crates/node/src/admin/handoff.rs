@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use cql_lite::types::text::print_uuid;
 use serde::{Deserialize, Serialize};
 
 use crate::Node;
 use helenus_cluster::members::Member;
+use helenus_common::HostId;
 use helenus_common::error::{Error, Result};
 use helenus_coordinator::hints::Hints;
 
@@ -81,11 +81,11 @@ impl Node {
     }
 
     /// Resolves an address or host id to a member's host id.
-    pub(crate) fn resolve_member(&self, name: &str) -> Result<[u8; 16]> {
+    pub(crate) fn resolve_member(&self, name: &str) -> Result<HostId> {
         let state = self.metadata().state();
         let is_match = |member: &&Arc<Member>| {
             let address = member.internode_address;
-            name == print_uuid(&member.host_id)
+            name == member.host_id.to_string()
                 || name == address.to_string()
                 || name == address.ip().to_string()
         };
@@ -104,13 +104,13 @@ impl Node {
     pub(super) fn pending_hints(&self) -> Result<Vec<PendingHints>> {
         let stored = self.handoff()?.backlog();
         let state = self.metadata().state();
-        let row = |(host_id, counts): ([u8; 16], helenus_coordinator::hints::HintBacklog)| {
+        let row = |(host_id, counts): (HostId, helenus_coordinator::hints::HintBacklog)| {
             let member = state.members.get(&host_id);
             let text = |format: fn(&Member) -> String| {
                 member.map_or_else(|| "?".to_owned(), |member| format(member))
             };
             PendingHints {
-                host_id: print_uuid(&host_id),
+                host_id: host_id.to_string(),
                 address: text(|member| member.internode_address.to_string()),
                 rack: text(|member| member.rack.clone()),
                 datacenter: text(|member| member.data_center.clone()),

@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use cql_lite::types::text::print_uuid;
+use helenus_common::HostId;
 use helenus_gossip::EndpointView;
 use serde::{Deserialize, Serialize};
 
 use super::commands::no_keyspace;
 use crate::Node;
 use crate::gossip_states::{application_states, schema_version_at};
-use helenus_cluster::gossip_service::gossip_host_id;
 use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::ring::{ReplicaMap, Ring, Strategy, TokenRange};
 use helenus_cluster::state::ClusterState;
@@ -165,12 +164,12 @@ pub struct GossipState {
 /// Token ownership per member.
 struct Ownership {
     /// Percentages by host id, or `None` if keyspaces differ in replication.
-    shares: Option<BTreeMap<[u8; 16], f64>>,
+    shares: Option<BTreeMap<HostId, f64>>,
     is_effective: bool,
 }
 
 /// Converts ring shares to percentages keyed by host id.
-fn ownership_percentages(ring: &Ring, shares: &[f64]) -> BTreeMap<[u8; 16], f64> {
+fn ownership_percentages(ring: &Ring, shares: &[f64]) -> BTreeMap<HostId, f64> {
     let members = ring.members().iter().zip(shares);
     members.map(|(member, share)| (member.host_id, share * 100.0)).collect()
 }
@@ -218,7 +217,7 @@ impl Ownership {
     }
 
     /// A member without tokens on the ring owns 0%.
-    fn share(&self, host_id: &[u8; 16]) -> Option<f64> {
+    fn share(&self, host_id: &HostId) -> Option<f64> {
         Some(self.shares.as_ref()?.get(host_id).copied().unwrap_or(0.0))
     }
 }
@@ -232,8 +231,7 @@ impl Node {
         let view = self.gossip().map(|gossip| gossip.view());
         let status = |member: &Arc<Member>| {
             let is_local = member.host_id == local_id;
-            let endpoint_state =
-                view.as_ref().and_then(|view| view.get(gossip_host_id(&member.host_id)));
+            let endpoint_state = view.as_ref().and_then(|view| view.get(member.host_id));
             let is_up = self.liveness().is_up(&member.host_id);
             let drained = is_local && self.engine().is_drained();
             let letter = match member.state {
@@ -255,7 +253,7 @@ impl Node {
                 tokens: member.tokens.len(),
                 owns: ownership.share(&member.host_id),
                 effective: ownership.is_effective,
-                host_id: print_uuid(&member.host_id),
+                host_id: member.host_id.to_string(),
                 rack: member.rack.clone(),
                 corrupt_sstables: if is_local { self.engine().corrupt_sstables().len() } else { 0 },
                 disk_full: is_local && self.engine().disk_full().is_some(),
@@ -270,7 +268,7 @@ impl Node {
         let ring = self.ring();
         let nodes = self.status(keyspace)?;
         let token = |range: TokenRange| {
-            let host_id = print_uuid(&ring.member(range.owner)?.host_id);
+            let host_id = ring.member(range.owner)?.host_id.to_string();
             let node = nodes.iter().find(|node| node.host_id == host_id)?;
             Some(RingToken {
                 datacenter: node.datacenter.clone(),
@@ -303,8 +301,7 @@ impl Node {
         let skews = self.shared.clock_skews.all();
         for member in members_by_address(&state) {
             let is_local = member.host_id == local_id;
-            let endpoint_state =
-                view.as_ref().and_then(|view| view.get(gossip_host_id(&member.host_id)));
+            let endpoint_state = view.as_ref().and_then(|view| view.get(member.host_id));
             let up = self.liveness().is_up(&member.host_id);
             let version = match is_local {
                 true => Some(state.epoch),
@@ -325,7 +322,7 @@ impl Node {
             database_versions.entry(release).or_default().push(address.clone());
             members.push(DescribedMember {
                 address,
-                host_id: print_uuid(&member.host_id),
+                host_id: member.host_id.to_string(),
                 datacenter: member.data_center.clone(),
                 up,
                 state: member.state.to_string(),
@@ -345,14 +342,14 @@ impl Node {
         };
         ClusterDescription {
             name: self.config().cluster_name.clone(),
-            id: print_uuid(&self.metadata().cluster_id()),
+            id: self.metadata().cluster_id().to_string(),
             partitioner: PARTITIONER.to_owned(),
             schema_versions,
             database_versions,
             members,
             metadata_epoch: state.epoch,
             term: raft_status.term,
-            leader: raft_status.leader.map(|host_id| print_uuid(&host_id)),
+            leader: raft_status.leader.map(|host_id| host_id.to_string()),
             feature_level: state.feature_level,
             keyspaces: user_keyspaces(&state).map(replication).collect(),
         }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use cql_lite::types::text::print_uuid;
 use helenus_platform::histogram::DecayedSnapshot;
 use helenus_storage::model::LogPosition;
 use serde::{Deserialize, Serialize};
@@ -156,11 +155,11 @@ impl Node {
         let present = || state.members.active();
         let mode = config.settings().find(|(name, _)| *name == "commit_log.mode");
         NodeInfo {
-            id: print_uuid(&identity.host_id),
+            id: identity.host_id.to_string(),
             version: env!("CARGO_PKG_VERSION").to_string(),
             release_version: RELEASE_VERSION.to_string(),
             cluster_name: config.cluster_name.clone(),
-            cluster_id: print_uuid(&identity.cluster_id),
+            cluster_id: identity.cluster_id.to_string(),
             address: self.shared.addresses.internode.to_string(),
             native_address: self.shared.addresses.clients.to_string(),
             state: match engine.is_drained() {

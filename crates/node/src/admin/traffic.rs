@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
 
-use cql_lite::types::text::print_uuid;
 use serde::{Deserialize, Serialize};
 
 use super::histograms::percentiles;
@@ -194,7 +193,7 @@ fn connection_stats(view: ConnectionInfo) -> ConnectionStats {
     };
     ConnectionStats {
         address: view.address.to_string(),
-        host_id: view.host_id.map(|host_id| print_uuid(&host_id)),
+        host_id: view.host_id.map(|host_id| host_id.to_string()),
         direction: direction.to_owned(),
         channel: view.channel.name().to_owned(),
         state: state.to_owned(),

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cql_lite::types::text::print_uuid;
+use helenus_common::HostId;
 use helenus_platform::codec::Reader;
 use parking_lot::{Mutex, MutexGuard};
 
@@ -23,15 +23,15 @@ const WARN_THRESHOLD_MICROS: i64 = 500_000;
 
 /// Offsets of peer clocks from the local clock in microseconds, by host id.
 #[derive(Debug, Default)]
-pub(crate) struct ClockSkews(Mutex<BTreeMap<[u8; 16], i64>>);
+pub(crate) struct ClockSkews(Mutex<BTreeMap<HostId, i64>>);
 
 impl ClockSkews {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<[u8; 16], i64>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<HostId, i64>> {
         self.0.lock()
     }
 
     /// Returns the latest measurement for each peer that responded.
-    pub(crate) fn all(&self) -> BTreeMap<[u8; 16], i64> {
+    pub(crate) fn all(&self) -> BTreeMap<HostId, i64> {
         self.lock().clone()
     }
 }
@@ -91,7 +91,7 @@ pub(super) async fn run(node: Node) {
             skews.insert(host_id, sample.offset);
             let is_skewed = sample.min_skew >= WARN_THRESHOLD_MICROS;
             if is_skewed != warned.insert(host_id, is_skewed).unwrap_or(false) {
-                log_skew_change(&print_uuid(&host_id), &target, sample, is_skewed);
+                log_skew_change(host_id, &target, sample, is_skewed);
             }
         }
         warned.retain(|host_id, _| state.members.get(host_id).is_some());
@@ -99,17 +99,17 @@ pub(super) async fn run(node: Node) {
     }
 }
 
-fn log_skew_change(host_id: &str, target: &Target, sample: SkewSample, is_skewed: bool) {
+fn log_skew_change(host_id: HostId, target: &Target, sample: SkewSample, is_skewed: bool) {
     let (peer, ahead_ms) = (target.address, sample.offset / 1000);
     match is_skewed {
         true => tracing::warn!(
             %peer,
-            host_id,
+            %host_id,
             ahead_ms,
             "clock skew detected: writes may be ordered incorrectly; synchronize both \
              nodes with NTP"
         ),
-        false => tracing::info!(%peer, host_id, ahead_ms, "clock skew resolved"),
+        false => tracing::info!(%peer, %host_id, ahead_ms, "clock skew resolved"),
     }
 }
 

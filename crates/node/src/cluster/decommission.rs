@@ -8,6 +8,7 @@ use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::ring::Strategy;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::wait::with_timeout;
+use helenus_common::HostId;
 use helenus_common::error::{Error, Result};
 use helenus_schema::KeyspaceKind;
 
@@ -85,7 +86,7 @@ impl Node {
 }
 
 /// Checks that every keyspace can still satisfy its replication factor without `host`.
-fn check_replicas(state: &ClusterState, host: &[u8; 16]) -> Result<()> {
+fn check_replicas(state: &ClusterState, host: &HostId) -> Result<()> {
     let remains = |member: &&std::sync::Arc<Member>| {
         member.host_id != *host && member.state == MemberState::Normal
     };

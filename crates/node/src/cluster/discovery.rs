@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use cql_lite::types::text::print_uuid;
+use helenus_common::{ClusterId, HostId};
 use helenus_gossip::ShadowReport;
 
 use super::addresses::Seeds;
@@ -25,14 +25,14 @@ const JOIN_RETRY_DELAY: Duration = Duration::from_secs(2);
 const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Returns the host id to join with. It is persisted so that it survives an interrupted join.
-pub(super) fn host_id(platform: &Platform, config: &Config) -> Result<[u8; 16], OpenError> {
+pub(super) fn host_id(platform: &Platform, config: &Config) -> Result<HostId, OpenError> {
     prepare_empty(platform, config)?;
     let (disk, dir) = (platform.disk.as_ref(), &config.data_dir);
     let path = dir.join(pending_join::FILE_NAME);
     if let Some(host_id) = pending_join::load(disk, dir).map_err(io("cannot read", &path))? {
         return Ok(host_id);
     }
-    let host_id = platform.random.uuid_v4();
+    let host_id = HostId(platform.random.uuid_v4());
     pending_join::store(disk, dir, host_id).map_err(io("cannot write", &path))?;
     Ok(host_id)
 }
@@ -59,7 +59,7 @@ pub(super) async fn discover(
     config: &Config,
     addresses: &Addresses,
     messaging: &Messaging,
-    host_id: [u8; 16],
+    host_id: HostId,
 ) -> Result<DirectoryState, OpenError> {
     let mut wait_logger = WaitLogger { last_reason: String::new(), logged_at: Duration::ZERO };
     loop {
@@ -76,8 +76,8 @@ pub(super) async fn discover(
             InitDecision::Initialize => {
                 prepare_empty(platform, config)?;
                 let directory = init_cluster(platform, config, addresses, Some(host_id))?;
-                let cluster_id = print_uuid(&directory.identity.cluster_id);
-                tracing::info!(cluster_id, "initialized a new cluster");
+                let cluster_id = directory.identity.cluster_id;
+                tracing::info!(%cluster_id, "initialized a new cluster");
                 return Ok(directory);
             }
             InitDecision::Abort(reason) => return Err(OpenError::Cluster(reason)),
@@ -121,7 +121,7 @@ async fn join_via_seeds(
     config: &Config,
     addresses: &Addresses,
     messaging: &Messaging,
-    host_id: [u8; 16],
+    host_id: HostId,
     seeds: &[SocketAddr],
 ) -> Result<JoinResponse, String> {
     let member = Member {
@@ -150,11 +150,11 @@ async fn join_via_seeds(
 fn init_joined_directory(
     platform: &Platform,
     config: &Config,
-    host_id: [u8; 16],
+    host_id: HostId,
     joined: JoinResponse,
 ) -> Result<DirectoryState, OpenError> {
     let JoinResponse { cluster_id, epoch: version, member } = joined;
-    if cluster_id == [0; 16] || member.host_id != host_id || member.tokens.is_empty() {
+    if cluster_id == ClusterId::NIL || member.host_id != host_id || member.tokens.is_empty() {
         let message = "malformed response to join request";
         return Err(OpenError::Cluster(message.to_owned()));
     }
@@ -172,21 +172,21 @@ fn init_joined_directory(
         tokens: member.tokens,
         ..Identity::generate(platform.random.as_ref())
     };
-    tracing::info!(cluster_id = print_uuid(&cluster_id), version, "registered with the cluster");
+    tracing::info!(%cluster_id, version, "registered with the cluster");
     commit_identity(platform, config, identity, metadata.map_err(OpenError::Metadata)?)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use helenus_gossip::{HostId, SeedResponse};
+    use helenus_gossip::SeedResponse;
 
     #[test]
     fn unresolved_seed_blocks_initialization() {
         let address = |port| SocketAddr::from(([10, 0, 0, 1], port));
         let response = |port| SeedResponse {
             address: address(port),
-            host: HostId(1),
+            host: HostId::from_u128(1),
             cluster_id: None,
             in_shadow: true,
         };

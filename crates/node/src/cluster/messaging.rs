@@ -4,6 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use helenus_common::HostId;
 use helenus_gossip::ClusterId;
 use helenus_platform::net::Network;
 
@@ -36,8 +37,8 @@ impl Messaging {
         network: Arc<dyn Network>,
         config: &Config,
         addresses: &Addresses,
-        host_id: [u8; 16],
-        cluster_id: Option<[u8; 16]>,
+        host_id: HostId,
+        cluster_id: Option<ClusterId>,
     ) -> Result<Messaging, OpenError> {
         let registry = Arc::new(Registry::new());
         let internode_platform = helenus_internode::Platform {
@@ -76,7 +77,7 @@ impl Messaging {
             random: platform.random.clone(),
             internode: internode.clone(),
             config: helenus_gossip::Config {
-                previous_cluster_id: cluster_id.map(|id| ClusterId(u128::from_be_bytes(id))),
+                previous_cluster_id: cluster_id,
                 ..helenus_gossip::Config::new(&config.cluster_name)
             },
             host_id,

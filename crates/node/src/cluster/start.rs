@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use cql_lite::types::text::print_uuid;
+use helenus_common::HostId;
 use helenus_gossip::state::{Status, encode_u64};
 use helenus_gossip::{ClusterId, Conflict, ShadowReport, StateKey, Value};
 use helenus_platform::net::Network;
@@ -247,8 +247,8 @@ async fn check_conflicts(
     report: &ShadowReport,
 ) -> Result<(), OpenError> {
     let identity = node.identity();
-    let cluster_id = ClusterId(u128::from_be_bytes(identity.cluster_id));
-    let host_id = print_uuid(&identity.host_id);
+    let cluster_id = identity.cluster_id;
+    let host_id = identity.host_id;
     let reject = |reason: String| Err(OpenError::Cluster(reason));
     let clusters = report.responses.iter().filter_map(|response| response.cluster_id);
     let clusters: Vec<ClusterId> = clusters.collect();
@@ -290,7 +290,7 @@ async fn check_conflicts(
                 ));
             }
             Conflict::Address { host }
-                if responds_at_local_address(node, messaging, host.0.to_be_bytes()).await =>
+                if responds_at_local_address(node, messaging, *host).await =>
             {
                 return reject(format!(
                     "another node, {host}, is up at {}: set cluster.advertise_address and \
@@ -320,7 +320,7 @@ fn renew_counter_id_if_stale(node: &Node, report: &ShadowReport) -> Result<(), O
 }
 
 /// Returns whether the node with `host_id` responds at this node's address.
-async fn responds_at_local_address(node: &Node, messaging: &Messaging, host_id: [u8; 16]) -> bool {
+async fn responds_at_local_address(node: &Node, messaging: &Messaging, host_id: HostId) -> bool {
     let target = Target { address: node.shared.addresses.internode, host_id: Some(host_id) };
     let deadline = messaging.internode.deadline(PING_TIMEOUT);
     let ping = Request { verb: Verb::Ping, payload: Vec::new().into(), deadline, trace: None };
@@ -462,7 +462,7 @@ async fn await_metadata_catch_up(node: &Node) {
     let local_id = node.identity().host_id;
     let is_current = || {
         let view = gossip.view();
-        let peers = view.nodes().filter(|other| other.up && other.host.0.to_be_bytes() != local_id);
+        let peers = view.nodes().filter(|other| other.up && other.host != local_id);
         let epochs: Vec<u64> = peers.filter_map(|other| other.metadata_epoch).collect();
         let newest = epochs.iter().max();
         metadata.raft_status().leader.is_some()

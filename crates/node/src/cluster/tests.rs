@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, Event, ResultBody, StatusChangeKind, TopologyChangeKind};
+use helenus_common::HostId;
 use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::disk::{FaultyDisk, PowerCutOptions};
 use helenus_platform::net::{Latency, SimNetwork};
@@ -292,7 +293,7 @@ fn cluster_recovers_when_all_addresses_change() {
     cluster.run_until("addresses converge", |cluster| {
         (0..3).all(|index| {
             let state = cluster.node(index).metadata().state();
-            let address = |host: &[u8; 16]| state.members.get(host).unwrap().internode_address;
+            let address = |host: &HostId| state.members.get(host).unwrap().internode_address;
             hosts.iter().zip(&cluster.machines).all(|(host, other)| address(host).ip() == other.ip)
         })
     });

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use cql_lite::wire::{Event, StatusChangeKind, TopologyChangeKind};
+use helenus_common::HostId;
 use helenus_gossip::GossipView;
 
-use helenus_cluster::gossip_service::gossip_host_id;
 use helenus_cluster::members::MemberState;
 use helenus_cluster::state::ClusterState;
 
@@ -22,7 +22,7 @@ struct NotifiedNode {
 /// The cluster state as last reported to drivers.
 #[derive(Debug, Default)]
 pub(super) struct NotifiedState {
-    nodes: Option<BTreeMap<[u8; 16], NotifiedNode>>,
+    nodes: Option<BTreeMap<HostId, NotifiedNode>>,
 }
 
 impl NotifiedState {
@@ -30,7 +30,7 @@ impl NotifiedState {
     /// drivers read when they connect.
     pub(super) fn diff(
         &mut self,
-        local_id: &[u8; 16],
+        local_id: &HostId,
         state: &ClusterState,
         view: &GossipView,
     ) -> Vec<Event> {
@@ -39,7 +39,7 @@ impl NotifiedState {
             if !matches!(member.state, MemberState::Normal | MemberState::Leaving) {
                 continue;
             }
-            let endpoint_state = view.get(gossip_host_id(&member.host_id));
+            let endpoint_state = view.get(member.host_id);
             let is_serving =
                 endpoint_state.is_some_and(|node| node.up && node.client_address.is_some());
             current

@@ -13,7 +13,6 @@ use helenus_platform::signal::Signal;
 use super::start::{local_state, status};
 use super::topology_events::NotifiedState;
 use crate::Node;
-use helenus_cluster::gossip_service::gossip_host_id;
 use helenus_cluster::members::MemberState;
 use helenus_cluster::wait::with_timeout;
 
@@ -68,9 +67,8 @@ pub(super) async fn run(node: Node) {
         }
         let view = gossip.view();
         for member in state.members.active() {
-            let endpoint_state = view
-                .get(gossip_host_id(&member.host_id))
-                .filter(|endpoint_state| endpoint_state.up);
+            let endpoint_state =
+                view.get(member.host_id).filter(|endpoint_state| endpoint_state.up);
             if let Some(address) = endpoint_state.and_then(|endpoint_state| endpoint_state.address)
             {
                 metadata.update_address(member.host_id, address);

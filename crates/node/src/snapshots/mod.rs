@@ -20,7 +20,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use cql_lite::types::text::{hex, print_timestamp_iso, print_uuid};
+use cql_lite::types::text::{hex, print_timestamp_iso};
+use helenus_common::ClusterId;
 use helenus_platform::checksum::crc32;
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
@@ -175,7 +176,7 @@ impl Snapshots {
         create_dir(dir)?;
         let identity = self.identity.get();
         let mut manifest = Manifest::new(tag);
-        manifest.host_id = print_uuid(&identity.host_id);
+        manifest.host_id = identity.host_id.to_string();
         manifest.created_at_micros = self.clock.wall_micros();
         manifest.created_at = print_timestamp_iso(manifest.created_at_micros / 1000);
         // A node restored from this snapshot must behave as after a crash.
@@ -185,7 +186,7 @@ impl Snapshots {
         if state.members.active().count() > 1 {
             // A restored node starts alone and its metadata diverges. A new cluster id keeps its
             // former peers from accepting it as the original member.
-            identity.cluster_id = self.random.uuid_v4();
+            identity.cluster_id = ClusterId(self.random.uuid_v4());
         }
         identity.store(disk, dir).map_err(|error| Error::server(error.to_string()))?;
         let metadata = dir.join("metadata");

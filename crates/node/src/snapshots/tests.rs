@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use helenus_common::HostId;
 use helenus_platform::clock::ManualClock;
 use helenus_platform::disk::{Disk, FaultyDisk, PowerCutOptions};
 use helenus_platform::random::SeededRandom;
@@ -106,7 +107,7 @@ fn snapshot_of_multi_node_member_gets_new_cluster_id() {
     let node = open(&disk, &runtime, &clock);
     let single_node = node.metadata().state();
     let local = Member::clone(single_node.members.active().next().unwrap());
-    let other = Member { host_id: [9; 16], tokens: vec![7], ..local };
+    let other = Member { host_id: HostId([9; 16]), tokens: vec![7], ..local };
     let two_nodes =
         single_node.with_members(Members::clone(&single_node.members).with_member(other)).unwrap();
     let snapshot_cluster_id = |state: &ClusterState, tag: &str| {

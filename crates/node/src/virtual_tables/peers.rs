@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::{NodeVirtualTables, token_set};
-use helenus_cluster::gossip_service::{GossipReader, gossip_host_id};
+use helenus_cluster::gossip_service::GossipReader;
 use helenus_cluster::members::{Member, MemberState};
 use helenus_common::RELEASE_VERSION;
 use helenus_schema::Schema;
@@ -24,7 +24,7 @@ impl NodeVirtualTables {
         };
         let view = self.gossip_reader.get().map(GossipReader::view);
         let generation = |member: &Member| {
-            let entry = view.as_ref()?.get(gossip_host_id(&member.host_id))?;
+            let entry = view.as_ref()?.get(member.host_id)?;
             Some(entry.generation)
         };
         let mut newest: BTreeMap<SocketAddr, &Arc<Member>> = BTreeMap::new();
@@ -44,8 +44,7 @@ impl NodeVirtualTables {
     /// a synthetic version that matches no schema.
     fn peer_schema_version(&self, member: &Member, schema: &Schema) -> [u8; 16] {
         let view = self.gossip_reader.get().map(GossipReader::view);
-        let endpoint_state =
-            view.as_ref().and_then(|view| view.get(gossip_host_id(&member.host_id)));
+        let endpoint_state = view.as_ref().and_then(|view| view.get(member.host_id));
         match endpoint_state.and_then(|endpoint_state| endpoint_state.metadata_epoch) {
             Some(version) if self.metadata.is_schema_behind(version) => {
                 u128::from(version).to_be_bytes()
@@ -60,7 +59,7 @@ impl NodeVirtualTables {
             vec![
                 inet(internode.ip()),
                 text(&member.data_center),
-                uuid(member.host_id),
+                uuid(member.host_id.0),
                 inet(internode.ip()),
                 text(&member.rack),
                 text(RELEASE_VERSION),
@@ -79,7 +78,7 @@ impl NodeVirtualTables {
                 inet(internode.ip()),
                 int(i32::from(internode.port())),
                 text(&member.data_center),
-                uuid(member.host_id),
+                uuid(member.host_id.0),
                 inet(clients.ip()),
                 int(i32::from(clients.port())),
                 inet(internode.ip()),

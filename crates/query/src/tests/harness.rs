@@ -11,6 +11,7 @@ use cql_lite::wire::frame::HEADER_BYTES;
 use cql_lite::wire::{
     ProtocolVersion, QueryOptions, Response, ResponseWriter, ResultBody, Rows, decode_response,
 };
+use helenus_common::{ClusterId, HostId};
 use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::disk::{Disk, MemoryDisk};
 use helenus_platform::random::{Random, SeededRandom};
@@ -60,7 +61,7 @@ impl Applier for EngineTables {
 
 fn initial_member() -> Member {
     Member {
-        host_id: [9; 16],
+        host_id: HostId([9; 16]),
         internode_address: ([127, 0, 0, 1], 7000).into(),
         cql_address: ([127, 0, 0, 1], 9042).into(),
         data_center: "datacenter1".to_owned(),
@@ -138,7 +139,8 @@ impl Node {
         disk.create_dir_all(dir).unwrap();
         let member = initial_member();
         let metadata =
-            Metadata::create(disk.clone(), shared.clone(), dir, [1; 16], member.clone()).unwrap();
+            Metadata::create(disk.clone(), shared.clone(), dir, ClusterId([1; 16]), member.clone())
+                .unwrap();
         let options = Options::new("/engine");
         let engine = Engine::open(options, disk, shared.clone(), random.clone(), &[]).unwrap();
         let coordinator_read_size = Threshold::new(u64::MAX, 4 << 20);

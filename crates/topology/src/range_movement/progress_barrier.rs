@@ -8,6 +8,7 @@ use crate::coverage::is_transition_complete;
 use helenus_cluster::change::Change;
 use helenus_cluster::raft::Role;
 use helenus_cluster::state::ClusterState;
+use helenus_common::HostId;
 use helenus_common::error::Result;
 
 impl RangeMovementDriver {
@@ -46,7 +47,7 @@ impl RangeMovementDriver {
         let since = transition.start_epoch;
         let acknowledged_by = metadata.applied_by(since).await?;
         let liveness = self.coordinator.peers().map(|peers| &peers.liveness);
-        let is_up = |host: &[u8; 16]| liveness.is_some_and(|liveness| liveness.is_up(host));
+        let is_up = |host: &HostId| liveness.is_some_and(|liveness| liveness.is_up(host));
         if !is_transition_complete(&state, |host| acknowledged_by.contains(host), is_up) {
             return Ok(false);
         }
@@ -67,6 +68,7 @@ impl RangeMovementDriver {
 mod tests {
     use super::*;
     use cql_lite::wire::Consistency;
+    use helenus_cluster::change::ProposalId;
     use helenus_cluster::fixtures::{member, simple, state};
     use helenus_cluster::members::{Member, MemberState};
     use helenus_coordinator::{Placement, PlacementProvider};
@@ -76,12 +78,12 @@ mod tests {
     const TOKENS: [i64; 6] = [i64::MIN, -7, 1_500, i64::MAX / 5 + 3_500, i64::MAX / 2, i64::MAX];
 
     fn apply(state: &ClusterState, change: Change) -> ClusterState {
-        state.with_changes(state.epoch + 1, [2; 16], &[change]).unwrap()
+        state.with_changes(state.epoch + 1, ProposalId([2; 16]), &[change]).unwrap()
     }
 
     fn placement(state: &ClusterState) -> Arc<Placement> {
         let keyspace = state.schema.keyspace("ks").unwrap().id;
-        PlacementProvider::new([1; 16]).get(&Arc::new(state.clone()), keyspace).unwrap()
+        PlacementProvider::new(HostId([1; 16])).get(&Arc::new(state.clone()), keyspace).unwrap()
     }
 
     /// Returns the cluster state before and after a fifth member joins.
@@ -132,8 +134,8 @@ mod tests {
     fn transition_completes_once_no_quorum_can_read_old_ring() {
         let (before, after) = after_bootstrap();
         let is_complete = |unacknowledged: &[u8], down: &[u8]| {
-            let has_acknowledged = |host: &[u8; 16]| !unacknowledged.contains(&host[0]);
-            is_transition_complete(&after, has_acknowledged, |host| !down.contains(&host[0]))
+            let has_acknowledged = |host: &HostId| !unacknowledged.contains(&host.0[0]);
+            is_transition_complete(&after, has_acknowledged, |host| !down.contains(&host.0[0]))
         };
         assert!(is_transition_complete(&before, |_| false, |_| true));
         assert!(is_complete(&[], &[]) && is_complete(&[5], &[]));

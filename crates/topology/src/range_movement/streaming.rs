@@ -139,7 +139,7 @@ impl<'a> RangeStreamer<'a> {
             };
             attempts_left -= 1;
             if attempts_left == 0 {
-                let host = uuid::Uuid::from_bytes(source.host_id);
+                let host = source.host_id;
                 return Err(Error::server(format!(
                     "failed to stream range from host {host}: {reason}"
                 )));

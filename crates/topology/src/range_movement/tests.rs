@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use helenus_common::ClusterId;
 use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::disk::{Disk, MemoryDisk};
 use helenus_platform::random::SeededRandom;
@@ -24,7 +25,8 @@ fn single_node() -> (Arc<ManualClock>, SimRuntime, Arc<RangeMovementDriver>) {
     disk.create_dir_all(dir).unwrap();
     let local_member = member(1, "a", MemberState::Normal);
     let metadata =
-        Metadata::create(disk.clone(), clock.clone(), dir, [1; 16], local_member).unwrap();
+        Metadata::create(disk.clone(), clock.clone(), dir, ClusterId([1; 16]), local_member)
+            .unwrap();
     let options = Options::new("/engine");
     let engine = Engine::open(options, disk, clock.clone(), random.clone(), &[]).unwrap();
     let coordinator = Coordinator::new(

@@ -7,17 +7,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use helenus_common::HostId;
 use helenus_platform::channel;
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::runtime::{BoxFuture, Runtime, SimRuntime};
 use parking_lot::Mutex;
 
 use super::super::{Metadata, locked};
-use crate::raft::NodeId;
 use crate::transport::{Liveness, MemberAddress, MetadataTransport, TransportError};
 
 struct Endpoint {
-    host: NodeId,
+    host: HostId,
     metadata: Arc<Metadata>,
 }
 
@@ -42,7 +42,7 @@ impl Network {
         Network { random: SeededRandom::new(seed), runtime, state: Mutex::new(state) }
     }
 
-    pub(super) fn connect(&self, address: SocketAddr, host: NodeId, metadata: Arc<Metadata>) {
+    pub(super) fn connect(&self, address: SocketAddr, host: HostId, metadata: Arc<Metadata>) {
         locked(&self.state).endpoints.insert(address, Endpoint { host, metadata });
     }
 
@@ -81,7 +81,7 @@ impl Network {
 }
 
 impl Liveness for Network {
-    fn is_up(&self, host: &NodeId) -> bool {
+    fn is_up(&self, host: &HostId) -> bool {
         let state = locked(&self.state);
         let mut endpoints = state.endpoints.iter();
         endpoints

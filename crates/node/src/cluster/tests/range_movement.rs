@@ -224,7 +224,7 @@ fn check_wiped_seed_peers(seed: u64) {
     cluster
         .run_until("node joins", |cluster| cluster.has_started(2) && cluster.normal_count(0) == 4);
     cluster.run_until("all see each other up", |cluster| cluster.pairs_seen_down().is_empty());
-    let host = |index: usize| cluster.node(index).identity().host_id.to_vec();
+    let host = |index: usize| cluster.node(index).identity().host_id.0.to_vec();
     for index in 0..3 {
         let cql = "SELECT host_id FROM system.peers_v2";
         let result = run_at(&cluster.node(index), cql, Consistency::One).unwrap();
