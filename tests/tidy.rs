@@ -95,7 +95,7 @@ const LAYERS: &[&[&str]] = &[
     &["crates/platform"],
     &["cql-lite", "storage", "gossip"],
     &["crates/telemetry"],
-    &["crates/common"],
+    &["crates/common", "crates/client"],
     &["crates/schema", "crates/internode", "crates/transport"],
     &["crates/cluster"],
     &["crates/replica"],

@@ -21,16 +21,20 @@
     reason = "the load generator runs outside the platform traits"
 )]
 
-mod client;
 #[path = "../common/cpu.rs"]
 mod cpu;
+mod load;
 mod process;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use client::execute;
+use bytes::BytesMut;
+use cql_lite::wire::Prepared;
+use helenus_client::raw::execute_v4;
+
 use cpu::print_cost;
+use load::{run_paced, run_pipelined};
 use process::Node;
 
 pub(crate) const CONNECTIONS: u64 = 8;
@@ -76,7 +80,7 @@ fn key(number: u64) -> [u8; KEY_BYTES] {
 const INSERT: &str = "INSERT INTO bench.t (k, a, b, c, d, e) VALUES (?, ?, ?, ?, ?, ?)";
 const SELECT: &str = "SELECT a, b, c, d, e FROM bench.t WHERE k = ?";
 
-fn insert(id: &[u8], number: u64, stream: u16, out: &mut Vec<u8>) {
+fn insert(statement: &Prepared, number: u64, stream: i16, out: &mut BytesMut) {
     let key = key(number);
     let values: [[u8; COLUMN_BYTES]; ROW_COLUMNS] = std::array::from_fn(|column| {
         // Half random and half constant, so that it compresses like text.
@@ -89,17 +93,16 @@ fn insert(id: &[u8], number: u64, stream: u16, out: &mut Vec<u8>) {
         value
     });
     let [a, b, c, d, e] = &values;
-    execute(stream, id, &[&key, a, b, c, d, e], out);
+    execute_v4(stream, statement, &[&key, a, b, c, d, e], out);
 }
 
 fn create_table(node: &Node) {
     let mut client = node.client();
-    client.query(
+    client.run(
         "CREATE KEYSPACE bench WITH replication = {'class': 'SimpleStrategy', \
          'replication_factor': 1}",
     );
-    client
-        .query("CREATE TABLE bench.t (k blob PRIMARY KEY, a blob, b blob, c blob, d blob, e blob)");
+    client.run("CREATE TABLE bench.t (k blob PRIMARY KEY, a blob, b blob, c blob, d blob, e blob)");
 }
 
 /// Result of a load run.
@@ -115,8 +118,8 @@ fn load(
     node: &Node,
     count: u64,
     in_flight: u64,
-    statement: &str,
-    request: impl Fn(&[u8], u64, &mut Vec<u8>) + Sync,
+    text: &str,
+    request: impl Fn(&Prepared, u64, &mut BytesMut) + Sync,
 ) -> Cost {
     node.wait_until_idle();
     let cpu = node.cpu();
@@ -126,10 +129,10 @@ fn load(
             let request = &request;
             scope.spawn(move || {
                 let mut client = node.client();
-                let id = client.prepare(statement);
+                let statement = client.prepare(text);
                 let per_connection = count / CONNECTIONS;
-                client.run_pipelined(per_connection, in_flight, |i, out| {
-                    request(&id, connection * per_connection + i, out);
+                run_pipelined(&mut client, per_connection, in_flight, |i, out| {
+                    request(&statement, connection * per_connection + i, out);
                 });
             });
         }
@@ -140,7 +143,7 @@ fn load(
 }
 
 fn insert_rows(node: &Node, first: u64, count: u64, in_flight: u64) -> Cost {
-    load(node, count, in_flight, INSERT, |id, n, out| insert(id, first + n, 1, out))
+    load(node, count, in_flight, INSERT, |statement, n, out| insert(statement, first + n, 1, out))
 }
 
 fn micros(time: Duration) -> f64 {
@@ -180,10 +183,10 @@ fn latency(node: &Node, mode: &str, first: u64, rate: f64, seconds: u64) {
             .map(|connection| {
                 scope.spawn(move || {
                     let mut client = node.client();
-                    let id = client.prepare(INSERT);
+                    let statement = client.prepare(INSERT);
                     std::thread::sleep(interval.mul_f64(connection as f64 / CONNECTIONS as f64));
-                    client.run_paced(count, burst, interval, |i, stream, out| {
-                        insert(&id, first + connection * count + i, stream, out);
+                    run_paced(client, count, burst, interval, |i, stream, out| {
+                        insert(&statement, first + connection * count + i, stream, out);
                     })
                 })
             })
@@ -210,11 +213,11 @@ fn latency(node: &Node, mode: &str, first: u64, rate: f64, seconds: u64) {
 fn serial_latency(node: &Node, mode: &str, first: u64, count: u64) {
     let syncs = process::disk_syncs(count.min(5_000) as usize);
     let mut client = node.client();
-    let id = client.prepare(INSERT);
+    let statement = client.prepare(INSERT);
     let mut times = Vec::new();
     for number in first..first + count {
         let start_time = Instant::now();
-        client.run_pipelined(1, 1, |_, out| insert(&id, number, 1, out));
+        run_pipelined(&mut client, 1, 1, |_, out| insert(&statement, number, 1, out));
         times.push(start_time.elapsed());
     }
     times.sort_unstable();
@@ -242,14 +245,17 @@ fn measure(mode: &'static str, settings: &Settings) -> f64 {
     // Few enough rows to stay in the memtable.
     let memtable_rows = settings.rows.min(100_000);
     insert_rows(&node, 0, memtable_rows, 32);
-    let select = |id: &[u8], number: u64, out: &mut Vec<u8>| {
-        execute(1, id, &[&key(number)], out);
+    let select = |statement: &Prepared, number: u64, out: &mut BytesMut| {
+        execute_v4(1, statement, &[&key(number)], out);
     };
     let read_count = memtable_rows * 4;
-    let cost = load(&node, read_count, 32, SELECT, |id, n, out| select(id, n % memtable_rows, out));
+    let cost = load(&node, read_count, 32, SELECT, |statement, n, out| {
+        select(statement, n % memtable_rows, out)
+    });
     print_cost(&format!("{mode}: SELECT, memtable, 32 in flight"), read_count, cost.cpu, cost.rate);
-    let cost =
-        load(&node, memtable_rows, 1, SELECT, |id, n, out| select(id, n % memtable_rows, out));
+    let cost = load(&node, memtable_rows, 1, SELECT, |statement, n, out| {
+        select(statement, n % memtable_rows, out)
+    });
     print_cost(
         &format!("{mode}: SELECT, memtable, 1 in flight"),
         memtable_rows,
@@ -266,7 +272,9 @@ fn measure(mode: &'static str, settings: &Settings) -> f64 {
     // The oldest rows were flushed to SSTables long ago.
     let hot = memtable_rows.min(20_000);
     for round in ["first read", "cached"] {
-        let cost = load(&node, read_count, 32, SELECT, |id, n, out| select(id, n % hot, out));
+        let cost = load(&node, read_count, 32, SELECT, |statement, n, out| {
+            select(statement, n % hot, out)
+        });
         print_cost(
             &format!("{mode}: SELECT, SSTable, {round}, 32 in flight"),
             read_count,

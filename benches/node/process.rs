@@ -1,11 +1,13 @@
 //! Runs the node as a child process and samples its resource usage.
 
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::client::Client;
+use cql_lite::wire::ProtocolVersion::V4;
+use helenus_client::raw::RawClient;
+
 use crate::cpu::process_cpu_time;
 
 /// A running node. Dropping it kills the process and removes its directory.
@@ -54,10 +56,8 @@ impl Node {
         }
     }
 
-    pub(crate) fn client(&self) -> Client {
-        let mut client = Client::new(TcpStream::connect(("127.0.0.1", self.port)).unwrap());
-        client.startup();
-        client
+    pub(crate) fn client(&self) -> RawClient {
+        RawClient::open(([127, 0, 0, 1], self.port).into(), V4, false)
     }
 
     pub(crate) fn resident_mib(&self) -> f64 {
@@ -94,8 +94,7 @@ fn launch(binary: &Path, dir: &Path, mode: &str, port: u16) -> Child {
 /// Waits for the first response and returns the time since `start_time`.
 fn wait_until_serving(port: u16, start_time: Instant) -> Duration {
     loop {
-        if let Ok(stream) = TcpStream::connect(("127.0.0.1", port)) {
-            Client::new(stream).startup();
+        if RawClient::try_open(("127.0.0.1", port), V4, false).is_ok() {
             return start_time.elapsed();
         }
         assert!(

@@ -4,7 +4,7 @@
 //! rather than its send time, which corrects for coordinated omission. Without it the load is
 //! closed-loop: each connection keeps a fixed number of requests in flight.
 
-mod connection;
+mod driver;
 mod report;
 #[cfg(test)]
 mod tests;
@@ -16,13 +16,14 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use cql_lite::wire::{Consistency, ProtocolVersion};
+use cql_lite::wire::{Consistency, ProtocolVersion, QueryOptions};
+use helenus_client::{ClientError, ConnectOptions, Connection};
 use helenus_platform::clock::{Clock, RealClock};
 use helenus_platform::net::{Network, TokioNetwork};
 use helenus_platform::runtime::{Runtime, TokioRuntime};
 use parking_lot::Mutex;
 
-use connection::Connection;
+use driver::Client;
 use helenus_common::config::parse_duration;
 use report::{Recorder, Summary};
 use workload::Workload;
@@ -172,25 +173,12 @@ async fn bench(
     runtime: Arc<dyn Runtime>,
     clock: Arc<dyn Clock>,
 ) -> Result<Summary, String> {
-    let with_address = |error: String| format!("{address}: {error}");
-    let mut connections = Vec::new();
-    for _ in 0..options.connections {
-        let stream = network.connect(address).await;
-        let stream = stream.map_err(|error| with_address(format!("cannot connect: {error}")))?;
-        let opened = Connection::open(stream, options.protocol, options.lz4).await;
-        connections.push(opened.map_err(with_address)?);
-    }
     let workload = Workload::new(options);
-    if let Some(first) = connections.first_mut() {
-        for statement in workload.schema() {
-            first.query(&statement).await.map_err(with_address)?;
-        }
-    }
-    for connection in &mut connections {
-        for statement in workload.statements() {
-            connection.prepare(&statement).await.map_err(with_address)?;
-        }
-    }
+    let connections = connect(options, network, address, &workload).await;
+    let mut connections = connections.map_err(|error| match error {
+        ClientError::Connect(..) => error.to_string(),
+        _ => format!("{address}: {error}"),
+    })?;
     let new_phase = |workload: Workload, requests_max, duration, rate: Option<u32>| {
         let start = clock.monotonic();
         let interval = rate
@@ -219,6 +207,32 @@ async fn bench(
         new_phase(workload, options.requests.unwrap_or(u64::MAX), options.duration, options.rate);
     phase.run(connections, |line| eprintln!("{line}")).await?;
     Ok(phase.summary(options))
+}
+
+/// Opens the connections, creates the schema and prepares the workload's statements.
+async fn connect(
+    options: &BenchOptions,
+    network: &dyn Network,
+    address: SocketAddr,
+    workload: &Workload,
+) -> Result<Vec<Client>, ClientError> {
+    let version = Some(options.protocol);
+    let handshake = ConnectOptions { version, compression: options.lz4, ..Default::default() };
+    let mut clients = Vec::new();
+    for _ in 0..options.connections {
+        let mut connection = Connection::open(network, address, &handshake).await?;
+        if clients.is_empty() {
+            for statement in workload.schema() {
+                connection.query(&statement, QueryOptions::default()).await?;
+            }
+        }
+        let mut prepared = Vec::new();
+        for statement in workload.statements() {
+            prepared.push(connection.prepare(&statement).await?);
+        }
+        clients.push(Client { connection, prepared });
+    }
+    Ok(clients)
 }
 
 /// Resolves `HOST` or `HOST:PORT` to its first address.

@@ -10,7 +10,7 @@ use hdrhistogram::Histogram;
 use helenus_platform::runtime::BoxFuture;
 use serde::Serialize;
 
-use super::connection::{Connection, LoadDriver};
+use super::driver::{Client, LoadDriver};
 use super::{BenchOptions, Phase, TICK};
 
 /// Significant digits of the histograms.
@@ -120,9 +120,9 @@ impl Phase {
     /// per second.
     pub(super) async fn run(
         self: &Arc<Self>,
-        connections: Vec<Connection>,
+        connections: Vec<Client>,
         report_progress: impl Fn(String),
-    ) -> Result<Vec<Connection>, String> {
+    ) -> Result<Vec<Client>, String> {
         let count = connections.len();
         let (sender, mut receiver) = helenus_platform::channel::bounded(count.max(1));
         for (index, connection) in (0..).zip(connections) {
@@ -153,7 +153,7 @@ impl Phase {
 
     async fn next_event(
         &self,
-        receiver: &mut helenus_platform::channel::Receiver<Result<Connection, String>>,
+        receiver: &mut helenus_platform::channel::Receiver<Result<Client, String>>,
         tick: &mut BoxFuture<'static, ()>,
     ) -> PhaseEvent {
         let mut result = std::pin::pin!(receiver.recv());
@@ -234,7 +234,7 @@ impl Phase {
 }
 
 enum PhaseEvent {
-    Finished(Result<Connection, String>),
+    Finished(Result<Client, String>),
     ChannelClosed,
     Tick,
 }

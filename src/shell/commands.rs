@@ -165,7 +165,7 @@ fn login(
 /// Returns the client and server versions in cqlsh's format.
 pub(super) fn version(session: &mut Session) -> Result<String, ShellError> {
     let protocol = session.connect()?.version().number();
-    let lz4 = if session.connect()?.is_compressed() { " with LZ4" } else { "" };
+    let lz4 = if session.connect()?.codec().compression().is_some() { " with LZ4" } else { "" };
     let (_, release, cql) = query_local_info(session)?;
     let shell_version = env!("CARGO_PKG_VERSION");
     Ok(format!(

@@ -3,8 +3,7 @@
 use std::io;
 
 use cql_lite::wire::{ErrorBody, ErrorKind, Response};
-
-use super::connection::is_client_error;
+use helenus_client::ClientError;
 
 /// An error from a shell command or statement.
 #[derive(Debug)]
@@ -35,10 +34,7 @@ impl ShellError {
     pub(super) fn unexpected(response: &Response) -> Self {
         match response {
             Response::Error(error) => ShellError::Server(error.clone()),
-            other => ShellError::Connection(format!(
-                "unexpected {} response from the node",
-                other.opcode()
-            )),
+            other => ClientError::Unexpected(other.opcode()).into(),
         }
     }
 
@@ -56,6 +52,32 @@ impl ShellError {
             _ => 1,
         }
     }
+}
+
+impl From<ClientError> for ShellError {
+    fn from(error: ClientError) -> Self {
+        match error {
+            ClientError::Server(error) => ShellError::Server(error),
+            ClientError::AuthenticationRequired => ShellError::AuthenticationRequired,
+            other => ShellError::Connection(other.to_string()),
+        }
+    }
+}
+
+/// Returns whether `error` indicates an invalid request rather than a server failure.
+pub(super) fn is_client_error(error: &ErrorBody) -> bool {
+    matches!(
+        error.kind,
+        ErrorKind::Syntax
+            | ErrorKind::Invalid
+            | ErrorKind::Config
+            | ErrorKind::Unauthorized
+            | ErrorKind::BadCredentials
+            | ErrorKind::AlreadyExists { .. }
+            | ErrorKind::Protocol
+            | ErrorKind::FunctionFailure { .. }
+            | ErrorKind::Unprepared { .. }
+    )
 }
 
 impl std::fmt::Display for ShellError {

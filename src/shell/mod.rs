@@ -11,7 +11,6 @@ mod builtins;
 mod command;
 mod commands;
 mod complete;
-mod connection;
 mod copy;
 mod describe;
 mod editor;
@@ -39,10 +38,10 @@ use std::time::Duration;
 use clap::Args;
 use cql_lite::types::names::maybe_quote;
 use cql_lite::wire::{Consistency, ProtocolVersion};
+use helenus_client::ConnectOptions;
 use helenus_platform::runtime::TokioRuntime;
 
 use batch::Outcome;
-use connection::ConnectOptions;
 use error::ShellError;
 use session::{OutputFormat, Session, Settings};
 use target::Target;
@@ -124,11 +123,11 @@ fn parse_cql_version(version: &str) -> Result<String, String> {
     is_known.then(|| version.to_owned()).ok_or_else(|| "only CQL 3 is supported".to_owned())
 }
 
-fn timeout_from_secs(timeout_from_secs: f64) -> Duration {
+fn timeout_from_secs(seconds: f64) -> Duration {
     // Zero disables the timeout.
     let forever = Duration::from_secs(365 * 86_400);
-    if timeout_from_secs > 0.0 {
-        Duration::try_from_secs_f64(timeout_from_secs).unwrap_or(forever).min(forever)
+    if seconds > 0.0 {
+        Duration::try_from_secs_f64(seconds).unwrap_or(forever).min(forever)
     } else {
         forever
     }
@@ -156,6 +155,7 @@ impl ShellOptions {
             format: self.output,
             colors,
             force_colors: self.color,
+            connect_timeout: timeout_from_secs(self.connect_timeout),
             request_timeout: timeout_from_secs(self.request_timeout),
             interactive: self.is_interactive(),
         }
@@ -171,7 +171,10 @@ impl ShellOptions {
             password,
             version: self.protocol_version,
             compression: !self.no_compression && self.embedded.is_none(),
-            timeout: timeout_from_secs(self.connect_timeout),
+            startup: vec![
+                ("DRIVER_NAME", "helenus shell"),
+                ("DRIVER_VERSION", env!("CARGO_PKG_VERSION")),
+            ],
         })
     }
 }

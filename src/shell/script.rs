@@ -28,7 +28,6 @@ const LINE_COMMANDS: [&str; 22] = [
     "timing",
     "tracing",
     "elapsed",
-    "debug",
 ];
 
 /// A statement or command, with its position in the input.

@@ -1,5 +1,6 @@
 //! Shell session state and request execution.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,15 +9,16 @@ use cql_lite::types::names::maybe_quote;
 use cql_lite::wire::{
     Consistency, Query, QueryOptions, Request, Response, ResponseBody, ResultBody,
 };
+use helenus_client::{ClientError, ConnectOptions, Connection};
 use helenus_platform::clock::{Clock, RealClock};
+use helenus_platform::net::Network;
 use helenus_platform::runtime::{Interrupts, TokioRuntime};
 
-use super::connection::{ConnectOptions, Connection};
 use super::error::ShellError;
 use super::schema::{self, Schema};
 use super::sink::Sink;
 use super::target::Target;
-use super::wait::{WaitOutcome, interruptible};
+use super::wait::{interruptible, with_timeout};
 
 /// Default page sizes for a terminal and for piped output.
 const PAGE_SIZE_TERMINAL: i32 = 100;
@@ -56,10 +58,37 @@ pub(super) struct Settings {
     pub(super) colors: bool,
     /// Whether to use colors even if the output is not a terminal.
     pub(super) force_colors: bool,
+    /// The timeout for connecting and the handshake.
+    pub(super) connect_timeout: Duration,
     /// The timeout for each request.
     pub(super) request_timeout: Duration,
     /// Whether the shell is reading from an interactive prompt.
     pub(super) interactive: bool,
+}
+
+/// Opens connections to the session's node.
+#[derive(Clone)]
+pub(super) struct Connector {
+    pub(super) runtime: Arc<TokioRuntime>,
+    network: Arc<dyn Network>,
+    address: SocketAddr,
+    options: ConnectOptions,
+    timeout: Duration,
+}
+
+impl Connector {
+    /// Connects and authenticates within the connect timeout.
+    pub(super) async fn connect(&self) -> Result<Connection, ShellError> {
+        let open = Connection::open(self.network.as_ref(), self.address, &self.options);
+        match with_timeout(self.runtime.as_ref(), self.timeout, open).await {
+            Some(result) => Ok(result?),
+            None => Err(ShellError::connection(format!(
+                "connecting to {} timed out after {} s; use --connect-timeout to increase the limit",
+                self.address,
+                self.timeout.as_secs_f32()
+            ))),
+        }
+    }
 }
 
 /// The state of a shell session.
@@ -115,33 +144,34 @@ impl Session {
         Ok(session)
     }
 
+    /// Returns a connector with the session's current credentials.
+    pub(super) fn connector(&self) -> Connector {
+        Connector {
+            runtime: self.runtime.clone(),
+            network: self.target.network.clone(),
+            address: self.target.address,
+            options: self.connect_options.clone(),
+            timeout: self.settings.connect_timeout,
+        }
+    }
+
     /// Returns the connection, reconnecting and restoring the current keyspace if necessary.
     pub(super) fn connect(&mut self) -> Result<&mut Connection, ShellError> {
         if self.connection.is_none() {
+            let connector = self.connector();
             let connect = async {
-                let runtime = self.runtime.as_ref();
-                let network = self.target.network.as_ref();
-                let mut connection =
-                    Connection::open(network, runtime, self.target.address, &self.connect_options)
-                        .await?;
+                let mut connection = connector.connect().await?;
                 if let Some(keyspace) = &self.keyspace {
                     let text = format!("USE {}", maybe_quote(keyspace));
-                    let options = QueryOptions::default();
-                    connection.call(&Request::Query(Query { text: &text, options }), false).await?;
+                    connection.query(&text, QueryOptions::default()).await?;
                 }
-                Ok(connection)
+                Ok::<_, ShellError>(connection)
             };
-            let timeout = self.connect_options.timeout * 2;
+            let timeout = connector.timeout * 2;
             let opened =
                 interruptible(self.runtime.as_ref(), &mut self.interrupts, timeout, connect);
-            let opened = self.runtime.block_on(opened);
-            self.connection = Some(match opened {
-                WaitOutcome::Done(opened) => opened?,
-                WaitOutcome::TimedOut => {
-                    return Err(ShellError::connection("connection attempt timed out".to_owned()));
-                }
-                WaitOutcome::Interrupted => return Err(ShellError::Interrupted),
-            });
+            let timed_out = || ShellError::connection("connection attempt timed out".to_owned());
+            self.connection = Some(self.runtime.block_on(opened)?.ok_or_else(timed_out)??);
         }
         self.connection.as_mut().ok_or(ShellError::Interrupted)
     }
@@ -166,16 +196,14 @@ impl Session {
         let pending = connection.call(request, tracing);
         let guarded = interruptible(self.runtime.as_ref(), &mut self.interrupts, timeout, pending);
         let failure = match self.runtime.block_on(guarded) {
-            WaitOutcome::Done(Ok(body)) => return Ok(body),
-            WaitOutcome::Done(Err(server_error @ ShellError::Server(_))) => {
-                return Err(server_error);
-            }
-            WaitOutcome::Done(Err(error)) => error,
-            WaitOutcome::TimedOut => ShellError::connection(format!(
+            Ok(Some(Ok(body))) => return Ok(body),
+            Ok(Some(Err(ClientError::Server(error)))) => return Err(ShellError::Server(error)),
+            Ok(Some(Err(error))) => error.into(),
+            Ok(None) => ShellError::connection(format!(
                 "request timed out after {} s; use --request-timeout to increase the limit",
                 timeout.as_secs_f32()
             )),
-            WaitOutcome::Interrupted => ShellError::Interrupted,
+            Err(interrupted) => interrupted,
         };
         self.connection = None;
         Err(failure)

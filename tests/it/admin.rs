@@ -5,10 +5,10 @@ use std::path::Path;
 use std::process::Command;
 
 use cql_lite::wire::ProtocolVersion;
+use helenus_client::raw::RawClient;
 use scylla::client::session::Session;
 
 use crate::process::{Node, TempDir};
-use crate::raw_client::RawClient;
 use crate::scylla_driver::session;
 
 /// Runs an admin command for the node in `dir` and returns its exit code, stdout and stderr.
@@ -357,7 +357,7 @@ fn commands_tolerate_concurrent_drop_and_truncate() {
     let dir = TempDir::new();
     // An automatic snapshot would flush each table before it is dropped.
     let node = Node::start(dir.path(), &["snapshot.auto=false"]);
-    let client = RawClient::open(&node, ProtocolVersion::V5, false);
+    let client = RawClient::open(node.address, ProtocolVersion::V5, false);
     let churn = std::thread::spawn(move || churn_tables(client));
     let reports = ["tablestats", "tablehistograms", "compactionstats", "listsnapshots", "info"];
     std::thread::scope(|scope| {

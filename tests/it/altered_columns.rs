@@ -1,21 +1,17 @@
 //! Clients whose cached result metadata predates an ALTER.
 
 use cql_lite::wire::{
-    BoundValue, ColumnSpec, ErrorKind, Execute, ProtocolVersion, QueryOptions, Request, Response,
-    ResultBody,
+    BoundValue, ColumnSpec, ErrorKind, Execute, Prepared, ProtocolVersion, QueryOptions, Request,
+    Response, ResultBody,
 };
+use helenus_client::raw::RawClient;
 
 use crate::process::{Node, TempDir};
-use crate::raw_client::{PreparedId, RawClient};
 
 /// Executes `statement` and returns the column names, if the response includes metadata.
-fn columns(
-    client: &mut RawClient,
-    statement: &PreparedId,
-    id: Option<&[u8]>,
-) -> Option<Vec<String>> {
+fn columns(client: &mut RawClient, statement: &Prepared, id: Option<&[u8]>) -> Option<Vec<String>> {
     let options = QueryOptions { skip_metadata: true, ..QueryOptions::default() };
-    let execute = Execute { id: statement.id(), result_metadata_id: id, options };
+    let execute = Execute { id: &statement.id, result_metadata_id: id, options };
     match client.request(&Request::Execute(execute)) {
         Response::Result(ResultBody::Rows(rows)) => {
             let names =
@@ -30,14 +26,14 @@ fn columns(
 fn changed_columns_resend_result_metadata() {
     let dir = TempDir::new();
     let node = Node::start(dir.path(), &[]);
-    let mut admin = RawClient::open(&node, ProtocolVersion::V5, false);
+    let mut admin = RawClient::open(node.address, ProtocolVersion::V5, false);
     admin.run(
         "CREATE KEYSPACE k WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1}",
     );
     admin.run("CREATE TABLE k.t (k int PRIMARY KEY, m text, z text)");
     admin.run("INSERT INTO k.t (k, m, z) VALUES (1, 'm', 'z')");
     let select_all = "SELECT * FROM k.t WHERE k = 1";
-    let mut v4_client = RawClient::open_as(&node, Some("Apache Cassandra Java Driver"));
+    let mut v4_client = RawClient::open_as(node.address, Some("Apache Cassandra Java Driver"));
     let (v4_statement, v5_statement) = (v4_client.prepare(select_all), admin.prepare(select_all));
     let named = v4_client.prepare("SELECT k, z FROM k.t WHERE k = 1");
     admin.run("ALTER TABLE k.t ADD b text");
@@ -51,10 +47,10 @@ fn changed_columns_resend_result_metadata() {
         [after.clone(), after.clone()]
     );
     assert_eq!(columns(&mut v4_client, &named, None), None);
-    assert_eq!(v4_client.prepare(select_all).id(), v4_statement.id());
-    assert_eq!(columns(&mut admin, &v5_statement, Some(v5_statement.metadata_id())), after);
+    assert_eq!(v4_client.prepare(select_all).id, v4_statement.id);
+    assert_eq!(columns(&mut admin, &v5_statement, Some(&v5_statement.result_metadata_id)), after);
     let current = admin.prepare(select_all);
-    assert_eq!(columns(&mut admin, &current, Some(current.metadata_id())), None);
+    assert_eq!(columns(&mut admin, &current, Some(&current.result_metadata_id)), None);
 
     // Adding a UDT field also changes the column's type.
     admin.run("CREATE TYPE k.u (a int)");
@@ -62,7 +58,7 @@ fn changed_columns_resend_result_metadata() {
     let typed = admin.prepare("SELECT u FROM k.t WHERE k = 1");
     admin.run("ALTER TYPE k.u ADD b int");
     let after = Some(vec!["u".to_owned()]);
-    assert_eq!(columns(&mut admin, &typed, Some(typed.metadata_id())), after);
+    assert_eq!(columns(&mut admin, &typed, Some(&typed.result_metadata_id)), after);
 }
 
 const SELECT_ALL: &str = "SELECT * FROM k.t";
@@ -72,7 +68,7 @@ const REPREPARING_DRIVERS: [Option<&str>; 4] = [GOCQL, Some(""), Some("unknown")
 
 fn start(dir: &TempDir, settings: &[&str]) -> Node {
     let node = Node::start(dir.path(), settings);
-    let mut client = RawClient::open_as(&node, None);
+    let mut client = RawClient::open_as(node.address, None);
     client.run(
         "CREATE KEYSPACE k WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1}",
     );
@@ -81,16 +77,16 @@ fn start(dir: &TempDir, settings: &[&str]) -> Node {
     node
 }
 
-fn is_unprepared(client: &mut RawClient, statement: &PreparedId) -> bool {
+fn is_unprepared(client: &mut RawClient, statement: &Prepared) -> bool {
     let options = QueryOptions { skip_metadata: true, ..QueryOptions::default() };
-    let execute = Execute { id: statement.id(), result_metadata_id: None, options };
+    let execute = Execute { id: &statement.id, result_metadata_id: None, options };
     is_unprepared_response(client.request(&Request::Execute(execute)), statement)
 }
 
-fn is_unprepared_response(response: Response, statement: &PreparedId) -> bool {
+fn is_unprepared_response(response: Response, statement: &Prepared) -> bool {
     let Response::Error(error) = response else { return false };
     // gocql evicts its cache entry only if the error repeats the whole id.
-    assert_eq!(error.kind, ErrorKind::Unprepared { id: statement.id().to_vec() });
+    assert_eq!(error.kind, ErrorKind::Unprepared { id: statement.id.clone() });
     true
 }
 
@@ -99,7 +95,7 @@ fn stale_result_metadata_is_rejected_on_every_connection() {
     for driver in REPREPARING_DRIVERS {
         let dir = TempDir::new();
         let node = start(&dir, &[]);
-        let open = || RawClient::open_as(&node, driver);
+        let open = || RawClient::open_as(node.address, driver);
         let (mut first, mut second) = (open(), open());
         for ddl in
             ["ALTER TABLE k.t ADD b int", "ALTER TABLE k.t DROP b", "ALTER TYPE k.u ADD b int"]
@@ -111,7 +107,7 @@ fn stale_result_metadata_is_rejected_on_every_connection() {
             assert!(is_unprepared(&mut second, &stale), "{driver:?}: {ddl}");
             assert!(is_unprepared(&mut open(), &stale), "{driver:?}: {ddl}");
             let is_gocql = driver == GOCQL || driver == Some("");
-            assert_eq!(current.id() != stale.id(), is_gocql, "only gocql accepts a new id");
+            assert_eq!(current.id != stale.id, is_gocql, "only gocql accepts a new id");
         }
 
         // A pooled connection that was idle during a change and its reversal.
@@ -132,8 +128,8 @@ fn stale_result_metadata_is_rejected_after_eviction_and_restart() {
     for driver in [GOCQL, None] {
         let dir = TempDir::new();
         let node = start(&dir, &["cache.prepared_statement_bytes=1048576"]);
-        let mut client = RawClient::open_as(&node, driver);
-        let mut other = RawClient::open(&node, ProtocolVersion::V5, false);
+        let mut client = RawClient::open_as(node.address, driver);
+        let mut other = RawClient::open(node.address, ProtocolVersion::V5, false);
         let stale = client.prepare(SELECT_ALL);
         for key in 0..5000 {
             // The second PREPARE counts as a hit, so these displace older entries.
@@ -148,8 +144,8 @@ fn stale_result_metadata_is_rejected_after_eviction_and_restart() {
 
         node.kill();
         let node = Node::start(dir.path(), &[]);
-        RawClient::open_as(&node, driver).prepare(SELECT_ALL);
-        assert!(is_unprepared(&mut RawClient::open_as(&node, driver), &stale), "{driver:?}");
+        RawClient::open_as(node.address, driver).prepare(SELECT_ALL);
+        assert!(is_unprepared(&mut RawClient::open_as(node.address, driver), &stale), "{driver:?}");
     }
 }
 
@@ -159,7 +155,7 @@ fn stale_udt_bind_metadata_is_rejected() {
     let node = start(&dir, &[]);
     for (index, driver) in REPREPARING_DRIVERS.into_iter().enumerate() {
         let insert = "INSERT INTO k.t (k, u) VALUES (1, ?)";
-        let mut client = RawClient::open_as(&node, driver);
+        let mut client = RawClient::open_as(node.address, driver);
         let stale = client.prepare(insert);
         client.run(&format!("ALTER TYPE k.u ADD f{index} int"));
         assert!(is_unprepared_response(client.execute(&stale, &[BoundValue::Null]), &stale));
@@ -174,8 +170,8 @@ fn recreated_column_type_is_detected() {
         let dir = TempDir::new();
         let node = start(&dir, &[]);
         let (select, insert) = ("SELECT z FROM k.t", "INSERT INTO k.t (k, z) VALUES (1, ?)");
-        let mut client = RawClient::open_as(&node, driver);
-        let mut java = RawClient::open_as(&node, Some("Apache Cassandra Java Driver"));
+        let mut client = RawClient::open_as(node.address, driver);
+        let mut java = RawClient::open_as(node.address, Some("Apache Cassandra Java Driver"));
         let (read, write) = (client.prepare(select), client.prepare(insert));
         let java_read = java.prepare(select);
         client.run("DROP TABLE k.t");
@@ -193,8 +189,8 @@ fn recreated_column_type_is_detected() {
 fn changing_the_keyspace_does_not_force_a_reprepare() {
     let dir = TempDir::new();
     let node = start(&dir, &[]);
-    let statement = RawClient::open_as(&node, None).prepare(SELECT_ALL);
-    let mut pooled = RawClient::open_as(&node, None);
+    let statement = RawClient::open_as(node.address, None).prepare(SELECT_ALL);
+    let mut pooled = RawClient::open_as(node.address, None);
     pooled.run("USE k");
     assert!(!is_unprepared(&mut pooled, &statement));
 }

@@ -8,12 +8,11 @@ use cql_lite::wire::{
     BatchBuilder, BatchKind, BatchStatement, BoundValue, Consistency, ErrorKind, Opcode,
     ProtocolVersion, QueryOptions, Request, Response, StatementSource, Values, ValuesBuilder,
 };
+use helenus_client::raw::{RawClient, Received, frame, frame_with_length, segment, segments};
 use helenus_platform::random::{Random, SeededRandom};
 
+use crate::bystander::Bystander;
 use crate::process::{Node, TempDir};
-use crate::raw_client::{
-    Bystander, RawClient, Received, frame, frame_with_length, segment, segments,
-};
 
 /// Peak memory limit for a node under attack, in a debug build.
 const MEMORY_MAX: u64 = 160 << 20;
@@ -85,7 +84,7 @@ fn malformed_message_fails_without_closing_connection() {
     let fixture = Fixture::start(&[]);
     for (version, lz4) in PROTOCOLS {
         let number = version.number();
-        let mut client = RawClient::open(&fixture.node, version, lz4);
+        let mut client = RawClient::open(fixture.node.address, version, lz4);
         let mut expect = |flags, opcode, body: &[u8], expected: &str| {
             client.send_frame(&frame(number, flags, 3, opcode, body));
             let error = client.receive_error();
@@ -178,7 +177,7 @@ fn full_requests(version: ProtocolVersion, mut visit: impl FnMut(&Request<'_>)) 
 fn truncated_bodies_are_rejected() {
     let fixture = Fixture::start(&[]);
     for (version, lz4) in PROTOCOLS {
-        let mut client = RawClient::open(&fixture.node, version, lz4);
+        let mut client = RawClient::open(fixture.node.address, version, lz4);
         full_requests(version, |request| {
             let mut body = Vec::new();
             request.encode_body(version, &mut body);
@@ -217,7 +216,7 @@ fn bomb_bytes(bytes: usize) -> usize {
 fn decompression_bombs_and_wrong_lengths_are_rejected() {
     let fixture = Fixture::start(&[]);
     for version in [ProtocolVersion::V3, ProtocolVersion::V4] {
-        let mut client = RawClient::open(&fixture.node, version, true);
+        let mut client = RawClient::open(fixture.node.address, version, true);
         assert!(client.compresses_bodies());
         let number = version.number();
         let mut send = |claimed: u32, block: &[u8]| {
@@ -263,7 +262,7 @@ fn decompression_bombs_and_wrong_lengths_are_rejected() {
 fn invalid_segment_closes_connection_with_error() {
     let fixture = Fixture::start(&[]);
     for (mode, lz4) in MODES {
-        let open = || RawClient::open(&fixture.node, ProtocolVersion::V5, lz4);
+        let open = || RawClient::open(fixture.node.address, ProtocolVersion::V5, lz4);
         let assert_rejected = |bytes: &[u8], expected: &str| {
             let mut client = open();
             client.send_raw(bytes);
@@ -318,7 +317,7 @@ fn invalid_segment_closes_connection_with_error() {
 fn oversized_frame_is_skipped() {
     let fixture = Fixture::start(&[]);
     for (version, lz4) in PROTOCOLS {
-        let mut client = RawClient::open(&fixture.node, version, lz4);
+        let mut client = RawClient::open(fixture.node.address, version, lz4);
         let body = vec![b' '; (16 << 20) + 1];
         let frame = frame(version.number(), 0, 3, QUERY, &body);
         client.send_frame(&frame);
@@ -341,12 +340,12 @@ fn oversized_first_frame_closes_connection() {
         let too_long = "Request is too big: length 100001 exceeds maximum allowed length 100000.";
         // The error arrives whether or not the body is sent.
         for sent in [0, 100_001] {
-            let mut client = RawClient::connect(&fixture.node, version, lz4);
+            let mut client = RawClient::connect(fixture.node.address, version, lz4);
             client.send_raw(&frame_with_length(number, 0, 3, STARTUP, 100_001, &vec![0; sent]));
             assert_eq!(client.receive_error().message, too_long);
             assert_eq!(client.receive(), Received::Closed);
         }
-        let mut client = RawClient::connect(&fixture.node, version, lz4);
+        let mut client = RawClient::connect(fixture.node.address, version, lz4);
         client.send_raw(&frame_with_length(number, 0, 3, STARTUP, u32::MAX, b""));
         assert!(client.receive_error().message.contains("length 4294967295"));
         assert_eq!(client.receive(), Received::Closed);
@@ -358,7 +357,7 @@ fn oversized_first_frame_closes_connection() {
 fn invalid_first_messages_are_rejected() {
     let fixture = Fixture::start(&[]);
     for version in [0_u8, 1, 2, 6, 0x42, 0x7f] {
-        let mut client = RawClient::connect(&fixture.node, ProtocolVersion::V5, false);
+        let mut client = RawClient::connect(fixture.node.address, ProtocolVersion::V5, false);
         client.send_raw(&frame(version, 0, 9, OPTIONS, b""));
         if matches!(version, 1 | 2) {
             // The error uses that version's shorter header, which this client cannot parse.
@@ -375,7 +374,7 @@ fn invalid_first_messages_are_rejected() {
     }
     for (version, lz4) in PROTOCOLS {
         let number = version.number();
-        let mut client = RawClient::connect(&fixture.node, version, lz4);
+        let mut client = RawClient::connect(fixture.node.address, version, lz4);
         for (opcode, body) in
             [(QUERY, query_body(version, "SELECT 1")), (Opcode::Register as u8, b"\0\0".to_vec())]
         {
@@ -414,13 +413,13 @@ fn missing_startup_times_out() {
     let mut clients: Vec<RawClient> = starts
         .iter()
         .map(|bytes| {
-            let mut client = RawClient::connect(&fixture.node, ProtocolVersion::V4, false);
+            let mut client = RawClient::connect(fixture.node.address, ProtocolVersion::V4, false);
             client.send_raw(bytes);
             client
         })
         .collect();
     // OPTIONS does not satisfy the startup timeout.
-    let mut options_only = RawClient::connect(&fixture.node, ProtocolVersion::V4, false);
+    let mut options_only = RawClient::connect(fixture.node.address, ProtocolVersion::V4, false);
     options_only.send_raw(&frame(4, 0, 1, OPTIONS, b""));
     assert!(matches!(options_only.receive(), Received::Response(1, Response::Supported(_))));
     clients.push(options_only);
@@ -437,7 +436,7 @@ fn partial_frames_do_not_affect_other_clients() {
     let fixture = Fixture::start(&[]);
     let mut stalled = Vec::new();
     for (index, (version, lz4)) in PROTOCOLS.into_iter().cycle().take(60).enumerate() {
-        let mut client = RawClient::open(&fixture.node, version, lz4);
+        let mut client = RawClient::open(fixture.node.address, version, lz4);
         let padding = " ".repeat(if index < 12 { 1 << 20 } else { 100 });
         let text = format!("SELECT key FROM system.local{padding}");
         let frame = frame(version.number(), 0, 7, QUERY, &query_body(version, &text));
@@ -452,11 +451,11 @@ fn partial_frames_do_not_affect_other_clients() {
     // Headers that declare a maximum-size frame whose body never arrives.
     let mut headers_only = Vec::new();
     for _ in 0..200 {
-        let mut client = RawClient::open(&fixture.node, ProtocolVersion::V4, false);
+        let mut client = RawClient::open(fixture.node.address, ProtocolVersion::V4, false);
         client.send_raw(&frame_with_length(4, 0, 3, QUERY, 16 << 20, b"SELECT"));
         headers_only.push(client);
     }
-    RawClient::open(&fixture.node, ProtocolVersion::V4, false).assert_alive();
+    RawClient::open(fixture.node.address, ProtocolVersion::V4, false).assert_alive();
     for (client, rest) in &mut stalled {
         client.send_raw(rest);
         match client.receive() {
@@ -475,8 +474,8 @@ fn random_input_causes_error_or_disconnect() {
     for round in 0..600_u64 {
         let (version, lz4) = PROTOCOLS[random.below(PROTOCOLS.len() as u64) as usize];
         let mut client = match round % 4 {
-            0 => RawClient::connect(&fixture.node, version, lz4),
-            _ => RawClient::open(&fixture.node, version, lz4),
+            0 => RawClient::connect(fixture.node.address, version, lz4),
+            _ => RawClient::open(fixture.node.address, version, lz4),
         };
         let mut bytes = vec![0; random.below(2000) as usize];
         random.fill(&mut bytes);

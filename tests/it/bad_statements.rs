@@ -5,9 +5,10 @@ use cql_lite::wire::{
     BatchBuilder, BatchKind, BatchStatement, BoundValue, Consistency, ErrorBody, ErrorKind,
     ProtocolVersion, Query, QueryOptions, Request, Response, ResultBody, StatementSource, Values,
 };
+use helenus_client::raw::{RawClient, Received};
 
+use crate::bystander::Bystander;
 use crate::process::{Node, TempDir};
-use crate::raw_client::{Bystander, RawClient, Received};
 
 /// Peak memory limit for these tests, in a debug build.
 const MEMORY_MAX: u64 = 320 << 20;
@@ -25,7 +26,7 @@ impl Fixture {
     fn new(settings: &[&str]) -> Self {
         let dir = TempDir::new();
         let node = Node::start(dir.path(), settings);
-        let mut client = RawClient::open(&node, ProtocolVersion::V5, false);
+        let mut client = RawClient::open(node.address, ProtocolVersion::V5, false);
         client.run(KEYSPACE);
         Fixture { client, node, _dir: dir }
     }
@@ -487,7 +488,7 @@ fn largest_batch_runs_in_bounded_memory() {
         for key in &keys {
             let mut values = cql_lite::wire::ValuesBuilder::positional();
             values.push(bytes(if same { &keys[0] } else { key })).unwrap();
-            let source = StatementSource::Prepared(insert.id());
+            let source = StatementSource::Prepared(&insert.id);
             batch.push(&BatchStatement { source, values: values.values() }).unwrap();
         }
         batch

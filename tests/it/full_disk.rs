@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use cql_lite::wire::{BoundValue, ErrorKind, ProtocolVersion, Response, ResultBody};
 
+use helenus_client::raw::RawClient;
 use helenus_platform::random::{Random, SeededRandom};
 
 use crate::process::{Node, TempDir};
-use crate::raw_client::RawClient;
 
 const MIB: usize = 1 << 20;
 
@@ -68,7 +68,7 @@ fn full_disk_rejects_writes_serves_reads_and_loses_nothing() {
     std::fs::write(&ballast, vec![1; 12 * MIB]).unwrap();
     let settings = ["commit_log.segment_bytes=1MiB", "memtable.flush_bytes=512KiB"];
     let node = Node::start(disk.path(), &settings);
-    let mut client = RawClient::open(&node, ProtocolVersion::V5, false);
+    let mut client = RawClient::open(node.address, ProtocolVersion::V5, false);
     client.run(
         "CREATE KEYSPACE k WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1}",
     );
@@ -137,7 +137,7 @@ fn full_disk_rejects_writes_serves_reads_and_loses_nothing() {
     }
     node.kill();
     let node = Node::start(disk.path(), &settings);
-    let mut client = RawClient::open(&node, ProtocolVersion::V5, false);
+    let mut client = RawClient::open(node.address, ProtocolVersion::V5, false);
     let keys = client.rows("SELECT k FROM k.t");
     let mut keys: Vec<u32> =
         keys.iter().map(|row| u32::from_be_bytes(row[0].unwrap().try_into().unwrap())).collect();

@@ -5,9 +5,10 @@ use cql_lite::wire::{
     ProtocolVersion, Query, QueryOptions, Request, Response, ResultBody, StatementSource, Values,
     failure_reason,
 };
+use helenus_client::raw::RawClient;
 
+use crate::bystander::Bystander;
 use crate::process::{Node, TempDir};
-use crate::raw_client::{Bystander, RawClient};
 
 const KEYSPACE: &str = "CREATE KEYSPACE k WITH replication = {'class': 'SimpleStrategy', \
                         'replication_factor': 1}";
@@ -15,7 +16,7 @@ const TABLE: &str = "CREATE TABLE k.t (k int, c int, v blob, PRIMARY KEY (k, c))
 
 fn start(dir: &TempDir, settings: &[&str]) -> (Node, RawClient) {
     let node = Node::start(dir.path(), settings);
-    let mut client = RawClient::open(&node, ProtocolVersion::V5, false);
+    let mut client = RawClient::open(node.address, ProtocolVersion::V5, false);
     client.run(KEYSPACE);
     client.run(TABLE);
     (node, client)
@@ -41,7 +42,7 @@ fn tombstone_limit_fails_with_read_failure() {
     );
     let bystander = Bystander::start(&node);
     for version in [ProtocolVersion::V4, ProtocolVersion::V5] {
-        let mut client = RawClient::open(&node, version, false);
+        let mut client = RawClient::open(node.address, version, false);
         let Response::Error(error) = client.query("SELECT * FROM k.t WHERE k = 1") else {
             panic!("101 tombstones should exceed the threshold of 100")
         };

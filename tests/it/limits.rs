@@ -1,9 +1,9 @@
 //! Resource limits as seen by clients: admission, backpressure and reported settings.
 
 use cql_lite::wire::{BoundValue, ProtocolVersion, Response};
+use helenus_client::raw::{RawClient, Received};
 
 use crate::process::{Node, TempDir};
-use crate::raw_client::{RawClient, Received};
 
 const V4: ProtocolVersion = ProtocolVersion::V4;
 
@@ -11,15 +11,15 @@ const V4: ProtocolVersion = ProtocolVersion::V4;
 fn connections_beyond_per_address_limit_are_closed() {
     let dir = TempDir::new();
     let node = Node::start(dir.path(), &["limits.connections_per_address=3"]);
-    let mut clients: Vec<_> = (0..3).map(|_| RawClient::open(&node, V4, false)).collect();
-    let mut fourth = RawClient::connect(&node, V4, false);
+    let mut clients: Vec<_> = (0..3).map(|_| RawClient::open(node.address, V4, false)).collect();
+    let mut fourth = RawClient::connect(node.address, V4, false);
     assert_eq!(fourth.receive(), Received::Closed);
     clients.iter_mut().for_each(RawClient::assert_alive);
     drop(clients.pop());
     // The node notices the disconnect asynchronously.
     let is_admitted = (0..1000).any(|_| {
         std::thread::sleep(std::time::Duration::from_millis(5));
-        let mut next = RawClient::connect(&node, V4, false);
+        let mut next = RawClient::connect(node.address, V4, false);
         next.send(0, &cql_lite::wire::Request::Options);
         matches!(next.receive(), Received::Response(0, Response::Supported(_)))
     });
@@ -32,7 +32,7 @@ fn configured_limits_are_reported() {
     let dir = TempDir::new();
     let settings = ["limits.bytes_in_flight=300MiB", "limits.page_bytes=64KiB"];
     let node = Node::start(dir.path(), &settings);
-    let mut client = RawClient::open(&node, V4, false);
+    let mut client = RawClient::open(node.address, V4, false);
     for (name, value) in
         [("bytes_in_flight", "300MiB"), ("page_bytes", "64KiB"), ("requests", "16384")]
     {
@@ -54,7 +54,7 @@ fn writes_wait_for_flush_when_memtables_are_full() {
     let dir = TempDir::new();
     let settings = ["memtable.flush_bytes=256KiB", "memtable.total_bytes=256KiB"];
     let node = Node::start(dir.path(), &settings);
-    let mut client = RawClient::open(&node, V4, false);
+    let mut client = RawClient::open(node.address, V4, false);
     client.run(
         "CREATE KEYSPACE k WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1}",
     );
@@ -62,7 +62,7 @@ fn writes_wait_for_flush_when_memtables_are_full() {
     client.run("CREATE TABLE k.c (k int PRIMARY KEY, n counter)");
     std::thread::scope(|scope| {
         for writer in 0..WRITERS {
-            let mut client = RawClient::open(&node, V4, false);
+            let mut client = RawClient::open(node.address, V4, false);
             scope.spawn(move || {
                 let insert = client.prepare("INSERT INTO k.t (k, v) VALUES (?, ?)");
                 let insert_new =

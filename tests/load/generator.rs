@@ -1,22 +1,25 @@
 //! Load generator: many connections, each either closed-loop (fixed concurrency) or open-loop
 //! (fixed rate).
 
+use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-
-use crate::client::{ResponseHeader, execute, startup};
+use cql_lite::wire::{
+    BoundValue, Prepared, ProtocolVersion, QueryOptions, Response, ValuesBuilder,
+};
+use helenus_client::{ClientError, ConnectOptions, Connection, execute_request};
+use helenus_platform::net::TokioNetwork;
 
 /// The workload of one connection.
 #[derive(Clone)]
 pub(crate) struct Workload {
-    pub(crate) startup: &'static [u8],
-    /// The id of a prepared statement that binds one key.
-    pub(crate) id: Arc<Vec<u8>>,
+    /// Whether to request OVERLOADED errors instead of backpressure.
+    pub(crate) throw_on_overload: bool,
+    /// A prepared statement that binds one key.
+    pub(crate) statement: Arc<Prepared>,
     pub(crate) keys: u64,
     /// Maximum requests in flight.
     pub(crate) slots: usize,
@@ -41,13 +44,11 @@ pub(crate) struct LoadStats {
 }
 
 /// Connects and completes STARTUP.
-pub(crate) async fn open(address: SocketAddr, body: &[u8]) -> std::io::Result<TcpStream> {
-    let mut stream = TcpStream::connect(address).await?;
-    stream.set_nodelay(true)?;
-    stream.write_all(&startup(body)).await?;
-    let mut ready = [0; 9];
-    stream.read_exact(&mut ready).await?;
-    Ok(stream)
+pub(crate) async fn open(address: SocketAddr, throw_on_overload: bool) -> Connection {
+    let startup = Vec::from_iter(throw_on_overload.then_some(("THROW_ON_OVERLOAD", "1")));
+    let version = Some(ProtocolVersion::V4);
+    let options = ConnectOptions { version, startup, ..ConnectOptions::default() };
+    Connection::open(&TokioNetwork, address, &options).await.unwrap()
 }
 
 /// Runs one connection and returns its number of successful requests.
@@ -56,13 +57,11 @@ pub(crate) async fn connection(
     number: u64,
     workload: Workload,
     stats: Arc<LoadStats>,
-) -> std::io::Result<u64> {
-    let stream = open(address, workload.startup).await?;
+) -> Result<u64, ClientError> {
+    let mut connection = open(address, workload.throw_on_overload).await;
     let (mut sent_at, mut free) =
         (vec![None; workload.slots], (0..workload.slots).collect::<Vec<_>>());
-    let (mut input, mut output) = (Vec::new(), Vec::new());
     let (mut key, mut succeeded, mut offered) = (number * 7919, 0, 0.0);
-    let mut buffer = vec![0; 64 << 10];
     let start = Instant::now();
     while start.elapsed() < workload.duration {
         let due = match workload.rate {
@@ -75,45 +74,29 @@ pub(crate) async fn connection(
             }
         };
         // Stop queueing while the node is not reading the output.
-        let capacity = if output.len() < 64 << 10 { free.len() } else { 0 };
+        let capacity = if connection.queued_bytes() < 64 << 10 { free.len() } else { 0 };
         stats.shed.fetch_add(due.saturating_sub(capacity) as u64, Ordering::Relaxed);
         for _ in 0..due.min(capacity) {
             let Some(slot) = free.pop() else { break };
             key += 1;
             sent_at[slot] = Some(Instant::now());
-            let request =
-                execute(&workload.id, slot as u16, &[&(key % workload.keys).to_be_bytes()]);
-            output.extend_from_slice(&request);
+            let mut values = ValuesBuilder::positional();
+            values.push(BoundValue::Bytes(&(key % workload.keys).to_be_bytes()))?;
+            let options = QueryOptions { values: values.values(), ..QueryOptions::default() };
+            let request = execute_request(&workload.statement, options);
+            connection.queue_with_id(slot as i16, &request, false);
         }
-        tokio::select! {
-            biased;
-            read = stream.readable() => {
-                read?;
-                match stream.try_read(&mut buffer) {
-                    Ok(0) => return Err(std::io::ErrorKind::ConnectionReset.into()),
-                    Ok(read) => input.extend_from_slice(&buffer[..read]),
-                    Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {}
-                    Err(error) => return Err(error),
-                }
-            }
-            written = stream.writable(), if !output.is_empty() => {
-                written?;
-                match stream.try_write(&output) {
-                    Ok(written) => drop(output.drain(..written)),
-                    Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {}
-                    Err(error) => return Err(error),
-                }
-            }
-            () = tokio::time::sleep(Duration::from_millis(1)) => {}
-        }
-        let mut sent = 0;
-        while let Some(response) = ResponseHeader::parse(&input[sent..]) {
-            sent += response.end;
-            let slot = usize::from(response.stream);
+        let exchange = poll_fn(|context| {
+            let _pending = connection.poll_flush(context)?;
+            connection.poll_fill(context)
+        });
+        tokio::time::timeout(Duration::from_millis(1), exchange).await.unwrap_or(Ok(()))?;
+        while let Some((stream_id, body)) = connection.try_receive()? {
+            let slot = stream_id as usize;
             let latency =
                 sent_at[slot].take().map_or(Duration::ZERO, |sent: Instant| sent.elapsed());
             free.push(slot);
-            let counter = match (response.is_error, latency > DEADLINE) {
+            let counter = match (matches!(body.response, Response::Error(_)), latency > DEADLINE) {
                 (true, _) => &stats.errors,
                 (false, true) => &stats.late,
                 (false, false) => {
@@ -124,7 +107,6 @@ pub(crate) async fn connection(
             };
             counter.fetch_add(1, Ordering::Relaxed);
         }
-        input.drain(..sent);
     }
     Ok(succeeded)
 }

@@ -15,9 +15,9 @@
 #![expect(clippy::print_stdout, reason = "the harness prints its results")]
 #![expect(clippy::disallowed_methods, reason = "the load generator bypasses the platform traits")]
 
-mod client;
 mod generator;
 mod node;
+mod probe;
 
 use std::io::Write;
 use std::net::TcpStream;
@@ -26,9 +26,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use client::{Client, Probe, STARTUP, STARTUP_THROWS, execute, paging_state, query, startup};
+use bytes::BytesMut;
+use cql_lite::wire::{Query, QueryOptions, Request, Response, ResultBody};
+use helenus_client::raw::{encode_v4, execute_v4};
+
 use generator::{LoadStats, Workload, generate_load};
 use node::Node;
+use probe::{Probe, open};
 
 const MIB: f64 = 1024.0 * 1024.0;
 const INSERT: &str = "INSERT INTO load.t (k, v) VALUES (?, ?)";
@@ -92,28 +96,43 @@ fn load_average() -> String {
 /// Starts a node with a table of `rows` rows.
 fn node_with_rows(settings: &Settings, rows: u64) -> Node {
     let node = Node::start(&settings.binary, &["commit_log.mode=periodic"]);
-    let mut client = Client::open(node.address);
+    let mut client = open(node.address);
     client.run(
         "CREATE KEYSPACE load WITH replication = {'class': 'SimpleStrategy', \
          'replication_factor': 1}",
     );
     client.run("CREATE TABLE load.t (k bigint PRIMARY KEY, v blob)");
-    let id = client.prepare(INSERT);
+    let insert = client.prepare(INSERT);
     let value = [b'x'; VALUE_BYTES];
     for first in (0..rows).step_by(500) {
         let keys = first..rows.min(first + 500);
-        let bytes: Vec<u8> =
-            keys.clone().flat_map(|key| execute(&id, 1, &[&key.to_be_bytes(), &value])).collect();
-        client.stream.write_all(&bytes).unwrap();
-        keys.for_each(|_| drop(client.request(&[]).unwrap()));
+        let mut bytes = BytesMut::new();
+        keys.clone()
+            .for_each(|key| execute_v4(1, &insert, &[&key.to_be_bytes(), &value], &mut bytes));
+        client.send_raw(&bytes);
+        let mut in_flight = keys.count();
+        while in_flight > 0 {
+            client.receive_results(|_| in_flight -= 1);
+        }
     }
     node
 }
 
+fn scan_request(page_size: i32, paging_state: Option<&[u8]>) -> Request<'_> {
+    let options = QueryOptions { page_size: Some(page_size), paging_state, ..Default::default() };
+    Request::Query(Query { text: "SELECT * FROM load.t", options })
+}
+
+fn encode(request: &Request<'_>) -> BytesMut {
+    let mut bytes = BytesMut::new();
+    encode_v4(1, request, &mut bytes);
+    bytes
+}
+
 fn read_workload(node: &Node, keys: u64, slots: usize, seconds: f64) -> Workload {
-    let id = Arc::new(Client::open(node.address).prepare(SELECT));
+    let statement = Arc::new(open(node.address).prepare(SELECT));
     let duration = Duration::from_secs_f64(seconds);
-    Workload { startup: STARTUP, id, keys, slots, rate: None, duration }
+    Workload { throw_on_overload: false, statement, keys, slots, rate: None, duration }
 }
 
 fn probe(node: &Node, keys: u64, seconds: f64) -> Probe {
@@ -145,15 +164,15 @@ fn idle(report: &mut Report, runtime: &tokio::runtime::Runtime) {
     let node = node_with_rows(&report.settings, 1_000);
     let before = probe(&node, 1_000, seconds);
     let (memory, _) = node.memory();
-    let select = query("SELECT key FROM system.local", 1, 100, None);
     let streams: Vec<_> = runtime.block_on(async {
-        use tokio::io::{AsyncReadExt, AsyncWriteExt};
         let mut streams = Vec::new();
         for _ in 0..count {
-            let mut stream = generator::open(node.address, STARTUP).await.unwrap();
-            stream.write_all(&select).await.unwrap();
-            assert_ne!(stream.read(&mut [0; 4096]).await.unwrap(), 0);
-            streams.push(stream);
+            let mut connection = generator::open(node.address, false).await;
+            connection
+                .query("SELECT key FROM system.local", QueryOptions::default())
+                .await
+                .unwrap();
+            streams.push(connection);
         }
         streams
     });
@@ -237,14 +256,15 @@ fn unread(report: &mut Report, _: &tokio::runtime::Runtime) {
     let before = probe(&node, rows, seconds);
     let (memory, _) = node.memory();
     // Each client requests 100 pages of up to 1 MiB at a time.
-    let scan = query("SELECT * FROM load.t", 1, 1_000_000, None).repeat(100);
-    let streams: Vec<_> = (0..count).map(|_| Client::open(node.address).stream).collect();
+    let scan = encode(&scan_request(1_000_000, None)).repeat(100);
+    let streams: Vec<_> = (0..count).map(|_| open(node.address).socket()).collect();
     streams.iter().for_each(|stream| stream.set_nonblocking(true).unwrap());
     let onset = probe_during(&node, rows, seconds, |stop| {
         let mut offsets = vec![0; streams.len()];
         while !stop.load(Ordering::SeqCst) {
-            for (mut stream, offset) in streams.iter().zip(&mut offsets) {
-                *offset = (*offset + stream.write(&scan[*offset..]).unwrap_or(0)) % scan.len();
+            for (stream, offset) in streams.iter().zip(&mut offsets) {
+                *offset =
+                    (*offset + stream.as_ref().write(&scan[*offset..]).unwrap_or(0)) % scan.len();
             }
             std::thread::sleep(Duration::from_millis(100));
         }
@@ -281,8 +301,8 @@ fn unread(report: &mut Report, _: &tokio::runtime::Runtime) {
 
 /// Returns the number of client connections, including the one used for this query.
 fn connection_count(node: &Node) -> u64 {
-    let body = Client::open(node.address).run("SELECT count(*) FROM system_views.clients");
-    u64::from_be_bytes(*body.last_chunk().unwrap())
+    let rows = open(node.address).rows("SELECT count(*) FROM system_views.clients");
+    u64::from_be_bytes(rows.iter().next().unwrap()[0].unwrap().try_into().unwrap())
 }
 
 /// Rapid connection churn: existing clients are served and new ones are admitted.
@@ -299,11 +319,11 @@ fn storm(report: &mut Report, _: &tokio::runtime::Runtime) {
             // Disconnect before, during or after STARTUP. Always reset, so that ports are not
             // exhausted.
             rustix::net::sockopt::set_socket_linger(&stream, Some(Duration::ZERO)).unwrap();
-            let startup_frame = startup(STARTUP);
+            let startup_frame = encode(&Request::Startup(vec![("CQL_VERSION", "3.0.0")]));
             drop(stream.write(&startup_frame[..round as usize % (startup_frame.len() + 1)]));
             if round % 1_000 == 0 {
                 let start = Instant::now();
-                drop(Client::open(node.address));
+                drop(open(node.address));
                 slowest.fetch_max(start.elapsed().as_micros() as u64, Ordering::Relaxed);
             }
         }
@@ -341,9 +361,9 @@ fn overload(report: &mut Report, runtime: &tokio::runtime::Runtime) {
     let (_, tally) = generate_load(runtime, node.address, connections, &read_workload);
     let max_throughput = goodput(&tally);
     let (memory, _) = node.memory();
-    for (name, startup) in [("waiting", STARTUP), ("throwing", STARTUP_THROWS)] {
+    for (name, throw_on_overload) in [("waiting", false), ("throwing", true)] {
         let rate = Some(10.0 * max_throughput / connections as f64);
-        let overloaded = Workload { startup, slots: 1024, rate, ..read_workload.clone() };
+        let overloaded = Workload { throw_on_overload, slots: 1024, rate, ..read_workload.clone() };
         let (_, tally) = generate_load(runtime, node.address, connections, &overloaded);
         let percent = goodput(&tally) / max_throughput * 100.0;
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed) as f64 / seconds;
@@ -374,13 +394,14 @@ fn overload(report: &mut Report, runtime: &tokio::runtime::Runtime) {
 
 /// Scans the table page by page in a loop, counting the bytes read.
 fn scan_until(node: &Node, stop: &AtomicBool, scanned: &AtomicU64) {
-    let mut client = Client::open(node.address);
+    let mut client = open(node.address);
     let mut state: Option<Vec<u8>> = None;
     while !stop.load(Ordering::SeqCst) {
-        let page =
-            client.request(&query("SELECT * FROM load.t", 1, 5000, state.as_deref())).unwrap();
-        scanned.fetch_add(page.len() as u64, Ordering::Relaxed);
-        state = paging_state(&page);
+        let response = client.request(&scan_request(5000, state.as_deref()));
+        let Response::Result(ResultBody::Rows(page)) = response else { panic!("{response:?}") };
+        let (metadata, _, cells) = page.into_parts();
+        scanned.fetch_add(cells.len() as u64, Ordering::Relaxed);
+        state = metadata.paging_state;
     }
 }
 

@@ -51,6 +51,11 @@ impl ClientCodec {
         self.version
     }
 
+    /// Returns the requested compression.
+    pub fn compression(&self) -> Option<Compression> {
+        self.compression
+    }
+
     /// Returns the options to send in STARTUP.
     pub fn startup_options(&self) -> Vec<(&'static str, &'static str)> {
         let mut options = vec![("CQL_VERSION", "3.0.0")];

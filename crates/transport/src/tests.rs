@@ -3,7 +3,6 @@
 mod overload;
 
 use std::future::poll_fn;
-use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,8 +11,9 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use cql_lite::wire::{ClientCodec, ProtocolVersion, Query, QueryOptions, Request, Response};
+use helenus_client::{ClientError, Connection};
 use helenus_platform::clock::{Clock, ManualClock};
-use helenus_platform::net::{MemoryNetwork, Network, Stream, TokioNetwork, write_all};
+use helenus_platform::net::{MemoryNetwork, Network, TokioNetwork};
 use helenus_platform::runtime::{Runtime, SimRuntime, TokioRuntime};
 
 use super::fake::{FakeHandler, VOID, message};
@@ -24,10 +24,7 @@ const ADDRESS: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4A
 /// An upper bound on the polls of any test here.
 const POLLS_MAX: u64 = 1_000_000;
 
-struct Client {
-    stream: Box<dyn Stream>,
-    codec: ClientCodec,
-}
+struct Client(Connection);
 
 impl Client {
     async fn connect(network: &dyn Network, server: &Server, version: ProtocolVersion) -> Client {
@@ -36,16 +33,15 @@ impl Client {
 
     async fn connect_with(network: &dyn Network, server: &Server, codec: ClientCodec) -> Client {
         let stream = network.connect(server.address()).await.unwrap();
-        let mut client = Client { stream, codec };
-        client.send(0, &Request::Startup(client.codec.startup_options())).await;
+        let mut client = Client(Connection::new(stream, codec));
+        client.send(0, &Request::Startup(client.0.codec().startup_options())).await;
         assert_eq!(client.receive().await.unwrap(), Some((0, Response::Ready)));
         client
     }
 
     async fn send(&mut self, stream: i16, request: &Request<'_>) {
-        let mut out = BytesMut::new();
-        self.codec.encode(stream, request, false, &mut out);
-        write_all(&mut *self.stream, &out).await.unwrap();
+        self.0.queue_with_id(stream, request, false);
+        self.0.flush().await.unwrap();
     }
 
     async fn query(&mut self, stream: i16, text: &str) {
@@ -54,15 +50,12 @@ impl Client {
     }
 
     /// Returns the next response, or `None` once the server has closed the connection.
-    async fn receive(&mut self) -> io::Result<Option<(i16, Response)>> {
-        loop {
-            if let Some((stream, body)) = self.codec.decode().unwrap() {
-                return Ok(Some((stream, body.response)));
-            }
-            let input = self.codec.input();
-            if poll_fn(|context| self.stream.poll_read(context, input, 4096)).await? == 0 {
-                return Ok(None);
-            }
+    async fn receive(&mut self) -> std::io::Result<Option<(i16, Response)>> {
+        match self.0.receive().await {
+            Ok((stream, body)) => Ok(Some((stream, body.response))),
+            Err(ClientError::Closed) => Ok(None),
+            Err(ClientError::Io(error)) => Err(error),
+            Err(error) => panic!("{error}"),
         }
     }
 }
@@ -251,19 +244,15 @@ fn unread_responses_pause_reading() {
         let server = fixture.start().await;
         let mut client = Client::connect(&fixture.network, &server, ProtocolVersion::V3).await;
         let options = QueryOptions::default();
-        let mut out = BytesMut::new();
         for stream in 0..1000 {
             let query = Request::Query(Query { text: "rows 10000", options });
-            client.codec.encode(stream, &query, false, &mut out);
+            client.0.queue_with_id(stream, &query, false);
         }
         // Write as much as the server accepts, without reading any response.
-        let mut written = 0;
         for _ in 0..100 {
             fixture.runtime.sleep(Duration::from_millis(1)).await;
-            let rest = out.get(written..).unwrap_or_default();
-            let poll = poll_fn(|c| Poll::Ready(client.stream.poll_write(c, rest))).await;
-            if let Poll::Ready(count) = poll {
-                written += count.unwrap();
+            if let Poll::Ready(result) = poll_fn(|c| Poll::Ready(client.0.poll_flush(c))).await {
+                result.unwrap();
             }
         }
         let calls = fixture.handler.calls.load(Ordering::SeqCst);

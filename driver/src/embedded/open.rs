@@ -20,8 +20,8 @@ use crate::error::{Error, ErrorKind, Result};
 /// nodes.
 const SHARED_THREADS: usize = 2;
 
-fn thread_start_error(error: std::io::Error) -> Error {
-    Error::with_source(ErrorKind::Failed, format!("cannot start threads: {error}"), error)
+fn os_error(operation: &str, error: std::io::Error) -> Error {
+    Error::with_source(ErrorKind::Failed, format!("cannot {operation}: {error}"), error)
 }
 
 /// Returns the process-wide runtime, which starts on first use and is never shut down.
@@ -30,7 +30,7 @@ fn shared_runtime() -> Result<&'static TokioRuntime> {
     if let Some(shared) = SHARED.get() {
         return Ok(shared);
     }
-    let runtime = TokioRuntime::new(SHARED_THREADS).map_err(thread_start_error)?;
+    let runtime = TokioRuntime::new(SHARED_THREADS).map_err(|error| os_error("start threads", error))?;
     Ok(SHARED.get_or_init(|| runtime))
 }
 
@@ -88,7 +88,7 @@ fn open_blocking(
     let platform = Platform {
         disk: Arc::new(disk),
         clock: Arc::new(RealClock::new()),
-        random: Arc::new(RealRandom::new().map_err(thread_start_error)?),
+        random: Arc::new(RealRandom::new().map_err(|error| os_error("seed the random number generator", error))?),
         runtime: node_runtime,
     };
     let node = Node::open(platform, config).map_err(storage_error)?;

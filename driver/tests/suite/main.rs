@@ -5,6 +5,7 @@
 
 mod backends;
 mod errors;
+mod examples;
 mod lifecycle;
 mod paging;
 mod statements;

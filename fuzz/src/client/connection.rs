@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::task::Poll;
 use std::time::Duration;
 
-use bytes::{Buf, BytesMut};
 use cql_lite::wire::Compression::{self, Lz4, Snappy};
 use cql_lite::wire::ProtocolVersion::{self, V3, V4, V5};
 use cql_lite::wire::{ClientCodec, ErrorKind, Query, QueryOptions, Request, Response};
-use helenus_platform::net::{MemoryNetwork, Network, Stream};
+use helenus_client::Connection;
+use helenus_platform::net::{MemoryNetwork, Network};
 
 use crate::fixture::Fixture;
 
@@ -30,11 +30,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_millis(200);
 pub(super) struct TestClient<'a> {
     fixture: &'a Fixture,
     /// Moved into the runtime's task during an exchange.
-    stream: Option<Box<dyn Stream>>,
-    codec: ClientCodec,
-    unsent: BytesMut,
+    connection: Option<Connection>,
     tracing: bool,
-    stream_id: i16,
 }
 
 impl<'a> TestClient<'a> {
@@ -45,21 +42,20 @@ impl<'a> TestClient<'a> {
         mode: u8,
     ) -> Self {
         let network = network.clone();
-        let stream = Some(fixture.block_on(async move { network.connect(address).await }).unwrap());
+        let stream = fixture.block_on(async move { network.connect(address).await }).unwrap();
         let (version, compression) = PROTOCOL_VARIANTS[usize::from(mode & 7)];
         let codec = ClientCodec::with_compression(version, compression);
-        TestClient {
-            fixture,
-            stream,
-            codec,
-            unsent: BytesMut::new(),
-            tracing: mode & 0x20 != 0,
-            stream_id: 0,
-        }
+        let connection = Some(Connection::new(stream, codec));
+        TestClient { fixture, connection, tracing: mode & 0x20 != 0 }
+    }
+
+    fn connection(&mut self) -> &mut Connection {
+        self.connection.as_mut().unwrap()
     }
 
     pub(super) fn startup(&mut self) {
-        let response = self.call(&Request::Startup(self.codec.startup_options()));
+        let options = self.connection().codec().startup_options();
+        let response = self.call(&Request::Startup(options));
         assert!(matches!(response, Response::Ready), "{response:?}");
     }
 
@@ -68,15 +64,15 @@ impl<'a> TestClient<'a> {
     }
 
     fn call(&mut self, request: &Request<'_>) -> Response {
-        self.stream_id = self.stream_id % i16::MAX + 1;
-        self.codec.encode(self.stream_id, request, self.tracing, &mut self.unsent);
+        let tracing = self.tracing;
+        let stream_id = self.connection().queue(request, tracing);
         loop {
             // Longer than any of the node's timeouts.
             assert!(self.exchange(Duration::from_secs(120)), "no response to {request:?}");
-            let decoded = self.codec.decode();
+            let decoded = self.connection().try_receive();
             let decoded = decoded.unwrap_or_else(|error| panic!("{error}, after {request:?}"));
             if let Some((stream, body)) = decoded {
-                assert_eq!(stream, self.stream_id);
+                assert_eq!(stream, stream_id);
                 assert!(!is_server_error(&body.response), "{body:?}, after {request:?}");
                 return body.response;
             }
@@ -85,37 +81,32 @@ impl<'a> TestClient<'a> {
 
     /// Sends arbitrary bytes and reads until the node closes the connection or becomes idle.
     pub(super) fn send_raw(mut self, bytes: &[u8]) {
-        self.unsent.extend_from_slice(bytes);
+        self.connection().queue_bytes(bytes);
         while self.exchange(IDLE_TIMEOUT) {}
         // The bytes may have negotiated a version that this codec cannot decode.
-        while let Ok(Some((_, body))) = self.codec.decode() {
+        while let Ok(Some((_, body))) = self.connection().try_receive() {
             assert!(!is_server_error(&body.response), "{body:?}");
         }
     }
 
     /// Writes pending output until input arrives. Returns `false` on timeout or end of stream.
     fn exchange(&mut self, timeout: Duration) -> bool {
-        let (mut stream, mut unsent) = (self.stream.take().unwrap(), self.unsent.split());
+        let mut connection = self.connection.take().unwrap();
         let mut timer = self.fixture.sleep(timeout);
-        let (stream, unsent, received) = self.fixture.block_on(async move {
-            let mut received = BytesMut::new();
-            poll_fn(|context| {
-                while !unsent.is_empty()
-                    && let Poll::Ready(Ok(sent)) = stream.poll_write(context, &unsent)
-                {
-                    unsent.advance(sent);
-                }
-                match stream.poll_read(context, &mut received, usize::MAX) {
-                    Poll::Ready(_) => Poll::Ready(()),
-                    Poll::Pending => timer.as_mut().poll(context),
+        let (connection, received) = self.fixture.block_on(async move {
+            let received = poll_fn(|context| {
+                // A write fails if the node has closed the connection, which the read reports.
+                drop(connection.poll_flush(context));
+                match connection.poll_fill(context) {
+                    Poll::Ready(result) => Poll::Ready(result.is_ok()),
+                    Poll::Pending => timer.as_mut().poll(context).map(|()| false),
                 }
             })
             .await;
-            (stream, unsent, received)
+            (connection, received)
         });
-        (self.stream, self.unsent) = (Some(stream), unsent);
-        self.codec.input().extend_from_slice(&received);
-        !received.is_empty()
+        self.connection = Some(connection);
+        received
     }
 }
 

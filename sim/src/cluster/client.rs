@@ -1,24 +1,23 @@
-//! A native protocol client for the simulated network, with one request in flight at a time.
+//! A simulated client: adds timeouts to a connection and classifies errors for the checkers.
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::Poll;
 use std::time::Duration;
 
-use bytes::BytesMut;
 use cql_lite::wire::{
-    ClientCodec, Consistency, ErrorBody, ErrorKind, ProtocolVersion, Query, QueryOptions, Request,
-    Response, ResultBody, Rows,
+    Consistency, ErrorBody, ErrorKind, ProtocolVersion, QueryOptions, ResultBody, Rows,
 };
-use helenus_platform::net::{Network, SimHost, Stream, write_all};
+use helenus_client::{ClientError, ConnectOptions, Connection};
+use helenus_platform::net::SimHost;
 use helenus_platform::runtime::{BoxFuture, Runtime};
 
 /// Request timeout. Longer than most writes, but short enough that a paused node does not stall the
 /// run.
 const TIMEOUT: Duration = Duration::from_secs(3);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-const READ_BYTES: usize = 64 << 10;
+/// Timeout for connecting and the handshake.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Reason a request failed.
 #[derive(Clone, Debug)]
@@ -72,11 +71,9 @@ impl QueryParams<'_> {
 
 /// A connection to one node.
 pub(crate) struct Client {
-    stream: Box<dyn Stream>,
-    codec: ClientCodec,
+    connection: Connection,
     runtime: Arc<dyn Runtime>,
     timeout: Duration,
-    stream_id: i16,
 }
 
 impl Client {
@@ -86,16 +83,11 @@ impl Client {
         runtime: Arc<dyn Runtime>,
         address: SocketAddr,
     ) -> Result<Client, String> {
-        let connecting = host.connect(address);
-        let stream = run_with_timeout(&runtime, CONNECT_TIMEOUT, connecting).await;
-        let stream = stream.ok_or("connection timed out")?.map_err(|e| e.to_string())?;
-        let codec = ClientCodec::new(ProtocolVersion::V5, false);
-        let mut client = Client { stream, codec, runtime, timeout: TIMEOUT, stream_id: 0 };
-        let options = client.codec.startup_options();
-        match client.call(&Request::Startup(options)).await? {
-            Response::Ready => Ok(client),
-            other => Err(format!("unexpected response to STARTUP: {other:?}")),
-        }
+        let options = ConnectOptions { version: Some(ProtocolVersion::V5), ..Default::default() };
+        let connecting = Box::pin(Connection::open(host, address, &options));
+        let connection = run_with_timeout(&runtime, CONNECT_TIMEOUT, connecting).await;
+        let connection = connection.ok_or("connection timed out")?.map_err(|e| e.to_string())?;
+        Ok(Client { connection, runtime, timeout: TIMEOUT })
     }
 
     /// Sets the request timeout.
@@ -116,43 +108,13 @@ impl Client {
             paging_state: params.page.and_then(|(_, state)| state),
             ..QueryOptions::default()
         };
-        let request = Request::Query(Query { text, options });
-        match self.call(&request).await.map_err(QueryError::Unknown)? {
-            Response::Result(ResultBody::Rows(rows)) => Ok(rows),
-            Response::Result(_) => Ok(Rows::default()),
-            Response::Error(error) => Err(classify_error(error)),
-            other => Err(QueryError::Unknown(format!("unexpected response: {other:?}"))),
-        }
-    }
-
-    async fn call(&mut self, request: &Request<'_>) -> Result<Response, String> {
-        self.stream_id = (self.stream_id + 1) % 1_000;
-        let mut output = BytesMut::new();
-        self.codec.encode(self.stream_id, request, false, &mut output);
-        let (runtime, timeout) = (self.runtime.clone(), self.timeout);
-        let response: BoxFuture<'_, Result<Response, String>> = Box::pin(async move {
-            let written = write_all(&mut *self.stream, &output).await;
-            written.map_err(|error| error.to_string())?;
-            loop {
-                match self.codec.decode().map_err(|error| error.to_string())? {
-                    Some((stream, body)) if stream == self.stream_id => return Ok(body.response),
-                    Some(_) => {}
-                    None => self.fill().await?,
-                }
-            }
-        });
-        run_with_timeout(&runtime, timeout, response)
-            .await
-            .unwrap_or_else(|| Err("request timed out".to_owned()))
-    }
-
-    async fn fill(&mut self) -> Result<(), String> {
-        let (stream, codec) = (&mut self.stream, &mut self.codec);
-        let read = |context: &mut Context<'_>| stream.poll_read(context, codec.input(), READ_BYTES);
-        match poll_fn(read).await {
-            Ok(0) => Err("the node closed the connection".to_owned()),
-            Ok(_) => Ok(()),
-            Err(error) => Err(error.to_string()),
+        let query = Box::pin(self.connection.query(text, options));
+        match run_with_timeout(&self.runtime, self.timeout, query).await {
+            Some(Ok(ResultBody::Rows(rows))) => Ok(rows),
+            Some(Ok(_)) => Ok(Rows::default()),
+            Some(Err(ClientError::Server(error))) => Err(classify_error(error)),
+            Some(Err(error)) => Err(QueryError::Unknown(error.to_string())),
+            None => Err(QueryError::Unknown("request timed out".to_owned())),
         }
     }
 }

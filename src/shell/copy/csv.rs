@@ -2,6 +2,9 @@
 //!
 //! Fields are quoted only where necessary. Text that equals the null marker is also quoted, which
 //! distinguishes it from null.
+//!
+//! The `csv` crates cannot read this dialect: they honor the escape character only inside quotes,
+//! while cqlsh also writes it in unquoted fields.
 
 use cql_lite::types::CqlType;
 

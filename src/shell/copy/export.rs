@@ -9,9 +9,9 @@ use std::task::Poll;
 
 use cql_lite::types::text::json::to_json_with_nan;
 use cql_lite::wire::{
-    BoundValue, ColumnSpec, Execute, Prepare, Prepared, QueryOptions, Request, Response,
-    ResultBody, Rows, ValuesBuilder,
+    BoundValue, ColumnSpec, Prepared, QueryOptions, Response, ResultBody, Rows, ValuesBuilder,
 };
+use helenus_client::{Connection, execute_request};
 use helenus_platform::channel::{Receiver, Sender, bounded};
 use helenus_platform::runtime::Runtime;
 
@@ -19,11 +19,10 @@ use super::options::{CopyCommand, CopyOptions};
 use super::progress::Progress;
 use super::{Connector, CopyTable, quoted_list};
 use crate::shell::batch::expand_home;
-use crate::shell::connection::{Connection, is_client_error};
-use crate::shell::error::ShellError;
+use crate::shell::error::{ShellError, is_client_error};
 use crate::shell::execute::json_line;
 use crate::shell::session::Session;
-use crate::shell::wait::{WaitOutcome, interruptible, with_timeout};
+use crate::shell::wait::{interruptible, with_timeout};
 
 /// Token ranges per connection. Several small ranges let the workers finish at about the same time.
 const RANGES_PER_CONNECTION: usize = 8;
@@ -118,13 +117,8 @@ fn next_event(
     let runtime = session.runtime.clone();
     let limit = std::time::Duration::from_secs(86_400);
     let receive = interruptible(runtime.as_ref(), &mut session.interrupts, limit, events.recv());
-    match runtime.block_on(receive) {
-        WaitOutcome::Done(event) => Ok(event),
-        WaitOutcome::Interrupted => Err(ShellError::Interrupted),
-        WaitOutcome::TimedOut => {
-            Err(ShellError::Other("export made no progress for 24 hours".to_owned()))
-        }
-    }
+    let stalled = || ShellError::Other("export made no progress for 24 hours".to_owned());
+    runtime.block_on(receive)?.ok_or_else(stalled)
 }
 
 /// Returns the first `count` records of `text`.
@@ -168,7 +162,7 @@ fn spawn_workers(
     });
     let (sender, events) = bounded(PAGE_QUEUE_CAPACITY);
     for _ in 0..options.connections.min(plan.ranges.len()) {
-        let (plan, sender, connector) = (plan.clone(), sender.clone(), Connector::new(session));
+        let (plan, sender, connector) = (plan.clone(), sender.clone(), session.connector());
         let work = async move {
             if let Err(failure) = run_worker(&plan, &connector, &sender).await {
                 // The receiver is gone if the export has already ended.
@@ -284,11 +278,7 @@ async fn fetch_page(
         Some(reader) => reader,
         None => {
             let mut connection = connector.connect().await?;
-            let prepare = Request::Prepare(Prepare { text: &plan.select, keyspace: None });
-            let body = connection.call(&prepare, false).await?;
-            let Response::Result(ResultBody::Prepared(prepared)) = body.response else {
-                return Err(ShellError::unexpected(&body.response));
-            };
+            let prepared = connection.prepare(&plan.select).await?;
             reader.insert((connection, prepared))
         }
     };
@@ -306,9 +296,7 @@ async fn fetch_page(
         paging_state,
         ..plan.session_options
     };
-    let (id, metadata) = (&prepared.id, &prepared.result_metadata_id);
-    let execute = Execute { id, result_metadata_id: Some(metadata), options };
-    let body = connection.call(&Request::Execute(execute), false).await?;
+    let body = connection.call(&execute_request(prepared, options), false).await?;
     match body.response {
         Response::Result(ResultBody::Rows(rows)) => Ok(rows),
         other => Err(ShellError::unexpected(&other)),

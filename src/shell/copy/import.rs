@@ -16,15 +16,15 @@ use helenus_platform::runtime::Runtime;
 use super::csv::{Dialect, ScanState};
 use super::ingest::{Chunk, ImportPlan, ImportStats, run_worker};
 use super::options::{CopyCommand, CopyOptions};
-use super::pattern::files_like;
+use super::pattern::matching_files;
 use super::progress::Progress;
-use super::{Connector, CopyTable, quoted_list};
+use super::{CopyTable, quoted_list};
 use crate::shell::batch::expand_home;
 use crate::shell::error::ShellError;
 use crate::shell::schema::ColumnKind;
 use crate::shell::session::Session;
 use crate::shell::sink::Sink;
-use crate::shell::wait::{WaitOutcome, interruptible};
+use crate::shell::wait::interruptible;
 
 /// Size of one read from the input.
 const READ_BYTES: usize = 1 << 20;
@@ -60,7 +60,7 @@ pub(super) fn run(
     let mut workers = Vec::new();
     for _ in 0..options.connections {
         let (chunks, chunk_receiver) = bounded(CHUNK_QUEUE_CAPACITY);
-        let (plan, stats, connector) = (plan.clone(), stats.clone(), Connector::new(session));
+        let (plan, stats, connector) = (plan.clone(), stats.clone(), session.connector());
         let alive = sender.clone();
         let task = async move {
             run_worker(&plan, &connector, &stats, chunk_receiver).await;
@@ -251,10 +251,7 @@ impl Importer<'_> {
         let never = std::future::pending::<()>();
         let pause =
             interruptible(runtime.as_ref(), &mut self.session.interrupts, POLL_INTERVAL, never);
-        match runtime.block_on(pause) {
-            WaitOutcome::Interrupted => Err(ShellError::Interrupted),
-            _ => Ok(()),
-        }
+        runtime.block_on(pause).map(drop)
     }
 
     /// Waits for the workers to finish.
@@ -374,7 +371,7 @@ impl InputFiles {
         if File::open(&literal_path).is_err() {
             paths.clear();
             for name in names.split(',') {
-                paths.extend(files_like(&expand_home(name.trim()))?);
+                paths.extend(matching_files(&expand_home(name.trim()))?);
             }
         }
         let (mut files, mut bytes) = (Vec::new(), 0);

@@ -8,17 +8,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use cql_lite::types::CqlType;
 use cql_lite::types::text::json::{Json, from_json, parse_json};
 use cql_lite::wire::{
-    Batch, BatchBuilder, BatchKind, BatchStatement, BoundValue, ErrorKind, Execute, Prepare,
-    Prepared, ProtocolVersion, QueryOptions, Request, Response, ResultBody, StatementSource,
-    ValuesBuilder,
+    Batch, BatchBuilder, BatchKind, BatchStatement, BoundValue, ErrorKind, Prepared,
+    ProtocolVersion, QueryOptions, Request, Response, StatementSource, ValuesBuilder,
 };
+use helenus_client::{Connection, execute_request};
 use helenus_platform::channel::Receiver;
 use parking_lot::Mutex;
 
 use super::csv::Field;
 use super::options::CopyOptions;
 use super::{Connector, literal};
-use crate::shell::connection::Connection;
 use crate::shell::error::ShellError;
 use crate::shell::wait::with_timeout;
 
@@ -140,11 +139,7 @@ impl<'a> Worker<'a> {
         stats: &'a ImportStats,
     ) -> Result<Self, ShellError> {
         let mut connection = connector.connect().await?;
-        let prepare = Request::Prepare(Prepare { text: &plan.statement, keyspace: None });
-        let body = connection.call(&prepare, false).await?;
-        let Response::Result(ResultBody::Prepared(prepared)) = body.response else {
-            return Err(ShellError::unexpected(&body.response));
-        };
+        let prepared = connection.prepare(&plan.statement).await?;
         let (in_flight, fields) = (HashMap::new(), Vec::new());
         Ok(Worker { plan, connector, stats, connection, prepared, in_flight, fields })
     }
@@ -195,7 +190,7 @@ impl<'a> Worker<'a> {
             }
         }
         self.send(&process_chunk, batch_rows).await?;
-        self.connection.flush().await
+        Ok(self.connection.flush().await?)
     }
 
     /// Parses one record. Returns its length and the row, which is `None` for a blank line.
@@ -339,9 +334,7 @@ impl<'a> Worker<'a> {
         if let [row] = request.rows.as_slice() {
             let options =
                 QueryOptions { values: row.values.values(), skip_metadata: true, ..options };
-            let metadata = Some(self.prepared.result_metadata_id.as_slice());
-            let execute = Execute { id: &self.prepared.id, result_metadata_id: metadata, options };
-            return Ok(self.connection.queue(&Request::Execute(execute), false));
+            return Ok(self.connection.queue(&execute_request(&self.prepared, options), false));
         }
         let mut batch = BatchBuilder::new();
         for row in &request.rows {
@@ -364,7 +357,7 @@ impl<'a> Worker<'a> {
                     .await;
             let timeout_error =
                 || ShellError::connection(format!("no response within {} s", timeout.as_secs()));
-            let (stream, body) = received.unwrap_or_else(|| Err(timeout_error()))?;
+            let (stream, body) = received.ok_or_else(timeout_error)??;
             let Some(request) = self.in_flight.remove(&stream) else { continue };
             match body.response {
                 Response::Error(error) => {

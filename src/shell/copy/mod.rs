@@ -17,16 +17,11 @@ pub(super) mod options;
 mod pattern;
 mod progress;
 
-use std::sync::Arc;
-
 use cql_lite::types::names::maybe_quote;
-use helenus_platform::net::Network;
-use helenus_platform::runtime::TokioRuntime;
 
-use super::connection::{ConnectOptions, Connection};
 use super::error::ShellError;
 use super::schema::{Column, ColumnKind};
-use super::session::Session;
+use super::session::{Connector, Session};
 use options::CopyCommand;
 
 /// The table and columns that a COPY operates on.
@@ -38,31 +33,6 @@ struct CopyTable {
     columns: Vec<Column>,
     /// Names of the copied columns, in file order.
     selected: Vec<String>,
-}
-
-/// Opens connections for workers.
-#[derive(Clone)]
-struct Connector {
-    runtime: Arc<TokioRuntime>,
-    network: Arc<dyn Network>,
-    address: std::net::SocketAddr,
-    login: ConnectOptions,
-}
-
-impl Connector {
-    fn new(session: &Session) -> Self {
-        Connector {
-            runtime: session.runtime.clone(),
-            network: session.target.network.clone(),
-            address: session.target.address,
-            login: session.connect_options.clone(),
-        }
-    }
-
-    async fn connect(&self) -> Result<Connection, ShellError> {
-        let (network, runtime) = (self.network.as_ref(), self.runtime.as_ref());
-        Connection::open(network, runtime, self.address, &self.login).await
-    }
 }
 
 /// Runs a COPY command.

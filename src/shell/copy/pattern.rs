@@ -1,64 +1,30 @@
-//! Files named by a pattern: `'orders/*.csv'`.
-#![expect(clippy::disallowed_methods, reason = "files that the user names, not the database's")]
+//! Expands file name patterns such as `'orders/*.csv'`.
 
+use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::shell::error::ShellError;
 
-/// The files that `path` means, in the order of their names: itself, unless its last part has a `*` or `?`
-/// and there is no file of that name.
-pub(super) fn files_like(path: &Path) -> Result<Vec<PathBuf>, ShellError> {
-    let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-    if !name.contains(['*', '?']) || path.exists() {
-        return Ok(vec![path.to_owned()]);
+/// Returns the files that match `pattern`, sorted by name. An existing path matches only itself.
+pub(super) fn matching_files(pattern: &Path) -> Result<Vec<PathBuf>, ShellError> {
+    let text = pattern.to_string_lossy();
+    if !text.contains(['*', '?', '[']) || pattern.exists() {
+        return Ok(vec![pattern.to_owned()]);
     }
-    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let mut found = Vec::new();
-    for entry in std::fs::read_dir(dir).map_err(|error| ShellError::file(dir, &error))? {
-        let entry = entry.map_err(|error| ShellError::file(dir, &error))?;
-        let is_like = entry.file_name().to_str().is_some_and(|other| is_like(other, name));
-        if is_like && entry.path().is_file() {
-            found.push(entry.path());
+    // glob's own option for this panics on names that are not UTF-8.
+    let is_hidden =
+        |path: &Path| path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
+    let mut files = Vec::new();
+    for path in glob::glob(&text).map_err(|error| ShellError::Usage(format!("{text}: {error}")))? {
+        let path = path.map_err(|error| ShellError::file(error.path(), error.error()))?;
+        if path.is_file() && (!is_hidden(&path) || is_hidden(pattern)) {
+            files.push(path);
         }
     }
-    found.sort_unstable();
-    if found.is_empty() {
-        let why = std::io::Error::new(std::io::ErrorKind::NotFound, "no file has such a name");
-        return Err(ShellError::file(path, &why));
+    if files.is_empty() {
+        return Err(ShellError::file(pattern, &io::Error::other("no file matches the pattern")));
     }
-    Ok(found)
-}
-
-/// Whether a name fits a pattern, in which `*` is any text and `?` any character. As in a shell, neither is
-/// the dot that hides a file.
-fn is_like(name: &str, pattern: &str) -> bool {
-    if name.starts_with('.') && !pattern.starts_with('.') {
-        return false;
-    }
-    let (name, pattern): (Vec<char>, Vec<char>) =
-        (name.chars().collect(), pattern.chars().collect());
-    let (mut at, mut in_pattern) = (0, 0);
-    // Where the last star stands, and up to where it reaches.
-    let mut star: Option<(usize, usize)> = None;
-    while at < name.len() {
-        match pattern.get(in_pattern) {
-            Some('*') => {
-                star = Some((in_pattern, at));
-                in_pattern += 1;
-            }
-            Some(wanted) if *wanted == '?' || Some(wanted) == name.get(at) => {
-                (at, in_pattern) = (at + 1, in_pattern + 1);
-            }
-            _ => match &mut star {
-                Some((stood, reaches)) => {
-                    *reaches += 1;
-                    (at, in_pattern) = (*reaches, *stood + 1);
-                }
-                None => return false,
-            },
-        }
-    }
-    pattern.iter().skip(in_pattern).all(|rest| *rest == '*')
+    Ok(files)
 }
 
 #[cfg(test)]
@@ -66,18 +32,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_are_those_of_a_shell() {
-        for (name, pattern, fits) in [
-            ("orders-1.csv", "*.csv", true),
-            ("orders-1.csv", "orders-?.csv", true),
-            ("orders-12.csv", "orders-?.csv", false),
-            ("a.csv.csv", "*.csv", true),
-            ("a.csv.old", "*.csv", false),
-            ("abcbd", "a*b?", true),
-            ("", "*", true),
-            (".hidden.csv", "*.csv", false),
-        ] {
-            assert_eq!(is_like(name, pattern), fits, "{name} {pattern}");
+    #[expect(clippy::disallowed_methods, reason = "patterns apply to the real file system")]
+    fn patterns_match_as_in_a_shell() {
+        let dir = std::env::temp_dir().join(format!("helenus-pattern-{}", std::process::id()));
+        std::fs::create_dir_all(dir.join("dir.csv")).unwrap();
+        for name in ["t-12.csv", "t-1.csv", "a.csv.csv", "a.csv.old", ".hidden.csv"] {
+            std::fs::write(dir.join(name), "").unwrap();
         }
+        for (pattern, expected) in [
+            ("*.csv", &["a.csv.csv", "t-1.csv", "t-12.csv"][..]),
+            ("t-?.csv", &["t-1.csv"]),
+            (".*.csv", &[".hidden.csv"]),
+        ] {
+            let expected: Vec<_> = expected.iter().map(|name| dir.join(name)).collect();
+            assert_eq!(matching_files(&dir.join(pattern)).unwrap(), expected);
+        }
+        assert!(matching_files(&dir.join("*.json")).is_err());
+        std::fs::remove_dir_all(dir).unwrap();
     }
 }

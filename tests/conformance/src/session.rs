@@ -1,14 +1,14 @@
-//! A blocking protocol v5 connection that runs the steps of one case in a temporary keyspace.
+//! Runs the steps of one case in a temporary keyspace, over protocol v5.
 
 use std::hash::{BuildHasher, RandomState};
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::time::{Duration, UNIX_EPOCH};
 
 use cql_lite::wire::{
-    ClientCodec, ColumnSpec, ErrorBody, ErrorKind, Execute, Prepare, Prepared, ProtocolVersion,
-    Query, QueryOptions, Request, Response, ResultBody, Values,
+    ColumnSpec, ErrorBody, ErrorKind, Prepare, Prepared, ProtocolVersion, Query, QueryOptions,
+    Request, Response, ResultBody, Values,
 };
+use helenus_client::execute_request;
+use helenus_client::raw::RawClient;
 
 use crate::case::{Outcome, Step};
 use crate::{Result, value};
@@ -19,8 +19,7 @@ const MAX_PAGES: usize = 2000;
 pub(crate) const OVERSIZED_PAGE: &str = "oversized page";
 
 pub(crate) struct Session {
-    stream: TcpStream,
-    codec: ClientCodec,
+    client: RawClient,
     keyspace: String,
     /// Sent with each request, which makes TTLs and expiry deterministic.
     now_in_seconds: i32,
@@ -31,18 +30,15 @@ impl Session {
     /// Connects to `HOST[:PORT]` and creates a keyspace with one replica.
     pub(crate) fn open(address: &str) -> Result<Session> {
         let port = if address.contains(':') { "" } else { ":9042" };
-        let stream = TcpStream::connect(format!("{address}{port}"))
-            .map_err(|error| format!("cannot connect to {address}{port}: {error}"))?;
-        stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+        let client = RawClient::try_open(format!("{address}{port}"), ProtocolVersion::V5, false)
+            .map_err(|error| format!("{address}{port}: {error}"))?;
+        client.socket().set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         let mut session = Session {
-            stream,
-            codec: ClientCodec::new(ProtocolVersion::V5, false),
+            client,
             keyspace: format!("case_{:012x}", RandomState::new().hash_one(0) >> 16),
             now_in_seconds: UNIX_EPOCH.elapsed()?.as_secs().try_into()?,
             warnings: Vec::new(),
         };
-        session.request(&Request::Startup(session.codec.startup_options()))?;
         session.run(
             "CREATE KEYSPACE $ks WITH replication = \
              {'class': 'SimpleStrategy', 'replication_factor': 1}",
@@ -122,11 +118,9 @@ impl Session {
             };
             let request = match prepared {
                 None => Request::Query(Query { text, options }),
-                Some((prepared, values)) => Request::Execute(Execute {
-                    id: &prepared.id,
-                    result_metadata_id: Some(&prepared.result_metadata_id),
-                    options: QueryOptions { values, ..options },
-                }),
+                Some((prepared, values)) => {
+                    execute_request(prepared, QueryOptions { values, ..options })
+                }
             };
             let page = match self.request(&request)? {
                 Response::Result(ResultBody::Rows(page)) => page,
@@ -151,20 +145,9 @@ impl Session {
     }
 
     fn request(&mut self, request: &Request<'_>) -> Result<Response> {
-        let mut bytes = bytes::BytesMut::new();
-        self.codec.encode(0, request, false, &mut bytes);
-        self.stream.write_all(&bytes)?;
-        let mut buffer = [0; 16 << 10];
-        loop {
-            if let Some((_, body)) = self.codec.decode()? {
-                self.warnings.extend(body.warnings);
-                return Ok(body.response);
-            }
-            match self.stream.read(&mut buffer)? {
-                0 => return Err("the server closed the connection".into()),
-                length => self.codec.input().extend_from_slice(&buffer[..length]),
-            }
-        }
+        let body = self.client.try_request(request)?;
+        self.warnings.extend(body.warnings);
+        Ok(body.response)
     }
 }
 

@@ -4,11 +4,15 @@
 //! time follows a `T` or a space, and has hours, minutes, and optional seconds and fraction. The
 //! zone is `Z`, `+hh`, `+hhmm`, `+hh:mm` or, after a space, an IANA name or abbreviation. It
 //! defaults to UTC.
+//!
+//! jiff handles offsets and zones. It cannot parse the date and time fields, because Cassandra
+//! accepts nine-digit years, February 30, `24:00` and any number of leading zeros.
 
 use std::sync::LazyLock;
 
 use jiff::Timestamp;
-use jiff::tz::{Offset, TimeZone};
+use jiff::fmt::strtime;
+use jiff::tz::TimeZone;
 
 use crate::types::calendar::{
     CYCLE_DAYS, CivilDate, DAY_MILLIS, DAY_NANOS, date_from_days, days_from_date, days_in_month,
@@ -157,26 +161,13 @@ fn zone(text: &str) -> Option<TimeZone> {
 
 /// Parses an empty string, `Z`, `+hh`, `+hhmm`, `+hh:mm` or `+hh:mm:ss`.
 fn fixed_zone(text: &str) -> Option<TimeZone> {
-    let (sign, digits) = match text.as_bytes() {
-        [] | [b'Z' | b'z'] => return Some(TimeZone::UTC),
-        [b'+', digits @ ..] => (1, digits),
-        [b'-', digits @ ..] => (-1, digits),
-        _ => return None,
+    let format = match text {
+        "" | "Z" | "z" => return Some(TimeZone::UTC),
+        _ if text.len() == "+hhmm".len() => "%z",
+        _ => "%:::z",
     };
-    let pairs = match *digits {
-        [a, b] => [[a, b], *b"00", *b"00"],
-        [a, b, c, d] | [a, b, b':', c, d] => [[a, b], [c, d], *b"00"],
-        [a, b, b':', c, d, b':', e, f] => [[a, b], [c, d], [e, f]],
-        _ => return None,
-    };
-    let seconds = pairs.into_iter().try_fold(0, |total, pair| match pair {
-        [tens @ b'0'..=b'5', ones @ b'0'..=b'9'] => {
-            Some(total * 60 + i32::from((tens - b'0') * 10 + (ones - b'0')))
-        }
-        _ => None,
-    });
-    let seconds = seconds.filter(|seconds| *seconds <= OFFSET_SECONDS_MAX)?;
-    Offset::from_seconds(sign * seconds).ok().map(TimeZone::fixed)
+    let offset = strtime::parse(format, text).ok()?.offset()?;
+    (offset.seconds().abs() <= OFFSET_SECONDS_MAX).then(|| TimeZone::fixed(offset))
 }
 
 /// Parses a `date` from a calendar day or from its raw integer encoding.
@@ -300,6 +291,7 @@ mod tests {
             ("2011-03-02T04:05Z", base),
             ("2011-03-02T04:05:00+00:00", base),
             ("2011-03-02 05:05:00.000+01", base),
+            ("2011-03-02 02:35-01:30:05", base + 5_000),
             ("2011-03-02 04:05:07 UTC", base + 7_000),
             ("2011-03-01 20:05 PST", base),
             ("2011-03-02T04:05:00.123", base + 123),
@@ -323,6 +315,11 @@ mod tests {
             "2011-03-02T04:05:00.1234567890",
             "2011-03-02T04",
             "2011-03-02 04:05+25",
+            "2011-03-02 04:05+1801",
+            "2011-03-02 04:05+0160",
+            "2011-03-02 04:05+010000",
+            "2011-03-02 04:05+01:0",
+            "2011-03-02 04:05+01:",
             "2011-03-02x",
             "2011-03-02T04:05 XYZ",
             "2011-03-02T04:05UTC",

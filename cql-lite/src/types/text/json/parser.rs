@@ -1,7 +1,14 @@
-//! An RFC 8259 JSON parser with limits on nesting depth and value count.
+//! Parses JSON with `serde_json`, keeping the digits of numbers and duplicate keys, and limiting
+//! nesting depth and value count.
+
+use std::fmt;
+
+use serde::Deserialize;
+use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
+use serde_json::value::RawValue;
 
 use super::Json;
-use crate::types::error::{Result, ValueError};
+use crate::types::error::ValueError;
 
 /// Maximum nesting depth of arrays and objects.
 pub const DEPTH_MAX: usize = 200;
@@ -13,205 +20,118 @@ pub const VALUES_MAX: usize = 1 << 19;
 const QUOTED_CHARS_MAX: usize = 200;
 
 /// Parses `text` as exactly one JSON value.
-pub fn parse_json(text: &str) -> Result<Json> {
-    let mut parser = Parser { text, offset: 0, values: 0 };
-    let value = parser.value(0)?;
-    parser.skip_whitespace();
-    if parser.offset < text.len() {
-        return Err(parser.error("trailing characters"));
-    }
-    Ok(value)
+pub fn parse_json(text: &str) -> Result<Json, ValueError> {
+    let mut deserializer = serde_json::Deserializer::from_str(text);
+    deserializer.disable_recursion_limit();
+    let parsed = JsonSeed { rest: text, depth: 0, values: 0 }.deserialize(&mut deserializer);
+    parsed.and_then(|json| deserializer.end().map(|()| json)).map_err(|error| {
+        let ellipsis = if text.chars().nth(QUOTED_CHARS_MAX).is_some() { "…" } else { "" };
+        ValueError::invalid(format!(
+            "Could not decode JSON string '{text:.QUOTED_CHARS_MAX$}{ellipsis}': {error}"
+        ))
+    })
 }
 
-struct Parser<'a> {
-    text: &'a str,
-    offset: usize,
+/// Builds a [`Json`] in one pass.
+///
+/// Scalars are read as [`RawValue`]s to keep their digits. Reading containers that way would rescan
+/// the input at every level, so `rest` follows the deserializer to tell which of the two is next.
+struct JsonSeed<'a> {
+    rest: &'a str,
+    depth: usize,
     values: usize,
 }
 
-impl<'a> Parser<'a> {
-    fn error(&self, reason: &str) -> ValueError {
-        let limit = self.text.char_indices().nth(QUOTED_CHARS_MAX).map(|(offset, _)| offset);
-        let quoted = match limit {
-            Some(offset) => format!("{}…", self.text.get(..offset).unwrap_or_default()),
-            None => self.text.to_owned(),
-        };
-        let offset = self.offset;
-        ValueError::invalid(format!(
-            "Could not decode JSON string '{quoted}': {reason} at byte {offset}"
-        ))
+impl JsonSeed<'_> {
+    /// Advances to the next key or value.
+    fn skip_punctuation(&mut self) {
+        self.rest = self.rest.trim_start_matches([' ', '\t', '\n', '\r', ',', ':', ']', '}']);
     }
 
-    fn rest(&self) -> &'a str {
-        self.text.get(self.offset..).unwrap_or_default()
+    /// Advances past a key or scalar that the deserializer has read, and returns its text.
+    fn consume<'a>(&mut self, token: &'a RawValue) -> &'a str {
+        self.skip_punctuation();
+        self.rest = self.rest.get(token.get().len()..).unwrap_or_default();
+        token.get()
     }
+}
 
-    fn peek(&self) -> Option<u8> {
-        self.text.as_bytes().get(self.offset).copied()
-    }
+fn unescape<E: Error>(string: &str) -> Result<String, E> {
+    serde_json::from_str(string).map_err(E::custom)
+}
 
-    fn skip_whitespace(&mut self) {
-        while matches!(self.peek(), Some(b' ' | b'\t' | b'\n' | b'\r')) {
-            self.offset += 1;
-        }
-    }
+impl<'de> DeserializeSeed<'de> for &mut JsonSeed<'de> {
+    type Value = Json;
 
-    fn consume(&mut self, token: &str) -> bool {
-        let matched = self.rest().starts_with(token);
-        if matched {
-            self.offset += token.len();
-        }
-        matched
-    }
-
-    fn value(&mut self, depth: usize) -> Result<Json> {
-        if depth > DEPTH_MAX {
-            return Err(self.error("nesting is too deep"));
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Json, D::Error> {
+        if self.depth > DEPTH_MAX {
+            return Err(Error::custom("nesting is too deep"));
         }
         self.values += 1;
         if self.values > VALUES_MAX {
-            return Err(self.error(&format!("more than {VALUES_MAX} values")));
+            return Err(Error::custom(format_args!("more than {VALUES_MAX} values")));
         }
-        self.skip_whitespace();
-        match self.peek() {
-            Some(b'{') => self.object(depth),
-            Some(b'[') => self.array(depth),
-            Some(b'"') => self.string().map(Json::String),
-            Some(b'-' | b'0'..=b'9') => self.number(),
-            _ if self.consume("true") => Ok(Json::Boolean(true)),
-            _ if self.consume("false") => Ok(Json::Boolean(false)),
-            _ if self.consume("null") => Ok(Json::Null),
-            _ => Err(self.error("expected a value")),
+        self.skip_punctuation();
+        if let Some(rest) = self.rest.strip_prefix(['[', '{']) {
+            self.rest = rest;
+            self.depth += 1;
+            let container = deserializer.deserialize_any(&mut *self);
+            self.depth -= 1;
+            return container;
         }
-    }
-
-    fn array(&mut self, depth: usize) -> Result<Json> {
-        self.offset += 1;
-        let mut elements = Vec::new();
-        self.skip_whitespace();
-        if self.consume("]") {
-            return Ok(Json::Array(elements));
-        }
-        loop {
-            elements.push(self.value(depth + 1)?);
-            self.skip_whitespace();
-            if self.consume("]") {
-                return Ok(Json::Array(elements));
-            }
-            if !self.consume(",") {
-                return Err(self.error("expected ',' or ']'"));
-            }
-        }
-    }
-
-    fn object(&mut self, depth: usize) -> Result<Json> {
-        self.offset += 1;
-        let mut entries = Vec::new();
-        self.skip_whitespace();
-        if self.consume("}") {
-            return Ok(Json::Object(entries));
-        }
-        loop {
-            self.skip_whitespace();
-            if self.peek() != Some(b'"') {
-                return Err(self.error("expected a quoted key"));
-            }
-            let key = self.string()?;
-            self.skip_whitespace();
-            if !self.consume(":") {
-                return Err(self.error("expected ':'"));
-            }
-            entries.push((key, self.value(depth + 1)?));
-            self.skip_whitespace();
-            if self.consume("}") {
-                return Ok(Json::Object(entries));
-            }
-            if !self.consume(",") {
-                return Err(self.error("expected ',' or '}'"));
-            }
-        }
-    }
-
-    fn number(&mut self) -> Result<Json> {
-        let start = self.offset;
-        self.consume("-");
-        if !self.consume("0") {
-            self.digits()?;
-        }
-        if self.consume(".") {
-            self.digits()?;
-        }
-        if self.consume("e") || self.consume("E") {
-            let _sign = self.consume("+") || self.consume("-");
-            self.digits()?;
-        }
-        let text = self.text.get(start..self.offset).unwrap_or_default();
-        Ok(Json::Number(text.to_owned()))
-    }
-
-    fn digits(&mut self) -> Result<()> {
-        let length = self.rest().bytes().take_while(u8::is_ascii_digit).count();
-        self.offset += length;
-        if length == 0 { Err(self.error("expected a digit")) } else { Ok(()) }
-    }
-
-    fn string(&mut self) -> Result<String> {
-        self.offset += 1;
-        let mut out = String::new();
-        loop {
-            let rest = self.rest();
-            let plain = rest.find(|c: char| c == '"' || c == '\\' || c < ' ').unwrap_or(rest.len());
-            out.push_str(rest.get(..plain).unwrap_or_default());
-            self.offset += plain;
-            match self.peek() {
-                Some(b'"') => {
-                    self.offset += 1;
-                    return Ok(out);
-                }
-                Some(b'\\') => out.push(self.escape()?),
-                Some(_) => return Err(self.error("unescaped control character")),
-                None => return Err(self.error("unterminated string")),
-            }
-        }
-    }
-
-    fn escape(&mut self) -> Result<char> {
-        self.offset += 1;
-        let escaped = self.peek();
-        self.offset += 1;
-        Ok(match escaped {
-            Some(plain @ (b'"' | b'\\' | b'/')) => char::from(plain),
-            Some(b'b') => '\u{8}',
-            Some(b'f') => '\u{c}',
-            Some(b'n') => '\n',
-            Some(b'r') => '\r',
-            Some(b't') => '\t',
-            Some(b'u') => self.unicode()?,
-            _ => {
-                self.offset -= 1;
-                return Err(self.error("invalid escape sequence"));
-            }
+        Ok(match self.consume(<&RawValue>::deserialize(deserializer)?) {
+            "null" => Json::Null,
+            "true" => Json::Boolean(true),
+            "false" => Json::Boolean(false),
+            string if string.starts_with('"') => Json::String(unescape(string)?),
+            number => Json::Number(number.to_owned()),
         })
     }
+}
 
-    /// Parses the digits after `\u`, including the second half of a surrogate pair.
-    fn unicode(&mut self) -> Result<char> {
-        let first = self.hex4()?;
-        let code = match first {
-            0xd800..0xdc00 if self.consume("\\u") => match self.hex4()? {
-                second @ 0xdc00..0xe000 => 0x1_0000 + ((first - 0xd800) << 10) + (second - 0xdc00),
-                _ => return Err(self.error("unpaired surrogate")),
-            },
-            other => other,
-        };
-        char::from_u32(code).ok_or_else(|| self.error("unpaired surrogate"))
+impl<'de> Visitor<'de> for &mut JsonSeed<'de> {
+    type Value = Json;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("an array or an object")
     }
 
-    fn hex4(&mut self) -> Result<u32> {
-        let digits = self.rest().get(..4).filter(|d| d.bytes().all(|b| b.is_ascii_hexdigit()));
-        let code = digits.and_then(|digits| u32::from_str_radix(digits, 16).ok());
-        let code = code.ok_or_else(|| self.error("expected four hexadecimal digits"))?;
-        self.offset += 4;
-        Ok(code)
+    fn visit_seq<A: SeqAccess<'de>>(self, mut array: A) -> Result<Json, A::Error> {
+        let mut elements = Vec::new();
+        while let Some(element) = array.next_element_seed(&mut *self)? {
+            elements.push(element);
+        }
+        Ok(Json::Array(elements))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<Json, A::Error> {
+        let mut entries = Vec::new();
+        while let Some(key) = object.next_key()? {
+            let key = unescape(self.consume(key))?;
+            entries.push((key, object.next_value_seed(&mut *self)?));
+        }
+        Ok(Json::Object(entries))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keeps_digits_and_duplicate_keys() {
+        let text = r#" {"a" : [[], {}, 1.10, -0], "[": "]", "a": {"b": [1E999, [12345678901234567890123]]}}"#;
+        let expected = "{a=[[], {}, 1.10, -0], [=], a={b=[1E999, [12345678901234567890123]]}}";
+        assert_eq!(parse_json(text).unwrap().to_string(), expected);
+    }
+
+    #[test]
+    fn limits_depth_and_value_count() {
+        let nested = |depth| format!("{}1{}", "[".repeat(depth), "]".repeat(depth));
+        assert!(parse_json(&nested(DEPTH_MAX)).is_ok());
+        assert!(parse_json(&nested(DEPTH_MAX + 1)).unwrap_err().message.contains("too deep"));
+        let flat = |count: usize| format!("[{}1]", "1,".repeat(count - 2));
+        assert!(parse_json(&flat(VALUES_MAX)).is_ok());
+        assert!(parse_json(&flat(VALUES_MAX + 1)).unwrap_err().message.contains("…': more than"));
     }
 }
