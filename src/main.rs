@@ -17,7 +17,7 @@ mod shell;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use helenus_common::{CQL_VERSION, RELEASE_VERSION};
 use options::ServeOptions;
@@ -110,12 +110,21 @@ enum Command {
         /// Shell to generate completions for
         shell: clap_complete::Shell,
     },
-    /// Print the program, CQL and native protocol versions
-    Version,
+    /// Print the Cassandra release that Helenus is compatible with
+    Version {
+        /// Also print the Helenus, CQL and native protocol versions
+        #[arg(short, long)]
+        verbose: bool,
+    },
 }
 
 fn main() -> ExitCode {
-    let cli = match Cli::try_parse() {
+    let arguments = match admin::translate_arguments(std::env::args_os().collect()) {
+        Ok(arguments) => arguments,
+        Err(message) => return usage_error(&message),
+    };
+    let matches = manual::group_commands(Cli::command()).try_get_matches_from(arguments);
+    let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => {
             // `--help` and `--version` exit with 0; anything else is a usage error.
@@ -144,11 +153,12 @@ fn main() -> ExitCode {
             }
             Err(message) => return usage_error(&message),
         },
-        Command::Version => {
-            println!("helenus {}", env!("CARGO_PKG_VERSION"));
-            println!(
-                "compatible with Cassandra {RELEASE_VERSION}, CQL {CQL_VERSION}, protocol v3, v4 and v5"
-            );
+        Command::Version { verbose } => {
+            println!("ReleaseVersion: {RELEASE_VERSION}");
+            if verbose {
+                println!("HelenusVersion: {}", env!("CARGO_PKG_VERSION"));
+                println!("CQLVersion: {CQL_VERSION}\nNativeProtocolVersions: 3, 4, 5");
+            }
             Ok(())
         }
     };

@@ -6,7 +6,7 @@
 use cql_lite::lexer::{Keyword, Lexer, Symbol, TokenKind};
 
 /// First words of the commands that need no semicolon.
-const LINE_COMMANDS: [&str; 22] = [
+const LINE_COMMANDS: [&str; 21] = [
     "?",
     "capture",
     "clear",

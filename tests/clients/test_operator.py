@@ -109,7 +109,7 @@ def test_every_command_shows_three_nodes(nodes):
         return described
 
     described = eventually(one_schema)
-    version = session.execute("SELECT schema_version FROM system.local").entry().schema_version
+    version = session.execute("SELECT schema_version FROM system.local").one().schema_version
     assert described["schema_versions"] == {str(version): [f"{a}:{nodes.internode_port}" for a in addresses]}
     assert described["name"] == "shop" and set(described["keyspaces"]) == {"k", "two"}
     roles = [member["role"] for member in described["members"]]
@@ -143,16 +143,17 @@ def test_every_command_shows_three_nodes(nodes):
 
     pools = {row["pool"]: row for row in command_json(first, "tpstats")["pools"]}
     assert pools["Native-Transport-Requests"]["completed"] > 100
-    assert re.search(r"^mutation\s+0\s+[1-9]\d*(\s+\d+){4}$", first.command("tpstats"), re.M)
+    assert command_json(first, "tpstats")["queue_wait"]["mutation"]["count"] > 0
+    assert re.search(r"^mutation\s+0(\s+\d+\.\d){4}$", first.command("tpstats"), re.M)
 
     latencies = command_json(first, "proxyhistograms")
     for work, minimum in [("read", 50), ("write", 50), ("range", 1)]:
         entry = latencies[work]
         assert entry["count"] >= minimum and 0 < entry["p50"] <= entry["p99"] <= entry["max"], (work, entry)
-    assert re.search(r"^99%(\s+\d+\.\d\d){3}$", first.command("proxyhistograms"), re.M)
+    assert re.search(r"^99%(\s+\d+\.\d\d){3}(\s+NaN){3}$", first.command("proxyhistograms"), re.M)
 
     settings = "SELECT value FROM system_views.settings WHERE name = 'read_request_timeout'"
-    assert session.execute(settings).entry().value == "5s"
+    assert session.execute(settings).one().value == "5s"
     session.cluster.shutdown()
 
 
@@ -193,7 +194,7 @@ def test_down_node_and_its_hints_are_reported(nodes):
     hints = eventually(written)
     assert (hints["address"], hints["status"]) == (f"{down_node.address}:{nodes.internode_port}", "DOWN")
     assert abs(hints["oldest_micros"] / 1e6 - time.time()) < 60
-    assert re.search(r"DOWN\s+1\s+\d+ bytes\s+0\s+20\d\d-", first.command("listpendinghints"))
+    assert re.search(r"DOWN\s+1(\s+20[\d-]+ [\d:]+,\d{3}){2}\s+\d+ bytes\s+0", first.command("listpendinghints"))
 
     described = command_json(first, "describecluster")
     assert described["schema_versions"]["UNREACHABLE"] == [f"{down_node.address}:{nodes.internode_port}"]

@@ -88,7 +88,11 @@ async fn restore_recovers_exactly_the_snapshot() {
     assert_eq!((expected.len(), hits(&shop).await), (89, 100));
 
     let output = helenus_ok(dir.path(), &["snapshot", "-t", "before"]);
-    assert_eq!(output, "Snapshot directory: before\n");
+    assert_eq!(
+        output,
+        "Requested creating snapshot(s) for [all keyspaces] with snapshot name [before] and \
+         options {skipFlush=false}\nSnapshot directory: before\n"
+    );
     let (code, _, stderr) = helenus(dir.path(), &["snapshot", "-t", "before"]);
     assert_eq!((code, stderr.contains("already exists")), (1, true), "{stderr}");
 
@@ -193,7 +197,7 @@ async fn drain_flushes_memtables_and_rejects_requests() {
     assert_eq!(stats[0]["local_write_count"], 20);
     assert!(stats[0]["memtable_data_size"].as_u64().unwrap() > 0);
     let ring = helenus_ok(dir.path(), &["ring", "shop"]);
-    assert_eq!(ring.matches("127.0.0.1  rack1  Up      Normal").count(), 16, "{ring}");
+    assert_eq!(ring.matches("127.0.0.1  rack1       Up     Normal").count(), 16, "{ring}");
     assert_eq!(ring.matches("  100.00%  ").count(), 16, "{ring}");
     let (code, _, stderr) = helenus(dir.path(), &["ring", "nowhere"]);
     assert_eq!((code, stderr.contains("[nowhere] does not exist")), (1, true), "{stderr}");
@@ -262,6 +266,38 @@ async fn commands_report_status_or_missing_node() {
     assert_eq!((code, stderr.contains("no node is running on")), (1, true), "{stderr}");
 }
 
+#[tokio::test]
+async fn nodetool_flags_select_and_format_output() {
+    let dir = TempDir::new();
+    let node = Node::start(dir.path(), &[]);
+    let shop = session(&node).await;
+    create_schema(&shop).await;
+    write(&shop, 0..200, "x").await;
+    let run = |line: &str| helenus_ok(dir.path(), &line.split(' ').collect::<Vec<_>>());
+    let json = |line| serde_json::from_str::<serde_json::Value>(&run(line)).unwrap();
+
+    run("setcompactionthroughput 64");
+    assert_eq!(json("compactionstats --json")["compaction_throughput"], 64 << 20);
+
+    run("snapshot -t one -cf orders shop");
+    run("snapshot -t two -kt shop.orders,shop.hits");
+    let listing = run("listsnapshots");
+    assert_eq!([listing.matches("\none ").count(), listing.matches("\ntwo ").count()], [1, 2]);
+    let (code, _, stderr) = helenus(dir.path(), &["clearsnapshot", "--all", "shop"]);
+    assert_eq!((code, stderr.contains("not supported by Helenus")), (1, true), "{stderr}");
+    assert_eq!(run("listsnapshots"), listing);
+
+    let largest = run("tablestats -H -s space_used_live -t 1 shop");
+    assert!(largest.contains("\tTable: shop.orders\n") && largest.contains(" KiB\n"), "{largest}");
+    assert_eq!(largest.matches("Table: ").count(), 1, "{largest}");
+    let tables = &json("tablestats -F json -i shop.orders")["shop"]["tables"];
+    assert!(tables["orders"].is_null() && tables["hits"]["sstable_count"] == 1, "{tables}");
+    let pools = &json("tpstats -F json")["ThreadPools"];
+    assert!(pools["Native-Transport-Requests"]["CompletedTasks"].as_u64() >= Some(200), "{pools}");
+    assert!(run("-pp status").contains("\nUN  127.0.0.1:"));
+    assert!(run("netstats").starts_with("Mode: NORMAL\nNot sending any streams.\n"));
+}
+
 /// Returns the paths of a node's SSTables.
 fn sstables(dir: &Path) -> Vec<std::path::PathBuf> {
     let tables = std::fs::read_dir(dir.join("data/engine/tables")).unwrap();
@@ -306,8 +342,8 @@ async fn corrupt_sstable_is_reported_and_quarantined() {
     }
     let output = helenus_ok(dir.path(), &["tablestats", "shop.hits"]);
     assert!(!output.contains("Corrupt"), "{output}");
-    let output = helenus_ok(dir.path(), &["verify", "shop", "hits"]);
-    assert!(output.starts_with("Verified 1 SSTables"), "{output}");
+    let output = helenus_ok(dir.path(), &["verify", "shop", "hits", "--json"]);
+    assert_eq!(output, "1\n");
     let (code, _, output) = helenus(dir.path(), &["verify"]);
     assert_eq!((code, output.contains("1 of 2 SSTables are corrupt")), (1, true), "{output}");
     assert!(output.contains(&file), "{output}");

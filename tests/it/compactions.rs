@@ -20,8 +20,8 @@ async fn compaction_can_be_monitored_stopped_and_restarted() {
     }
     let stats =
         |arguments: &[&str]| helenus_ok(dir.path(), &[&["compactionstats"], arguments].concat());
-    assert!(stats(&[]).contains("No active compactions"), "{}", stats(&[]));
-    assert!(stats(&[]).contains("compaction throughput  1.00 KiB/s"), "{}", stats(&[]));
+    assert!(!stats(&[]).contains("compaction type"), "{}", stats(&[]));
+    assert!(stats(&[]).contains("throughput (MiB/s)  0.0009765625\n"), "{}", stats(&[]));
 
     let path = dir.path().to_owned();
     let compact_command = thread::spawn(move || helenus(&path, &["compact", "shop", "orders"]));
@@ -47,13 +47,13 @@ async fn compaction_can_be_monitored_stopped_and_restarted() {
         (running["id"].as_str().unwrap(), "major compaction")
     );
 
-    assert_eq!(helenus_ok(dir.path(), &["stop", "compaction"]), "Compactions stopped: 1\n");
+    assert_eq!(helenus_ok(dir.path(), &["stop", "COMPACTION", "--json"]), "1\n");
     let (code, _, stderr) = compact_command.join().unwrap();
     assert_eq!((code, stderr.contains("the compaction was stopped")), (1, true), "{stderr}");
-    assert!(stats(&[]).contains("No active compactions"), "{}", stats(&[]));
+    assert!(!stats(&[]).contains("compaction type"), "{}", stats(&[]));
 
     helenus_ok(dir.path(), &["setcompactionthroughput", "0"]);
-    assert!(stats(&[]).contains("compaction throughput  unlimited"), "{}", stats(&[]));
+    assert!(stats(&[]).contains("throttling disabled (0)"), "{}", stats(&[]));
     let files = || -> Vec<String> {
         let tables = std::fs::read_dir(dir.path().join("data/engine/tables")).unwrap();
         let files = tables.flat_map(|table| std::fs::read_dir(table.unwrap().path()).unwrap());
@@ -67,8 +67,7 @@ async fn compaction_can_be_monitored_stopped_and_restarted() {
     assert!(after.len() < before.len() && !after.iter().any(|file| before.contains(file)));
     let missing = helenus(dir.path(), &["compact", "--user-defined", paths[0]]);
     assert!(missing.0 == 1 && missing.2.contains("not found in any table"), "{missing:?}");
-    let full_range =
-        ["--start-token", "-9223372036854775808", "--end-token", "9223372036854775807"];
+    let full_range = ["-st", "-9223372036854775808", "-et", "9223372036854775807"];
     helenus_ok(dir.path(), &[&["compact"], &full_range[..], &["shop", "orders"]].concat());
     assert!(!files().iter().any(|file| after.contains(file)));
     assert_eq!(node.stop().code(), Some(0));

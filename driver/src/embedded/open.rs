@@ -30,7 +30,8 @@ fn shared_runtime() -> Result<&'static TokioRuntime> {
     if let Some(shared) = SHARED.get() {
         return Ok(shared);
     }
-    let runtime = TokioRuntime::new(SHARED_THREADS).map_err(|error| os_error("start threads", error))?;
+    let runtime =
+        TokioRuntime::new(SHARED_THREADS).map_err(|error| os_error("start threads", error))?;
     Ok(SHARED.get_or_init(|| runtime))
 }
 
@@ -88,7 +89,10 @@ fn open_blocking(
     let platform = Platform {
         disk: Arc::new(disk),
         clock: Arc::new(RealClock::new()),
-        random: Arc::new(RealRandom::new().map_err(|error| os_error("seed the random number generator", error))?),
+        random: Arc::new(
+            RealRandom::new()
+                .map_err(|error| os_error("seed the random number generator", error))?,
+        ),
         runtime: node_runtime,
     };
     let node = Node::open(platform, config).map_err(storage_error)?;

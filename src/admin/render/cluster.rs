@@ -3,10 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use serde_json::Value;
-
+use super::Out;
 use super::layout::{AddressFormatter, header_row, size_or_unknown, table};
-use super::{Out, parse};
 use helenus_node::admin::{
     ClusterDescription, DescribedMember, Endpoint, GossipInfo, NodeStatus, RingToken,
 };
@@ -15,26 +13,26 @@ use helenus_node::admin::{
 const NO_OWNERSHIP: &str = "Note: Non-system keyspaces don't have the same replication settings, \
                             effective ownership information is meaningless";
 
-fn datacenter_title(out: Out<'_>, datacenter: &str) -> io::Result<()> {
-    let title = format!("Datacenter: {datacenter}");
-    writeln!(out, "{title}\n{}", "=".repeat(title.chars().count()))
-}
-
 /// Formats a percentage, or `?` if it is unknown.
 fn format_percent(percent: Option<f64>, digits: usize) -> String {
     percent.map_or_else(|| "?".to_owned(), |percent| format!("{percent:.digits$}%"))
 }
 
-pub(in crate::admin) fn status(out: Out<'_>, value: Value) -> io::Result<()> {
-    let nodes: Vec<NodeStatus> = parse(value)?;
+pub(in crate::admin) fn status(
+    out: Out<'_>,
+    nodes: Vec<NodeStatus>,
+    print_port: bool,
+) -> io::Result<()> {
     let pairs = nodes.iter().map(|node| (node.address.as_str(), node.host_id.as_str()));
-    let addresses = AddressFormatter::new(pairs);
+    let addresses = AddressFormatter::new(pairs, print_port);
     let datacenters: BTreeSet<&str> = nodes.iter().map(|node| node.datacenter.as_str()).collect();
     let is_effective = nodes.iter().any(|node| node.effective);
+    let drained = if nodes.iter().any(|node| node.status.ends_with('D')) { "/Drained" } else { "" };
     let owns = if is_effective { "Owns (effective)" } else { "Owns" };
     for datacenter in datacenters {
-        datacenter_title(out, datacenter)?;
-        writeln!(out, "Status=Up/Down\n|/ State=Normal/Leaving/Joining/Moving/Drained")?;
+        let title = format!("Datacenter: {datacenter}");
+        writeln!(out, "{title}\n{}", "=".repeat(title.chars().count()))?;
+        writeln!(out, "Status=Up/Down\n|/ State=Normal/Leaving/Joining/Moving{drained}")?;
         let mut rows =
             vec![header_row(["--", "Address", "Load", "Tokens", owns, "Host ID", "Rack"])];
         for node in nodes.iter().filter(|node| node.datacenter == datacenter) {
@@ -63,56 +61,70 @@ pub(in crate::admin) fn status(out: Out<'_>, value: Value) -> io::Result<()> {
     }
 }
 
-pub(in crate::admin) fn ring(out: Out<'_>, value: Value) -> io::Result<()> {
-    let tokens: Vec<RingToken> = parse(value)?;
+pub(in crate::admin) fn ring(
+    out: Out<'_>,
+    tokens: Vec<RingToken>,
+    print_port: bool,
+) -> io::Result<()> {
     let mut ports: BTreeMap<&str, BTreeSet<u16>> = BTreeMap::new();
     for entry in &tokens {
         ports.entry(&entry.address).or_default().insert(entry.port);
     }
     let pairs = ports.iter().flat_map(|(ip, ports)| ports.iter().map(|port| (*ip, *port)));
     let ids: Vec<(&str, String)> = pairs.map(|(ip, port)| (ip, port.to_string())).collect();
-    let addresses = AddressFormatter::new(ids.iter().map(|(ip, id)| (*ip, id.as_str())));
+    let addresses =
+        AddressFormatter::new(ids.iter().map(|(ip, id)| (*ip, id.as_str())), print_port);
     let datacenters: BTreeSet<&str> =
         tokens.iter().map(|entry| entry.datacenter.as_str()).collect();
+    let address = |entry: &RingToken| addresses.format(&entry.address, entry.port);
+    let width = tokens.iter().map(|entry| address(entry).len()).max().unwrap_or(0);
+    let line = |out: Out<'_>, [address, rack, status, state, load, owns, token]: [&str; 7]| {
+        writeln!(
+            out,
+            "{address:<width$}  {rack:<11} {status:<7}{state:<8}{load:<16}{owns:<20}{token}"
+        )
+    };
+    writeln!(out)?;
     for datacenter in datacenters {
-        datacenter_title(out, datacenter)?;
-        let mut rows =
-            vec![header_row(["Address", "Rack", "Status", "State", "Load", "Owns", "Token"])];
-        for entry in tokens.iter().filter(|entry| entry.datacenter == datacenter) {
-            rows.push(vec![
-                addresses.format(&entry.address, entry.port),
-                entry.rack.clone(),
-                entry.status.clone(),
-                entry.state.clone(),
-                size_or_unknown(entry.load),
-                format_percent(entry.owns, 2),
-                entry.token.to_string(),
-            ]);
+        let entries: Vec<_> =
+            tokens.iter().filter(|entry| entry.datacenter == datacenter).collect();
+        writeln!(out, "Datacenter: {datacenter}\n==========")?;
+        line(out, ["Address", "Rack", "Status", "State", "Load", "Owns", "Token"])?;
+        // The last token comes first as well, because the first range wraps around from it.
+        if let [_, .., last] = entries[..] {
+            line(out, ["", "", "", "", "", "", &last.token.to_string()])?;
         }
-        table(out, &rows)?;
+        for entry in entries {
+            let (load, owns) = (size_or_unknown(entry.load), format_percent(entry.owns, 2));
+            let (address, token) = (address(entry), entry.token.to_string());
+            line(out, [&address, &entry.rack, &entry.status, &entry.state, &load, &owns, &token])?;
+        }
         writeln!(out)?;
     }
     match tokens.iter().any(|entry| entry.owns.is_none()) {
-        true => writeln!(out, "{NO_OWNERSHIP}"),
+        true => writeln!(out, "  {NO_OWNERSHIP}"),
         false => Ok(()),
     }
 }
 
-pub(in crate::admin) fn describecluster(out: Out<'_>, value: Value) -> io::Result<()> {
-    let cluster: ClusterDescription = parse(value)?;
+pub(in crate::admin) fn describecluster(
+    out: Out<'_>,
+    cluster: ClusterDescription,
+) -> io::Result<()> {
     writeln!(out, "Cluster Information:")?;
     writeln!(out, "\tName: {}\n\tID: {}", cluster.name, cluster.id)?;
     writeln!(out, "\tPartitioner: {}", cluster.partitioner)?;
     writeln!(out, "\tSchema versions:")?;
     for (version, addresses) in &cluster.schema_versions {
-        writeln!(out, "\t\t{version}: [{}]", addresses.join(", "))?;
+        writeln!(out, "\t\t{version}: [{}]\n", addresses.join(", "))?;
     }
     let count = |predicate: &dyn Fn(&DescribedMember) -> bool| {
         cluster.members.iter().filter(|member| predicate(member)).count()
     };
-    writeln!(out, "\nStats for all nodes:")?;
+    writeln!(out, "Stats for all nodes:")?;
     writeln!(out, "\tLive: {}", count(&|member| member.up))?;
     writeln!(out, "\tJoining: {}", count(&|member| member.state == "joining"))?;
+    writeln!(out, "\tMoving: 0")?;
     writeln!(out, "\tLeaving: {}", count(&|member| member.state == "leaving"))?;
     writeln!(out, "\tUnreachable: {}", count(&|member| !member.up))?;
     writeln!(out, "\nData Centers:")?;
@@ -125,9 +137,9 @@ pub(in crate::admin) fn describecluster(out: Out<'_>, value: Value) -> io::Resul
     }
     writeln!(out, "\nDatabase versions:")?;
     for (version, addresses) in &cluster.database_versions {
-        writeln!(out, "\t{version}: [{}]", addresses.join(", "))?;
+        writeln!(out, "\t{version}: [{}]\n", addresses.join(", "))?;
     }
-    writeln!(out, "\nMetadata:")?;
+    writeln!(out, "Metadata:")?;
     let leader = cluster.leader.as_deref().unwrap_or("unknown");
     writeln!(out, "\tVersion: {}\n\tTerm: {}", cluster.metadata_epoch, cluster.term)?;
     writeln!(out, "\tLeader: {leader}\n\tFeature level: {}", cluster.feature_level)?;
@@ -166,11 +178,14 @@ pub(in crate::admin) fn describecluster(out: Out<'_>, value: Value) -> io::Resul
     Ok(())
 }
 
-pub(in crate::admin) fn getendpoints(out: Out<'_>, value: Value) -> io::Result<()> {
-    let endpoints: Vec<Endpoint> = parse(value)?;
+pub(in crate::admin) fn getendpoints(
+    out: Out<'_>,
+    endpoints: Vec<Endpoint>,
+    print_port: bool,
+) -> io::Result<()> {
     let pairs =
         endpoints.iter().map(|endpoint| (endpoint.address.as_str(), endpoint.host_id.as_str()));
-    let addresses = AddressFormatter::new(pairs);
+    let addresses = AddressFormatter::new(pairs, print_port);
     for endpoint in &endpoints {
         let pending = if endpoint.pending { " (pending)" } else { "" };
         writeln!(out, "{}{pending}", addresses.format(&endpoint.address, endpoint.port))?;
@@ -178,8 +193,7 @@ pub(in crate::admin) fn getendpoints(out: Out<'_>, value: Value) -> io::Result<(
     Ok(())
 }
 
-pub(in crate::admin) fn gossipinfo(out: Out<'_>, value: Value) -> io::Result<()> {
-    let nodes: Vec<GossipInfo> = parse(value)?;
+pub(in crate::admin) fn gossipinfo(out: Out<'_>, nodes: Vec<GossipInfo>) -> io::Result<()> {
     for node in &nodes {
         writeln!(out, "/{}", node.address)?;
         writeln!(out, "  host id:{}", node.host_id)?;
@@ -200,7 +214,8 @@ pub(in crate::admin) fn gossipinfo(out: Out<'_>, value: Value) -> io::Result<()>
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde::de::DeserializeOwned;
+    use serde_json::{Value, json};
 
     use super::*;
 
@@ -212,9 +227,12 @@ mod tests {
         })
     }
 
-    fn render_to_string(show: fn(Out<'_>, Value) -> io::Result<()>, value: Value) -> String {
+    fn render_to_string<T: DeserializeOwned>(
+        show: fn(Out<'_>, T, bool) -> io::Result<()>,
+        value: Value,
+    ) -> String {
         let mut out = Vec::new();
-        show(&mut out, value).unwrap();
+        show(&mut out, serde_json::from_value(value).unwrap(), false).unwrap();
         String::from_utf8(out).unwrap()
     }
 
@@ -225,7 +243,7 @@ mod tests {
         assert_eq!(
             render_to_string(status, nodes),
             "Datacenter: dc1\n===============\nStatus=Up/Down\n\
-             |/ State=Normal/Leaving/Joining/Moving/Drained\n\
+             |/ State=Normal/Leaving/Joining/Moving\n\
              --  Address    Load      Tokens  Owns (effective)  Host ID    Rack\n\
              UN  10.0.0.1   2.00 KiB  16      100.0%            10.0.0.1   r1\n\
              DL  10.0.0.12  2.00 KiB  16      5.0%              10.0.0.12  r1\n\n"

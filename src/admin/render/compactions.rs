@@ -1,44 +1,47 @@
-//! Output of `compactionstats` and `stop`.
+//! Output of `compactionstats`.
 
 use std::io;
 
-use serde_json::Value;
-
-use super::layout::{header_row, size, table};
-use super::{Out, parse};
+use super::Out;
+use super::layout::{SizeFormat, header_row, table};
 use helenus_node::admin::CompactionStats;
 
-pub(in crate::admin) fn compactionstats(out: Out<'_>, value: Value) -> io::Result<()> {
-    let stats: CompactionStats = parse(value)?;
-    let throughput = stats.compaction_throughput;
-    let throughput = throughput.map_or("unlimited".to_owned(), |rate| format!("{}/s", size(rate)));
-    let rows = [
-        ("concurrent compactors", stats.concurrent_compactors.to_string()),
-        ("compaction throughput", throughput),
-        ("pending tasks", stats.pending_tasks.values().sum::<u64>().to_string()),
-        ("compactions completed", stats.compactions_completed.to_string()),
-        ("compactions failed", stats.compactions_failed.to_string()),
-        ("compactions stopped", stats.compactions_stopped.to_string()),
-        ("data compacted", size(stats.bytes_compacted)),
+pub(in crate::admin) fn compactionstats(
+    out: Out<'_>,
+    stats: CompactionStats,
+    sizes: SizeFormat,
+) -> io::Result<()> {
+    let row = |name: &str, value: String| vec![name.to_owned(), value];
+    let throughput = match stats.compaction_throughput {
+        Some(rate) => format!("{:?}", rate as f64 / f64::from(1 << 20)),
+        None => "throttling disabled (0)".to_owned(),
+    };
+    let mut rows = vec![
+        row("concurrent compactors", stats.concurrent_compactors.to_string()),
+        row("pending tasks", stats.pending_tasks.values().sum::<u64>().to_string()),
     ];
-    table(out, &rows.map(|(name, value)| vec![name.to_owned(), value]))?;
-    for (name, pending) in &stats.pending_tasks {
-        writeln!(out, "- {name}: {pending}")?;
-    }
+    let pending = stats.pending_tasks.iter();
+    rows.extend(pending.map(|(name, count)| row(&name.replacen('.', " ", 1), count.to_string())));
+    rows.extend([
+        row("compactions completed", stats.compactions_completed.to_string()),
+        row("data compacted", sizes.number(stats.bytes_compacted)),
+        row("compactions aborted", stats.compactions_stopped.to_string()),
+        row("compactions failed", stats.compactions_failed.to_string()),
+        row("compaction throughput (MiB/s)", throughput),
+    ]);
+    table(out, &rows)?;
     if stats.active.is_empty() {
-        return writeln!(out, "\nNo active compactions.");
+        return Ok(());
     }
-    writeln!(out)?;
     let mut rows = vec![header_row([
         "id",
         "compaction type",
         "keyspace",
         "table",
-        "SSTables",
         "completed",
         "total",
+        "unit",
         "progress",
-        "remaining time",
     ])];
     for task in &stats.active {
         rows.push(vec![
@@ -46,19 +49,16 @@ pub(in crate::admin) fn compactionstats(out: Out<'_>, value: Value) -> io::Resul
             task.compaction_type.clone(),
             task.keyspace.clone(),
             task.table.clone(),
-            task.sstables.to_string(),
-            size(task.completed),
-            size(task.total),
+            sizes.number(task.completed),
+            sizes.number(task.total),
+            "bytes".to_owned(),
             format!("{:.2}%", 100.0 * task.completed as f64 / task.total.max(1) as f64),
-            task.remaining_seconds.map_or_else(|| "?".to_owned(), format_remaining),
         ]);
     }
-    table(out, &rows)
-}
-
-pub(in crate::admin) fn stop(out: Out<'_>, value: Value) -> io::Result<()> {
-    let stopped: usize = parse(value)?;
-    writeln!(out, "Compactions stopped: {stopped}")
+    table(out, &rows)?;
+    let remaining = stats.active.iter().filter_map(|task| task.remaining_seconds).reduce(f64::max);
+    let remaining = remaining.map_or_else(|| "n/a".to_owned(), format_remaining);
+    writeln!(out, "active compaction remaining time  {remaining}")
 }
 
 /// Formats the remaining time as nodetool does: `0h01m05s`.
@@ -85,13 +85,15 @@ mod tests {
                 "sstables": 4, "completed": 1024, "total": 4096, "remaining_seconds": 3724.2,
             }],
         });
-        compactionstats(&mut out, stats).unwrap();
+        let sizes = SizeFormat { human_readable: true };
+        compactionstats(&mut out, serde_json::from_value(stats).unwrap(), sizes).unwrap();
         let out = String::from_utf8(out).unwrap();
         for line in [
-            "compaction throughput  64.00 MiB/s\n",
-            "pending tasks          3\n",
-            "- shop.orders: 3\n",
-            "x   compaction       shop      orders  4         1.00 KiB   4.00 KiB  25.00%    1h02m05s\n",
+            "compaction throughput (MiB/s)  64.0\n",
+            "pending tasks                  3\n",
+            "shop orders                    3\n",
+            "x   compaction       shop      orders  1.00 KiB   4.00 KiB  bytes  25.00%\n",
+            "active compaction remaining time  1h02m05s\n",
         ] {
             assert!(out.contains(line), "{line}{out}");
         }

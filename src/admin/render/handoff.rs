@@ -1,32 +1,28 @@
-//! Output of `statushandoff`, `listpendinghints` and `ready`.
+//! Output of `statushandoff` and `listpendinghints`.
 
 use std::io;
 
-use cql_lite::types::text::print_timestamp_iso;
-use serde_json::Value;
+use jiff::Timestamp;
 
+use super::Out;
 use super::layout::{header_row, size, table};
-use super::{Out, parse};
 use helenus_node::admin::PendingHints;
 
-pub(in crate::admin) fn ready(out: Out<'_>, value: Value) -> io::Result<()> {
-    let message: String = parse(value)?;
-    writeln!(out, "{message}")
-}
-
-pub(in crate::admin) fn statushandoff(out: Out<'_>, value: Value) -> io::Result<()> {
-    let running: bool = parse(value)?;
+pub(in crate::admin) fn statushandoff(out: Out<'_>, running: bool) -> io::Result<()> {
     let not = if running { "" } else { "not " };
     writeln!(out, "Hinted handoff is {not}running")
 }
 
-pub(in crate::admin) fn listpendinghints(out: Out<'_>, value: Value) -> io::Result<()> {
-    let targets: Vec<PendingHints> = parse(value)?;
+pub(in crate::admin) fn listpendinghints(
+    out: Out<'_>,
+    targets: Vec<PendingHints>,
+) -> io::Result<()> {
     if targets.is_empty() {
         return writeln!(out, "This node does not have any pending hints");
     }
     let time = |micros: Option<i64>| {
-        micros.map_or_else(|| "-".to_owned(), |micros| print_timestamp_iso(micros / 1000))
+        let time = micros.and_then(|micros| Timestamp::from_microsecond(micros).ok());
+        time.map_or_else(|| "-".to_owned(), |time| time.strftime("%F %T,%3f").to_string())
     };
     let mut rows = vec![header_row([
         "Host ID",
@@ -35,10 +31,10 @@ pub(in crate::admin) fn listpendinghints(out: Out<'_>, value: Value) -> io::Resu
         "DC",
         "Status",
         "Total files",
-        "Size",
-        "Unflushed",
         "Newest",
         "Oldest",
+        "Size",
+        "Unflushed",
     ])];
     for target in &targets {
         rows.push(vec![
@@ -48,10 +44,10 @@ pub(in crate::admin) fn listpendinghints(out: Out<'_>, value: Value) -> io::Resu
             target.datacenter.clone(),
             target.status.clone(),
             target.total_files.to_string(),
-            size(target.bytes),
-            target.pending.to_string(),
             time(target.newest_micros),
             time(target.oldest_micros),
+            size(target.bytes),
+            target.pending.to_string(),
         ]);
     }
     table(out, &rows)

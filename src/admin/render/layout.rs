@@ -4,6 +4,26 @@ use std::io;
 
 use super::Out;
 
+/// nodetool's choice between exact and human-readable sizes.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(crate) struct SizeFormat {
+    /// Show sizes in KiB, MiB, GiB or TiB instead of bytes
+    #[arg(short = 'H', long)]
+    pub(super) human_readable: bool,
+}
+
+impl SizeFormat {
+    /// Formats an exact size as a bare number.
+    pub(super) fn number(self, bytes: u64) -> String {
+        if self.human_readable { size(bytes) } else { bytes.to_string() }
+    }
+
+    /// Formats an exact size with the unit `bytes`.
+    pub(super) fn with_unit(self, bytes: u64) -> String {
+        if self.human_readable { size(bytes) } else { format!("{bytes} bytes") }
+    }
+}
+
 /// Formats a size as nodetool does: `104.55 KiB`.
 pub(super) fn size(bytes: u64) -> String {
     const UNITS: [&str; 4] = ["KiB", "MiB", "GiB", "TiB"];
@@ -49,21 +69,25 @@ pub(super) fn header_row<const N: usize>(names: [&str; N]) -> Vec<String> {
     names.map(str::to_owned).to_vec()
 }
 
-/// Formats node addresses, including ports only if two nodes share an IP address.
+/// Formats node addresses, including ports if requested or if two nodes share an IP address.
 pub(super) struct AddressFormatter {
     with_ports: bool,
 }
 
 impl AddressFormatter {
     /// Creates a formatter from the `(address, host id)` pairs of all nodes in the output.
-    pub(super) fn new<'a>(nodes: impl Iterator<Item = (&'a str, &'a str)>) -> AddressFormatter {
+    pub(super) fn new<'a>(
+        nodes: impl Iterator<Item = (&'a str, &'a str)>,
+        print_port: bool,
+    ) -> AddressFormatter {
         let mut nodes: Vec<_> = nodes.collect();
         nodes.sort_unstable();
         nodes.dedup();
-        let with_ports = nodes.windows(2).any(|pair| match pair {
-            [left, right] => left.0 == right.0,
-            _ => false,
-        });
+        let with_ports = print_port
+            || nodes.windows(2).any(|pair| match pair {
+                [left, right] => left.0 == right.0,
+                _ => false,
+            });
         AddressFormatter { with_ports }
     }
 
@@ -91,12 +115,14 @@ mod tests {
     #[test]
     fn ports_are_shown_only_for_shared_addresses() {
         let distinct_ips =
-            AddressFormatter::new([("10.0.0.1", "a"), ("10.0.0.2", "b")].into_iter());
+            AddressFormatter::new([("10.0.0.1", "a"), ("10.0.0.2", "b")].into_iter(), false);
         assert_eq!(distinct_ips.format("10.0.0.1", 7000), "10.0.0.1");
-        let shared_ip = AddressFormatter::new([("10.0.0.1", "a"), ("10.0.0.1", "b")].into_iter());
+        let shared_ip =
+            AddressFormatter::new([("10.0.0.1", "a"), ("10.0.0.1", "b")].into_iter(), false);
         assert_eq!(shared_ip.format("10.0.0.1", 7000), "10.0.0.1:7000");
         // `ring` lists a node once per token.
-        let repeated = AddressFormatter::new([("10.0.0.1", "a"), ("10.0.0.1", "a")].into_iter());
+        let repeated =
+            AddressFormatter::new([("10.0.0.1", "a"), ("10.0.0.1", "a")].into_iter(), false);
         assert_eq!(repeated.format("10.0.0.1", 7000), "10.0.0.1");
     }
 

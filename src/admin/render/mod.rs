@@ -5,129 +5,48 @@ mod compactions;
 mod handoff;
 mod layout;
 mod node;
+mod tablestats;
 mod traffic;
 
-use std::fmt::Display;
 use std::io::{self, Write};
 
-use serde::de::DeserializeOwned;
-use serde_json::Value;
+use helenus_node::ListedSnapshot;
+use serde::Serialize;
 
 pub(super) use cluster::{describecluster, getendpoints, gossipinfo, ring, status};
-pub(super) use compactions::{compactionstats, stop};
-pub(super) use handoff::{listpendinghints, ready, statushandoff};
-use helenus_node::ListedSnapshot;
-use helenus_node::admin::TableStatsReport;
-use layout::{size, table};
-use node::describe_corrupt_sstable;
-pub(super) use node::{info, info_with_tokens};
-pub(super) use traffic::{netstats, proxyhistograms, tablehistograms, tpstats};
+pub(super) use compactions::compactionstats;
+pub(super) use handoff::{listpendinghints, statushandoff};
+pub(super) use layout::SizeFormat;
+use layout::{header_row, size, table};
+pub(super) use node::info;
+pub(super) use tablestats::{tablestats, tablestats_json, tablestats_sorted};
+pub(super) use traffic::{netstats, proxyhistograms, tablehistograms, tpstats, tpstats_json};
 
 type Out<'a> = &'a mut dyn Write;
 
-fn parse<T: DeserializeOwned>(value: Value) -> io::Result<T> {
-    serde_json::from_value(value).map_err(io::Error::from)
+pub(super) fn json(out: Out<'_>, value: &impl Serialize) -> io::Result<()> {
+    serde_json::to_writer_pretty(&mut *out, value)?;
+    writeln!(out)
 }
 
-pub(super) fn no_output(_: Out<'_>, _: Value) -> io::Result<()> {
-    Ok(())
-}
-
-pub(super) fn quarantine(out: Out<'_>, value: Value) -> io::Result<()> {
-    let paths: Vec<String> = parse(value)?;
+pub(super) fn quarantine(out: Out<'_>, paths: Vec<String>) -> io::Result<()> {
     paths.iter().try_for_each(|path| writeln!(out, "Quarantined: {path}"))
 }
 
-pub(super) fn tablestats(out: Out<'_>, value: Value) -> io::Result<()> {
-    let tables: Vec<TableStatsReport> = parse(value)?;
-    writeln!(out, "Total number of tables: {}\n----------------", tables.len())?;
-    let mut keyspaces: Vec<&str> = tables.iter().map(|table| table.keyspace.as_str()).collect();
-    keyspaces.sort_unstable();
-    keyspaces.dedup();
-    for keyspace in keyspaces {
-        let keyspace_tables = || tables.iter().filter(|table| table.keyspace == keyspace);
-        writeln!(out, "Keyspace : {keyspace}")?;
-        let reads: u64 = keyspace_tables().map(|table| table.local_read_count).sum();
-        let writes: u64 = keyspace_tables().map(|table| table.local_write_count).sum();
-        let flushes: u64 = keyspace_tables().map(|table| table.pending_flushes).sum();
-        let read = mean(
-            keyspace_tables().map(|table| (table.local_read_count, table.local_read_latency_ms)),
-        );
-        let write = mean(
-            keyspace_tables().map(|table| (table.local_write_count, table.local_write_latency_ms)),
-        );
-        writeln!(out, "\tRead Count: {reads}\n\tRead Latency: {}", milliseconds(read))?;
-        writeln!(out, "\tWrite Count: {writes}\n\tWrite Latency: {}", milliseconds(write))?;
-        writeln!(out, "\tPending Flushes: {flushes}")?;
-        for stats in keyspace_tables() {
-            let mut line = |name: &str, value: &dyn Display| writeln!(out, "\t\t{name}: {value}");
-            line(&format!("Table: {}\n\t\tSSTable count", stats.table), &stats.sstable_count)?;
-            line("Space used (live)", &stats.space_used_live)?;
-            line("Space used by snapshots (total)", &stats.space_used_by_snapshots_total)?;
-            line("Number of partitions (estimate)", &stats.number_of_partitions_estimate)?;
-            line("Number of rows (estimate)", &stats.number_of_rows_estimate)?;
-            line("Number of tombstones (estimate)", &stats.number_of_tombstones_estimate)?;
-            line("Memtable data size", &stats.memtable_data_size)?;
-            line("Memtable count", &stats.memtable_count)?;
-            line("Local read count", &stats.local_read_count)?;
-            line("Local read latency", &milliseconds(stats.local_read_latency_ms))?;
-            line("Local write count", &stats.local_write_count)?;
-            line("Local write latency", &milliseconds(stats.local_write_latency_ms))?;
-            line("Pending flushes", &stats.pending_flushes)?;
-            line("Pending compactions", &stats.pending_compactions)?;
-            let ratio = format!("{:.5}", stats.droppable_tombstone_ratio);
-            line("Droppable tombstone ratio", &ratio)?;
-            let filters = stats.bloom_filter_off_heap_memory_used;
-            line("Bloom filter off heap memory used", &filters)?;
-            let indexes = stats.index_summary_off_heap_memory_used;
-            line("Index summary off heap memory used", &indexes)?;
-            let [min_bytes, max_bytes, mean] = [
-                stats.compacted_partition_minimum_bytes,
-                stats.compacted_partition_maximum_bytes,
-                stats.compacted_partition_mean_bytes,
-            ];
-            line("Compacted partition minimum bytes", &min_bytes)?;
-            line("Compacted partition maximum bytes", &max_bytes)?;
-            line("Compacted partition mean bytes", &mean)?;
-            for file in &stats.corrupt_sstables {
-                writeln!(out, "\t\tCorrupt SSTable: {}", describe_corrupt_sstable(file))?;
-            }
-            writeln!(out)?;
-        }
-        writeln!(out, "----------------")?;
-    }
-    Ok(())
+pub(super) fn snapshot(out: Out<'_>, names: &[String], tag: &str) -> io::Result<()> {
+    let names = if names.is_empty() { "all keyspaces".to_owned() } else { names.join(", ") };
+    writeln!(
+        out,
+        "Requested creating snapshot(s) for [{names}] with snapshot name [{tag}] and options \
+         {{skipFlush=false}}\nSnapshot directory: {tag}"
+    )
 }
 
-pub(super) fn verify(out: Out<'_>, value: Value) -> io::Result<()> {
-    let files: usize = parse(value)?;
-    writeln!(out, "Verified {files} SSTables: no corruption found")
-}
-
-/// Returns the mean latency across tables, weighted by operation count.
-fn mean(tables: impl Iterator<Item = (u64, Option<f64>)>) -> Option<f64> {
-    let samples = tables.filter_map(|(count, latency)| Some((count as f64, latency?)));
-    let (total_count, sum) =
-        samples.fold((0.0, 0.0), |(total_count, sum), (n, ms)| (total_count + n, sum + n * ms));
-    (total_count > 0.0).then(|| sum / total_count)
-}
-
-/// Formats a latency. An unknown value prints as `NaN ms`, as in nodetool.
-fn milliseconds(latency: Option<f64>) -> String {
-    latency.map_or_else(|| "NaN ms".to_owned(), |latency| format!("{latency:.3} ms"))
-}
-
-pub(super) fn snapshot(out: Out<'_>, value: Value) -> io::Result<()> {
-    let tag: String = parse(value)?;
-    writeln!(out, "Snapshot directory: {tag}")
-}
-
-pub(super) fn listsnapshots(out: Out<'_>, value: Value) -> io::Result<()> {
-    let snapshots: Vec<ListedSnapshot> = parse(value)?;
+pub(super) fn listsnapshots(out: Out<'_>, snapshots: Vec<ListedSnapshot>) -> io::Result<()> {
+    writeln!(out, "Snapshot Details: ")?;
     if snapshots.is_empty() {
         return writeln!(out, "There are no snapshots");
     }
-    writeln!(out, "Snapshot Details:")?;
     let header = [
         "Snapshot name",
         "Keyspace name",
@@ -135,8 +54,9 @@ pub(super) fn listsnapshots(out: Out<'_>, value: Value) -> io::Result<()> {
         "True size",
         "Size on disk",
         "Creation time",
+        "Expiration time",
     ];
-    let mut rows = vec![header.map(str::to_string).to_vec()];
+    let mut rows = vec![header_row(header)];
     for snapshot in &snapshots {
         rows.push(vec![
             snapshot.snapshot_name.clone(),
@@ -149,13 +69,11 @@ pub(super) fn listsnapshots(out: Out<'_>, value: Value) -> io::Result<()> {
     }
     table(out, &rows)?;
     let total: u64 = snapshots.iter().map(|snapshot| snapshot.true_size).sum();
-    writeln!(out, "\nTotal TrueDiskSpaceUsed: {}", size(total))
+    writeln!(out, "\nTotal TrueDiskSpaceUsed: {}\n", size(total))
 }
 
-pub(super) fn clearsnapshot(out: Out<'_>, value: Value) -> io::Result<()> {
-    let cleared: Vec<String> = parse(value)?;
-    match cleared.as_slice() {
-        [] => writeln!(out, "There are no snapshots"),
-        cleared => writeln!(out, "Cleared: {}", cleared.join(", ")),
-    }
+pub(super) fn clearsnapshot(out: Out<'_>, tag: Option<&str>) -> io::Result<()> {
+    let snapshots =
+        tag.map_or("[all snapshots]".to_owned(), |tag| format!("snapshot name [{tag}]"));
+    writeln!(out, "Requested clearing snapshot(s) for [all keyspaces] with {snapshots}")
 }

@@ -3,36 +3,28 @@
 use std::fmt::Display;
 use std::io;
 
-use serde_json::Value;
-
+use super::Out;
 use super::layout::size;
-use super::{Out, parse};
 use helenus_node::admin::{CorruptSsTable, NodeInfo};
 
-pub(in crate::admin) fn info(out: Out<'_>, value: Value) -> io::Result<()> {
-    show_info(out, &parse(value)?, false)
-}
-
-pub(in crate::admin) fn info_with_tokens(out: Out<'_>, value: Value) -> io::Result<()> {
-    show_info(out, &parse(value)?, true)
-}
-
-fn show_info(out: Out<'_>, info: &NodeInfo, all_tokens: bool) -> io::Result<()> {
+pub(in crate::admin) fn info(out: Out<'_>, info: NodeInfo, all_tokens: bool) -> io::Result<()> {
     let mut line = |name: &str, value: &dyn Display| writeln!(out, "{name:<23}: {value}");
     line("ID", &info.id)?;
+    line("Gossip active", &info.gossip_active)?;
+    line("Native Transport active", &info.native_transport_active)?;
+    line("Load", &size(info.load))?;
+    line("Generation No", &info.generation_no)?;
+    line("Uptime (seconds)", &info.uptime_seconds)?;
+    line("Data Center", &info.data_center)?;
+    line("Rack", &info.rack)?;
     line("Cluster", &format_args!("{} ({})", info.cluster_name, info.cluster_id))?;
     line("Version", &format_args!("{} (Cassandra {})", info.version, info.release_version))?;
     line("Address", &info.address)?;
     line("State", &info.state)?;
-    line("Gossip active", &info.gossip_active)?;
-    let native = format_args!("{} ({})", info.native_transport_active, info.native_address);
-    line("Native Transport active", &native)?;
+    line("Native Address", &info.native_address)?;
     line("Members up", &format_args!("{} of {}", info.members_up, info.members))?;
     let metadata = format_args!("version {}, {}", info.metadata_epoch, info.metadata_role);
     line("Metadata", &metadata)?;
-    line("Load", &size(info.load))?;
-    line("Generation No", &info.generation_no)?;
-    line("Uptime (seconds)", &info.uptime_seconds)?;
     let memory = format_args!("{} / {}", size(info.memtable_bytes), size(info.memtable_bytes_max));
     line("Memtables", &memory)?;
     let cache =
@@ -41,8 +33,6 @@ fn show_info(out: Out<'_>, info: &NodeInfo, all_tokens: bool) -> io::Result<()> 
     line("Commit Log", &info.commit_log_mode)?;
     line("Pending Compactions", &info.pending_compactions)?;
     line("Data Directory", &info.data_dir)?;
-    line("Data Center", &info.data_center)?;
-    line("Rack", &info.rack)?;
     if let Some(failure) = &info.failure {
         line("Write rejection reason", failure)?;
     }
@@ -52,7 +42,7 @@ fn show_info(out: Out<'_>, info: &NodeInfo, all_tokens: bool) -> io::Result<()> 
     for file in &info.corrupt_sstables {
         line("Corrupt SSTable", &describe_corrupt_sstable(file))?;
     }
-    if all_tokens {
+    if all_tokens || info.tokens.len() == 1 {
         return info.tokens.iter().try_for_each(|token| line("Token", token));
     }
     let count = info.tokens.len();

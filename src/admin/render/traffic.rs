@@ -2,40 +2,39 @@
 
 use std::io;
 
-use serde_json::Value;
-
-use super::layout::{header_row, size, table};
-use super::{Out, parse};
+use super::layout::{SizeFormat, header_row, table};
+use super::{Out, json};
 use helenus_node::admin::{NetStats, Percentiles, PoolStats, ProxyHistograms, TableHistograms};
 
-pub(in crate::admin) fn netstats(out: Out<'_>, value: Value) -> io::Result<()> {
-    let stats: NetStats = parse(value)?;
+pub(in crate::admin) fn netstats(
+    out: Out<'_>,
+    stats: NetStats,
+    sizes: SizeFormat,
+) -> io::Result<()> {
     writeln!(out, "Mode: {}", stats.mode)?;
-    match &stats.receiving {
-        None => writeln!(out, "Not receiving any streams.")?,
-        Some(receiving) => {
-            let percent = 100 * receiving.ranges_done / receiving.ranges_total.max(1);
-            writeln!(
-                out,
-                "Receiving ranges: {} of {} ({percent}%), {}",
-                receiving.ranges_done,
-                receiving.ranges_total,
-                size(receiving.bytes)
-            )?;
-            if let Some(name) = &receiving.table {
-                writeln!(out, "    current table: {name}")?;
-            }
-            if let Some(reason) = &receiving.blocked_on {
-                writeln!(out, "    blocked: {reason}")?;
-            }
+    if stats.receiving.is_none() && stats.sending.is_empty() {
+        writeln!(out, "Not sending any streams.")?;
+    }
+    if let Some(receiving) = &stats.receiving {
+        let percent = 100 * receiving.ranges_done / receiving.ranges_total.max(1);
+        writeln!(
+            out,
+            "Receiving ranges: {} of {} ({percent}%), {}",
+            receiving.ranges_done,
+            receiving.ranges_total,
+            sizes.with_unit(receiving.bytes)
+        )?;
+        if let Some(name) = &receiving.table {
+            writeln!(out, "    current table: {name}")?;
+        }
+        if let Some(reason) = &receiving.blocked_on {
+            writeln!(out, "    blocked: {reason}")?;
         }
     }
     for entry in &stats.sending {
-        writeln!(out, "Streaming to {}: {} sent", entry.to, size(entry.bytes))?;
+        writeln!(out, "Streaming to {}: {} sent", entry.to, sizes.with_unit(entry.bytes))?;
     }
-    if stats.moves.is_empty() {
-        writeln!(out, "No range movements in progress.")?;
-    } else {
+    if !stats.moves.is_empty() {
         let mut rows = vec![header_row(["Keyspace", "To", "From", "Ranges", "Received"])];
         for movement in &stats.moves {
             rows.push(vec![
@@ -51,11 +50,20 @@ pub(in crate::admin) fn netstats(out: Out<'_>, value: Value) -> io::Result<()> {
     }
     writeln!(out, "Read Repair Statistics:")?;
     writeln!(out, "Mismatch (Blocking): {}", stats.read_repair_blocking)?;
+    writeln!(out, "Mismatch (Background): 0")?;
     writeln!(out, "Mutations sent: {}", stats.read_repair_mutations)?;
-    let mut rows = vec![header_row(["Pool Name", "Pending", "Completed", "Dropped"])];
+    let mut rows = vec![header_row(["Pool Name", "Active", "Pending", "Completed", "Dropped"])];
     for entry in &stats.channels {
+        let pool = match entry.channel.as_str() {
+            "urgent" => "Gossip",
+            "normal" => "Small",
+            "large" => "Large",
+            "bulk" => "Bulk",
+            other => other,
+        };
         rows.push(vec![
-            format!("{} messages", entry.channel),
+            format!("{pool} messages"),
+            "n/a".to_owned(),
             entry.pending.to_string(),
             entry.completed.to_string(),
             entry.dropped.to_string(),
@@ -76,9 +84,9 @@ pub(in crate::admin) fn netstats(out: Out<'_>, value: Value) -> io::Result<()> {
             entry.queued.to_string(),
             entry.pending.to_string(),
             entry.sent.to_string(),
-            size(entry.sent_bytes),
+            sizes.with_unit(entry.sent_bytes),
             entry.received.to_string(),
-            size(entry.received_bytes),
+            sizes.with_unit(entry.received_bytes),
             entry.dropped.to_string(),
             entry.timeouts.to_string(),
             entry.opened.to_string(),
@@ -92,8 +100,7 @@ pub(in crate::admin) fn netstats(out: Out<'_>, value: Value) -> io::Result<()> {
     Ok(())
 }
 
-pub(in crate::admin) fn tpstats(out: Out<'_>, value: Value) -> io::Result<()> {
-    let stats: PoolStats = parse(value)?;
+pub(in crate::admin) fn tpstats(out: Out<'_>, stats: PoolStats) -> io::Result<()> {
     let mut rows = vec![header_row([
         "Pool Name",
         "Active",
@@ -110,20 +117,37 @@ pub(in crate::admin) fn tpstats(out: Out<'_>, value: Value) -> io::Result<()> {
     }
     table(out, &rows)?;
     writeln!(out)?;
-    writeln!(out, "Outbound internode messages and their queue latency (micros)")?;
-    let mut rows =
-        vec![header_row(["Message type", "Dropped", "Sent", "50%", "95%", "99%", "Max"])];
+    writeln!(out, "Latencies waiting in queue (micros) per dropped message types")?;
+    let mut rows = vec![header_row(["Message type", "Dropped", "50%", "95%", "99%", "Max"])];
     for (verb, dropped) in &stats.dropped {
         let mut cells = vec![verb.clone(), dropped.to_string()];
-        if let Some(queue_latency) = stats.queue_wait.get(verb) {
-            cells.push(queue_latency.count.to_string());
-            let percentiles =
-                [queue_latency.p50, queue_latency.p95, queue_latency.p99, queue_latency.max];
-            cells.extend(percentiles.map(|micros| format!("{micros:.0}")));
-        }
+        cells.extend(match stats.queue_wait.get(verb) {
+            Some(wait) => [wait.p50, wait.p95, wait.p99, wait.max].map(|us| format!("{us:.1}")),
+            None => ["N/A"; 4].map(str::to_owned),
+        });
         rows.push(cells);
     }
     table(out, &rows)
+}
+
+pub(in crate::admin) fn tpstats_json(out: Out<'_>, stats: PoolStats) -> io::Result<()> {
+    let mut report = serde_json::json!({
+        "ThreadPools": {}, "DroppedMessage": stats.dropped, "WaitLatencies": {},
+    });
+    for row in &stats.pools {
+        report["ThreadPools"][&row.pool] = serde_json::json!({
+            "ActiveTasks": row.active,
+            "PendingTasks": row.pending,
+            "CompletedTasks": row.completed,
+            "CurrentlyBlockedTasks": row.blocked,
+            "TotalBlockedTasks": row.all_time_blocked,
+        });
+    }
+    for (verb, wait) in &stats.queue_wait {
+        let values = PERCENTILE_ROWS.map(|(_, percentile)| percentile(wait));
+        report["WaitLatencies"][verb] = values.to_vec().into();
+    }
+    json(out, &report)
 }
 
 /// A histogram row: its label and an accessor for its value.
@@ -139,51 +163,54 @@ const PERCENTILE_ROWS: [PercentileRow; 7] = [
     ("Max", |entry| entry.max),
 ];
 
-pub(in crate::admin) fn tablehistograms(out: Out<'_>, value: Value) -> io::Result<()> {
-    let tables: Vec<TableHistograms> = parse(value)?;
+pub(in crate::admin) fn tablehistograms(
+    out: Out<'_>,
+    tables: Vec<TableHistograms>,
+) -> io::Result<()> {
     for entry in &tables {
         writeln!(out, "{}/{} histograms", entry.keyspace, entry.table)?;
         let line = |out: Out<'_>, name: &str, cells: [String; 5]| {
-            let [files, write, read, size, cells] = cells;
-            writeln!(out, "{name:<10}{files:>10}{write:>18}{read:>18}{size:>18}{cells:>18}")
+            let [read, write, files, size, cells] = cells;
+            writeln!(out, "{name:<10}{read:>18}{write:>18}{files:>18}{size:>18}{cells:>18}")
         };
-        let titles = ["SSTables", "Write Latency", "Read Latency", "Partition Size", "Cell Count"];
+        let titles = ["Read Latency", "Write Latency", "SSTables", "Partition Size", "Cell Count"];
         line(out, "Percentile", titles.map(str::to_owned))?;
-        line(out, "", ["", "(micros)", "(micros)", "(bytes)", ""].map(str::to_owned))?;
+        line(out, "", ["(micros)", "(micros)", "", "(bytes)", ""].map(str::to_owned))?;
         for (name, percentile) in PERCENTILE_ROWS {
-            let [files, write, read] =
-                [&entry.sstables_per_read, &entry.write_latency, &entry.read_latency]
+            let [read, write, files] =
+                [&entry.read_latency, &entry.write_latency, &entry.sstables_per_read]
                     .map(|entry| format!("{:.2}", percentile(entry)));
             let [size, cells] = [&entry.partition_size, &entry.cell_count]
                 .map(|entry| format!("{:.0}", percentile(entry)));
-            line(out, name, [files, write, read, size, cells])?;
+            line(out, name, [read, write, files, size, cells])?;
         }
         writeln!(out)?;
     }
     Ok(())
 }
 
-pub(in crate::admin) fn proxyhistograms(out: Out<'_>, value: Value) -> io::Result<()> {
-    let histograms: ProxyHistograms = parse(value)?;
+pub(in crate::admin) fn proxyhistograms(
+    out: Out<'_>,
+    histograms: ProxyHistograms,
+) -> io::Result<()> {
     writeln!(out, "proxy histograms")?;
-    let titles = ["Read Latency", "Write Latency", "Range Latency"];
-    let line = |out: Out<'_>, name: &str, cells: [String; 3]| {
-        let [read, write, range] = cells;
-        writeln!(out, "{name:<10}{read:>19}{write:>19}{range:>19}")
+    let line = |out: Out<'_>, name: &str, cells: [&str; 6]| {
+        writeln!(out, "{name:<10}{}", cells.map(|cell| format!("{cell:>19}")).concat())
     };
-    line(out, "Percentile", titles.map(str::to_owned))?;
-    line(out, "", ["(micros)"; 3].map(str::to_owned))?;
+    let titles = [
+        "Read Latency",
+        "Write Latency",
+        "Range Latency",
+        "CAS Read Latency",
+        "CAS Write Latency",
+        "View Write Latency",
+    ];
+    line(out, "Percentile", titles)?;
+    line(out, "", ["(micros)"; 6])?;
     for (name, percentile) in PERCENTILE_ROWS {
-        line(
-            out,
-            name,
-            [histograms.read, histograms.write, histograms.range]
-                .map(|entry| format!("{:.2}", percentile(&entry))),
-        )?;
+        let [read, write, range] = [&histograms.read, &histograms.write, &histograms.range]
+            .map(|entry| format!("{:.2}", percentile(entry)));
+        line(out, name, [&read, &write, &range, "NaN", "NaN", "NaN"])?;
     }
-    line(
-        out,
-        "Count",
-        [histograms.read, histograms.write, histograms.range].map(|entry| entry.count.to_string()),
-    )
+    writeln!(out)
 }

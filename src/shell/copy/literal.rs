@@ -51,7 +51,9 @@ fn scalar(style: &ValueStyle, ty: &CqlType, field: &str) -> Result<Vec<u8>, Stri
             text::parse_hex(digits).ok_or_else(|| format!("'{field}' is not a valid blob"))
         }
         // The default format is also a valid CQL literal.
-        CqlType::Timestamp if style.timestamp_format == datetime::TABLE_FORMAT => parse_plain(field),
+        CqlType::Timestamp if style.timestamp_format == datetime::TABLE_FORMAT => {
+            parse_plain(field)
+        }
         CqlType::Timestamp => match datetime::parse(&style.timestamp_format, field) {
             Some(millis) => Ok(millis.to_be_bytes().to_vec()),
             None => parse_plain(field),

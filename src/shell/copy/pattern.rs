@@ -12,8 +12,9 @@ pub(super) fn matching_files(pattern: &Path) -> Result<Vec<PathBuf>, ShellError>
         return Ok(vec![pattern.to_owned()]);
     }
     // glob's own option for this panics on names that are not UTF-8.
-    let is_hidden =
-        |path: &Path| path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
+    let is_hidden = |path: &Path| {
+        path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
+    };
     let mut files = Vec::new();
     for path in glob::glob(&text).map_err(|error| ShellError::Usage(format!("{text}: {error}")))? {
         let path = path.map_err(|error| ShellError::file(error.path(), error.error()))?;

@@ -1,0 +1,428 @@
+//! Arguments of the admin commands, which follow those of Cassandra 5.0's nodetool.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use helenus_node::admin::TableStatsReport;
+use helenus_node::admin::protocol::TableSelection;
+
+use super::nodetool::unsupported;
+use super::render::SizeFormat;
+
+/// Commands that operate on a running node.
+#[derive(Debug, Subcommand)]
+pub(crate) enum AdminCommand {
+    /// Show the status, load and token count of each node in the cluster
+    #[command(
+        after_help = "Owns is the share of a keyspace's data that a node replicates. It is shown if a \
+        keyspace is given or all keyspaces have the same replication \
+        settings.\n\nExamples:\n  helenus status\n  helenus status shop\n  helenus status \
+        --json | jq '.[].status'"
+    )]
+    Status {
+        #[command(flatten)]
+        node: NodeArgs,
+        /// Keyspace for which to compute effective ownership
+        keyspace: Option<String>,
+    },
+    /// Show the token ring
+    #[command(
+        after_help = "Owns has the same meaning as in `helenus status`.\n\nExamples:\n  helenus ring\n  \
+            helenus ring shop"
+    )]
+    Ring {
+        #[command(flatten)]
+        node: NodeArgs,
+        /// Keyspace for which to compute effective ownership
+        keyspace: Option<String>,
+    },
+    /// Show node information (uptime, load, memory usage, ...)
+    #[command(after_help = "Examples:\n  helenus info\n  helenus info --tokens")]
+    Info {
+        #[command(flatten)]
+        node: NodeArgs,
+        /// List all tokens
+        #[arg(short = 'T', long)]
+        tokens: bool,
+    },
+    /// Show the cluster name, schema versions, members and metadata log roles
+    #[command(after_help = "Examples:\n  helenus describecluster")]
+    Describecluster(NodeArgs),
+    /// Show the replicas that own a partition key
+    #[command(
+        after_help = "Write the key as in cqlsh, without quotes. Separate the components of a composite \
+        key with colons, and escape a literal colon as \\:.\n\nExamples:\n  helenus \
+        getendpoints shop orders 42\n  helenus getendpoints shop visits berlin:2024-01-31"
+    )]
+    Getendpoints {
+        #[command(flatten)]
+        node: NodeArgs,
+        /// Keyspace name
+        keyspace: String,
+        /// Table name
+        table: String,
+        /// Partition key
+        #[arg(allow_hyphen_values = true)]
+        key: String,
+    },
+    /// Show the gossip state of every node
+    #[command(
+        after_help = "Phi is the failure detector's suspicion level; a node is marked down when it \
+            reaches 4.\n\nExamples:\n  helenus gossipinfo"
+    )]
+    Gossipinfo(NodeArgs),
+    /// Show internode connections and streaming progress
+    #[command(after_help = "Examples:\n  helenus netstats")]
+    Netstats {
+        #[command(flatten)]
+        node: NodeArgs,
+        #[command(flatten)]
+        sizes: SizeFormat,
+    },
+    /// Show active and pending tasks per thread pool
+    #[command(after_help = "Examples:\n  helenus tpstats")]
+    Tpstats {
+        #[command(flatten)]
+        node: NodeArgs,
+        /// Print nodetool's JSON layout
+        #[arg(short = 'F', long, value_name = "json", value_parser = only("json"))]
+        format: Option<String>,
+    },
+    /// Show latency histograms of coordinated client requests
+    #[command(
+        after_help = "Latency is measured from reading a request until its response can be sent, over \
+            the last few minutes. CAS and view latencies are not recorded.\n\nExamples:\n  helenus \
+            proxyhistograms"
+    )]
+    Proxyhistograms(NodeArgs),
+    /// Show whether hinted handoff is enabled
+    Statushandoff(NodeArgs),
+    /// Resume storing hints for unavailable nodes
+    Enablehandoff(NodeArgs),
+    /// Stop storing new hints until restart; existing hints are still delivered
+    Disablehandoff(NodeArgs),
+    /// List the pending hints stored on this node
+    Listpendinghints(NodeArgs),
+    /// Delete all hints on this node, or those for the given nodes
+    #[command(
+        after_help = "The hinted writes remain on the other replicas; a QUORUM read propagates them to the \
+        replica that missed them through read repair.\n\nExamples:\n  helenus \
+        truncatehints\n  helenus truncatehints 10.0.0.3"
+    )]
+    Truncatehints {
+        #[command(flatten)]
+        node: NodeArgs,
+        /// Addresses or host ids of the target nodes [default: all]
+        endpoints: Vec<String>,
+    },
+    /// Check that the node is a cluster member and serving clients; exit with 1 if not
+    #[command(
+        after_help = "Intended for readiness probes; equivalent to GET /ready on the metrics \
+        port.\n\nExamples:\n  helenus ready"
+    )]
+    Ready(NodeArgs),
+    /// Flush memtables to SSTables and wait for completion
+    #[command(after_help = "Examples:\n  helenus flush\n  helenus flush shop\n  \
+                            helenus flush shop orders customers")]
+    Flush {
+        #[command(flatten)]
+        node: NodeArgs,
+        #[command(flatten)]
+        tables: TableArgs,
+    },
+    /// Force a major compaction and wait for completion
+    #[command(
+        after_help = "Purges tombstones older than gc_grace_seconds. A large table is compacted one \
+            token range at a time and needs free disk space for one range.\n\nExamples:\n  \
+            helenus compact shop orders\n  helenus compact\n  helenus compact --start-token \
+            0 --end-token 4611686018427387904 shop\n  helenus compact --user-defined \
+            helenus-data/engine/tables/00000400/c34d0bff901502800000000000000000.sst"
+    )]
+    Compact {
+        #[command(flatten)]
+        node: NodeArgs,
+        #[command(flatten)]
+        args: CompactArgs,
+    },
+    /// Show active and pending compactions
+    #[command(after_help = "Examples:\n  helenus compactionstats")]
+    Compactionstats {
+        #[command(flatten)]
+        node: NodeArgs,
+        #[command(flatten)]
+        sizes: SizeFormat,
+    },
+    /// Stop running compactions
+    #[command(
+        after_help = "Partial output is discarded. Compactions resume after one minute; to disable them \
+        for a table, use ALTER TABLE … WITH compaction = {…, 'enabled': \
+        false}.\n\nExamples:\n  helenus stop COMPACTION"
+    )]
+    Stop {
+        #[command(flatten)]
+        node: NodeArgs,
+        /// Type of operation to stop
+        #[arg(value_name = "COMPACTION", value_parser = only("COMPACTION"))]
+        operation: String,
+    },
+    /// Set the total compaction throughput limit until the next restart
+    #[command(after_help = "To persist the limit, configure compaction.bytes_per_second.\n\n\
+                            Examples:\n  helenus setcompactionthroughput 64\n  \
+                            helenus setcompactionthroughput 0")]
+    Setcompactionthroughput {
+        #[command(flatten)]
+        node: NodeArgs,
+        /// Limit in MiB/s; 0 disables throttling
+        mib_per_second: u32,
+    },
+    /// Verify SSTables in full and report corrupt files
+    #[command(
+        after_help = "Runs in the background while the node serves requests. Memtables are not checked. \
+        Exits with 1 if corruption is found.\n\nExamples:\n  helenus verify\n  helenus \
+        verify shop orders"
+    )]
+    Verify {
+        #[command(flatten)]
+        node: NodeArgs,
+        #[command(flatten)]
+        tables: TableArgs,
+        /// Has no effect: all data is always read
+        #[arg(short, long)]
+        extended_verify: bool,
+        /// Has no effect: verification is always enabled
+        #[arg(short, long)]
+        force: bool,
+    },
+    /// Stop serving requests and flush all tables, for example before an upgrade
+    #[command(
+        after_help = "The process keeps running. Until it is restarted, it rejects every request with an \
+        error that makes drivers retry on another node.\n\nExamples:\n  helenus drain && \
+        systemctl restart helenus"
+    )]
+    Drain(NodeArgs),
+    /// Stream this node's data to other nodes and remove it from the cluster
+    #[command(
+        after_help = "The node serves requests until its ranges have been streamed, and then exits. It \
+            can rejoin only with an empty data directory.\n\nExamples:\n  helenus \
+            decommission\n  helenus decommission --force"
+    )]
+    Decommission {
+        #[command(flatten)]
+        node: NodeArgs,
+        /// Decommission even if a keyspace would fall below its replication factor
+        #[arg(short, long)]
+        force: bool,
+    },
+    /// Remove a node that failed while bootstrapping or just after leaving the ring
+    #[command(
+        after_help = "Such a node can block writes and other topology changes. Removing a node that owns \
+        ranges is not supported yet; restart it instead.\n\nExamples:\n  helenus removenode \
+        10.0.0.4"
+    )]
+    Removenode {
+        #[command(flatten)]
+        node: NodeArgs,
+        /// Address or host id of the node to remove
+        #[arg(value_name = "ID", value_parser = parse_removal_target)]
+        target: String,
+    },
+    /// Show table statistics
+    #[command(after_help = "Examples:\n  helenus tablestats shop\n  \
+                            helenus tablestats shop.orders --json")]
+    Tablestats {
+        #[command(flatten)]
+        node: NodeArgs,
+        #[command(flatten)]
+        args: TableStatsArgs,
+    },
+    /// Show latency and partition size histograms for tables
+    #[command(
+        after_help = "Latencies are local to the storage engine. SSTables is the number consulted per \
+            single-partition read. Both cover the last few minutes. A partition is counted \
+            once for each SSTable that contains it.\n\nExamples:\n  helenus tablehistograms \
+            shop orders\n  helenus tablehistograms shop.orders"
+    )]
+    Tablehistograms {
+        #[command(flatten)]
+        node: NodeArgs,
+        /// A keyspace and a table, or KEYSPACE.TABLE [default: all]
+        #[arg(num_args = 0..=2, value_name = "KEYSPACE TABLE")]
+        name: Vec<String>,
+    },
+    /// Remove corrupt SSTables from service without deleting the files
+    #[command(
+        after_help = "Corrupt SSTables are reported in the log and by `helenus info` and `helenus \
+        tablestats`; reads that need them fail. If you have a backup, stop the node and \
+        restore the file instead. After quarantine, data stored only in that file is missing \
+        and rows that it deleted may reappear. The file is moved to \
+        DATA_DIR/engine/damaged.\n\nExamples:\n  helenus quarantine \
+        helenus-data/engine/tables/00000400/c34d0bff901502800000000000000000.sst"
+    )]
+    Quarantine {
+        #[command(flatten)]
+        node: NodeArgs,
+        /// Paths or file names of the SSTables
+        #[arg(required = true, value_name = "FILE")]
+        files: Vec<String>,
+    },
+    /// Take a snapshot of keyspaces or tables using hard links
+    #[command(
+        after_help = "The snapshot is point-in-time consistent across its tables. It is stored in \
+        DATA_DIR/snapshots/TAG; use `helenus restore` to restore it.\n\nExamples:\n  helenus \
+        snapshot -t before-upgrade\n  helenus snapshot -t orders -kt shop.orders,shop.customers"
+    )]
+    Snapshot {
+        #[command(flatten)]
+        node: NodeArgs,
+        #[command(flatten)]
+        args: SnapshotArgs,
+    },
+    /// List snapshots and their disk usage
+    #[command(after_help = "True size is the space that clearing the snapshot would free.\n\n\
+                            Examples:\n  helenus listsnapshots")]
+    Listsnapshots {
+        #[command(flatten)]
+        node: NodeArgs,
+        /// Has no effect: snapshots have no TTL (also -nt)
+        #[arg(long)]
+        no_ttl: bool,
+        /// Has no effect: there are no ephemeral snapshots
+        #[arg(short, long)]
+        ephemeral: bool,
+    },
+    /// Remove one snapshot or all snapshots
+    #[command(after_help = "Examples:\n  helenus clearsnapshot -t before-upgrade\n  \
+                            helenus clearsnapshot --all")]
+    Clearsnapshot {
+        #[command(flatten)]
+        node: NodeArgs,
+        /// Name of the snapshot to remove
+        #[arg(short, long, value_name = "TAG", required_unless_present = "all")]
+        tag: Option<String>,
+        /// Remove all snapshots
+        #[arg(long, conflicts_with = "tag")]
+        all: bool,
+        #[arg(hide = true)]
+        keyspaces: Vec<String>,
+    },
+}
+
+/// Options shared by all admin commands: the target node and the output format.
+#[derive(Debug, Args)]
+pub(crate) struct NodeArgs {
+    /// Data directory of the node [default: HELENUS_DATA_DIR, or ./helenus-data]
+    #[arg(long, value_name = "DIR")]
+    pub(super) data_dir: Option<PathBuf>,
+    /// Print the node's full response as JSON
+    #[arg(long)]
+    pub(super) json: bool,
+    /// Show node addresses with their ports (also -pp)
+    #[arg(long)]
+    pub(super) print_port: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TableArgs {
+    /// Keyspace [default: all]
+    keyspace: Option<String>,
+    /// Tables in the keyspace [default: all]
+    tables: Vec<String>,
+}
+
+impl From<TableArgs> for TableSelection {
+    fn from(TableArgs { keyspace, tables }: TableArgs) -> Self {
+        TableSelection { keyspace, tables }
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct CompactArgs {
+    #[command(flatten)]
+    pub(super) tables: TableArgs,
+    /// First token of the range to compact (also -st)
+    #[arg(long, value_name = "TOKEN", allow_hyphen_values = true)]
+    pub(super) start_token: Option<i64>,
+    /// Last token of the range to compact (also -et)
+    #[arg(long, value_name = "TOKEN", allow_hyphen_values = true)]
+    pub(super) end_token: Option<i64>,
+    /// Treat the positional arguments as paths or file names of the SSTables to compact
+    #[arg(long, conflicts_with_all = ["start_token", "end_token"], requires = "keyspace")]
+    pub(super) user_defined: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct SnapshotArgs {
+    /// Snapshot name [default: the current time in milliseconds]
+    #[arg(short, long, value_name = "TAG")]
+    pub(super) tag: Option<String>,
+    /// Snapshot only this table of the one given keyspace (also -cf)
+    #[arg(long, visible_alias = "column-family", conflicts_with = "kt_list")]
+    pub(super) table: Option<String>,
+    /// Comma-separated tables to snapshot (also -kt, -kc)
+    #[arg(long, alias = "kc.list", value_name = "KEYSPACE.TABLE", value_delimiter = ',')]
+    pub(super) kt_list: Vec<String>,
+    /// Keyspaces [default: all]
+    #[arg(conflicts_with = "kt_list")]
+    pub(super) keyspaces: Vec<String>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TableStatsArgs {
+    /// Keyspaces, or tables as KEYSPACE.TABLE [default: all]
+    pub(super) names: Vec<String>,
+    /// Show all tables except the named ones
+    #[arg(short)]
+    pub(super) ignore: bool,
+    #[command(flatten)]
+    pub(super) sizes: SizeFormat,
+    /// Print nodetool's JSON layout
+    #[arg(short = 'F', long, value_name = "json", value_parser = only("json"))]
+    pub(super) format: Option<String>,
+    /// Sort in descending order by a statistic, such as space_used_live or read_latency
+    #[arg(short, long, value_name = "KEY", value_parser = parse_sort_key)]
+    pub(super) sort: Option<SortKey>,
+    /// Show only the first K tables of the sort order
+    #[arg(short, long, value_name = "K", requires = "sort")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..))]
+    pub(super) top: Option<u16>,
+}
+
+/// Returns a parser that accepts one of nodetool's values for an argument and rejects the rest.
+fn only(supported: &'static str) -> impl Fn(&str) -> Result<String, String> + Clone {
+    move |value| match value.eq_ignore_ascii_case(supported) {
+        true => Ok(supported.to_owned()),
+        false => Err(format!("{}; use {supported}", unsupported(value))),
+    }
+}
+
+fn parse_removal_target(value: &str) -> Result<String, String> {
+    match value {
+        "status" | "force" => Err(unsupported(&format!("removenode {value}"))),
+        _ => Ok(value.to_owned()),
+    }
+}
+
+/// Extracts the statistic by which `tablestats` sorts. Ties are sorted by name.
+type SortKey = fn(&TableStatsReport) -> f64;
+
+fn parse_sort_key(key: &str) -> Result<SortKey, String> {
+    Ok(match key {
+        "bloom_filter_off_heap_memory_used" => |t| t.bloom_filter_off_heap_memory_used as f64,
+        "compacted_partition_maximum_bytes" => |t| t.compacted_partition_maximum_bytes as f64,
+        "compacted_partition_mean_bytes" => |t| t.compacted_partition_mean_bytes as f64,
+        "compacted_partition_minimum_bytes" => |t| t.compacted_partition_minimum_bytes as f64,
+        "full_name" => |_| 0.0,
+        "index_summary_off_heap_memory_used" => |t| t.index_summary_off_heap_memory_used as f64,
+        "local_read_count" | "reads" => |t| t.local_read_count as f64,
+        "local_read_latency_ms" | "read_latency" => |t| t.local_read_latency_ms.unwrap_or(0.0),
+        "local_write_count" | "writes" => |t| t.local_write_count as f64,
+        "local_write_latency_ms" | "write_latency" => |t| t.local_write_latency_ms.unwrap_or(0.0),
+        "memtable_data_size" => |t| t.memtable_data_size as f64,
+        "number_of_partitions_estimate" => |t| t.number_of_partitions_estimate as f64,
+        "pending_flushes" => |t| t.pending_flushes as f64,
+        "space_used_by_snapshots_total" => |t| t.space_used_by_snapshots_total as f64,
+        "space_used_live" => |t| t.space_used_live as f64,
+        "sstable_count" => |t| t.sstable_count as f64,
+        _ => return Err(unsupported(&format!("sorting by {key}"))),
+    })
+}

@@ -1,0 +1,180 @@
+//! Adapts nodetool's command-line syntax to clap.
+
+use std::ffi::OsString;
+
+/// The commands shared with nodetool, each with the flags that Helenus cannot honor.
+const COMMANDS: &[(&str, &[&str])] = &[
+    ("clearsnapshot", &["--older-than", "--older-than-timestamp"]),
+    ("compact", &["-s", "--split-output", "--partition"]),
+    ("compactionstats", &["-V", "--vtable"]),
+    ("decommission", &[]),
+    ("describecluster", &[]),
+    ("disablehandoff", &[]),
+    ("drain", &[]),
+    ("enablehandoff", &[]),
+    ("flush", &[]),
+    ("getendpoints", &[]),
+    ("gossipinfo", &["-r", "--resolve-ip"]),
+    ("info", &["-O", "--out-of-range-ops"]),
+    ("listpendinghints", &[]),
+    ("listsnapshots", &[]),
+    ("netstats", &[]),
+    ("proxyhistograms", &[]),
+    ("removenode", &[]),
+    ("ring", &["-r", "--resolve-ip"]),
+    ("setcompactionthroughput", &[]),
+    ("snapshot", &["-sf", "--skip-flush", "--ttl"]),
+    ("status", &["-r", "--resolve-ip"]),
+    ("statushandoff", &[]),
+    ("stop", &["-id", "--compaction-id"]),
+    ("tablehistograms", &[]),
+    ("tablestats", &["-l", "--sstable-location-check"]),
+    ("tpstats", &[]),
+    ("truncatehints", &[]),
+    (
+        "verify",
+        &[
+            "-c",
+            "--check-version",
+            "-d",
+            "--dfp",
+            "-q",
+            "--quick",
+            "-r",
+            "--rsc",
+            "-t",
+            "--check-tokens",
+        ],
+    ),
+    ("version", &[]),
+];
+
+/// nodetool's JMX connection flags, which precede or follow the command and take a value.
+const JMX_FLAGS: &[&str] = &[
+    "-h",
+    "--host",
+    "-p",
+    "--port",
+    "-u",
+    "--username",
+    "-pw",
+    "--password",
+    "-pwf",
+    "--password-file",
+];
+
+/// Single-dash flags of several letters, which clap would read as a cluster of short flags.
+const LONG_FORMS: &[(&str, &str)] = &[
+    ("-cf", "--table"),
+    ("-et", "--end-token"),
+    ("-kc", "--kt-list"),
+    ("-kt", "--kt-list"),
+    ("-nt", "--no-ttl"),
+    ("-pp", "--print-port"),
+    ("-st", "--start-token"),
+];
+
+pub(super) fn unsupported(feature: &str) -> String {
+    format!("{feature} is not supported by Helenus")
+}
+
+/// Rewrites the arguments of a nodetool command for clap. Other commands are left unchanged.
+///
+/// # Errors
+///
+/// Fails on a nodetool flag that Helenus cannot honor.
+pub(crate) fn translate_arguments(mut arguments: Vec<OsString>) -> Result<Vec<OsString>, String> {
+    let text = |arguments: &[OsString], index: usize| {
+        arguments.get(index).and_then(|argument| argument.to_str()).unwrap_or_default().to_owned()
+    };
+    let reject_jmx_flag = |flag: &str, next: &str| {
+        // Without a host, -h asks for help.
+        let is_help = flag == "-h" && (next.is_empty() || next.starts_with('-'));
+        if is_help || !JMX_FLAGS.contains(&flag) {
+            return Ok(());
+        }
+        Err(format!("{}; select the local node with --data-dir", unsupported(flag)))
+    };
+    if arguments.len() > 2 && matches!(text(&arguments, 1).as_str(), "-pp" | "--print-port") {
+        arguments.swap(1, 2);
+    }
+    let command = text(&arguments, 1);
+    reject_jmx_flag(&command, &text(&arguments, 2))?;
+    let Some((_, rejected)) = COMMANDS.iter().find(|(name, _)| *name == command) else {
+        return Ok(arguments);
+    };
+    for index in 2..arguments.len() {
+        let argument = text(&arguments, index);
+        let (flag, value) = argument.split_at(argument.find('=').unwrap_or(argument.len()));
+        if flag == "--" {
+            break;
+        }
+        reject_jmx_flag(flag, &text(&arguments, index + 1))?;
+        if rejected.contains(&flag) {
+            return Err(unsupported(&format!("{command} {flag}")));
+        }
+        if let Some((_, long)) = LONG_FORMS.iter().find(|(short, _)| *short == flag) {
+            arguments[index] = format!("{long}{value}").into();
+        }
+    }
+    Ok(arguments)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{CommandFactory, Parser};
+
+    use super::*;
+    use crate::Cli;
+
+    fn parse(line: &str) -> Result<String, String> {
+        let arguments = ["helenus"].into_iter().chain(line.split(' ')).map(OsString::from);
+        let cli = Cli::try_parse_from(translate_arguments(arguments.collect())?);
+        Ok(format!("{:?}", cli.map_err(|error| error.to_string())?))
+    }
+
+    #[test]
+    fn nodetool_arguments_are_accepted() {
+        for (line, expected) in [
+            ("-pp status shop", "print_port: true"),
+            ("compact -st -5 -et=7 shop", "start_token: Some(-5), end_token: Some(7)"),
+            ("compactionstats -H", "human_readable: true"),
+            ("decommission -f", "force: true"),
+            ("getendpoints shop orders -- -p", r#"key: "-p""#),
+            ("listsnapshots -nt -e", "no_ttl: true"),
+            ("setcompactionthroughput 64", "mib_per_second: 64"),
+            ("snapshot -cf orders shop", r#"table: Some("orders")"#),
+            ("snapshot -t x -kt a.b,c.d", r#"kt_list: ["a.b", "c.d"]"#),
+            ("tablestats -i system -H -F json -s reads -t 3", "top: Some(3)"),
+            ("verify -f -e shop", "extended_verify: true"),
+            ("shell -u alice", "alice"),
+        ] {
+            let parsed = parse(line).unwrap();
+            assert!(parsed.contains(expected), "{line}: {parsed}");
+        }
+        assert!(parse("status -h").unwrap_err().contains("Usage:"));
+    }
+
+    #[test]
+    fn unsupported_arguments_are_rejected() {
+        for line in [
+            "-h 10.0.0.1 status",
+            "status -p 7199",
+            "removenode force",
+            "snapshot --ttl=3h",
+            "stop VALIDATION",
+            "tablestats -s memtable_switch_count",
+            "tpstats -F yaml",
+            "verify -q",
+        ] {
+            let error = parse(line).unwrap_err();
+            assert!(error.contains("not supported by Helenus"), "{line}: {error}");
+        }
+    }
+
+    #[test]
+    fn listed_commands_exist() {
+        let cli = Cli::command();
+        assert!(COMMANDS.iter().all(|(name, _)| cli.find_subcommand(name).is_some()));
+    }
+}
