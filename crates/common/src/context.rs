@@ -13,6 +13,9 @@ use helenus_telemetry::Trace;
 #[derive(Debug, Clone)]
 pub struct RequestContext {
     /// When the request times out, on this node's monotonic clock.
+    ///
+    /// A client request starts without a deadline (`Duration::MAX`), because each of its phases has
+    /// a timeout of its own. The coordinator applies those with [`Self::until`].
     pub deadline: Duration,
     /// When this node received the request, in microseconds since the Unix epoch.
     pub timestamp_micros: i64,
@@ -23,6 +26,17 @@ pub struct RequestContext {
 }
 
 impl RequestContext {
+    /// Creates an untraced context with no deadline and no origin.
+    pub fn new(timestamp_micros: i64) -> RequestContext {
+        RequestContext { deadline: Duration::MAX, timestamp_micros, origin: None, trace: None }
+    }
+
+    /// Returns the context for a phase of the request that must end by `deadline`.
+    #[must_use]
+    pub fn until(&self, deadline: Duration) -> RequestContext {
+        RequestContext { deadline: self.deadline.min(deadline), ..self.clone() }
+    }
+
     /// Records a trace event. `activity` is evaluated only if the request is traced.
     #[inline]
     pub fn trace_event(&self, activity: impl FnOnce() -> String) {

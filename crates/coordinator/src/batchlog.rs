@@ -26,6 +26,7 @@ use super::requests::{Coordinator, Peers};
 use super::write::{WriteOptions, WriteStart, to_indeterminate};
 use helenus_cluster::members::MemberState;
 use helenus_cluster::state::ClusterState;
+use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 use helenus_internode::{Failure, Request, RequestError, Verb};
 
@@ -120,6 +121,7 @@ async fn store_locally(coordinator: &Coordinator, payload: Bytes) -> Result<()> 
 /// peer is up and the consistency level is ANY.
 async fn store_on_replicas(
     coordinator: &Coordinator,
+    context: &RequestContext,
     peers: &Peers,
     state: &ClusterState,
     payload: Bytes,
@@ -128,10 +130,12 @@ async fn store_on_replicas(
     let candidates =
         ranked_peers(coordinator, peers, state).into_iter().filter(|node| node.is_local_dc);
     let mut candidates = candidates.collect::<Vec<_>>().into_iter();
-    let deadline = peers.internode.deadline(coordinator.timeouts.write);
+    let timeout = coordinator.timeouts.write;
+    let request = coordinator.peer_request(context, Verb::BatchStore, payload.clone(), timeout);
     let send_store = |node: &ReplicaNode| {
-        let (verb, payload) = (Verb::BatchStore, payload.clone());
-        peers.internode.request(&node.target, Request { verb, payload, deadline, trace: None })
+        let address = node.target.address.ip();
+        context.trace_event(|| format!("Sending BATCH_STORE message to {address}"));
+        peers.internode.request(&node.target, request.clone())
     };
     let requests: Vec<_> =
         candidates.by_ref().take(2).map(|node| (send_store(&node), node)).collect();
@@ -192,6 +196,7 @@ async fn store_on_replicas(
 /// Writes a multi-partition logged batch. Holds `locks` until the local mutations are applied.
 pub(super) async fn write(
     coordinator: Arc<Coordinator>,
+    context: RequestContext,
     records: Vec<Bytes>,
     write_epoch: u64,
     options: WriteOptions,
@@ -208,8 +213,9 @@ pub(super) async fn write(
     payload.extend(encode(coordinator.clock.wall_micros(), write_epoch, &records));
     let payload = Bytes::from(payload);
     let batchlog_replicas =
-        store_on_replicas(&coordinator, &peers, &state, payload, options.consistency).await?;
-    let write = || coordinator.write_to_replicas(&records, write_epoch, options);
+        store_on_replicas(&coordinator, &context, &peers, &state, payload, options.consistency)
+            .await?;
+    let write = || coordinator.write_to_replicas(&context, &records, write_epoch, options);
     let written = coordinator.await_memtable_space(&records, options.kind, write).await;
     drop(locks);
     // The batchlog replicas replay the batch regardless of any failure from here on.
@@ -350,7 +356,8 @@ async fn replay_mutations(
     let (consistency, kind) = (Consistency::Any, WriteType::UnloggedBatch);
     let options =
         WriteOptions { consistency, kind, created_micros: Some(created_micros), deferred: false };
-    match coordinator.write(records, write_epoch, options, None)? {
+    let context = RequestContext::new(created_micros);
+    match coordinator.write(&context, records, write_epoch, options)? {
         WriteStart::Local(_) => Ok(()),
         WriteStart::Pending(write) => write.outcome().await.map(drop),
     }

@@ -1,4 +1,4 @@
-//! Forwarding of conditional writes (`IF`) on partitions with a single replica.
+//! Conditional updates (`IF`) on partitions with a single replica.
 //!
 //! The replica executes them one at a time. Any other coordinator forwards the client's request to
 //! it ([`Verb::Conditional`]):
@@ -25,15 +25,19 @@ use cql_lite::wire::{
 };
 use helenus_platform::codec::{CodecError, Reader};
 use helenus_platform::runtime::BoxFuture;
-use helenus_storage::model::{KeyspaceId, Token};
+use helenus_storage::Budget;
+use helenus_storage::model::{KeyspaceId, PartitionKey, Token};
 
 use super::consistency_level::BlockFor;
 use super::placement::ReplicaNode;
 use super::requests::Coordinator;
+use super::selection::ReadSelection;
+use super::update::{Update, UpdateParams, UpdateStart};
 use super::write::{CATCH_UP_TIMEOUT, REPLAN_ATTEMPTS_MAX, indeterminate_error};
 use helenus_cluster::state::ClusterState;
+use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
-use helenus_internode::{Failure, IncomingMessage, Request, RequestError, Verb};
+use helenus_internode::{Failure, IncomingMessage, RequestError, Verb};
 use helenus_replica::failure;
 use helenus_replica::write::{catch_up, stale_ring};
 
@@ -96,88 +100,133 @@ impl ConditionalRequest {
     }
 }
 
-impl Coordinator {
-    /// Returns whether this node is the partition's only replica and so executes its conditional
-    /// writes.
+/// The client request behind a conditional update. An [`Update`] cannot cross the network, so a
+/// coordinator that is not the partition's replica forwards this instead.
+pub trait ForwardableCas {
+    /// Returns whether evaluating the request again yields the partition `key`.
     ///
     /// # Errors
     ///
-    /// Fails if the keyspace has a replication factor above 1.
-    pub fn executes_cas_locally(
+    /// Fails if the partition key cannot be evaluated.
+    fn is_key_deterministic(&self, key: &PartitionKey) -> Result<bool>;
+
+    /// Returns the total size of the statement text.
+    fn text_bytes(&self) -> usize;
+
+    /// Encodes a native protocol request that refers to no prepared statement or session keyspace.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the request exceeds a protocol limit.
+    fn encode(&self) -> Result<(ProtocolVersion, Opcode, Vec<u8>)>;
+
+    /// Returns the client's serial consistency level.
+    fn serial_consistency(&self) -> Consistency;
+}
+
+/// A conditional update that has been started.
+pub enum CasStart<U: Update> {
+    /// This node evaluates the update.
+    Local(UpdateStart<U>),
+    /// The partition's replica executes the request and produces the client's response.
+    Forwarded(BoxFuture<'static, Result<ResponseBody>>),
+}
+
+impl Coordinator {
+    /// Like [`Self::update`], but linearizable. `selection` must cover one partition.
+    ///
+    /// # Errors
+    ///
+    /// Also fails if the keyspace has a replication factor above 1.
+    pub fn cas<U: Update>(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        selection: ReadSelection,
+        update: U,
+        params: UpdateParams,
+        request: &dyn ForwardableCas,
+        budget: &mut Budget,
+    ) -> Result<CasStart<U>> {
+        if let Some((keyspace, key)) = selection.partitions().next() {
+            let state = self.metadata.state();
+            let placement = self.placement(&state, keyspace)?;
+            // Each evaluation of such a key yields a different one, usually on a different node.
+            if !placement.is_local_only() && !request.is_key_deterministic(key)? {
+                return Err(Error::unsupported(
+                    "In a multi-node cluster, a conditional update whose partition key is computed \
+                     by a nondeterministic function such as uuid() or now()",
+                ));
+            }
+            let factor = placement.replication_factor();
+            if factor > 1 {
+                return Err(Error::invalid(format!(
+                    "Conditional updates with a replication factor above 1 are not supported by \
+                     Helenus: keyspace {} has {factor} replicas",
+                    keyspace_name(&state, keyspace)?
+                )));
+            }
+            if !placement.is_sole_replica(key.token) {
+                let levels = [request.serial_consistency(), params.consistency];
+                let request = self.encode_cas(&state, keyspace, key.token, request)?;
+                let response = self.clone().forward_cas(context.clone(), request, levels);
+                return Ok(CasStart::Forwarded(Box::pin(response)));
+            }
+        }
+        let params = UpdateParams { write_type: WriteType::Cas, ..params };
+        self.update(context, selection, update, params, budget).map(CasStart::Local)
+    }
+
+    fn encode_cas(
         &self,
+        state: &ClusterState,
         keyspace: KeyspaceId,
-        name: &str,
         token: Token,
-    ) -> Result<bool> {
-        let state = self.metadata.state();
-        let placement = self.placement(&state, keyspace)?;
-        let factor = placement.replication_factor();
-        if factor > 1 {
+        request: &dyn ForwardableCas,
+    ) -> Result<ConditionalRequest> {
+        // Check before encoding, since a batch can repeat one long prepared statement.
+        let max = self.peers().map_or(0, |peers| peers.internode.limits().message_bytes_max);
+        let bytes = request.text_bytes();
+        if bytes > max {
             return Err(Error::invalid(format!(
-                "Conditional updates with a replication factor above 1 are not supported by \
-                 Helenus: keyspace {name} has {factor} replicas"
+                "Cannot forward conditional updates of {bytes} bytes to the partition's replica: \
+                 the limit is {max} bytes"
             )));
         }
-        Ok(placement.is_sole_replica(token))
-    }
-
-    /// Returns the maximum size in bytes of a request passed to [`Self::forward_cas`].
-    pub fn conditional_bytes_max(&self) -> usize {
-        self.peers().map_or(0, |peers| peers.internode.limits().message_bytes_max)
-    }
-
-    /// Returns whether this node is the only replica of every partition in the keyspace.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the keyspace has been dropped.
-    pub fn is_sole_replica(&self, keyspace: KeyspaceId) -> Result<bool> {
-        Ok(self.placement(&self.metadata.state(), keyspace)?.is_local_only())
+        let (protocol, opcode, body) = request.encode()?;
+        // Every statement resolved its table in this keyspace, whichever one was current when it
+        // was prepared.
+        let (session_keyspace, body) = (keyspace_name(state, keyspace)?, body.into());
+        Ok(ConditionalRequest { keyspace, token, protocol, opcode, session_keyspace, body })
     }
 
     /// Forwards a request to the partition's replica and returns its response.
-    ///
-    /// Errors report `serial_consistency`. `commit_consistency` is the client's regular consistency
-    /// level.
-    pub fn forward_cas(
-        self: &Arc<Self>,
+    async fn forward_cas(
+        self: Arc<Self>,
+        context: RequestContext,
         request: ConditionalRequest,
-        serial_consistency: Consistency,
-        commit_consistency: Consistency,
-    ) -> BoxFuture<'static, Result<ResponseBody>> {
-        let coordinator = self.clone();
-        Box::pin(async move {
-            for _ in 0..REPLAN_ATTEMPTS_MAX {
-                let state = coordinator.metadata.state();
-                let node = coordinator.cas_replica(
-                    &state,
-                    &request,
-                    [serial_consistency, commit_consistency],
-                )?;
-                let payload = request.encode(state.required_epoch());
-                let error = match coordinator.send_cas(&node, payload).await {
-                    Ok(response) => {
-                        let malformed = || {
-                            unknown_outcome(
-                                "malformed response from the replica",
-                                serial_consistency,
-                            )
-                        };
-                        return decode_forwarded_response(&response, request.protocol)
-                            .ok_or_else(malformed);
-                    }
-                    Err(error) => error,
-                };
-                if !is_outdated(&error) {
-                    return Err(to_client_error(&error, serial_consistency));
+        consistency_levels: [Consistency; 2],
+    ) -> Result<ResponseBody> {
+        let [serial_consistency, _] = consistency_levels;
+        for _ in 0..REPLAN_ATTEMPTS_MAX {
+            let state = self.metadata.state();
+            let node = self.cas_replica(&state, &request, consistency_levels)?;
+            match self.send_cas(&context, &node, request.encode(state.required_epoch())).await {
+                Ok(response) => {
+                    let malformed = || {
+                        unknown_outcome("malformed response from the replica", serial_consistency)
+                    };
+                    return decode_forwarded_response(&response, request.protocol)
+                        .ok_or_else(malformed);
                 }
-                // The two nodes disagree on the metadata epoch.
-                coordinator.metadata.wait_for_epoch(state.epoch + 1, CATCH_UP_TIMEOUT).await;
+                Err(error) if is_outdated(&error) => {}
+                Err(error) => return Err(to_client_error(&error, serial_consistency)),
             }
-            Err(Error::overloaded(
-                "the partition's replica is not accepting conditional updates; try again",
-            ))
-        })
+            // The two nodes disagree on the metadata epoch.
+            self.metadata.wait_for_epoch(state.epoch + 1, CATCH_UP_TIMEOUT).await;
+        }
+        Err(Error::overloaded(
+            "the partition's replica is not accepting conditional updates; try again",
+        ))
     }
 
     fn cas_replica(
@@ -222,12 +271,14 @@ impl Coordinator {
 
     async fn send_cas(
         &self,
+        context: &RequestContext,
         node: &ReplicaNode,
         payload: Bytes,
     ) -> std::result::Result<Bytes, RequestError> {
         let Some(peers) = self.peers() else { return Err(RequestError::Stopped) };
-        let deadline = peers.internode.deadline(self.timeouts.write);
-        let request = Request { verb: Verb::Conditional, payload, deadline, trace: None };
+        let address = node.target.address.ip();
+        context.trace_event(|| format!("Forwarding conditional update to {address}"));
+        let request = self.peer_request(context, Verb::Conditional, payload, self.timeouts.write);
         peers.internode.request(&node.target, request).await
     }
 
@@ -252,6 +303,11 @@ impl Coordinator {
         }
         Err(stale_ring(placement_epoch, self.metadata.ring_epoch()))
     }
+}
+
+fn keyspace_name(state: &ClusterState, id: KeyspaceId) -> Result<String> {
+    let keyspace = state.schema.keyspaces().values().find(|keyspace| keyspace.id == id);
+    Ok(keyspace.ok_or_else(|| Error::invalid("the keyspace does not exist"))?.name.clone())
 }
 
 fn decode_forwarded_response(response: &[u8], version: ProtocolVersion) -> Option<ResponseBody> {

@@ -1,8 +1,9 @@
 //! Request coordination: replica placement, consistency levels, replicated reads and writes, hints
 //! and the batchlog.
 //!
-//! Also provides write timestamps and the per-partition locks that serialize read-before-write
-//! requests.
+//! Requests enter through [`Coordinator::read`], [`Coordinator::write`], [`Coordinator::update`],
+//! [`Coordinator::cas`] and [`Coordinator::update_counters`]. None of them blocks: each works inline
+//! as far as it can and returns what remains to be awaited.
 
 pub mod batchlog;
 mod conditional;
@@ -11,27 +12,26 @@ pub mod counters;
 mod dispatch;
 pub mod hints;
 mod locks;
-mod partition_rows;
 mod placement;
 pub mod quorums;
 pub mod read;
-mod read_plan;
 mod requests;
+mod selection;
 mod timestamps;
 mod truncate;
+mod update;
 mod write;
 
-pub use conditional::ConditionalRequest;
+pub use conditional::{CasStart, ConditionalRequest, ForwardableCas};
 pub use consistency_level::BlockFor;
-pub use counters::{CounterLeader, LocalCounterId, unassigned_counter_id};
+pub use counters::{CounterLeader, CounterUpdate, LocalCounterId, unassigned_counter_id};
 pub use dispatch::Replica;
-pub use locks::{PartitionGuard, PartitionLocks};
-pub use partition_rows::{PartitionRows, RowSelection};
 pub use placement::{
     NodeNumber, PlacedRange, Placement, PlacementProvider, ReplicaNode, Replicas,
     ReplicationFactors,
 };
-pub use read_plan::ReadParams;
-pub use requests::{Coordinator, Peers};
+pub use requests::{Coordinator, CoordinatorServices, Peers};
+pub use selection::{PartitionRows, ReadSelection, RowSelection, SelectedRows};
 pub use timestamps::Timestamps;
+pub use update::{PendingUpdate, Update, UpdateParams, UpdateStart, Updated};
 pub use write::{ReplicatedWrite, WriteOptions, WriteStart};

@@ -21,43 +21,25 @@ struct Stripe {
 }
 
 /// A node's striped partition locks.
-pub struct PartitionLocks {
+pub(crate) struct PartitionLocks {
     stripes: Arc<Vec<Stripe>>,
-}
-
-impl std::fmt::Debug for PartitionLocks {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("PartitionLocks").field("stripes", &self.stripes.len()).finish()
-    }
-}
-
-impl Default for PartitionLocks {
-    fn default() -> Self {
-        Self::new()
-    }
 }
 
 /// Holds one request's partition locks and releases them on drop.
 #[must_use]
-pub struct PartitionGuard {
+pub(crate) struct PartitionGuard {
     stripes: Arc<Vec<Stripe>>,
     acquired: BTreeSet<usize>,
 }
 
-impl std::fmt::Debug for PartitionGuard {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("PartitionGuard").field("acquired", &self.acquired).finish()
-    }
-}
-
 impl PartitionLocks {
     /// Creates a set of unlocked stripes.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { stripes: Arc::new((0..STRIPES).map(|_| Stripe::default()).collect()) }
     }
 
     /// Locks the given `(table, key)` partitions, or returns `None` if any is already locked.
-    pub fn try_lock<'a>(
+    pub(crate) fn try_lock<'a>(
         &self,
         partitions: impl IntoIterator<Item = (u32, &'a [u8])>,
     ) -> Option<PartitionGuard> {
@@ -75,7 +57,7 @@ impl PartitionLocks {
     }
 
     /// Locks the given partitions, acquiring stripes in order to avoid deadlock.
-    pub fn lock<'a>(
+    pub(crate) fn lock<'a>(
         &self,
         partitions: impl IntoIterator<Item = (u32, &'a [u8])>,
     ) -> BoxFuture<'static, PartitionGuard> {

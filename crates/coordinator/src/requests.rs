@@ -1,8 +1,11 @@
 //! The [`Coordinator`]: replica placement, liveness and internode access for client requests.
 
+use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
+use bytes::Bytes;
 use helenus_common::HostId;
 use helenus_platform::clock::Clock;
 use helenus_platform::random::Random;
@@ -10,19 +13,22 @@ use helenus_platform::runtime::Runtime;
 use helenus_storage::Engine;
 use helenus_storage::model::KeyspaceId;
 
-use super::counters::CounterLeader;
+use super::counters::LocalCounterId;
 use super::hints::Hints;
+use super::locks::PartitionLocks;
 use super::placement::{NodeNumber, Placement, PlacementProvider};
 use super::quorums;
 use super::read::ReadServices;
+use super::timestamps::Timestamps;
 use super::write::SlowForwarders;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::transport::Liveness;
 use helenus_common::config::Timeouts;
+use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
-use helenus_internode::Internode;
-use helenus_replica::WriteWaitQueue;
+use helenus_internode::{Internode, Request, Verb};
+use helenus_replica::{Workers, WriteWaitQueue};
 
 /// Services that a node needs to work with peers.
 #[derive(Clone)]
@@ -35,8 +41,28 @@ pub struct Peers {
     pub reads: Arc<ReadServices>,
     /// Hinted handoff.
     pub hints: Arc<Hints>,
-    /// Leads counter updates for partitions that this node replicates.
-    pub counters: Arc<CounterLeader>,
+}
+
+/// The local services that a [`Coordinator`] depends on.
+pub struct CoordinatorServices {
+    /// Local storage engine.
+    pub engine: Engine,
+    /// Cluster metadata.
+    pub metadata: Arc<Metadata>,
+    /// Clock. Deadlines use its monotonic time.
+    pub clock: Arc<dyn Clock>,
+    /// Randomness for replica selection and batch ids.
+    pub random: Arc<dyn Random>,
+    /// Timers.
+    pub runtime: Arc<dyn Runtime>,
+    /// Thread pools for reads that are long or need disk I/O.
+    pub workers: Arc<Workers>,
+    /// Generates the timestamps of conditional updates.
+    pub timestamps: Arc<Timestamps>,
+    /// The id of this node's counter shards.
+    pub counter_id: Arc<LocalCounterId>,
+    /// This node's internode address, reported as the failed replica when a local read fails.
+    pub address: SocketAddr,
 }
 
 /// Executes client requests against their replicas.
@@ -49,6 +75,12 @@ pub struct Coordinator {
     pub clock: Arc<dyn Clock>,
     pub(super) random: Arc<dyn Random>,
     pub(super) timeouts: Timeouts,
+    pub(super) workers: Arc<Workers>,
+    pub(super) timestamps: Arc<Timestamps>,
+    /// The id of this node's counter shards.
+    pub counter_id: Arc<LocalCounterId>,
+    pub(super) address: SocketAddr,
+    pub(super) locks: PartitionLocks,
     placements: PlacementProvider,
     pub(super) late_forwarders: Arc<SlowForwarders>,
     pub(super) write_queue: WriteWaitQueue,
@@ -68,14 +100,8 @@ impl std::fmt::Debug for Coordinator {
 
 impl Coordinator {
     /// Creates a coordinator without peers.
-    pub fn new(
-        engine: Engine,
-        metadata: Arc<Metadata>,
-        clock: Arc<dyn Clock>,
-        random: Arc<dyn Random>,
-        runtime: Arc<dyn Runtime>,
-        timeouts: Timeouts,
-    ) -> Coordinator {
+    pub fn new(services: CoordinatorServices, timeouts: Timeouts) -> Coordinator {
+        let CoordinatorServices { engine, metadata, clock, random, runtime, .. } = services;
         let placements = PlacementProvider::new(metadata.host_id());
         let write_queue = WriteWaitQueue::for_clients(engine.clone(), clock.clone(), runtime);
         Coordinator {
@@ -84,6 +110,11 @@ impl Coordinator {
             clock,
             random,
             timeouts,
+            workers: services.workers,
+            timestamps: services.timestamps,
+            counter_id: services.counter_id,
+            address: services.address,
+            locks: PartitionLocks::new(),
             placements,
             late_forwarders: Arc::default(),
             write_queue,
@@ -98,6 +129,12 @@ impl Coordinator {
         &self.timeouts
     }
 
+    /// Returns the maximum combined size in bytes of one request's mutations.
+    #[inline]
+    pub fn write_bytes_max(&self) -> usize {
+        self.engine.write_bytes_max()
+    }
+
     /// Attaches the peer services. Call once.
     pub fn set_peers(&self, peers: Peers) {
         // Later calls are ignored.
@@ -107,6 +144,19 @@ impl Coordinator {
     /// Returns the peer services, if attached.
     pub fn peers(&self) -> Option<&Peers> {
         self.peers.get()
+    }
+
+    /// Builds an internode request that expires after `timeout`, or with the client request if that
+    /// is sooner.
+    pub(super) fn peer_request(
+        &self,
+        context: &RequestContext,
+        verb: Verb,
+        payload: Bytes,
+        timeout: Duration,
+    ) -> Request {
+        let deadline = context.deadline.min(self.clock.monotonic() + timeout);
+        Request { verb, payload, deadline, trace: context.trace_id() }
     }
 
     /// Returns the replica placement of a keyspace.

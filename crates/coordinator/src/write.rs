@@ -28,6 +28,7 @@ use super::locks::PartitionGuard;
 use super::placement::{NodeNumber, Placement, Replicas};
 use super::requests::{Coordinator, Peers};
 use helenus_cluster::state::ClusterState;
+use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 #[cfg(feature = "fault-injection")]
 use helenus_common::fault_injection::InjectedFault;
@@ -60,6 +61,18 @@ pub struct WriteOptions {
     /// `Engine::submit_deferred_writes` for a local write, or [`Coordinator::end_turn`] otherwise. Valid only
     /// for blind writes.
     pub deferred: bool,
+}
+
+impl WriteOptions {
+    /// Returns the options for a write of `mutations` mutations that is not deferred. A batch that
+    /// reduces to one mutation is a simple write.
+    pub fn new(consistency: Consistency, kind: WriteType, mutations: usize) -> WriteOptions {
+        let kind = match kind {
+            WriteType::Batch | WriteType::UnloggedBatch if mutations <= 1 => WriteType::Simple,
+            kind => kind,
+        };
+        WriteOptions { consistency, kind, created_micros: None, deferred: false }
+    }
 }
 
 /// State of a write after it has been started.
@@ -191,7 +204,14 @@ impl InFlightWrite {
         let records: Vec<&[u8]> = payloads.iter().filter_map(|p| decode(p).ok()).collect();
         // This runs outside a connection turn.
         let options = WriteOptions { deferred: false, ..self.options };
-        let write = || self.coordinator.write_to_replicas(&records, write_epoch, options);
+        let write = || {
+            self.coordinator.write_to_replicas(
+                &self.handler.context,
+                &records,
+                write_epoch,
+                options,
+            )
+        };
         let result = self.coordinator.await_memtable_space(&records, kind, write).await;
         let mut result = result.map_err(|error| to_indeterminate(error, kind, progress))?;
         if let WriteStart::Pending(ReplicatedWrite(PendingWrite::Replicas(retry))) = &mut result {
@@ -206,9 +226,6 @@ impl Coordinator {
     /// Writes single-partition mutations created at `write_epoch`. Updates to tables truncated
     /// since then are discarded.
     ///
-    /// A read-before-write caller must take the epoch before reading. Its `locks` are held until
-    /// the local mutations are applied.
-    ///
     /// If the memtables are full, waits up to the write timeout for a flush, so a client that
     /// outpaces the disk gets backpressure rather than errors.
     ///
@@ -216,21 +233,37 @@ impl Coordinator {
     ///
     /// Returns Unavailable, with nothing written, if too few replicas are up. Also propagates
     /// engine errors.
+    #[inline]
     pub fn write(
         self: &Arc<Self>,
+        context: &RequestContext,
         records: &[&[u8]],
         write_epoch: u64,
         options: WriteOptions,
+    ) -> Result<WriteStart> {
+        self.write_locked(context, records, write_epoch, options, None)
+    }
+
+    /// Like [`Self::write`], but holds `locks` until the local mutations are applied. The caller
+    /// must take `write_epoch` before it reads.
+    pub(super) fn write_locked(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        records: &[&[u8]],
+        write_epoch: u64,
+        mut options: WriteOptions,
         mut locks: Option<PartitionGuard>,
     ) -> Result<WriteStart> {
+        // A traced response waits for the commit log outside the connection's turn.
+        options.deferred &= context.trace.is_none();
         #[cfg(feature = "fault-injection")]
         if InjectedFault::RejectWrites.is_active() {
             return Err(Error::new(ErrorKind::Bootstrapping, "injected fault"));
         }
         self.check_open()?;
-        match self.try_write(records, write_epoch, options, &mut locks) {
+        match self.try_write(context, records, write_epoch, options, &mut locks) {
             Err(error) if error.is_overload() => {
-                Ok(self.write_with_backpressure(records, write_epoch, options, locks))
+                Ok(self.write_with_backpressure(context, records, write_epoch, options, locks))
             }
             result => result,
         }
@@ -267,6 +300,7 @@ impl Coordinator {
     /// write happens later.
     fn try_write(
         self: &Arc<Self>,
+        context: &RequestContext,
         records: &[&[u8]],
         write_epoch: u64,
         options: WriteOptions,
@@ -275,8 +309,7 @@ impl Coordinator {
         let state = self.metadata.state();
         let is_logged = options.kind == WriteType::Batch && records.len() > 1;
         if self.is_local_write(&state, records, options.consistency)? {
-            let write = self.engine.write_as_of(records, write_epoch, options.deferred)?;
-            let position = log_position(write)?;
+            let position = self.append(context, records, write_epoch, options.deferred)?;
             if self.is_current(&state) {
                 return Ok(WriteStart::Local(position));
             }
@@ -289,12 +322,12 @@ impl Coordinator {
                 return Err(indeterminate_error(reason, kind, progress));
             }
             if is_logged {
-                let write = self.write_logged(records, write_epoch, options, locks.take());
+                let write = self.write_logged(context, records, write_epoch, options, locks.take());
                 return Ok(WriteStart::Pending(ReplicatedWrite::from_future(async move {
                     write.await.map_err(|error| to_indeterminate(error, kind, progress))
                 })));
             }
-            let retry = self.write_to_replicas(records, write_epoch, options);
+            let retry = self.write_to_replicas(context, records, write_epoch, options);
             return retry.map_err(|error| to_indeterminate(error, kind, progress));
         }
         if options.kind == WriteType::Cas {
@@ -305,22 +338,23 @@ impl Coordinator {
             ));
         }
         if is_logged {
-            let write = self.write_logged(records, write_epoch, options, locks.take());
+            let write = self.write_logged(context, records, write_epoch, options, locks.take());
             return Ok(WriteStart::Pending(ReplicatedWrite::from_future(write)));
         }
-        self.write_to_replicas(records, write_epoch, options)
+        self.write_to_replicas(context, records, write_epoch, options)
     }
 
     /// Writes a multi-partition logged batch.
     fn write_logged(
         self: &Arc<Self>,
+        context: &RequestContext,
         records: &[&[u8]],
         write_epoch: u64,
         options: WriteOptions,
         locks: Option<PartitionGuard>,
-    ) -> impl Future<Output = Result<Option<LogPosition>>> + Send + 'static {
+    ) -> impl Future<Output = Result<Option<LogPosition>>> + Send + use<> {
         let records = records.iter().map(|record| Bytes::copy_from_slice(record)).collect();
-        batchlog::write(self.clone(), records, write_epoch, options, locks)
+        batchlog::write(self.clone(), context.clone(), records, write_epoch, options, locks)
     }
 
     /// Returns whether the ring is unchanged since `state`. Otherwise a new replica may have
@@ -351,6 +385,7 @@ impl Coordinator {
 
     pub(super) fn write_to_replicas(
         self: &Arc<Self>,
+        context: &RequestContext,
         records: &[&[u8]],
         write_epoch: u64,
         options: WriteOptions,
@@ -398,7 +433,8 @@ impl Coordinator {
         // Write locally first, so that full memtables reject the write before any replica has it.
         let position = match local_records.as_slice() {
             [] => None,
-            local_records => match self.write_locally(local_records, write_epoch, options) {
+            local_records => match self.write_locally(context, local_records, write_epoch, options)
+            {
                 Ok(position) => Some(position),
                 Err(error) if try_skip_local_replica(&error, options.kind, &mut parts) => None,
                 Err(error) => return Err(error.into()),
@@ -406,7 +442,7 @@ impl Coordinator {
         };
         if !self.is_current(&state) {
             // Rewriting the local mutations is idempotent.
-            let retry = self.write_to_replicas(records, write_epoch, options);
+            let retry = self.write_to_replicas(context, records, write_epoch, options);
             return retry.map_err(|error| match position {
                 Some(_) => to_indeterminate(
                     error,
@@ -417,6 +453,7 @@ impl Coordinator {
             });
         }
         let handler = Arc::new(WriteResponseHandler {
+            context: context.clone(),
             consistency,
             kind: options.kind,
             created_micros: options.created_micros.unwrap_or_else(|| self.clock.wall_micros()),
@@ -442,14 +479,30 @@ impl Coordinator {
         Ok(WriteStart::Pending(ReplicatedWrite(PendingWrite::Replicas(Box::new(in_flight)))))
     }
 
+    fn append(
+        &self,
+        context: &RequestContext,
+        records: &[&[u8]],
+        write_epoch: u64,
+        deferred: bool,
+    ) -> helenus_storage::Result<LogPosition> {
+        context.trace_event(|| {
+            let bytes: usize = records.iter().map(|record| record.len()).sum();
+            format!("Appending to commitlog: {} mutations, {bytes} bytes", records.len())
+        });
+        let position = log_position(self.engine.write_as_of(records, write_epoch, deferred)?)?;
+        context.trace_event(|| format!("Added to memtable at log position {}", position.0));
+        Ok(position)
+    }
+
     fn write_locally(
         &self,
+        context: &RequestContext,
         records: &[&[u8]],
         write_epoch: u64,
         options: WriteOptions,
     ) -> helenus_storage::Result<LogPosition> {
-        let result =
-            log_position(self.engine.write_as_of(records, write_epoch, options.deferred)?)?;
+        let result = self.append(context, records, write_epoch, options.deferred)?;
         if options.deferred {
             self.has_deferred.store(true, Ordering::SeqCst);
         }
@@ -492,7 +545,8 @@ impl Coordinator {
 
     fn send(&self, peers: &Peers, handler: &Arc<WriteResponseHandler>, options: WriteOptions) {
         let internode = &peers.internode;
-        let deadline = internode.deadline(self.write_timeout(options.kind));
+        let context = &handler.context;
+        let deadline = context.deadline.min(internode.deadline(self.write_timeout(options.kind)));
         // Copy and unlock: responses may arrive before the last request is sent.
         let parts = handler.lock();
         let requests: Vec<(usize, Arc<Placement>, Vec<NodeNumber>, Bytes)> = (parts
@@ -511,7 +565,14 @@ impl Coordinator {
             deadline,
         };
         for (index, placement, mut numbers, payload) in requests {
-            let request = Request { verb: Verb::Mutation, payload, deadline, trace: None };
+            let request =
+                Request { verb: Verb::Mutation, payload, deadline, trace: context.trace_id() };
+            if let Some(trace) = &context.trace {
+                for node in placement.resolve_nodes(&numbers) {
+                    trace
+                        .event(format!("Sending MUTATION message to {}", node.target.address.ip()));
+                }
+            }
             for remote_group in cross_dc::take_remote_groups(&placement, &mut numbers) {
                 if remote_group.len() == 1
                     || !cross_dc.send(index, &placement, &remote_group, &request)
@@ -564,6 +625,7 @@ impl Coordinator {
     #[cold]
     pub(super) fn write_with_backpressure(
         self: &Arc<Self>,
+        context: &RequestContext,
         records: &[&[u8]],
         write_epoch: u64,
         options: WriteOptions,
@@ -571,12 +633,13 @@ impl Coordinator {
     ) -> WriteStart {
         let records: Vec<Bytes> =
             records.iter().map(|record| Bytes::copy_from_slice(record)).collect();
-        let coordinator = self.clone();
+        let (coordinator, context) = (self.clone(), context.clone());
         // This runs outside a connection turn.
         let options = WriteOptions { deferred: false, ..options };
         WriteStart::Pending(ReplicatedWrite::from_future(async move {
             let records: Vec<&[u8]> = records.iter().map(|record| &**record).collect();
-            let write = || coordinator.try_write(&records, write_epoch, options, &mut locks);
+            let write =
+                || coordinator.try_write(&context, &records, write_epoch, options, &mut locks);
             let result = coordinator.await_memtable_space(&records, options.kind, write).await;
             drop(locks);
             match result? {

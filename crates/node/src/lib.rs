@@ -170,7 +170,7 @@ impl Node {
     /// Returns the storage engine.
     #[must_use]
     pub fn engine(&self) -> &Engine {
-        &self.shared.handler.services().engine
+        &self.shared.handler.services().coordinator.engine
     }
 
     /// Returns the cluster metadata service.
@@ -186,7 +186,7 @@ impl Node {
     }
 
     /// Returns the services that statements execute against.
-    pub(crate) fn services(&self) -> &Services {
+    pub(crate) fn services(&self) -> &Arc<Services> {
         self.shared.handler.services()
     }
 
@@ -214,7 +214,7 @@ impl Node {
         let shared = &self.shared;
         applier::renew_counter_id(
             &shared.identity,
-            &shared.handler.services().counter_id,
+            &shared.handler.services().coordinator.counter_id,
             self.platform().clock.wall_micros(),
         )
     }
@@ -266,14 +266,20 @@ impl Node {
             return Ok(());
         }
         for kind in JobKind::ALL {
-            shared.handler.services().engine.work_signal(kind).notify_all();
+            shared.handler.services().coordinator.engine.work_signal(kind).notify_all();
         }
         shared.stopped.notify_all();
         shared.replication.get().inspect(|replication| replication.stop());
         shared.background.wait_idle().await;
         shared.compaction_boost.clear();
-        let result =
-            shared.handler.services().engine.close().map_err(OpenError::Engine).and_then(|()| {
+        let result = shared
+            .handler
+            .services()
+            .coordinator
+            .engine
+            .close()
+            .map_err(OpenError::Engine)
+            .and_then(|()| {
                 let stopped = shared.identity.update(|identity| {
                     identity.timestamp_ceiling = shared.handler.services().timestamps.last();
                     identity.stopped_cleanly = true;

@@ -31,7 +31,7 @@ use helenus_cluster::pending_join;
 use helenus_cluster::raft::RaftTimeouts;
 use helenus_cluster::transport::{MetadataTransport, NoTransport};
 use helenus_common::config::{Config, DurabilityMode};
-use helenus_coordinator::{Coordinator, LocalCounterId, PartitionLocks, Timestamps};
+use helenus_coordinator::{Coordinator, CoordinatorServices, LocalCounterId, Timestamps};
 use helenus_query::{Guardrails, Services};
 use helenus_replica::{Workers, batchlog};
 use helenus_telemetry::{TableLatencies, Traces};
@@ -420,7 +420,7 @@ impl Node {
             identity: shared.identity.clone(),
             events: shared.events.clone(),
             latencies: shared.latencies.clone(),
-            counter_id: shared.handler.services().counter_id.clone(),
+            counter_id: shared.handler.services().coordinator.counter_id.clone(),
             clock: platform.clock.clone(),
             disk_full: AtomicBool::new(false),
         });
@@ -492,25 +492,26 @@ fn services(
         let identity = virtual_tables.identity.get();
         CounterId { host: identity.host_id.0, generation: identity.counter_generation }
     };
-    let coordinator = Coordinator::new(
-        virtual_tables.engine.clone(),
-        metadata.clone(),
-        platform.clock.clone(),
-        platform.random.clone(),
-        platform.runtime.clone(),
-        virtual_tables.config.timeouts,
-    );
-    Services {
+    let timestamps = Arc::new(Timestamps::new(platform.clock.clone(), timestamp_floor));
+    let local = CoordinatorServices {
         engine: virtual_tables.engine.clone(),
+        metadata: metadata.clone(),
+        clock: platform.clock.clone(),
+        random: platform.random.clone(),
+        runtime: platform.runtime.clone(),
+        workers: virtual_tables.workers.clone(),
+        timestamps: timestamps.clone(),
+        counter_id: Arc::new(LocalCounterId::new(counter_id)),
+        address: virtual_tables.addresses.internode,
+    };
+    let coordinator = Coordinator::new(local, virtual_tables.config.timeouts);
+    Services {
         metadata,
         coordinator: Arc::new(coordinator),
         clock: platform.clock.clone(),
         random: platform.random.clone(),
-        timestamps: Arc::new(Timestamps::new(platform.clock.clone(), timestamp_floor)),
-        locks: Arc::new(PartitionLocks::new()),
-        counter_id: Arc::new(LocalCounterId::new(counter_id)),
+        timestamps,
         guardrails: Guardrails::new(virtual_tables.config.guardrails.clone()),
-        address: virtual_tables.addresses.internode,
         page_bytes_max: virtual_tables.config.page_bytes_max,
         virtual_tables: Arc::new(virtual_tables),
     }

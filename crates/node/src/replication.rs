@@ -101,21 +101,14 @@ impl Node {
             },
         ));
         let counters = Arc::new(CounterLeader {
-            engine: services.engine.clone(),
-            metadata: services.metadata.clone(),
-            locks: services.locks.clone(),
-            workers: shared.workers.clone(),
-            clock: platform.clock.clone(),
-            counter_id: services.counter_id.clone(),
             tombstones_max: services.guardrails.limits.tombstone.fail(),
             coordinator: Arc::downgrade(&services.coordinator),
         });
         services.coordinator.set_peers(Peers {
-            counters: counters.clone(),
             internode: internode.clone(),
             liveness: self.liveness().clone(),
             reads: Arc::new(ReadServices {
-                engine: services.engine.clone(),
+                engine: self.engine().clone(),
                 internode: internode.clone(),
                 clock: platform.clock.clone(),
                 runtime: platform.runtime.clone(),
@@ -129,17 +122,17 @@ impl Node {
             counters,
             hints: hints.clone(),
             writes: ReplicaWrites {
-                engine: services.engine.clone(),
+                engine: self.engine().clone(),
                 metadata: services.metadata.clone(),
                 clock: platform.clock.clone(),
                 write_queue: Arc::new(WriteWaitQueue::for_peers(
-                    services.engine.clone(),
+                    self.engine().clone(),
                     platform.clock.clone(),
                     platform.runtime.clone(),
                 )),
             },
             reads: ReplicaReader::new(
-                services.engine.clone(),
+                self.engine().clone(),
                 services.metadata.clone(),
                 shared.workers.clone(),
                 platform.clock.clone(),
@@ -151,7 +144,7 @@ impl Node {
             "Bytes streamed to other nodes.",
         ));
         let (verbs, replica) = (&messaging.verbs, Arc::new(replica));
-        verbs.set_commit_log(EngineCommitLog(services.engine.clone()));
+        verbs.set_commit_log(EngineCommitLog(self.engine().clone()));
         for verb in [
             Verb::Mutation,
             Verb::HintedMutation,

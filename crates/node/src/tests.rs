@@ -3,11 +3,9 @@
 use std::cell::RefCell;
 use std::path::Path;
 
-use bytes::BytesMut;
 use cql_lite::wire::frame::HEADER_BYTES;
 use cql_lite::wire::{
-    Consistency, ProtocolVersion, QueryOptions, Response, ResponseWriter, ResultBody,
-    decode_response,
+    Consistency, ProtocolVersion, QueryOptions, Response, ResultBody, decode_response,
 };
 use helenus_platform::clock::ManualClock;
 use helenus_platform::disk::FaultyDisk;
@@ -26,7 +24,8 @@ mod schema_limits;
 mod virtual_tables;
 
 use super::*;
-use helenus_query::{Execution, ExecutionParams, Step, prepare};
+use helenus_common::context::RequestContext;
+use helenus_query::{DeferredOutput, Execution, Request, execute, prepare};
 
 struct Fixture {
     disk: FaultyDisk,
@@ -112,33 +111,31 @@ pub(super) fn run_with(
     cql: &str,
     options: QueryOptions<'_>,
 ) -> helenus_common::error::Result<ResultBody> {
-    let services = node.services();
+    let services = node.services().clone();
     let schema = node.metadata().schema();
     let prepared = Arc::new(prepare(&schema, options.keyspace, cql, None)?);
-    let params = ExecutionParams {
+    let context = RequestContext::new(services.clock.wall_micros());
+    let request = Request {
+        services: &services,
+        schema: &schema,
+        context: &context,
         options: &options,
         keyspace: options.keyspace,
         metadata_id: None,
-        trace: None,
     };
-    let mut out = BytesMut::new();
-    let mut writer = ResponseWriter::new(&mut out, ProtocolVersion::V5, 0);
-    let mut execution = Execution::begin(services, &schema, &prepared, params, &mut writer)?;
+    let mut response = cql_lite::wire::DetachedResponse::new(ProtocolVersion::V5, 0);
     let mut budget = Budget::UNLIMITED;
-    loop {
-        match execution.step(services, &mut writer, &mut budget)? {
-            Step::Done { hold } => {
-                // Connections do this at the end of each turn.
-                hold.into_iter()
-                    .for_each(|position| node.engine().submit_deferred_writes(position));
-                break;
-            }
-            Step::Yield => {}
-            Step::NeedsBlocks(blocks) => execution.fetch(services, blocks)?,
-            Step::Wait(future) => execution.outcome(wait_for(future)),
-        }
-    }
-    writer.finish();
+    let execution = response.with(|out| execute(&request, &prepared, &mut budget, out))?;
+    let mut pending = crate::handler::PendingResponse::new(response);
+    let (hold, mut pending) = match execution {
+        Execution::Complete { hold } => (Ok(hold), pending),
+        Execution::Deferred(deferred) => wait_for(async move {
+            (deferred.complete(&services, &context, &mut pending).await, pending)
+        }),
+    };
+    // Connections do this at the end of each turn.
+    hold?.into_iter().for_each(|position| node.engine().submit_deferred_writes(position));
+    let (out, _) = pending.response().with(|out| out.detach()).finish();
     let body = &out[HEADER_BYTES..];
     let opcode = cql_lite::wire::Opcode::Result;
     match decode_response(ProtocolVersion::V5, out[1], opcode, body).unwrap().response {

@@ -1,90 +1,166 @@
-//! Stepwise statement execution. Steps never block: the caller performs any wait between them.
+//! Starts statements on the fast path.
 
-use cql_lite::wire::{ProtocolVersion, QueryOptions, ResponseBody};
-use helenus_platform::runtime::BoxFuture;
-use helenus_storage::BlockList;
-use helenus_storage::model::LogPosition;
+use std::sync::Arc;
 
-use helenus_common::error::Result;
-use helenus_coordinator::PartitionGuard;
-use helenus_coordinator::read::ReadReady;
+use cql_lite::wire::{BatchKind, Consistency, QueryOptions, ResponseWriter, Values};
+use helenus_common::error::{Error, Result};
+use helenus_storage::Budget;
 
-use super::bindings::Bindings;
-use super::ddl::DdlPlan;
-use super::services::Services;
-use super::source::VirtualRow;
-use super::term::Environment;
+use crate::bindings::Bindings;
+use crate::cas_forwarding::ClientStatement;
+use crate::deferred::{Execution, RemainingWork};
+use crate::describe;
+use crate::guardrails::statement::{check_modifications, check_select};
+use crate::modify::{self, ModifyPlan, WriteRequest, WriteStatement};
+use crate::prepared::{Plan, Prepared};
+use crate::request::Request;
+use crate::schema_change::SchemaChange;
+use crate::select::SelectExecution;
 
-/// The outcome of one execution step.
-pub enum Step {
-    /// The response has been written.
-    Done {
-        /// Hold the response until the commit log's acknowledged position reaches this one. `None`
-        /// sends it immediately.
-        hold: Option<LogPosition>,
-    },
-    /// The work budget is exhausted. Yield, then step again.
-    Yield,
-    /// Call `fetch` with these blocks on a thread that may block on disk I/O, then step again.
-    NeedsBlocks(BlockList),
-    /// Await the future, pass its output to `waited`, then step again.
-    Wait(BoxFuture<'static, WaitOutcome>),
-}
-
-/// The output of a [`Step::Wait`] future.
-#[derive(Debug)]
-pub enum WaitOutcome {
-    /// The statement's partition locks were acquired.
-    Locked(PartitionGuard),
-    /// The result of a schema change or truncation.
-    SchemaChanged(Result<Box<DdlPlan>>),
-    /// The result of a replicated write, with the commit log position to hold the response for, if
-    /// any.
-    Written(Result<Option<LogPosition>>),
-    /// Replica responses to a read.
-    Arrived(ReadReady),
-    /// Virtual table rows fetched from other nodes.
-    RemoteRows(Result<Vec<VirtualRow>>),
-    /// The response to a forwarded CAS request.
-    Forwarded(Result<Box<ResponseBody>>),
-}
-
-impl std::fmt::Debug for Step {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str(match self {
-            Step::Done { .. } => "Done",
-            Step::Yield => "Yield",
-            Step::NeedsBlocks(_) => "NeedsBlocks",
-            Step::Wait(_) => "Wait",
-        })
+/// Executes a statement as far as `budget` allows without waiting.
+///
+/// # Errors
+///
+/// The caller must replace the response body with the returned error.
+pub fn execute(
+    request: &Request<'_>,
+    prepared: &Arc<Prepared>,
+    budget: &mut Budget,
+    writer: &mut ResponseWriter<'_>,
+) -> Result<Execution> {
+    let Request { services, schema, options, .. } = *request;
+    let bindings = Bindings::new(&options.values, &prepared.markers)?;
+    let source = ClientStatement::Single(prepared);
+    match &prepared.plan {
+        Plan::Select(plan) => {
+            check_read(options.consistency)?;
+            let guardrails = &services.guardrails;
+            if guardrails.checks_reads {
+                check_select(&guardrails.limits, plan, options.consistency, writer)?;
+            }
+            let select =
+                SelectExecution::new(request, plan, &bindings, prepared.fingerprint, writer)?;
+            let is_stale = request.metadata_id.is_some_and(|id| id != prepared.metadata_id);
+            let new_metadata_id = is_stale.then_some(prepared.metadata_id.as_slice());
+            let columns = prepared.encoded_columns(writer.version());
+            writer.begin_rows(columns, options.skip_metadata, new_metadata_id);
+            select.start(services, request.context, budget, writer)
+        }
+        Plan::Modify(plan) => {
+            let statements = [WriteStatement { plan, bindings }];
+            write(request, &statements, None, source, budget, writer)
+        }
+        Plan::Batch(batch) => {
+            let statement = |plan| WriteStatement { plan, bindings: bindings.clone() };
+            let statements: Vec<_> = batch.statements.iter().map(statement).collect();
+            let timestamp = match &batch.timestamp {
+                Some(term) => modify::timestamp_value(term, &request.environment(&bindings))?,
+                None => None,
+            };
+            let batch = BatchOptions { kind: batch.kind, timestamp };
+            write(request, &statements, Some(batch), source, budget, writer)
+        }
+        Plan::Use(name) => {
+            if schema.keyspace(name).is_none() {
+                return Err(Error::invalid(format!("Keyspace '{name}' does not exist")));
+            }
+            writer.set_keyspace(name);
+            Ok(Execution::COMPLETE)
+        }
+        Plan::Describe(describe) => {
+            describe::execute(services, schema, request.keyspace, describe, writer)?;
+            Ok(Execution::COMPLETE)
+        }
+        Plan::Truncate(_) | Plan::Ddl(_) => {
+            request.context.trace_event(|| "Planning schema change".to_owned());
+            Ok(Execution::deferred(RemainingWork::SchemaChange(SchemaChange {
+                prepared: Arc::clone(prepared),
+                keyspace: request.keyspace.map(str::to_owned),
+                now: services.timestamps.next(),
+            })))
+        }
     }
 }
 
-/// The client-supplied parameters of one statement execution.
-#[derive(Debug)]
-pub(crate) struct Request<'a> {
-    /// Bound values, indexed by bind marker.
-    pub(crate) bindings: Bindings<'a>,
-    /// Consistency, paging, timestamps.
-    pub(crate) options: &'a QueryOptions<'a>,
-    /// The connection's protocol version.
-    pub(crate) version: ProtocolVersion,
-    /// The request time, in microseconds since the Unix epoch.
-    pub(crate) now: i64,
-    /// The request time in seconds, unless the client overrides it.
-    pub(crate) now_seconds: i64,
-    /// The new result metadata id, if the client's is stale.
-    pub(crate) changed_metadata: Option<[u8; 16]>,
+/// Like [`execute`], for a protocol-level batch, in which each statement has its own values.
+///
+/// # Errors
+///
+/// The caller must replace the response body with the returned error.
+pub fn execute_batch(
+    request: &Request<'_>,
+    kind: BatchKind,
+    statements: &[(Arc<Prepared>, Values<'_>)],
+    budget: &mut Budget,
+    writer: &mut ResponseWriter<'_>,
+) -> Result<Execution> {
+    let mut planned = Vec::with_capacity(statements.len());
+    for (prepared, values) in statements {
+        let Plan::Modify(plan) = &prepared.plan else {
+            return Err(Error::invalid(
+                "Invalid statement in batch: only UPDATE, INSERT and DELETE statements are allowed.",
+            ));
+        };
+        planned.push(WriteStatement { plan, bindings: Bindings::new(values, &prepared.markers)? });
+    }
+    let plans: Vec<&ModifyPlan> = planned.iter().map(|statement| &**statement.plan).collect();
+    modify::check_batch(kind, &plans, false)?;
+    let batch = BatchOptions { kind, timestamp: None };
+    write(request, &planned, Some(batch), ClientStatement::Batch(kind, statements), budget, writer)
 }
 
-impl<'a> Request<'a> {
-    /// Returns the environment in which the statement's terms are evaluated.
-    pub(crate) fn environment(&'a self, services: &'a Services) -> Environment<'a> {
-        Environment::new(&self.bindings, self.now, &*services.random)
-    }
+#[derive(Clone, Copy)]
+struct BatchOptions {
+    kind: BatchKind,
+    timestamp: Option<i64>,
+}
 
-    /// Returns `changed_metadata` as a slice.
-    pub(crate) fn new_metadata_id(&self) -> Option<&[u8]> {
-        self.changed_metadata.as_ref().map(<[u8; 16]>::as_slice)
+fn write(
+    request: &Request<'_>,
+    statements: &[WriteStatement<'_>],
+    batch: Option<BatchOptions>,
+    source: ClientStatement<'_>,
+    budget: &mut Budget,
+    writer: &mut ResponseWriter<'_>,
+) -> Result<Execution> {
+    let Request { services, options, context, .. } = *request;
+    check_write(statements, options)?;
+    let timestamp = batch.and_then(|batch| batch.timestamp);
+    if services.guardrails.checks_writes {
+        let now = context.timestamp_micros;
+        check_modifications(services, statements, timestamp, options, now, writer)?;
     }
+    let timestamp = timestamp.or(options.timestamp).unwrap_or_else(|| services.timestamps.next());
+    let batch = batch.map(|batch| batch.kind);
+    WriteRequest { request, statements, batch, timestamp, source }.start(budget, writer)
+}
+
+fn check_read(consistency: Consistency) -> Result<()> {
+    if consistency == Consistency::Any {
+        return Err(Error::invalid("ANY ConsistencyLevel is only supported for writes"));
+    }
+    Ok(())
+}
+
+fn check_write(statements: &[WriteStatement<'_>], options: &QueryOptions<'_>) -> Result<()> {
+    if options.consistency.is_serial() {
+        return Err(Error::invalid("You must use conditional updates for serializable writes"));
+    }
+    let counter = statements.iter().map(|s| &s.plan.table).find(|table| table.counter);
+    if let Some(table) = counter
+        && options.consistency == Consistency::Any
+    {
+        return Err(Error::invalid(format!(
+            "Consistency level ANY is not yet supported for counter table {}",
+            table.name
+        )));
+    }
+    let conditional = statements.iter().any(|s| s.plan.is_conditional());
+    if conditional && options.serial_consistency.is_some_and(|consistency| !consistency.is_serial())
+    {
+        return Err(Error::invalid(
+            "Invalid consistency for conditional update. Must be one of SERIAL or LOCAL_SERIAL",
+        ));
+    }
+    Ok(())
 }

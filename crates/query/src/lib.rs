@@ -1,11 +1,13 @@
 //! CQL statement planning and execution.
 //!
-//! [`prepare`] parses, validates and plans a statement. [`Execution`] runs a plan in non-blocking
-//! steps.
+//! [`prepare`] parses, validates and plans a statement. [`execute`] starts a plan without blocking:
+//! it either writes the whole response or returns a [`Deferred`] remainder to await. All data is
+//! read and written through the coordinator.
 
 mod bindings;
 mod cas_forwarding;
 pub mod ddl;
+mod deferred;
 mod describe;
 mod execution;
 mod function;
@@ -13,9 +15,10 @@ mod guardrails;
 mod modify;
 mod number;
 mod prepared;
+mod request;
 mod restriction;
 mod row;
-mod run;
+mod schema_change;
 mod select;
 mod services;
 pub mod source;
@@ -24,10 +27,11 @@ mod term;
 mod tests;
 mod type_name;
 
+pub use deferred::{Deferred, DeferredOutput, Execution};
 pub use describe::schema_script;
-pub use execution::{Step, WaitOutcome};
+pub use execution::{execute, execute_batch};
 pub use guardrails::Guardrails;
 pub use prepared::{Prepared, STATEMENT_BYTES_MAX, prepare, statement_id};
+pub use request::Request;
 pub use restriction::decorate_key;
-pub use run::{Execution, ExecutionParams};
 pub use services::Services;

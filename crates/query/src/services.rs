@@ -1,22 +1,18 @@
 //! The node services that statement execution depends on.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use helenus_platform::clock::Clock;
 use helenus_platform::random::Random;
-use helenus_storage::Engine;
 
 use helenus_cluster::metadata::Metadata;
-use helenus_coordinator::{Coordinator, LocalCounterId, PartitionLocks, Timestamps};
+use helenus_coordinator::{Coordinator, Timestamps};
 
 use super::guardrails::Guardrails;
 use super::source::VirtualTableProvider;
 
 /// The node services that statement execution depends on.
 pub struct Services {
-    /// The local storage engine.
-    pub engine: Engine,
     /// The cluster metadata, including the schema.
     pub metadata: Arc<Metadata>,
     /// Executes reads and writes against replicas.
@@ -29,16 +25,10 @@ pub struct Services {
     pub random: Arc<dyn Random>,
     /// Generates timestamps for writes without a client timestamp.
     pub timestamps: Arc<Timestamps>,
-    /// Partition locks that serialize read-before-write requests.
-    pub locks: Arc<PartitionLocks>,
-    /// The id of this node's counter shards.
-    pub counter_id: Arc<LocalCounterId>,
     /// The response size at which a page ends.
     pub page_bytes_max: usize,
     /// The configured guardrails.
     pub guardrails: Guardrails,
-    /// This node's internode address, reported as the failed replica when a local read fails.
-    pub address: SocketAddr,
 }
 
 impl std::fmt::Debug for Services {

@@ -1,4 +1,4 @@
-//! Row sources: stored tables, and virtual tables computed from live state (decision D8).
+//! Virtual tables, which are computed from live state.
 //!
 //! Virtual table rows are converted to the storage format, so statements on them are planned and
 //! executed like any other.
@@ -10,19 +10,15 @@ use cql_lite::types::functions::time::timeuuid_at;
 use cql_lite::types::key::clustering::{KeyColumn, original_key, row as row_position};
 use cql_lite::types::key::path;
 use cql_lite::types::{CqlType, frames, partition_key};
-use cql_lite::wire::Consistency;
 use helenus_platform::runtime::BoxFuture;
 use helenus_storage::model::{
-    Cell, ColumnId, Liveness, LogPosition, PartitionBound, PartitionKey, PositionRange, RowBuilder,
-    RowRef, Slice, Token,
+    Cell, ColumnId, Liveness, PartitionBound, PartitionKey, PositionRange, RowBuilder, RowRef,
+    Slice,
 };
-use helenus_storage::{
-    BlockList, Budget, Cursor, Engine, Flow, Partitions, ReadCommand, ReadStatus, Sink,
-};
+use helenus_storage::{Flow, Partitions, ReadCommand, ReadStatus, Sink};
 
 use helenus_common::error::{Error, Result};
 use helenus_coordinator::Coordinator;
-use helenus_coordinator::read::{ReadReady, ReadStep, ReplicatedRead};
 use helenus_schema::{Column, Schema, Table};
 
 use super::restriction::decorate_key;
@@ -56,104 +52,6 @@ pub trait VirtualTableProvider: Send + Sync {
     }
 }
 
-/// A read in progress.
-pub(crate) enum Source {
-    /// A read from the local engine.
-    Stored(Cursor),
-    /// A read from replicas.
-    Replicas(Box<ReplicatedRead>),
-    /// A read from a virtual table.
-    Virtual(VirtualTableRead),
-}
-
-/// The outcome of [`Source::read`].
-pub(crate) enum SourceRead {
-    /// The step ended, with the same outcomes as an engine read.
-    Ended(ReadStatus),
-    /// Waiting for replica responses.
-    Wait(BoxFuture<'static, ReadReady>),
-}
-
-impl Source {
-    /// Advances the read.
-    pub(crate) fn read(
-        &mut self,
-        engine: &Engine,
-        command: &ReadCommand,
-        sink: &mut dyn Sink,
-        budget: &mut Budget,
-        consistency: Consistency,
-    ) -> Result<SourceRead> {
-        let read = match self {
-            Source::Stored(cursor) => engine.read(command, cursor, sink, budget)?,
-            Source::Virtual(virtual_read) => virtual_read.read(command, sink)?,
-            Source::Replicas(read) => {
-                let step = read.step(sink, budget);
-                match step.map_err(|error| error.into_error(consistency))? {
-                    ReadStep::Done => ReadStatus::Done,
-                    ReadStep::Stopped => ReadStatus::Stopped,
-                    ReadStep::Yield => ReadStatus::Yield,
-                    ReadStep::TombstoneLimit => ReadStatus::TombstoneLimit,
-                    ReadStep::Wait(responses) => return Ok(SourceRead::Wait(responses)),
-                }
-            }
-        };
-        Ok(SourceRead::Ended(read))
-    }
-
-    /// Fetches blocks. Blocks on disk I/O.
-    pub(crate) fn fetch(&mut self, engine: &Engine, blocks: BlockList) -> Result<()> {
-        match self {
-            Source::Stored(cursor) => Ok(engine.fetch(blocks, cursor)?),
-            // These sources never request blocks.
-            Source::Replicas(_) | Source::Virtual(_) => Ok(()),
-        }
-    }
-
-    /// Passes replica responses to a replicated read.
-    pub(crate) fn on_responses(&mut self, responses: ReadReady) {
-        if let Source::Replicas(read) = self {
-            read.waited(responses);
-        }
-    }
-
-    /// Returns the number of tombstones scanned so far.
-    pub(crate) fn tombstones(&self) -> u64 {
-        match self {
-            Source::Stored(cursor) => cursor.tombstones(),
-            Source::Replicas(read) => read.tombstones(),
-            Source::Virtual(_) => 0,
-        }
-    }
-
-    /// Resets the tombstone count, as if a new page had started.
-    pub(crate) fn begin_page(&mut self) {
-        match self {
-            Source::Stored(cursor) => cursor.reset_tombstone_count(),
-            Source::Replicas(read) => read.begin_page(),
-            Source::Virtual(_) => {}
-        }
-    }
-
-    /// Returns the newest commit log position that the read observed.
-    pub(crate) fn newest_position(&self) -> Option<LogPosition> {
-        match self {
-            Source::Stored(cursor) => Some(cursor.newest_log_position()),
-            Source::Replicas(read) => Some(read.hold_until()),
-            Source::Virtual(_) => None,
-        }
-    }
-
-    /// Returns the token of the current partition.
-    pub(crate) fn token(&self) -> Option<Token> {
-        match self {
-            Source::Stored(cursor) => cursor.partition().map(|key| key.token),
-            Source::Replicas(read) => read.partition().map(|key| key.token),
-            Source::Virtual(_) => None,
-        }
-    }
-}
-
 /// One partition of a virtual table.
 #[derive(Debug, Default)]
 struct VirtualPartition {
@@ -164,6 +62,7 @@ struct VirtualPartition {
 /// A virtual table's rows in storage order and format, with the resume position.
 #[derive(Debug)]
 pub(crate) struct VirtualTableRead {
+    command: ReadCommand,
     partitions: BTreeMap<PartitionKey, VirtualPartition>,
     /// Resume after this partition or, if there is a position, after that row.
     after: Option<(PartitionKey, Option<Slice>)>,
@@ -173,10 +72,11 @@ impl VirtualTableRead {
     /// Sorts a virtual table's rows. `after` is the end of the previous page.
     pub(crate) fn new(
         table: &Table,
+        command: ReadCommand,
         rows: Vec<VirtualRow>,
         after: Option<(PartitionKey, Option<Slice>)>,
     ) -> Result<VirtualTableRead> {
-        let mut read = VirtualTableRead { partitions: BTreeMap::new(), after };
+        let mut read = VirtualTableRead { command, partitions: BTreeMap::new(), after };
         read.extend(table, rows)?;
         Ok(read)
     }
@@ -194,7 +94,9 @@ impl VirtualTableRead {
         Ok(())
     }
 
-    fn read(&mut self, command: &ReadCommand, sink: &mut dyn Sink) -> Result<ReadStatus> {
+    /// Passes the selected rows to `sink` in one call.
+    pub(crate) fn read(&self, sink: &mut dyn Sink) -> Result<ReadStatus> {
+        let command = &self.command;
         let selected: Vec<&PartitionKey> = match &command.partitions {
             Partitions::One(key) => vec![key],
             Partitions::Many(keys) => keys.iter().collect(),

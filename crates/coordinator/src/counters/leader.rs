@@ -1,49 +1,35 @@
 //! The counter leader, which adds deltas to its own shards under the partition lock and replicates
 //! the resulting shards.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use cql_lite::wire::WriteType;
-use helenus_platform::clock::Clock;
+use helenus_storage::Budget;
 use helenus_storage::model::counter::{self, CounterId, Shard};
 use helenus_storage::model::{
-    Cell, CellKind, ColumnId, Entry, LogPosition, MutationBuilder, MutationRef, PartitionKey,
-    PositionRange, RowBuilder, RowRef, Slice, TableUpdateRef,
+    Cell, CellKind, Entry, LogPosition, MutationBuilder, MutationRef, PartitionKey, PositionRange,
+    RowBuilder, RowRef, Slice, TableUpdateRef,
 };
-use helenus_storage::{Cursor, Engine, ReadStatus};
 
 use super::local_id::LocalCounterId;
 use super::message::{CounterMutation, encode_error, unassigned_counter_id};
-use crate::locks::PartitionLocks;
-use crate::partition_rows::{PartitionRows, RowSelection};
+use crate::read::SMALL_BUDGET_UNITS;
 use crate::requests::Coordinator;
-use crate::write::{WriteOptions, WriteStart};
-use helenus_cluster::metadata::Metadata;
+use crate::selection::{PartitionRows, ReadSelection, SelectedRows};
+use crate::update::{Update, UpdateParams, UpdateStart};
+use crate::write::WriteStart;
+use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 use helenus_internode::{Failure, HandlerOutcome, IncomingMessage, Response};
-use helenus_replica::Workers;
 use helenus_replica::failure;
 use helenus_replica::write::{catch_up, stale_ring};
 
-/// Applies counter updates for which this node is the leader.
+/// Handles counter updates that peers forward to this node as their leader.
 pub struct CounterLeader {
-    /// Storage engine that holds the shards.
-    pub engine: Engine,
-    /// Cluster metadata, used for replica placement.
-    pub metadata: Arc<Metadata>,
-    /// Partition locks, shared with updates from this node's own clients.
-    pub locks: Arc<PartitionLocks>,
-    /// Thread pools that run the read-before-write.
-    pub workers: Arc<Workers>,
-    /// Clock. Deadlines use its monotonic time.
-    pub clock: Arc<dyn Clock>,
-    /// Id of this node's shards.
-    pub counter_id: Arc<LocalCounterId>,
     /// Maximum number of tombstones that the read-before-write may scan.
     pub tombstones_max: u64,
-    /// Replicates the shards. Weak because the coordinator owns this leader.
+    /// Applies the updates. Weak because the coordinator owns internode messaging, which owns this.
     pub coordinator: Weak<Coordinator>,
 }
 
@@ -103,96 +89,124 @@ impl CounterLeader {
         let mutation = MutationRef::parse(request.mutation);
         let mutation = mutation.map_err(|error| malformed(&error))?;
         mutation.validate().map_err(|error| malformed(&error))?;
-        let remaining = message.deadline.saturating_sub(self.clock.monotonic());
-        catch_up(&self.metadata, request.placement_epoch, remaining).await?;
-        let ring_version = self.metadata.ring_epoch();
-        let coordinator = self.coordinator()?;
+        let coordinator = self.coordinator.upgrade();
+        let coordinator = coordinator.ok_or_else(|| Error::server("the node is closed"))?;
+        let Coordinator { clock, metadata, .. } = &*coordinator;
+        let remaining = message.deadline.saturating_sub(clock.monotonic());
+        catch_up(metadata, request.placement_epoch, remaining).await?;
+        let ring_version = metadata.ring_epoch();
         if !coordinator.is_counter_leader(mutation.keyspace(), mutation.key().token)? {
             // The sender used an outdated ring, or the local disk is full. Another replica must
             // lead.
             return Err(stale_ring(request.placement_epoch, ring_version).into());
         }
-        Ok(self.apply(&request).await?)
-    }
-
-    fn coordinator(&self) -> Result<Arc<Coordinator>> {
-        self.coordinator.upgrade().ok_or_else(|| Error::server("the node is closed"))
-    }
-
-    /// Applies the deltas to the local shards and replicates the result.
-    pub(super) async fn apply(&self, request: &CounterMutation<'_>) -> Result<Option<LogPosition>> {
-        let coordinator = self.coordinator()?;
-        let write_epoch = self.metadata.epoch();
-        let mutation = MutationRef::parse(request.mutation)?;
-        let key =
-            PartitionKey { token: mutation.key().token, key: Slice::copy(mutation.key().key) };
-        let updates = mutation.tables().collect::<std::result::Result<Vec<_>, _>>()?;
-        let partitions = updates.iter().map(|update| (update.table().0, &*key.key));
-        let guard = self.locks.lock(partitions).await;
-        let mut record = MutationBuilder::new(mutation.keyspace(), key.as_ref());
-        for update in updates {
-            let previous = self.read(&key, &update).await?;
-            let mut shards =
-                LocalShards { id: self.counter_id.get(), previous, updated: BTreeMap::new() };
-            shards.apply(&update, &mut record)?;
-        }
-        let record = record.finish()?;
-        let options = WriteOptions {
+        // The message's deadline does not apply: once the local shard is written, replicating it
+        // is useful even if the sender has stopped waiting.
+        let context = RequestContext::new(clock.wall_micros());
+        let params = UpdateParams {
             consistency: request.consistency,
-            kind: WriteType::Counter,
-            created_micros: None,
-            deferred: false,
+            write_type: WriteType::Counter,
+            timestamp: context.timestamp_micros,
+            now_seconds: context.timestamp_micros.div_euclid(1_000_000),
+            tombstones_max: self.tombstones_max,
         };
-        match coordinator.write(&[&record], write_epoch, options, Some(guard))? {
+        Ok(coordinator.apply_as_leader(&context, request.mutation, params).await?)
+    }
+}
+
+impl Coordinator {
+    /// Starts adding the deltas in `records` to the local shards.
+    pub(super) fn start_as_leader(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        records: Vec<Vec<u8>>,
+        params: UpdateParams,
+        budget: &mut Budget,
+    ) -> Result<UpdateStart<CounterUpdate, WriteStart>> {
+        let mut selection = ReadSelection::default();
+        for record in &records {
+            let mutation = MutationRef::parse(record)?;
+            for update in mutation.tables() {
+                let (update, key) = (update?, partition_key(&mutation));
+                let rows = selection.partition(mutation.keyspace(), update.table(), key);
+                for row in update.rows() {
+                    rows.row(row?.0);
+                }
+            }
+        }
+        let update = CounterUpdate { records, counter_id: self.counter_id.clone() };
+        let params = UpdateParams { write_type: WriteType::Counter, ..params };
+        Ok(match self.update(context, selection, update, params, budget)? {
+            UpdateStart::Ready(updated) => UpdateStart::Ready(updated.write?),
+            UpdateStart::Deferred(update) => UpdateStart::Deferred(update),
+        })
+    }
+
+    /// Adds the deltas in `record` to the local shards and waits for the consistency level.
+    pub(super) async fn apply_as_leader(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        record: &[u8],
+        params: UpdateParams,
+    ) -> Result<Option<LogPosition>> {
+        let mut budget = Budget::new(SMALL_BUDGET_UNITS);
+        let write =
+            match self.start_as_leader(context, vec![record.to_vec()], params, &mut budget)? {
+                UpdateStart::Ready(write) => write,
+                UpdateStart::Deferred(update) => {
+                    update.complete(self, context, &mut ()).await?.write?
+                }
+            };
+        match write {
             WriteStart::Local(position) => Ok(Some(position)),
             WriteStart::Pending(write) => write.outcome().await,
         }
     }
+}
 
-    /// Reads the local rows that `update` touches.
-    async fn read(&self, key: &PartitionKey, update: &TableUpdateRef<'_>) -> Result<PartitionRows> {
-        let mut selection = RowSelection::default();
-        for row in update.rows() {
-            selection.row(row?.0);
-        }
-        let now = self.clock.wall_micros().div_euclid(1_000_000);
-        let command = selection.command(update.table(), key.clone(), now, self.tombstones_max);
-        let engine = self.engine.clone();
-        let read = self.workers.disk().run(move || {
-            let mut rows = PartitionRows::default();
-            let outcome = engine.read_blocking(&command, &mut Cursor::new(&command), &mut rows)?;
-            Ok::<_, helenus_storage::Error>((rows, outcome))
-        });
-        let overloaded =
-            |error: helenus_platform::pool::PoolError| Error::overloaded(error.to_string());
-        match read.await.map_err(overloaded)?? {
-            (rows, ReadStatus::Done | ReadStatus::Stopped) => Ok(rows),
-            (_, ReadStatus::TombstoneLimit) => Err(Error::server(format!(
-                "counter read scanned more than {} tombstones",
-                self.tombstones_max
-            ))),
-            (_, outcome) => {
-                Err(Error::server(format!("counter read ended unexpectedly: {outcome:?}")))
+/// Turns counter deltas into increments of this node's shards.
+pub struct CounterUpdate {
+    /// Mutations with unassigned shards, at most one per partition.
+    records: Vec<Vec<u8>>,
+    counter_id: Arc<LocalCounterId>,
+}
+
+impl Update for CounterUpdate {
+    type Output = ();
+
+    /// Ignores the timestamp, because each delta carries its own.
+    fn apply(&self, rows: &SelectedRows, _: i64) -> Result<(Vec<Vec<u8>>, ())> {
+        let id = self.counter_id.get();
+        let mut records = Vec::with_capacity(self.records.len());
+        for record in &self.records {
+            let mutation = MutationRef::parse(record)?;
+            let key = partition_key(&mutation);
+            let mut record = MutationBuilder::new(mutation.keyspace(), key.as_ref());
+            for update in mutation.tables() {
+                let update = update?;
+                let previous = rows.partition(update.table(), &key);
+                LocalShards { id, previous }.apply(&update, &mut record)?;
             }
+            records.push(record.finish()?);
         }
+        Ok((records, ()))
     }
 }
 
-/// Clustering position of a row, or `None` for the static row.
-type RowPosition = Option<Vec<u8>>;
-
-/// The leader's counter shards in one table.
-struct LocalShards {
-    id: CounterId,
-    previous: PartitionRows,
-    /// Shards already incremented by this update.
-    updated: BTreeMap<(RowPosition, ColumnId), Shard>,
+fn partition_key(mutation: &MutationRef<'_>) -> PartitionKey {
+    PartitionKey { token: mutation.key().token, key: Slice::copy(mutation.key().key) }
 }
 
-impl LocalShards {
+/// The leader's counter shards in one table and partition.
+struct LocalShards<'a> {
+    id: CounterId,
+    previous: Option<&'a PartitionRows>,
+}
+
+impl LocalShards<'_> {
     /// Copies `update` into `out`, replacing unassigned shards with the leader's incremented
     /// shards.
-    fn apply(&mut self, update: &TableUpdateRef<'_>, out: &mut MutationBuilder) -> Result<()> {
+    fn apply(&self, update: &TableUpdateRef<'_>, out: &mut MutationBuilder) -> Result<()> {
         let table = out.table(update.table());
         table.partition_deletion(update.partition_deletion());
         if let Some(row) = update.static_row() {
@@ -212,7 +226,7 @@ impl LocalShards {
         Ok(())
     }
 
-    fn row(&mut self, position: Option<&[u8]>, row: RowRef<'_>) -> Result<Vec<u8>> {
+    fn row(&self, position: Option<&[u8]>, row: RowRef<'_>) -> Result<Vec<u8>> {
         let mut builder = RowBuilder::new();
         if let Some(liveness) = row.liveness() {
             builder.liveness(liveness);
@@ -231,7 +245,11 @@ impl LocalShards {
                     let Some(delta) = counter::find(cell.value, unassigned_counter_id())? else {
                         return Err(Error::invalid("counter update contains no delta"));
                     };
-                    let shard = self.increment(position, cell.column, &delta)?;
+                    let previous = match self.previous {
+                        Some(rows) => rows.shard(position, cell.column, self.id)?,
+                        None => None,
+                    };
+                    let shard = Shard::incremented(previous, self.id, delta.count, delta.clock);
                     value.clear();
                     shard.encode(&mut value);
                     builder.cell(Cell::counter(cell.column, shard.clock, &value));
@@ -242,21 +260,5 @@ impl LocalShards {
             }
         }
         Ok(builder.finish()?)
-    }
-
-    fn increment(
-        &mut self,
-        position: Option<&[u8]>,
-        column: ColumnId,
-        delta: &Shard,
-    ) -> Result<Shard> {
-        let cell_key = (position.map(<[u8]>::to_vec), column);
-        let previous = match self.updated.get(&cell_key) {
-            Some(shard) => Some(*shard),
-            None => self.previous.shard(position, column, self.id)?,
-        };
-        let shard = Shard::incremented(previous, self.id, delta.count, delta.clock);
-        self.updated.insert(cell_key, shard);
-        Ok(shard)
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! One replica of the partition, the *leader*, adds each increment to its own shard. The shard is
 //! then replicated like any other cell. A coordinator that is a replica acts as the leader
-//! (`query/modify`). Any other forwards the deltas (`message.rs`) to a replica, which applies them
-//! (`leader.rs`) and responds once the consistency level is met.
+//! (`leader.rs`). Any other forwards the deltas (`message.rs`) to a replica, which responds once the
+//! consistency level is met.
 //!
 //! As in Cassandra, counter updates are not idempotent, and one that timed out may or may not have
 //! been applied. An update is retried only if no leader can have applied it.
@@ -14,31 +14,54 @@ mod message;
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType};
 use futures_util::future::join_all;
+use helenus_storage::Budget;
 use helenus_storage::model::{KeyspaceId, LogPosition, MutationRef, Token};
 
-pub use leader::CounterLeader;
+pub use leader::{CounterLeader, CounterUpdate};
 pub use local_id::LocalCounterId;
 pub use message::{CounterMutation, decode_leader_response, unassigned_counter_id};
 
 use super::placement::{Placement, ReplicaNode};
-use super::requests::{Coordinator, Peers};
-use super::write::{CATCH_UP_TIMEOUT, REPLAN_ATTEMPTS_MAX, ReplicatedWrite, indeterminate_error};
+use super::requests::Coordinator;
+use super::update::{UpdateParams, UpdateStart};
+use super::write::{
+    CATCH_UP_TIMEOUT, REPLAN_ATTEMPTS_MAX, ReplicatedWrite, WriteStart, indeterminate_error,
+};
+use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
-use helenus_internode::{Request, RequestError, Verb};
+use helenus_internode::{RequestError, Verb};
 use helenus_replica::failure;
 
 impl Coordinator {
-    /// Returns whether this node leads counter updates for the partition.
-    ///
-    /// A replica leads unless its disk is full and another replica is up.
+    /// Applies single-partition mutations whose counter cells are unassigned shards
+    /// ([`unassigned_counter_id`]). Works inline as far as `budget` allows.
     ///
     /// # Errors
     ///
-    /// Fails if the keyspace has been dropped.
-    pub fn is_counter_leader(&self, keyspace: KeyspaceId, token: Token) -> Result<bool> {
+    /// Returns Unavailable, with nothing applied, if too few replicas are up.
+    pub fn update_counters(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        records: Vec<Vec<u8>>,
+        params: UpdateParams,
+        budget: &mut Budget,
+    ) -> Result<UpdateStart<CounterUpdate, WriteStart>> {
+        for record in &records {
+            let mutation = MutationRef::parse(record)?;
+            if !self.is_counter_leader(mutation.keyspace(), mutation.key().token)? {
+                let write = self.forward_to_counter_leaders(context, records, params)?;
+                return Ok(UpdateStart::Ready(WriteStart::Pending(write)));
+            }
+        }
+        self.start_as_leader(context, records, params, budget)
+    }
+
+    /// Returns whether this node leads counter updates for the partition.
+    ///
+    /// A replica leads unless its disk is full and another replica is up.
+    fn is_counter_leader(&self, keyspace: KeyspaceId, token: Token) -> Result<bool> {
         let state = self.metadata.state();
         let placement = self.placement(&state, keyspace)?;
         let natural = &placement.replicas(token.0).natural;
@@ -47,33 +70,31 @@ impl Coordinator {
         Ok(is_replica && !(is_full() && self.alive(&placement, natural).len() > 1))
     }
 
-    /// Sends single-partition mutations with unassigned shards to their counter leaders.
-    ///
-    /// # Errors
-    ///
-    /// Returns Unavailable, with nothing applied, if too few replicas are up.
-    pub fn forward_to_counter_leaders(
+    fn forward_to_counter_leaders(
         self: &Arc<Self>,
+        context: &RequestContext,
         records: Vec<Vec<u8>>,
-        consistency: Consistency,
+        params: UpdateParams,
     ) -> Result<ReplicatedWrite> {
         self.check_open()?;
         let slices: Vec<&[u8]> = records.iter().map(Vec::as_slice).collect();
-        let progress = self.check_replicas(&self.metadata.state(), &slices, consistency)?;
-        let coordinator = self.clone();
+        let progress = self.check_replicas(&self.metadata.state(), &slices, params.consistency)?;
+        let (coordinator, context) = (self.clone(), context.clone());
         Ok(ReplicatedWrite::from_future(async move {
             let results = records
                 .iter()
-                .map(|record| coordinator.forward_counter_mutation(record, consistency));
+                .map(|record| coordinator.forward_counter_mutation(&context, record, params));
             combine_results(join_all(results).await, progress)
         }))
     }
 
     async fn forward_counter_mutation(
-        &self,
+        self: &Arc<Self>,
+        context: &RequestContext,
         record: &[u8],
-        consistency: Consistency,
+        params: UpdateParams,
     ) -> Result<Option<LogPosition>> {
+        let consistency = params.consistency;
         let no_network = || Error::server("internode messaging is not available");
         let peers = self.peers().ok_or_else(no_network)?;
         let mutation = MutationRef::parse(record)?;
@@ -86,7 +107,7 @@ impl Coordinator {
                 mutation: record,
             };
             if self.is_counter_leader(mutation.keyspace(), mutation.key().token)? {
-                return peers.counters.apply(&request).await;
+                return Box::pin(self.apply_as_leader(context, record, params)).await;
             }
             let leaders = self.leader_candidates(&placement, mutation.key().token);
             let block_for = || self.initial_progress(&[record], consistency).block_for;
@@ -101,7 +122,11 @@ impl Coordinator {
             }
             let payload = request.encode();
             for leader in leaders {
-                match self.send_to_leader(peers, &leader, payload.clone()).await {
+                let address = leader.target.address.ip();
+                context.trace_event(|| format!("Sending COUNTER_MUTATION message to {address}"));
+                let (verb, timeout) = (Verb::CounterMutation, self.timeouts.counter_write);
+                let request = self.peer_request(context, verb, payload.clone(), timeout);
+                match peers.internode.request(&leader.target, request).await {
                     Ok(response) => return decode_leader_response(&response).map(|()| None),
                     Err(error) if was_not_applied(&error) => {}
                     Err(error) => {
@@ -124,17 +149,6 @@ impl Coordinator {
             nodes.map(|node| (!node.is_local_dc, self.random.next_u64(), node)).collect();
         nodes.sort_by_key(|(is_remote, tie_breaker, _)| (*is_remote, *tie_breaker));
         nodes.into_iter().map(|(.., node)| node.clone()).collect()
-    }
-
-    async fn send_to_leader(
-        &self,
-        peers: &Peers,
-        leader: &ReplicaNode,
-        payload: Bytes,
-    ) -> std::result::Result<Bytes, RequestError> {
-        let deadline = peers.internode.deadline(self.timeouts.counter_write);
-        let request = Request { verb: Verb::CounterMutation, payload, deadline, trace: None };
-        peers.internode.request(&leader.target, request).await
     }
 }
 

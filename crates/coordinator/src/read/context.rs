@@ -12,6 +12,7 @@ use helenus_storage::{Error, ErrorKind, ReadTracker, WriteOutcome};
 
 use super::response_queue::{ReplicaResponse, ResponseQueue};
 use super::{Contact, Planner, ReadOptions, ReadServices, Speculation};
+use helenus_common::context::RequestContext;
 use helenus_internode::{Request, RequestError, Verb};
 use helenus_replica::failure;
 use helenus_replica::mutation_message::{self, MutationMessage};
@@ -41,7 +42,8 @@ pub(super) struct ReadContext {
     pub(super) keyspace: KeyspaceId,
     pub(super) rows_hint: u64,
     pub(super) placement_epoch: u64,
-    pub(super) deadline: Duration,
+    /// The client request, with the deadline of the current page.
+    pub(super) request: RequestContext,
     /// The read's full timeout.
     timeout: Duration,
     speculation: Speculation,
@@ -51,7 +53,7 @@ pub(super) struct ReadContext {
     pub(super) by_page: bool,
     /// Statistics already recorded locally, consumed by the next local read.
     pub(super) accounting: ReadTracker,
-    /// Whether the caller flushes outbound requests after this step.
+    /// Whether the caller flushes outbound requests after this call.
     pub(super) deferred: bool,
     /// Commit log position that the client response must wait for.
     pub(super) hold_until: LogPosition,
@@ -68,7 +70,7 @@ pub(super) struct ReadContext {
 
 impl ReadContext {
     pub(super) fn new(services: Arc<ReadServices>, options: &ReadOptions) -> ReadContext {
-        let timeout = options.deadline.saturating_sub(services.clock.monotonic());
+        let timeout = options.request.deadline.saturating_sub(services.clock.monotonic());
         ReadContext {
             services,
             responses: Arc::new(ResponseQueue::default()),
@@ -77,7 +79,7 @@ impl ReadContext {
             keyspace: options.keyspace,
             rows_hint: options.rows_hint.max(1),
             placement_epoch: options.placement_epoch,
-            deadline: options.deadline,
+            request: options.request.clone(),
             timeout,
             speculation: options.speculation,
             planner: options.planner.as_ref().map(|(planner, _)| planner.clone()),
@@ -100,7 +102,7 @@ impl ReadContext {
     /// Resets the tombstone count and the deadline for a new page.
     pub(super) fn begin_page(&mut self) {
         self.tombstones = 0;
-        self.deadline = self.now() + self.timeout;
+        self.request.deadline = self.now() + self.timeout;
     }
 
     /// Allocates a request tag that is unique within this read.
@@ -127,7 +129,8 @@ impl ReadContext {
 
     /// Sends a request whose response will carry `tag`.
     pub(super) fn send(&mut self, contact: &Contact, verb: Verb, payload: Bytes, tag: u32) {
-        let request = Request { verb, payload, deadline: self.deadline, trace: None };
+        let (deadline, trace) = (self.request.deadline, self.request.trace_id());
+        let request = Request { verb, payload, deadline, trace };
         let handler = self.responses.clone();
         let internode = &self.services.internode;
         let sent = match self.deferred {
@@ -254,6 +257,8 @@ impl ReadContext {
         let (tag, payload) = (self.next_tag(), read_repair.payload.clone());
         self.read_repair_bytes += payload.len();
         self.read_repairs.insert(tag, read_repair);
+        let address = contact.target.address.ip();
+        self.request.trace_event(|| format!("Sending read repair to {address}"));
         self.send(contact, Verb::Mutation, payload, tag);
     }
 

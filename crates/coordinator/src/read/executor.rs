@@ -2,6 +2,7 @@
 //! exhausted or the sink stops.
 
 use std::collections::VecDeque;
+use std::task::Poll;
 use std::time::Duration;
 
 use helenus_storage::model::{ColumnSet, RowRef, Slice};
@@ -11,7 +12,7 @@ use helenus_storage::replica::{
 use helenus_storage::{Budget, ErrorKind, Flow, ReadCommand, ReadStatus, Sink};
 
 use super::context::ReadContext;
-use super::local::LocalRead;
+use super::local::{LocalRead, trace_local_sources};
 use super::response_queue::RemoteResult;
 use super::round::{ReplicaPageRequest, RequestState, Round, RoundStatus};
 use super::{Contact, Contacts, ReadError, ReadPart};
@@ -22,17 +23,6 @@ use helenus_replica::read_message::{PAGE_BYTES_MAX, ReadKind, ReadRequest};
 
 /// Approximate maximum size of a read repair mutation.
 const READ_REPAIR_MUTATION_BYTES_MAX: usize = 1 << 20;
-
-/// Outcome of one executor step.
-pub(super) enum PartStep {
-    Done,
-    Stopped,
-    /// Waiting for replica responses.
-    Pending,
-    /// The work budget is too small for the next step.
-    Yield,
-    TombstoneLimit,
-}
 
 /// Reads one part from its replicas and reconciles the results.
 pub(super) struct ReadExecutor {
@@ -65,7 +55,7 @@ pub(super) struct ReadExecutor {
     merge_cost: u64,
     has_yielded: bool,
     /// Outcome reached during prefetch, returned once this part is active.
-    deferred_step: Option<PartStep>,
+    deferred_status: Option<ReadStatus>,
     /// Tombstones scanned locally during prefetch.
     tombstones: u64,
 }
@@ -112,7 +102,7 @@ impl ReadExecutor {
             client_columns: None,
             merge_cost: 0,
             has_yielded: false,
-            deferred_step: None,
+            deferred_status: None,
             tombstones: 0,
         }
     }
@@ -131,7 +121,7 @@ impl ReadExecutor {
                 Ok(())
             }
             ReconcileStatus::Done | ReconcileStatus::Stopped => {
-                self.deferred_step = Some(PartStep::Done);
+                self.deferred_status = Some(ReadStatus::Done);
                 Ok(())
             }
         }
@@ -147,16 +137,16 @@ impl ReadExecutor {
             return true;
         }
         self.speculate_on_slow_replicas(context);
-        if self.deferred_step.is_some() {
+        if self.deferred_status.is_some() {
             return true;
         }
         // Prefetched tombstones count only once the part is active.
         let before = context.tombstones;
-        let step = self.advance_local_read(context, budget);
+        let status = self.advance_local_read(context, budget);
         self.tombstones += std::mem::replace(&mut context.tombstones, before) - before;
-        match step {
-            Some(PartStep::Yield) => return false,
-            step => self.deferred_step = step,
+        match status {
+            Some(ReadStatus::Yield) => return false,
+            status => self.deferred_status = status,
         }
         true
     }
@@ -165,7 +155,7 @@ impl ReadExecutor {
     pub(super) fn activate(&mut self, context: &mut ReadContext) {
         context.tombstones += std::mem::take(&mut self.tombstones);
         if context.tombstones > self.base.read.tombstones_max {
-            self.deferred_step = Some(PartStep::TombstoneLimit);
+            self.deferred_status = Some(ReadStatus::TombstoneLimit);
         }
     }
 
@@ -181,51 +171,51 @@ impl ReadExecutor {
     }
 
     /// Advances as far as possible without waiting.
-    pub(super) fn step(
+    pub(super) fn try_read(
         &mut self,
         context: &mut ReadContext,
         sink: &mut dyn Sink,
         budget: &mut Budget,
-    ) -> Result<PartStep, ReadError> {
-        if let Some(step) = self.deferred_step.take() {
-            return Ok(step);
+    ) -> Result<Poll<ReadStatus>, ReadError> {
+        if let Some(status) = self.deferred_status.take() {
+            return Ok(Poll::Ready(status));
         }
         loop {
             if self.round.is_some() {
-                if let Some(step) = self.advance_local_read(context, budget) {
-                    return Ok(step);
+                if let Some(status) = self.advance_local_read(context, budget) {
+                    return Ok(Poll::Ready(status));
                 }
                 self.speculate_on_slow_replicas(context);
                 if self.local.is_some() {
                     continue;
                 }
                 if !self.try_finish_round(context)? {
-                    return Ok(PartStep::Pending);
+                    return Ok(Poll::Pending);
                 }
                 continue;
             }
             if let Some(needed_pages) = self.needed_pages.take() {
                 if context.is_read_repair_backlogged() {
                     self.needed_pages = Some(needed_pages);
-                    return Ok(PartStep::Pending);
+                    return Ok(Poll::Pending);
                 }
                 self.begin_round(needed_pages, context)?;
                 continue;
             }
             if self.merge_cost > budget.units && !std::mem::replace(&mut self.has_yielded, true) {
-                return Ok(PartStep::Yield);
+                return Ok(Poll::Ready(ReadStatus::Yield));
             }
             self.has_yielded = false;
             budget.units = budget.units.saturating_sub(std::mem::take(&mut self.merge_cost));
             let merged = self.merge.run(sink)?;
             self.send_read_repairs(context)?;
             match merged {
-                ReconcileStatus::Done => return Ok(PartStep::Done),
-                ReconcileStatus::Stopped => return Ok(PartStep::Stopped),
+                ReconcileStatus::Done => return Ok(Poll::Ready(ReadStatus::Done)),
+                ReconcileStatus::Stopped => return Ok(Poll::Ready(ReadStatus::Stopped)),
                 ReconcileStatus::NeedsPages(needed_pages) => {
                     self.needed_pages = Some(needed_pages);
                     if context.by_page && self.is_confirmed {
-                        return Ok(PartStep::Yield);
+                        return Ok(Poll::Ready(ReadStatus::Yield));
                     }
                 }
             }
@@ -354,6 +344,7 @@ impl ReadExecutor {
             state: RequestState::Pending,
         });
         if replica.is_self {
+            trace_local_sources(&context.request, &context.services.engine, &command.read);
             let limit = &mut command.read.tombstones_max;
             *limit = limit.saturating_sub(context.tombstones);
             let read =
@@ -371,12 +362,17 @@ impl ReadExecutor {
         }
         let (epoch, is_initial) = (context.placement_epoch, !self.is_confirmed);
         let payload = ReadRequest::encode(epoch, is_initial, kind, &command);
+        context.request.trace_event(|| {
+            let suffix = if matches!(kind, ReadKind::Digest) { " (digest)" } else { "" };
+            format!("Sending READ message to {}{suffix}", replica.target.address.ip())
+        });
         context.send(replica, Verb::Read, payload, tag);
     }
 
     /// Requests the page for `input` from the next spare. Returns `false` if there is none.
     fn speculative_retry(&mut self, input: usize, context: &mut ReadContext) -> bool {
         let Some(spare) = self.spares.pop_front() else { return false };
+        context.request.trace_event(|| "Retrying the read on another replica".to_owned());
         self.send_request(spare, input, ReadKind::Page, context);
         true
     }
@@ -419,6 +415,10 @@ impl ReadExecutor {
         let now = context.now();
         let latency = now.saturating_sub(request.sent_at);
         let latencies = &context.services.latencies;
+        context.request.trace_event(|| match (&response, contact.target.address.ip()) {
+            (Ok(_), address) => format!("READ response received from {address}"),
+            (Err(error), address) => format!("READ request to {address} failed: {error}"),
+        });
         match response.and_then(|bytes| RequestState::from_response(&bytes)) {
             Ok(state) => {
                 latencies.record(&contact.host_id, latency, now);
@@ -433,7 +433,7 @@ impl ReadExecutor {
                     self.failures.push((contact.target.address, reason(&failure)));
                 }
                 // The request may have timed out on an earlier page's deadline.
-                let has_time = !is_timeout || now < context.deadline;
+                let has_time = !is_timeout || now < context.request.deadline;
                 if has_time && self.speculative_retry(input, context) {
                     context.services.metrics.retries.increment();
                 }
@@ -459,7 +459,7 @@ impl ReadExecutor {
         &mut self,
         context: &mut ReadContext,
         budget: &mut Budget,
-    ) -> Option<PartStep> {
+    ) -> Option<ReadStatus> {
         let mut local = self.local.take()?;
         let is_from_pool = local.pool_result.is_some();
         let outcome = match local.pool_result.take() {
@@ -477,7 +477,7 @@ impl ReadExecutor {
         match outcome {
             Ok(ReadStatus::Yield) if !is_from_pool => {
                 self.local = Some(local);
-                return Some(PartStep::Yield);
+                return Some(ReadStatus::Yield);
             }
             Ok(next @ (ReadStatus::Yield | ReadStatus::NeedsBlocks(_))) => {
                 if !is_from_pool && let Some(contact) = self.contacts.replicas.get(request.contact)
@@ -490,7 +490,7 @@ impl ReadExecutor {
                     self.on_local_failure(tag, error, context);
                 }
             }
-            Ok(ReadStatus::TombstoneLimit) => return Some(PartStep::TombstoneLimit),
+            Ok(ReadStatus::TombstoneLimit) => return Some(ReadStatus::TombstoneLimit),
             Ok(ReadStatus::Done | ReadStatus::Stopped) => {
                 if is_from_pool {
                     let now = context.now();
@@ -557,6 +557,7 @@ impl ReadExecutor {
             }
             RoundStatus::Mismatch(contacts) => {
                 context.services.metrics.digest_mismatches.increment();
+                context.request.trace_event(|| "Digest mismatch: requesting full data".to_owned());
                 self.assign_inputs(contacts);
                 self.has_diverged = true;
                 // The local page is read again, so do not count its tombstones twice.

@@ -8,9 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_common::HostId;
+use helenus_common::context::RequestContext;
 use helenus_platform::pool::PoolError;
 use helenus_storage::replica::ReplicaRead;
-use helenus_storage::{Error, ReadStatus};
+use helenus_storage::{Engine, Error, ReadCommand, ReadStatus, SourceDecision};
 
 use super::ReadServices;
 use super::response_queue::{ReplicaResponse, ResponseQueue};
@@ -93,4 +94,30 @@ impl Drop for CompletionGuard {
         let result = self.result.take().unwrap_or_else(|| Err(pool_error(PoolError::Panicked)));
         self.queue.push(self.tag, ReplicaResponse::Local(result));
     }
+}
+
+/// Records the memtables and SSTables that a local read accesses, if the request is traced.
+#[inline]
+pub(super) fn trace_local_sources(
+    context: &RequestContext,
+    engine: &Engine,
+    command: &ReadCommand,
+) {
+    let Some(trace) = &context.trace else { return };
+    let Ok(survey) = engine.explain_read(command) else { return };
+    let mut read = Vec::new();
+    for (sstable, decision) in &survey.sstables {
+        let reason = match decision {
+            SourceDecision::Read => {
+                read.push(sstable.as_str());
+                continue;
+            }
+            SourceDecision::SkippedByKey => "Key range",
+            SourceDecision::SkippedByFilter => "Bloom filter",
+            SourceDecision::SkippedByPosition => "Clustering range",
+        };
+        trace.event(format!("{reason} allows skipping sstable {sstable}"));
+    }
+    let (memtables, sstables, names) = (survey.memtables, read.len(), read.join(", "));
+    trace.event(format!("Merging data from {memtables} memtables and {sstables} sstables {names}"));
 }

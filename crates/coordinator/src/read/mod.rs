@@ -1,6 +1,8 @@
-//! Coordinator side of reads from multiple replicas.
+//! Coordinator side of reads.
 //!
 //! ```text
+//! complete_read        awaits replicas and worker pools          task.rs
+//! Read                 reads locally or from replicas            source.rs, plan.rs
 //! ReplicatedRead       runs parts in order, awaits read repair   replicated.rs
 //!   Replanner          replans the rest after a ring change      replan.rs
 //!   ReadExecutor       reconciles the pages of one part          executor.rs
@@ -35,10 +37,13 @@ mod executor;
 mod latency;
 mod local;
 mod metrics;
+mod plan;
 mod replan;
 mod replicated;
 mod response_queue;
 mod round;
+mod source;
+mod task;
 
 use std::sync::Arc;
 
@@ -50,14 +55,16 @@ use helenus_storage::model::{KeyspaceId, Token};
 use helenus_storage::replica::PagingPosition;
 use helenus_storage::{Engine, ReadCommand, ReadTracker};
 
+use helenus_common::context::RequestContext;
 use helenus_internode::{Internode, Target};
 use helenus_replica::Workers;
 
 pub use error::ReadError;
 pub use latency::{Latencies, Speculation};
 pub use metrics::ReadMetrics;
-pub use replicated::{ReadStep, ReplicatedRead};
-pub use response_queue::ReadReady;
+pub use replicated::ReplicatedRead;
+pub use source::{Read, ReadParams, ResumePoint};
+pub use task::{ReadTask, RequestMonitor, SMALL_BUDGET_UNITS, is_finished};
 
 /// Node services used by replicated reads.
 #[derive(Clone)]
@@ -138,6 +145,8 @@ pub trait Planner: Send + Sync + std::fmt::Debug {
 /// Options shared by all parts of a read.
 #[derive(Debug, Clone)]
 pub struct ReadOptions {
+    /// The client request. Its deadline applies to all responses.
+    pub request: RequestContext,
     /// The keyspace of the table.
     pub keyspace: KeyspaceId,
     /// Paging position to resume from. Earlier parts are skipped.
@@ -146,8 +155,6 @@ pub struct ReadOptions {
     pub rows_hint: u64,
     /// Metadata epoch at which the read was planned.
     pub placement_epoch: u64,
-    /// Deadline for all responses, in monotonic time.
-    pub deadline: std::time::Duration,
     /// Speculative retry policy.
     pub speculation: Speculation,
     /// Planner and consistency level for replanning. Without one, a read planned on a stale ring
@@ -158,7 +165,7 @@ pub struct ReadOptions {
     pub by_page: bool,
     /// Statistics already recorded if the read started as a local one.
     pub accounting: ReadTracker,
-    /// Whether the first step runs inside a connection turn, after which the caller flushes
+    /// Whether the first `try_read` runs inside a connection turn, after which the caller flushes
     /// outbound requests (`Internode::flush`).
     pub deferred: bool,
 }

@@ -1,49 +1,24 @@
-//! The public interface of a replicated read: a non-blocking step function.
+//! A read from replicas: runs its parts in order and awaits read repairs.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
 
-use helenus_platform::runtime::BoxFuture;
 use helenus_storage::model::{LogPosition, PartitionKey, RowRef};
 use helenus_storage::replica::PagingPosition;
-use helenus_storage::{Budget, Flow, Partitions, ReadCommand, Sink};
+use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, Sink};
 
 use super::concurrency::ConcurrencyFactor;
 use super::context::ReadContext;
-use super::executor::{PartStep, ReadExecutor};
+use super::executor::ReadExecutor;
 use super::replan::{REPLAN_POLL_INTERVAL, Replanner};
-use super::response_queue::{ReadReady, ReplicaResponse};
+use super::response_queue::{ReplicaResponse, ResponseQueue};
 use super::{ReadError, ReadOptions, ReadPart, ReadServices};
 use helenus_replica::read_message::PAGE_BYTES_MAX;
 
 /// Total size limit for the first pages of all prefetched parts, excluding each page's last row.
 const PREFETCH_BYTES_MAX: usize = 2 << 20;
-
-/// Outcome of one step of a read.
-pub enum ReadStep {
-    /// All rows have been emitted.
-    Done,
-    /// The sink returned `Flow::Stop`.
-    Stopped,
-    /// The work budget is exhausted. Step again later.
-    Yield,
-    /// The local replica exceeded the command's tombstone limit.
-    TombstoneLimit,
-    /// Await this future, pass its output to `waited`, then step again. Cancel safe.
-    Wait(BoxFuture<'static, ReadReady>),
-}
-
-impl std::fmt::Debug for ReadStep {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str(match self {
-            ReadStep::Done => "Done",
-            ReadStep::Stopped => "Stopped",
-            ReadStep::Yield => "Yield",
-            ReadStep::TombstoneLimit => "TombstoneLimit",
-            ReadStep::Wait(_) => "Wait",
-        })
-    }
-}
 
 /// A read in progress. Dropping it discards outstanding responses.
 pub struct ReplicatedRead {
@@ -57,23 +32,19 @@ pub struct ReplicatedRead {
     /// Paging position to resume from, until the part containing it is reached.
     from: Option<PagingPosition>,
     /// Set once all rows are emitted or the sink stops.
-    end: Option<ReadEnd>,
+    end: Option<ReadStatus>,
     is_part_done: bool,
     /// The last partition emitted.
     partition: Option<PartitionKey>,
     replanner: Replanner,
+    /// When `readable` returns even without a response.
+    wake_at: Option<Duration>,
 }
 
 impl std::fmt::Debug for ReplicatedRead {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter.debug_struct("ReplicatedRead").finish_non_exhaustive()
     }
-}
-
-#[derive(Clone, Copy)]
-enum ReadEnd {
-    Done,
-    Stopped,
 }
 
 impl ReplicatedRead {
@@ -94,49 +65,53 @@ impl ReplicatedRead {
             is_part_done: true,
             partition: None,
             replanner: Replanner::new(options.planner),
+            wake_at: None,
         }
     }
 
     /// Advances without waiting and emits live rows to `sink`, like
-    /// [`helenus_storage::Engine::read`].
+    /// [`helenus_storage::Engine::read`]. Returns `Pending` if replica responses are outstanding,
+    /// and never `NeedsBlocks`.
     ///
     /// # Errors
     ///
     /// Returns a [`ReadError`], which ends the read, if too few replicas respond.
-    pub fn step(
+    pub fn try_read(
         &mut self,
         sink: &mut dyn Sink,
         budget: &mut Budget,
-    ) -> Result<ReadStep, ReadError> {
-        let step = self.try_step(sink, budget);
+    ) -> Result<Poll<ReadStatus>, ReadError> {
+        let status = self.advance(sink, budget);
         self.context.deferred = false;
         let metrics = &self.context.services.metrics;
-        match &step {
+        match &status {
             Err(ReadError::Timeout { .. }) => metrics.timeouts.increment(),
             Err(ReadError::Failure { .. }) => metrics.failures.increment(),
             _ => {}
         }
-        step
+        status
     }
 
-    fn try_step(
+    fn advance(
         &mut self,
         sink: &mut dyn Sink,
         budget: &mut Budget,
-    ) -> Result<ReadStep, ReadError> {
+    ) -> Result<Poll<ReadStatus>, ReadError> {
         loop {
             self.dispatch_responses();
-            if let Some(step) = self.wait_for_read_repairs()? {
-                return Ok(step);
+            if let Some(part) = self.part.as_ref().filter(|_| self.context.has_read_repair_failed) {
+                return Err(part.read_repair_error());
             }
-            if let Some(end) = self.end {
-                return Ok(match end {
-                    ReadEnd::Done => ReadStep::Done,
-                    ReadEnd::Stopped => ReadStep::Stopped,
-                });
+            match self.end {
+                None => {}
+                Some(_) if self.context.has_pending_read_repairs() => {
+                    return Ok(self.pending_until(None));
+                }
+                Some(ReadStatus::Stopped) => return Ok(Poll::Ready(ReadStatus::Stopped)),
+                Some(_) => return Ok(Poll::Ready(ReadStatus::Done)),
             }
             if let Some(part) = self.part.as_ref().filter(|_| self.replanner.is_due()) {
-                if self.context.now() >= self.context.deadline {
+                if self.context.now() >= self.context.request.deadline {
                     return Err(part.timeout_error());
                 }
                 // Discard responses to the stale plan.
@@ -145,61 +120,53 @@ impl ReplicatedRead {
                 let planned =
                     self.replanner.replan(&mut self.context, prefetched, &mut self.parts)?;
                 let Some((parts, from)) = planned else {
-                    return Ok(self.wait(Some(self.context.now() + REPLAN_POLL_INTERVAL)));
+                    return Ok(self.pending_until(Some(self.context.now() + REPLAN_POLL_INTERVAL)));
                 };
                 self.prefetched.clear();
                 (self.parts, self.from, self.is_part_done) = (parts, from, true);
             }
             if self.is_part_done && !self.next_part() {
-                self.end = Some(ReadEnd::Done);
+                self.end = Some(ReadStatus::Done);
                 continue;
             }
             let Some(part) = &mut self.part else { continue };
-            if self.context.now() >= self.context.deadline {
+            if self.context.now() >= self.context.request.deadline {
                 return Err(part.timeout_error());
             }
             let (partition, rows) = (&mut self.partition, &mut self.concurrency.rows);
             let mut tracking = TrackingSink { sink, partition, rows };
-            let step = match part.step(&mut self.context, &mut tracking, budget) {
+            let status = match part.try_read(&mut self.context, &mut tracking, budget) {
                 Err(_) if self.replanner.should_replan(part) => continue,
-                step => step?,
+                status => status?,
             };
-            match step {
-                PartStep::Done => {
+            match status {
+                Poll::Ready(ReadStatus::Done) => {
                     self.is_part_done = true;
                     self.concurrency.parts += 1;
                 }
-                PartStep::Stopped => {
+                Poll::Ready(ReadStatus::Stopped) => {
                     self.is_part_done = true;
-                    self.end = Some(ReadEnd::Stopped);
+                    self.end = Some(ReadStatus::Stopped);
                     self.prefetched.clear();
                 }
-                PartStep::Yield => return Ok(ReadStep::Yield),
-                PartStep::TombstoneLimit => return Ok(ReadStep::TombstoneLimit),
-                PartStep::Pending => {
+                Poll::Ready(_) => return Ok(status),
+                Poll::Pending => {
                     self.start_prefetch()?;
                     let (prefetched, context) = (&mut self.prefetched, &mut self.context);
                     if !prefetched.iter_mut().all(|part| part.advance_prefetch(context, budget)) {
-                        return Ok(ReadStep::Yield);
+                        return Ok(Poll::Ready(ReadStatus::Yield));
                     }
                     if self.context.has_send_failures() {
                         continue;
                     }
                     let parts = self.part.iter().chain(&self.prefetched);
-                    let wakeup =
-                        parts.filter_map(|part| part.next_wakeup(self.context.deadline)).min();
-                    return Ok(self.wait(wakeup));
+                    let wakeup = parts
+                        .filter_map(|part| part.next_wakeup(self.context.request.deadline))
+                        .min();
+                    return Ok(self.pending_until(wakeup));
                 }
             }
         }
-    }
-
-    /// Waits for outstanding read repairs once the read has ended.
-    fn wait_for_read_repairs(&mut self) -> Result<Option<ReadStep>, ReadError> {
-        if let Some(part) = self.part.as_ref().filter(|_| self.context.has_read_repair_failed) {
-            return Err(part.read_repair_error());
-        }
-        Ok((self.end.is_some() && self.context.has_pending_read_repairs()).then(|| self.wait(None)))
     }
 
     /// Routes responses to their parts and drops those that are no longer needed.
@@ -252,15 +219,19 @@ impl ReplicatedRead {
         Ok(())
     }
 
-    fn wait(&self, until: Option<std::time::Duration>) -> ReadStep {
-        let context = &self.context;
-        let remaining = until.map(|until| until.saturating_sub(context.now()));
-        let timer = remaining.map(|remaining| context.services.runtime.sleep(remaining));
-        ReadStep::Wait(context.responses.wait(timer))
+    fn pending_until(&mut self, wake_at: Option<Duration>) -> Poll<ReadStatus> {
+        self.wake_at = wake_at;
+        Poll::Pending
     }
 
-    /// Accepts the output of a [`ReadStep::Wait`] future.
-    pub fn waited(&mut self, _ready: ReadReady) {}
+    /// Waits until [`Self::try_read`] can make progress after it returned `Pending`. Cancel safe.
+    pub async fn readable(&mut self) {
+        let context = &self.context;
+        let remaining = self.wake_at.map(|wake_at| wake_at.saturating_sub(context.now()));
+        let timer = remaining.map(|remaining| context.services.runtime.sleep(remaining));
+        let responses: &ResponseQueue = &context.responses;
+        responses.wait(timer).await;
+    }
 
     /// Returns the commit log position that the client response must wait for.
     pub fn hold_until(&self) -> LogPosition {

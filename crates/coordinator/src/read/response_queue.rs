@@ -1,7 +1,6 @@
 //! Collects replica responses for a read and wakes the read when one arrives.
 
 use std::future::poll_fn;
-use std::sync::Arc;
 use std::task::{Poll, Waker};
 
 use bytes::Bytes;
@@ -21,10 +20,6 @@ pub(super) enum ReplicaResponse {
     /// Result of a local read that ran on a worker pool.
     Local(Result<LocalRead, helenus_storage::Error>),
 }
-
-/// Signals that a read can resume. The responses stay queued in the read itself.
-#[derive(Debug)]
-pub struct ReadReady(());
 
 /// Queues the responses to all requests of a read, at most one per request.
 #[derive(Default)]
@@ -78,23 +73,17 @@ impl ResponseQueue {
     }
 
     /// Waits for a response or for `timer` to fire. Cancel safe.
-    pub(super) fn wait(
-        self: &Arc<Self>,
-        mut timer: Option<BoxFuture<'static, ()>>,
-    ) -> BoxFuture<'static, ReadReady> {
-        let queue = self.clone();
-        Box::pin(poll_fn(move |context| {
-            let mut inbox = queue.inbox();
+    pub(super) async fn wait(&self, mut timer: Option<BoxFuture<'static, ()>>) {
+        poll_fn(|context| {
+            let mut inbox = self.inbox();
             if !inbox.responses.is_empty() {
-                return Poll::Ready(ReadReady(()));
+                return Poll::Ready(());
             }
             inbox.waker = Some(context.waker().clone());
             drop(inbox);
-            match &mut timer {
-                Some(timer) => timer.as_mut().poll(context).map(ReadReady),
-                None => Poll::Pending,
-            }
-        }))
+            timer.as_mut().map_or(Poll::Pending, |timer| timer.as_mut().poll(context))
+        })
+        .await;
     }
 }
 

@@ -160,8 +160,12 @@ impl ForwardedWriteHandler {
             }
             (node.target, part.payload.clone())
         };
-        let request =
-            Request { verb: Verb::Mutation, payload, deadline: self.deadline, trace: None };
+        let request = Request {
+            verb: Verb::Mutation,
+            payload,
+            deadline: self.deadline,
+            trace: self.handler.context.trace_id(),
+        };
         let to = self.handler.clone();
         if let Err(error) = self.internode.request_with_callback(&target, request, to, tag) {
             self.handler.respond(tag, Err(error));

@@ -12,6 +12,7 @@ use crate::consistency_level::BlockFor;
 use crate::hints::{Hints, NewHint};
 use crate::placement::{NodeNumber, Placement};
 use crate::read::ReadServices;
+use helenus_common::context::RequestContext;
 use helenus_common::error::Error;
 use helenus_internode::{RequestError, ResponseCallback};
 use helenus_replica::failure::{self, ReplicaFailure};
@@ -74,6 +75,7 @@ impl MutationState {
 
 /// Collects the acknowledgements for all mutations of a request and wakes its waiter.
 pub(super) struct WriteResponseHandler {
+    pub(super) context: RequestContext,
     pub(super) consistency: Consistency,
     pub(super) kind: WriteType,
     pub(super) created_micros: i64,

@@ -4,17 +4,20 @@
 //! `HELENUS_READS_RUNS` and `HELENUS_READS_OPS` set the size, `HELENUS_READS_SEED` the first seed.
 
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::FutureExt;
+use helenus_common::context::RequestContext;
 use helenus_coordinator::read::{
-    Contacts, ReadError, ReadOptions, ReadPart, ReadStep, ReplicatedRead, Speculation,
+    Contacts, ReadError, ReadOptions, ReadPart, ReplicatedRead, Speculation,
 };
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_storage::model::{PartitionBound, Slice, Token};
 use helenus_storage::replica::{
     PagingPosition, PartitionProgress, ReconcileStatus, Reconciliation, ReplicaCommand,
 };
-use helenus_storage::{Budget, Partitions, ReadCommand, ReadTracker};
+use helenus_storage::{Budget, Partitions, ReadCommand, ReadStatus, ReadTracker};
 
 use crate::collect::{Collector, ResultPartition};
 use crate::encode::{encode, expected, read_command};
@@ -190,7 +193,7 @@ impl TestCluster {
                 from: from.take(),
                 rows_hint: spec.rows_hint,
                 placement_epoch: 0,
-                deadline: self.fixture.now() + spec.timeout,
+                request: RequestContext::new(0).until(self.fixture.now() + spec.timeout),
                 speculation: spec.speculation,
                 by_page: false,
                 accounting: ReadTracker::default(),
@@ -199,20 +202,20 @@ impl TestCluster {
             let parts = self.parts(command, spec);
             let mut read = ReplicatedRead::new(services.clone(), parts, options);
             loop {
-                match read.step(&mut collector, &mut Budget::new(spec.units))? {
-                    ReadStep::Done => return Ok(collector.partitions),
-                    ReadStep::Stopped => break,
-                    ReadStep::Yield => {}
-                    ReadStep::TombstoneLimit => panic!("no limit was set"),
-                    ReadStep::Wait(wait) => {
+                match read.try_read(&mut collector, &mut Budget::new(spec.units))? {
+                    Poll::Ready(ReadStatus::Done) => return Ok(collector.partitions),
+                    Poll::Ready(ReadStatus::Stopped) => break,
+                    Poll::Ready(ReadStatus::Yield) => {}
+                    Poll::Ready(other) => panic!("unexpected {other:?}"),
+                    Poll::Pending => {
                         on_wait();
                         // Waits must be cancel safe.
-                        drop(wait);
-                        match read.step(&mut collector, &mut Budget::new(spec.units))? {
-                            ReadStep::Wait(wait) => read.waited(wait.await),
-                            ReadStep::Done => return Ok(collector.partitions),
-                            ReadStep::Stopped => break,
-                            ReadStep::Yield | ReadStep::TombstoneLimit => {}
+                        read.readable().now_or_never();
+                        match read.try_read(&mut collector, &mut Budget::new(spec.units))? {
+                            Poll::Pending => read.readable().await,
+                            Poll::Ready(ReadStatus::Done) => return Ok(collector.partitions),
+                            Poll::Ready(ReadStatus::Stopped) => break,
+                            Poll::Ready(_) => {}
                         }
                     }
                 }

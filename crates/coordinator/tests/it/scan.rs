@@ -1,15 +1,15 @@
 //! Latency and request counts of scans over many ranges spread across three nodes.
 
+use std::task::Poll;
 use std::time::Duration;
 
-use helenus_coordinator::read::{
-    Contacts, ReadOptions, ReadPart, ReadStep, ReplicatedRead, Speculation,
-};
+use helenus_common::context::RequestContext;
+use helenus_coordinator::read::{Contacts, ReadOptions, ReadPart, ReplicatedRead, Speculation};
 use helenus_platform::net::Latency;
 use helenus_storage::model::{
     Cell, ColumnId, MutationBuilder, PartitionBound, PartitionKey, RowBuilder, Slice, Token,
 };
-use helenus_storage::{Budget, Partitions, ReadCommand, ReadTracker};
+use helenus_storage::{Budget, Partitions, ReadCommand, ReadStatus, ReadTracker};
 
 use crate::collect::Collector;
 use crate::fixture::{Fixture, TestNode, contact};
@@ -91,7 +91,7 @@ async fn scan(
         from: None,
         rows_hint: rows as u64 + 1,
         placement_epoch: 0,
-        deadline: started + Duration::from_secs(10),
+        request: RequestContext::new(0).until(started + Duration::from_secs(10)),
         speculation: Speculation::Never,
         planner: None,
         by_page: false,
@@ -102,11 +102,11 @@ async fn scan(
     collector.begin_page(rows);
     let mut read = ReplicatedRead::new(nodes[0].services.clone(), parts, options);
     loop {
-        match read.step(&mut collector, &mut Budget::UNLIMITED.clone()).unwrap() {
-            ReadStep::Done | ReadStep::Stopped => break,
-            ReadStep::Yield => {}
-            ReadStep::TombstoneLimit => panic!("no limit was set"),
-            ReadStep::Wait(wait) => read.waited(wait.await),
+        match read.try_read(&mut collector, &mut Budget::UNLIMITED.clone()).unwrap() {
+            Poll::Ready(ReadStatus::Done) | Poll::Ready(ReadStatus::Stopped) => break,
+            Poll::Ready(ReadStatus::Yield) => {}
+            Poll::Ready(other) => panic!("unexpected {other:?}"),
+            Poll::Pending => read.readable().await,
         }
     }
     let rows = collector.partitions.iter().map(|partition| partition.rows.len()).sum();

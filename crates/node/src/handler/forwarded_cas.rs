@@ -4,17 +4,20 @@
 use std::sync::{Arc, Weak};
 
 use cql_lite::wire::{
-    DetachedResponse, ErrorBody, Request, RequestBody, ResponseWriter, StatementSource, Values,
-    decode_request,
+    DetachedResponse, Request, RequestBody, ResponseWriter, StatementSource, Values, decode_request,
 };
 
-use super::{RequestHandler, Shared};
+use super::{PendingResponse, RequestHandler, Shared};
 use helenus_cluster::wait::with_timeout;
+use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 use helenus_coordinator::ConditionalRequest;
+use helenus_coordinator::read::SMALL_BUDGET_UNITS;
 use helenus_internode::{Failure, HandlerOutcome, IncomingMessage, Response, Verb, VerbRegistry};
-use helenus_query::{Execution, ExecutionParams, Prepared, prepare};
+use helenus_query::{Execution, Prepared, execute, execute_batch, prepare};
 use helenus_replica::failure;
+use helenus_storage::Budget;
+use helenus_transport::DeferredResponse;
 
 impl RequestHandler {
     /// Registers the handler for [`Verb::Conditional`].
@@ -59,23 +62,28 @@ impl RequestHandler {
             Ok(request) => request,
             Err(failure) => return failure_response(failure),
         };
+        let context =
+            RequestContext::new(self.services().clock.wall_micros()).until(message.deadline);
         let mut response = DetachedResponse::new(request.protocol, 0);
-        let started = response.with(|out| self.begin_forwarded_cas(&request, out));
+        let started = response.with(|out| self.begin_forwarded_cas(&context, &request, out));
         // Both are slices of a larger buffer, which must not stay allocated while the execution
         // waits.
         drop((message, request));
         let completed = match started {
-            Ok(execution) => self.run_detached(execution, response).await,
-            Err(error) => {
-                response.with(|out| out.error(&ErrorBody::from(error)));
-                helenus_transport::DeferredResponse::new(response, None)
+            Ok(Execution::Complete { hold }) => {
+                DeferredResponse::new(response, hold.map(|hold| hold.0))
             }
+            Ok(Execution::Deferred(deferred)) => {
+                self.complete(deferred, &context, PendingResponse::new(response)).await
+            }
+            Err(error) => self.fail(response, error),
         };
         Response { result: Ok(completed.frame.freeze()), hold_until: completed.hold_until }
     }
 
     fn begin_forwarded_cas(
         &self,
+        context: &RequestContext,
         request: &ConditionalRequest,
         out: &mut ResponseWriter<'_>,
     ) -> Result<Execution> {
@@ -87,12 +95,19 @@ impl RequestHandler {
             decoded.map_err(|error| malformed(&error))?;
         let (services, schema) = (self.services(), self.metadata().schema());
         let keyspace = Some(&*request.session_keyspace);
-        let params =
-            |options| ExecutionParams { options, keyspace, metadata_id: None, trace: None };
+        let statement_request = |options| helenus_query::Request {
+            services,
+            schema: &schema,
+            context,
+            options,
+            keyspace,
+            metadata_id: None,
+        };
+        let budget = &mut Budget::new(SMALL_BUDGET_UNITS);
         match &decoded_request {
             Request::Query(query) => {
                 let prepared = Arc::new(prepare(&schema, keyspace, query.text, None)?);
-                Execution::begin(services, &schema, &prepared, params(&query.options), out)
+                execute(&statement_request(&query.options), &prepared, budget, out)
             }
             Request::Batch(batch) => {
                 let mut statements: Vec<(Arc<Prepared>, Values<'_>)> = Vec::new();
@@ -107,8 +122,13 @@ impl RequestHandler {
                     };
                     statements.push((prepared, statement.values));
                 }
-                let params = params(&batch.options);
-                Execution::begin_batch(services, &schema, batch.kind, &statements, params, out)
+                execute_batch(
+                    &statement_request(&batch.options),
+                    batch.kind,
+                    &statements,
+                    budget,
+                    out,
+                )
             }
             _ => Err(malformed(&"expected a query or a batch")),
         }

@@ -5,38 +5,15 @@
 
 use std::sync::Arc;
 
-use cql_lite::wire::{Consistency, ErrorKind, Failures, ResponseCounts, failure_reason};
+use cql_lite::wire::{Consistency, failure_reason};
 use helenus_storage::model::Token;
 
 use crate::services::Services;
 use helenus_common::error::Error;
-use helenus_replica::failure::describe_failures;
 use helenus_schema::Table;
 
 /// Maximum length of a statement quoted in a warning, as in Cassandra.
 const STATEMENT_CHARS_MAX: usize = 512;
-
-/// Builds a `READ_FAILURE` that names this node as the only replica contacted.
-fn local_read_failure(
-    services: &Services,
-    consistency: Consistency,
-    reason: u16,
-    data_present: bool,
-) -> ErrorKind {
-    ErrorKind::ReadFailure {
-        counts: ResponseCounts { consistency, received: 0, block_for: 1 },
-        failures: Failures { count: 1, reasons: vec![(services.address.ip(), reason)] },
-        data_present,
-    }
-}
-
-/// Returns the error for a page that exceeds the tombstone failure threshold.
-#[cold]
-pub(crate) fn too_many_tombstones(services: &Services, consistency: Consistency) -> Error {
-    let reason = failure_reason::READ_TOO_MANY_TOMBSTONES;
-    let (_, message) = describe_failures(0, &[(services.address, reason)]);
-    Error::new(local_read_failure(services, consistency, reason, false), message)
-}
 
 /// Returns the warning for a page that exceeds the tombstone warning threshold.
 #[cold]
@@ -74,7 +51,7 @@ pub(crate) fn result_too_large(
 ) -> Error {
     let threshold = services.guardrails.limits.coordinator_read_size.fail();
     Error::new(
-        local_read_failure(services, consistency, failure_reason::READ_SIZE, true),
+        services.coordinator.local_read_failure(consistency, failure_reason::READ_SIZE, true),
         size_message(table, "failure", threshold, token),
     )
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cql_lite::wire::{BatchKind, ResponseWriter};
+use cql_lite::wire::BatchKind;
 
 use crate::services::Services;
 use helenus_common::error::{Error, Result};
@@ -59,7 +59,7 @@ pub(crate) fn check(kind: BatchKind, plans: &[&ModifyPlan], batch_timestamp: boo
 pub(super) fn warn_if_zero_gc_grace<'t>(
     batch: Option<BatchKind>,
     tables: &dyn Fn() -> Vec<&'t Table>,
-    writer: &mut ResponseWriter<'_>,
+    warn: &mut dyn FnMut(String),
 ) {
     if batch != Some(BatchKind::Logged) {
         return;
@@ -70,7 +70,7 @@ pub(super) fn warn_if_zero_gc_grace<'t>(
         return;
     }
     let (plural, shown) = format_table_names(&zero_grace);
-    writer.warn(format!(
+    warn(format!(
         "Executing a LOGGED BATCH on table{plural} {shown}, configured with a gc_grace_seconds of \
          0. The gc_grace_seconds is used to TTL batchlog entries, so setting gc_grace_seconds too \
          low on tables involved in an atomic batch might cause batchlog entries to expire before \
@@ -85,7 +85,7 @@ pub(super) fn check_size(
     mutations: &[Vec<u8>],
     partitions: usize,
     tables: &[&Table],
-    writer: &mut ResponseWriter<'_>,
+    warn: &mut dyn FnMut(String),
 ) -> Result<()> {
     if partitions <= 1 {
         return Ok(());
@@ -95,19 +95,19 @@ pub(super) fn check_size(
     if bytes > limits.batch_size.fail() {
         return Err(Error::invalid("Batch too large"));
     }
-    let warn = limits.batch_size.warn();
-    if bytes > warn {
+    let threshold = limits.batch_size.warn();
+    if bytes > threshold {
         let (_, table_names) = format_table_names(tables);
-        writer.warn(format!(
-            "Batch for {table_names} is of size {bytes}, exceeding specified threshold of {warn} \
-             by {}.",
-            bytes - warn
+        warn(format!(
+            "Batch for {table_names} is of size {bytes}, exceeding specified threshold of \
+             {threshold} by {}.",
+            bytes - threshold
         ));
     }
     let threshold = limits.unlogged_batch_across_partitions;
     if kind == BatchKind::Unlogged && threshold.is_exceeded_by(partitions as u64) {
         let (plural, table_names) = format_table_names(tables);
-        writer.warn(format!(
+        warn(format!(
             "Unlogged batch covering {partitions} partitions detected against table{plural} \
              {table_names}. You should use a logged batch for atomicity, or asynchronous writes \
              for performance."

@@ -26,7 +26,7 @@ pub(super) fn apply(
     times: CellTimes,
     context: &WriteContext<'_>,
     scope: &RowScope<'_>,
-    reads: &mut ReadSet,
+    reads: &mut ReadSet<'_>,
     counters: &mut CounterDeltas,
 ) -> Result<()> {
     let column = &operation.column;

@@ -5,12 +5,13 @@
 
 use std::collections::BTreeMap;
 
-use helenus_storage::model::counter::{CounterId, SHARD_BYTES, Shard};
+use helenus_storage::model::counter::{SHARD_BYTES, Shard};
 use helenus_storage::model::{Cell, ColumnId, KeyspaceId, PartitionKey, RowBuilder, TableId};
 
 use helenus_common::error::Result;
+use helenus_coordinator::unassigned_counter_id;
 
-use super::read::{ReadSet, RowScope};
+use super::read::RowScope;
 use super::write::MutationSet;
 
 /// A row of a partition; the static row has no position.
@@ -43,22 +44,16 @@ impl CounterDeltas {
 }
 
 impl MutationSet {
-    /// Writes the shards owned by `id`: the stored values in `reads` plus the accumulated deltas.
-    pub(super) fn write_counters(
-        &mut self,
-        reads: &ReadSet,
-        id: CounterId,
-        timestamp: i64,
-    ) -> Result<()> {
+    /// Writes the accumulated deltas as unassigned shards, which a counter leader replaces.
+    pub(super) fn write_counters(&mut self, timestamp: i64) -> Result<()> {
         let mut value = Vec::new();
         for ((keyspace, table, key, position), deltas) in std::mem::take(&mut self.counters).rows {
-            let (stored, mut row) = (reads.partition_rows(table, &key), RowBuilder::new());
-            if let Some(spelling) = &deltas.original_key {
-                row.original_key(spelling);
+            let mut row = RowBuilder::new();
+            if let Some(original_key) = &deltas.original_key {
+                row.original_key(original_key);
             }
             for (column, delta) in deltas.columns {
-                let before = stored.map(|rows| rows.shard(position.as_deref(), column, id));
-                let shard = Shard::incremented(before.transpose()?.flatten(), id, delta, timestamp);
+                let shard = Shard { id: unassigned_counter_id(), clock: timestamp, count: delta };
                 value.clear();
                 shard.encode(&mut value);
                 row.cell(Cell::counter(column, shard.clock, &value));

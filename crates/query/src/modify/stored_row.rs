@@ -5,9 +5,8 @@ use helenus_storage::model::{PartitionKey, RowRef, Slice};
 use crate::restriction::ColumnRef;
 use crate::row::{CurrentRow, RowShape};
 use helenus_common::error::Result;
+use helenus_coordinator::SelectedRows;
 use helenus_schema::Table;
-
-use super::read::ReadSet;
 
 /// A stored row together with its partition's static row, or the static row alone.
 pub(super) struct StoredRow<'r> {
@@ -20,7 +19,7 @@ pub(super) struct StoredRow<'r> {
 impl<'r> StoredRow<'r> {
     pub(super) fn new(
         table: &Table,
-        reads: &'r ReadSet,
+        rows: &'r SelectedRows,
         key: &PartitionKey,
         position: Option<&[u8]>,
     ) -> Result<StoredRow<'r>> {
@@ -32,7 +31,7 @@ impl<'r> StoredRow<'r> {
         }
         let shape = RowShape::new(table, &columns, &[]);
         let mut current = CurrentRow::default();
-        let stored = reads.partition_rows(table.id, key);
+        let stored = rows.partition(table.id, key);
         let static_row = stored.and_then(|stored| stored.static_row.as_deref());
         let parsed = static_row.map(RowRef::parse).transpose()?;
         let key = PartitionKey { token: key.token, key: Slice::copy(&key.key) };

@@ -3,18 +3,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cql_lite::types::key::clustering::{KeyColumn, original_key, row as row_position};
+use cql_lite::wire::BatchKind;
 use helenus_platform::codec::Reader;
 use helenus_storage::model::{
-    Deletion, KeyspaceId, Liveness, MutationBuilder, PartitionKey, PositionRange, RowBuilder,
+    Deletion, KeyspaceId, Liveness, MutationBuilder, MutationRef, PartitionKey, PositionRange,
+    RowBuilder,
 };
 
 use crate::guardrails::value::ValueGuard;
 use crate::restriction::{partition_keys, row_keys, slices};
+use crate::services::Services;
 use crate::term::{Bound, Environment, Term};
 use helenus_common::error::{Error, Result};
-use helenus_coordinator::Timestamps;
+use helenus_coordinator::{ReadSelection, Timestamps};
 use helenus_schema::{MAX_TTL_SECONDS, Table};
 
+use super::batch::check_size;
 use super::cells::apply;
 use super::counters::CounterDeltas;
 use super::limits::{check_bytes, check_clustering};
@@ -37,6 +41,27 @@ pub(crate) struct WriteContext<'a> {
     pub(crate) bytes_max: usize,
     /// Checks each written value against the guardrails.
     pub(crate) guard: &'a ValueGuard<'a>,
+}
+
+impl<'a> WriteContext<'a> {
+    /// Creates the context of an unconditional write.
+    pub(super) fn new(
+        services: &'a Services,
+        environment: &'a Environment<'a>,
+        guard: &'a ValueGuard<'a>,
+        timestamp: i64,
+        now_seconds: i64,
+    ) -> WriteContext<'a> {
+        WriteContext {
+            environment,
+            timestamp,
+            conditional: false,
+            now_seconds,
+            timestamps: &services.timestamps,
+            bytes_max: services.coordinator.write_bytes_max(),
+            guard,
+        }
+    }
 }
 
 /// Above this many partitions, lookups use a map instead of a linear search.
@@ -82,9 +107,25 @@ impl MutationSet {
         self.indexes.get(&(keyspace, key.clone())).copied()
     }
 
-    /// Returns the number of partitions modified.
-    pub(crate) fn len(&self) -> usize {
-        self.mutations.len()
+    /// Encodes the mutations and checks their size.
+    pub(super) fn finish_checked<'t>(
+        self,
+        services: &Services,
+        batch: Option<BatchKind>,
+        tables: &dyn Fn() -> Vec<&'t Table>,
+        warn: &mut dyn FnMut(String),
+    ) -> Result<Vec<Vec<u8>>> {
+        let partitions = self.mutations.len();
+        let encoded = self.finish()?;
+        if let Some(kind) = batch {
+            check_size(services, kind, &encoded, partitions, &tables(), warn)?;
+        }
+        let bytes: usize = encoded.iter().map(Vec::len).sum();
+        let max = services.coordinator.write_bytes_max();
+        if bytes > max {
+            return Err(oversized_error(&encoded, bytes, max, &tables()));
+        }
+        Ok(encoded)
     }
 
     /// Encodes the mutations, omitting empty ones.
@@ -93,6 +134,20 @@ impl MutationSet {
         let non_empty = self.mutations.into_iter().filter(|(_, _, builder)| !builder.is_empty());
         non_empty.map(|(_, _, builder)| Ok(builder.finish()?)).collect()
     }
+}
+
+/// Returns the error for mutations whose combined size is too large, naming the largest.
+fn oversized_error(encoded: &[Vec<u8>], bytes: usize, max: usize, tables: &[&Table]) -> Error {
+    let largest = encoded.iter().max_by_key(|mutation| mutation.len());
+    let largest = largest.and_then(|mutation| MutationRef::parse(mutation).ok());
+    let id = largest.and_then(|mutation| mutation.tables().find_map(|t| Some(t.ok()?.table())));
+    let table = tables.iter().find(|table| Some(table.id) == id);
+    let error = largest
+        .zip(table)
+        .and_then(|(mutation, table)| check_bytes(table, mutation.key().key, bytes, max).err());
+    error.unwrap_or_else(|| {
+        Error::invalid(format!("mutation of {bytes} bytes exceeds the maximum of {max} bytes"))
+    })
 }
 
 /// The timestamp, TTL and current time of one statement.
@@ -148,7 +203,7 @@ impl ModifyPlan {
         &self,
         keyspace: KeyspaceId,
         context: &WriteContext<'_>,
-        reads: &mut ReadSet,
+        reads: &mut ReadSet<'_>,
         mutations: &mut MutationSet,
     ) -> Result<()> {
         let (environment, clustering) = (context.environment, &self.table.clustering);
@@ -170,23 +225,26 @@ impl ModifyPlan {
         Ok(())
     }
 
-    /// Registers the rows that the statement must read before it writes.
-    pub(crate) fn request_reads(
+    /// Selects the rows that the statement must read before it writes.
+    pub(crate) fn select_reads(
         &self,
+        keyspace: KeyspaceId,
         environment: &Environment<'_>,
-        reads: &mut ReadSet,
+        selection: &mut ReadSelection,
     ) -> Result<()> {
         let reads_rows = self.regulars.iter().any(|operation| operation.action.requires_read());
         for key in self.keys(environment)? {
+            let rows = selection.partition(keyspace, self.table.id, key);
             if reads_rows || self.has_row_conditions() {
                 for position in self.positions(environment)? {
-                    reads.request_row(self.table.id, &key, &position);
+                    rows.row(&position);
                 }
             }
             // With only static conditions, the first row distinguishes an existing partition from a
             // missing one.
-            let first_row = self.conditions.is_some() && !self.has_row_conditions();
-            reads.request_partition(self.table.id, &key, first_row);
+            if self.conditions.is_some() && !self.has_row_conditions() {
+                rows.first_row();
+            }
         }
         Ok(())
     }
@@ -222,7 +280,7 @@ impl ModifyPlan {
         target: &BoundTarget,
         times: CellTimes,
         context: &WriteContext<'_>,
-        reads: &mut ReadSet,
+        reads: &mut ReadSet<'_>,
         mutations: &mut MutationSet,
     ) -> Result<()> {
         let scope =
@@ -296,7 +354,7 @@ impl ModifyPlan {
         times: CellTimes,
         context: &WriteContext<'_>,
         scope: &RowScope<'_>,
-        reads: &mut ReadSet,
+        reads: &mut ReadSet<'_>,
         counters: &mut CounterDeltas,
     ) -> Result<()> {
         match self.kind {

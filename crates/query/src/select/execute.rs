@@ -1,36 +1,32 @@
-//! Executes one page of a planned `SELECT`, in as many steps as necessary.
+//! Executes one page of a planned `SELECT`.
 
 use std::sync::Arc;
+use std::task::Poll;
 
 use cql_lite::types::functions::aggregates::Aggregate;
-use cql_lite::wire::{Consistency, EncodedColumns, ResponseWriter};
+use cql_lite::wire::{Consistency, ResponseWriter};
 use helenus_platform::codec::Reader;
-use helenus_storage::model::{
-    ColumnSet, KeyspaceId, LogPosition, PartitionBound, PartitionKey, PositionRange, Slice, Token,
-};
-use helenus_storage::replica::PagingPosition;
-use helenus_storage::{
-    BlockList, Budget, Cursor, Partitions, ReadCommand, ReadStatus, ReadTracker, SourceDecision,
-};
+use helenus_storage::model::{ColumnSet, LogPosition, PartitionBound, PositionRange, Slice, Token};
+use helenus_storage::{Budget, Partitions, ReadCommand, ReadStatus};
 
-use crate::execution::{Request, Step, WaitOutcome};
-use crate::guardrails::read::{
-    result_size_warning, result_too_large, tombstone_warning, too_many_tombstones,
-};
+use crate::bindings::Bindings;
+use crate::deferred::{DeferredOutput, Execution, RemainingWork};
+use crate::guardrails::read::{result_size_warning, result_too_large, tombstone_warning};
 use crate::guardrails::statement::{check_combinations, check_page_size, check_partitions};
+use crate::request::Request;
 use crate::restriction::{
     PartitionRestriction, decorate_key, partition_keys, retain_within, slices, token_range,
 };
 use crate::row::PooledRow;
 use crate::services::Services;
-use crate::source::{RemoteRows, Source, SourceRead, VirtualRow, VirtualTableRead};
+use crate::source::{RemoteRows, VirtualTableRead};
 use crate::term::{Bound, Environment, Term};
 use helenus_common::config::Guardrails as GuardrailConfig;
+use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
-use helenus_coordinator::ReadParams;
-use helenus_coordinator::read::ReadReady;
-use helenus_schema::{Schema, TableSource};
-use helenus_telemetry::Trace;
+use helenus_coordinator::Coordinator;
+use helenus_coordinator::read::{Read, ReadParams, ReadTask, ResumePoint, is_finished};
+use helenus_schema::TableSource;
 
 use super::SelectPlan;
 use super::evaluate::BoundTerms;
@@ -43,18 +39,19 @@ use super::sort::Sorter;
 /// is the size of that page unless the client sets one.
 const AGGREGATE_PAGE_ROWS: u64 = 10_000;
 
+enum Source {
+    Stored(Read),
+    /// A virtual table, with the rows that other nodes have yet to contribute.
+    Virtual(VirtualTableRead, Option<RemoteRows>),
+}
+
 /// An executing `SELECT`.
 pub(crate) struct SelectExecution {
     plan: Arc<SelectPlan>,
-    command: ReadCommand,
     source: Source,
-    /// Awaited before the first read of a virtual table.
-    remote_rows: Option<RemoteRows>,
-    pub(super) progress: SelectProgress,
+    progress: SelectProgress,
     /// The query's fingerprint, for paging states.
     fingerprint: u64,
-    /// The keyspace of the table.
-    keyspace: Option<KeyspaceId>,
     /// The `LIMIT` of a sorted query, which is applied after all rows are read.
     sort_limit: u64,
     consistency: Consistency,
@@ -66,32 +63,30 @@ pub(crate) struct SelectExecution {
     tombstones: u64,
     now: i64,
     now_seconds: i64,
-    finished: bool,
 }
 
 impl SelectExecution {
-    /// Builds the read command and starts the response.
-    pub(crate) fn begin(
-        plan: &Arc<SelectPlan>,
-        services: &Services,
-        schema: &Schema,
+    /// Evaluates the plan's restrictions and opens the read. `writer` receives only warnings.
+    pub(crate) fn new(
         request: &Request<'_>,
-        encoded: &EncodedColumns,
+        plan: &Arc<SelectPlan>,
+        bindings: &Bindings<'_>,
         fingerprint: u64,
         writer: &mut ResponseWriter<'_>,
     ) -> Result<SelectExecution> {
-        let environment = request.environment(services);
+        let Request { services, context, options, .. } = *request;
+        let environment = request.environment(bindings);
         let mut limits = limits(plan, services, request, &environment)?;
         let sort_limit = limits.rows;
         if plan.sort.is_some() {
             limits.rows = u64::MAX;
         }
-        let state = match request.options.paging_state {
+        let state = match options.paging_state {
             Some(bytes) => Some(PagingState::decode(bytes, plan.table.id, fingerprint)?),
             None => None,
         };
         let guardrails = &services.guardrails.limits;
-        let page = request.options.page_size.filter(|size| *size > 0).map(i32::unsigned_abs);
+        let page = options.page_size.filter(|size| *size > 0).map(i32::unsigned_abs);
         if plan.table.source == TableSource::Stored
             && let Some(page) = page
             && (plan.aggregates.is_some() || sort_limit > u64::from(page))
@@ -99,160 +94,114 @@ impl SelectExecution {
             let warning = check_page_size(guardrails, &plan.table, u64::from(page))?;
             warning.into_iter().for_each(|warning| writer.warn(warning));
         }
-        let command =
-            command(plan, request.now_seconds, guardrails.tombstone.fail(), &environment)?;
+        let page = page.map_or(AGGREGATE_PAGE_ROWS, u64::from);
+        let (consistency, now_seconds) = (options.consistency, request.now_seconds());
+        let command = command(plan, now_seconds, guardrails.tombstone.fail(), &environment)?;
         check_in(plan, guardrails, &command, writer)?;
-        let mut execution = SelectExecution {
-            plan: Arc::clone(plan),
-            source: Source::Stored(Cursor::new(&command)),
-            remote_rows: None,
-            command,
-            progress: progress(plan, limits, &environment)?,
-            fingerprint,
-            keyspace: schema.keyspace(&plan.table.keyspace).map(|keyspace| keyspace.id),
-            sort_limit,
-            consistency: request.options.consistency,
-            tombstone_page_start: 0,
-            page: page.map_or(AGGREGATE_PAGE_ROWS, u64::from),
-            tombstones: 0,
-            now: request.now,
-            now_seconds: request.now_seconds,
-            finished: false,
-        };
+        let mut progress = progress(plan, limits, &environment)?;
         if let Some(state) = state {
-            execution.resume(state);
+            resume(&mut progress, state);
         }
-        match plan.table.source {
-            TableSource::Virtual => execution.open_virtual_table(services, schema)?,
-            TableSource::Stored => execution.open_replicas(services)?,
-        }
-        execution.warn(writer);
-        let changed = request.new_metadata_id();
-        writer.begin_rows(encoded, request.options.skip_metadata, changed);
-        Ok(execution)
-    }
-
-    fn warn(&self, writer: &mut ResponseWriter<'_>) {
-        if self.plan.aggregates.is_none() {
-            return;
-        }
-        match &self.plan.restrictions.partition {
-            PartitionRestriction::None => {
-                writer.warn("Aggregation query used without partition key");
+        context.trace_event(|| describe_read(plan, &command));
+        let source = match plan.table.source {
+            TableSource::Virtual => open_virtual_table(request, plan, command, &progress)?,
+            TableSource::Stored => {
+                let keyspace = request.keyspace_id(&plan.table)?;
+                let params = read_params(plan, &progress, consistency, page);
+                Source::Stored(services.coordinator.read(context, keyspace, command, params)?)
             }
-            partition if partition.has_in() => {
-                writer.warn("Aggregation query used on multiple partition keys (IN restriction)");
-            }
-            _ => {}
-        }
-    }
-
-    /// Resumes from the end of the previous page.
-    fn resume(&mut self, state: PagingState) {
-        let key = decorate_key(&state.key);
-        let position = state.position.as_deref().map(Slice::copy);
-        let limit = &mut self.progress.limits.rows;
-        *limit = (*limit).min(state.remaining_limit.unwrap_or(u64::MAX));
-        self.progress.in_partition = u64::from(state.rows_returned);
-        self.progress.last_in_partition = u64::from(state.rows_returned);
-        let cursor = Cursor::resume(key.clone(), position.clone());
-        self.source = Source::Stored(cursor.with_rows_emitted(state.rows_returned));
-        self.progress.last = Some((key, position));
-    }
-
-    /// Switches to a replicated read if the consistency level or data placement requires one.
-    fn open_replicas(&mut self, services: &Services) -> Result<()> {
-        let Some(request) = self.read_request(true) else { return Ok(()) };
-        if let Some(read) = services.coordinator.read(&self.command, request)? {
-            self.source = Source::Replicas(read);
-        }
-        Ok(())
-    }
-
-    /// Returns the replica read request for a page that has not emitted any rows yet.
-    fn read_request(&self, deferred: bool) -> Option<ReadParams<'_>> {
-        let (limits, by_page) = (&self.progress.limits, self.plan.aggregates.is_some());
-        let (reversed, rows_returned) = (self.command.reversed, self.progress.last_in_partition);
-        let resume_position = |(key, position): &(PartitionKey, Option<Slice>)| {
-            let rows_returned = u32::try_from(rows_returned).unwrap_or(u32::MAX);
-            PagingPosition::after_row(key.clone(), position.as_ref(), reversed, rows_returned)
         };
-        Some(ReadParams {
-            keyspace: self.keyspace?,
-            consistency: self.consistency,
-            speculative_retry: &self.plan.table.options.speculative_retry,
-            from: self.progress.last.as_ref().map(resume_position),
-            // One extra row reveals whether another page exists. No page follows `LIMIT`.
-            rows: if by_page { self.page } else { limits.page.saturating_add(1).min(limits.rows) },
-            by_page,
-            accounting: ReadTracker::default(),
-            deferred,
+        warn_about_aggregation(plan, writer);
+        Ok(SelectExecution {
+            plan: Arc::clone(plan),
+            source,
+            progress,
+            fingerprint,
+            sort_limit,
+            consistency,
+            tombstone_page_start: 0,
+            page,
+            tombstones: 0,
+            now: context.timestamp_micros,
+            now_seconds,
         })
     }
 
-    /// Switches a local read that failed or needs disk I/O to a replicated read, so that other
-    /// replicas can serve it. Returns whether it switched.
-    fn fall_back_to_replicas(&mut self, services: &Services) -> Result<bool> {
-        let Source::Stored(cursor) = &self.source else { return Ok(false) };
-        let begun = cursor.tracker();
-        if self.progress.key.is_some() || self.progress.rows_read > 0 {
-            return Ok(false);
-        }
-        let Some(request) = self.read_request(false) else { return Ok(false) };
-        let request = ReadParams { accounting: begun, ..request };
-        let read = services.coordinator.read_from_disk(&self.command, request)?;
-        let switched = read.is_some();
-        if let Some(read) = read {
-            self.source = Source::Replicas(read);
-        }
-        Ok(switched)
-    }
-
-    fn open_virtual_table(&mut self, services: &Services, schema: &Schema) -> Result<()> {
-        let keys = match &self.command.partitions {
-            Partitions::One(key) => Some(std::slice::from_ref(key)),
-            Partitions::Many(keys) => Some(keys.as_slice()),
-            Partitions::Range { .. } => None,
+    /// Writes as much of the page as `budget` allows without waiting.
+    pub(crate) fn start(
+        mut self,
+        services: &Services,
+        context: &RequestContext,
+        budget: &mut Budget,
+        writer: &mut ResponseWriter<'_>,
+    ) -> Result<Execution> {
+        let status = match self.source {
+            Source::Virtual(_, Some(_)) => Poll::Pending,
+            _ => self.write_rows(services, context, budget, writer)?,
         };
-        let rows = services.virtual_tables.rows(schema, &self.plan.table, keys)?;
-        self.remote_rows = keys.and_then(|keys| {
-            services.virtual_tables.remote_rows(&services.coordinator, &self.plan.table, keys)
-        });
-        let after = self.progress.last.clone();
-        self.source = Source::Virtual(VirtualTableRead::new(&self.plan.table, rows, after)?);
-        Ok(())
+        Ok(match is_finished(&status) {
+            true => Execution::Complete { hold: self.newest_position() },
+            false => Execution::deferred(RemainingWork::Select(Box::new(self), status)),
+        })
     }
 
-    /// Reads until the budget is exhausted, blocks must be fetched, or the page is complete.
-    pub(crate) fn step(
+    /// Writes the rest of a page that [`Self::start`] left with `status`.
+    pub(crate) async fn complete(
+        mut self: Box<Self>,
+        status: Poll<ReadStatus>,
+        services: &Arc<Services>,
+        context: &RequestContext,
+        output: &mut impl DeferredOutput,
+    ) -> Result<Option<LogPosition>> {
+        if let Source::Virtual(read, remote_rows) = &mut self.source
+            && let Some(remote_rows) = remote_rows.take()
+        {
+            let rows = remote_rows.await?;
+            read.extend(&self.plan.table, rows)?;
+        }
+        let task = SelectTask { select: self, services: Arc::clone(services) };
+        let task = services.coordinator.complete_read(context, task, status, output).await?;
+        Ok(task.select.newest_position())
+    }
+
+    /// Returns the memory held by rows buffered for sorting.
+    pub(crate) fn sorted_bytes(&self) -> usize {
+        self.progress.sorter.bytes()
+    }
+
+    /// Writes rows until the read must wait or the page is complete.
+    fn write_rows(
         &mut self,
         services: &Services,
-        writer: &mut ResponseWriter<'_>,
+        context: &RequestContext,
         budget: &mut Budget,
-        trace: Option<&Trace>,
-    ) -> Result<Step> {
-        if let Some(rows) = self.remote_rows.take() {
-            return Ok(Step::Wait(Box::pin(async { WaitOutcome::RemoteRows(rows.await) })));
-        }
-        let read = if self.finished {
-            SourceRead::Ended(ReadStatus::Done)
-        } else {
-            let mut sink = RowSink {
-                plan: &self.plan,
-                progress: &mut self.progress,
-                writer,
-                now: self.now,
-                now_seconds: self.now_seconds,
-                random: &*services.random,
-            };
-            let engine = &services.engine;
-            let read = self.source.read(engine, &self.command, &mut sink, budget, self.consistency);
-            let is_blocked =
-                matches!(read, Err(_) | Ok(SourceRead::Ended(ReadStatus::NeedsBlocks(_))));
-            if is_blocked && self.fall_back_to_replicas(services)? {
-                return self.step(services, writer, budget, trace);
+        writer: &mut ResponseWriter<'_>,
+    ) -> Result<Poll<ReadStatus>> {
+        let coordinator = &services.coordinator;
+        let mut sink = RowSink {
+            plan: &self.plan,
+            progress: &mut self.progress,
+            writer,
+            now: self.now,
+            now_seconds: self.now_seconds,
+            random: &*services.random,
+        };
+        let status = match &mut self.source {
+            Source::Virtual(read, _) => Poll::Ready(read.read(&mut sink)?),
+            Source::Stored(read) => {
+                let mut status = read.try_read(coordinator, &mut sink, budget);
+                let is_blocked =
+                    matches!(status, Err(_) | Ok(Poll::Ready(ReadStatus::NeedsBlocks(_))));
+                // Other replicas can take over only before the first row.
+                if is_blocked && sink.progress.key.is_none() && sink.progress.rows_read == 0 {
+                    let params =
+                        read_params(&self.plan, sink.progress, self.consistency, self.page);
+                    if coordinator.fail_over(context, read, params)? {
+                        status = read.try_read(coordinator, &mut sink, budget);
+                    }
+                }
+                status?
             }
-            read?
         };
         if let Some(error) = self.progress.failure.take() {
             return Err(error);
@@ -260,110 +209,46 @@ impl SelectExecution {
         if self.progress.is_too_large {
             return Err(self.too_large(services));
         }
+        if let Poll::Ready(ReadStatus::TombstoneLimit) = status {
+            return Err(coordinator.too_many_tombstones(self.consistency));
+        }
         self.count_tombstones();
-        let read = match read {
-            SourceRead::Ended(read) => read,
-            SourceRead::Wait(responses) => {
-                return Ok(Step::Wait(Box::pin(async { WaitOutcome::Arrived(responses.await) })));
-            }
-        };
-        match read {
-            ReadStatus::Yield => Ok(Step::Yield),
-            ReadStatus::NeedsBlocks(blocks) => Ok(Step::NeedsBlocks(blocks)),
-            ReadStatus::TombstoneLimit => Err(too_many_tombstones(services, self.consistency)),
-            ReadStatus::Done | ReadStatus::Stopped => {
-                self.finished = true;
-                self.finish(services, writer)?;
-                if let Some(trace) = trace {
-                    self.trace_end(trace);
-                }
-                Ok(Step::Done { hold: self.newest_position() })
-            }
+        if is_finished(&status) {
+            self.finish(services, writer)?;
+            context.trace_event(|| {
+                let (rows, tombstones) = (self.progress.emitted, self.tombstones);
+                format!("Returning {rows} rows, having read {tombstones} tombstone cells")
+            });
         }
+        Ok(status)
     }
 
-    /// Traces the sources that the read will access.
-    pub(crate) fn trace_sources(&self, services: &Services, trace: &Trace) {
-        let table = &self.plan.table;
-        let name = format!("{}.{}", table.keyspace, table.name);
-        if table.source == TableSource::Virtual {
-            return trace.event(format!("Computing {name} from live state"));
-        }
-        trace.event(match &self.command.partitions {
-            Partitions::One(_) => format!("Executing single-partition query on {name}"),
-            Partitions::Many(keys) => {
-                format!("Executing query of {} partitions on {name}", keys.len())
-            }
-            Partitions::Range { .. } => {
-                format!("Executing seq scan across a token range of {name}")
-            }
-        });
-        let Ok(survey) = services.engine.explain_read(&self.command) else { return };
-        for (sstable, decision) in &survey.sstables {
-            match decision {
-                SourceDecision::Read => {}
-                SourceDecision::SkippedByKey => {
-                    trace.event(format!("Key range allows skipping sstable {sstable}"));
-                }
-                SourceDecision::SkippedByFilter => {
-                    trace.event(format!("Bloom filter allows skipping sstable {sstable}"));
-                }
-                SourceDecision::SkippedByPosition => {
-                    trace.event(format!("Clustering range allows skipping sstable {sstable}"));
-                }
-            }
-        }
-        let read = survey.sstables.iter().filter(|(_, decision)| *decision == SourceDecision::Read);
-        let read: Vec<&str> = read.map(|(name, _)| name.as_str()).collect();
-        trace.event(format!(
-            "Merging data from {} memtables and {} sstables {}",
-            survey.memtables,
-            read.len(),
-            read.join(", ")
-        ));
-    }
-
-    fn trace_end(&self, trace: &Trace) {
-        let tombstones = self.source.tombstones();
-        let rows = self.progress.emitted;
-        trace.event(format!("Returning {rows} rows, having read {tombstones} tombstone cells"));
-    }
-
-    /// Fetches blocks. Blocks on disk I/O.
-    pub(crate) fn fetch(&mut self, services: &Services, blocks: BlockList) -> Result<()> {
-        self.source.fetch(&services.engine, blocks)
-    }
-
-    /// Passes replica responses to the read.
-    pub(crate) fn on_responses(&mut self, responses: ReadReady) {
-        self.source.on_responses(responses);
-    }
-
-    /// Adds virtual table rows from other nodes. An error fails the next step.
-    pub(crate) fn add_remote_rows(&mut self, rows: Result<Vec<VirtualRow>>) {
-        if let Source::Virtual(read) = &mut self.source {
-            self.progress.failure = rows.and_then(|rows| read.extend(&self.plan.table, rows)).err();
+    fn stored_read(&self) -> Option<&Read> {
+        match &self.source {
+            Source::Stored(read) => Some(read),
+            Source::Virtual(..) => None,
         }
     }
 
     fn newest_position(&self) -> Option<LogPosition> {
-        self.source.newest_position()
+        self.stored_read().map(Read::newest_position)
+    }
+
+    /// Returns the token of the current partition.
+    fn token(&self) -> Option<Token> {
+        self.stored_read()?.partition().map(|key| key.token)
     }
 
     /// Tracks the highest per-page tombstone count, and starts each internal page of an aggregate
     /// query.
     fn count_tombstones(&mut self) {
-        self.tombstones = self.tombstones.max(self.source.tombstones());
-        let read = self.progress.rows_read;
-        if self.plan.aggregates.is_some() && read - self.tombstone_page_start >= self.page {
-            self.tombstone_page_start = read;
-            self.source.begin_page();
+        let Source::Stored(read) = &mut self.source else { return };
+        self.tombstones = self.tombstones.max(read.tombstones());
+        let rows_read = self.progress.rows_read;
+        if self.plan.aggregates.is_some() && rows_read - self.tombstone_page_start >= self.page {
+            self.tombstone_page_start = rows_read;
+            read.begin_page();
         }
-    }
-
-    /// Returns the token of the current partition.
-    fn token(&self) -> Option<Token> {
-        self.source.token()
     }
 
     fn too_large(&self, services: &Services) -> Error {
@@ -433,6 +318,117 @@ impl SelectExecution {
             rows_returned: u32::try_from(progress.last_in_partition).unwrap_or(u32::MAX),
         };
         Some(state.encode())
+    }
+}
+
+/// A deferred `SELECT`, which can move to a worker thread.
+struct SelectTask {
+    select: Box<SelectExecution>,
+    services: Arc<Services>,
+}
+
+impl<O: DeferredOutput> ReadTask<O> for SelectTask {
+    fn read(&mut self) -> Option<&mut Read> {
+        match &mut self.select.source {
+            Source::Stored(read) => Some(read),
+            Source::Virtual(..) => None,
+        }
+    }
+
+    fn advance(
+        &mut self,
+        _: &Arc<Coordinator>,
+        context: &RequestContext,
+        output: &mut O,
+        budget: &mut Budget,
+    ) -> Result<Poll<ReadStatus>> {
+        let response = output.response();
+        let status = response
+            .with(|writer| self.select.write_rows(&self.services, context, budget, writer))?;
+        if is_finished(&status) {
+            // A large response completes on a worker, which keeps this copy off the connection.
+            response.shrink();
+        }
+        Ok(status)
+    }
+
+    fn end_round(&mut self, output: &mut O) -> Result<()> {
+        output.reserve(self.select.sorted_bytes())
+    }
+}
+
+/// Positions `progress` at the end of the previous page.
+fn resume(progress: &mut SelectProgress, state: PagingState) {
+    progress.limits.rows = progress.limits.rows.min(state.remaining_limit.unwrap_or(u64::MAX));
+    progress.in_partition = u64::from(state.rows_returned);
+    progress.last_in_partition = u64::from(state.rows_returned);
+    progress.last = Some((decorate_key(&state.key), state.position.as_deref().map(Slice::copy)));
+}
+
+/// Returns the read parameters for a page that has not emitted any rows yet.
+fn read_params<'a>(
+    plan: &'a SelectPlan,
+    progress: &'a SelectProgress,
+    consistency: Consistency,
+    page: u64,
+) -> ReadParams<'a> {
+    let (limits, by_page) = (&progress.limits, plan.aggregates.is_some());
+    ReadParams {
+        consistency,
+        speculative_retry: &plan.table.options.speculative_retry,
+        after: progress.last.as_ref().map(|(key, position)| ResumePoint {
+            key,
+            position: position.as_ref(),
+            rows_returned: u32::try_from(progress.last_in_partition).unwrap_or(u32::MAX),
+        }),
+        // One extra row reveals whether another page exists. No page follows `LIMIT`.
+        rows: if by_page { page } else { limits.page.saturating_add(1).min(limits.rows) },
+        by_page,
+        deferred: true,
+    }
+}
+
+fn open_virtual_table(
+    request: &Request<'_>,
+    plan: &SelectPlan,
+    command: ReadCommand,
+    progress: &SelectProgress,
+) -> Result<Source> {
+    let Services { virtual_tables, coordinator, .. } = &**request.services;
+    let keys = match &command.partitions {
+        Partitions::One(key) => Some(std::slice::from_ref(key)),
+        Partitions::Many(keys) => Some(keys.as_slice()),
+        Partitions::Range { .. } => None,
+    };
+    let rows = virtual_tables.rows(request.schema, &plan.table, keys)?;
+    let remote = keys.and_then(|keys| virtual_tables.remote_rows(coordinator, &plan.table, keys));
+    let read = VirtualTableRead::new(&plan.table, command, rows, progress.last.clone())?;
+    Ok(Source::Virtual(read, remote))
+}
+
+/// Returns the trace event that opens a read.
+fn describe_read(plan: &SelectPlan, command: &ReadCommand) -> String {
+    let name = format!("{}.{}", plan.table.keyspace, plan.table.name);
+    match &command.partitions {
+        _ if plan.table.source == TableSource::Virtual => {
+            format!("Computing {name} from live state")
+        }
+        Partitions::One(_) => format!("Executing single-partition query on {name}"),
+        Partitions::Many(keys) => format!("Executing query of {} partitions on {name}", keys.len()),
+        Partitions::Range { .. } => format!("Executing seq scan across a token range of {name}"),
+    }
+}
+
+fn warn_about_aggregation(plan: &SelectPlan, writer: &mut ResponseWriter<'_>) {
+    if plan.aggregates.is_none() {
+        return;
+    }
+    match &plan.restrictions.partition {
+        PartitionRestriction::None => writer.warn("Aggregation query used without partition key"),
+        partition if partition.has_in() => {
+            writer.warn("Aggregation query used on multiple partition keys (IN restriction)");
+        }
+        _ => {}
     }
 }
 

@@ -8,8 +8,6 @@ use cql_lite::types::order::compare_nullable;
 use crate::restriction::ColumnRef;
 use helenus_common::error::{Error, Result};
 
-use super::execute::SelectExecution;
-
 /// Maximum bytes that a statement may sort in memory.
 const SORTED_BYTES_MAX: usize = 64 << 20;
 
@@ -38,14 +36,12 @@ pub(super) struct Sorter {
     bytes: usize,
 }
 
-impl SelectExecution {
-    /// Returns the memory held by rows buffered for sorting.
-    pub(crate) fn sorted_bytes(&self) -> usize {
-        self.progress.sorter.bytes
-    }
-}
-
 impl Sorter {
+    /// Returns the memory held by the buffered rows.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Adds a row.
     pub(super) fn push(
         &mut self,

@@ -24,7 +24,8 @@ fn set(node: &mut Node, settings: &[(&str, &str)]) {
         config.set(&format!("guardrails.{key}"), value).unwrap();
     }
     config.check().unwrap();
-    node.services.guardrails = Guardrails::new(config.guardrails);
+    std::sync::Arc::get_mut(&mut node.services).unwrap().guardrails =
+        Guardrails::new(config.guardrails);
 }
 
 /// Returns the warnings of a statement that must succeed.
@@ -101,7 +102,7 @@ fn tombstone_failure_stops_the_read_immediately() {
     for c in 0..2000 {
         node.run(&format!("DELETE FROM t WHERE k = 1 AND c = {c}")).unwrap();
     }
-    let scanned = || node.services.engine.metrics().read_tombstones.get();
+    let scanned = || node.services.coordinator.engine.metrics().read_tombstones.get();
     let before = scanned();
     node.run("SELECT * FROM t WHERE k = 1").unwrap_err();
     assert!(scanned() - before <= 42, "{} tombstones", scanned() - before);

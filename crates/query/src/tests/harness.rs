@@ -3,13 +3,12 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use bytes::BytesMut;
 use cql_lite::types::CqlType;
 use cql_lite::types::frames::nullable_list_elements;
 use cql_lite::types::text::to_literal;
 use cql_lite::wire::frame::HEADER_BYTES;
 use cql_lite::wire::{
-    ProtocolVersion, QueryOptions, Response, ResponseWriter, ResultBody, Rows, decode_response,
+    DetachedResponse, ProtocolVersion, QueryOptions, Response, ResultBody, Rows, decode_response,
 };
 use helenus_common::{ClusterId, HostId};
 use helenus_platform::clock::{Clock, ManualClock};
@@ -22,15 +21,18 @@ use helenus_storage::{Budget, Engine, Options};
 use parking_lot::Mutex;
 
 use crate::source::{VirtualRow, VirtualTableProvider};
-use crate::{Execution, ExecutionParams, Guardrails, Prepared, Services, Step, prepare};
+use crate::{DeferredOutput, Execution, Guardrails, Prepared, Request, Services, execute, prepare};
 use helenus_cluster::members::{FEATURE_LEVEL, Member, MemberState};
 use helenus_cluster::metadata::{Applier, Metadata, MetadataContext, VOTER_DEMOTION_TIMEOUT};
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::transport::{AlwaysUp, NoTransport};
 use helenus_common::config::Timeouts;
 use helenus_common::config::{Guardrails as Limits, Threshold};
+use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
-use helenus_coordinator::{Coordinator, LocalCounterId, PartitionLocks, Timestamps};
+use helenus_coordinator::read::RequestMonitor;
+use helenus_coordinator::{Coordinator, CoordinatorServices, LocalCounterId, Timestamps};
+use helenus_replica::Workers;
 use helenus_schema::system::rows as schema_rows;
 use helenus_schema::{Change, Schema, Table};
 
@@ -123,7 +125,7 @@ fn literal(ty: &CqlType, cell: Option<&[u8]>) -> String {
 }
 
 pub(super) struct Node {
-    pub(super) services: Services,
+    pub(super) services: Arc<Services>,
     runtime: SimRuntime,
     keyspace: Mutex<Option<String>>,
 }
@@ -156,30 +158,31 @@ impl Node {
             voter_demotion_timeout: VOTER_DEMOTION_TIMEOUT,
         });
         let metadata = Arc::new(metadata);
-        let timeouts = Timeouts::default();
-        let coordinator = Coordinator::new(
-            engine.clone(),
-            metadata.clone(),
-            shared.clone(),
-            random.clone(),
-            Arc::new(runtime.clone()),
-            timeouts,
-        );
-        let services = Services {
+        let timestamps = Arc::new(Timestamps::new(shared.clone(), 0));
+        let counter_id = CounterId { host: [9; 16], generation: 1 };
+        let local = CoordinatorServices {
             engine,
+            metadata: metadata.clone(),
+            clock: shared.clone(),
+            random: random.clone(),
+            runtime: Arc::new(runtime.clone()),
+            workers: Arc::new(Workers::new(&runtime, 1, 16)),
+            timestamps: timestamps.clone(),
+            counter_id: Arc::new(LocalCounterId::new(counter_id)),
+            address: ([127, 0, 0, 1], 7000).into(),
+        };
+        let coordinator = Coordinator::new(local, Timeouts::default());
+        let services = Services {
             metadata,
             coordinator: Arc::new(coordinator),
             virtual_tables: Arc::new(SchemaTables),
             clock: shared.clone(),
             random,
-            timestamps: Arc::new(Timestamps::new(shared, 0)),
-            locks: Arc::new(PartitionLocks::new()),
-            counter_id: Arc::new(LocalCounterId::new(CounterId { host: [9; 16], generation: 1 })),
+            timestamps,
             page_bytes_max: 1 << 20,
             guardrails: Guardrails::new(limits),
-            address: ([127, 0, 0, 1], 7000).into(),
         };
-        Node { services, runtime, keyspace: Mutex::new(None) }
+        Node { services: Arc::new(services), runtime, keyspace: Mutex::new(None) }
     }
 
     /// Returns a node whose current keyspace is a new keyspace `ks`.
@@ -213,17 +216,7 @@ impl Node {
         options: &QueryOptions<'_>,
     ) -> Result<QueryResult> {
         let version = ProtocolVersion::V5;
-        let mut out = BytesMut::new();
-        let mut writer = ResponseWriter::new(&mut out, version, 1);
-        let keyspace = self.keyspace.lock().clone();
-        let params = ExecutionParams {
-            options,
-            keyspace: keyspace.as_deref(),
-            metadata_id: None,
-            trace: None,
-        };
-        self.drive(prepared, params, &mut writer)?;
-        writer.finish();
+        let (out, _) = self.drive(prepared, options, DetachedResponse::new(version, 1))?.finish();
         let header = cql_lite::wire::FrameHeader::parse(&out).unwrap();
         let opcode = cql_lite::wire::frame::Opcode::from_byte(header.opcode).unwrap();
         let body = decode_response(version, header.flags, opcode, &out[HEADER_BYTES..]).unwrap();
@@ -233,25 +226,50 @@ impl Node {
         }
     }
 
-    /// Runs a statement to completion on this thread, with a small budget per step.
+    /// Runs a statement to completion. The small inline budget defers all but the shortest reads.
     fn drive(
         &self,
         prepared: &Arc<Prepared>,
-        params: ExecutionParams<'_>,
-        writer: &mut ResponseWriter<'_>,
-    ) -> Result<()> {
-        let services = &self.services;
-        let schema = services.metadata.schema();
-        let mut execution = Execution::begin(services, &schema, prepared, params, writer)?;
-        loop {
-            match execution.step(services, writer, &mut Budget::new(50))? {
-                Step::Done { .. } => return Ok(()),
-                Step::Yield => {}
-                Step::NeedsBlocks(blocks) => execution.fetch(services, blocks)?,
-                Step::Wait(future) => {
-                    execution.outcome(self.runtime.block_on(1_000_000, future).unwrap());
-                }
-            }
-        }
+        options: &QueryOptions<'_>,
+        mut response: DetachedResponse,
+    ) -> Result<DetachedResponse> {
+        let services = self.services.clone();
+        let context = RequestContext::new(services.clock.wall_micros());
+        let (schema, keyspace) = (services.metadata.schema(), self.keyspace.lock().clone());
+        let request = Request {
+            services: &services,
+            schema: &schema,
+            context: &context,
+            options,
+            keyspace: keyspace.as_deref(),
+            metadata_id: None,
+        };
+        let started =
+            response.with(|out| execute(&request, prepared, &mut Budget::new(50), out))?;
+        let Execution::Deferred(deferred) = started else { return Ok(response) };
+        let complete = async move {
+            let mut output = Output(response);
+            deferred.complete(&services, &context, &mut output).await.map(|_| output.0)
+        };
+        self.runtime.block_on(1_000_000, complete).unwrap()
+    }
+}
+
+/// A response without memory accounting.
+struct Output(DetachedResponse);
+
+impl RequestMonitor for Output {
+    fn take(&mut self) -> Output {
+        Output(std::mem::replace(&mut self.0, DetachedResponse::new(ProtocolVersion::V5, 1)))
+    }
+}
+
+impl DeferredOutput for Output {
+    fn response(&mut self) -> &mut DetachedResponse {
+        &mut self.0
+    }
+
+    fn reserve(&mut self, _: usize) -> Result<()> {
+        Ok(())
     }
 }

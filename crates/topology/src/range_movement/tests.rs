@@ -13,6 +13,9 @@ use super::*;
 use helenus_cluster::fixtures::member;
 use helenus_cluster::metadata::Metadata;
 use helenus_common::config::Timeouts;
+use helenus_coordinator::{CoordinatorServices, LocalCounterId, Timestamps};
+use helenus_replica::Workers;
+use helenus_storage::model::counter::CounterId;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -29,14 +32,18 @@ fn single_node() -> (Arc<ManualClock>, SimRuntime, Arc<RangeMovementDriver>) {
             .unwrap();
     let options = Options::new("/engine");
     let engine = Engine::open(options, disk, clock.clone(), random.clone(), &[]).unwrap();
-    let coordinator = Coordinator::new(
+    let services = CoordinatorServices {
         engine,
-        Arc::new(metadata),
-        clock.clone(),
+        metadata: Arc::new(metadata),
+        clock: clock.clone(),
         random,
-        Arc::new(runtime.clone()),
-        Timeouts::default(),
-    );
+        runtime: Arc::new(runtime.clone()),
+        workers: Arc::new(Workers::new(&runtime, 1, 1)),
+        timestamps: Arc::new(Timestamps::new(clock.clone(), 0)),
+        counter_id: Arc::new(LocalCounterId::new(CounterId { host: [1; 16], generation: 1 })),
+        address: ([127, 0, 0, 1], 7000).into(),
+    };
+    let coordinator = Coordinator::new(services, Timeouts::default());
     let driver = RangeMovementDriver::new(Arc::new(coordinator), Arc::new(runtime.clone()), 1);
     (clock, runtime, Arc::new(driver))
 }

@@ -7,6 +7,7 @@ use helenus_platform::runtime::Runtime;
 use super::replication::{insert_mutation, two_dc_cluster};
 use super::*;
 use crate::tests::run_at;
+use helenus_common::context::RequestContext;
 use helenus_coordinator::WriteOptions;
 
 /// Starts three nodes that all replicate one table.
@@ -113,7 +114,8 @@ fn conditional_write_is_rejected_on_former_replica() {
         let (mutation, decided_at) = (insert_mutation(&node, 1), node.metadata().epoch());
         let (consistency, kind) = (Consistency::One, WriteType::Cas);
         let options = WriteOptions { consistency, kind, created_micros: None, deferred: false };
-        node.services().coordinator.write(&[&mutation], decided_at, options, None)
+        let context = RequestContext::new(0);
+        node.services().coordinator.write(&context, &[&mutation], decided_at, options)
     };
     let errors = (0..3).filter_map(|index| write(index).err());
     let errors: Vec<String> = errors.map(|error| error.message).collect();

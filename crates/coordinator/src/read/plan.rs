@@ -1,18 +1,16 @@
 //! Read planning: splits a read into parts and selects the replicas for each.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
 use helenus_storage::model::{KeyspaceId, PartitionBound, PartitionKey, Token};
-use helenus_storage::replica::PagingPosition;
-use helenus_storage::{Partitions, ReadCommand, ReadTracker};
+use helenus_storage::{Partitions, ReadCommand};
 
-use super::consistency_level::BlockFor;
-use super::placement::{NodeNumber, PlacedRange, Placement, ReplicaNode};
-use super::read::{Contact, Contacts, Planner, ReadOptions, ReadPart, ReplicatedRead, Speculation};
-use super::requests::Coordinator;
-use helenus_common::error::{Error, Result};
+use super::{Contact, Contacts, Planner, ReadParams, ReadPart, Speculation};
+use crate::consistency_level::BlockFor;
+use crate::placement::{NodeNumber, PlacedRange, Placement, ReplicaNode};
+use crate::requests::Coordinator;
+use helenus_common::error::Result;
 #[cfg(feature = "fault-injection")]
 use helenus_common::fault_injection::InjectedFault;
 
@@ -20,39 +18,13 @@ use helenus_common::fault_injection::InjectedFault;
 /// this many powers of two. Peers are preferred from 64 ms.
 const LOCAL_RANK_BONUS: u32 = 2;
 
-/// Parameters of a client read.
-#[derive(Debug, Clone)]
-pub struct ReadParams<'a> {
-    /// The keyspace of the table.
-    pub keyspace: KeyspaceId,
-    /// Consistency level.
-    pub consistency: Consistency,
-    /// The table's `speculative_retry`.
-    pub speculative_retry: &'a str,
-    /// Paging position to resume from.
-    pub from: Option<PagingPosition>,
-    /// See [`ReadOptions::by_page`].
-    pub by_page: bool,
-    /// Statistics already recorded if the read started as a local one.
-    pub accounting: ReadTracker,
-    /// Live rows requested by the client.
-    pub rows: u64,
-    /// See [`ReadOptions::deferred`].
-    pub deferred: bool,
-}
-
-/// Source of a read's data.
+/// The parts of a replicated read, in read order.
 #[derive(Debug)]
-enum ReadPlan {
-    /// The local engine.
-    Local,
-    /// Replicas, one part at a time.
-    Replicas {
-        /// Parts in read order.
-        parts: Vec<ReadPart>,
-        /// Placement epoch.
-        epoch: u64,
-    },
+pub(super) struct ReadPlan {
+    pub(super) keyspace: KeyspaceId,
+    pub(super) parts: Vec<ReadPart>,
+    /// Placement epoch.
+    pub(super) epoch: u64,
 }
 
 /// Consecutive partitions that are read from the same nodes.
@@ -62,44 +34,18 @@ struct ReplicaGroup {
 }
 
 impl Coordinator {
-    /// Starts a replicated read, or returns `None` if the local engine can serve it.
-    ///
-    /// # Errors
-    ///
-    /// Fails if too few replicas of some partition are up.
-    pub fn read(
-        self: &Arc<Self>,
-        command: &ReadCommand,
-        params: ReadParams<'_>,
-    ) -> Result<Option<Box<ReplicatedRead>>> {
-        #[cfg(feature = "fault-injection")]
-        if InjectedFault::RejectReads.is_active() {
-            return Err(Error::new(cql_lite::wire::ErrorKind::Bootstrapping, "injected fault"));
-        }
-        match self.plan_read(command, &params)? {
-            ReadPlan::Local => Ok(None),
-            ReadPlan::Replicas { parts, epoch } => {
-                self.start_replicated_read(command, params, parts, epoch).map(Some)
-            }
-        }
-    }
-
-    /// Converts a local read that needs disk I/O into a replicated one, so that another replica can
-    /// take over if the disk fails or is slow.
+    /// Plans a replicated read to replace a local one.
     ///
     /// Returns `None` if there is no other replica, at NODE_LOCAL, and for range reads, which
     /// switch replicas between pages instead.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the keyspace has been dropped.
-    pub fn read_from_disk(
-        self: &Arc<Self>,
+    pub(super) fn plan_failover(
+        &self,
+        keyspace: KeyspaceId,
         command: &ReadCommand,
-        params: ReadParams<'_>,
-    ) -> Result<Option<Box<ReplicatedRead>>> {
+        params: &ReadParams<'_>,
+    ) -> Result<Option<ReadPlan>> {
         let state = self.metadata.state();
-        let placement = self.placement(&state, params.keyspace)?;
+        let placement = self.placement(&state, keyspace)?;
         if placement.is_local_only()
             || self.peers().is_none()
             || matches!(command.partitions, Partitions::Range { .. })
@@ -109,47 +55,20 @@ impl Coordinator {
         }
         let always_local = is_speculation_disabled(params.speculative_retry);
         let parts = self.plan_parts(&placement, params.consistency, command, always_local)?;
-        if !parts.iter().any(|part| part.contacts.replicas.len() > part.contacts.block_for) {
-            return Ok(None);
-        }
-        self.start_replicated_read(command, params, parts, state.required_epoch()).map(Some)
+        let has_spare = |part: &ReadPart| part.contacts.replicas.len() > part.contacts.block_for;
+        let epoch = state.required_epoch();
+        Ok(parts.iter().any(has_spare).then_some(ReadPlan { keyspace, parts, epoch }))
     }
 
-    fn start_replicated_read(
-        self: &Arc<Self>,
+    /// Plans a replicated read, or returns `None` if the local engine can serve it.
+    pub(super) fn plan_read(
+        &self,
+        keyspace: KeyspaceId,
         command: &ReadCommand,
-        params: ReadParams<'_>,
-        parts: Vec<ReadPart>,
-        epoch: u64,
-    ) -> Result<Box<ReplicatedRead>> {
-        let Some(peers) = self.peers() else {
-            return Err(Error::server(
-                "this read needs other nodes, but the node was opened without a network: \
-                 serve its data directory with `helenus serve`",
-            ));
-        };
-        let timeout = match &command.partitions {
-            Partitions::Range { .. } => self.timeouts.range,
-            Partitions::One(_) | Partitions::Many(_) => self.timeouts.read,
-        };
-        let options = ReadOptions {
-            keyspace: params.keyspace,
-            from: params.from,
-            rows_hint: params.rows,
-            placement_epoch: epoch,
-            deadline: self.clock.monotonic() + timeout,
-            speculation: parse_speculation(params.speculative_retry),
-            planner: Some((self.clone(), params.consistency)),
-            by_page: params.by_page,
-            accounting: params.accounting,
-            deferred: params.deferred,
-        };
-        Ok(Box::new(ReplicatedRead::new(peers.reads.clone(), parts, options)))
-    }
-
-    fn plan_read(&self, command: &ReadCommand, params: &ReadParams<'_>) -> Result<ReadPlan> {
+        params: &ReadParams<'_>,
+    ) -> Result<Option<ReadPlan>> {
         let state = self.metadata.state();
-        let placement = self.placement(&state, params.keyspace)?;
+        let placement = self.placement(&state, keyspace)?;
         let consistency = params.consistency;
         let always_local = is_speculation_disabled(params.speculative_retry)
             || consistency == Consistency::NodeLocal;
@@ -166,10 +85,10 @@ impl Coordinator {
             }
         };
         if is_all_local {
-            return Ok(ReadPlan::Local);
+            return Ok(None);
         }
         let parts = self.plan_parts(&placement, consistency, command, always_local)?;
-        Ok(ReadPlan::Replicas { parts, epoch: state.required_epoch() })
+        Ok(Some(ReadPlan { keyspace, parts, epoch: state.required_epoch() }))
     }
 
     /// Splits `command` into parts with their replicas, even if all data is local. With
@@ -445,19 +364,16 @@ fn is_speculation_disabled(text: &str) -> bool {
 
 /// Parses a normalized `speculative_retry` value: `99p`, `50ms`, a keyword, `MIN(99p,50ms)` or
 /// `MAX(50ms,99p)`.
-fn parse_speculation(text: &str) -> Speculation {
+pub(super) fn parse_speculation(text: &str) -> Speculation {
     let number = |text: &str, suffix| text.strip_suffix(suffix)?.trim().parse::<f64>().ok();
     let lower = text.to_ascii_lowercase();
     let percent = |text: &str| number(text, "percentile").or_else(|| number(text, "p"));
     let delay = |text: &str| Duration::try_from_secs_f64(number(text, "ms")? / 1000.0).ok();
     let parse_pair = |function: &str| {
         let inner = lower.strip_prefix(function)?.trim().strip_prefix('(')?.strip_suffix(')')?;
-        let (remaining, right) = inner.split_once(',')?;
-        let (remaining, right) = (remaining.trim(), right.trim());
-        Some((
-            percent(remaining).or_else(|| percent(right))?,
-            delay(remaining).or_else(|| delay(right))?,
-        ))
+        let (left, right) = inner.split_once(',')?;
+        let (left, right) = (left.trim(), right.trim());
+        Some((percent(left).or_else(|| percent(right))?, delay(left).or_else(|| delay(right))?))
     };
     if lower == "always" {
         return Speculation::Always;

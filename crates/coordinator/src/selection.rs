@@ -1,14 +1,87 @@
-//! Row selection and results for read-before-write on a single partition.
+//! Row selection and results for read-before-write.
 
 use std::collections::BTreeMap;
 
 use helenus_storage::model::counter::{self, CounterId, Shard};
 use helenus_storage::model::{
-    ColumnId, ColumnSet, Entry, PartitionKey, PositionRange, RowRef, TableId,
+    ColumnId, ColumnSet, Entry, KeyspaceId, LogPosition, PartitionKey, PositionRange, RowRef,
+    TableId,
 };
 use helenus_storage::{Flow, Partitions, ReadCommand, Sink};
 
 use helenus_common::error::Result;
+
+/// The partitions and rows that an update reads.
+#[derive(Debug, Default)]
+pub struct ReadSelection(BTreeMap<(TableId, PartitionKey), (KeyspaceId, RowSelection)>);
+
+impl ReadSelection {
+    /// Selects a partition's static row and returns the selection of its other rows.
+    pub fn partition(
+        &mut self,
+        keyspace: KeyspaceId,
+        table: TableId,
+        key: PartitionKey,
+    ) -> &mut RowSelection {
+        &mut self.0.entry((table, key)).or_insert((keyspace, RowSelection::default())).1
+    }
+
+    /// Returns the selected partitions.
+    pub fn partitions(&self) -> impl Iterator<Item = (KeyspaceId, &PartitionKey)> {
+        self.0.iter().map(|((_, key), (keyspace, _))| (*keyspace, key))
+    }
+
+    pub(crate) fn lock_keys(&self) -> impl Iterator<Item = (u32, &[u8])> {
+        self.0.keys().map(|(table, key)| (table.0, &*key.key))
+    }
+
+    /// Removes the first partition and returns the command that reads it.
+    pub(crate) fn pop(
+        &mut self,
+        now_seconds: i64,
+        tombstones_max: u64,
+    ) -> Option<(KeyspaceId, ReadCommand)> {
+        let ((table, key), (keyspace, rows)) = self.0.pop_first()?;
+        Some((keyspace, rows.command(table, key, now_seconds, tombstones_max)))
+    }
+}
+
+/// The rows read for a [`ReadSelection`].
+#[derive(Debug, Default)]
+pub struct SelectedRows {
+    partitions: BTreeMap<(TableId, PartitionKey), PartitionRows>,
+    bytes: usize,
+    newest_position: LogPosition,
+}
+
+impl SelectedRows {
+    pub(crate) fn insert(
+        &mut self,
+        table: TableId,
+        key: PartitionKey,
+        rows: PartitionRows,
+        position: LogPosition,
+    ) {
+        self.bytes += rows.rows.values().chain(&rows.static_row).map(Vec::len).sum::<usize>();
+        self.newest_position = self.newest_position.max(position);
+        self.partitions.insert((table, key), rows);
+    }
+
+    /// Returns the rows of a partition, or `None` if it was not selected.
+    pub fn partition(&self, table: TableId, key: &PartitionKey) -> Option<&PartitionRows> {
+        self.partitions.get(&(table, key.clone()))
+    }
+
+    /// Returns the encoded size of all rows.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Returns the newest commit log position that the reads observed.
+    pub fn newest_position(&self) -> LogPosition {
+        self.newest_position
+    }
+}
 
 /// The rows to read from one partition, in addition to its static row.
 #[derive(Debug, Default)]
@@ -33,7 +106,7 @@ impl RowSelection {
     }
 
     /// Builds the read command, which scans at most `tombstones_max` tombstones.
-    pub fn command(
+    fn command(
         mut self,
         table: TableId,
         key: PartitionKey,
@@ -83,7 +156,7 @@ impl PartitionRows {
     /// # Errors
     ///
     /// Fails if the row is corrupt.
-    pub fn shard(
+    pub(crate) fn shard(
         &self,
         position: Option<&[u8]>,
         column: ColumnId,

@@ -1,0 +1,264 @@
+//! [`Read`]: a read from the local engine or from replicas, whichever the consistency level needs.
+
+use std::sync::Arc;
+use std::task::Poll;
+
+use cql_lite::wire::{Consistency, ErrorKind, Failures, ResponseCounts, failure_reason};
+use helenus_common::context::RequestContext;
+use helenus_common::error::{Error, Result};
+#[cfg(feature = "fault-injection")]
+use helenus_common::fault_injection::InjectedFault;
+use helenus_replica::failure::describe_failures;
+use helenus_storage::model::{KeyspaceId, LogPosition, PartitionKey, Slice};
+use helenus_storage::replica::PagingPosition;
+use helenus_storage::{
+    BlockList, Budget, Cursor, Partitions, ReadCommand, ReadStatus, ReadTracker, Sink,
+};
+
+use super::local::trace_local_sources;
+use super::plan::{ReadPlan, parse_speculation};
+use super::{ReadOptions, ReplicatedRead};
+use crate::requests::Coordinator;
+
+/// Parameters of a client read.
+#[derive(Debug, Clone, Copy)]
+pub struct ReadParams<'a> {
+    /// Consistency level.
+    pub consistency: Consistency,
+    /// The table's `speculative_retry`.
+    pub speculative_retry: &'a str,
+    /// The end of the previous page.
+    pub after: Option<ResumePoint<'a>>,
+    /// Live rows requested by the client.
+    pub rows: u64,
+    /// See [`ReadOptions::by_page`].
+    pub by_page: bool,
+    /// See [`ReadOptions::deferred`].
+    pub deferred: bool,
+}
+
+/// The last row of a page.
+#[derive(Debug, Clone, Copy)]
+pub struct ResumePoint<'a> {
+    /// The row's partition.
+    pub key: &'a PartitionKey,
+    /// The row's clustering position, or `None` if the whole partition was returned.
+    pub position: Option<&'a Slice>,
+    /// Rows of this partition that earlier pages returned.
+    pub rows_returned: u32,
+}
+
+/// A read in progress.
+///
+/// [`Self::try_read`] never blocks. If it cannot finish, pass the read to
+/// [`Coordinator::complete_read`].
+pub struct Read {
+    keyspace: KeyspaceId,
+    consistency: Consistency,
+    command: ReadCommand,
+    source: Source,
+}
+
+enum Source {
+    Local(Cursor),
+    Replicas(Box<ReplicatedRead>),
+}
+
+impl Read {
+    /// Creates a read of this node's data only.
+    pub(crate) fn local(keyspace: KeyspaceId, command: ReadCommand) -> Read {
+        let source = Source::Local(Cursor::new(&command));
+        Read { keyspace, consistency: Consistency::One, command, source }
+    }
+
+    /// Passes live rows to `sink`. Returns `Pending` if replica responses are outstanding.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the local engine does, or if too few replicas respond.
+    #[inline]
+    pub fn try_read(
+        &mut self,
+        coordinator: &Coordinator,
+        sink: &mut dyn Sink,
+        budget: &mut Budget,
+    ) -> Result<Poll<ReadStatus>> {
+        match &mut self.source {
+            Source::Local(cursor) => {
+                Ok(Poll::Ready(coordinator.engine.read(&self.command, cursor, sink, budget)?))
+            }
+            Source::Replicas(read) => {
+                read.try_read(sink, budget).map_err(|error| error.into_error(self.consistency))
+            }
+        }
+    }
+
+    /// Waits until [`Self::try_read`] can make progress.
+    pub(super) async fn readable(&mut self) {
+        if let Source::Replicas(read) = &mut self.source {
+            read.readable().await;
+        }
+    }
+
+    /// Loads the blocks that a local read requested. Blocks on disk I/O.
+    pub(super) fn fetch(&mut self, coordinator: &Coordinator, blocks: BlockList) -> Result<()> {
+        if let Source::Local(cursor) = &mut self.source {
+            coordinator.engine.fetch(blocks, cursor)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn into_command(self) -> ReadCommand {
+        self.command
+    }
+
+    /// Returns the number of tombstones scanned locally for the current page.
+    pub fn tombstones(&self) -> u64 {
+        match &self.source {
+            Source::Local(cursor) => cursor.tombstones(),
+            Source::Replicas(read) => read.tombstones(),
+        }
+    }
+
+    /// Resets the tombstone count and the timeout, as if a new page had started.
+    pub fn begin_page(&mut self) {
+        match &mut self.source {
+            Source::Local(cursor) => cursor.reset_tombstone_count(),
+            Source::Replicas(read) => read.begin_page(),
+        }
+    }
+
+    /// Returns the commit log position that the client response must wait for.
+    pub fn newest_position(&self) -> LogPosition {
+        match &self.source {
+            Source::Local(cursor) => cursor.newest_log_position(),
+            Source::Replicas(read) => read.hold_until(),
+        }
+    }
+
+    /// Returns the current partition.
+    pub fn partition(&self) -> Option<&PartitionKey> {
+        match &self.source {
+            Source::Local(cursor) => cursor.partition(),
+            Source::Replicas(read) => read.partition(),
+        }
+    }
+}
+
+impl Coordinator {
+    /// Plans a read. No request is sent before the first call to [`Read::try_read`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if too few replicas of some partition are up.
+    pub fn read(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        keyspace: KeyspaceId,
+        command: ReadCommand,
+        params: ReadParams<'_>,
+    ) -> Result<Read> {
+        #[cfg(feature = "fault-injection")]
+        if InjectedFault::RejectReads.is_active() {
+            return Err(Error::new(ErrorKind::Bootstrapping, "injected fault"));
+        }
+        let source = match self.plan_read(keyspace, &command, &params)? {
+            Some(plan) => {
+                self.replica_source(context, &command, params, plan, ReadTracker::default())?
+            }
+            None => {
+                trace_local_sources(context, &self.engine, &command);
+                Source::Local(match params.after {
+                    None => Cursor::new(&command),
+                    Some(after) => Cursor::resume(after.key.clone(), after.position.cloned())
+                        .with_rows_emitted(after.rows_returned),
+                })
+            }
+        };
+        Ok(Read { keyspace, consistency: params.consistency, command, source })
+    }
+
+    /// Restarts a local read that failed or needs disk I/O as a replicated one, so that another
+    /// replica can take over if the disk fails or is slow. The read must not have emitted any rows.
+    ///
+    /// Returns `false`, leaving the read unchanged, if no other replica can serve it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the keyspace has been dropped.
+    pub fn fail_over(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        read: &mut Read,
+        params: ReadParams<'_>,
+    ) -> Result<bool> {
+        let Source::Local(cursor) = &read.source else { return Ok(false) };
+        let Some(plan) = self.plan_failover(read.keyspace, &read.command, &params)? else {
+            return Ok(false);
+        };
+        // This may run outside a connection turn.
+        let params = ReadParams { deferred: false, ..params };
+        read.source =
+            self.replica_source(context, &read.command, params, plan, cursor.tracker())?;
+        Ok(true)
+    }
+
+    fn replica_source(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        command: &ReadCommand,
+        params: ReadParams<'_>,
+        plan: ReadPlan,
+        accounting: ReadTracker,
+    ) -> Result<Source> {
+        let Some(peers) = self.peers() else {
+            return Err(Error::server(
+                "this read needs other nodes, but the node was opened without a network: \
+                 serve its data directory with `helenus serve`",
+            ));
+        };
+        let timeout = match &command.partitions {
+            Partitions::Range { .. } => self.timeouts.range,
+            Partitions::One(_) | Partitions::Many(_) => self.timeouts.read,
+        };
+        let from = params.after.map(|ResumePoint { key, position, rows_returned }| {
+            PagingPosition::after_row(key.clone(), position, command.reversed, rows_returned)
+        });
+        let options = ReadOptions {
+            request: context.until(self.clock.monotonic() + timeout),
+            keyspace: plan.keyspace,
+            from,
+            rows_hint: params.rows,
+            placement_epoch: plan.epoch,
+            speculation: parse_speculation(params.speculative_retry),
+            planner: Some((self.clone(), params.consistency)),
+            by_page: params.by_page,
+            accounting,
+            deferred: params.deferred,
+        };
+        let read = ReplicatedRead::new(peers.reads.clone(), plan.parts, options);
+        Ok(Source::Replicas(Box::new(read)))
+    }
+
+    /// Builds a `READ_FAILURE` that names this node as the only replica contacted.
+    pub fn local_read_failure(
+        &self,
+        consistency: Consistency,
+        reason: u16,
+        data_present: bool,
+    ) -> ErrorKind {
+        ErrorKind::ReadFailure {
+            counts: ResponseCounts { consistency, received: 0, block_for: 1 },
+            failures: Failures { count: 1, reasons: vec![(self.address.ip(), reason)] },
+            data_present,
+        }
+    }
+
+    /// Returns the error for a read that ended with [`ReadStatus::TombstoneLimit`].
+    #[cold]
+    pub fn too_many_tombstones(&self, consistency: Consistency) -> Error {
+        let reason = failure_reason::READ_TOO_MANY_TOMBSTONES;
+        let (_, message) = describe_failures(0, &[(self.address, reason)]);
+        Error::new(self.local_read_failure(consistency, reason, false), message)
+    }
+}

@@ -1,0 +1,163 @@
+//! Completes reads that left the fast path.
+//!
+//! Storage never blocks: it returns `Yield` when the work budget is exhausted and `NeedsBlocks`
+//! when data is not in memory. [`Coordinator::complete_read`] is the one loop that handles both, by
+//! moving the work to a worker pool, and that awaits replica responses.
+
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use cql_lite::wire::ErrorKind;
+use helenus_common::context::RequestContext;
+use helenus_common::error::{Error, Result};
+use helenus_platform::cpu::yield_cpu;
+use helenus_platform::pool::PoolError;
+use helenus_replica::Workers;
+use helenus_storage::{Budget, ReadStatus};
+
+use super::source::Read;
+use crate::requests::Coordinator;
+
+/// Work budget of a small request, tens of microseconds.
+pub const SMALL_BUDGET_UNITS: u64 = 256;
+
+/// Returns whether a read with this status has ended.
+pub fn is_finished(status: &Poll<ReadStatus>) -> bool {
+    matches!(
+        status,
+        Poll::Ready(ReadStatus::Done | ReadStatus::Stopped | ReadStatus::TombstoneLimit)
+    )
+}
+
+/// A read together with the consumer of its rows. `M` is the request's [`RequestMonitor`].
+pub trait ReadTask<M>: Send + 'static {
+    /// Returns the read in progress, if any.
+    fn read(&mut self) -> Option<&mut Read>;
+
+    /// Reads and consumes rows without blocking. May be called on any thread.
+    ///
+    /// # Errors
+    ///
+    /// An error ends the task.
+    fn advance(
+        &mut self,
+        coordinator: &Arc<Coordinator>,
+        context: &RequestContext,
+        monitor: &mut M,
+        budget: &mut Budget,
+    ) -> Result<Poll<ReadStatus>>;
+
+    /// Called on the request's own task after each round of work.
+    ///
+    /// # Errors
+    ///
+    /// An error ends the task.
+    fn end_round(&mut self, _monitor: &mut M) -> Result<()> {
+        Ok(())
+    }
+}
+
+/// The caller's accounting for a deferred request. It follows the request to worker threads.
+pub trait RequestMonitor: Send + 'static {
+    /// Moves the monitor out, leaving a placeholder. The placeholder remains if the pool rejects
+    /// the work or the worker panics.
+    fn take(&mut self) -> Self;
+
+    /// Called before the request is queued for a worker, with the monotonic time.
+    ///
+    /// # Errors
+    ///
+    /// An error rejects the request.
+    fn on_queued(&mut self, _now: Duration) -> Result<()> {
+        Ok(())
+    }
+
+    /// Called when a worker picks up the request, with the monotonic time.
+    fn on_running(&mut self, _now: Duration) {}
+}
+
+impl RequestMonitor for () {
+    fn take(&mut self) {}
+}
+
+impl Coordinator {
+    /// Runs `task` to completion, given the `status` of its last advance. Use `Pending` for a task
+    /// that has not advanced yet.
+    ///
+    /// If the future is dropped, a round that is already queued for a worker still runs.
+    ///
+    /// # Errors
+    ///
+    /// Propagates errors from `task` and `monitor`. Returns Overloaded if a pool's queue is full.
+    pub async fn complete_read<M: RequestMonitor, T: ReadTask<M>>(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        mut task: T,
+        mut status: Poll<ReadStatus>,
+        monitor: &mut M,
+    ) -> Result<T> {
+        while !is_finished(&status) {
+            match status {
+                Poll::Pending => {
+                    if let Some(read) = task.read() {
+                        read.readable().await;
+                    }
+                    // Usually little work remains, so try to finish without a worker thread.
+                    let mut budget = Budget::new(SMALL_BUDGET_UNITS);
+                    status = task.advance(self, context, monitor, &mut budget)?;
+                }
+                Poll::Ready(reason) => {
+                    monitor.on_queued(self.clock.monotonic())?;
+                    let pool = match reason {
+                        ReadStatus::NeedsBlocks(_) => self.workers.disk(),
+                        _ => self.workers.compute(),
+                    };
+                    let (this, context, mut moved) =
+                        (self.clone(), context.clone(), monitor.take());
+                    let round = pool.run(move || {
+                        let result = this.run_round(&context, &mut task, reason, &mut moved);
+                        (task, moved, result)
+                    });
+                    let result;
+                    (task, *monitor, result) = round.await.map_err(pool_error)?;
+                    status = result?;
+                }
+            }
+            task.end_round(monitor)?;
+        }
+        Ok(task)
+    }
+
+    /// Runs one round of work on a pool thread, which may block on disk I/O.
+    fn run_round<M: RequestMonitor>(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        task: &mut impl ReadTask<M>,
+        reason: ReadStatus,
+        monitor: &mut M,
+    ) -> Result<Poll<ReadStatus>> {
+        monitor.on_running(self.clock.monotonic());
+        if let (ReadStatus::NeedsBlocks(blocks), Some(read)) = (reason, task.read()) {
+            context.trace_event(|| format!("Reading {} blocks from disk", blocks.len()));
+            read.fetch(self, blocks)?;
+        } else {
+            context.trace_event(|| "Work budget exhausted; continuing on a worker thread".into());
+            // A frequently woken worker tends to preempt the thread that woke it, which has other
+            // connections to serve.
+            yield_cpu();
+        }
+        Workers::run_in_slices(
+            |units| task.advance(self, context, monitor, &mut Budget::new(units)),
+            |result| matches!(result, Ok(Poll::Ready(ReadStatus::Yield))),
+        )
+    }
+}
+
+fn pool_error(error: PoolError) -> Error {
+    match error {
+        PoolError::Full => Error::overloaded(error.to_string()),
+        PoolError::Closed => Error::new(ErrorKind::Bootstrapping, error.to_string()),
+        PoolError::Panicked => Error::server("internal error; see the node's log"),
+    }
+}

@@ -1,0 +1,240 @@
+//! Read-before-write: a read, plus a pure function from the rows read to mutations.
+//!
+//! The coordinator locks the selected partitions, reads them, applies the [`Update`] and submits
+//! its mutations. The locks are held until the mutations are applied locally. Conditional updates
+//! (`conditional.rs`) and counter leaders (`counters/`) build on this.
+
+use std::sync::Arc;
+use std::task::Poll;
+
+use cql_lite::wire::{Consistency, WriteType};
+use helenus_common::context::RequestContext;
+use helenus_common::error::{Error, Result};
+use helenus_storage::{Budget, Partitions, ReadCommand, ReadStatus};
+
+use crate::locks::PartitionGuard;
+use crate::read::{Read, ReadParams, ReadTask, RequestMonitor, is_finished};
+use crate::requests::Coordinator;
+use crate::selection::{PartitionRows, ReadSelection, SelectedRows};
+use crate::write::{WriteOptions, WriteStart};
+
+/// A function from stored rows to mutations.
+pub trait Update: Send + 'static {
+    /// A by-product for the caller, such as whether a condition held.
+    type Output: Send + 'static;
+
+    /// Returns the encoded mutations to write with `timestamp`, possibly none.
+    ///
+    /// Must have no side effects: it may be called on any thread, and more than once.
+    ///
+    /// # Errors
+    ///
+    /// An error fails the request with nothing written.
+    fn apply(&self, rows: &SelectedRows, timestamp: i64) -> Result<(Vec<Vec<u8>>, Self::Output)>;
+}
+
+/// Parameters of a read-before-write request.
+#[derive(Debug, Clone, Copy)]
+pub struct UpdateParams {
+    /// Consistency level of the write.
+    pub consistency: Consistency,
+    /// The type of the write, if it has several mutations.
+    pub write_type: WriteType,
+    /// The write timestamp, in microseconds. Ignored for CAS, where the coordinator assigns it.
+    pub timestamp: i64,
+    /// The time at which cells are considered expired, in seconds.
+    pub now_seconds: i64,
+    /// Maximum number of tombstones that the read of one partition may scan.
+    pub tombstones_max: u64,
+}
+
+/// A read-before-write request that has been started.
+pub enum UpdateStart<U: Update, T = Updated<U>> {
+    /// The mutations were submitted without waiting.
+    Ready(T),
+    /// Nothing is written until the request is completed.
+    Deferred(Box<PendingUpdate<U>>),
+}
+
+/// An update that has been evaluated and whose mutations were submitted.
+pub struct Updated<U: Update> {
+    /// The update function.
+    pub update: U,
+    /// The rows that it was applied to.
+    pub rows: SelectedRows,
+    /// Its output.
+    pub output: U::Output,
+    /// The write. Without mutations, it is the commit log position of `rows`.
+    pub write: Result<WriteStart>,
+}
+
+/// An update that needs its partition locks, disk I/O, replica responses or more work budget.
+pub struct PendingUpdate<U: Update> {
+    update: U,
+    params: UpdateParams,
+    /// The metadata epoch before the first read. Data read earlier must not survive a truncation.
+    epoch: u64,
+    locks: Option<PartitionGuard>,
+    /// The partitions that have not been read yet.
+    selection: ReadSelection,
+    current: Option<(Read, PartitionRows)>,
+    rows: SelectedRows,
+    /// The status with which the update left the fast path.
+    status: Poll<ReadStatus>,
+    result: Option<(U::Output, Result<WriteStart>)>,
+}
+
+impl Coordinator {
+    /// Reads `selection` and writes the mutations that `update` derives from it. Works inline as
+    /// far as `budget` allows.
+    ///
+    /// The read uses the write's consistency level. Requests are serialized only on this
+    /// coordinator: use [`Self::cas`] for linearizable updates.
+    ///
+    /// # Errors
+    ///
+    /// Fails, with nothing written, if the read or `update` does.
+    pub fn update<U: Update>(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        selection: ReadSelection,
+        update: U,
+        params: UpdateParams,
+        budget: &mut Budget,
+    ) -> Result<UpdateStart<U>> {
+        context.trace_event(|| "Acquiring partition locks for read-before-write".to_owned());
+        let mut pending = PendingUpdate {
+            update,
+            params,
+            epoch: self.metadata.epoch(),
+            locks: self.locks.try_lock(selection.lock_keys()),
+            selection,
+            current: None,
+            rows: SelectedRows::default(),
+            status: Poll::Pending,
+            result: None,
+        };
+        if pending.locks.is_some() {
+            pending.status = pending.read_and_write(self, context, budget)?;
+        }
+        match is_finished(&pending.status) {
+            true => pending.into_updated().map(UpdateStart::Ready),
+            false => Ok(UpdateStart::Deferred(Box::new(pending))),
+        }
+    }
+}
+
+impl<U: Update> PendingUpdate<U> {
+    /// Returns whether the update was deferred because it exhausted its work budget.
+    pub fn has_exhausted_budget(&self) -> bool {
+        matches!(self.status, Poll::Ready(ReadStatus::Yield))
+    }
+
+    /// Completes the read and submits the mutations. Dropping the future releases the locks.
+    ///
+    /// # Errors
+    ///
+    /// Fails, with nothing written, if the read or the update function does.
+    pub async fn complete(
+        mut self: Box<Self>,
+        coordinator: &Arc<Coordinator>,
+        context: &RequestContext,
+        monitor: &mut impl RequestMonitor,
+    ) -> Result<Updated<U>> {
+        if self.locks.is_none() {
+            context.trace_event(|| "Waiting for a partition lock".to_owned());
+            let lock = coordinator.locks.lock(self.selection.lock_keys());
+            self.locks = Some(lock.await);
+        }
+        let status = std::mem::replace(&mut self.status, Poll::Pending);
+        coordinator.complete_read(context, self, status, monitor).await?.into_updated()
+    }
+
+    /// Advances the reads without blocking. After the last one, submits the mutations.
+    fn read_and_write(
+        &mut self,
+        coordinator: &Arc<Coordinator>,
+        context: &RequestContext,
+        budget: &mut Budget,
+    ) -> Result<Poll<ReadStatus>> {
+        let UpdateParams { consistency, write_type, now_seconds, tombstones_max, .. } = self.params;
+        loop {
+            if let Some((read, rows)) = &mut self.current {
+                match read.try_read(coordinator, rows, budget)? {
+                    Poll::Ready(ReadStatus::Done | ReadStatus::Stopped) => {}
+                    Poll::Ready(ReadStatus::TombstoneLimit) => {
+                        return Err(coordinator.too_many_tombstones(consistency));
+                    }
+                    status => return Ok(status),
+                }
+            }
+            if let Some((read, rows)) = self.current.take() {
+                let position = read.newest_position();
+                if let ReadCommand { table, partitions: Partitions::One(key), .. } =
+                    read.into_command()
+                {
+                    self.rows.insert(table, key, rows, position);
+                }
+            }
+            let Some((keyspace, command)) = self.selection.pop(now_seconds, tombstones_max) else {
+                break;
+            };
+            let read = match write_type {
+                // This node is the partition's only replica, or it updates only its own shards.
+                WriteType::Cas | WriteType::Counter => Read::local(keyspace, command),
+                _ => {
+                    let schema = coordinator.metadata.schema();
+                    let table = schema.table_by_id(command.table);
+                    let table = table.ok_or_else(|| Error::invalid("the table does not exist"))?;
+                    let params = ReadParams {
+                        consistency,
+                        speculative_retry: &table.options.speculative_retry,
+                        after: None,
+                        rows: u64::MAX,
+                        by_page: false,
+                        deferred: false,
+                    };
+                    coordinator.read(context, keyspace, command, params)?
+                }
+            };
+            self.current = Some((read, PartitionRows::default()));
+        }
+        let timestamp = match write_type {
+            // Assigned under the locks, so that a later conditional write always has a larger one.
+            WriteType::Cas => coordinator.timestamps.next(),
+            _ => self.params.timestamp,
+        };
+        let (mutations, output) = self.update.apply(&self.rows, timestamp)?;
+        let records: Vec<&[u8]> = mutations.iter().map(Vec::as_slice).collect();
+        let locks = self.locks.take();
+        let write = if records.is_empty() {
+            Ok(WriteStart::Local(self.rows.newest_position()))
+        } else {
+            let options = WriteOptions::new(consistency, write_type, records.len());
+            coordinator.write_locked(context, &records, self.epoch, options, locks)
+        };
+        self.result = Some((output, write));
+        Ok(Poll::Ready(ReadStatus::Done))
+    }
+
+    fn into_updated(self) -> Result<Updated<U>> {
+        let (output, write) = self.result.ok_or_else(|| Error::server("update has no result"))?;
+        Ok(Updated { update: self.update, rows: self.rows, output, write })
+    }
+}
+
+impl<U: Update, M> ReadTask<M> for Box<PendingUpdate<U>> {
+    fn read(&mut self) -> Option<&mut Read> {
+        self.current.as_mut().map(|(read, _)| read)
+    }
+
+    fn advance(
+        &mut self,
+        coordinator: &Arc<Coordinator>,
+        context: &RequestContext,
+        _: &mut M,
+        budget: &mut Budget,
+    ) -> Result<Poll<ReadStatus>> {
+        self.read_and_write(coordinator, context, budget)
+    }
+}

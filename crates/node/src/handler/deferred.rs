@@ -1,0 +1,93 @@
+//! Completion of deferred requests, with their memory and queue time accounting.
+
+use std::time::Duration;
+
+use cql_lite::wire::{DetachedResponse, ErrorBody};
+use helenus_common::context::RequestContext;
+use helenus_common::error::{Error, Result};
+use helenus_coordinator::read::RequestMonitor;
+use helenus_query::{Deferred, DeferredOutput};
+use helenus_transport::{DeferredResponse, ResponseReservation, overloaded};
+
+use super::RequestHandler;
+use super::running::RequestTicket;
+
+/// The response to a request that could not complete on its connection's task.
+pub(crate) struct PendingResponse {
+    response: DetachedResponse,
+    /// Memory reserved for the response.
+    pub(super) reserved: Option<ResponseReservation>,
+    /// The entry in the list of running requests.
+    pub(super) ticket: Option<RequestTicket>,
+}
+
+impl PendingResponse {
+    /// Wraps a response without accounting for it.
+    pub(crate) fn new(response: DetachedResponse) -> PendingResponse {
+        PendingResponse { response, reserved: None, ticket: None }
+    }
+}
+
+impl RequestMonitor for PendingResponse {
+    fn take(&mut self) -> PendingResponse {
+        let version = self.response.with(|out| out.version());
+        let placeholder = DetachedResponse::new(version, self.response.stream());
+        std::mem::replace(self, PendingResponse::new(placeholder))
+    }
+
+    fn on_queued(&mut self, now: Duration) -> Result<()> {
+        if self.reserved.as_ref().is_some_and(ResponseReservation::cannot_be_satisfied) {
+            return Err(out_of_memory());
+        }
+        self.ticket.iter().for_each(|ticket| ticket.mark_queued(now));
+        Ok(())
+    }
+
+    fn on_running(&mut self, now: Duration) {
+        self.ticket.iter().for_each(|ticket| ticket.mark_running(now));
+    }
+}
+
+impl DeferredOutput for PendingResponse {
+    fn response(&mut self) -> &mut DetachedResponse {
+        &mut self.response
+    }
+
+    fn reserve(&mut self, buffered_bytes: usize) -> Result<()> {
+        let Some(reserved) = &mut self.reserved else { return Ok(()) };
+        // Release the sort buffer's memory first, since its rows have moved to the response.
+        let is_reserved = reserved.try_resize_working(buffered_bytes)
+            && reserved.try_grow(self.response.buffer_bytes());
+        if is_reserved { Ok(()) } else { Err(out_of_memory()) }
+    }
+}
+
+fn out_of_memory() -> Error {
+    Error::overloaded(overloaded().message)
+}
+
+impl RequestHandler {
+    /// Runs a deferred statement to completion.
+    pub(super) async fn complete(
+        &self,
+        deferred: Deferred,
+        context: &RequestContext,
+        mut pending: PendingResponse,
+    ) -> DeferredResponse {
+        match deferred.complete(self.services(), context, &mut pending).await {
+            Ok(hold) => {
+                let response = DeferredResponse::new(pending.response, hold.map(|hold| hold.0));
+                DeferredResponse { reservation: pending.reserved, ..response }
+            }
+            Err(error) => self.fail(pending.response, error),
+        }
+    }
+
+    /// Replaces the body of a detached response with `error`.
+    pub(super) fn fail(&self, mut response: DetachedResponse, error: Error) -> DeferredResponse {
+        self.log_failure(&error);
+        self.shared.state.rejections.record(&error);
+        response.with(|out| out.error(&ErrorBody::from(error)));
+        DeferredResponse::new(response, None)
+    }
+}

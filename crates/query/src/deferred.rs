@@ -1,0 +1,153 @@
+//! Statements that leave the fast path, and the `async` code that completes them.
+
+use std::sync::Arc;
+use std::task::Poll;
+
+use cql_lite::wire::{DetachedResponse, ResponseBody, ResponseWriter};
+use helenus_common::context::RequestContext;
+use helenus_common::error::Result;
+use helenus_coordinator::read::RequestMonitor;
+use helenus_coordinator::{CounterUpdate, PendingUpdate, ReplicatedWrite, WriteStart};
+use helenus_platform::runtime::BoxFuture;
+use helenus_storage::ReadStatus;
+use helenus_storage::model::LogPosition;
+
+use crate::modify::Modification;
+use crate::schema_change::SchemaChange;
+use crate::select::SelectExecution;
+use crate::services::Services;
+
+/// A statement that has been started.
+#[derive(Debug)]
+#[must_use]
+pub enum Execution {
+    /// The response has been written.
+    Complete {
+        /// Hold the response until the commit log's acknowledged position reaches this one. `None`
+        /// sends it immediately.
+        hold: Option<LogPosition>,
+    },
+    /// The statement must wait. Detach the response and call [`Deferred::complete`].
+    Deferred(Deferred),
+}
+
+impl Execution {
+    pub(crate) const COMPLETE: Execution = Execution::Complete { hold: None };
+
+    pub(crate) fn deferred(work: RemainingWork) -> Execution {
+        Execution::Deferred(Deferred(work))
+    }
+
+    /// Completes or defers a write whose success response is already written. `read_position` is
+    /// the newest commit log position that its read-before-write observed.
+    pub(crate) fn from_write(write: WriteStart, read_position: Option<LogPosition>) -> Execution {
+        match write {
+            WriteStart::Local(position) => Execution::Complete { hold: Some(position) },
+            WriteStart::Pending(write) => {
+                Execution::deferred(RemainingWork::Write(write, read_position))
+            }
+        }
+    }
+}
+
+/// The response of a deferred statement and the memory reserved for it.
+pub trait DeferredOutput: RequestMonitor {
+    /// Returns the partially written response.
+    fn response(&mut self) -> &mut DetachedResponse;
+
+    /// Reserves memory for the response so far, and for `buffered_bytes` held outside of it.
+    ///
+    /// # Errors
+    ///
+    /// Returns Overloaded if the memory is not available.
+    fn reserve(&mut self, buffered_bytes: usize) -> Result<()>;
+}
+
+/// The remainder of a statement that could not complete inline. It borrows nothing from the
+/// request.
+pub struct Deferred(RemainingWork);
+
+pub(crate) enum RemainingWork {
+    Select(Box<SelectExecution>, Poll<ReadStatus>),
+    Write(ReplicatedWrite, Option<LogPosition>),
+    Update(Box<PendingUpdate<Modification>>),
+    CounterUpdate(Box<PendingUpdate<CounterUpdate>>),
+    ForwardedCas(BoxFuture<'static, Result<ResponseBody>>),
+    SchemaChange(SchemaChange),
+}
+
+impl std::fmt::Debug for Deferred {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("Deferred").finish_non_exhaustive()
+    }
+}
+
+impl Deferred {
+    /// Returns whether the statement was deferred because it exhausted its work budget. Such a
+    /// statement has not written any data.
+    pub fn has_exhausted_budget(&self) -> bool {
+        match &self.0 {
+            RemainingWork::Select(_, status) => matches!(status, Poll::Ready(ReadStatus::Yield)),
+            RemainingWork::Update(update) => update.has_exhausted_budget(),
+            RemainingWork::CounterUpdate(update) => update.has_exhausted_budget(),
+            _ => false,
+        }
+    }
+
+    /// Returns the memory that the statement holds, excluding its response.
+    pub fn buffered_bytes(&self) -> usize {
+        match &self.0 {
+            RemainingWork::Select(select, _) => select.sorted_bytes(),
+            _ => 0,
+        }
+    }
+
+    /// Runs the statement to completion and returns the commit log position, if any, to hold the
+    /// response for.
+    ///
+    /// Dropping the future cancels the statement, except for mutations that were already submitted.
+    ///
+    /// # Errors
+    ///
+    /// The caller must replace the response body with the returned error.
+    pub async fn complete(
+        self,
+        services: &Arc<Services>,
+        context: &RequestContext,
+        output: &mut impl DeferredOutput,
+    ) -> Result<Option<LogPosition>> {
+        let coordinator = &services.coordinator;
+        // The rarer statements are boxed to keep this future small for reads and blind writes.
+        let (write, read_position) = match self.0 {
+            RemainingWork::Select(select, status) => {
+                return select.complete(status, services, context, output).await;
+            }
+            RemainingWork::Write(write, read_position) => {
+                (WriteStart::Pending(write), read_position)
+            }
+            RemainingWork::Update(update) => {
+                let updated = Box::pin(update.complete(coordinator, context, output)).await?;
+                let respond = |writer: &mut ResponseWriter<'_>| {
+                    Modification::respond(updated, context, writer)
+                };
+                output.response().with(respond)?
+            }
+            RemainingWork::CounterUpdate(update) => {
+                (Box::pin(update.complete(coordinator, context, output)).await?.write?, None)
+            }
+            RemainingWork::ForwardedCas(response) => {
+                let response = response.await?;
+                output.response().with(|writer| writer.forward(response));
+                return Ok(None);
+            }
+            RemainingWork::SchemaChange(change) => {
+                Box::pin(change.commit(services, output.response())).await?;
+                return Ok(None);
+            }
+        };
+        match write {
+            WriteStart::Local(position) => Ok(Some(position)),
+            WriteStart::Pending(write) => Ok(write.outcome().await?.or(read_position)),
+        }
+    }
+}

@@ -1,0 +1,237 @@
+//! Submits modifications to the coordinator as blind writes, counter updates or read-before-write
+//! updates.
+
+use std::sync::Arc;
+
+use cql_lite::wire::{BatchKind, Consistency, ResponseWriter, WriteType};
+use helenus_common::error::{Error, Result};
+use helenus_coordinator::{CasStart, ReadSelection, UpdateParams, UpdateStart, WriteOptions};
+use helenus_storage::Budget;
+use helenus_storage::model::PartitionKey;
+
+use super::plan::ModifyPlan;
+use super::read::ReadSet;
+use super::update_function::Modification;
+use super::write::{MutationSet, WriteContext};
+use crate::bindings::Bindings;
+use crate::cas_forwarding::{CasRequest, ClientStatement};
+use crate::deferred::{Execution, RemainingWork};
+use crate::guardrails::value::ValueGuard;
+use crate::request::Request;
+use crate::term::Environment;
+
+/// A modification statement with its bound values.
+#[derive(Debug)]
+pub(crate) struct WriteStatement<'a> {
+    pub(crate) plan: &'a Arc<ModifyPlan>,
+    pub(crate) bindings: Bindings<'a>,
+}
+
+/// The modification statements of one request.
+pub(crate) struct WriteRequest<'a> {
+    pub(crate) request: &'a Request<'a>,
+    pub(crate) statements: &'a [WriteStatement<'a>],
+    pub(crate) batch: Option<BatchKind>,
+    /// The default write timestamp, in microseconds.
+    pub(crate) timestamp: i64,
+    pub(crate) source: ClientStatement<'a>,
+}
+
+impl WriteRequest<'_> {
+    /// Executes the request as far as `budget` allows without waiting.
+    pub(crate) fn start(
+        &self,
+        budget: &mut Budget,
+        writer: &mut ResponseWriter<'_>,
+    ) -> Result<Execution> {
+        let Request { services, context, .. } = *self.request;
+        let epoch = services.metadata.epoch();
+        if let ([statement], None) = (self.statements, self.batch)
+            && statement.plan.is_simple()
+        {
+            let guard = ValueGuard::new(&services.guardrails);
+            let environment = self.request.environment(&statement.bindings);
+            let keyspace = self.request.keyspace_id(&statement.plan.table)?;
+            let write_context = self.write_context(&environment, &guard);
+            let mutation = statement.plan.write_simple(keyspace, &write_context)?;
+            guard.into_warnings().into_iter().for_each(|warning| writer.warn(warning));
+            return self.write_blind(mutation.as_deref().as_slice(), epoch, writer);
+        }
+        let write_type = self.write_type();
+        let requires_read = self.statements.iter().any(|statement| statement.plan.requires_read());
+        if requires_read && write_type != WriteType::Counter {
+            return self.update(write_type, budget, writer);
+        }
+        let mutations = self.mutations(writer)?;
+        if !requires_read || mutations.is_empty() {
+            let records: Vec<&[u8]> = mutations.iter().map(Vec::as_slice).collect();
+            return self.write_blind(&records, epoch, writer);
+        }
+        writer.void();
+        let params = self.update_params(write_type);
+        Ok(match services.coordinator.update_counters(context, mutations, params, budget)? {
+            UpdateStart::Ready(write) => Execution::from_write(write, None),
+            UpdateStart::Deferred(update) => {
+                Execution::deferred(RemainingWork::CounterUpdate(update))
+            }
+        })
+    }
+
+    fn write_type(&self) -> WriteType {
+        let mut plans = self.statements.iter().map(|statement| statement.plan);
+        match self.batch {
+            _ if plans.clone().any(|plan| plan.is_conditional()) => WriteType::Cas,
+            _ if plans.any(|plan| plan.table.counter) => WriteType::Counter,
+            Some(BatchKind::Logged) => WriteType::Batch,
+            _ => WriteType::UnloggedBatch,
+        }
+    }
+
+    fn write_context<'c>(
+        &'c self,
+        environment: &'c Environment<'c>,
+        guard: &'c ValueGuard<'c>,
+    ) -> WriteContext<'c> {
+        let (services, now_seconds) = (self.request.services, self.request.now_seconds());
+        WriteContext::new(services, environment, guard, self.timestamp, now_seconds)
+    }
+
+    /// Builds mutations that depend on no stored rows. Counter cells hold deltas.
+    fn mutations(&self, writer: &mut ResponseWriter<'_>) -> Result<Vec<Vec<u8>>> {
+        let services = self.request.services;
+        let guard = ValueGuard::new(&services.guardrails);
+        let mut mutations = MutationSet::default();
+        for statement in self.statements {
+            let environment = self.request.environment(&statement.bindings);
+            let keyspace = self.request.keyspace_id(&statement.plan.table)?;
+            let context = self.write_context(&environment, &guard);
+            statement.plan.write(keyspace, &context, &mut ReadSet::default(), &mut mutations)?;
+        }
+        mutations.write_counters(self.timestamp)?;
+        let tables = || self.statements.iter().map(|statement| &*statement.plan.table).collect();
+        let mut warn = |warning| writer.warn(warning);
+        let encoded = mutations.finish_checked(services, self.batch, &tables, &mut warn)?;
+        super::batch::warn_if_zero_gc_grace(self.batch, &tables, &mut warn);
+        guard.into_warnings().into_iter().for_each(warn);
+        Ok(encoded)
+    }
+
+    fn write_blind(
+        &self,
+        records: &[&[u8]],
+        epoch: u64,
+        writer: &mut ResponseWriter<'_>,
+    ) -> Result<Execution> {
+        writer.void();
+        if records.is_empty() {
+            return Ok(Execution::COMPLETE);
+        }
+        let Request { services, context, options, .. } = *self.request;
+        let options = WriteOptions::new(options.consistency, self.write_type(), records.len());
+        let options = WriteOptions { deferred: true, ..options };
+        let write = services.coordinator.write(context, records, epoch, options)?;
+        Ok(Execution::from_write(write, None))
+    }
+
+    fn update_params(&self, write_type: WriteType) -> UpdateParams {
+        UpdateParams {
+            consistency: self.request.options.consistency,
+            write_type,
+            timestamp: self.timestamp,
+            now_seconds: self.request.now_seconds(),
+            tombstones_max: self.request.services.guardrails.limits.tombstone.fail(),
+        }
+    }
+
+    /// Starts a request whose mutations depend on stored rows.
+    fn update(
+        &self,
+        write_type: WriteType,
+        budget: &mut Budget,
+        writer: &mut ResponseWriter<'_>,
+    ) -> Result<Execution> {
+        let Request { services, context, options, .. } = *self.request;
+        let is_conditional = write_type == WriteType::Cas;
+        let mut selection = ReadSelection::default();
+        let mut statements = Vec::with_capacity(self.statements.len());
+        for WriteStatement { plan, bindings } in self.statements {
+            if is_conditional {
+                check_conditional(plan, self.batch.is_some())?;
+            }
+            let keyspace = self.request.keyspace_id(&plan.table)?;
+            if is_conditional || plan.requires_read() {
+                plan.select_reads(keyspace, &self.request.environment(bindings), &mut selection)?;
+            }
+            statements.push((Arc::clone(plan), bindings.to_owned(), keyspace));
+        }
+        let update = Modification {
+            services: Arc::clone(services),
+            statements,
+            batch: self.batch,
+            is_conditional,
+            now: context.timestamp_micros,
+            now_seconds: self.request.now_seconds(),
+        };
+        let (coordinator, params) = (&services.coordinator, self.update_params(write_type));
+        let started = if is_conditional {
+            if selection.partitions().count() > 1 {
+                return Err(Error::invalid(
+                    "Batch with conditions cannot span multiple partitions",
+                ));
+            }
+            let has_key = &|key: &PartitionKey| self.has_key(key);
+            let version = writer.version();
+            let request = CasRequest { statement: self.source, options, version, has_key };
+            match coordinator.cas(context, selection, update, params, &request, budget)? {
+                CasStart::Local(started) => started,
+                CasStart::Forwarded(response) => {
+                    return Ok(Execution::deferred(RemainingWork::ForwardedCas(response)));
+                }
+            }
+        } else {
+            // The read uses the write's consistency level.
+            if options.consistency == Consistency::Any {
+                return Err(Error::invalid("ANY ConsistencyLevel is only supported for writes"));
+            }
+            coordinator.update(context, selection, update, params, budget)?
+        };
+        Ok(match started {
+            UpdateStart::Ready(updated) => {
+                let (write, read_position) = Modification::respond(updated, context, writer)?;
+                Execution::from_write(write, read_position)
+            }
+            UpdateStart::Deferred(update) => Execution::deferred(RemainingWork::Update(update)),
+        })
+    }
+
+    /// Returns whether every statement's partition key evaluates to `key`.
+    fn has_key(&self, key: &PartitionKey) -> Result<bool> {
+        for statement in self.statements {
+            let keys = statement.plan.keys(&self.request.environment(&statement.bindings))?;
+            if keys.iter().any(|other| other != key) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// Checks that a conditional statement addresses a single row or the static row.
+fn check_conditional(plan: &ModifyPlan, batch: bool) -> Result<()> {
+    let operation = if plan.is_deletion() { "deletions" } else { "updates" };
+    if plan.has_key_in() {
+        return Err(Error::invalid(if batch {
+            "Batch with conditions cannot span multiple partitions (you cannot use IN on the \
+             partition key)"
+                .to_owned()
+        } else {
+            format!("IN on the partition key is not supported with conditional {operation}")
+        }));
+    }
+    if plan.has_clustering_in() {
+        return Err(Error::invalid(format!(
+            "IN on the clustering key columns is not supported with conditional {operation}"
+        )));
+    }
+    Ok(())
+}

@@ -1,0 +1,273 @@
+//! Conditional and other read-before-write requests, as functions from stored rows to mutations.
+//!
+//! A conditional update responds with `[applied]`, and with the current values if it is false.
+//! Clients rely on Cassandra's choice of rows and columns.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use cql_lite::types::CqlType;
+use cql_lite::wire::{BatchKind, ColumnSpec, EncodedColumns, ResponseWriter};
+use helenus_common::context::RequestContext;
+use helenus_common::error::Result;
+use helenus_coordinator::{SelectedRows, Update, Updated, WriteStart};
+use helenus_schema::{ColumnKind, Table};
+use helenus_storage::model::{KeyspaceId, LogPosition};
+
+use super::batch::{RowConditions, warn_if_zero_gc_grace};
+use super::condition::Conditions;
+use super::plan::{ModifyPlan, Target};
+use super::read::ReadSet;
+use super::stored_row::StoredRow;
+use super::write::{MutationSet, WriteContext};
+use crate::bindings::{Bindings, OwnedBindings};
+use crate::guardrails::value::ValueGuard;
+use crate::restriction::{ColumnRef, find_column, slices};
+use crate::services::Services;
+use crate::term::Environment;
+
+/// The statements of a read-before-write request.
+pub(crate) struct Modification {
+    pub(super) services: Arc<Services>,
+    pub(super) statements: Vec<(Arc<ModifyPlan>, OwnedBindings, KeyspaceId)>,
+    pub(super) batch: Option<BatchKind>,
+    pub(super) is_conditional: bool,
+    /// The request time, in microseconds.
+    pub(super) now: i64,
+    pub(super) now_seconds: i64,
+}
+
+/// The result of evaluating a [`Modification`].
+pub(crate) enum Evaluation {
+    Applied { warnings: Vec<String> },
+    ConditionFailed,
+}
+
+impl Update for Modification {
+    type Output = Evaluation;
+
+    fn apply(&self, rows: &SelectedRows, timestamp: i64) -> Result<(Vec<Vec<u8>>, Evaluation)> {
+        let (services, conditional) = (&*self.services, self.is_conditional);
+        if conditional && !self.conditions_satisfied(rows)? {
+            return Ok((Vec::new(), Evaluation::ConditionFailed));
+        }
+        let guard = ValueGuard::new(&services.guardrails);
+        let (mut reads, mut mutations) = (ReadSet::new(rows), MutationSet::default());
+        for (plan, bindings, keyspace) in &self.statements {
+            let bindings = bindings.borrow();
+            let environment = self.environment(&bindings);
+            let context =
+                WriteContext::new(services, &environment, &guard, timestamp, self.now_seconds);
+            let context = WriteContext { conditional, ..context };
+            plan.write(*keyspace, &context, &mut reads, &mut mutations)?;
+        }
+        let tables = || self.statements.iter().map(|(plan, ..)| &*plan.table).collect();
+        let mut warnings = Vec::new();
+        let mut warn = |warning| warnings.push(warning);
+        let encoded = mutations.finish_checked(services, self.batch, &tables, &mut warn)?;
+        if !conditional {
+            warn_if_zero_gc_grace(self.batch, &tables, &mut warn);
+        }
+        warnings.extend(guard.into_warnings());
+        Ok((encoded, Evaluation::Applied { warnings }))
+    }
+}
+
+/// A result column with its name and type.
+type ResultColumn = (ColumnRef, String, CqlType);
+
+fn spec(table: &Table, name: &str, ty: CqlType) -> ColumnSpec {
+    let (keyspace, table) = (table.keyspace.clone(), table.name.clone());
+    ColumnSpec { keyspace, table, name: name.to_owned(), ty }
+}
+
+impl Modification {
+    /// Writes the response to send if the write succeeds. Returns the write and the newest commit
+    /// log position that was read.
+    pub(crate) fn respond(
+        updated: Updated<Modification>,
+        context: &RequestContext,
+        writer: &mut ResponseWriter<'_>,
+    ) -> Result<(WriteStart, Option<LogPosition>)> {
+        let Updated { update, rows, output, write } = updated;
+        match output {
+            Evaluation::Applied { warnings } => {
+                warnings.into_iter().for_each(|warning| writer.warn(warning));
+                match update.statements.first().filter(|_| update.is_conditional) {
+                    Some((plan, ..)) => Self::respond_applied_only(&plan.table, true, writer),
+                    None => writer.void(),
+                }
+            }
+            Evaluation::ConditionFailed => {
+                context.trace_event(|| "CAS precondition does not match current values".to_owned());
+                update.respond_not_applied(&rows, writer)?;
+            }
+        }
+        Ok((write?, Some(rows.newest_position())))
+    }
+
+    fn environment<'a>(&'a self, bindings: &'a Bindings<'a>) -> Environment<'a> {
+        Environment::new(bindings, self.now, &*self.services.random)
+    }
+
+    fn conditions_satisfied(&self, rows: &SelectedRows) -> Result<bool> {
+        let mut seen = RowConditions::default();
+        let mut all_satisfied = true;
+        for (plan, bindings, _) in &self.statements {
+            let bindings = bindings.borrow();
+            let environment = self.environment(&bindings);
+            let Some(key) = plan.keys(&environment)?.pop() else { continue };
+            let position = plan.positions(&environment)?.pop();
+            seen.add(position.as_deref(), &plan.conditions)?;
+            if let Target::Range(parts) = &plan.target {
+                // Invalid bounds are an error even if the batch is not applied.
+                slices(parts, &plan.table.clustering, &environment)?;
+            }
+            let row = StoredRow::new(&plan.table, rows, &key, position.as_deref())?;
+            let satisfied = match &plan.conditions {
+                Conditions::None => true,
+                Conditions::Exists => row.exists,
+                Conditions::NotExists => !row.exists,
+                Conditions::Columns(conditions) => {
+                    let mut satisfied = true;
+                    for condition in conditions {
+                        let value = row.value(condition.column);
+                        satisfied &= condition.is_satisfied_by(value, &environment)?;
+                    }
+                    satisfied
+                }
+            };
+            all_satisfied &= satisfied;
+        }
+        Ok(all_satisfied)
+    }
+
+    /// Writes a result with only the `[applied]` column.
+    fn respond_applied_only(table: &Table, applied: bool, writer: &mut ResponseWriter<'_>) {
+        let specs = [spec(table, "[applied]", CqlType::Boolean)];
+        writer.begin_rows(&EncodedColumns::new(&specs, writer.version()), false, None);
+        writer.cell(Some(&[u8::from(applied)]));
+        writer.end_row();
+        writer.finish_rows(None);
+    }
+
+    /// Writes `[applied] = false` with the current values.
+    fn respond_not_applied(
+        &self,
+        stored: &SelectedRows,
+        writer: &mut ResponseWriter<'_>,
+    ) -> Result<()> {
+        let Some((first, ..)) = self.statements.first() else { return Ok(()) };
+        let table = &first.table;
+        let statics = self.reported_statics(table);
+        let regulars = self.statements.iter().any(|(plan, ..)| plan.addresses_rows());
+        let rows = self.current_rows(stored, table, &statics)?;
+        if rows.is_empty() {
+            Self::respond_applied_only(table, false, writer);
+            return Ok(());
+        }
+        let columns = self.result_columns(table)?;
+        let mut specs = vec![spec(table, "[applied]", CqlType::Boolean)];
+        specs.extend(columns.iter().map(|(_, name, ty)| spec(table, name, ty.clone())));
+        writer.begin_rows(&EncodedColumns::new(&specs, writer.version()), false, None);
+        for row in &rows {
+            writer.cell(Some(&[0]));
+            for (column, ..) in &columns {
+                let reported = match column.kind {
+                    ColumnKind::Static => statics.contains(column),
+                    ColumnKind::Regular => regulars,
+                    ColumnKind::PartitionKey | ColumnKind::Clustering => true,
+                };
+                writer.cell(row.value(*column).filter(|_| reported));
+            }
+            writer.end_row();
+        }
+        writer.finish_rows(None);
+        Ok(())
+    }
+
+    /// Returns the existing rows that the conditions refer to.
+    ///
+    /// If all conditions are on static columns, the partition's first row represents it. If there
+    /// is no row, returns the static row, provided that one of `statics` has a value.
+    fn current_rows<'r>(
+        &self,
+        rows: &'r SelectedRows,
+        table: &Table,
+        statics: &[ColumnRef],
+    ) -> Result<Vec<StoredRow<'r>>> {
+        let (mut key, mut conditional) = (None, BTreeSet::new());
+        // All statements are on the same partition.
+        for (plan, bindings, _) in &self.statements {
+            let bindings = bindings.borrow();
+            let environment = self.environment(&bindings);
+            key = plan.keys(&environment)?.pop();
+            if plan.has_row_conditions() {
+                conditional.extend(plan.positions(&environment)?);
+            }
+        }
+        let Some(key) = key else { return Ok(Vec::new()) };
+        let Some(stored) = rows.partition(table.id, &key) else { return Ok(Vec::new()) };
+        let load_row = |position: Option<&[u8]>| StoredRow::new(table, rows, &key, position);
+        let rows = stored.rows.keys().map(Vec::as_slice);
+        let positions: Vec<&[u8]> = if conditional.is_empty() {
+            rows.take(1).collect()
+        } else {
+            rows.filter(|position| conditional.contains(*position)).collect()
+        };
+        if !positions.is_empty() {
+            return positions.into_iter().map(|position| load_row(Some(position))).collect();
+        }
+        let partition = load_row(None)?;
+        let has_value = statics.iter().any(|column| partition.value(*column).is_some());
+        Ok(if has_value { vec![partition] } else { Vec::new() })
+    }
+
+    /// The static columns in conditions, or all of them if a conditional statement modifies one.
+    fn reported_statics(&self, table: &Table) -> Vec<ColumnRef> {
+        if self
+            .statements
+            .iter()
+            .any(|(plan, ..)| plan.is_conditional() && !plan.statics.is_empty())
+        {
+            let kind = ColumnKind::Static;
+            return (0..table.statics.len()).map(|index| ColumnRef { kind, index }).collect();
+        }
+        let conditions = self.statements.iter().flat_map(|(plan, ..)| plan.conditions.columns());
+        let columns = conditions.map(|condition| condition.column);
+        columns.filter(|column| column.kind == ColumnKind::Static).collect()
+    }
+
+    /// Returns the result columns for a request whose conditions failed.
+    fn result_columns(&self, table: &Table) -> Result<Vec<ResultColumn>> {
+        let exists = self.statements.iter().any(|(plan, ..)| {
+            matches!(plan.conditions, Conditions::Exists | Conditions::NotExists)
+        });
+        let mut names: Vec<&str> = Vec::new();
+        if exists {
+            names.extend(table.columns().map(|column| column.name.as_str()));
+        } else {
+            if self.batch.is_some() {
+                let keys = table.partition_key.iter().chain(&table.clustering);
+                names.extend(keys.map(|column| column.name.as_str()));
+            }
+            for (plan, ..) in &self.statements {
+                // Within each statement, regular columns precede static ones.
+                for (kind, list) in
+                    [(ColumnKind::Regular, &table.regulars), (ColumnKind::Static, &table.statics)]
+                {
+                    let conditions = plan.conditions.columns().iter().map(|c| c.column);
+                    for column in conditions.filter(|column| column.kind == kind) {
+                        let name = list.get(column.index).map(|column| column.name.as_str());
+                        names.extend(name.filter(|name| !names.contains(name)));
+                    }
+                }
+            }
+        }
+        let columns = names.into_iter().map(|name| {
+            let (reference, column) = find_column(table, name)?;
+            Ok((reference, column.name.clone(), column.ty.clone()))
+        });
+        columns.collect()
+    }
+}

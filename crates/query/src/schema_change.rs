@@ -1,0 +1,86 @@
+//! Commits DDL statements and truncations to the metadata log.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use cql_lite::wire::DetachedResponse;
+use helenus_cluster::change::Change;
+use helenus_cluster::state::ClusterState;
+use helenus_common::error::{Error, Result};
+use helenus_schema::Table;
+
+use crate::ddl::{self, DdlContext, DdlPlan};
+use crate::guardrails::definition::check_drop_table;
+use crate::prepared::{Plan, Prepared};
+use crate::services::Services;
+
+/// A DDL statement or truncation. It is planned against the cluster state that it is committed on.
+pub(crate) struct SchemaChange {
+    pub(crate) prepared: Arc<Prepared>,
+    /// The connection's current keyspace.
+    pub(crate) keyspace: Option<String>,
+    /// The statement's timestamp, in microseconds.
+    pub(crate) now: i64,
+}
+
+impl SchemaChange {
+    /// Commits the change and writes the response.
+    pub(crate) async fn commit(
+        self,
+        services: &Services,
+        response: &mut DetachedResponse,
+    ) -> Result<()> {
+        let limits = &services.guardrails.limits;
+        let uuid = services.random.uuid_v4();
+        let mut planned = DdlPlan::default();
+        let plan = |state: &ClusterState| {
+            planned = match &self.prepared.plan {
+                Plan::Truncate(table) => plan_truncation(state, table)?,
+                Plan::Ddl(statement) => {
+                    let owned = |(name, nodes): (&str, usize)| (name.to_owned(), nodes);
+                    let datacenters: BTreeMap<String, usize> =
+                        state.ring.data_centers().into_iter().map(owned).collect();
+                    let context = DdlContext {
+                        keyspace: self.keyspace.as_deref(),
+                        now: self.now,
+                        uuid,
+                        datacenters: &datacenters,
+                        limits,
+                    };
+                    ddl::plan(&state.schema, &context, statement)?
+                }
+                _ => DdlPlan::default(),
+            };
+            Ok(planned.changes.iter().cloned().map(Change::from).collect())
+        };
+        let changed = match &self.prepared.plan {
+            Plan::Truncate(table) => {
+                check_drop_table(limits)?;
+                services.coordinator.truncate(table, plan).await?
+            }
+            _ => services.metadata.change(plan).await?,
+        };
+        response.with(|writer| {
+            match &planned.event {
+                Some(change) => writer.schema_change(change),
+                None => writer.void(),
+            }
+            planned.warnings.into_iter().for_each(|warning| writer.warn(warning));
+            for host in &changed.lagging {
+                writer.warn(format!(
+                    "The schema change is committed, but host {host} has not acknowledged it yet"
+                ));
+            }
+        });
+        Ok(())
+    }
+}
+
+fn plan_truncation(state: &ClusterState, table: &Table) -> Result<DdlPlan> {
+    // The table may have been dropped while the statement was queued.
+    if state.schema.table_by_id(table.id).is_none() {
+        return Err(Error::invalid(format!("table {} does not exist", table.name)));
+    }
+    let changes = vec![helenus_schema::Change::Truncate { table: table.id }];
+    Ok(DdlPlan { changes, ..DdlPlan::default() })
+}
