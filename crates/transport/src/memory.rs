@@ -14,6 +14,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use cql_lite::wire::{ErrorBody, ErrorKind};
 use helenus_platform::memory::{MemoryPermit, MemoryPool};
 
 use super::limits::Limits;
@@ -26,6 +27,12 @@ const STEP_BYTES: usize = 64 << 10;
 /// Responses up to this size are never rejected, because they may acknowledge a write that cannot
 /// be undone. The limit can therefore be exceeded by this much per in-flight request.
 pub(super) const SMALL_RESPONSE_BYTES: usize = 4 << 10;
+
+/// Returns Cassandra's OVERLOADED error.
+pub fn overloaded() -> ErrorBody {
+    let message = "Server is in overloaded state. Cannot accept more requests at this point";
+    ErrorBody::new(ErrorKind::Overloaded, message)
+}
 
 impl Limits {
     /// Creates the pool shared by all connections: the memory left after their base allowances.

@@ -8,45 +8,72 @@
 //!
 //! A connection stops accepting input while it has too many deferred requests, held responses or
 //! unsent bytes, so its memory is bounded regardless of the client's behavior. Total memory across
-//! connections is bounded too (`backpressure.rs`).
+//! connections is bounded too (`memory.rs`). Beyond a limit, a client that set `THROW_ON_OVERLOAD`
+//! in STARTUP receives OVERLOADED errors; for other clients the connection stops reading. A client
+//! that does not read its responses is paused in either case.
 
-mod backpressure;
+mod deferred;
 mod handshake;
 mod input;
 mod output;
-mod request;
 #[cfg(test)]
 mod tests;
 
 use std::net::SocketAddr;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use cql_lite::wire::frame::EVENT_STREAM;
+use cql_lite::wire::compression::decompress_body;
+use cql_lite::wire::frame::{Direction, EVENT_STREAM, HEADER_BYTES, flags};
 use cql_lite::wire::{
-    ErrorBody, Event, EventKind, FrameHeader, ProtocolVersion, Response, ResponseWriter,
+    ErrorBody, Event, EventKind, FrameHeader, Opcode, ProtocolVersion, Request, RequestBody,
+    Response, ResponseWriter, StatementSource, decode_request,
 };
 use helenus_platform::budget::Budget;
 use helenus_platform::clock::Clock;
 use helenus_platform::memory::MemoryPool;
 use helenus_platform::signal::WaiterSlot;
+use helenus_telemetry::{OperationType, RequestTables, TableRecorder};
 
-pub(super) use backpressure::ReadCapacity;
-pub use backpressure::overloaded;
+pub(super) use deferred::{CompletedRequest, DeferredRequest};
 pub use handshake::CQL_VERSION;
-pub(super) use request::{CompletedRequest, DeferredRequest};
 
-use super::clients::{ClientRegistration, Clients};
-use super::events::{EventHub, Subscription};
-use super::handler::{Client, Handler};
-use super::limits::Limits;
-use super::memory::{ConnectionReservation, ResponseMemory};
-use super::metrics::ServerMetrics;
-use helenus_telemetry::TableRecorder;
-use input::{Decoded, Input};
+use crate::clients::{ClientRegistration, Clients};
+use crate::events::{EventHub, Subscription};
+use crate::handler::{Client, ConnectionContext, Handled, Handler, Position};
+use crate::limits::Limits;
+use crate::memory::{
+    BASE_BYTES, ConnectionReservation, ResponseMemory, SMALL_RESPONSE_BYTES, overloaded,
+};
+use crate::metadata_refresh::MetadataRefresh;
+use crate::metrics::{RequestKind, ServerMetrics, Timing};
+use deferred::panic_error;
+use input::{Decoded, Framing, Input};
 use output::Output;
+
+/// Fixed budget cost of every request.
+const REQUEST_UNITS: u64 = 16;
+
+/// Estimated memory that a deferred request retains per frame byte: bound values are kept as they
+/// are, while literals expand into terms. Small requests are not tracked.
+const RETAINED_PER_BOUND_BYTE: usize = 2;
+const RETAINED_PER_TEXT_BYTE: usize = 8;
+const UNTRACKED_REQUEST_BYTES: usize = 4 << 10;
+
+/// The error code that starts an OVERLOADED body.
+const OVERLOADED_CODE: [u8; 4] = [0, 0, 0x10, 0x01];
+
+/// Maximum retained capacity of the decompression buffer.
+const RETAINED_SCRATCH_BYTES: usize = 128 << 10;
+
+/// Pause after a response is rejected for lack of memory, unless memory is freed sooner. Keeps a
+/// retrying client from delaying others with requests that would only be rejected.
+const REJECTION_BACKOFF: Duration = Duration::from_millis(100);
+/// Minimum useful read size.
+const READ_BYTES_MIN: usize = 4 << 10;
 
 /// Services shared by all connections of a server.
 #[derive(Clone)]
@@ -84,6 +111,17 @@ pub enum Turn {
     Blocked,
     /// No further requests are accepted.
     Closing,
+}
+
+/// The amount that a connection may read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReadCapacity {
+    /// Read at most this many bytes.
+    Bytes(usize),
+    /// The partial frame was rejected. Run another turn.
+    Rejected,
+    /// No memory is available. The waker is woken when some may be.
+    Exhausted,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -408,5 +446,521 @@ impl Connection {
         writer.error(&ErrorBody::protocol(message));
         writer.finish();
         self.close();
+    }
+}
+
+// Request processing.
+impl Connection {
+    /// Processes and consumes the frame at the front of the input.
+    fn process_frame(&mut self, header: FrameHeader, budget: &mut Budget) {
+        budget.spend(REQUEST_UNITS);
+        let buffer = self.input.take();
+        if let Err(error) = self.decode(&header, buffer.body(&header), budget) {
+            self.respond_error(&header, &error);
+        }
+        self.input.restore(buffer, header.frame_bytes());
+    }
+
+    fn decode(
+        &mut self,
+        header: &FrameHeader,
+        body: &[u8],
+        budget: &mut Budget,
+    ) -> Result<(), ErrorBody> {
+        let version = self.check_header(header)?;
+        let opcode = Opcode::from_byte(header.opcode)
+            .ok_or_else(|| ErrorBody::protocol(format!("Unknown opcode {}", header.opcode)))?;
+        self.check_opcode(header, opcode)?;
+        let compressed = header.flags & flags::COMPRESSED != 0 && !version.has_segments();
+        if !compressed {
+            return self.execute(version, header, opcode, body, budget);
+        }
+        let Some(compression) = self.output.compression() else {
+            return Err(ErrorBody::protocol(
+                "a compressed frame on a connection without compression",
+            ));
+        };
+        let mut scratch = std::mem::take(&mut self.scratch);
+        let max = self.services.limits.frame_bytes_max;
+        let result = decompress_body(compression, body, max, &mut scratch)
+            .map_err(|error| ErrorBody::protocol(error.to_string()))
+            .and_then(|()| self.execute(version, header, opcode, &scratch, budget));
+        scratch.clear();
+        scratch.shrink_to(RETAINED_SCRATCH_BYTES);
+        self.scratch = scratch;
+        result
+    }
+
+    /// Checks that the version matches the negotiated one. Before STARTUP, any supported version is
+    /// accepted.
+    fn check_header(&mut self, header: &FrameHeader) -> Result<ProtocolVersion, ErrorBody> {
+        // Unsupported versions were rejected earlier.
+        let version = ProtocolVersion::from_number(header.version).unwrap_or(self.client.version);
+        match self.stage {
+            Stage::AwaitingStartup => self.client.version = version,
+            _ if version != self.client.version => {
+                let negotiated = self.client.version;
+                self.close();
+                return Err(ErrorBody::protocol(format!(
+                    "Invalid message version. Got {version} but previous messages on this \
+                     connection had version {negotiated}"
+                )));
+            }
+            _ => {}
+        }
+        Ok(version)
+    }
+
+    /// Checks that the message is a request that is valid in the current stage.
+    fn check_opcode(&mut self, header: &FrameHeader, opcode: Opcode) -> Result<(), ErrorBody> {
+        if header.direction != Direction::Request || !opcode.is_request() {
+            if self.stage == Stage::AwaitingStartup {
+                self.close();
+            }
+            return Err(ErrorBody::protocol(format!(
+                "Wrong protocol direction (expected REQUEST, got RESPONSE) for opcode {} ({opcode})",
+                header.opcode
+            )));
+        }
+        match (self.stage, opcode) {
+            (Stage::AwaitingStartup, Opcode::Startup | Opcode::Options) => Ok(()),
+            (Stage::AwaitingStartup, other) => Err(ErrorBody::protocol(format!(
+                "Unexpected message {other}, expecting STARTUP or OPTIONS"
+            ))),
+            (_, Opcode::Startup) => Err(ErrorBody::protocol(
+                "Unexpected message STARTUP, the connection is already initialized",
+            )),
+            (_, Opcode::AuthResponse) => Err(ErrorBody::protocol(
+                "Unexpected message AUTH_RESPONSE, the connection needs no authentication",
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    fn execute(
+        &mut self,
+        version: ProtocolVersion,
+        header: &FrameHeader,
+        opcode: Opcode,
+        body: &[u8],
+        budget: &mut Budget,
+    ) -> Result<(), ErrorBody> {
+        let decoded = decode_request(version, header.flags, opcode, body)
+            .map_err(|error| ErrorBody::protocol(error.to_string()))?;
+        match &decoded.request {
+            Request::Startup(options) => self.handle_startup(version, header.stream, options),
+            Request::Options => {
+                self.respond(header.stream, &handshake::supported());
+                Ok(())
+            }
+            Request::Register(kinds) => {
+                self.register(kinds);
+                self.respond(header.stream, &Response::Ready);
+                Ok(())
+            }
+            _ => {
+                self.check_statement(&decoded.request, body.len())?;
+                if self.should_reject() {
+                    return Err(overloaded());
+                }
+                if let Some(kind) = RequestKind::from_opcode(opcode) {
+                    self.dispatch(header.stream, kind, &decoded, body.len(), budget);
+                }
+                Ok(())
+            }
+        }
+    }
+
+    /// Enforces the statement length limit.
+    fn check_statement(&self, request: &Request<'_>, body_bytes: usize) -> Result<(), ErrorBody> {
+        let max = self.services.limits.statement_bytes_max;
+        if body_bytes <= max {
+            return Ok(());
+        }
+        let longest = match request {
+            Request::Query(query) => query.text.len(),
+            Request::Prepare(prepare) => prepare.text.len(),
+            Request::Batch(batch) => {
+                let text = |source| match source {
+                    StatementSource::Text(text) => text.len(),
+                    StatementSource::Prepared(_) => 0,
+                };
+                batch.statements.iter().map(|statement| text(statement.source)).max().unwrap_or(0)
+            }
+            _ => 0,
+        };
+        if longest <= max {
+            return Ok(());
+        }
+        Err(ErrorBody::invalid(format!(
+            "Statement is too long: its text has {longest} bytes, and limits.statement_bytes \
+             allows {max}; bind values instead of writing them into the text"
+        )))
+    }
+
+    /// The response to STARTUP still uses the previous framing (v5 §2.3.1).
+    fn handle_startup(
+        &mut self,
+        version: ProtocolVersion,
+        stream: i16,
+        options: &[(&str, &str)],
+    ) -> Result<(), ErrorBody> {
+        let negotiated = handshake::startup(version, options)?;
+        self.respond(stream, &Response::Ready);
+        self.client.version = version;
+        self.throws_on_overload = negotiated.throws_on_overload;
+        self.client.metadata_refresh = MetadataRefresh::for_client(version, &negotiated.options);
+        self.client.options = negotiated.options.into();
+        self.registration.set_ready(version, &self.client.options);
+        self.output.set_framing(negotiated.framing, negotiated.compression);
+        self.input.set_framing(negotiated.framing);
+        debug_assert!(version.has_segments() || negotiated.framing == Framing::Bare);
+        self.stage = Stage::Ready;
+        Ok(())
+    }
+
+    fn register(&mut self, kinds: &[EventKind]) {
+        let events = self.services.events.clone();
+        let (_, registered) =
+            self.subscription.get_or_insert_with(|| (events.subscribe(), Vec::new()));
+        for kind in kinds {
+            if !registered.contains(kind) {
+                registered.push(*kind);
+            }
+        }
+    }
+
+    /// Reserves the memory that a deferred request retains. The request has already started, so
+    /// this never fails; instead, connections stop reading large requests while memory is low.
+    fn reserve_request(
+        &self,
+        body: &RequestBody<'_>,
+        body_bytes: usize,
+    ) -> Option<ConnectionReservation> {
+        let factor = match body.request {
+            Request::Execute(_) => RETAINED_PER_BOUND_BYTE,
+            _ => RETAINED_PER_TEXT_BYTE,
+        };
+        (body_bytes > UNTRACKED_REQUEST_BYTES).then(|| {
+            let mut reservation = ConnectionReservation::new(&self.services.memory);
+            reservation.force_grow(BASE_BYTES.saturating_add(body_bytes.saturating_mul(factor)));
+            reservation
+        })
+    }
+
+    fn dispatch(
+        &mut self,
+        stream: i16,
+        kind: RequestKind,
+        body: &RequestBody<'_>,
+        body_bytes: usize,
+        budget: &mut Budget,
+    ) {
+        self.registration.count_request();
+        let since = self.now;
+        let metrics = &self.services.metrics;
+        let version = self.client.version;
+        let handler = &*self.services.handler;
+        let mut out = ResponseWriter::new(&mut self.output.ready, version, stream);
+        let mut context = ConnectionContext {
+            client: &self.client,
+            stream,
+            tracing: body.tracing,
+            budget,
+            memory: Some(&self.response_memory),
+            work: OperationType::default(),
+            tables: RequestTables::None,
+        };
+        let handled = catch_unwind(AssertUnwindSafe(|| match &body.request {
+            Request::Query(query) => handler.query(&mut context, query, &mut out),
+            Request::Prepare(prepare) => handler.prepare(&mut context, prepare, &mut out),
+            Request::Execute(execute) => handler.execute(&mut context, execute, &mut out),
+            Request::Batch(batch) => handler.batch(&mut context, batch, &mut out),
+            // Handled before dispatch.
+            Request::Startup(_)
+            | Request::Options
+            | Request::Register(_)
+            | Request::AuthResponse(_) => Handled::RESPONDED,
+        }));
+        let timing = Timing { kind, work: context.work, tables: context.tables, started_at: since };
+        let hold_until = match handled {
+            Ok(Handled::Responded { hold_until }) => {
+                if out.is_empty() {
+                    out.error(&ErrorBody::server("the handler produced no response"));
+                }
+                hold_until
+            }
+            Ok(Handled::Pending(future)) => {
+                out.abandon();
+                self.pending += 1;
+                metrics.deferred.add(1);
+                let metrics = metrics.clone();
+                let memory = self.response_memory.clone();
+                let reservation = self.reserve_request(body, body_bytes);
+                let request = DeferredRequest {
+                    client: self.client.address,
+                    version,
+                    stream,
+                    timing,
+                    metrics,
+                    memory,
+                    reservation,
+                    future,
+                };
+                self.new_deferred.push(request);
+                return;
+            }
+            Err(panic) => {
+                out.error(&panic_error(panic.as_ref(), self.client.address, metrics));
+                None
+            }
+        };
+        let finished = out.finish();
+        self.now = self.services.clock.monotonic();
+        if !self.try_reserve_response(finished.start) {
+            self.output.discard_frame(finished.start);
+            let mut out = ResponseWriter::new(&mut self.output.ready, version, stream);
+            out.error(&overloaded());
+            out.finish();
+            return self.finish_response(finished.start, stream, None, None, timing);
+        }
+        self.finish_response(finished.start, stream, hold_until, finished.keyspace, timing);
+    }
+
+    /// Sends or holds the response at offset `start` of the ready frames.
+    fn finish_response(
+        &mut self,
+        start: usize,
+        stream: i16,
+        hold_until: Option<Position>,
+        keyspace: Option<String>,
+        timing: Timing,
+    ) {
+        if let Some(keyspace) = keyspace {
+            let keyspace: Arc<str> = Arc::from(keyspace);
+            self.registration.set_keyspace(&keyspace);
+            self.client.keyspace = Some(keyspace);
+        }
+        self.count_error(start);
+        self.output.finish_frame(start);
+        match hold_until.filter(|until| *until > self.services.handler.watermark()) {
+            Some(until) => self.output.hold(start, until, stream, timing),
+            None => {
+                let now = self.now;
+                self.tables.record(
+                    &timing.tables,
+                    timing.work,
+                    now.saturating_sub(timing.started_at),
+                    now,
+                );
+                self.services.metrics.record_response(&timing, now);
+            }
+        }
+    }
+
+    fn count_error(&self, start: usize) {
+        let header = self.output.ready.get(start..).and_then(FrameHeader::parse);
+        if header.is_some_and(|header| header.opcode == Opcode::Error as u8) {
+            self.services.metrics.errors.increment();
+            let code = self.output.ready.get(start + HEADER_BYTES..).and_then(<[u8]>::first_chunk);
+            if code == Some(&OVERLOADED_CODE) {
+                self.services.metrics.overloaded.increment();
+            }
+        }
+    }
+
+    fn respond(&mut self, stream: i16, response: &Response) {
+        let mut out = ResponseWriter::new(&mut self.output.ready, self.client.version, stream);
+        out.response(response);
+        let start = out.finish().start;
+        self.count_error(start);
+        self.output.finish_frame(start);
+    }
+
+    fn respond_error(&mut self, header: &FrameHeader, error: &ErrorBody) {
+        self.respond(header.stream, &Response::Error(error.clone()));
+    }
+}
+
+// Memory accounting and backpressure.
+impl Connection {
+    fn buffer_bytes(&self) -> usize {
+        self.input.buffer_bytes() + self.output.buffer_bytes() + self.scratch.capacity()
+    }
+
+    fn is_output_full(&self) -> bool {
+        self.output.unsent_bytes() >= self.services.limits.output_bytes_max
+    }
+
+    /// Returns whether another request would exceed a connection or node limit.
+    ///
+    /// Only true while responses are in flight or unsent, so a connection with neither can always
+    /// make progress.
+    fn is_overloaded(&self) -> bool {
+        let limits = &self.services.limits;
+        let held = self.output.held_bytes();
+        let response_bytes = held + self.output.unsent_bytes();
+        if self.pending > 0 {
+            let node_pending = self.services.metrics.deferred.get();
+            let expected = self.pending.saturating_mul(self.expected_response_bytes);
+            if self.pending >= limits.pending_max
+                || usize::try_from(node_pending).is_ok_and(|count| count >= limits.node_pending_max)
+                || response_bytes.saturating_add(expected) >= limits.connection_bytes_in_flight_max
+                || self.services.handler.is_backlogged()
+            {
+                return true;
+            }
+        }
+        let uses_shared_memory =
+            self.pending > 0 || self.client_is_behind || response_bytes > BASE_BYTES / 2;
+        held >= limits.held_bytes_max || (uses_shared_memory && self.services.memory.is_low())
+    }
+
+    /// Returns whether request processing is paused.
+    fn is_blocked(&self) -> bool {
+        self.is_output_full()
+            || (!self.throws_on_overload && (self.is_overloaded() || self.is_backing_off()))
+    }
+
+    /// Starts a backoff if a response was rejected for lack of memory.
+    fn back_off_if_rejected(&mut self) {
+        if self.response_memory.take_rejection() {
+            self.backoff_until = self.now + REJECTION_BACKOFF;
+        }
+    }
+
+    fn is_backing_off(&self) -> bool {
+        self.now < self.backoff_until && self.services.memory.is_low()
+    }
+
+    /// Returns the remaining backoff. The caller must set a timer: nothing else signals its end.
+    pub(crate) fn remaining_backoff(&self) -> Option<Duration> {
+        let is_waiting = self.is_backing_off() && !self.throws_on_overload;
+        is_waiting.then(|| self.backoff_until.saturating_sub(self.now))
+    }
+
+    /// Returns whether to reject a request immediately.
+    fn should_reject(&self) -> bool {
+        self.throws_on_overload && self.is_overloaded()
+    }
+
+    /// Reserves memory for the response just written at `start`. Returns `false` if there is none,
+    /// in which case the response must be replaced.
+    fn try_reserve_response(&mut self, start: usize) -> bool {
+        let held = self.buffer_bytes();
+        if held <= self.reservation.capacity() || self.reservation.try_grow(held) {
+            return true;
+        }
+        let is_small = self.output.ready.len().saturating_sub(start) <= SMALL_RESPONSE_BYTES;
+        if is_small {
+            self.reservation.force_grow(held);
+        }
+        if !is_small {
+            self.response_memory.record_rejection();
+        }
+        is_small
+    }
+
+    /// Reserves the memory that the buffers already use, even beyond the limit.
+    fn account_memory(&mut self) {
+        self.reservation.force_grow(self.buffer_bytes());
+    }
+
+    /// The estimate rises to a large response immediately and halves with each smaller one.
+    fn update_response_estimate(&mut self, bytes: usize) {
+        self.expected_response_bytes = bytes.max(self.expected_response_bytes / 2);
+    }
+
+    /// Returns how much may be read after [`Turn::NeedInput`]. Memory is
+    /// reserved for a whole frame at once, so that partial frames cannot deadlock.
+    pub(crate) fn reserve_read(&mut self, missing: usize, waker: &Waker) -> ReadCapacity {
+        if !self.try_reserve_read(missing) {
+            // Free empty buffers and retry.
+            self.release_buffers();
+            if self.throws_on_overload
+                && !self.try_reserve_read(missing)
+                && let Some(header) = self.input.skip_partial()
+            {
+                self.respond_error(&header, &overloaded());
+                return ReadCapacity::Rejected;
+            }
+            self.services.memory.freed().register(&mut self.memory_slot, waker);
+            if !self.try_reserve_read(missing) {
+                return ReadCapacity::Exhausted;
+            }
+        }
+        self.input.reserve(missing);
+        self.reserved_read_bytes = self.input.additional_capacity(missing).max(READ_BYTES_MIN);
+        let capacity =
+            self.reservation.capacity().saturating_sub(self.buffer_bytes()).max(READ_BYTES_MIN);
+        ReadCapacity::Bytes(Input::read_bytes(missing).min(capacity))
+    }
+
+    fn try_reserve_read(&mut self, missing: usize) -> bool {
+        let needed = self.input.additional_capacity(missing).max(READ_BYTES_MIN);
+        self.reservation.try_grow(self.buffer_bytes() + needed)
+    }
+
+    /// Records whether the socket accepted all output. While memory is low, requests of a client
+    /// that is behind are not executed, since their responses would be discarded.
+    pub(crate) fn record_write(&mut self, all_sent: bool) {
+        self.client_is_behind = !all_sent;
+    }
+
+    /// Returns whether a blocked connection can proceed. If memory is low, `waker` is woken when
+    /// some is freed.
+    pub(crate) fn poll_unblocked(&mut self, waker: &Waker) -> bool {
+        if !self.services.memory.is_low() {
+            return self.can_make_progress();
+        }
+        self.services.memory.freed().register(&mut self.memory_slot, waker);
+        self.can_make_progress()
+    }
+
+    /// Releases excess reservation and updates the paused gauge before the task sleeps.
+    pub(crate) fn prepare_to_park(&mut self, is_paused: bool) {
+        self.reservation.shrink(self.buffer_bytes() + self.reserved_read_bytes);
+        if is_paused != self.is_paused {
+            self.is_paused = is_paused;
+            self.services.metrics.paused.add(if is_paused { 1 } else { -1 });
+        }
+    }
+
+    /// Frees empty buffers and shrinks the reservation accordingly.
+    pub(crate) fn release_buffers(&mut self) {
+        self.input.release_buffers();
+        self.output.release_buffers();
+        self.scratch = Vec::new();
+        self.new_deferred = Vec::new();
+        self.tables.release();
+        self.reservation.shrink(self.buffer_bytes() + self.reserved_read_bytes);
+    }
+
+    pub(crate) fn has_buffers(&self) -> bool {
+        self.buffer_bytes() > 0
+    }
+
+    /// Returns the total bytes received and sent.
+    pub(crate) fn transferred_bytes(&self) -> u64 {
+        self.transferred_bytes
+    }
+
+    /// Returns whether this connection waits for its client while holding memory that others need.
+    pub(crate) fn is_starving_others(&self) -> bool {
+        let waits_for_client = self.output.unsent_bytes() > 0 || self.input.is_partial();
+        waits_for_client
+            && self.reservation.capacity() > BASE_BYTES
+            && self.services.memory.is_exhausted()
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.services.handler.watermark_signal().unregister(&mut self.watermark_slot);
+        self.services.memory.freed().unregister(&mut self.memory_slot);
+        self.services.metrics.deferred.add(-(self.pending as i64));
+        if self.is_paused {
+            self.services.metrics.paused.add(-1);
+        }
     }
 }

@@ -1,0 +1,96 @@
+//! Deferred requests: handler futures that outlast a turn and are polled by the socket task.
+
+use std::any::Any;
+use std::fmt;
+use std::net::SocketAddr;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use cql_lite::wire::{DetachedResponse, ErrorBody, ProtocolVersion};
+use helenus_platform::runtime::BoxFuture;
+
+use crate::handler::DeferredResponse;
+use crate::memory::{ConnectionReservation, ResponseMemory, overloaded};
+use crate::metrics::{ServerMetrics, Timing};
+
+/// A request that left the fast path and completes asynchronously.
+pub(crate) struct DeferredRequest {
+    pub(super) client: SocketAddr,
+    pub(super) version: ProtocolVersion,
+    pub(super) stream: i16,
+    pub(super) timing: Timing,
+    pub(super) metrics: Arc<ServerMetrics>,
+    pub(super) memory: Arc<ResponseMemory>,
+    /// Memory reserved for the request's own state.
+    pub(super) reservation: Option<ConnectionReservation>,
+    pub(super) future: BoxFuture<'static, DeferredResponse>,
+}
+
+/// A deferred request's response and timing.
+pub(crate) struct CompletedRequest {
+    pub(super) response: DeferredResponse,
+    pub(super) timing: Timing,
+}
+
+impl fmt::Debug for DeferredRequest {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("DeferredRequest").field("stream", &self.stream).finish()
+    }
+}
+
+impl Future for DeferredRequest {
+    type Output = CompletedRequest;
+
+    /// Converts a panic into an error response.
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<CompletedRequest> {
+        let (version, stream) = (self.version, self.stream);
+        let future = self.future.as_mut();
+        match catch_unwind(AssertUnwindSafe(|| future.poll(context))) {
+            Ok(Poll::Ready(response)) => {
+                debug_assert_eq!(response.stream, stream);
+                self.reservation = None;
+                let response = self.reserve_or_reject(DeferredResponse { stream, ..response });
+                Poll::Ready(CompletedRequest { response, timing: self.timing.clone() })
+            }
+            Ok(Poll::Pending) => Poll::Pending,
+            Err(panic) => {
+                let mut detached = DetachedResponse::new(version, stream);
+                let error = panic_error(panic.as_ref(), self.client, &self.metrics);
+                detached.with(|writer| writer.error(&error));
+                let response = DeferredResponse::new(detached, None);
+                Poll::Ready(CompletedRequest { response, timing: self.timing.clone() })
+            }
+        }
+    }
+}
+
+impl DeferredRequest {
+    /// Reserves memory for the response, or replaces it with OVERLOADED if there is none.
+    fn reserve_or_reject(&self, mut response: DeferredResponse) -> DeferredResponse {
+        let mut reserved = response.reservation.take().unwrap_or_else(|| self.memory.reserve());
+        if reserved.try_resize(response.frame.capacity()) {
+            return DeferredResponse { reservation: Some(reserved), ..response };
+        }
+        let mut detached = DetachedResponse::new(self.version, self.stream);
+        detached.with(|writer| writer.error(&overloaded()));
+        DeferredResponse::new(detached, None)
+    }
+}
+
+/// Logs a panic and returns the error for the client.
+pub(super) fn panic_error(
+    panic: &(dyn Any + Send),
+    client: SocketAddr,
+    metrics: &ServerMetrics,
+) -> ErrorBody {
+    metrics.panics.increment();
+    let cause = panic
+        .downcast_ref::<String>()
+        .map(String::as_str)
+        .or_else(|| panic.downcast_ref::<&str>().copied())
+        .unwrap_or("no message");
+    tracing::error!(%client, cause, "request handler panicked");
+    ErrorBody::server(format!("internal error: {cause}"))
+}
