@@ -7,6 +7,7 @@
 
 use std::future::Future;
 use std::io;
+use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -24,15 +25,14 @@ use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::WaiterSlot;
 use helenus_platform::stop::StopFlag;
 
-use super::deferred::{DeferredRequest, record_panic};
-use super::error::Failure;
+use super::Target;
+use super::error::{Failure, RequestError};
 use super::fragment;
 use super::frame::{Decoded, FrameWriter, body_bytes_max, next_frame};
 use super::handler::{HandlerOutcome, IncomingMessage, MessageHandler, Response, ResponseWriter};
 use super::message::{Message, MessageHeader, MessageReader, RESPONSE_HEADER_BYTES, put_failure};
 use super::registry::{InboundState, Registration};
-use super::relay::forward;
-use super::service::Request;
+use super::request::Request;
 use super::shared::Shared;
 use super::verb::Verb;
 use helenus_telemetry::Counter;
@@ -138,8 +138,8 @@ impl InboundConnection {
         }
     }
 
-    fn accepted(&self) -> &InboundState {
-        &self.registration.accepted
+    fn state(&self) -> &InboundState {
+        &self.registration.state
     }
 
     fn count(&self, counter: &AtomicU64, totals: &[Arc<Counter>; 4], count: u64) {
@@ -148,7 +148,7 @@ impl InboundConnection {
     }
 
     fn count_total(&self, totals: &[Arc<Counter>; 4], count: u64) {
-        if let Some(total) = totals.get(self.accepted().peer.channel.index()) {
+        if let Some(total) = totals.get(self.state().peer.channel.index()) {
             total.add(count);
         }
     }
@@ -204,7 +204,7 @@ impl InboundConnection {
     }
 
     fn count_received(&self, messages: usize) {
-        self.count(&self.accepted().received, &self.shared.metrics.received, messages as u64);
+        self.count(&self.state().received, &self.shared.metrics.received, messages as u64);
     }
 
     /// Returns the message's verb, or the failure to respond with if it cannot be dispatched.
@@ -212,7 +212,7 @@ impl InboundConnection {
         let Some(verb) = Verb::from_code(head.verb) else {
             return Err(Failure::new(Failure::UNKNOWN_VERB, format!("unknown verb {}", head.verb)));
         };
-        let are_members = self.shared.is_member() && self.accepted().peer.cluster_id.is_some();
+        let are_members = self.shared.is_member() && self.state().peer.cluster_id.is_some();
         if !are_members && !verb.is_allowed_before_membership() {
             return Err(Failure::new(
                 Failure::NOT_A_MEMBER,
@@ -250,7 +250,7 @@ impl InboundConnection {
         let payload_bytes = payload.len();
         let (trace, is_request) = (head.trace, head.id.is_some());
         let message = IncomingMessage { verb, payload, deadline, trace, is_request };
-        let peer = &self.registration.accepted.peer;
+        let peer = &self.registration.state.peer;
         let mut reply = ResponseWriter::new(self.out.begin(), head.id);
         let handler = &*self.handler;
         let received =
@@ -271,7 +271,7 @@ impl InboundConnection {
                 self.spawn_deferred(head.id, deadline, payload_bytes, future);
             }
             Err(_) => {
-                reply.fail(&record_panic(&self.shared));
+                reply.fail(&record_panic(&self.shared, peer.address));
                 let start = reply.finish(self.shared.limits.reassembly_bytes_max);
                 self.finish_response(head.id, start, None);
             }
@@ -290,7 +290,15 @@ impl InboundConnection {
         let payload = Bytes::copy_from_slice(payload);
         for relay in &head.relays {
             let request = Request { verb, payload: payload.clone(), deadline, trace: head.trace };
-            let response = forward(&self.shared, relay, request);
+            let target = Target { address: relay.address, host_id: Some(relay.host_id) };
+            let forwarded = self.shared.request(&target, request);
+            let response = Box::pin(async move {
+                let result = forwarded.await.map_err(|error| match error {
+                    RequestError::Failed(failure) => failure,
+                    error => Failure::new(Failure::RELAY_FAILED, error.to_string()),
+                });
+                Response { result, hold_until: None }
+            });
             self.shared.metrics.relayed.increment();
             self.spawn_deferred(Some(relay.id), deadline, payload.len(), response);
         }
@@ -306,8 +314,14 @@ impl InboundConnection {
     ) {
         self.pending += 1;
         self.pending_bytes += payload_bytes;
-        self.accepted().pending.store(self.pending, Ordering::Relaxed);
-        let deferred = DeferredRequest::new(future, self.closed.clone(), self.shared.clone());
+        self.state().pending.store(self.pending, Ordering::Relaxed);
+        let deferred = DeferredRequest {
+            future,
+            peer: self.state().peer.address,
+            closed: self.closed.clone(),
+            slot: WaiterSlot::default(),
+            shared: self.shared.clone(),
+        };
         let completion_tx = self.completion_tx.clone();
         let task = async move {
             if let Some(response) = deferred.await {
@@ -321,7 +335,7 @@ impl InboundConnection {
 
     /// Holds, fragments or commits the response that starts at offset `start` of the output.
     fn finish_response(&mut self, id: Option<u64>, start: usize, hold_until: Option<u64>) {
-        self.count(&self.accepted().sent, &self.shared.metrics.sent, 1);
+        self.count(&self.state().sent, &self.shared.metrics.sent, 1);
         let (id, out) = (id.unwrap_or_default(), self.out.begin());
         let held_until = hold_until.filter(|until| *until > self.handler.watermark());
         let needs_fragmenting =
@@ -377,7 +391,7 @@ impl InboundConnection {
             };
             self.pending -= 1;
             self.pending_bytes -= completed.payload_bytes.min(self.pending_bytes);
-            self.accepted().pending.store(self.pending, Ordering::Relaxed);
+            self.state().pending.store(self.pending, Ordering::Relaxed);
             if completed.id.is_some() && completed.deadline <= self.shared.now() {
                 self.count_total(&self.shared.metrics.late_responses, 1);
                 continue;
@@ -426,7 +440,7 @@ impl InboundConnection {
                 Poll::Ready(Ok(0)) => return Err(io::ErrorKind::WriteZero.into()),
                 Poll::Ready(Ok(sent)) => {
                     self.out.advance(sent);
-                    let counter = &self.accepted().sent_bytes;
+                    let counter = &self.state().sent_bytes;
                     self.count(counter, &self.shared.metrics.sent_bytes, sent as u64);
                 }
                 Poll::Ready(Err(error)) => return Err(error),
@@ -440,7 +454,7 @@ impl InboundConnection {
         // Register with the signals only when the waker has changed.
         let is_new_waker =
             self.waker.as_ref().is_none_or(|waker| !waker.will_wake(context.waker()));
-        let (close, stop) = (&self.registration.accepted.close, &self.shared.stop);
+        let (close, stop) = (&self.registration.state.close, &self.shared.stop);
         let (is_closed, is_stopped) = if is_new_waker {
             self.waker = Some(context.waker().clone());
             (
@@ -478,7 +492,7 @@ impl InboundConnection {
             return false;
         }
         while self.idle_timer.as_mut().poll(context).is_ready() {
-            let idle_time = self.registration.accepted.idle_time(now);
+            let idle_time = self.registration.state.idle_time(now);
             let remaining = max_idle_time(&self.shared).saturating_sub(idle_time);
             if remaining.is_zero() {
                 return true;
@@ -514,10 +528,10 @@ impl InboundConnection {
         frame: usize,
     ) -> Poll<io::Result<bool>> {
         if !self.poll_reserve(frame, context.waker()) {
-            self.accepted().is_paused.store(true, Ordering::Relaxed);
+            self.state().is_paused.store(true, Ordering::Relaxed);
             return Poll::Pending;
         }
-        self.accepted().is_paused.store(false, Ordering::Relaxed);
+        self.state().is_paused.store(false, Ordering::Relaxed);
         let is_large = self.frame_permit.bytes() > 0;
         if is_large && self.frame_timer.is_none() {
             let mut timer = self.shared.runtime.sleep(self.shared.limits.frame_timeout);
@@ -530,8 +544,8 @@ impl InboundConnection {
         // Do not read beyond the reserved memory.
         let max = if is_large { missing } else { READ_BYTES.max(missing) };
         let read = ready!(self.stream.poll_read(context, &mut self.input, max))?;
-        self.accepted().record_activity(self.shared.now());
-        let counter = &self.accepted().received_bytes;
+        self.state().record_activity(self.shared.now());
+        let counter = &self.state().received_bytes;
         self.count(counter, &self.shared.metrics.received_bytes, read as u64);
         Poll::Ready(Ok(read > 0))
     }
@@ -590,4 +604,44 @@ impl Drop for InboundConnection {
         self.shared.stop.unregister(&mut self.stop_slot);
         self.handler.watermark_signal().unregister(&mut self.watermark_slot);
     }
+}
+
+/// A deferred handler future that is cancelled when its connection closes.
+struct DeferredRequest {
+    future: BoxFuture<'static, Response>,
+    peer: SocketAddr,
+    closed: Arc<StopFlag>,
+    slot: WaiterSlot,
+    shared: Arc<Shared>,
+}
+
+impl Future for DeferredRequest {
+    type Output = Option<Response>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Response>> {
+        let this = &mut *self;
+        if this.closed.poll(&mut this.slot, context.waker()) {
+            return Poll::Ready(None);
+        }
+        match catch_unwind(AssertUnwindSafe(|| this.future.as_mut().poll(context))) {
+            Ok(polled) => polled.map(Some),
+            Err(_) => {
+                let result = Err(record_panic(&this.shared, this.peer));
+                Poll::Ready(Some(Response { result, hold_until: None }))
+            }
+        }
+    }
+}
+
+impl Drop for DeferredRequest {
+    fn drop(&mut self) {
+        self.closed.unregister(&mut self.slot);
+    }
+}
+
+/// Records a handler panic and returns the failure to send to the requester.
+fn record_panic(shared: &Shared, peer: SocketAddr) -> Failure {
+    shared.metrics.panics.increment();
+    tracing::error!(%peer, "internode message handler panicked");
+    Failure::new(Failure::PANICKED, "request handler panicked; see the log of the receiving node")
 }

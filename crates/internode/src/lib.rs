@@ -5,10 +5,10 @@
 //! arrive on connections that the peer opened.
 //!
 //! ```text
-//! Internode ── outbound_connection.rs ── outbound.rs ══ TCP ══ listener.rs ── inbound.rs ── MessageHandler
-//!              queue,                    frames out,           handshake      frames in,
-//!              in-flight requests,       responses in                         responses out,
-//!              backoff                                                        held responses
+//! Internode ── outbound.rs ── outbound/socket.rs ══ TCP ══ listener.rs ── inbound.rs ── MessageHandler
+//!              queue,         frames out,                  handshake      frames in,
+//!              in-flight      responses in                                responses out,
+//!              requests                                                   held responses
 //! ```
 //!
 //! - **Batching.** Queued messages are sent as one frame in one write, as are the responses of one
@@ -19,7 +19,7 @@
 //!   are rejected immediately. An overloaded receiver stops reading, which fills the sender's
 //!   queue.
 //! - **Identity.** Both sides exchange identities (`handshake.rs`) and learn the reason for a
-//!   rejection (`identity.rs`). Without TLS, identities are not authenticated.
+//!   rejection. Without TLS, identities are not authenticated.
 //! - **Failures.** When a connection breaks or its peer ignores probes, in-flight requests fail.
 //!   The next message reconnects: immediately if the connection had been stable, otherwise after a
 //!   backoff during which requests fail fast.
@@ -32,23 +32,19 @@
 //! `Network` is responsible for matching certificates to claimed host ids, and may reject the
 //! address.
 
-mod deferred;
 mod error;
 mod fragment;
 mod frame;
 mod handler;
 mod handshake;
-mod identity;
 mod inbound;
 mod limits;
 mod listener;
 mod message;
 mod metrics;
 mod outbound;
-mod outbound_connection;
 mod pending;
 mod registry;
-mod relay;
 mod request;
 mod service;
 mod shared;
@@ -72,14 +68,12 @@ pub use frame::{FRAME_BYTES_TARGET, FRAME_HEADER_BYTES, FrameError};
 pub use handler::{
     HandlerOutcome, IncomingMessage, MessageHandler, Peer, Position, Response, ResponseWriter,
 };
-pub use handshake::{Handshake, Hello, Welcome};
-pub use identity::{NodeIdentity, SUPPORTED_VERSIONS, VersionRange};
+pub use handshake::{Handshake, Hello, NodeIdentity, SUPPORTED_VERSIONS, VersionRange, Welcome};
 pub use limits::Limits;
+pub use message::RELAYS_MAX;
 pub use metrics::{InternodeMetrics, VerbStats};
-pub use pending::ResponseCallback;
-pub use relay::{RELAYS_MAX, RelayTargets};
-pub use request::ResponseFuture;
-pub use service::{Internode, Request};
+pub use request::{RelayTargets, Request, ResponseCallback, ResponseFuture};
+pub use service::Internode;
 pub use status::{ConnectionInfo, ConnectionState, Direction};
 pub use verb::{Channel, Verb};
 pub use verb_registry::{CommitLog, VerbRegistry};

@@ -11,8 +11,7 @@ use helenus_platform::net::{Listener, Stream, accept_until, write_all};
 
 use super::error::{RejectReason, Rejection};
 use super::handler::{MessageHandler, Peer};
-use super::handshake::{Handshake, Hello, Welcome};
-use super::identity::validate_hello;
+use super::handshake::{Handshake, Hello, Welcome, validate_hello};
 use super::inbound::InboundConnection;
 use super::registry::{PendingHandshake, Registration, register};
 use super::shared::Shared;
@@ -28,7 +27,8 @@ pub(super) async fn accept(
     handler: Arc<dyn MessageHandler>,
 ) {
     let on_accept = |stream, remote| {
-        let Some(permit) = PendingHandshake::admit(&shared) else {
+        let Some(permit) = PendingHandshake::admit(&shared.registry, shared.limits.handshakes_max)
+        else {
             shared.metrics.rejected.increment();
             if let Some(suppressed) = shared.admit_log_message() {
                 tracing::warn!(
@@ -88,7 +88,7 @@ async fn serve(
         let _ = poll_fn(|context| stream.poll_shutdown(context)).await;
         return;
     };
-    let peer = registration.accepted.peer.clone();
+    let peer = registration.state.peer.clone();
     for outbound in shared.outbound_connections() {
         if outbound.target.host_id == Some(peer.host_id) || outbound.target.address == peer.address
         {
@@ -149,7 +149,7 @@ fn admit(
         feature_level: hello.identity.feature_level,
         channel,
     };
-    Ok((welcome, register(shared, peer, hello.instance)?))
+    Ok((welcome, register(&shared.registry, &shared.limits, shared.now(), peer, hello.instance)?))
 }
 
 fn log_rejection(shared: &Shared, remote: SocketAddr, hello: &Hello, rejection: &Rejection) {

@@ -7,7 +7,8 @@
 //!       |   other bits are zero
 //!       | u32_be milliseconds from sending until the deadline
 //!       | u64_be request id (kind 2 only) | 16 bytes trace id (flag 01 only)
-//!       | relay list (flag 02 only): `relay.rs`
+//!       | relay list (flag 02 only): u8 count, 1 to 16, and for each recipient:
+//!       |   u64_be request id | 16 bytes host id | u8 4 or 6 | IP address | u16_be port
 //!       | payload: the rest
 //! 3     | u64_be request id | payload: the rest
 //! 4     | u64_be request id | u16_be code | text: the rest, UTF-8, at most 4096 bytes
@@ -21,10 +22,11 @@
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use helenus_gossip::HostId;
 use helenus_platform::codec::{CodecError, Put, Reader};
 
 use super::error::Failure;
-use super::relay::{Relay, put_relays, read_relays};
+use super::handshake::{put_address, read_address, read_host_id};
 
 const ONE_WAY: u8 = 1;
 const REQUEST: u8 = 2;
@@ -35,6 +37,10 @@ const FLAG_TRACE: u8 = 1;
 const FLAG_RELAYS: u8 = 2;
 /// Size of the length prefix.
 const LENGTH_BYTES: usize = 4;
+/// Maximum number of additional recipients of a request.
+pub const RELAYS_MAX: usize = 16;
+/// Maximum encoded size of a relay list.
+pub(super) const RELAYS_BYTES_MAX: usize = 1 + RELAYS_MAX * (8 + 16 + 1 + 16 + 2);
 
 /// The header of a request or one-way message.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,6 +54,37 @@ pub(super) struct MessageHeader {
     pub(super) trace: Option<[u8; 16]>,
     /// Additional recipients to forward the request to.
     pub(super) relays: Vec<Relay>,
+}
+
+/// An entry of the relay list on the wire.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Relay {
+    /// The request id for this recipient's response.
+    pub(super) id: u64,
+    pub(super) host_id: HostId,
+    pub(super) address: std::net::SocketAddr,
+}
+
+fn put_relays(out: &mut BytesMut, relays: &[Relay]) {
+    // There are at most `RELAYS_MAX`.
+    out.put_u8(u8::try_from(relays.len()).unwrap_or(u8::MAX));
+    for relay in relays {
+        out.put_u64_be(relay.id);
+        out.put_bytes(&relay.host_id.0);
+        put_address(out, relay.address);
+    }
+}
+
+fn read_relays(reader: &mut Reader<'_>) -> Result<Vec<Relay>, CodecError> {
+    let count = usize::from(reader.u8()?);
+    if count == 0 || count > RELAYS_MAX {
+        return Err(reader.error("a valid relay count"));
+    }
+    let relay = |_| {
+        let (id, host_id) = (reader.u64_be()?, read_host_id(reader)?);
+        Ok(Relay { id, host_id, address: read_address(reader)? })
+    };
+    (0..count).map(relay).collect()
 }
 
 /// A decoded message.

@@ -1,432 +1,580 @@
-//! Outbound connection task: connects, performs the handshake, writes queued messages in batches
-//! and reads responses.
+//! Outbound connection state for one peer and channel: send queue, in-flight requests and backoff.
+//!
+//! The socket is driven by a task (`socket.rs`) that runs only while connecting or connected.
 
-use std::future::{Future, poll_fn};
-use std::io;
-use std::pin::Pin;
+mod socket;
+
+use std::collections::VecDeque;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::task::Waker;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
-use helenus_platform::net::{Stream, write_all};
-use helenus_platform::runtime::BoxFuture;
-use helenus_platform::signal::WaiterSlot;
+use bytes::Bytes;
+use helenus_gossip::HostId;
+use parking_lot::{Mutex, MutexGuard};
 
-use super::error::{Failure, Rejection, RequestError};
-use super::fragment::Reassembler;
-use super::frame::{Decoded, FrameWriter, body_bytes_max, next_frame};
+use super::Target;
+use super::error::{Rejection, RequestError};
+use super::frame::FRAME_BYTES_TARGET;
 use super::handler::Peer;
-use super::handshake::Handshake;
-use super::identity::validate_welcome;
-use super::message::{self, Message, MessageHeader, MessageReader};
-use super::outbound_connection::{NextAction, OutboundConnection, OutgoingMessage};
-use super::pending::PendingRequest;
+use super::message::Relay;
+use super::pending::{PendingRequest, PendingRequests};
+use super::request::{RelayTargets, ResponseCallback};
 use super::shared::Shared;
+use super::verb::{Channel, Verb};
+use socket::CloseReason;
 
-/// Write and read rounds per poll before yielding.
-const ROUNDS_MAX: usize = 4;
-/// Size of one socket read.
-const READ_BYTES: usize = 64 << 10;
+/// Bytes charged per queued message in addition to its payload.
+const MESSAGE_OVERHEAD: usize = 64;
 
-/// The reason a connection closed.
-#[derive(Debug)]
-pub(super) enum CloseReason {
-    /// The idle timeout expired.
+/// A message queued for sending.
+pub(super) struct OutgoingMessage {
+    pub(super) verb: Verb,
+    pub(super) payload: Bytes,
+    pub(super) deadline: Duration,
+    pub(super) trace: Option<[u8; 16]>,
+    /// The request id, assigned on enqueue; `None` for one-way messages.
+    pub(super) id: Option<u64>,
+    /// Additional recipients that the peer forwards the request to. Set on enqueue.
+    pub(super) relays: Vec<Relay>,
+    /// Set on enqueue.
+    pub(super) queued_at: Duration,
+}
+
+impl OutgoingMessage {
+    fn cost(&self) -> usize {
+        self.payload.len() + MESSAGE_OVERHEAD
+    }
+}
+
+/// The destination of a request's response.
+pub(super) struct ReplyTo {
+    pub(super) callback: Option<Arc<dyn ResponseCallback>>,
+    pub(super) tag: u32,
+    /// Additional recipients that also respond.
+    pub(super) relayed: Option<RelayTargets>,
+}
+
+enum LinkState {
+    /// Not connected. The next message opens a connection.
     Idle,
-    /// The connection broke or could not be opened.
-    Failed(Arc<str>),
-    /// Either side rejected the handshake.
-    Rejected(Rejection),
-    /// The peer sent corrupt or malformed data.
-    Corrupt(Arc<str>),
-    /// This node is shutting down.
-    Stopped,
+    Connecting,
+    Up {
+        peer: Peer,
+        since: Duration,
+    },
+    /// Removed from the connection table. Holders must look the connection up again.
+    Removed,
 }
 
-impl CloseReason {
-    pub(super) fn message(&self) -> Arc<str> {
-        match self {
-            CloseReason::Idle => Arc::from("connection idle"),
-            CloseReason::Failed(message) | CloseReason::Corrupt(message) => message.clone(),
-            CloseReason::Rejected(rejection) => Arc::from(rejection.text.as_str()),
-            CloseReason::Stopped => Arc::from("this node is shutting down"),
-        }
-    }
-
-    fn io(context: &str, error: &io::Error) -> CloseReason {
-        CloseReason::Failed(Arc::from(format!("{context}: {error}")))
-    }
-}
-
-/// Connects and drives the socket until it closes.
-pub(super) async fn run(connection: Arc<OutboundConnection>) {
-    let connected = with_timeout(
-        &connection.shared,
-        connection.shared.limits.connect_timeout,
-        connect(&connection),
-    )
-    .await;
-    let close_reason = match connected {
-        Ok(Ok((stream, input, peer, lz4))) => {
-            connection.on_connected(peer.clone());
-            tracing::debug!(peer = %peer.remote, channel = connection.channel.name(), "connected");
-            SocketTask::new(connection.clone(), stream, input, lz4).await
-        }
-        Ok(Err(close_reason)) | Err(close_reason) => close_reason,
-    };
-    if !matches!(close_reason, CloseReason::Idle) {
-        log_close(&connection, &close_reason);
-        connection.on_disconnected(&close_reason);
-    }
-}
-
-fn log_close(connection: &OutboundConnection, close_reason: &CloseReason) {
-    let (peer, channel) = (connection.target.address, connection.channel.name());
-    match close_reason {
-        CloseReason::Idle | CloseReason::Stopped => {}
-        CloseReason::Failed(message) if connection.failures() == 0 => {
-            tracing::info!(%peer, channel, "outbound connection failed, will reconnect on demand: {message}");
-        }
-        CloseReason::Failed(message) => {
-            tracing::debug!(%peer, channel, "outbound connection failed: {message}")
-        }
-        CloseReason::Rejected(Rejection { reason, text }) => {
-            if reason.is_some_and(|reason| !reason.needs_operator_action()) {
-                tracing::debug!(%peer, channel, "handshake rejected: {text}");
-            } else if let Some(suppressed) = connection.shared.admit_log_message() {
-                tracing::warn!(%peer, channel, suppressed, "handshake rejected: {text}");
-            }
-        }
-        CloseReason::Corrupt(message) => {
-            connection.shared.metrics.corrupted.increment();
-            if let Some(suppressed) = connection.shared.admit_log_message() {
-                tracing::warn!(
-                    %peer, channel, suppressed,
-                    "closed outbound connection: {message}; if this recurs, check the network \
-                     and the peer's memory"
-                );
-            }
-        }
-    }
-}
-
-/// Runs `future` until it completes, `limit` elapses or the node shuts down.
-async fn with_timeout<T>(
-    shared: &Shared,
-    limit: Duration,
-    future: impl Future<Output = T>,
-) -> Result<T, CloseReason> {
-    let mut future = std::pin::pin!(future);
-    let mut timeout = shared.runtime.sleep(limit);
-    let mut slot = WaiterSlot::default();
-    let result = poll_fn(|context| {
-        if shared.stop.poll(&mut slot, context.waker()) {
-            return Poll::Ready(Err(CloseReason::Stopped));
-        }
-        if let Poll::Ready(result) = future.as_mut().poll(context) {
-            return Poll::Ready(Ok(result));
-        }
-        timeout.as_mut().poll(context).map(|()| {
-            Err(CloseReason::Failed(Arc::from(format!("no handshake response within {limit:?}"))))
-        })
-    })
-    .await;
-    shared.stop.unregister(&mut slot);
-    result
-}
-
-type Connected = (Box<dyn Stream>, BytesMut, Peer, bool);
-
-async fn connect(connection: &OutboundConnection) -> Result<Connected, CloseReason> {
-    let shared = &connection.shared;
-    let address = connection.target.address;
-    let mut stream = match shared.network.connect(address).await {
-        Ok(stream) => stream,
-        Err(error) => return Err(CloseReason::io("cannot connect", &error)),
-    };
-    let hello = shared.hello(connection.target.host_id, connection.channel);
-    let mut out = BytesMut::new();
-    Handshake::Hello(hello).encode(&mut out);
-    write_all(&mut *stream, &out)
-        .await
-        .map_err(|e| CloseReason::io("cannot send handshake", &e))?;
-    let mut input = BytesMut::new();
-    let response = loop {
-        let decoded = Handshake::decode(&mut input).map_err(|error| {
-            let context = "invalid handshake response; check the peer's address and port";
-            CloseReason::Corrupt(Arc::from(format!("{context} ({error})")))
-        })?;
-        if let Some(response) = decoded {
-            break response;
-        }
-        let read = poll_fn(|context| stream.poll_read(context, &mut input, READ_BYTES)).await;
-        match read {
-            Ok(0) => {
-                return Err(CloseReason::Failed(Arc::from(
-                    "peer closed the connection during the handshake",
-                )));
-            }
-            Ok(_) => {}
-            Err(error) => {
-                return Err(CloseReason::io(
-                    "peer closed the connection during the handshake",
-                    &error,
-                ));
-            }
-        }
-    };
-    let welcome = match response {
-        Handshake::Welcome(welcome) => welcome,
-        Handshake::Rejected(rejection) => return Err(CloseReason::Rejected(rejection)),
-        Handshake::Hello(_) => {
-            return Err(CloseReason::Corrupt(Arc::from(
-                "unexpected HELLO in response to the handshake",
-            )));
-        }
-    };
-    validate_welcome(&hello, &welcome).map_err(CloseReason::Rejected)?;
-    let peer = Peer {
-        host_id: welcome.identity.host_id,
-        address: welcome.identity.address,
-        remote: address,
-        cluster_id: welcome.identity.cluster_id,
-        feature_level: welcome.identity.feature_level,
-        channel: connection.channel,
-    };
-    Ok((stream, input, peer, welcome.lz4))
-}
-
-/// Drives the socket of an established connection.
-struct SocketTask {
-    connection: Arc<OutboundConnection>,
-    stream: Box<dyn Stream>,
-    input: BytesMut,
-    writer: FrameWriter,
-    batch: Vec<OutgoingMessage>,
-    /// Scratch buffers: the ids, results and matching requests of received responses.
-    response_ids: Vec<u64>,
-    results: Vec<Result<Bytes, Failure>>,
-    requests: Vec<Option<PendingRequest>>,
-    reassembler: Reassembler,
-    stop_slot: WaiterSlot,
-    /// Fires at the next idle check.
-    idle_timer: BoxFuture<'static, ()>,
-    idle_deadline: Duration,
-    /// The waker registered with the stop signal and the idle timer.
+struct State {
+    link: LinkState,
+    queue: VecDeque<OutgoingMessage>,
+    /// Cost of queued messages, including those being written.
+    queued_bytes: usize,
+    writing_bytes: usize,
+    pending: PendingRequests,
+    /// The connection task's waker while it is idle.
     waker: Option<Waker>,
+    /// The task is blocked on the socket, so new messages need not wake it.
+    is_blocked: bool,
+    /// Set to make the task close the socket.
+    abort_reason: Option<Arc<str>>,
+    /// Failures since the last stable connection.
+    failures: u32,
+    retry_at: Duration,
+    last_error: Arc<str>,
+    /// Set if the last handshake was rejected by either side.
+    rejection: Option<Rejection>,
+    /// Time of the first send since anything was last received.
+    silent_since: Option<Duration>,
+    is_probing: bool,
+    last_used_at: Duration,
 }
 
-impl SocketTask {
-    fn new(
-        connection: Arc<OutboundConnection>,
-        stream: Box<dyn Stream>,
-        input: BytesMut,
-        lz4: bool,
-    ) -> Self {
-        let idle_timeout = connection.shared.limits.idle_timeout;
-        // Computed before the timer is created, so the timer cannot fire before it.
-        let idle_deadline = connection.shared.now() + idle_timeout;
-        let idle_timer = connection.shared.runtime.sleep(idle_timeout);
-        SocketTask {
-            connection,
-            stream,
-            input,
-            writer: FrameWriter::new(lz4),
-            batch: Vec::new(),
-            response_ids: Vec::new(),
-            results: Vec::new(),
-            requests: Vec::new(),
-            reassembler: Reassembler::default(),
-            stop_slot: WaiterSlot::default(),
-            idle_timer,
-            idle_deadline,
+/// Per-connection counters.
+#[derive(Default)]
+pub(super) struct ConnectionCounters {
+    pub(super) sent: AtomicU64,
+    pub(super) sent_bytes: AtomicU64,
+    pub(super) received: AtomicU64,
+    pub(super) received_bytes: AtomicU64,
+    pub(super) dropped: AtomicU64,
+    pub(super) timeouts: AtomicU64,
+    pub(super) opened: AtomicU64,
+}
+
+pub(super) struct OutboundConnection {
+    pub(super) target: Target,
+    pub(super) channel: Channel,
+    pub(super) shared: Arc<Shared>,
+    /// Messages were queued without waking the connection task.
+    needs_flush: AtomicBool,
+    state: Mutex<State>,
+    pub(super) counters: ConnectionCounters,
+}
+
+/// The reason a message was not enqueued.
+pub(super) enum EnqueueError {
+    Error(RequestError),
+    /// The connection was removed from the table. Retry with a fresh lookup.
+    Removed(Box<(OutgoingMessage, Option<ReplyTo>)>),
+}
+
+/// The connection task's next action.
+enum NextAction {
+    /// Send the batch, which may be empty.
+    Batch,
+    Abort(Arc<str>),
+}
+
+/// A point-in-time copy of a connection's state.
+pub(super) struct ConnectionSnapshot {
+    pub(super) peer: Option<Peer>,
+    pub(super) is_connecting: bool,
+    pub(super) queued: usize,
+    pub(super) queued_bytes: usize,
+    pub(super) pending: usize,
+    pub(super) last_error: Option<Arc<str>>,
+    pub(super) rejection: Option<Rejection>,
+}
+
+impl OutboundConnection {
+    pub(super) fn new(target: Target, channel: Channel, shared: Arc<Shared>) -> Arc<Self> {
+        let state = State {
+            link: LinkState::Idle,
+            queue: VecDeque::new(),
+            queued_bytes: 0,
+            writing_bytes: 0,
+            pending: PendingRequests::default(),
             waker: None,
-        }
+            is_blocked: false,
+            abort_reason: None,
+            failures: 0,
+            retry_at: Duration::ZERO,
+            last_error: Arc::from("not yet connected"),
+            rejection: None,
+            silent_since: None,
+            is_probing: false,
+            last_used_at: shared.now(),
+        };
+        let counters = ConnectionCounters::default();
+        let (needs_flush, state) = (AtomicBool::new(false), Mutex::new(state));
+        Arc::new(OutboundConnection { target, channel, shared, needs_flush, state, counters })
     }
 
-    /// Encodes the next batch of queued messages and returns whether there were any.
-    fn encode_batch(&mut self, context: &mut Context<'_>) -> Result<bool, CloseReason> {
-        let is_written = self.writer.len() == 0;
-        if let NextAction::Abort(message) =
-            self.connection.next_batch(&mut self.batch, is_written, context.waker())
-        {
-            return Err(CloseReason::Failed(message));
-        }
-        if self.batch.is_empty() {
-            return Ok(false);
-        }
-        let now = self.connection.shared.now();
-        let count = self.batch.len() as u64;
-        for message in self.batch.drain(..) {
-            let header = MessageHeader {
-                verb: message.verb as u8,
-                id: message.id,
-                remaining: message.deadline.saturating_sub(now),
-                trace: message.trace,
-                relays: message.relays,
-            };
-            message::put_request(self.writer.begin(), &header, &message.payload);
-            self.writer.end();
-        }
-        self.writer.finish();
-        self.connection.count(
-            &self.connection.counters.sent,
-            &self.connection.shared.metrics.sent,
-            count,
-        );
-        Ok(true)
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock()
     }
 
-    /// Writes as much as possible and returns whether the output is empty.
-    fn write(&mut self, context: &mut Context<'_>) -> Result<bool, CloseReason> {
-        while self.writer.len() > 0 {
-            match self.stream.poll_write(context, self.writer.bytes()) {
-                Poll::Ready(Ok(0)) => {
-                    return Err(CloseReason::io("cannot write", &io::ErrorKind::WriteZero.into()));
-                }
-                Poll::Ready(Ok(sent)) => {
-                    let (connection, metrics) = (&self.connection, &self.connection.shared.metrics);
-                    connection.count(
-                        &connection.counters.sent_bytes,
-                        &metrics.sent_bytes,
-                        sent as u64,
-                    );
-                    self.writer.advance(sent);
-                }
-                Poll::Ready(Err(error)) => return Err(CloseReason::io("cannot write", &error)),
-                Poll::Pending => return Ok(false),
+    /// Enqueues a message, connecting if necessary. With `deferred`, the task is not woken until
+    /// [`OutboundConnection::flush`].
+    pub(super) fn send(
+        self: &Arc<Self>,
+        mut message: OutgoingMessage,
+        reply_to: Option<ReplyTo>,
+        deferred: bool,
+    ) -> Result<(), EnqueueError> {
+        let now = self.shared.now();
+        let mut state = self.lock();
+        if matches!(state.link, LinkState::Removed) {
+            return Err(EnqueueError::Removed(Box::new((message, reply_to))));
+        }
+        self.check_admission(&state, &message, now).map_err(EnqueueError::Error)?;
+        state.last_used_at = now;
+        let had_work = state.has_work();
+        let cost = message.cost();
+        if let Some(ReplyTo { callback, tag, relayed }) = reply_to {
+            message.id = Some(state.pending.add(callback, tag, message.deadline));
+            if let Some(RelayTargets { callback, nodes, deadline }) = relayed {
+                let relay = |(target, tag): (Target, u32)| {
+                    let id = state.pending.add(Some(callback.clone()), tag, deadline);
+                    let host_id = target.host_id.unwrap_or(HostId::NIL);
+                    Relay { id, host_id, address: target.address }
+                };
+                message.relays = nodes.into_iter().map(relay).collect();
             }
         }
-        Ok(true)
-    }
-
-    /// Dispatches the responses in every complete frame.
-    fn dispatch_responses(&mut self) -> Result<(), CloseReason> {
-        let max = body_bytes_max(self.connection.shared.limits.message_bytes_max);
-        loop {
-            let body = match next_frame(&mut self.input, max) {
-                Ok(Decoded::Body(body)) => body,
-                Ok(Decoded::Incomplete { .. }) => break,
-                Err(error) => return Err(corrupt(&error)),
-            };
-            let mut messages = MessageReader::new(body);
-            while let Some(message) = messages.next().map_err(|error| corrupt(&error))? {
-                match message {
-                    Message::Response(id, result) => {
-                        self.response_ids.push(id);
-                        self.results.push(self.reassembler.finish(id, result));
-                    }
-                    Message::Fragment(id, fragment) => {
-                        let max = self.connection.shared.limits.reassembly_bytes_max;
-                        if let Some(failure) = self.reassembler.add(id, &fragment, max) {
-                            self.response_ids.push(id);
-                            self.results.push(Err(failure));
-                        }
-                    }
-                    Message::Request(..) => {
-                        return Err(corrupt(&"unexpected request on an outbound connection"));
-                    }
-                }
-            }
+        message.queued_at = now;
+        state.queue.push_back(message);
+        state.queued_bytes += cost;
+        self.shared.queued_bytes.fetch_add(cost, Ordering::Relaxed);
+        let should_connect = matches!(state.link, LinkState::Idle);
+        if should_connect {
+            state.link = LinkState::Connecting;
+            state.abort_reason = None;
         }
-        self.connection.on_responses(&self.response_ids, &mut self.requests);
-        let metrics = &self.connection.shared.metrics;
-        let count = self.response_ids.len() as u64;
-        self.connection.count(&self.connection.counters.received, &metrics.received, count);
-        self.response_ids.clear();
-        for (request, result) in self.requests.drain(..).zip(self.results.drain(..)) {
-            if let Some(request) = request {
-                self.connection.shared.respond(request, result.map_err(RequestError::Failed));
+        let waker = match (state.is_blocked, deferred) {
+            (true, _) => None,
+            (false, true) => {
+                self.needs_flush.store(true, Ordering::SeqCst);
+                self.shared.needs_flush.store(true, Ordering::SeqCst);
+                None
             }
+            (false, false) => state.waker.take(),
+        };
+        drop(state);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+        if !had_work {
+            self.shared.work.notify_all();
+        }
+        if should_connect {
+            self.shared.spawn("internode", Box::pin(socket::run(self.clone())));
         }
         Ok(())
     }
 
-    fn poll_io(&mut self, context: &mut Context<'_>) -> Result<Poll<CloseReason>, CloseReason> {
-        let connection = self.connection.clone();
-        // Register with the stop signal only when the waker has changed.
-        let is_new_waker =
-            self.waker.as_ref().is_none_or(|waker| !waker.will_wake(context.waker()));
-        let is_stopped = if is_new_waker {
-            self.waker = Some(context.waker().clone());
-            connection.shared.stop.poll(&mut self.stop_slot, context.waker())
-        } else {
-            connection.shared.stop.is_triggered()
+    /// Wakes the connection task if deferred messages are queued.
+    pub(super) fn flush(&self) {
+        if self.needs_flush.swap(false, Ordering::SeqCst) {
+            let waker = self.lock().waker.take();
+            if let Some(waker) = waker {
+                waker.wake();
+            }
+        }
+    }
+
+    fn check_admission(
+        &self,
+        state: &State,
+        message: &OutgoingMessage,
+        now: Duration,
+    ) -> Result<(), RequestError> {
+        let limits = &self.shared.limits;
+        if self.shared.stop.is_triggered() {
+            return Err(RequestError::Stopped);
+        }
+        let metrics = &self.shared.metrics;
+        if message.deadline <= now {
+            self.count(&self.counters.dropped, &metrics.expired_before_sending, 1);
+            metrics.record_drop(message.verb);
+            return Err(RequestError::Timeout);
+        }
+        if matches!(state.link, LinkState::Idle) && now < state.retry_at {
+            return Err(RequestError::Unreachable {
+                reason: state.last_error.clone(),
+                sent: false,
+            });
+        }
+        let cost = message.cost();
+        let node_bytes = self.shared.queued_bytes.load(Ordering::Relaxed) + cost;
+        let is_queue_empty = state.queued_bytes == 0;
+        if (state.queued_bytes + cost > limits.queue_bytes && !is_queue_empty)
+            || node_bytes > limits.node_queue_bytes
+            || state.pending.len() >= limits.requests_max
+        {
+            self.count(&self.counters.dropped, &metrics.queue_full, 1);
+            metrics.record_drop(message.verb);
+            return Err(RequestError::QueueFull);
+        }
+        Ok(())
+    }
+
+    /// Adds `count` to the per-connection counter and the node-wide total.
+    fn count(
+        &self,
+        counter: &AtomicU64,
+        totals: &[Arc<helenus_telemetry::Counter>; 4],
+        count: u64,
+    ) {
+        if count > 0 {
+            counter.fetch_add(count, Ordering::Relaxed);
+            if let Some(total) = totals.get(self.channel.index()) {
+                total.add(count);
+            }
+        }
+    }
+
+    fn on_connected(&self, peer: Peer) {
+        let since = self.shared.now();
+        self.count(&self.counters.opened, &self.shared.metrics.opened, 1);
+        let mut state = self.lock();
+        state.link = LinkState::Up { peer, since };
+        state.rejection = None;
+        (state.silent_since, state.is_probing) = (None, false);
+    }
+
+    /// Moves up to one frame's worth of messages into `batch`, provided that the previous batch
+    /// `is_written`. `waker` is woken when more are queued.
+    fn next_batch(
+        &self,
+        batch: &mut Vec<OutgoingMessage>,
+        is_written: bool,
+        waker: &Waker,
+    ) -> NextAction {
+        let now = self.shared.now();
+        let mut expired = 0;
+        let mut state = self.lock();
+        if let Some(reason) = state.abort_reason.take() {
+            return NextAction::Abort(reason);
+        }
+        if is_written {
+            self.release(&mut state);
+            let mut bytes = 0;
+            while bytes < FRAME_BYTES_TARGET {
+                let Some(message) = state.queue.pop_front() else { break };
+                state.writing_bytes += message.cost();
+                if message.deadline <= now {
+                    // The sweep reports the timeout to the caller.
+                    expired += 1;
+                    self.shared.metrics.record_drop(message.verb);
+                    continue;
+                }
+                bytes += message.cost();
+                let queue_time = now.saturating_sub(message.queued_at);
+                self.shared.metrics.record_queue_time(message.verb, queue_time);
+                if let Some(id) = message.id {
+                    state.pending.mark_sent(id);
+                }
+                message.relays.iter().for_each(|relay| state.pending.mark_sent(relay.id));
+                batch.push(message);
+            }
+            if !batch.is_empty() {
+                state.silent_since.get_or_insert(now);
+            } else if expired > 0 {
+                self.release(&mut state);
+            }
+        }
+        state.is_blocked = !is_written;
+        if !state.waker.as_ref().is_some_and(|registered| registered.will_wake(waker)) {
+            state.waker = Some(waker.clone());
+        }
+        drop(state);
+        let metrics = &self.shared.metrics;
+        self.count(&self.counters.dropped, &metrics.expired_before_sending, expired);
+        NextAction::Batch
+    }
+
+    /// Releases the queue capacity of messages that have been written.
+    fn release(&self, state: &mut State) {
+        let bytes = std::mem::take(&mut state.writing_bytes);
+        state.queued_bytes -= bytes.min(state.queued_bytes);
+        self.shared.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
+    }
+
+    /// Records activity from the peer and moves the requests matching `response_ids` into
+    /// `requests`.
+    fn on_responses(&self, response_ids: &[u64], requests: &mut Vec<Option<PendingRequest>>) {
+        let mut state = self.lock();
+        (state.silent_since, state.is_probing) = (None, false);
+        requests.extend(response_ids.iter().map(|id| state.pending.take(*id)));
+    }
+
+    /// Marks the connection idle if nothing is queued or in flight. Returns whether it did.
+    fn try_close_idle(&self) -> bool {
+        let mut state = self.lock();
+        let is_idle = state.queue.is_empty() && state.pending.len() == 0;
+        if is_idle {
+            state.link = LinkState::Idle;
+            (state.waker, state.silent_since) = (None, None);
+        }
+        is_idle
+    }
+
+    /// Returns the time of the last enqueue.
+    fn last_used_at(&self) -> Duration {
+        self.lock().last_used_at
+    }
+
+    /// Handles a lost or failed connection: drops the queue and fails in-flight requests.
+    fn on_disconnected(&self, end: &CloseReason) {
+        let now = self.shared.now();
+        let (failed, lost, reason) = {
+            let mut state = self.lock();
+            let was_stable = matches!(state.link, LinkState::Up { since, .. }
+                if now.saturating_sub(since) >= self.shared.limits.backoff_max);
+            let was_up = matches!(state.link, LinkState::Up { .. });
+            if was_stable {
+                state.failures = 0;
+            }
+            // Reconnect immediately to a peer that may have restarted; back off from one that is
+            // down.
+            state.retry_at = if was_stable || (was_up && state.failures == 0) {
+                now
+            } else {
+                now + self.backoff(state.failures)
+            };
+            state.failures = state.failures.saturating_add(1);
+            state.link = LinkState::Idle;
+            state.last_error = end.message();
+            state.rejection = match end {
+                CloseReason::Rejected(rejection) => Some(rejection.clone()),
+                _ => None,
+            };
+            state.waker = None;
+            state.is_blocked = false;
+            (state.silent_since, state.is_probing) = (None, false);
+            let one_way = state.queue.iter().filter(|message| message.id.is_none());
+            let lost = one_way.map(|message| self.shared.metrics.record_drop(message.verb)).count();
+            state.queue.clear();
+            state.writing_bytes = state.queued_bytes;
+            self.release(&mut state);
+            (state.pending.take_all(), lost, state.last_error.clone())
         };
-        if is_stopped {
-            return Ok(Poll::Ready(CloseReason::Stopped));
+        let metrics = &self.shared.metrics;
+        self.count(&self.counters.dropped, &metrics.lost, lost as u64);
+        if let Some(counter) = metrics.failed.get(self.channel.index()) {
+            counter.increment();
         }
-        for _ in 0..ROUNDS_MAX {
-            // Nothing is dequeued while the socket is full.
-            let was_full = self.writer.len() > 0;
-            let has_batch = self.encode_batch(context)?;
-            let is_written = self.write(context)?;
-            match self.stream.poll_read(context, &mut self.input, READ_BYTES) {
-                Poll::Ready(Ok(0)) => {
-                    return Err(CloseReason::Failed(Arc::from("peer closed the connection")));
-                }
-                Poll::Ready(Ok(read)) => {
-                    let metrics = &connection.shared.metrics;
-                    connection.count(
-                        &connection.counters.received_bytes,
-                        &metrics.received_bytes,
-                        read as u64,
-                    );
-                    self.dispatch_responses()?;
-                }
-                Poll::Ready(Err(error)) => return Err(CloseReason::io("cannot read", &error)),
-                // Poll the queue again, to fetch more messages or to register as idle.
-                Poll::Pending if (has_batch || was_full) && is_written => {}
-                Poll::Pending => {
-                    return Ok(if self.poll_idle(is_new_waker, context) {
-                        Poll::Ready(CloseReason::Idle)
-                    } else {
-                        Poll::Pending
-                    });
-                }
+        for request in failed {
+            let error = match end {
+                CloseReason::Stopped => RequestError::Stopped,
+                _ => RequestError::Unreachable { reason: reason.clone(), sent: request.sent },
+            };
+            self.respond(request, Err(error));
+        }
+    }
+
+    /// Invokes the request's callback, isolating the connection from panics.
+    pub(super) fn respond(&self, request: PendingRequest, response: Result<Bytes, RequestError>) {
+        let Some(callback) = request.callback else { return };
+        let result = catch_unwind(AssertUnwindSafe(|| callback.respond(request.tag, response)));
+        if result.is_err() {
+            self.shared.metrics.panics.increment();
+            tracing::error!(peer = %self.target.address, "internode response callback panicked");
+        }
+    }
+
+    /// Returns the exponential backoff after `failures` failures, with 50-100% jitter so that nodes
+    /// do not reconnect in lockstep.
+    fn backoff(&self, failures: u32) -> Duration {
+        let limits = &self.shared.limits;
+        let doubled = limits.backoff_min.saturating_mul(1 << failures.min(16));
+        let capped = doubled.min(limits.backoff_max);
+        let nanos = u64::try_from(capped.as_nanos()).unwrap_or(u64::MAX) / 2;
+        Duration::from_nanos(nanos + self.shared.random.below(nanos.saturating_add(1)))
+    }
+
+    /// Returns the number of failures since the last stable connection.
+    fn failures(&self) -> u32 {
+        self.lock().failures
+    }
+
+    /// Allows an immediate reconnect, because the peer is known to be up.
+    pub(super) fn reset_backoff(&self) {
+        self.lock().retry_at = Duration::ZERO;
+    }
+
+    /// Closes the socket if it is open or connecting.
+    pub(super) fn abort(&self, reason: &str) {
+        let waker = {
+            let mut state = self.lock();
+            if !matches!(state.link, LinkState::Connecting | LinkState::Up { .. }) {
+                return;
             }
+            state.abort_reason = Some(Arc::from(reason));
+            state.waker.take()
+        };
+        if let Some(waker) = waker {
+            waker.wake();
         }
-        context.waker().wake_by_ref();
-        Ok(Poll::Pending)
     }
 
-    /// Returns whether the connection was closed as idle. Polls the timer only when it is due or
-    /// the waker has changed.
-    fn poll_idle(&mut self, is_new_waker: bool, context: &mut Context<'_>) -> bool {
-        let shared = &self.connection.shared;
-        let now = shared.now();
-        if !is_new_waker && now < self.idle_deadline {
-            return false;
+    /// Marks the connection as removed if it is idle and unused since `before`. Returns whether it
+    /// did.
+    pub(super) fn try_remove(&self, before: Duration) -> bool {
+        let mut state = self.lock();
+        let unused = matches!(state.link, LinkState::Idle) && state.last_used_at <= before;
+        if unused {
+            state.link = LinkState::Removed;
         }
-        while self.idle_timer.as_mut().poll(context).is_ready() {
-            let idle = now.saturating_sub(self.connection.last_used_at());
-            let remaining = shared.limits.idle_timeout.saturating_sub(idle);
-            if remaining.is_zero() && self.connection.try_close_idle() {
-                return true;
+        unused
+    }
+
+    /// Expires overdue messages and returns whether any deadlines remain.
+    ///
+    /// `was_paused` means that the last sweep was so long ago that this process may have been
+    /// paused.
+    pub(super) fn sweep(
+        &self,
+        now: Duration,
+        was_paused: bool,
+        expired: &mut Vec<PendingRequest>,
+    ) -> bool {
+        let before = expired.len();
+        let mut dropped = 0;
+        let (waker, has_work) = {
+            let mut state = self.lock();
+            state.pending.take_expired(now, expired);
+            while state.queue.front().is_some_and(|message| message.deadline <= now) {
+                let Some(message) = state.queue.pop_front() else { break };
+                state.queued_bytes -= message.cost().min(state.queued_bytes);
+                self.shared.queued_bytes.fetch_sub(message.cost(), Ordering::Relaxed);
+                self.shared.metrics.record_drop(message.verb);
+                dropped += 1;
             }
-            let remaining = remaining.max(Duration::from_secs(1));
-            (self.idle_timer, self.idle_deadline) =
-                (shared.runtime.sleep(remaining), now + remaining);
+            let waker = self.check_liveness(&mut state, now, was_paused);
+            (waker, state.has_work())
+        };
+        if let Some(waker) = waker {
+            waker.wake();
         }
-        false
+        let metrics = &self.shared.metrics;
+        self.count(&self.counters.dropped, &metrics.expired_before_sending, dropped);
+        let timeouts =
+            expired.iter().skip(before).filter(|request| request.callback.is_some()).count();
+        self.count(&self.counters.timeouts, &metrics.timeouts, timeouts as u64);
+        has_work
+    }
+
+    fn check_liveness(&self, state: &mut State, now: Duration, was_paused: bool) -> Option<Waker> {
+        let limits = &self.shared.limits;
+        if was_paused && state.silent_since.is_some() {
+            state.silent_since = Some(now);
+        }
+        let silence = now.saturating_sub(state.silent_since?);
+        if silence >= limits.silence_timeout {
+            let reason = format!("no response for {} seconds", silence.as_secs());
+            state.abort_reason = Some(Arc::from(reason));
+            return state.waker.take();
+        }
+        if silence < limits.probe_interval || state.is_probing {
+            return None;
+        }
+        state.is_probing = true;
+        let deadline = now + limits.silence_timeout;
+        let id = Some(state.pending.add(None, 0, deadline));
+        let (payload, relays) = (Bytes::new(), Vec::new());
+        let probe = OutgoingMessage {
+            verb: Verb::Ping,
+            payload,
+            deadline,
+            trace: None,
+            id,
+            relays,
+            queued_at: now,
+        };
+        state.queued_bytes += probe.cost();
+        self.shared.queued_bytes.fetch_add(probe.cost(), Ordering::Relaxed);
+        state.queue.push_back(probe);
+        if state.is_blocked { None } else { state.waker.take() }
+    }
+
+    pub(super) fn snapshot(&self) -> ConnectionSnapshot {
+        let state = self.lock();
+        let peer = match &state.link {
+            LinkState::Up { peer, .. } => Some(peer.clone()),
+            _ => None,
+        };
+        ConnectionSnapshot {
+            is_connecting: matches!(state.link, LinkState::Connecting),
+            queued: state.queue.len(),
+            queued_bytes: state.queued_bytes,
+            pending: state.pending.len(),
+            last_error: (peer.is_none() && state.failures > 0).then(|| state.last_error.clone()),
+            rejection: state.rejection.clone(),
+            peer,
+        }
     }
 }
 
-fn corrupt(error: &dyn std::fmt::Display) -> CloseReason {
-    CloseReason::Corrupt(Arc::from(error.to_string()))
-}
-
-impl Future for SocketTask {
-    type Output = CloseReason;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<CloseReason> {
-        self.poll_io(context).unwrap_or_else(Poll::Ready)
-    }
-}
-
-impl Drop for SocketTask {
-    fn drop(&mut self) {
-        self.connection.shared.stop.unregister(&mut self.stop_slot);
+impl State {
+    /// Returns whether anything has a deadline.
+    fn has_work(&self) -> bool {
+        !self.queue.is_empty() || self.pending.len() > 0 || self.silent_since.is_some()
     }
 }

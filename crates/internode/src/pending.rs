@@ -8,19 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-
-use super::error::RequestError;
-
-/// Receives the responses to requests.
-///
-/// One callback serves all requests of a coordinator operation and distinguishes them by tag, so a
-/// request needs no allocation.
-pub trait ResponseCallback: Send + Sync {
-    /// Called exactly once per accepted request, with the request's `tag`. May run on any task and
-    /// must not block.
-    fn respond(&self, tag: u32, response: Result<Bytes, RequestError>);
-}
+use super::request::ResponseCallback;
 
 /// A request awaiting its response.
 pub(super) struct PendingRequest {

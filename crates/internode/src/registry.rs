@@ -46,46 +46,43 @@ impl InboundState {
 }
 
 #[derive(Default)]
-pub(super) struct Registry {
+pub(super) struct InboundRegistry {
     connections: Mutex<BTreeMap<u64, Arc<InboundState>>>,
     last_id: AtomicU64,
     pending_handshakes: AtomicUsize,
 }
 
 /// A permit for one inbound connection that has not completed its handshake.
-pub(super) struct PendingHandshake(Arc<super::shared::Shared>);
+pub(super) struct PendingHandshake(Arc<InboundRegistry>);
 
 impl PendingHandshake {
-    /// Returns `None` if the handshake limit is reached.
-    pub(super) fn admit(shared: &Arc<super::shared::Shared>) -> Option<Self> {
-        let pending_handshakes = &shared.registry.pending_handshakes;
-        let admitted =
-            pending_handshakes.fetch_add(1, Ordering::SeqCst) < shared.limits.handshakes_max;
-        let permit = PendingHandshake(shared.clone());
-        admitted.then_some(permit)
+    /// Returns `None` if `limit` handshakes are already pending.
+    pub(super) fn admit(registry: &Arc<InboundRegistry>, limit: usize) -> Option<Self> {
+        let permit = PendingHandshake(registry.clone());
+        (registry.pending_handshakes.fetch_add(1, Ordering::SeqCst) < limit).then_some(permit)
     }
 }
 
 impl Drop for PendingHandshake {
     fn drop(&mut self) {
-        self.0.registry.pending_handshakes.fetch_sub(1, Ordering::SeqCst);
+        self.0.pending_handshakes.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
 /// Removes a connection from the registry on drop.
 pub(super) struct Registration {
-    shared: Arc<super::shared::Shared>,
+    registry: Arc<InboundRegistry>,
     id: u64,
-    pub(super) accepted: Arc<InboundState>,
+    pub(super) state: Arc<InboundState>,
 }
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.shared.registry.lock().remove(&self.id);
+        self.registry.lock().remove(&self.id);
     }
 }
 
-impl Registry {
+impl InboundRegistry {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<InboundState>>> {
         self.connections.lock()
     }
@@ -96,8 +93,8 @@ impl Registry {
 
     /// Closes every connection that matches `predicate`.
     pub(super) fn close(&self, predicate: impl Fn(&InboundState) -> bool) {
-        for accepted in self.all().iter().filter(|accepted| predicate(accepted)) {
-            accepted.close.trigger();
+        for state in self.all().iter().filter(|state| predicate(state)) {
+            state.close.trigger();
         }
     }
 }
@@ -105,25 +102,25 @@ impl Registry {
 /// Registers a connection from `peer` and closes those of the node's previous instances. If another
 /// instance is still live at a different address, that one wins.
 pub(super) fn register(
-    shared: &Arc<super::shared::Shared>,
+    registry: &Arc<InboundRegistry>,
+    limits: &Limits,
+    now: Duration,
     peer: Peer,
     instance: u64,
 ) -> Result<Registration, Rejection> {
-    let now = shared.now();
-    let limits = &shared.limits;
-    let mut connections = shared.registry.lock();
+    let mut connections = registry.lock();
     let is_full = connections.len() >= limits.connections_max;
-    let same_host = |accepted: &&Arc<InboundState>| accepted.peer.host_id == peer.host_id;
+    let same_host = |state: &&Arc<InboundState>| state.peer.host_id == peer.host_id;
     let other_instances: Vec<Arc<InboundState>> = connections
         .values()
         .filter(same_host)
-        .filter(|accepted| accepted.instance != instance)
+        .filter(|state| state.instance != instance)
         .cloned()
         .collect();
-    let conflict = other_instances.iter().find(|accepted| {
+    let conflict = other_instances.iter().find(|state| {
         let moved =
-            accepted.peer.address != peer.address || accepted.peer.remote.ip() != peer.remote.ip();
-        moved && !accepted.close.is_triggered() && accepted.idle_time(now) < limits.silence_timeout
+            state.peer.address != peer.address || state.peer.remote.ip() != peer.remote.ip();
+        moved && !state.close.is_triggered() && state.idle_time(now) < limits.silence_timeout
     });
     if let Some(conflict) = conflict {
         return Err(host_id_in_use(&peer, conflict));
@@ -131,8 +128,8 @@ pub(super) fn register(
     if is_full {
         return Err(too_many_connections(limits));
     }
-    let id = shared.registry.last_id.fetch_add(1, Ordering::SeqCst);
-    let accepted = Arc::new(InboundState {
+    let id = registry.last_id.fetch_add(1, Ordering::SeqCst);
+    let state = Arc::new(InboundState {
         peer,
         instance,
         last_received_ms: AtomicU64::new(millis(now)),
@@ -144,10 +141,10 @@ pub(super) fn register(
         pending: AtomicUsize::new(0),
         is_paused: AtomicBool::new(false),
     });
-    connections.insert(id, accepted.clone());
+    connections.insert(id, state.clone());
     drop(connections);
-    other_instances.iter().for_each(|accepted| accepted.close.trigger());
-    Ok(Registration { shared: shared.clone(), id, accepted })
+    other_instances.iter().for_each(|state| state.close.trigger());
+    Ok(Registration { registry: registry.clone(), id, state })
 }
 
 fn host_id_in_use(peer: &Peer, conflict: &InboundState) -> Rejection {

@@ -1,15 +1,60 @@
-//! A future for the response to a single request.
+//! Outbound requests and the ways to receive their responses.
 
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use super::Target;
 use super::error::RequestError;
-use super::pending::ResponseCallback;
+use super::verb::Verb;
+
+/// A request to a peer.
+#[derive(Debug, Clone)]
+pub struct Request {
+    /// The message type.
+    pub verb: Verb,
+    /// The verb-specific payload. Cheap to clone, so it can be shared among recipients.
+    pub payload: Bytes,
+    /// The response deadline, on this node's monotonic clock.
+    pub deadline: Duration,
+    /// The tracing session id, if the request is traced.
+    pub trace: Option<[u8; 16]>,
+}
+
+/// Receives the responses to requests.
+///
+/// One callback serves all requests of a coordinator operation and distinguishes them by tag, so a
+/// request needs no allocation.
+pub trait ResponseCallback: Send + Sync {
+    /// Called exactly once per accepted request, with the request's `tag`. May run on any task and
+    /// must not block.
+    fn respond(&self, tag: u32, response: Result<Bytes, RequestError>);
+}
+
+/// The additional recipients of a relayed request.
+///
+/// The request is sent once, to a node that forwards it and returns each response as it arrives.
+/// Each recipient has its own request id, so the sender sees a separate response, timeout or
+/// connection failure for each. Recipients see an ordinary request, which is never forwarded again.
+pub struct RelayTargets {
+    /// Receives their responses.
+    pub callback: Arc<dyn ResponseCallback>,
+    /// Each recipient and the tag for its response.
+    pub nodes: Vec<(Target, u32)>,
+    /// The deadline for their responses. Must not be later than the request's.
+    pub deadline: Duration,
+}
+
+impl std::fmt::Debug for RelayTargets {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("RelayTargets").field("nodes", &self.nodes).finish_non_exhaustive()
+    }
+}
 
 #[derive(Default)]
 struct Slot {

@@ -14,31 +14,17 @@ use helenus_platform::signal::WaiterSlot;
 
 use super::error::RequestError;
 use super::handler::{MessageHandler, Peer};
-use super::identity::NodeIdentity;
+use super::handshake::NodeIdentity;
 use super::limits::Limits;
 use super::listener;
+use super::message::RELAYS_MAX;
 use super::metrics::{InternodeMetrics, VerbStats};
-use super::outbound_connection::ReplyTo;
-use super::pending::ResponseCallback;
-use super::relay::{RELAYS_MAX, RelayTargets};
-use super::request::{ResponseFuture, ResponseSlot};
+use super::outbound::ReplyTo;
+use super::request::{RelayTargets, Request, ResponseCallback, ResponseFuture};
 use super::shared::Shared;
 use super::status::{self, ConnectionInfo};
 use super::verb::Verb;
 use super::{Platform, Target};
-
-/// A request to a peer.
-#[derive(Debug, Clone)]
-pub struct Request {
-    /// The message type.
-    pub verb: Verb,
-    /// The verb-specific payload. Cheap to clone, so it can be shared among recipients.
-    pub payload: Bytes,
-    /// The response deadline, on this node's monotonic clock.
-    pub deadline: Duration,
-    /// The tracing session id, if the request is traced.
-    pub trace: Option<[u8; 16]>,
-}
 
 /// The internode messaging service. Dropping it closes all connections without waiting.
 pub struct Internode {
@@ -168,11 +154,7 @@ impl Internode {
     /// Sends a request and returns a future for its response. The request is queued immediately,
     /// not on the first poll.
     pub fn request(&self, target: &Target, request: Request) -> ResponseFuture {
-        let slot = Arc::new(ResponseSlot::default());
-        match self.request_with_callback(target, request, slot.clone(), 0) {
-            Ok(()) => ResponseFuture(Ok(slot)),
-            Err(error) => ResponseFuture(Err(Some(error))),
-        }
+        self.shared.request(target, request)
     }
 
     /// Returns the deadline `timeout` from now.
@@ -206,7 +188,7 @@ impl Internode {
                 connection.abort("peer left the cluster");
             }
         }
-        self.shared.registry.close(|accepted| accepted.peer.host_id == host_id);
+        self.shared.registry.close(|state| state.peer.host_id == host_id);
     }
 
     /// Returns the peer's details, such as its feature level, if an outbound connection to `target`
@@ -223,8 +205,8 @@ impl Internode {
     pub fn connections(&self) -> Vec<ConnectionInfo> {
         let connections = self.shared.outbound_connections();
         let outbound = connections.iter().map(|connection| status::outbound_info(connection));
-        let accepted = self.shared.registry.all();
-        outbound.chain(accepted.iter().map(|accepted| status::inbound_info(accepted))).collect()
+        let inbound = self.shared.registry.all();
+        outbound.chain(inbound.iter().map(|state| status::inbound_info(state))).collect()
     }
 
     /// Returns per-verb statistics since startup.
@@ -298,7 +280,7 @@ async fn sweep(shared: &Arc<Shared>) {
             connection.flush();
             has_work |= connection.sweep(now, was_paused, &mut expired);
             for request in expired.drain(..) {
-                shared.respond(request, Err(RequestError::Timeout));
+                connection.respond(request, Err(RequestError::Timeout));
             }
         }
         if has_work {

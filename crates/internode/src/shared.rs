@@ -2,12 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
 use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::clock::Clock;
 use helenus_platform::memory::MemoryPool;
@@ -19,14 +17,12 @@ use helenus_platform::stop::StopFlag;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::error::RequestError;
-use super::handshake::Hello;
-use super::identity::{NodeIdentity, SUPPORTED_VERSIONS};
+use super::handshake::{Hello, NodeIdentity, SUPPORTED_VERSIONS};
 use super::limits::Limits;
 use super::metrics::InternodeMetrics;
-use super::outbound_connection::{EnqueueError, OutboundConnection, OutgoingMessage, ReplyTo};
-use super::pending::PendingRequest;
-use super::registry::Registry;
-use super::service::Request;
+use super::outbound::{EnqueueError, OutboundConnection, OutgoingMessage, ReplyTo};
+use super::registry::InboundRegistry;
+use super::request::{Request, ResponseFuture, ResponseSlot};
 use super::verb::{Channel, Verb};
 use super::{Platform, Target};
 use helenus_telemetry::LogRateLimiter;
@@ -53,8 +49,7 @@ pub(super) struct Shared {
     pub(super) needs_flush: AtomicBool,
     /// Notified when a connection acquires a deadline to sweep.
     pub(super) work: Signal,
-    /// Inbound connections.
-    pub(super) registry: Registry,
+    pub(super) registry: Arc<InboundRegistry>,
     pub(super) receive_memory: Arc<MemoryPool>,
     pub(super) stop: StopFlag,
     tasks: AtomicUsize,
@@ -88,7 +83,7 @@ impl Shared {
             queued_bytes: AtomicUsize::new(0),
             needs_flush: AtomicBool::new(false),
             work: Signal::new(),
-            registry: Registry::default(),
+            registry: Arc::default(),
             stop: StopFlag::default(),
             tasks: AtomicUsize::new(0),
             tasks_done: Signal::new(),
@@ -158,6 +153,14 @@ impl Shared {
         }
     }
 
+    /// Enqueues a request and returns a future for its response.
+    pub(super) fn request(self: &Arc<Self>, target: &Target, request: Request) -> ResponseFuture {
+        let slot = Arc::new(ResponseSlot::default());
+        let reply_to = ReplyTo { callback: Some(slot.clone()), tag: 0, relayed: None };
+        let queued = self.enqueue(target, request, Some(reply_to), false);
+        ResponseFuture(queued.map(|()| slot).map_err(Some))
+    }
+
     fn channel_for(&self, verb: Verb, payload_bytes: usize) -> Channel {
         match verb.channel() {
             Channel::Urgent | Channel::Normal if payload_bytes >= self.limits.large_bytes => {
@@ -194,16 +197,6 @@ impl Shared {
     /// last one, or `None` to suppress this one.
     pub(super) fn admit_log_message(&self) -> Option<u64> {
         self.log_limiter.admit(self.now())
-    }
-
-    /// Invokes the request's callback, isolating the connection from panics.
-    pub(super) fn respond(&self, request: PendingRequest, response: Result<Bytes, RequestError>) {
-        let Some(callback) = request.callback else { return };
-        let result = catch_unwind(AssertUnwindSafe(|| callback.respond(request.tag, response)));
-        if result.is_err() {
-            self.metrics.panics.increment();
-            tracing::error!("internode response callback panicked");
-        }
     }
 
     /// Spawns a task that is tracked for shutdown.

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use helenus_gossip::HostId;
 
 use super::error::Rejection;
-use super::outbound_connection::OutboundConnection;
+use super::outbound::OutboundConnection;
 use super::registry::InboundState;
 use super::verb::Channel;
 
@@ -101,22 +101,22 @@ pub(super) fn outbound_info(connection: &OutboundConnection) -> ConnectionInfo {
     }
 }
 
-pub(super) fn inbound_info(accepted: &InboundState) -> ConnectionInfo {
-    let is_paused = accepted.is_paused.load(Relaxed);
+pub(super) fn inbound_info(state: &InboundState) -> ConnectionInfo {
+    let is_paused = state.is_paused.load(Relaxed);
     ConnectionInfo {
         direction: Direction::Inbound,
-        address: accepted.peer.address,
-        host_id: Some(accepted.peer.host_id),
-        channel: accepted.peer.channel,
+        address: state.peer.address,
+        host_id: Some(state.peer.host_id),
+        channel: state.peer.channel,
         state: if is_paused { ConnectionState::Paused } else { ConnectionState::Up },
         rejection: None,
         queued: 0,
         queued_bytes: 0,
-        pending: accepted.pending.load(Relaxed),
-        sent: accepted.sent.load(Relaxed),
-        sent_bytes: accepted.sent_bytes.load(Relaxed),
-        received: accepted.received.load(Relaxed),
-        received_bytes: accepted.received_bytes.load(Relaxed),
+        pending: state.pending.load(Relaxed),
+        sent: state.sent.load(Relaxed),
+        sent_bytes: state.sent_bytes.load(Relaxed),
+        received: state.received.load(Relaxed),
+        received_bytes: state.received_bytes.load(Relaxed),
         dropped: 0,
         timeouts: 0,
         opened: 1,

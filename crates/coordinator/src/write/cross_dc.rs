@@ -1,5 +1,5 @@
 //! Cross-data-center writes. A mutation is sent once to one replica in the remote data center,
-//! which forwards it to the others (`internode/relay.rs`).
+//! which forwards it to the others (`Internode::request_relayed`).
 //!
 //! Each replica's acknowledgement returns separately and counts as if it had been contacted
 //! directly. If the forwarder fails, rejects or is slow, the others are contacted directly within
