@@ -469,8 +469,8 @@ fn scan(report: &mut Report, _: &tokio::runtime::Runtime) {
     let late_growth_mib = peak.saturating_sub(warm_peak.unwrap_or(peak)) as f64 / MIB;
     let summary = format!(
         "point reads p50 {:.2} p99 {:.2} ms alone, p50 {:.2} p99 {:.2} ms during a scan \
-         of {rows} rows at {:.0} MB/s; peak memory +{growth_mib:.0} MiB, {late_growth_mib:.0} MiB of it \
-         after the first round",
+         of {rows} rows at {:.0} MB/s; peak memory +{growth_mib:.0} MiB, \
+         {late_growth_mib:.0} MiB of it after the first round",
         baseline.quantile_ms(0.5),
         baseline.quantile_ms(0.99),
         concurrent.quantile_ms(0.5),

@@ -126,7 +126,8 @@ proptest! {
         let original_key = clustering::original_key(&columns, &slices(&a));
         let split = clustering::split_row(&columns, &row, original_key.as_deref()).unwrap();
         prop_assert_eq!(&split, &a);
-        let prefix = clustering::before(clustering::prefix(&columns, &slices(&a)[..prefix_len]).unwrap());
+        let prefix = clustering::prefix(&columns, &slices(&a)[..prefix_len]).unwrap();
+        let prefix = clustering::before(prefix);
         let mut reader = ClusteringReader::new(&prefix, None).unwrap();
         let mut read = 0;
         while !reader.at_end() {

@@ -4,12 +4,16 @@
 #[path = "../../examples/embedded_to_cluster.rs"]
 mod embedded_to_cluster;
 
-use crate::backends::{connected, embedded};
+use helenus_driver::{Result, Session};
 
-#[tokio::test]
-async fn application_gives_the_same_results_embedded_and_on_a_cluster() {
-    for session in [embedded().await, connected().await] {
-        let best = embedded_to_cluster::leaderboard(&session).await.unwrap();
-        assert_eq!(best, [("grace".to_owned(), 990), ("ada".to_owned(), 870)]);
-    }
+use crate::both;
+
+both! {
+    leaderboard_lists_the_best_scores
+}
+
+async fn leaderboard_lists_the_best_scores(session: Session) -> Result<()> {
+    let best = embedded_to_cluster::leaderboard(&session).await?;
+    assert_eq!(best, [("grace".to_owned(), 990), ("ada".to_owned(), 870)]);
+    Ok(())
 }
