@@ -7,13 +7,16 @@
 //!
 //! [`run()`] simulates one node with in-process clients, and [`cluster`] simulates several over a
 //! network. Neither checks performance or behavior outside the disk model (see
-//! `helenus_platform::disk::FaultyDisk`).
+//! `helenus_platform::disk::FaultyDisk`). [`SimCluster`] is the harness under [`cluster`], and is
+//! also used directly by tests that script a specific scenario.
 
 pub mod cluster;
 mod early_ack;
+mod harness;
 mod oracle;
 mod run;
 mod workload;
 
+pub use harness::{Machine, SimCluster};
 pub use oracle::{Oracle, Value, Violation};
 pub use run::{InjectedBug, Options, Report, run};

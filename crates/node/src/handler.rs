@@ -259,11 +259,6 @@ impl RequestHandler {
         RequestHandler { shared: Arc::new(shared) }
     }
 
-    #[cfg(test)]
-    pub(crate) fn is_serving(&self) -> bool {
-        self.shared.status.is_serving()
-    }
-
     fn start_statement(
         &self,
         context: &mut ConnectionContext<'_>,

@@ -186,7 +186,8 @@ impl Node {
     }
 
     /// Returns the services that statements execute against.
-    pub(crate) fn services(&self) -> &Arc<Services> {
+    #[must_use]
+    pub fn services(&self) -> &Arc<Services> {
         self.shared.handler.services()
     }
 
@@ -225,7 +226,8 @@ impl Node {
     }
 
     /// Returns the source of peer liveness. Without gossip, every node is considered up.
-    pub(crate) fn liveness(&self) -> &Arc<dyn Liveness> {
+    #[must_use]
+    pub fn liveness(&self) -> &Arc<dyn Liveness> {
         self.shared.liveness.get_or_init(|| Arc::new(AlwaysUp))
     }
 

@@ -203,7 +203,8 @@ impl Node {
     }
 
     /// Returns the hint service, or `None` on a standalone node.
-    pub(super) fn hints(&self) -> Option<&Arc<Hints>> {
+    #[must_use]
+    pub fn hints(&self) -> Option<&Arc<Hints>> {
         self.shared.replication.get().map(|replication| &replication.hints)
     }
 

@@ -7,7 +7,7 @@ use cql_lite::wire::Consistency;
 
 use super::oracle::{Guarantee, Value};
 use super::workload::{Inspector, TABLES};
-use super::{Cluster, RANGE_MOVEMENT_TIMEOUT, RECOVERY_TIMEOUT, STEP, Workload, claims};
+use super::{RANGE_MOVEMENT_TIMEOUT, RECOVERY_TIMEOUT, STEP, Simulation, Workload, claims};
 use crate::workload::locked;
 
 /// Time allowed for abandoned batches to be replayed once all nodes are up.
@@ -24,12 +24,13 @@ const PROBES: &[&str] = &[
 ];
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-impl Cluster {
+impl Simulation {
     /// Waits until every node serves clients.
     pub(super) fn await_all_serving(&self, timeout: Duration) -> Result<(), String> {
         let deadline = self.now() + timeout;
         loop {
             let waiting: Vec<usize> = self
+                .cluster
                 .machines
                 .iter()
                 .filter(|m| m.is_member() && !m.should_leave() && m.node().is_none())
@@ -39,7 +40,7 @@ impl Cluster {
                 return Ok(());
             }
             if self.now() > deadline {
-                let runtime = &self.runtime;
+                let runtime = &self.cluster.runtime;
                 return Err(format!(
                     "nodes {waiting:?} do not serve after {timeout:?}: {runtime:?}"
                 ));
@@ -118,7 +119,7 @@ impl Cluster {
                 }
             })?;
         }
-        self.log.append("--- every node serves");
+        self.cluster.log.append("--- every node serves");
         Ok(())
     }
 
@@ -318,7 +319,7 @@ impl Cluster {
                 partial_batches.into_iter().for_each(|partial| oracle.record_violation(partial));
                 return Ok(());
             }
-            self.log.append(&format!(
+            self.cluster.log.append(&format!(
                 "--- {} batch mutations are still missing",
                 partial_batches.len()
             ));
@@ -340,7 +341,7 @@ impl Cluster {
 
     /// Checks that every node's queues stay within their limits.
     pub(super) fn check_queues(&self) -> Result<(), String> {
-        for machine in &self.machines {
+        for machine in &self.cluster.machines {
             let queues = machine.node().map(|node| node.queues()).unwrap_or_default();
             if let Some(queue) = queues.iter().find(|queue| queue.size > queue.limit) {
                 return Err(format!("node {} exceeds a queue limit: {queue:?}", machine.number));
@@ -356,7 +357,7 @@ impl Cluster {
         let mut emptied = BTreeSet::new();
         loop {
             let mut waiting = Vec::new();
-            for machine in self.machines.iter().filter(|machine| machine.is_member()) {
+            for machine in self.cluster.machines.iter().filter(|machine| machine.is_member()) {
                 let node = machine.node().ok_or("a node is down")?;
                 for queue in node.queues() {
                     let queue_id = (machine.number, queue.name);
@@ -381,7 +382,7 @@ impl Cluster {
 
     /// Checks that all nodes have identical metadata at each epoch.
     pub(super) fn compare_metadata(&self) {
-        for machine in &self.machines {
+        for machine in &self.cluster.machines {
             let Some(node) = machine.node() else { continue };
             let state = node.metadata().state();
             if state.schema.keyspace("sim").is_some() {
@@ -408,7 +409,7 @@ impl Cluster {
         let deadline = self.now() + RECOVERY_TIMEOUT;
         loop {
             let mut states = Vec::new();
-            for machine in self.machines.iter().filter(|machine| machine.is_member()) {
+            for machine in self.cluster.machines.iter().filter(|machine| machine.is_member()) {
                 let node = machine.node().ok_or("a node is down")?;
                 let state = node.metadata().state();
                 states.push((state.epoch, state.schema.schema_version, state.encode()));

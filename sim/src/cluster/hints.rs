@@ -7,16 +7,13 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use super::Cluster;
+use super::Simulation;
 use super::oracle::{Timestamp, Write};
 use crate::workload::locked;
 
 /// Covers a timed-out delivery (10 s), the longest retry backoff (10 s) and a margin.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
-/// Time for a healthy coordinator to persist a hint: the 2 s write timeout, the 1 s flush
-/// interval and a margin.
-pub(super) const HINT_PERSIST_TIME: Duration = Duration::from_secs(4);
 
 /// Coverage of the hint convergence check, in pairs of an acknowledged row write and a replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -41,7 +38,7 @@ pub(crate) struct AcknowledgedWrite {
 /// The minimum timestamp required, by node and key.
 type RequiredWrites = BTreeMap<usize, BTreeMap<u64, Timestamp>>;
 
-impl Cluster {
+impl Simulation {
     pub(super) fn await_hint_convergence(&self) -> Result<(), String> {
         let (mut missing, coverage) = self.required_writes()?;
         self.hint_coverage.set(Some(coverage));
@@ -74,7 +71,8 @@ impl Cluster {
         let current = self.current_ownership()?;
         for acknowledged in &locked(&self.oracle).acknowledged_writes {
             let AcknowledgedWrite { write, coordinator, in_flight, reached_quorum } = acknowledged;
-            let coordinator = self.machines.get(*coordinator).ok_or("unknown coordinator")?;
+            let coordinator =
+                self.cluster.machines.get(*coordinator).ok_or("unknown coordinator")?;
             for (key, _) in &write.keys {
                 for host in current.replicas(*key) {
                     let is_new = || history.iter().any(|past| !past.replicas(*key).contains(&host));

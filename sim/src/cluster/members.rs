@@ -7,9 +7,9 @@ use helenus_cluster::state::ClusterState;
 use helenus_common::HostId;
 use helenus_storage::sstable::murmur3_token;
 
-use super::machine::Machine;
 use super::workload::partition_key;
-use super::{Cluster, RANGE_MOVEMENT_TIMEOUT, STEP};
+use super::{RANGE_MOVEMENT_TIMEOUT, STEP, Simulation};
+use crate::harness::machine::Machine;
 use crate::workload::locked;
 
 /// Natural replicas of the workload's keyspace at one metadata epoch.
@@ -38,7 +38,7 @@ impl Ownership {
     }
 }
 
-impl Cluster {
+impl Simulation {
     /// Returns the initial replication factor.
     pub(super) fn initial_replication_factor(&self) -> usize {
         self.options.nodes.min(self.options.replication_factor)
@@ -51,7 +51,7 @@ impl Cluster {
 
     /// Returns the members that satisfy `predicate`.
     pub(super) fn members_where(&self, predicate: impl Fn(&Machine) -> bool) -> Vec<usize> {
-        let members = self.machines.iter().filter(|machine| machine.is_member());
+        let members = self.cluster.machines.iter().filter(|machine| machine.is_member());
         members.filter(|machine| predicate(machine)).map(|machine| machine.number).collect()
     }
 
@@ -63,12 +63,13 @@ impl Cluster {
     /// Decommissions the node if enough others remain for all replicas.
     pub(super) fn request_decommission(&self, machine: &Machine) {
         let stays = |other: &&Machine| other.is_member() && !other.should_leave();
-        let others = self.machines.iter().filter(stays).filter(|m| m.number != machine.number);
+        let others =
+            self.cluster.machines.iter().filter(stays).filter(|m| m.number != machine.number);
         let others: Vec<&Machine> = others.collect();
         if machine.is_member() && self.can_have_all_replicas(&others) {
             machine.decommission();
         } else {
-            self.log.append(&format!(
+            self.cluster.log.append(&format!(
                 "--- node {} is not decommissioned: too few nodes would remain",
                 machine.number
             ));
@@ -79,7 +80,7 @@ impl Cluster {
     /// cannot rejoin.
     pub(super) fn await_left(&self) -> Result<(), String> {
         self.await_decommissions("did not finish decommissioning")?;
-        for machine in self.machines.iter().filter(|machine| machine.has_left()) {
+        for machine in self.cluster.machines.iter().filter(|machine| machine.has_left()) {
             machine.start_after_leaving();
         }
         self.await_decommissions("rejoined after decommission")
@@ -89,16 +90,19 @@ impl Cluster {
         let deadline = self.now() + RANGE_MOVEMENT_TIMEOUT;
         loop {
             let stays = |machine: &&Machine| machine.should_leave() && !machine.has_left();
-            let Some(machine) = self.machines.iter().find(stays) else { return Ok(()) };
+            let Some(machine) = self.cluster.machines.iter().find(stays) else { return Ok(()) };
             if self.now() > deadline {
-                return Err(format!("node {} {failure}: {:?}", machine.number, self.runtime));
+                return Err(format!(
+                    "node {} {failure}: {:?}",
+                    machine.number, self.cluster.runtime
+                ));
             }
             self.run_for(STEP)?;
         }
     }
 
     pub(super) fn current_ownership(&self) -> Result<Ownership, String> {
-        let node = self.machines.get(self.any_member()).and_then(Machine::node);
+        let node = self.cluster.machines.get(self.any_member()).and_then(Machine::node);
         Ownership::new(&node.ok_or("a member is down")?.metadata().state())
     }
 
@@ -110,7 +114,7 @@ impl Cluster {
     pub(super) fn node_number(&self, host: HostId) -> Result<usize, String> {
         let is_host =
             |machine: &Machine| machine.node().is_some_and(|node| node.identity().host_id == host);
-        let number = self.machines.iter().position(is_host);
+        let number = self.cluster.machines.iter().position(is_host);
         number.ok_or_else(|| format!("ring member {host} is not running"))
     }
 }

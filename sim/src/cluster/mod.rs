@@ -11,19 +11,14 @@
 
 mod check;
 mod claims;
-mod client;
 mod consistency;
 mod faults;
 mod hints;
-mod injected_bug;
-mod log;
-mod machine;
 mod members;
 mod oracle;
 mod private_table;
 mod progress;
 mod purge;
-mod reorder;
 mod replication;
 mod workload;
 
@@ -36,31 +31,32 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use helenus_cluster::state::ClusterState;
-use helenus_common::config::Config;
-use helenus_platform::clock::{Clock, ManualClock};
+use helenus_common::config::{Config, DurabilityMode};
 use helenus_platform::disk::PowerCutOptions;
-use helenus_platform::net::{Latency, SimNetwork};
+use helenus_platform::net::Latency;
 use helenus_platform::random::{Random, SeededRandom};
-use helenus_platform::runtime::{Runtime, SimRuntime};
+use helenus_platform::runtime::Runtime;
 use parking_lot::Mutex;
 
+pub use crate::harness::InjectedBug;
 pub use faults::{Fault, FaultKind, FaultSet};
 pub use hints::HintCoverage;
-pub use injected_bug::InjectedBug;
 pub use progress::Progress;
 
+use crate::harness::{Machine, POLLS_MAX, SimCluster, machine};
 use crate::workload::locked;
 use consistency::ConsistencyModel;
-use log::EventLog;
-use machine::{Machine, STARTUP_TIMEOUT};
 use oracle::Oracle;
 use replication::ReplicationQueue;
 use workload::{ClientTask, WorkloadContext};
 
-/// 2026-01-01, in microseconds since the Unix epoch.
-const START_MICROS: i64 = 1_767_225_600_000_000;
-/// Poll count after which a future is considered stuck.
-const POLLS_MAX: u64 = 50_000_000;
+/// Data center names.
+const LOCAL_DC: &str = "near";
+const REMOTE_DC: &str = "far";
+/// Small, so that unbounded queue growth is detected. A hint batch must fit in one eighth of it.
+const SEND_QUEUE_BYTES: usize = 2 << 20;
+/// Time allowed for startup without faults.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time allowed for a bootstrap or decommission to finish after all faults end.
 const RANGE_MOVEMENT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Interval between harness checks.
@@ -168,6 +164,25 @@ impl Options {
         plan
     }
 
+    /// Configures small buffers, so that a short run flushes, compacts and reads from disk.
+    fn configure_node(&self, number: usize, config: &mut Config) {
+        let data_center = if self.multi_dc && number > 0 { REMOTE_DC } else { LOCAL_DC };
+        config.seeds.truncate(self.nodes);
+        *config = Config {
+            data_center: data_center.to_owned(),
+            rack: format!("rack{}", number % 3),
+            durability: DurabilityMode::Group,
+            segment_bytes: 1 << 17,
+            memtable_flush_bytes: 8 << 10,
+            memtable_total_bytes: 1 << 20,
+            block_cache_bytes: 4 << 10,
+            fetch_threads: 2,
+            stream_throughput: self.stream_bytes_per_second,
+            send_queue_bytes: SEND_QUEUE_BYTES,
+            ..config.clone()
+        };
+    }
+
     /// Returns the number of machines, including those that join later.
     fn machines(&self) -> usize {
         self.nodes + if self.topology_changes { faults::JOINING_NODES_MAX } else { 0 }
@@ -213,26 +228,24 @@ pub fn run(options: &Options) -> Report {
 /// Runs one simulation with the given fault plan.
 #[must_use]
 pub fn run_plan(options: &Options, plan: &[Fault]) -> Report {
-    let cluster = Cluster::new(options);
-    let result = catch_unwind(AssertUnwindSafe(|| {
-        tracing::subscriber::with_default(cluster.log.clone(), || cluster.simulate(plan))
-    }));
+    let simulation = Simulation::new(options);
+    let result = catch_unwind(AssertUnwindSafe(|| simulation.simulate(plan)));
     let outcome = result.unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
         Err(format!("panic: {}", text.unwrap_or("unknown payload")))
     });
-    let mut oracle = locked(&cluster.oracle);
+    let mut oracle = locked(&simulation.oracle);
     if let Err(message) = outcome {
         oracle.record_violation(message);
     }
     Report {
-        trace_hash: cluster.runtime.trace_hash(),
+        trace_hash: simulation.cluster.runtime.trace_hash(),
         checks: oracle.checks(),
-        progress_during_faults: cluster.progress_during_faults.get(),
-        hint_coverage: cluster.hint_coverage.get(),
+        progress_during_faults: simulation.progress_during_faults.get(),
+        hint_coverage: simulation.hint_coverage.get(),
         violations: oracle.violations().to_vec(),
-        history: cluster.log.lines(),
+        history: simulation.cluster.log.lines(),
     }
 }
 
@@ -272,15 +285,11 @@ struct PendingPowerCut {
     until: Duration,
 }
 
-struct Cluster {
+/// One run: a cluster, its workload's oracle and the state of the invariant checks.
+struct Simulation {
     options: Options,
-    random: SeededRandom,
-    clock: Arc<ManualClock>,
-    runtime: SimRuntime,
-    network: SimNetwork,
-    machines: Vec<Machine>,
+    cluster: SimCluster,
     oracle: Arc<Mutex<Oracle>>,
-    log: EventLog,
     /// Pending replication changes.
     replication_queue: Arc<Mutex<ReplicationQueue>>,
     /// Encoded metadata by epoch, as observed on any node.
@@ -292,22 +301,24 @@ struct Cluster {
     hint_coverage: Cell<Option<HintCoverage>>,
 }
 
-impl Cluster {
+impl Simulation {
     fn new(options: &Options) -> Self {
-        let random = SeededRandom::new(options.seed);
-        let clock = Arc::new(ManualClock::new(START_MICROS));
-        let runtime = SimRuntime::new(random.next_u64(), clock.clone());
-        let shared: Arc<dyn Runtime> = Arc::new(runtime.clone());
-        let network = SimNetwork::new(random.next_u64(), shared, clock.clone());
-        let machine = |number| Machine::new(number, options, &clock, &runtime, &network, &random);
+        let mut cluster = SimCluster::new(options.seed, options.machines())
+            .configure(|number, config| options.configure_node(number, config));
+        for machine in &mut cluster.machines {
+            machine.disk.set_cache_miss_probability(0.2);
+            machine.injected_bug = options.injected_bug;
+            if machine.number >= options.nodes {
+                machine.set_absent();
+            }
+        }
         // A sole replica that acknowledged a write may lose the range.
         let ignore_weak_acks =
             options.replication_changes || (options.multi_dc && options.topology_changes);
         let mut oracle = Oracle::new(ignore_weak_acks);
         oracle.set_ownership_may_change(options.topology_changes || options.replication_changes);
-        Cluster {
-            machines: (0..options.machines()).map(machine).collect(),
-            log: EventLog::new(runtime.clone(), clock.clone()),
+        Simulation {
+            cluster,
             options: options.clone(),
             oracle: Arc::new(Mutex::new(oracle)),
             replication_queue: Arc::default(),
@@ -316,21 +327,17 @@ impl Cluster {
             ownerships: Mutex::default(),
             progress_during_faults: Cell::default(),
             hint_coverage: Cell::default(),
-            random,
-            clock,
-            runtime,
-            network,
         }
     }
 
     fn shared(&self) -> WorkloadContext {
         WorkloadContext {
             oracle: self.oracle.clone(),
-            log: self.log.clone(),
-            runtime: self.runtime.clone(),
-            clock: self.clock.clone(),
-            network: self.network.clone(),
-            nodes: self.machines.iter().map(Machine::handle).collect(),
+            log: self.cluster.log.clone(),
+            runtime: self.cluster.runtime.clone(),
+            clock: self.cluster.clock.clone(),
+            network: self.cluster.network.clone(),
+            nodes: self.cluster.machines.iter().map(Machine::handle).collect(),
             consistency_model: ConsistencyModel::new(
                 &self.options,
                 self.initial_replication_factor(),
@@ -344,20 +351,20 @@ impl Cluster {
 
     /// Runs the whole simulation.
     fn simulate(&self, plan: &[Fault]) -> Result<(), String> {
-        for machine in &self.machines {
+        for machine in &self.cluster.machines {
             if !machine.is_member() {
                 continue;
             }
             machine.start();
-            self.run_for(Duration::from_millis(self.random.below(300)))?;
+            self.run_for(Duration::from_millis(self.cluster.random.below(300)))?;
         }
         self.await_all_serving(STARTUP_TIMEOUT)?;
         self.create_tables()?;
         let shared = self.shared();
         for number in 0..self.options.clients {
             shared.active_clients.fetch_add(1, Ordering::SeqCst);
-            let client = ClientTask::new(number, self.random.next_u64(), shared.clone());
-            self.runtime.spawn("client", Box::pin(client.run()));
+            let client = ClientTask::new(number, self.cluster.random.next_u64(), shared.clone());
+            self.cluster.runtime.spawn("client", Box::pin(client.run()));
         }
         self.await_progress("before faults")?;
         self.inject_faults(plan)?;
@@ -378,7 +385,7 @@ impl Cluster {
     }
 
     fn now(&self) -> Duration {
-        self.clock.monotonic()
+        self.cluster.now()
     }
 
     /// Advances time while checking metadata consistency, queue limits and node failures.
@@ -386,13 +393,16 @@ impl Cluster {
         let end = self.now() + duration;
         while self.now() < end {
             let before = self.now();
-            self.runtime.run_for(STEP.min(end.saturating_sub(before)));
+            self.cluster.runtime.run_for(STEP.min(end.saturating_sub(before)));
             if self.now() == before {
-                return Err(format!("simulation made no progress: {:?}", self.runtime));
+                return Err(format!("simulation made no progress: {:?}", self.cluster.runtime));
             }
-            for machine in &self.machines {
-                if let Some(reason) = machine.take_failure() {
+            for machine in &self.cluster.machines {
+                if let Some(reason) = machine.failure() {
                     return Err(format!("node {}: {reason}", machine.number));
+                }
+                if machine.has_left() && !machine.should_leave() {
+                    return Err(format!("node {} left without a request", machine.number));
                 }
             }
             let mut last_compared = locked(&self.last_compared);
@@ -423,7 +433,7 @@ impl Cluster {
                 continue;
             }
             let is_due = |cut: &PendingPowerCut| {
-                let disk = self.machines.get(cut.node).map(|machine| &machine.disk);
+                let disk = self.cluster.machines.get(cut.node).map(|machine| &machine.disk);
                 self.now() >= cut.until || disk.is_some_and(|disk| disk.is_powered_off())
             };
             for cut in pending_cuts.extract_if(.., |cut| is_due(cut)) {
@@ -437,8 +447,8 @@ impl Cluster {
     }
 
     fn cut_power(&self, cut: &PendingPowerCut) {
-        let Some(machine) = self.machines.get(cut.node) else { return };
-        self.log.append(&format!("--- node {} loses power", cut.node));
+        let Some(machine) = self.cluster.machines.get(cut.node) else { return };
+        self.cluster.log.append(&format!("--- node {} loses power", cut.node));
         machine.lose_power(cut.options);
     }
 
@@ -447,9 +457,11 @@ impl Cluster {
             Action::Begin(kind) => (kind, true),
             Action::End(kind) => (kind, false),
         };
-        self.log.append(&format!("--- {} {kind:?}", if begins { "begins:" } else { "ends:" }));
+        self.cluster
+            .log
+            .append(&format!("--- {} {kind:?}", if begins { "begins:" } else { "ends:" }));
         let ip = |node: usize| machine::ip(node);
-        let Some(machine) = self.machines.get(primary_node(kind)) else { return };
+        let Some(machine) = self.cluster.machines.get(primary_node(kind)) else { return };
         match (kind, begins) {
             (FaultKind::Kill(_), true) => machine.kill(),
             (FaultKind::PowerCut { node, syncs, torn, reorder }, true) => {
@@ -474,14 +486,18 @@ impl Cluster {
                 machine.group.pause();
             }
             (FaultKind::Pause(_), false) => machine.group.resume(),
-            (FaultKind::Isolate(node), true) => self.network.isolate(ip(*node)),
+            (FaultKind::Isolate(node), true) => self.cluster.network.isolate(ip(*node)),
             (FaultKind::Isolate(node), false) => self.reconnect(*node),
-            (FaultKind::CutOneWay(from, to), true) => self.network.cut(ip(*from), ip(*to)),
-            (FaultKind::CutOneWay(from, to), false) => self.network.heal(ip(*from), ip(*to)),
-            (FaultKind::Cut(from, to), true) => self.network.partition(&[ip(*from)], &[ip(*to)]),
+            (FaultKind::CutOneWay(from, to), true) => self.cluster.network.cut(ip(*from), ip(*to)),
+            (FaultKind::CutOneWay(from, to), false) => {
+                self.cluster.network.heal(ip(*from), ip(*to))
+            }
+            (FaultKind::Cut(from, to), true) => {
+                self.cluster.network.partition(&[ip(*from)], &[ip(*to)])
+            }
             (FaultKind::Cut(from, to), false) => {
-                self.network.heal(ip(*from), ip(*to));
-                self.network.heal(ip(*to), ip(*from));
+                self.cluster.network.heal(ip(*from), ip(*to));
+                self.cluster.network.heal(ip(*to), ip(*from));
             }
             (FaultKind::SlowLink(from, to, max_delay), _) => {
                 let slow = Latency {
@@ -491,10 +507,10 @@ impl Cluster {
                     ..Latency::default()
                 };
                 let delays = if begins { slow } else { Latency::default() };
-                self.network.set_link_latency(ip(*from), ip(*to), delays);
+                self.cluster.network.set_link_latency(ip(*from), ip(*to), delays);
             }
             (FaultKind::Reorder(_), begins) => machine.set_reordering(begins),
-            (FaultKind::Reset(one, other), _) => self.network.reset(ip(*one), ip(*other)),
+            (FaultKind::Reset(one, other), _) => self.cluster.network.reset(ip(*one), ip(*other)),
             (FaultKind::ClockSkew(_, micros), true) => machine.group.step_wall(*micros),
             (FaultKind::ClockSkew(_, micros), false) => machine.group.step_wall(-micros),
             (FaultKind::ClockDrift(_, rate), true) => machine.group.set_drift(*rate),
@@ -523,25 +539,25 @@ impl Cluster {
         }
     }
 
-    /// Undoes [`SimNetwork::isolate`].
+    /// Undoes the isolation of a node from its peers and clients.
     fn reconnect(&self, node: usize) {
         let clients = (0..self.options.clients).map(|client| {
             std::net::IpAddr::from([10, 0, 1, u8::try_from(client + 1).unwrap_or(u8::MAX)])
         });
-        let others = (0..self.machines.len()).map(machine::ip).chain(clients);
+        let others = (0..self.cluster.machines.len()).map(machine::ip).chain(clients);
         for other in others.filter(|other| *other != machine::ip(node)) {
-            self.network.heal(machine::ip(node), other);
-            self.network.heal(other, machine::ip(node));
+            self.cluster.network.heal(machine::ip(node), other);
+            self.cluster.network.heal(other, machine::ip(node));
         }
     }
 
     /// Ends all faults.
     fn heal(&self) {
-        self.log.append("--- all faults end");
-        self.network.heal_all();
-        for machine in &self.machines {
-            for other in &self.machines {
-                self.network.set_link_latency(machine.ip, other.ip, Latency::default());
+        self.cluster.log.append("--- all faults end");
+        self.cluster.network.heal_all();
+        for machine in &self.cluster.machines {
+            for other in &self.cluster.machines {
+                self.cluster.network.set_link_latency(machine.ip(), other.ip(), Latency::default());
             }
             machine.group.resume();
             machine.group.set_worker_delay(Duration::ZERO);
@@ -560,7 +576,7 @@ impl Cluster {
         description: &str,
         future: impl Future<Output = Result<T, String>> + Send + 'static,
     ) -> Result<T, String> {
-        let result = self.runtime.block_on(POLLS_MAX, future);
+        let result = self.cluster.runtime.block_on(POLLS_MAX, future);
         result
             .map_err(|stall| format!("{description}: {stall}"))?
             .map_err(|reason| format!("{description}: {reason}"))

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::{Cluster, STEP};
+use super::{STEP, Simulation};
 use crate::workload::locked;
 
 /// Long enough for a request and a connection attempt to time out first.
@@ -34,7 +34,7 @@ impl Progress {
     }
 }
 
-impl Cluster {
+impl Simulation {
     /// Returns the progress since the previous call.
     pub(super) fn take_progress(&self) -> Progress {
         std::mem::take(&mut locked(&self.oracle).progress)

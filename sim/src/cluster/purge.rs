@@ -7,7 +7,7 @@ use helenus_node::Node;
 use helenus_storage::model::TableId;
 
 use super::workload::Inspector;
-use super::{Cluster, STEP};
+use super::{STEP, Simulation};
 
 /// Tables whose tombstones are purged.
 const TABLES: [&str; 2] = ["rows", "quiet"];
@@ -17,7 +17,7 @@ const GRACE_SECONDS: u64 = 2;
 const PURGE_TIMEOUT: Duration = Duration::from_secs(90);
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(5);
 
-impl Cluster {
+impl Simulation {
     /// Purges all tombstones on every node. Replicas must be consistent first.
     pub(super) fn purge_tombstones(&self) -> Result<(), String> {
         let node = self.any_member();
@@ -39,11 +39,11 @@ impl Cluster {
             self.run_for(COMPACTION_INTERVAL)?;
             let mut remaining = 0;
             for number in self.members() {
-                let node = self.machines.get(number).and_then(|machine| machine.node());
+                let node = self.cluster.machines.get(number).and_then(|machine| machine.node());
                 remaining += self.compact(&node.ok_or("a node is down")?, deadline)?;
             }
             if remaining == 0 {
-                self.log.append("--- all tombstones purged");
+                self.cluster.log.append("--- all tombstones purged");
                 return Ok(());
             }
             if self.now() > deadline {

@@ -13,10 +13,10 @@ use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::runtime::{Runtime, SimRuntime};
 use parking_lot::Mutex;
 
-use super::client::{Client, QueryParams};
-use super::log::EventLog;
-use super::machine::{self, LOCAL_DC, Machine, REMOTE_DC};
-use super::{Cluster, RANGE_MOVEMENT_TIMEOUT};
+use super::{LOCAL_DC, RANGE_MOVEMENT_TIMEOUT, REMOTE_DC, Simulation};
+use crate::harness::client::{Client, QueryParams};
+use crate::harness::log::EventLog;
+use crate::harness::machine::{self, Machine};
 use crate::workload::locked;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -74,7 +74,7 @@ impl Operator {
     }
 }
 
-impl Cluster {
+impl Simulation {
     /// Splits a replication factor across data centers. The single local node replicates
     /// everything, so its writes are forwarded within the remote data center.
     fn replicas_by_data_center(&self, replicas: usize) -> Vec<(&'static str, usize)> {
@@ -106,7 +106,8 @@ impl Cluster {
 
     /// Returns whether `machines` suffice for the initial replication factor.
     pub(super) fn can_have_all_replicas(&self, machines: &[&Machine]) -> bool {
-        let nodes_in = |name: &str| machines.iter().filter(|m| m.data_center == name).count();
+        let nodes_in =
+            |name: &str| machines.iter().filter(|m| m.config.data_center == name).count();
         let factors_by_dc = self.replicas_by_data_center(self.initial_replication_factor());
         machines.len() >= self.initial_replication_factor()
             && (!self.options.network_topology_strategy
@@ -128,12 +129,12 @@ impl Cluster {
         let operator = Operator {
             queue: self.replication_queue.clone(),
             random: SeededRandom::new(self.options.seed ^ 0x9e7a_7045),
-            runtime: self.runtime.clone(),
-            network: self.network.clone(),
-            log: self.log.clone(),
-            nodes: self.machines.len(),
+            runtime: self.cluster.runtime.clone(),
+            network: self.cluster.network.clone(),
+            log: self.cluster.log.clone(),
+            nodes: self.cluster.machines.len(),
         };
-        self.runtime.spawn("operator", Box::pin(operator.run()));
+        self.cluster.runtime.spawn("operator", Box::pin(operator.run()));
     }
 
     /// Waits until the last requested replication is in effect on all members.

@@ -18,13 +18,13 @@ use helenus_platform::runtime::{Runtime, SimRuntime};
 use parking_lot::Mutex;
 
 use super::Workload;
-use super::client::{Client, QueryError, QueryParams};
 use super::consistency::ConsistencyModel;
 use super::hints::AcknowledgedWrite;
-use super::log::EventLog;
-use super::machine::{self, NodeHandle};
 use super::oracle::{Guarantee, Oracle, Value, Write};
 use super::private_table::PrivateTable;
+use crate::harness::client::{Client, QueryError, QueryParams};
+use crate::harness::log::EventLog;
+use crate::harness::machine::{self, NodeHandle};
 use crate::workload::locked;
 
 const PARTITIONS: u64 = 8;

@@ -1,7 +1,9 @@
 //! Single-node simulations: determinism, durability guarantees and detection of injected bugs.
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod cluster;
 mod directed;
+mod node;
 
 use helenus_common::config::DurabilityMode;
 use helenus_sim::{InjectedBug, Options, run};

@@ -19,8 +19,6 @@ mod decommission;
 mod discovery;
 mod messaging;
 mod start;
-#[cfg(test)]
-mod tests;
 mod topology_events;
 mod watch;
 

@@ -10,8 +10,8 @@ use helenus_platform::runtime::Runtime;
 
 use super::{ClientTask, bigint};
 use crate::cluster::RECOVERY_TIMEOUT;
-use crate::cluster::client::{QueryError, QueryParams};
 use crate::cluster::private_table::{Cells, PrivateTable};
+use crate::harness::client::{QueryError, QueryParams};
 use crate::workload::locked;
 
 /// Maximum number of non-key columns per table.

@@ -108,13 +108,22 @@ impl Client {
             paging_state: params.page.and_then(|(_, state)| state),
             ..QueryOptions::default()
         };
+        self.execute(text, options).await.map_err(QueryError::Unknown)?.map_err(classify_error)
+    }
+
+    /// Executes a statement. The outer error means that the node sent no valid response.
+    pub(crate) async fn execute(
+        &mut self,
+        text: &str,
+        options: QueryOptions<'_>,
+    ) -> Result<Result<Rows, ErrorBody>, String> {
         let query = Box::pin(self.connection.query(text, options));
         match run_with_timeout(&self.runtime, self.timeout, query).await {
-            Some(Ok(ResultBody::Rows(rows))) => Ok(rows),
-            Some(Ok(_)) => Ok(Rows::default()),
-            Some(Err(ClientError::Server(error))) => Err(classify_error(error)),
-            Some(Err(error)) => Err(QueryError::Unknown(error.to_string())),
-            None => Err(QueryError::Unknown("request timed out".to_owned())),
+            Some(Ok(ResultBody::Rows(rows))) => Ok(Ok(rows)),
+            Some(Ok(_)) => Ok(Ok(Rows::default())),
+            Some(Err(ClientError::Server(error))) => Ok(Err(error)),
+            Some(Err(error)) => Err(error.to_string()),
+            None => Err("request timed out".to_owned()),
         }
     }
 }

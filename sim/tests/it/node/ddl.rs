@@ -1,34 +1,29 @@
 //! Schema changes that affect every replica and must survive a restart.
 
-use cql_lite::wire::{Consistency, ResultBody};
+use std::time::Duration;
 
-use super::*;
-use crate::tests::run_at;
+use cql_lite::wire::Consistency;
 use helenus_cluster::state::ClusterState;
+use helenus_sim::SimCluster;
 
-fn run(cluster: &TestCluster, statement: &str) {
-    run_at(&cluster.node(0), statement, Consistency::All).unwrap();
+fn run(cluster: &SimCluster, statement: &str) {
+    cluster.execute(0, statement, Consistency::All).unwrap();
 }
 
 #[track_caller]
-fn assert_row_count(cluster: &TestCluster, expected: usize) {
+fn assert_row_count(cluster: &SimCluster, expected: usize) {
     for node in 0..3 {
         for consistency in [Consistency::One, Consistency::All] {
-            let result = run_at(&cluster.node(node), "SELECT k FROM k.t", consistency).unwrap();
-            let ResultBody::Rows(rows) = result else { panic!("{result:?}") };
-            assert_eq!(rows.len(), expected, "node {node} at {consistency:?}");
+            let rows = cluster.count_rows(node, "SELECT k FROM k.t", consistency);
+            assert_eq!(rows, expected, "node {node} at {consistency:?}");
         }
     }
 }
 
 #[test]
 fn dropped_cells_stay_hidden_on_every_replica_after_a_restart() {
-    let mut cluster = TestCluster::three_nodes(7);
-    run(
-        &cluster,
-        "CREATE KEYSPACE k WITH replication = \
-         {'class': 'SimpleStrategy', 'replication_factor': 3}",
-    );
+    let cluster = SimCluster::new(7, 3).started();
+    cluster.create_keyspace("k", 3);
     run(&cluster, "CREATE TABLE k.t (k int PRIMARY KEY, v int)");
     run(&cluster, "UPDATE k.t SET v = 1 WHERE k = 1");
     run(&cluster, "UPDATE k.t USING TIMESTAMP 9000000000000000 SET v = 2 WHERE k = 2");
@@ -36,18 +31,16 @@ fn dropped_cells_stay_hidden_on_every_replica_after_a_restart() {
         run(&cluster, statement);
         assert_row_count(&cluster, rows);
         cluster.crash(2);
-        cluster.runtime.run_for(Duration::from_secs(10));
-        cluster.start_node(2, &[0, 1]);
-        cluster.run_until("node 2 is up", |cluster| {
-            cluster.has_started(2) && cluster.pairs_seen_down().is_empty()
-        });
+        cluster.run_for(Duration::from_secs(10));
+        cluster.start(2);
+        cluster.await_all_up();
         assert_row_count(&cluster, rows);
     }
 }
 
 #[test]
 fn system_keyspace_replication_is_persisted_without_a_range_movement() {
-    let cluster = TestCluster::three_nodes(7);
+    let cluster = SimCluster::new(7, 3).started();
     let replication = "{'class': 'SimpleStrategy', 'replication_factor': 5}";
     for name in ["system_auth", "system_distributed", "system_traces"] {
         let before = cluster.node(0).metadata().state();

@@ -3,12 +3,11 @@
 use std::cell::{Cell, RefCell};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use helenus_common::config::{Config, DurabilityMode};
+use helenus_common::config::Config;
 use helenus_node::{Node, Platform, ServerHandle, ShutdownReason};
 use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::disk::{Disk, FaultyDisk, PowerCutOptions};
@@ -17,19 +16,16 @@ use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::runtime::{SimGroup, SimRuntime};
 use parking_lot::Mutex;
 
-use super::Options;
-use super::hints::HINT_PERSIST_TIME;
+use super::client::Client;
 use super::injected_bug::{BuggyDisk, InjectedBug};
 use super::reorder::{Reordering, ReorderingNetwork};
 use crate::workload::locked;
 
 pub(crate) const CQL_PORT: u16 = 9042;
 const INTERNODE_PORT: u16 = 7000;
-/// Data center names.
-pub(crate) const LOCAL_DC: &str = "near";
-pub(crate) const REMOTE_DC: &str = "far";
-/// Small, so that unbounded queue growth is detected. A hint batch must fit in one eighth of it.
-const SEND_QUEUE_BYTES: usize = 2 << 20;
+/// Time for a healthy coordinator to persist a hint: the 2 s write timeout, the 1 s flush
+/// interval and a margin.
+const HINT_PERSIST_TIME: Duration = Duration::from_secs(4);
 const DECOMMISSION_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Fragment of the startup error of a decommissioned node.
@@ -45,7 +41,7 @@ enum NodeStatus {
     Starting,
     /// The node and its listener.
     Serving(Node, ServerHandle),
-    /// Decommissioned and shutting down.
+    /// Shutting down cleanly.
     Stopping,
     /// Decommissioned and stopped.
     Left,
@@ -77,15 +73,19 @@ impl NodeHandle {
     }
 }
 
-pub(crate) struct Machine {
+/// A simulated machine that runs one node.
+pub struct Machine {
+    /// The configuration for the next start.
+    pub config: Config,
+    /// The disk, which may be replaced while the node is down.
+    pub disk: FaultyDisk,
+    /// The node's tasks and clock, for pauses, slow disks and clock skew.
+    pub group: SimGroup,
     pub(crate) number: usize,
-    pub(crate) ip: IpAddr,
-    pub(crate) disk: FaultyDisk,
-    pub(crate) group: SimGroup,
+    pub(crate) injected_bug: Option<InjectedBug>,
+    /// The harness's idle connection to the node.
+    pub(super) client: Cell<Option<Client>>,
     network: SimNetwork,
-    seeds: String,
-    pub(crate) data_center: &'static str,
-    injected_bug: Option<InjectedBug>,
     random: SeededRandom,
     status: SharedStatus,
     /// Whether a decommission was requested.
@@ -94,7 +94,6 @@ pub(crate) struct Machine {
     disk_failed: Arc<AtomicBool>,
     /// Whether inbound internode messages are reordered.
     reordering: Arc<AtomicBool>,
-    stream_bytes_per_second: usize,
     clock: Arc<ManualClock>,
     /// Start of the first pause or disk fault, either of which can delay hint flushes.
     first_stall: Cell<Option<Duration>>,
@@ -111,67 +110,50 @@ impl Machine {
     /// Creates a machine with an empty disk.
     pub(crate) fn new(
         number: usize,
-        options: &Options,
+        seeds: Vec<String>,
         clock: &Arc<ManualClock>,
         runtime: &SimRuntime,
         network: &SimNetwork,
         random: &dyn Random,
     ) -> Self {
-        let disk = FaultyDisk::new(random.next_u64());
-        disk.set_cache_miss_probability(0.2);
-        let seeds: Vec<String> = (0..options.nodes).map(|other| ip(other).to_string()).collect();
-        let initial_status =
-            if number < options.nodes { NodeStatus::Down } else { NodeStatus::Absent };
+        let config = Config {
+            data_dir: "/data".into(),
+            listen_address: ip(number),
+            cql_port: CQL_PORT,
+            internode_port: INTERNODE_PORT,
+            metrics_port: 0,
+            seeds,
+            segment_bytes: 1 << 16,
+            // A snapshot blocks on a flush inside a statement, which would deadlock a single
+            // thread.
+            auto_snapshot: false,
+            ..Config::default()
+        };
         Machine {
-            number,
-            ip: ip(number),
-            disk,
+            config,
+            disk: FaultyDisk::new(random.next_u64()),
             group: runtime.group(&format!("node {number}")),
+            number,
+            injected_bug: None,
+            client: Cell::default(),
             network: network.clone(),
-            seeds: seeds.join(","),
-            data_center: if options.multi_dc && number > 0 { REMOTE_DC } else { LOCAL_DC },
-            injected_bug: options.injected_bug,
             random: SeededRandom::new(random.next_u64()),
-            status: Arc::new(Mutex::new(initial_status)),
+            status: Arc::default(),
             should_leave: Arc::default(),
             disk_failed: Arc::default(),
             reordering: Arc::default(),
-            stream_bytes_per_second: options.stream_bytes_per_second,
             clock: clock.clone(),
             first_stall: Cell::default(),
             hint_loss_windows: RefCell::default(),
         }
     }
 
-    fn config(&self) -> Result<Config, String> {
-        let mut config = Config {
-            data_dir: PathBuf::from("/data"),
-            listen_address: self.ip,
-            cql_port: CQL_PORT,
-            metrics_port: 0,
-            data_center: self.data_center.to_owned(),
-            rack: format!("rack{}", self.number % 3),
-            durability: DurabilityMode::Group,
-            segment_bytes: 1 << 17,
-            memtable_flush_bytes: 8 << 10,
-            memtable_total_bytes: 1 << 20,
-            // Small, so that reads wait for the disk and overlap.
-            block_cache_bytes: 4 << 10,
-            fetch_threads: 2,
-            stream_throughput: self.stream_bytes_per_second,
-            send_queue_bytes: SEND_QUEUE_BYTES,
-            // A snapshot blocks on a flush inside a statement, which would deadlock a single
-            // thread.
-            auto_snapshot: false,
-            ..Config::default()
-        };
-        config.set("cluster.seeds", &self.seeds)?;
-        config.set("listen.internode_port", &INTERNODE_PORT.to_string())?;
-        Ok(config)
+    pub(crate) fn ip(&self) -> IpAddr {
+        self.config.listen_address
     }
 
     pub(crate) fn address(&self) -> SocketAddr {
-        SocketAddr::new(self.ip, CQL_PORT)
+        SocketAddr::new(self.ip(), CQL_PORT)
     }
 
     /// Starts the node unless it is running.
@@ -200,18 +182,14 @@ impl Machine {
             random: Arc::new(SeededRandom::new(self.random.next_u64())),
             port: INTERNODE_PORT,
         };
-        let network = ReorderingNetwork { host: self.network.host(self.ip), reordering };
-        let (config, address, status) = (self.config(), self.address(), self.status.clone());
+        let network = ReorderingNetwork { host: self.network.host(self.ip()), reordering };
+        let (config, address, status) = (self.config.clone(), self.address(), self.status.clone());
         let (raw_disk, should_leave) = (self.disk.clone(), self.should_leave.clone());
         let disk_failed = self.disk_failed.clone();
         self.group.runtime().spawn_worker(
             "node",
             Box::pin(async move {
-                let started = match config {
-                    Ok(config) => start_node(platform, network, config, address).await,
-                    Err(error) => Err(error),
-                };
-                let (node, serving) = match started {
+                let (node, serving) = match start_node(platform, network, config, address).await {
                     Ok(started) => started,
                     // The pending power cut is about to kill it.
                     Err(_) if raw_disk.is_powered_off() => return,
@@ -235,7 +213,7 @@ impl Machine {
                     *locked(&status) = NodeStatus::Down;
                     return;
                 }
-                if reason != ShutdownReason::Left || !should_leave.load(Ordering::SeqCst) {
+                if reason != ShutdownReason::Left {
                     *locked(&status) =
                         NodeStatus::Failed(format!("stopped unexpectedly: {reason:?}"));
                     return;
@@ -258,6 +236,11 @@ impl Machine {
         if self.should_leave.load(Ordering::SeqCst) {
             self.spawn_decommission();
         }
+    }
+
+    /// Marks a machine that has never started as not being a member until [`Self::power_on`].
+    pub(crate) fn set_absent(&self) {
+        *locked(&self.status) = NodeStatus::Absent;
     }
 
     /// Powers on a new machine.
@@ -332,9 +315,28 @@ impl Machine {
         self.terminate();
     }
 
+    /// Kills the process and discards unsynced writes. Peers see a connection reset.
+    pub(super) fn crash(&self) {
+        self.disk.power_cut(PowerCutOptions::default());
+        self.terminate();
+    }
+
+    /// Returns a future that stops the client listener and closes the node.
+    pub(super) fn shut_down(&self) -> impl Future<Output = Result<(), String>> + use<> {
+        self.client.take();
+        let status = std::mem::replace(&mut *locked(&self.status), NodeStatus::Stopping);
+        async move {
+            let NodeStatus::Serving(node, server) = status else {
+                return Err("the node is not serving".to_owned());
+            };
+            server.stop().await;
+            node.close().await.map_err(|error| error.to_string())
+        }
+    }
+
     /// Cuts power. Peers see no connection reset.
     pub(crate) fn lose_power(&self, options: PowerCutOptions) {
-        self.network.isolate(self.ip);
+        self.network.isolate(self.ip());
         self.disk.power_cut(options);
         self.terminate();
     }
@@ -357,7 +359,8 @@ impl Machine {
 
     fn terminate(&self) {
         self.record_hint_loss();
-        self.network.kill(self.ip);
+        self.client.take();
+        self.network.kill(self.ip());
         self.group.kill();
         // Drop the node only after its tasks have been killed.
         let previous = {
@@ -373,7 +376,8 @@ impl Machine {
     }
 
     /// Returns the node if it is serving.
-    pub(crate) fn node(&self) -> Option<Node> {
+    #[must_use]
+    pub fn node(&self) -> Option<Node> {
         serving(&self.status)
     }
 
@@ -402,7 +406,7 @@ impl Machine {
         if self.has_disk_failed() {
             self.record_hint_loss();
         }
-        self.network.kill(self.ip);
+        self.network.kill(self.ip());
         self.group.kill();
         let mut status = locked(&self.status);
         if matches!(*status, NodeStatus::Left) {
@@ -412,14 +416,11 @@ impl Machine {
         }
     }
 
-    /// Takes the reason for the node's last unexpected stop.
-    pub(crate) fn take_failure(&self) -> Option<String> {
-        let mut status = locked(&self.status);
-        match &*status {
-            NodeStatus::Failed(_) => match std::mem::take(&mut *status) {
-                NodeStatus::Failed(reason) => Some(reason),
-                _ => None,
-            },
+    /// Returns the reason if the node failed to start or stopped unexpectedly.
+    #[must_use]
+    pub fn failure(&self) -> Option<String> {
+        match &*locked(&self.status) {
+            NodeStatus::Failed(reason) => Some(reason.clone()),
             _ => None,
         }
     }
@@ -449,6 +450,3 @@ async fn start_node(
     let serving = node.serve(network.as_ref(), address).await;
     Ok((node, serving.map_err(|error| format!("failed to serve clients: {error}"))?))
 }
-
-/// Time allowed for startup without faults.
-pub(crate) const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,0 +1,323 @@
+//! Cluster formation, joins, restarts and removal of nodes.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use cql_lite::wire::{Consistency, Event, StatusChangeKind, TopologyChangeKind};
+use helenus_cluster::members::MemberState;
+use helenus_node::admin::protocol::Command;
+use helenus_platform::net::Latency;
+use helenus_sim::SimCluster;
+
+/// Starts node 0 without seeds, so that it initializes a cluster, and leaves the others stopped.
+fn initialized(seed: u64, machines: usize) -> SimCluster {
+    let mut cluster = SimCluster::new(seed, machines);
+    cluster.start_with_seeds(0, &[]);
+    cluster.await_serving([0]);
+    cluster
+}
+
+#[test]
+fn any_start_order_forms_one_cluster() {
+    let orders = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
+    for (seed, order) in (1..).zip(orders) {
+        for delay in [Duration::ZERO, Duration::from_millis(700), Duration::from_secs(4)] {
+            let cluster = SimCluster::new(seed, 3);
+            for index in order {
+                cluster.start(index);
+                cluster.run_for(delay);
+            }
+            let start_time = cluster.now();
+            cluster.await_serving(0..3);
+            let elapsed = cluster.now() - start_time;
+            assert!(elapsed < Duration::from_secs(8), "{order:?}, {delay:?}: {elapsed:?}");
+            let cluster_id = cluster.node(0).identity().cluster_id;
+            assert!(
+                (1..3).all(|index| cluster.node(index).identity().cluster_id == cluster_id),
+                "{order:?}"
+            );
+            cluster
+                .run_until("all normal", || (0..3).all(|index| cluster.normal_count(index) == 3));
+        }
+    }
+}
+
+/// Otherwise clients get spurious UNAVAILABLE errors, and schema changes do not wait for live
+/// nodes.
+#[test]
+fn serving_nodes_see_each_other_up() {
+    for seed in 20..40 {
+        let cluster = SimCluster::new(seed, 3);
+        (0..3).for_each(|index| cluster.start(index));
+        cluster.await_serving(0..3);
+        cluster.run_for(Duration::from_millis(10));
+        assert_eq!(cluster.pairs_seen_down(), [], "seed {seed}, simultaneous start");
+        let crashed = (seed % 3) as usize;
+        let (host_id, others) =
+            (cluster.node(crashed).identity().host_id, [(crashed + 1) % 3, (crashed + 2) % 3]);
+        cluster.crash(crashed);
+        cluster.run_until("node is marked down", || {
+            others.iter().all(|other| !cluster.node(*other).liveness().is_up(&host_id))
+        });
+        cluster.start(crashed);
+        cluster.await_serving([crashed]);
+        cluster.run_for(Duration::from_millis(10));
+        assert_eq!(cluster.pairs_seen_down(), [], "seed {seed}, node {crashed} restarted");
+    }
+}
+
+/// Writes wait for pending replicas, so one that is seen as down would fail them.
+#[test]
+fn node_is_seen_up_before_it_becomes_pending() {
+    for seed in 50..60 {
+        let mut cluster = initialized(seed, 3);
+        let first = cluster.node(0);
+        (1..3).for_each(|index| cluster.start_with_seeds(index, &[0]));
+        let mut has_joined = false;
+        while cluster.normal_count(0) < 3 {
+            cluster.run_for(Duration::from_micros(20));
+            let state = first.metadata().state();
+            for member in state.members.active().filter(|m| m.state == MemberState::Joining) {
+                has_joined = true;
+                let address = member.internode_address;
+                assert!(first.liveness().is_up(&member.host_id), "seed {seed}: {address}");
+            }
+        }
+        assert!(has_joined);
+    }
+}
+
+/// Replica placement depends on the data center.
+#[test]
+fn restart_in_different_data_center_is_rejected() {
+    let mut cluster = SimCluster::new(62, 3).started();
+    cluster.stop(1);
+    cluster.machines[1].config.data_center = "elsewhere".to_owned();
+    cluster.start_with_seeds(1, &[0, 1, 2]);
+    let message = cluster.await_failure(1);
+    assert!(
+        message.contains("data center datacenter1") && message.contains("elsewhere"),
+        "{message}"
+    );
+    cluster.machines[1].config.data_center = "datacenter1".to_owned();
+    cluster.start(1);
+    cluster.await_serving([1]);
+}
+
+/// Models containers, which get a new address on every start.
+#[test]
+fn cluster_recovers_when_all_addresses_change() {
+    let mut cluster = SimCluster::new(63, 3).started();
+    let hosts = [0, 1, 2].map(|index| cluster.node(index).identity().host_id);
+    (0..3).for_each(|index| cluster.crash(index));
+    for (machine, last) in cluster.machines.iter_mut().zip(1..) {
+        machine.config.listen_address = IpAddr::from([10, 0, 1, last]);
+    }
+    (0..3).for_each(|index| cluster.start_with_seeds(index, &[0, 1, 2]));
+    cluster.await_serving(0..3);
+    cluster.run_until("addresses converge", || {
+        (0..3).all(|index| {
+            let state = cluster.node(index).metadata().state();
+            let ip = |node: usize| state.members.get(&hosts[node]).unwrap().internode_address.ip();
+            (0..3).all(|node| ip(node) == cluster.ip(node))
+        })
+    });
+}
+
+/// A dead joining node would block writes and other joins.
+#[test]
+fn dead_joining_node_can_be_removed() {
+    let mut cluster = initialized(61, 3);
+    let first = cluster.node(0);
+    // Delay messages so that the node crashes before it learns that it may start streaming.
+    let delay = Duration::from_millis(30);
+    let delays = Latency { min: delay, max: delay, ..Latency::default() };
+    cluster.network.set_link_latency(cluster.ip(0), cluster.ip(1), delays);
+    cluster.start_with_seeds(1, &[0]);
+    let in_state = |state| {
+        let members = first.metadata().state();
+        let matching = members.members.active().find(|member| member.state == state);
+        matching.map(|member| member.host_id)
+    };
+    let remove = |cluster: &SimCluster, node: usize| {
+        cluster.admin(0, Command::RemoveNode { target: cluster.ip(node).to_string() })
+    };
+    while in_state(MemberState::Joining).is_none() {
+        cluster.run_for(Duration::from_millis(1));
+    }
+    cluster.crash(1);
+    assert!(remove(&cluster, 1).unwrap_err().contains("is up"), "the node is not convicted yet");
+    let dead_host = in_state(MemberState::Joining).unwrap();
+    cluster.run_until("node is marked down", || !first.liveness().is_up(&dead_host));
+    remove(&cluster, 1).unwrap();
+    assert_eq!(in_state(MemberState::Joining), None);
+    cluster.start_with_seeds(2, &[0]);
+    cluster.await_serving([2]);
+    let other = cluster.node(2).identity().host_id;
+    cluster.crash(2);
+    cluster.run_until("node is marked down", || !first.liveness().is_up(&other));
+    assert!(remove(&cluster, 2).unwrap_err().contains("owns ranges"));
+}
+
+#[test]
+fn wiped_seed_joins_as_new_node() {
+    let mut cluster = SimCluster::new(7, 3);
+    (0..3).for_each(|index| cluster.start(index));
+    cluster.await_serving(0..3);
+    cluster.run_until("all are voters", || {
+        cluster.node(2).metadata().state().members.raft_config().voters.len() == 3
+    });
+    let (before, cluster_id) =
+        (cluster.node(0).identity().host_id, cluster.node(0).identity().cluster_id);
+    cluster.wipe(0);
+    cluster.start(0);
+    cluster.await_serving([0]);
+    let identity = cluster.node(0).identity();
+    assert_eq!(identity.cluster_id, cluster_id);
+    assert_ne!(identity.host_id, before);
+    // It restarts under its new host id, although the previous owner of its address is still a
+    // member.
+    cluster.crash(0);
+    cluster.start(0);
+    cluster.await_serving([0]);
+    assert_eq!(cluster.node(0).identity().host_id, identity.host_id);
+    assert!(cluster.node(0).identity().gossip_generation > identity.gossip_generation);
+}
+
+#[test]
+fn wiped_seed_does_not_initialize_second_cluster() {
+    for initial_nodes in [&[0, 1, 2][..], &[0, 1]] {
+        let mut cluster = SimCluster::new(17, 3).started();
+        cluster.run_until("all are voters", || {
+            cluster.node(2).metadata().state().members.raft_config().voters.len() == 3
+        });
+        let cluster_id = cluster.node(0).identity().cluster_id;
+        (0..3).for_each(|index| cluster.crash(index));
+        // Wipe the seed with the lowest address, which would initialize a cluster if there were
+        // none.
+        cluster.wipe(0);
+        initial_nodes.iter().for_each(|index| cluster.start(*index));
+        if initial_nodes.len() < 3 {
+            // A majority of seeds but only one of three voters is up, so the join cannot commit
+            // yet.
+            cluster.run_for(Duration::from_secs(10));
+            assert!(!cluster.is_serving(0));
+            cluster.start(2);
+        }
+        cluster.await_serving(0..3);
+        assert!((0..3).all(|index| cluster.node(index).identity().cluster_id == cluster_id));
+    }
+}
+
+#[test]
+fn peers_table_shows_schema_disagreement() {
+    let cluster = SimCluster::new(18, 3).started();
+    let versions = |cluster: &SimCluster| {
+        let cql = "SELECT schema_version FROM system.peers_v2";
+        let rows = cluster.execute(0, cql, Consistency::One).unwrap();
+        rows.iter().map(|row| row[0].unwrap().to_vec()).collect::<BTreeSet<_>>().len()
+    };
+    cluster.crash(2);
+    cluster.run_for(Duration::from_secs(10));
+    cluster.create_keyspace("k", 1);
+    assert_eq!(versions(&cluster), 1, "gossip may still predate the change");
+    cluster.run_for(Duration::from_secs(11));
+    assert_eq!(versions(&cluster), 2);
+}
+
+#[test]
+fn seeds_from_another_cluster_are_rejected() {
+    let mut cluster = SimCluster::new(8, 3);
+    cluster.start_with_seeds(0, &[0]);
+    cluster.start_with_seeds(1, &[]);
+    cluster.run_until("both clusters are initialized", || {
+        cluster.is_serving(0) && cluster.is_serving(1)
+    });
+    cluster.start_with_seeds(2, &[0, 1]);
+    let message = cluster.await_failure(2);
+    assert!(message.contains("belong to different clusters"), "{message}");
+    cluster.crash(1);
+    cluster.start_with_seeds(1, &[0]);
+    let message = cluster.await_failure(1);
+    assert!(message.contains("fix the seed list"), "{message}");
+    cluster.crash(1);
+    cluster.start_with_seeds(1, &[]);
+    cluster.await_serving([1]);
+}
+
+#[test]
+fn clone_of_live_node_is_rejected_and_original_is_unaffected() {
+    let mut cluster = SimCluster::new(11, 3);
+    cluster.start_with_seeds(0, &[0, 1]);
+    cluster.start_with_seeds(1, &[0, 1]);
+    cluster.run_until("both start", || cluster.is_serving(0) && cluster.is_serving(1));
+    cluster.run_for(Duration::from_secs(2));
+    cluster.machines[2].disk = cluster.disk(1).fork(5);
+    cluster.start_with_seeds(2, &[0, 1]);
+    let message = cluster.await_failure(2);
+    assert!(message.contains("a data directory was copied"), "{message}");
+    let original = cluster.node(1).identity().host_id;
+    assert!(cluster.node(0).liveness().is_up(&original));
+    cluster.admin(1, Command::Ready).unwrap();
+    // The original can still restart at its own address.
+    cluster.crash(1);
+    cluster.start_with_seeds(1, &[0, 1]);
+    cluster.await_serving([1]);
+}
+
+#[test]
+fn interrupted_join_resumes_without_duplicate_member() {
+    let mut cluster = initialized(9, 2);
+    cluster.start_with_seeds(1, &[0]);
+    cluster.await_serving([1]);
+    let calls = cluster.disk(1).calls();
+    for call in (1..calls).step_by(4) {
+        let mut cluster = initialized(9, 2);
+        cluster.disk(1).cut_at_call(call);
+        cluster.start_with_seeds(1, &[0]);
+        cluster.run_until("power cut", || {
+            cluster.disk(1).is_powered_off() || cluster.machines[1].node().is_some()
+        });
+        cluster.crash(1);
+        cluster.start_with_seeds(1, &[0]);
+        cluster.run_until(&format!("node joins after power cut at call {call}"), || {
+            cluster.is_serving(1)
+        });
+        cluster.run_until("normal", || cluster.normal_count(0) == 2);
+        let members = cluster.node(0).metadata().state().members.all().count();
+        assert_eq!(members, 2, "cut at call {call}");
+    }
+}
+
+#[test]
+fn drivers_receive_events_for_changes_on_other_nodes() {
+    let mut cluster = initialized(10, 2);
+    let mut events = cluster.node(0).events().subscribe();
+    cluster.start_with_seeds(1, &[0]);
+    cluster.await_serving([1]);
+    let address = SocketAddr::new(cluster.ip(1), 9042);
+    cluster.run_for(Duration::from_secs(2));
+    let cql =
+        "CREATE KEYSPACE k WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1}";
+    cluster.execute(1, cql, Consistency::One).unwrap();
+    assert!(cluster.node(0).metadata().schema().keyspace("k").is_some());
+    cluster.stop(1);
+    // The shutdown is announced, so the event arrives without waiting for the failure detector.
+    cluster.run_for(Duration::from_millis(100));
+    let mut received = Vec::new();
+    while let Some(event) = events.try_next().unwrap() {
+        received.push(Event::clone(&event));
+    }
+    let schema = received.iter().filter(|event| matches!(event, Event::Schema(_))).count();
+    received.retain(|event| !matches!(event, Event::Schema(_)));
+    assert_eq!(schema, 1);
+    assert_eq!(
+        received,
+        [
+            Event::Topology(TopologyChangeKind::NewNode, address),
+            Event::Status(StatusChangeKind::Up, address),
+            Event::Status(StatusChangeKind::Down, address),
+        ]
+    );
+}

@@ -1,0 +1,84 @@
+//! Scripted scenarios on complete nodes, driven through CQL and the admin API.
+
+mod counter_recovery;
+mod ddl;
+mod full_disk;
+mod membership;
+mod range_movement;
+mod replication;
+mod slow_disk;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use helenus_node::Node;
+use helenus_node::admin::NetStats;
+use helenus_node::admin::protocol::{Command, TableSelection};
+use helenus_platform::murmur3;
+use helenus_sim::SimCluster;
+use helenus_storage::model::position::ROW;
+use helenus_storage::model::{Liveness, MutationBuilder, PartitionKeyRef, RowBuilder, Token};
+
+/// Starts four nodes, the first `local_nodes` in `datacenter1` and the rest in `far`, and creates a
+/// table with the given replication factor in each.
+fn two_dc_cluster(seed: u64, local_nodes: usize, replicas: [usize; 2]) -> SimCluster {
+    let cluster = SimCluster::new(seed, 4).configure(|node, config| {
+        if node >= local_nodes {
+            config.data_center = "far".to_owned();
+        }
+    });
+    let cluster = cluster.started();
+    let far = match replicas[1] {
+        0 => String::new(),
+        far => format!(", 'far': {far}"),
+    };
+    let replication =
+        format!("{{'class': 'NetworkTopologyStrategy', 'datacenter1': {}{far}}}", replicas[0]);
+    cluster.ddl(&format!("CREATE KEYSPACE k WITH replication = {replication}"));
+    cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY)");
+    cluster.run_for(Duration::from_secs(5));
+    cluster
+}
+
+/// Returns the serialized mutation that inserts `row` into `k.t`.
+fn insert_mutation(node: &Node, row: i32) -> Vec<u8> {
+    let (schema, key) = (node.metadata().schema(), row.to_be_bytes());
+    let key = PartitionKeyRef { token: Token(murmur3::token(&key)), key: &key };
+    let mut row = RowBuilder::new();
+    row.liveness(Liveness::new(1));
+    let mut mutation = MutationBuilder::new(schema.keyspace("k").unwrap().id, key);
+    let table = schema.table("k", "t").unwrap().id;
+    mutation.table(table).row(&[ROW], &row.finish().unwrap());
+    mutation.finish().unwrap()
+}
+
+pub(crate) fn net_stats(cluster: &SimCluster, node: usize) -> NetStats {
+    serde_json::from_value(cluster.admin(node, Command::NetStats).unwrap()).unwrap()
+}
+
+/// Returns the number of requests that node 0 has sent on the normal channel.
+pub(crate) fn messages_sent(cluster: &SimCluster) -> u64 {
+    let channels = net_stats(cluster, 0).channels;
+    channels.iter().find(|stats| stats.channel == "normal").unwrap().completed
+}
+
+pub(crate) fn flush(cluster: &SimCluster, node: usize) {
+    cluster.admin(node, Command::Flush(TableSelection::default())).unwrap();
+}
+
+pub(crate) fn compact(cluster: &SimCluster, node: usize) {
+    let scope = TableSelection::default();
+    cluster.admin(node, Command::Compact { scope, tokens: None }).unwrap();
+}
+
+fn decommission(cluster: &SimCluster, node: usize, force: bool) -> Result<(), String> {
+    cluster.admin(node, Command::Decommission { force }).map(drop)
+}
+
+/// Returns the path and size of one of a node's SSTables of a table in keyspace `k`.
+fn sstable(cluster: &SimCluster, node: usize, table: &str) -> (PathBuf, u64) {
+    let node = cluster.node(node);
+    let table = node.metadata().schema().table("k", table).unwrap().id;
+    let (file, bytes) = node.engine().table_files(table).pop().unwrap();
+    (format!("/data/engine/tables/{:08x}/{file}", table.0).into(), bytes)
+}
