@@ -41,7 +41,7 @@ impl Limits {
     }
 }
 
-/// The state of an executing `SELECT` that persists between read steps.
+/// The state of an executing `SELECT` that persists while its read waits or yields.
 pub(super) struct SelectProgress {
     pub(super) current: PooledRow,
     pub(super) filters: Vec<RowFilter>,
@@ -77,7 +77,7 @@ pub(super) struct SelectProgress {
     pub(super) failure: Option<helenus_common::error::Error>,
 }
 
-/// The sink for one read step.
+/// Writes the rows of a read to the response.
 pub(super) struct RowSink<'a, 'w> {
     pub(super) plan: &'a SelectPlan,
     pub(super) progress: &'a mut SelectProgress,

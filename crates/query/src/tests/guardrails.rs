@@ -111,8 +111,9 @@ fn tombstone_failure_stops_the_read_immediately() {
 #[test]
 fn tombstones_are_counted_per_page() {
     let mut node = node(&[]);
-    with_tombstones(&node, 200);
-    set(&mut node, &[("tombstone_warn_threshold", "-1"), ("tombstone_failure_threshold", "40")]);
+    // A local read starts a new internal page only between work slices, so span several of them.
+    with_tombstones(&node, 1400);
+    set(&mut node, &[("tombstone_warn_threshold", "-1"), ("tombstone_failure_threshold", "300")]);
     let page = |cql: &str, size, state: Option<&[u8]>| {
         let prepared = node.prepare(cql).unwrap();
         let options =
@@ -128,10 +129,10 @@ fn tombstones_are_counted_per_page() {
             break;
         }
     }
-    assert_eq!(rows, 100);
+    assert_eq!(rows, 700);
     // An aggregate returns a single page, but reads internally in pages of the requested size.
     let count = page("SELECT count(*) FROM t", 10, None).unwrap();
-    assert_eq!(count.literals(), [["100"]]);
+    assert_eq!(count.literals(), [["700"]]);
     assert!(page("SELECT count(*) FROM t", 5000, None).is_err());
     assert!(page("SELECT * FROM t", 5000, None).is_err());
 }

@@ -215,8 +215,20 @@ impl Node {
         prepared: &Arc<Prepared>,
         options: &QueryOptions<'_>,
     ) -> Result<QueryResult> {
-        let version = ProtocolVersion::V5;
-        let (out, _) = self.drive(prepared, options, DetachedResponse::new(version, 1))?.finish();
+        self.finish(self.start(prepared, options)?)
+    }
+
+    /// Runs a started statement to completion.
+    pub(super) fn finish(&self, started: Started) -> Result<QueryResult> {
+        let Started { execution, context, mut output } = started;
+        if let Execution::Deferred(deferred) = execution {
+            let services = self.services.clone();
+            let complete = async move {
+                deferred.complete(&services, &context, &mut output).await.map(|_| output)
+            };
+            output = self.runtime.block_on(1_000_000, complete).unwrap()?;
+        }
+        let (version, (out, _)) = (ProtocolVersion::V5, output.0.finish());
         let header = cql_lite::wire::FrameHeader::parse(&out).unwrap();
         let opcode = cql_lite::wire::frame::Opcode::from_byte(header.opcode).unwrap();
         let body = decode_response(version, header.flags, opcode, &out[HEADER_BYTES..]).unwrap();
@@ -226,33 +238,35 @@ impl Node {
         }
     }
 
-    /// Runs a statement to completion. The small inline budget defers all but the shortest reads.
-    fn drive(
+    /// Starts a statement. The small work budget defers all but the shortest reads.
+    pub(super) fn start(
         &self,
         prepared: &Arc<Prepared>,
         options: &QueryOptions<'_>,
-        mut response: DetachedResponse,
-    ) -> Result<DetachedResponse> {
-        let services = self.services.clone();
+    ) -> Result<Started> {
+        let services = &self.services;
         let context = RequestContext::new(services.clock.wall_micros());
         let (schema, keyspace) = (services.metadata.schema(), self.keyspace.lock().clone());
         let request = Request {
-            services: &services,
+            services,
             schema: &schema,
             context: &context,
             options,
             keyspace: keyspace.as_deref(),
             metadata_id: None,
         };
-        let started =
+        let mut response = DetachedResponse::new(ProtocolVersion::V5, 1);
+        let execution =
             response.with(|out| execute(&request, prepared, &mut Budget::new(50), out))?;
-        let Execution::Deferred(deferred) = started else { return Ok(response) };
-        let complete = async move {
-            let mut output = Output(response);
-            deferred.complete(&services, &context, &mut output).await.map(|_| output.0)
-        };
-        self.runtime.block_on(1_000_000, complete).unwrap()
+        Ok(Started { execution, context, output: Output(response) })
     }
+}
+
+/// A statement whose inline part has run.
+pub(super) struct Started {
+    pub(super) execution: Execution,
+    context: RequestContext,
+    output: Output,
 }
 
 /// A response without memory accounting.

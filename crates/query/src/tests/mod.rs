@@ -2,6 +2,7 @@
 //! `tests/conformance/`.
 
 mod ddl;
+mod deferred;
 mod guardrails;
 mod harness;
 mod nesting;
