@@ -1,8 +1,8 @@
 //! The [`Coordinator`]: replica placement, liveness and internode access for client requests.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -88,8 +88,8 @@ pub struct Coordinator {
     pub(super) has_deferred: AtomicBool,
     /// Set when the node is leaving the cluster. Clients must send writes to another node.
     pub(super) is_closed: AtomicBool,
-    /// Set once, when internode messaging starts.
-    peers: OnceLock<Peers>,
+    /// `None` on a standalone node.
+    peers: Option<Peers>,
 }
 
 impl std::fmt::Debug for Coordinator {
@@ -99,8 +99,12 @@ impl std::fmt::Debug for Coordinator {
 }
 
 impl Coordinator {
-    /// Creates a coordinator without peers.
-    pub fn new(services: CoordinatorServices, timeouts: Timeouts) -> Coordinator {
+    /// Creates a coordinator. Without `peers`, it only serves partitions that this node replicates.
+    pub fn new(
+        services: CoordinatorServices,
+        timeouts: Timeouts,
+        peers: Option<Peers>,
+    ) -> Coordinator {
         let CoordinatorServices { engine, metadata, clock, random, runtime, .. } = services;
         let placements = PlacementProvider::new(metadata.host_id());
         let write_queue = WriteWaitQueue::for_clients(engine.clone(), clock.clone(), runtime);
@@ -120,7 +124,7 @@ impl Coordinator {
             write_queue,
             has_deferred: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
-            peers: OnceLock::new(),
+            peers,
         }
     }
 
@@ -135,15 +139,9 @@ impl Coordinator {
         self.engine.write_bytes_max()
     }
 
-    /// Attaches the peer services. Call once.
-    pub fn set_peers(&self, peers: Peers) {
-        // Later calls are ignored.
-        drop(self.peers.set(peers));
-    }
-
-    /// Returns the peer services, if attached.
+    /// Returns the peer services, or `None` on a standalone node.
     pub fn peers(&self) -> Option<&Peers> {
-        self.peers.get()
+        self.peers.as_ref()
     }
 
     /// Builds an internode request that expires after `timeout`, or with the client request if that
@@ -176,7 +174,7 @@ impl Coordinator {
     /// Returns whether `host` is this node or a peer that is considered up.
     pub fn is_member_up(&self, host: &HostId) -> bool {
         let known_up = |peers: &Peers| peers.liveness.is_up(host);
-        *host == self.metadata.host_id() || self.peers.get().is_some_and(known_up)
+        *host == self.metadata.host_id() || self.peers.as_ref().is_some_and(known_up)
     }
 
     /// Checks that `is_available` holds for a majority of each range's replicas, and thus for at

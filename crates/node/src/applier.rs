@@ -60,7 +60,13 @@ impl Applier for EngineApplier {
             };
             let stored: Vec<Arc<Table>> =
                 tables.into_iter().filter(|table| table.source == TableSource::Stored).collect();
-            snapshots.auto_snapshot(operation, state, name, &stored)?;
+            snapshots.auto_snapshot(operation, state, name, &stored).map_err(|error| {
+                Error::server(format!(
+                    "nothing was changed: the automatic snapshot (snapshot.auto) failed: \
+                 {error}; fix the cause (if the disk is full, free space with `helenus \
+                 clearsnapshot`) or restart the node with --set snapshot.auto=false"
+                ))
+            })?;
         }
         Ok(())
     }

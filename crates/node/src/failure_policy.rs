@@ -1,13 +1,13 @@
 //! Enforcement of `disk_failure_policy` and `commit_failure_policy`.
 
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use helenus_platform::signal::Signal;
-use helenus_storage::ErrorKind;
+use helenus_storage::{Engine, ErrorKind};
 
-use super::Node;
-use super::background::wait;
+use crate::cluster::Membership;
+use crate::tasks::TaskTracker;
 use helenus_common::config::{CommitFailurePolicy, Config, DiskFailurePolicy};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -48,25 +48,31 @@ enum FailureAction {
     Die,
 }
 
-/// Returns whether either policy does more than fail the affected requests.
-pub(super) fn needs_disk_watcher(config: &Config) -> bool {
-    config.disk_failure_policy != DiskFailurePolicy::Ignore
-        || config.commit_failure_policy != CommitFailurePolicy::StopCommit
+/// Applies the failure policies when the storage engine reports a disk failure.
+pub(super) struct DiskFailureWatcher {
+    pub(super) engine: Engine,
+    pub(super) config: Arc<Config>,
+    pub(super) faults: Arc<FailureState>,
+    pub(super) membership: Arc<Membership>,
 }
 
-impl Node {
+impl DiskFailureWatcher {
+    /// Starts watching, if either policy does more than fail the affected requests.
+    pub(super) fn start(self, tasks: &TaskTracker) {
+        if self.config.disk_failure_policy != DiskFailurePolicy::Ignore
+            || self.config.commit_failure_policy != CommitFailurePolicy::StopCommit
+        {
+            tasks.spawn("disk-watch", self.run(tasks.clone()));
+        }
+    }
+
     /// Polls for disk failures until a policy is triggered or the node stops.
-    pub(super) async fn watch_disk(self) {
-        let stopped = &self.shared.stopped;
-        loop {
-            let epoch = stopped.epoch();
-            if self.is_stopping() {
-                return;
-            }
+    async fn run(self, tasks: TaskTracker) {
+        while !tasks.is_stopping() {
             match self.disk_failure() {
                 Some((FailureAction::Die, reason)) => {
-                    drop(self.shared.faults.fatal.set(reason));
-                    self.shared.faults.changed.notify_all();
+                    drop(self.faults.fatal.set(reason));
+                    self.faults.changed.notify_all();
                     return;
                 }
                 Some((FailureAction::Stop, reason)) => {
@@ -74,20 +80,20 @@ impl Node {
                         "disk failure policy triggered; not serving requests until \
                          restart: {reason}"
                     );
-                    drop(self.shared.faults.stopped.set(reason));
-                    self.engine().drain();
-                    self.stop_messaging().await;
+                    drop(self.faults.stopped.set(reason));
+                    self.engine.drain();
+                    self.membership.stop_messaging().await;
                     return;
                 }
                 None => {}
             }
-            wait(self.platform().runtime.as_ref(), POLL_INTERVAL, stopped, epoch).await;
+            tasks.sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Returns the most severe action required by the current failures, with its reason.
     fn disk_failure(&self) -> Option<(FailureAction, String)> {
-        let (config, engine) = (self.config(), self.engine());
+        let (config, engine) = (&self.config, &self.engine);
         let commit_action = match config.commit_failure_policy {
             CommitFailurePolicy::StopCommit => None,
             CommitFailurePolicy::Stop => Some(FailureAction::Stop),

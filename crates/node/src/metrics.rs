@@ -1,17 +1,25 @@
 //! Node-level metrics, registered once and evaluated on each scrape.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use super::Node;
+use crate::admin::AdminService;
+use crate::handler::RequestState;
 use helenus_cluster::gossip_service::GossipReader;
+use helenus_cluster::metadata::Metadata;
 use helenus_cluster::metadata::MetadataStats;
 use helenus_cluster::raft::Role;
 use helenus_common::HostId;
+use helenus_common::config::Config;
 use helenus_coordinator::hints::{HintBacklog, HintStats};
 use helenus_internode::{Channel, ConnectionInfo, Direction};
-use helenus_telemetry::{Kind, Labels, Registry};
+use helenus_platform::net::Network;
+use helenus_platform::runtime::Runtime;
+use helenus_telemetry::{Kind, Labels, MetricsEndpoint, Registry};
 use helenus_topology::StreamingStats;
+use parking_lot::Mutex;
 
 /// A metric's name, help text and accessor.
 type MetricDef<T, R> = (&'static str, &'static str, fn(&T) -> R);
@@ -20,57 +28,112 @@ fn unlabeled(value: f64) -> Vec<(Labels, f64)> {
     vec![(Vec::new(), value)]
 }
 
-impl Node {
-    pub(super) fn register_metrics(&self, registry: &Registry) {
+/// The metrics registry and its HTTP endpoint.
+pub(crate) struct MetricsService {
+    registry: Arc<Registry>,
+    /// Taken by the first call to `start`. A node that never listens registers nothing.
+    unregistered: Mutex<Option<NodeMetrics>>,
+    /// The endpoint is disabled if the port is 0.
+    address: SocketAddr,
+    runtime: Arc<dyn Runtime>,
+    endpoint: Mutex<Option<MetricsEndpoint>>,
+}
+
+impl MetricsService {
+    pub(crate) fn new(
+        registry: Arc<Registry>,
+        metrics: NodeMetrics,
+        config: &Config,
+        runtime: Arc<dyn Runtime>,
+    ) -> MetricsService {
+        let address = SocketAddr::new(config.metrics_address, config.metrics_port);
+        let unregistered = Mutex::new(Some(metrics));
+        MetricsService { registry, unregistered, address, runtime, endpoint: Mutex::default() }
+    }
+
+    /// Starts the metrics and readiness endpoint on the first call, which may be long before the
+    /// node serves clients.
+    pub(crate) async fn start(&self, network: &dyn Network) {
+        let Some(metrics) = self.unregistered.lock().take() else { return };
+        metrics.register(&self.registry);
+        let address = self.address;
+        if address.port() == 0 {
+            return;
+        }
+        let readiness = metrics.admin.readiness.clone();
+        let ready = Box::new(move || readiness.check().map_err(|reason| reason.to_string()));
+        let (runtime, registry) = (self.runtime.clone(), self.registry.clone());
+        match MetricsEndpoint::start(network, runtime, address, registry, ready).await {
+            Ok(endpoint) => *self.endpoint.lock() = Some(endpoint),
+            // The port may be taken by another node on this machine, which must not prevent startup.
+            Err(error) => tracing::warn!(%address, %error, "failed to start metrics endpoint"),
+        }
+    }
+
+    pub(crate) fn stop(&self) {
+        drop(self.endpoint.lock().take());
+    }
+}
+
+/// The sources of the node-level metrics: the state that admin commands report, and request counts.
+pub(crate) struct NodeMetrics {
+    pub(crate) admin: Arc<AdminService>,
+    pub(crate) requests: RequestState,
+}
+
+impl NodeMetrics {
+    fn register(&self, registry: &Registry) {
         self.register_engine(registry);
         self.register_members(registry);
         self.register_connections(registry);
         self.register_hints(registry);
         self.register_streaming(registry);
-        let node = self.clone();
+        let requests = self.requests.clone();
         registry.callback(
             "helenus_prepared_statements",
             "Prepared statements in the cache.",
             Kind::Gauge,
-            move || unlabeled(node.shared.requests.statements.len() as f64),
+            move || unlabeled(requests.statements.len() as f64),
         );
-        let node = self.clone();
+        let requests = self.requests.clone();
         registry.callback(
             "helenus_request_failures_total",
             "Requests that failed to reach their consistency level, by error and \
              consistency level.",
             Kind::Counter,
-            move || node.shared.requests.rejections.samples(),
+            move || requests.rejections.samples(),
         );
-        let node = self.clone();
+        let admin = self.admin.clone();
         registry.callback(
             "helenus_ready",
             "1 if the node serves clients as a member of its cluster.",
             Kind::Gauge,
-            move || unlabeled(f64::from(node.readiness().is_ok())),
+            move || unlabeled(f64::from(admin.readiness.check().is_ok())),
         );
-        let node = self.clone();
+        let admin = self.admin.clone();
         registry.callback(
             "helenus_writes_waiting_bytes",
             "Bytes of client writes waiting for memtable space.",
             Kind::Gauge,
-            move || unlabeled(node.services().coordinator.waiting_bytes() as f64),
+            move || unlabeled(admin.coordinator.waiting_bytes() as f64),
         );
-        let node = self.clone();
+        let admin = self.admin.clone();
         registry.callback(
             "helenus_pending_tasks",
             "Pending tasks by pool, as in `helenus tpstats`.",
             Kind::Gauge,
             move || {
-                let pools = node.pool_stats().pools.into_iter();
+                let pools = admin.pool_stats().pools.into_iter();
                 pools.map(|row| (vec![("pool", row.pool)], row.pending as f64)).collect()
             },
         );
     }
 
     fn register_engine(&self, registry: &Registry) {
-        for (index, (name, help, _)) in self.engine().metrics().all().into_iter().enumerate() {
-            let engine = self.engine().clone();
+        for (index, (name, help, _)) in
+            self.admin.store.engine.metrics().all().into_iter().enumerate()
+        {
+            let engine = self.admin.store.engine.clone();
             let kind = if name.ends_with("_now") { Kind::Gauge } else { Kind::Counter };
             registry.callback(metric_name(name, kind), help, kind, move || {
                 unlabeled(engine.metrics().all().get(index).map_or(0, |(_, _, value)| *value) as f64)
@@ -80,15 +143,15 @@ impl Node {
 
     #[expect(clippy::too_many_lines, reason = "a flat list of metric registrations")]
     fn register_members(&self, registry: &Registry) {
-        let node = self.clone();
+        let admin = self.admin.clone();
         registry.callback(
             "helenus_members",
             "Cluster members by state and liveness, as seen by this node.",
             Kind::Gauge,
             move || {
                 let mut counts: BTreeMap<(String, bool), u64> = BTreeMap::new();
-                for member in node.metadata().state().members.active() {
-                    let up = node.liveness().is_up(&member.host_id);
+                for member in admin.store.metadata.state().members.active() {
+                    let up = admin.membership.liveness.is_up(&member.host_id);
                     *counts.entry((member.state.to_string(), up)).or_default() += 1;
                 }
                 let labels =
@@ -96,16 +159,17 @@ impl Node {
                 counts.into_iter().map(|(key, count)| (labels(key), count as f64)).collect()
             },
         );
-        let node = self.clone();
+        let admin = self.admin.clone();
         registry.callback(
             "helenus_gossip_phi",
             "Failure detector phi value per peer. A peer is convicted at 4.",
             Kind::Gauge,
             move || {
-                let Some(gossip) = node.shared.gossip_reader.get() else { return Vec::new() };
-                let connection = gossip.view();
+                let Some(gossip) = admin.membership.gossip() else { return Vec::new() };
+                let gossip = gossip.reader();
+                let view = gossip.view();
                 let phi = |heartbeat: &helenus_gossip::HeartbeatStatus| {
-                    let address = connection.get(heartbeat.host)?.address?;
+                    let address = view.get(heartbeat.host)?.address?;
                     Some((vec![("peer", address.to_string())], heartbeat.phi?))
                 };
                 gossip.heartbeats().iter().filter_map(phi).collect()
@@ -132,42 +196,48 @@ impl Node {
             ),
         ];
         for (name, help, read) in counters {
-            let node = self.clone();
+            let admin = self.admin.clone();
             registry.callback(name, help, Kind::Counter, move || {
-                node.shared
-                    .gossip_reader
-                    .get()
-                    .map_or_else(Vec::new, |gossip| unlabeled(read(gossip) as f64))
+                admin
+                    .membership
+                    .gossip()
+                    .map_or_else(Vec::new, |gossip| unlabeled(read(&gossip.reader()) as f64))
             });
         }
-        let node = self.clone();
+        let admin = self.admin.clone();
         registry.callback(
             "helenus_clock_skew_seconds",
             "Offset of a peer's clock from the local clock; positive if the peer is ahead.",
             Kind::Gauge,
             move || {
-                let skews = node.shared.clock_skews.all();
+                let skews = admin.clock_skews.all();
                 let labels = |host_id: &HostId| vec![("host_id", host_id.to_string())];
                 skews.iter().map(|(id, micros)| (labels(id), *micros as f64 / 1e6)).collect()
             },
         );
-        let stats: [MetricDef<Node, u64>; 4] = [
-            ("helenus_metadata_epoch", "The metadata epoch that this node has applied.", |node| {
-                node.metadata().state().epoch
+        let stats: [MetricDef<Metadata, u64>; 4] = [
+            (
+                "helenus_metadata_epoch",
+                "The metadata epoch that this node has applied.",
+                |metadata| metadata.state().epoch,
+            ),
+            ("helenus_metadata_term", "The current term of the metadata Raft group.", |metadata| {
+                metadata.raft_status().term
             }),
-            ("helenus_metadata_term", "The current term of the metadata Raft group.", |node| {
-                node.metadata().raft_status().term
+            ("helenus_metadata_is_leader", "1 if this node is the metadata leader.", |metadata| {
+                u64::from(metadata.raft_status().role == Role::Leader)
             }),
-            ("helenus_metadata_is_leader", "1 if this node is the metadata leader.", |node| {
-                u64::from(node.metadata().raft_status().role == Role::Leader)
-            }),
-            ("helenus_metadata_has_leader", "1 if this node knows the metadata leader.", |node| {
-                u64::from(node.metadata().raft_status().leader.is_some())
-            }),
+            (
+                "helenus_metadata_has_leader",
+                "1 if this node knows the metadata leader.",
+                |metadata| u64::from(metadata.raft_status().leader.is_some()),
+            ),
         ];
         for (name, help, read) in stats {
-            let node = self.clone();
-            registry.callback(name, help, Kind::Gauge, move || unlabeled(read(&node) as f64));
+            let admin = self.admin.clone();
+            registry.callback(name, help, Kind::Gauge, move || {
+                unlabeled(read(&admin.store.metadata) as f64)
+            });
         }
         type Definition = (Kind, &'static str, &'static str, fn(&MetadataStats) -> u64);
         let stats: [Definition; 3] = [
@@ -192,19 +262,21 @@ impl Node {
             ),
         ];
         for (kind, name, help, read) in stats {
-            let node = self.clone();
+            let admin = self.admin.clone();
             registry.callback(name, help, kind, move || {
-                unlabeled(read(&node.metadata().stats()) as f64)
+                unlabeled(read(&admin.store.metadata.stats()) as f64)
             });
         }
     }
 
     fn register_connections(&self, registry: &Registry) {
         let by_channel = |direction, (name, help, read): MetricDef<ConnectionInfo, usize>| {
-            let node = self.clone();
+            let admin = self.admin.clone();
             registry.callback(name, help, Kind::Gauge, move || {
-                let connections =
-                    node.internode().map_or_else(Vec::new, |internode| internode.connections());
+                let connections = admin
+                    .membership
+                    .internode()
+                    .map_or_else(Vec::new, |internode| internode.connections());
                 let sample = |channel: Channel| {
                     let is_match = |connection: &&ConnectionInfo| {
                         (connection.direction, connection.channel) == (direction, channel)
@@ -239,14 +311,16 @@ impl Node {
                 |connection| connection.pending,
             ),
         );
-        let node = self.clone();
+        let admin = self.admin.clone();
         registry.callback(
             "helenus_internode_reconnects_total",
             "Outbound connections that were re-established.",
             Kind::Counter,
             move || {
-                let connections =
-                    node.internode().map_or_else(Vec::new, |internode| internode.connections());
+                let connections = admin
+                    .membership
+                    .internode()
+                    .map_or_else(Vec::new, |internode| internode.connections());
                 let mut peers: BTreeMap<String, u64> = BTreeMap::new();
                 for connection in connections
                     .iter()
@@ -289,9 +363,9 @@ impl Node {
             ),
         ];
         for (name, help, read) in counters {
-            let node = self.clone();
+            let admin = self.admin.clone();
             registry.callback(name, help, Kind::Counter, move || {
-                node.hints().map_or_else(Vec::new, |hints| {
+                admin.hints().map_or_else(Vec::new, |hints| {
                     unlabeled(read(hints.stats()).load(Relaxed) as f64)
                 })
             });
@@ -306,9 +380,9 @@ impl Node {
             ),
         ];
         for (name, help, read) in gauges {
-            let node = self.clone();
+            let admin = self.admin.clone();
             registry.callback(name, help, Kind::Gauge, move || {
-                let stored = node.hints().map(|hints| hints.backlog()).unwrap_or_default();
+                let stored = admin.hints().map(|hints| hints.backlog()).unwrap_or_default();
                 let labels = |host_id: &HostId| vec![("host_id", host_id.to_string())];
                 stored.iter().map(|(id, counts)| (labels(id), read(counts) as f64)).collect()
             });
@@ -340,19 +414,22 @@ impl Node {
             ),
         ];
         for (name, help, read) in counters {
-            let node = self.clone();
+            let admin = self.admin.clone();
             registry.callback(name, help, Kind::Counter, move || {
-                let counts = node.stream_counts();
+                let counts = admin
+                    .replication
+                    .as_ref()
+                    .map(|replication| replication.range_movements.stats());
                 counts.map_or_else(Vec::new, |counts| unlabeled(read(counts).load(Relaxed) as f64))
             });
         }
-        let node = self.clone();
+        let admin = self.admin.clone();
         registry.callback(
             "helenus_stream_sessions_ranges_remaining",
             "Per-table ranges that remain to be streamed to this node.",
             Kind::Gauge,
             move || {
-                let progress = node.stream_progress().unwrap_or_default();
+                let progress = admin.stream_progress().unwrap_or_default();
                 unlabeled(progress.parts.saturating_sub(progress.done) as f64)
             },
         );

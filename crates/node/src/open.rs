@@ -2,46 +2,22 @@
 
 use std::error::Error as _;
 use std::path::Path;
-use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use helenus_common::HostId;
-use helenus_platform::disk::{Disk, DiskLock, LockError};
-use helenus_platform::signal::Signal;
-use helenus_storage::log::PERIODIC_WRITE_INTERVAL_DEFAULT;
-use helenus_storage::model::counter::CounterId;
-use helenus_storage::{Durability, Engine, ErrorKind, ErrorLocation, Options};
-use parking_lot::Mutex;
-
-use super::applier::{EngineApplier, cleanup_ranges, engine_tables, regained_table_ranges};
-use super::cluster::{Addresses, ClockSkews};
-use super::failure_policy::FailureState;
-use super::handler::RunningRequests;
-use super::handler::StatementCache;
-use super::handler::{RequestHandler, RequestState};
-use super::serving::ServingStatus;
-use super::snapshots::Snapshots;
-use super::virtual_tables::NodeVirtualTables;
-use super::{Node, NodeState, Platform, background, compaction_boost};
-use helenus_cluster::identity::{Identity, IdentityError, IdentityFile};
+use helenus_cluster::identity::{Identity, IdentityError};
 use helenus_cluster::members::{FEATURE_LEVEL, Member, MemberState};
-use helenus_cluster::metadata::{Metadata, MetadataContext, VOTER_DEMOTION_TIMEOUT};
+use helenus_cluster::metadata::Metadata;
 use helenus_cluster::pending_join;
-use helenus_cluster::raft::RaftTimeouts;
-use helenus_cluster::transport::{MetadataTransport, NoTransport};
-use helenus_common::config::{Config, DurabilityMode};
-use helenus_coordinator::{Coordinator, CoordinatorServices, LocalCounterId, Timestamps};
-use helenus_query::{Guardrails, Services};
-use helenus_replica::{Workers, batchlog};
-use helenus_telemetry::{TableLatencies, Traces};
-use helenus_transport::{Clients, EventHub};
+use helenus_common::HostId;
+use helenus_common::config::Config;
+use helenus_platform::disk::{Disk, DiskLock, LockError};
+
+use crate::Platform;
+use crate::cluster::Addresses;
 
 /// Entries that an interrupted initialization or join may leave in the directory.
 const INIT_LEFTOVERS: &[&str] =
     &["LOCK", "IDENTITY.tmp", "metadata", pending_join::FILE_NAME, pending_join::TEMP_FILE_NAME];
-/// Maximum number of tasks queued per worker pool before new ones are rejected.
-pub(super) const POOL_QUEUE_CAPACITY: usize = 4096;
 
 /// An error opening a data directory or joining the cluster.
 #[derive(Debug, thiserror::Error)]
@@ -97,22 +73,12 @@ pub enum OpenError {
     /// The storage engine's files are corrupt or have a newer format.
     #[error("{0}")]
     Engine(helenus_storage::Error),
+    /// The hint store cannot be opened.
+    #[error("hints: {0}")]
+    Hints(Box<dyn std::error::Error + Send + Sync>),
     /// The node cannot join its cluster. The message gives the cause and the remedy.
     #[error("{0}")]
     Cluster(String),
-}
-
-fn engine_error(error: helenus_storage::Error) -> OpenError {
-    let is_log = match error.location() {
-        ErrorLocation::File { path, .. } => {
-            path.parent().is_some_and(|dir| dir.ends_with("engine/log"))
-        }
-        _ => false,
-    };
-    if is_log && error.kind() == ErrorKind::Corrupt {
-        return OpenError::CommitLogCorrupt(error);
-    }
-    OpenError::Engine(error)
 }
 
 /// Wraps permission and read-only file system errors in [`OpenError::NotWritable`].
@@ -243,278 +209,21 @@ pub(super) fn commit_identity(
     Ok(DirectoryState { identity, metadata })
 }
 
-impl Node {
-    /// Opens the data directory as a standalone node and starts its background tasks.
-    ///
-    /// An empty directory is initialized as a single-node cluster. Use [`Node::start`] for a node
-    /// that communicates with peers. Blocks on disk I/O.
-    ///
-    /// # Errors
-    ///
-    /// Returns an [`OpenError`] that names the file and the remedy.
-    pub fn open(platform: Platform, config: Config) -> Result<Node, OpenError> {
-        let dir = config.data_dir.clone();
-        Node::open_standalone(platform, config).map_err(|error| explain_write_denied(&dir, error))
-    }
-
-    fn open_standalone(platform: Platform, config: Config) -> Result<Node, OpenError> {
-        let addresses = Addresses::from_config(&config, None);
-        let (locked, identity) = lock_directory(&platform, &config)?;
-        let directory = match identity {
-            Some(identity) => read_metadata(&platform, &config, identity)?,
-            None => {
-                prepare_empty(&platform, &config)?;
-                init_cluster(&platform, &config, &addresses, None)?
-            }
-        };
-        let node = Node::assemble(platform, config, locked, directory, addresses)?;
-        node.start_services(Arc::new(NoTransport));
-        Ok(node)
-    }
-
-    /// Opens the engine and constructs the node. No task runs until [`Node::start_services`].
-    #[expect(clippy::too_many_lines, reason = "constructs the services in dependency order")]
-    pub(super) fn assemble(
-        platform: Platform,
-        config: Config,
-        locked: LockedDirectory,
-        directory: DirectoryState,
-        addresses: Addresses,
-    ) -> Result<Node, OpenError> {
-        let (disk, dir) = (platform.disk.clone(), config.data_dir.clone());
-        let DirectoryState { mut identity, metadata } = directory;
-        let stopped_cleanly = identity.stopped_cleanly;
-        let has_unapplied_ring_change = metadata.ring_epoch() > identity.metadata_epoch;
-        // Renew the counter id if local shards may have been lost (after a crash or skipped log
-        // records), or are about to be removed with regained ranges.
-        if !identity.stopped_cleanly || config.skip_corrupt_log || has_unapplied_ring_change {
-            identity.counter_generation = identity.counter_generation.saturating_add(1);
-        }
-        identity.stopped_cleanly = false;
-        let applied = std::mem::replace(&mut identity.metadata_epoch, metadata.epoch());
-        // Keep the old epoch until pending truncations and range cleanups have been applied.
-        let has_pending_cleanup =
-            has_unapplied_ring_change || metadata.state().truncations().any(|(_, at)| at > applied);
-        if has_pending_cleanup {
-            identity.metadata_epoch = applied;
-        }
-        let now = platform.clock.wall_micros();
-        identity.next_generation(now);
-        if config.seeds.is_empty() && metadata.state().members.active().count() == 1 {
-            // No peer can know a later generation. With peers, this is recorded after the shadow
-            // round.
-            identity.announced_generation = identity.gossip_generation;
-        }
-        let floor = identity.timestamp_ceiling;
-        identity.timestamp_ceiling = background::initial_ceiling(floor, now);
-        identity.store(disk.as_ref(), &dir).map_err(OpenError::Identity)?;
-
-        let engine = open_engine(&platform, &config, &identity, &metadata, applied)?;
-        if has_pending_cleanup {
-            identity.metadata_epoch = metadata.epoch();
-            identity.store(disk.as_ref(), &dir).map_err(OpenError::Identity)?;
-        }
-        let metadata = Arc::new(metadata);
-        let metrics = engine.metrics();
-        tracing::info!(
-            dir = %dir.display(),
-            host_id = %identity.host_id,
-            tables = engine.tables().len(),
-            stopped_cleanly,
-            replayed_records = metrics.replayed_records.get(),
-            orphans_removed = metrics.orphans_removed.get(),
-            took_ms = platform.clock.monotonic().saturating_sub(locked.started_at).as_secs_f64() * 1000.0,
-            "opened the data directory"
-        );
-
-        let runtime = platform.runtime.as_ref();
-        let workers = Arc::new(Workers::new(runtime, config.fetch_threads, POOL_QUEUE_CAPACITY));
-        let identity = Arc::new(IdentityFile::new(platform.disk.clone(), dir.clone(), identity));
-        let snapshots = Arc::new(Snapshots {
-            disk: platform.disk.clone(),
-            clock: platform.clock.clone(),
-            random: platform.random.clone(),
-            engine: engine.clone(),
-            identity: identity.clone(),
-            dir: dir.clone(),
-        });
-        snapshots.remove_unfinished();
-        let traces = Arc::new(Traces::new(platform.clock.clone()));
-        let statements = Arc::new(StatementCache::new(config.prepared_statements_bytes));
-        let clients = Clients::new();
-        let gossip_reader = Arc::default();
-        let latencies: Arc<TableLatencies> = Arc::default();
-        let running: Arc<RunningRequests> = Arc::default();
-        let virtual_tables = NodeVirtualTables {
-            config: config.clone(),
-            identity: identity.clone(),
-            addresses,
-            metadata: metadata.clone(),
-            engine,
-            traces: traces.clone(),
-            statements: statements.clone(),
-            clients: clients.clone(),
-            gossip_reader: Arc::clone(&gossip_reader),
-            latencies: latencies.clone(),
-            running: running.clone(),
-            clock: platform.clock.clone(),
-            workers: workers.clone(),
-        };
-        let faults = Arc::<FailureState>::default();
-        let requests = RequestState { statements, running, rejections: Arc::default(), traces };
-        let status = ServingStatus {
-            engine: virtual_tables.engine.clone(),
-            metadata: metadata.clone(),
-            gossip: Arc::clone(&gossip_reader),
-            faults: faults.clone(),
-        };
-        let handler = RequestHandler::new(
-            services(&platform, metadata, virtual_tables, floor),
-            workers.clone(),
-            platform.runtime.clone(),
-            status,
-            requests.clone(),
-            config.slow_query_threshold,
-        );
-        Ok(Node {
-            shared: Arc::new(NodeState {
-                handler,
-                requests,
-                clients,
-                gossip_reader,
-                config,
-                addresses,
-                platform,
-                dir,
-                opened_at: locked.started_at,
-                snapshots,
-                faults,
-                clock_skews: ClockSkews::default(),
-                server_metrics: OnceLock::new(),
-                metrics_endpoint: OnceLock::new(),
-                workers,
-                events: EventHub::new(),
-                latencies,
-                messaging: OnceLock::new(),
-                liveness: OnceLock::new(),
-                replication: OnceLock::new(),
-                is_starting: AtomicBool::new(false),
-                stopping: AtomicBool::new(false),
-                stopped: Signal::new(),
-                background: background::TaskTracker::default(),
-                compaction_boost: compaction_boost::CompactionPriorityBoost::default(),
-                identity,
-                lock: Mutex::new(Some(locked.lock)),
-            }),
-        })
-    }
-
-    /// Starts the metadata service and the background tasks.
-    pub(super) fn start_services(&self, transport: Arc<dyn MetadataTransport>) {
-        let shared = &self.shared;
-        let (config, platform) = (&shared.config, &shared.platform);
-        let auto_snapshots = config.auto_snapshot.then(|| shared.snapshots.clone());
-        let applier = Arc::new(EngineApplier {
-            engine: self.engine().clone(),
-            auto_snapshots,
-            identity: shared.identity.clone(),
-            events: shared.events.clone(),
-            latencies: shared.latencies.clone(),
-            counter_id: shared.handler.services().coordinator.counter_id.clone(),
-            clock: platform.clock.clone(),
-            disk_full: AtomicBool::new(false),
-        });
-        self.metadata().start(MetadataContext {
-            runtime: platform.runtime.clone(),
-            random: platform.random.clone(),
-            applier,
-            transport,
-            liveness: self.liveness().clone(),
-            local_member: local_member(config, &self.identity(), &shared.addresses),
-            timing: RaftTimeouts::default(),
-            voter_demotion_timeout: VOTER_DEMOTION_TIMEOUT,
-        });
-        self.start_background();
-    }
-}
-
-/// Opens the engine for the current schema and redoes the truncations and cleanups after epoch
-/// `applied`.
-fn open_engine(
+/// Locks and reads the directory of a standalone node, initializing it if it is empty.
+pub(super) fn open_standalone(
     platform: &Platform,
     config: &Config,
-    identity: &Identity,
-    metadata: &Metadata,
-    applied: u64,
-) -> Result<Engine, OpenError> {
-    let options = engine_options(platform, config, identity);
-    let mut tables = engine_tables(&metadata.schema());
-    tables.push(batchlog::engine_table());
-    let (disk, clock, random) =
-        (platform.disk.clone(), platform.clock.clone(), platform.random.clone());
-    let engine = Engine::open(options, disk, clock, random, &tables).map_err(engine_error)?;
-    for (table, version) in metadata.state().truncations() {
-        // Skip tables that have since been dropped.
-        if tables.iter().any(|(id, ..)| *id == table) {
-            match version > applied {
-                // The node stopped, or ran out of disk space, before applying the truncation.
-                true => engine.truncate(table, version).map_err(engine_error)?,
-                false => engine.restore_truncation_time(table, version).map_err(engine_error)?,
-            }
+    addresses: &Addresses,
+) -> Result<(LockedDirectory, DirectoryState), OpenError> {
+    let (locked, identity) = lock_directory(platform, config)?;
+    let directory = match identity {
+        Some(identity) => read_metadata(platform, config, identity)?,
+        None => {
+            prepare_empty(platform, config)?;
+            init_cluster(platform, config, addresses, None)?
         }
-    }
-    if metadata.ring_epoch() > applied {
-        // The node may have stopped before cleaning up regained ranges.
-        let stale = regained_table_ranges(None, &metadata.state(), &identity.host_id, |_| true);
-        cleanup_ranges(&engine, &stale).map_err(engine_error)?;
-    }
-    for corruption in engine.log_corruption() {
-        tracing::error!(%corruption, "commit_log.skip_corrupt: acknowledged writes may be lost");
-    }
-    for corruption in engine.corrupt_sstables() {
-        tracing::error!(
-            file = %corruption.path.display(),
-            reason = corruption.cause,
-            "corrupt SSTable: reads that need it will fail; stop the node and restore the \
-             file from a backup, or run `helenus quarantine`"
-        );
-    }
-    Ok(engine)
-}
-
-fn services(
-    platform: &Platform,
-    metadata: Arc<Metadata>,
-    virtual_tables: NodeVirtualTables,
-    timestamp_floor: i64,
-) -> Services {
-    let counter_id = {
-        let identity = virtual_tables.identity.get();
-        CounterId { host: identity.host_id.0, generation: identity.counter_generation }
     };
-    let timestamps = Arc::new(Timestamps::new(platform.clock.clone(), timestamp_floor));
-    let local = CoordinatorServices {
-        engine: virtual_tables.engine.clone(),
-        metadata: metadata.clone(),
-        clock: platform.clock.clone(),
-        random: platform.random.clone(),
-        runtime: platform.runtime.clone(),
-        workers: virtual_tables.workers.clone(),
-        timestamps: timestamps.clone(),
-        counter_id: Arc::new(LocalCounterId::new(counter_id)),
-        address: virtual_tables.addresses.internode,
-    };
-    let coordinator = Coordinator::new(local, virtual_tables.config.timeouts);
-    Services {
-        metadata,
-        coordinator: Arc::new(coordinator),
-        clock: platform.clock.clone(),
-        random: platform.random.clone(),
-        timestamps,
-        guardrails: Guardrails::new(virtual_tables.config.guardrails.clone()),
-        page_bytes_max: virtual_tables.config.page_bytes_max,
-        virtual_tables: Arc::new(virtual_tables),
-    }
+    Ok((locked, directory))
 }
 
 /// Returns the member record that this node proposes to the cluster.
@@ -529,30 +238,5 @@ pub(super) fn local_member(config: &Config, identity: &Identity, addresses: &Add
         state: MemberState::Normal,
         feature_level: FEATURE_LEVEL,
         voter: true,
-    }
-}
-
-fn engine_options(platform: &Platform, config: &Config, identity: &Identity) -> Options {
-    Options {
-        host_id: identity.host_id.0,
-        durability: match config.durability {
-            DurabilityMode::Group => Durability::GROUP,
-            DurabilityMode::Periodic => Durability::Periodic {
-                sync_every: config.sync_period,
-                interval: PERIODIC_WRITE_INTERVAL_DEFAULT,
-            },
-            DurabilityMode::Batch => Durability::Batch,
-        },
-        segment_bytes: config.segment_bytes,
-        log_bytes_max: config.log_bytes_max,
-        memtable_bytes_max: config.memtable_flush_bytes,
-        memtable_total_bytes_max: config.memtable_total_bytes,
-        block_cache_bytes: config.block_cache_bytes,
-        skip_corrupt_log: config.skip_corrupt_log,
-        fork: platform.runtime.clone(),
-        // The epoch in IDENTITY proves that the metadata log is complete, so a table missing from
-        // the schema was dropped, perhaps just before a crash.
-        drop_unlisted_tables: true,
-        ..Options::new(config.data_dir.join("engine"))
     }
 }

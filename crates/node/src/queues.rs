@@ -1,8 +1,9 @@
 //! Sizes and limits of the node's internal queues, for checking that they stay bounded.
 
-use super::Node;
-use super::open::POOL_QUEUE_CAPACITY;
-use helenus_internode::{Direction, RELAYS_MAX};
+use super::store::POOL_QUEUE_CAPACITY;
+use helenus_coordinator::Coordinator;
+use helenus_internode::{Direction, Internode, RELAYS_MAX};
+use helenus_replica::Workers;
 
 /// Size of a keepalive ping. Pings bypass the queue limit, with at most one per connection.
 const PING_BYTES: usize = 64;
@@ -18,39 +19,39 @@ pub struct QueueUsage {
     pub limit: usize,
 }
 
-impl Node {
-    /// Returns the usage of the memory, worker and internode queues.
-    #[must_use]
-    pub fn queues(&self) -> Vec<QueueUsage> {
-        let coordinator = &self.services().coordinator;
-        let mut queues = vec![QueueUsage {
-            name: "client write bytes waiting for memory",
-            size: coordinator.waiting_bytes(),
-            limit: coordinator.waiting_bytes_max(),
-        }];
-        let pools = self.workers().stats();
-        queues.extend(pools.map(|(pool_name, pool)| QueueUsage {
-            name: match pool_name {
-                "disk" => "requests queued for the disk pool",
-                _ => "requests queued for the compute pool",
-            },
-            size: pool.pending,
-            limit: POOL_QUEUE_CAPACITY,
-        }));
-        let Some(internode) = self.internode() else { return queues };
-        let (mut outbound, limits) = (internode.connections(), internode.limits());
-        outbound.retain(|view| view.direction == Direction::Outbound);
-        queues.push(QueueUsage {
-            name: "outbound internode bytes queued",
-            size: internode.queued_bytes(),
-            limit: limits.node_queue_bytes + outbound.len() * PING_BYTES,
-        });
-        queues.push(QueueUsage {
-            name: "in-flight requests on one connection",
-            size: outbound.iter().map(|view| view.pending).max().unwrap_or(0),
-            // A forwarded request awaits several responses.
-            limit: limits.requests_max + RELAYS_MAX + 1,
-        });
-        queues
-    }
+/// Returns the usage of the memory, worker and internode queues.
+pub(crate) fn queue_usage(
+    coordinator: &Coordinator,
+    workers: &Workers,
+    internode: Option<&Internode>,
+) -> Vec<QueueUsage> {
+    let mut queues = vec![QueueUsage {
+        name: "client write bytes waiting for memory",
+        size: coordinator.waiting_bytes(),
+        limit: coordinator.waiting_bytes_max(),
+    }];
+    let pools = workers.stats();
+    queues.extend(pools.map(|(pool_name, pool)| QueueUsage {
+        name: match pool_name {
+            "disk" => "requests queued for the disk pool",
+            _ => "requests queued for the compute pool",
+        },
+        size: pool.pending,
+        limit: POOL_QUEUE_CAPACITY,
+    }));
+    let Some(internode) = internode else { return queues };
+    let (mut outbound, limits) = (internode.connections(), internode.limits());
+    outbound.retain(|view| view.direction == Direction::Outbound);
+    queues.push(QueueUsage {
+        name: "outbound internode bytes queued",
+        size: internode.queued_bytes(),
+        limit: limits.node_queue_bytes + outbound.len() * PING_BYTES,
+    });
+    queues.push(QueueUsage {
+        name: "in-flight requests on one connection",
+        size: outbound.iter().map(|view| view.pending).max().unwrap_or(0),
+        // A forwarded request awaits several responses.
+        limit: limits.requests_max + RELAYS_MAX + 1,
+    });
+    queues
 }

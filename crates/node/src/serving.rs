@@ -1,6 +1,6 @@
 //! Decides whether the node accepts client statements.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use helenus_cluster::gossip_service::GossipReader;
 use helenus_cluster::metadata::Metadata;
@@ -13,7 +13,7 @@ use crate::failure_policy::FailureState;
 pub(crate) struct ServingStatus {
     pub(crate) engine: Engine,
     pub(crate) metadata: Arc<Metadata>,
-    pub(crate) gossip: Arc<OnceLock<GossipReader>>,
+    pub(crate) gossip: Option<GossipReader>,
     pub(crate) faults: Arc<FailureState>,
 }
 
@@ -30,7 +30,7 @@ impl ServingStatus {
             return false;
         }
         let local_epoch = self.metadata.state().required_epoch();
-        let view = self.gossip.get().map(GossipReader::view).unwrap_or_default();
+        let view = self.gossip.as_ref().map(GossipReader::view).unwrap_or_default();
         view.nodes().any(|node| node.required_epoch > Some(local_epoch))
     }
 

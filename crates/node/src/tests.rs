@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::path::Path;
+use std::time::Duration;
 
 use cql_lite::wire::frame::HEADER_BYTES;
 use cql_lite::wire::{
@@ -11,7 +12,7 @@ use helenus_platform::clock::ManualClock;
 use helenus_platform::disk::FaultyDisk;
 use helenus_platform::random::SeededRandom;
 use helenus_platform::runtime::SimRuntime;
-use helenus_storage::Budget;
+use helenus_storage::{Budget, JobKind};
 
 mod compaction_boost;
 mod corruption;
@@ -24,6 +25,7 @@ mod schema_limits;
 mod virtual_tables;
 
 use super::*;
+use helenus_common::config::Config;
 use helenus_common::context::RequestContext;
 use helenus_query::{DeferredOutput, Execution, Request, execute, prepare};
 

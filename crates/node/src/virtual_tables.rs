@@ -10,7 +10,7 @@ mod peers;
 mod stats;
 mod traces;
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use helenus_platform::clock::Clock;
 use helenus_storage::Engine;
@@ -19,8 +19,7 @@ use helenus_storage::model::PartitionKey;
 pub(super) use stats::task_id;
 
 use super::cluster::Addresses;
-use super::handler::RunningRequests;
-use super::handler::StatementCache;
+use super::handler::{RunningRequests, StatementCache};
 use super::remote_traces;
 use helenus_cluster::gossip_service::GossipReader;
 use helenus_cluster::identity::{Identity, IdentityFile};
@@ -39,7 +38,7 @@ use helenus_transport::Clients;
 
 /// The live state from which virtual tables are computed.
 pub(super) struct NodeVirtualTables {
-    pub(super) config: Config,
+    pub(super) config: Arc<Config>,
     pub(super) identity: Arc<IdentityFile>,
     /// The advertised addresses.
     pub(super) addresses: Addresses,
@@ -48,7 +47,7 @@ pub(super) struct NodeVirtualTables {
     pub(super) traces: Arc<Traces>,
     pub(super) statements: Arc<StatementCache>,
     pub(super) clients: Arc<Clients>,
-    pub(super) gossip_reader: Arc<OnceLock<GossipReader>>,
+    pub(super) gossip: Option<GossipReader>,
     pub(super) workers: Arc<Workers>,
     pub(super) latencies: Arc<TableLatencies>,
     pub(super) running: Arc<RunningRequests>,

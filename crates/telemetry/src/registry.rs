@@ -55,11 +55,6 @@ impl Registry {
         Self::default()
     }
 
-    /// Removes all metrics and drops their callbacks.
-    pub fn clear(&self) {
-        self.families.lock().clear();
-    }
-
     /// Registers and returns a counter.
     pub fn counter(&self, name: &'static str, help: &'static str, labels: Labels) -> Arc<Counter> {
         let counter = Arc::new(Counter::default());

@@ -1,13 +1,15 @@
 //! Replica lookup for a partition key (`getendpoints`).
 
+use std::sync::Arc;
+
 use cql_lite::types::partition_key::compose;
 use cql_lite::types::text::parse;
 use helenus_platform::murmur3;
 use serde::{Deserialize, Serialize};
 
-use super::commands::resolve_table;
-use crate::Node;
-use helenus_common::error::{Error, Result};
+use super::error::{AdminError, Result};
+use helenus_cluster::state::ClusterState;
+use helenus_coordinator::Coordinator;
 use helenus_schema::Table;
 
 /// A natural or pending replica of a partition.
@@ -48,7 +50,7 @@ fn parse_partition_key(table: &Table, text: &str) -> Result<Vec<u8>> {
     let parts = if columns.len() == 1 { vec![text.to_owned()] } else { components(text) };
     if parts.len() != columns.len() {
         let names: Vec<&str> = columns.iter().map(|column| column.name.as_str()).collect();
-        return Err(Error::invalid(format!(
+        return Err(AdminError::InvalidPartitionKey(format!(
             "the partition key of {}.{} has {} components ({}), but {} were given: \
              separate them with colons and write a literal colon as \\:",
             table.keyspace,
@@ -60,44 +62,43 @@ fn parse_partition_key(table: &Table, text: &str) -> Result<Vec<u8>> {
     }
     let values = columns.iter().zip(&parts).map(|(column, part)| {
         parse(&column.ty, part).map_err(|error| {
-            Error::invalid(format!("invalid key component {}: {error}", column.name))
+            AdminError::InvalidPartitionKey(format!(
+                "invalid key component {}: {error}",
+                column.name
+            ))
         })
     });
     let values = values.collect::<Result<Vec<_>>>()?;
     let borrowed: Vec<&[u8]> = values.iter().map(Vec::as_slice).collect();
-    compose(&borrowed).map_err(|error| Error::invalid(error.to_string()))
+    compose(&borrowed).map_err(|error| AdminError::InvalidPartitionKey(error.to_string()))
 }
 
-impl Node {
-    /// Returns the natural replicas of a partition, followed by its pending replicas.
-    pub(super) fn endpoints(
-        &self,
-        keyspace: &str,
-        table: &str,
-        key: &str,
-    ) -> Result<Vec<Endpoint>> {
-        let state = self.metadata().state();
-        let table = resolve_table(&state.schema, keyspace, table)?;
-        let token = murmur3::token(&parse_partition_key(&table, key)?);
-        let definition = state.schema.keyspace(keyspace);
-        let id = definition.ok_or_else(|| super::commands::no_keyspace(keyspace))?.id;
-        let placement = self.services().coordinator.placement(&state, id)?;
-        let replicas = placement.replicas(token);
-        let natural = replicas.natural.iter().map(|index| (index, false));
-        let is_pending = |index: &u16| !replicas.natural.contains(index);
-        let receiving: Vec<_> = replicas.receiving().filter(is_pending).collect();
-        let pending = receiving.iter().map(|index| (index, true));
-        let endpoint = |(index, pending): (&u16, bool)| {
-            let node = placement.node(*index)?;
-            Some(Endpoint {
-                address: node.target.address.ip().to_string(),
-                port: node.target.address.port(),
-                host_id: node.host_id.to_string(),
-                pending,
-            })
-        };
-        Ok(natural.chain(pending).filter_map(endpoint).collect())
-    }
+/// Returns the natural replicas of a partition, followed by its pending replicas.
+pub(super) fn endpoints(
+    coordinator: &Coordinator,
+    state: &Arc<ClusterState>,
+    table: &Table,
+    key: &str,
+) -> Result<Vec<Endpoint>> {
+    let token = murmur3::token(&parse_partition_key(table, key)?);
+    let keyspace = state.schema.keyspace(&table.keyspace);
+    let id = keyspace.ok_or_else(|| AdminError::UnknownKeyspace(table.keyspace.clone()))?.id;
+    let placement = coordinator.placement(state, id)?;
+    let replicas = placement.replicas(token);
+    let natural = replicas.natural.iter().map(|index| (index, false));
+    let is_pending = |index: &u16| !replicas.natural.contains(index);
+    let receiving: Vec<_> = replicas.receiving().filter(is_pending).collect();
+    let pending = receiving.iter().map(|index| (index, true));
+    let endpoint = |(index, pending): (&u16, bool)| {
+        let node = placement.node(*index)?;
+        Some(Endpoint {
+            address: node.target.address.ip().to_string(),
+            port: node.target.address.port(),
+            host_id: node.host_id.to_string(),
+            pending,
+        })
+    };
+    Ok(natural.chain(pending).filter_map(endpoint).collect())
 }
 
 #[cfg(test)]

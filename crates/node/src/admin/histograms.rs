@@ -6,8 +6,8 @@ use helenus_platform::histogram::BucketCounts;
 use serde::{Deserialize, Serialize};
 
 use super::Percentiles;
-use crate::Node;
 use helenus_schema::Table;
+use helenus_storage::Engine;
 
 /// Table histograms (`nodetool tablehistograms`).
 ///
@@ -46,32 +46,23 @@ pub(super) fn percentiles(counts: &BucketCounts, unit: f64) -> Percentiles {
     }
 }
 
-impl Node {
-    pub(super) fn table_histograms(&self, tables: &[Arc<Table>]) -> Vec<TableHistograms> {
-        let engine = self.engine();
-        let histograms = tables.iter().filter_map(|table| {
-            let latencies = engine.table_latencies(table.id)?;
-            let stats = engine.table_stats(table.id)?;
-            let sizes = engine.partition_sizes(table.id)?;
-            // A decaying histogram only preserves the distribution, so report the lifetime count.
-            let summarize = |counts: &BucketCounts, unit, count| Percentiles {
-                count,
-                ..percentiles(counts, unit)
-            };
-            Some(TableHistograms {
-                keyspace: table.keyspace.clone(),
-                table: table.name.clone(),
-                sstables_per_read: summarize(
-                    &latencies.sstables_per_read.weights,
-                    1.0,
-                    stats.reads,
-                ),
-                write_latency: summarize(&latencies.write.weights, 1e3, stats.writes),
-                read_latency: summarize(&latencies.read.weights, 1e3, stats.reads),
-                partition_size: percentiles(&sizes.bytes, 1.0),
-                cell_count: percentiles(&sizes.cells, 1.0),
-            })
-        });
-        histograms.collect()
-    }
+pub(super) fn table_histograms(engine: &Engine, tables: &[Arc<Table>]) -> Vec<TableHistograms> {
+    let histograms = tables.iter().filter_map(|table| {
+        let latencies = engine.table_latencies(table.id)?;
+        let stats = engine.table_stats(table.id)?;
+        let sizes = engine.partition_sizes(table.id)?;
+        // A decaying histogram only preserves the distribution, so report the lifetime count.
+        let summarize =
+            |counts: &BucketCounts, unit, count| Percentiles { count, ..percentiles(counts, unit) };
+        Some(TableHistograms {
+            keyspace: table.keyspace.clone(),
+            table: table.name.clone(),
+            sstables_per_read: summarize(&latencies.sstables_per_read.weights, 1.0, stats.reads),
+            write_latency: summarize(&latencies.write.weights, 1e3, stats.writes),
+            read_latency: summarize(&latencies.read.weights, 1e3, stats.reads),
+            partition_size: percentiles(&sizes.bytes, 1.0),
+            cell_count: percentiles(&sizes.cells, 1.0),
+        })
+    });
+    histograms.collect()
 }

@@ -7,14 +7,15 @@ use helenus_common::HostId;
 use helenus_gossip::EndpointView;
 use serde::{Deserialize, Serialize};
 
-use super::commands::no_keyspace;
-use crate::Node;
+use super::error::{AdminError, Result};
+use crate::cluster::{ClockSkews, Membership};
 use crate::gossip_states::{application_states, schema_version_at};
+use crate::store::LocalStore;
 use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::ring::{ReplicaMap, Ring, Strategy, TokenRange};
 use helenus_cluster::state::ClusterState;
 use helenus_common::PARTITIONER;
-use helenus_common::error::Result;
+use helenus_common::config::Config;
 use helenus_schema::{Keyspace, KeyspaceKind};
 
 /// The status of one member (`nodetool status`).
@@ -191,7 +192,10 @@ impl Ownership {
         let ring = &state.ring;
         let strategy = match keyspace {
             Some(name) => {
-                let definition = state.schema.keyspace(name).ok_or_else(|| no_keyspace(name))?;
+                let definition = state
+                    .schema
+                    .keyspace(name)
+                    .ok_or_else(|| AdminError::UnknownKeyspace(name.to_owned()))?;
                 Some(Strategy::parse(&definition.options.replication)?)
             }
             None => {
@@ -222,169 +226,178 @@ impl Ownership {
     }
 }
 
-impl Node {
-    /// Returns the status of every member that has not left, sorted by address.
-    pub(super) fn status(&self, keyspace: Option<&str>) -> Result<Vec<NodeStatus>> {
-        let local_id = self.identity().host_id;
-        let state = self.metadata().state();
-        let ownership = Ownership::for_keyspace(&state, keyspace)?;
-        let view = self.gossip().map(|gossip| gossip.view());
-        let status = |member: &Arc<Member>| {
-            let is_local = member.host_id == local_id;
-            let endpoint_state = view.as_ref().and_then(|view| view.get(member.host_id));
-            let is_up = self.liveness().is_up(&member.host_id);
-            let drained = is_local && self.engine().is_drained();
-            let letter = match member.state {
-                _ if drained => 'D',
-                MemberState::Registered | MemberState::Joining => 'J',
-                MemberState::Normal => 'N',
-                MemberState::Leaving | MemberState::LeftRing | MemberState::Left => 'L',
-            };
-            NodeStatus {
-                datacenter: member.data_center.clone(),
-                status: format!("{}{letter}", if is_up { 'U' } else { 'D' }),
-                address: member.internode_address.ip().to_string(),
-                port: member.internode_address.port(),
-                native_address: member.cql_address.to_string(),
-                load: match is_local {
-                    true => Some(self.load()),
-                    false => endpoint_state.and_then(|node| node.load),
-                },
-                tokens: member.tokens.len(),
-                owns: ownership.share(&member.host_id),
-                effective: ownership.is_effective,
-                host_id: member.host_id.to_string(),
-                rack: member.rack.clone(),
-                corrupt_sstables: if is_local { self.engine().corrupt_sstables().len() } else { 0 },
-                disk_full: is_local && self.engine().disk_full().is_some(),
-                votes: member.voter,
-            }
+/// Returns the status of every member that has not left, sorted by address.
+pub(super) fn status(
+    store: &LocalStore,
+    membership: &Membership,
+    keyspace: Option<&str>,
+) -> Result<Vec<NodeStatus>> {
+    let local_id = membership.metadata.host_id();
+    let state = membership.metadata.state();
+    let ownership = Ownership::for_keyspace(&state, keyspace)?;
+    let view = membership.gossip().map(|gossip| gossip.view());
+    let status = |member: &Arc<Member>| {
+        let is_local = member.host_id == local_id;
+        let endpoint_state = view.as_ref().and_then(|view| view.get(member.host_id));
+        let is_up = membership.liveness.is_up(&member.host_id);
+        let drained = is_local && store.engine.is_drained();
+        let letter = match member.state {
+            _ if drained => 'D',
+            MemberState::Registered | MemberState::Joining => 'J',
+            MemberState::Normal => 'N',
+            MemberState::Leaving | MemberState::LeftRing | MemberState::Left => 'L',
         };
-        Ok(members_by_address(&state).into_iter().map(status).collect())
-    }
-
-    /// Returns all tokens in ring order, with their owners' share of the ring or of `keyspace`.
-    pub(super) fn ring_tokens(&self, keyspace: Option<&str>) -> Result<Vec<RingToken>> {
-        let ring = self.ring();
-        let nodes = self.status(keyspace)?;
-        let token = |range: TokenRange| {
-            let host_id = ring.member(range.owner)?.host_id.to_string();
-            let node = nodes.iter().find(|node| node.host_id == host_id)?;
-            Some(RingToken {
-                datacenter: node.datacenter.clone(),
-                address: node.address.clone(),
-                port: node.port,
-                rack: node.rack.clone(),
-                status: if node.status.starts_with('U') { "Up" } else { "Down" }.to_string(),
-                state: match node.status.chars().last() {
-                    Some('D') => "Drained",
-                    Some('J') => "Joining",
-                    Some('L') => "Leaving",
-                    _ => "Normal",
-                }
-                .to_string(),
-                load: node.load,
-                owns: node.owns,
-                token: range.end,
-            })
-        };
-        Ok(ring.ranges().filter_map(token).collect())
-    }
-
-    pub(super) fn describe_cluster(&self) -> ClusterDescription {
-        let (state, raft_status) = (self.metadata().state(), self.metadata().raft_status());
-        let local_id = self.identity().host_id;
-        let view = self.gossip().map(|gossip| gossip.view());
-        let mut schema_versions: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        let mut database_versions: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        let mut members = Vec::new();
-        let skews = self.shared.clock_skews.all();
-        for member in members_by_address(&state) {
-            let is_local = member.host_id == local_id;
-            let endpoint_state = view.as_ref().and_then(|view| view.get(member.host_id));
-            let up = self.liveness().is_up(&member.host_id);
-            let version = match is_local {
-                true => Some(state.epoch),
-                false => endpoint_state.and_then(|node| node.metadata_epoch),
-            };
-            let schema = match version {
-                Some(version) if up => schema_version_at(&state, version)
-                    .unwrap_or_else(|| format!("metadata epoch {version}")),
-                _ => "UNREACHABLE".to_owned(),
-            };
-            let address = member.internode_address.to_string();
-            schema_versions.entry(schema).or_default().push(address.clone());
-            let release = match is_local {
-                true => Some(env!("CARGO_PKG_VERSION").to_owned()),
-                false => endpoint_state.and_then(|node| release_version(node, &state)),
-            };
-            let release = release.unwrap_or_else(|| "unknown".to_owned());
-            database_versions.entry(release).or_default().push(address.clone());
-            members.push(DescribedMember {
-                address,
-                host_id: member.host_id.to_string(),
-                datacenter: member.data_center.clone(),
-                up,
-                state: member.state.to_string(),
-                role: match member.voter {
-                    _ if raft_status.leader == Some(member.host_id) => "leader",
-                    true => "voter",
-                    false => "learner",
-                }
-                .to_owned(),
-                metadata_epoch: version,
-                clock_skew_ms: skews.get(&member.host_id).map(|micros| micros / 1000),
-                feature_level: member.feature_level,
-            });
+        NodeStatus {
+            datacenter: member.data_center.clone(),
+            status: format!("{}{letter}", if is_up { 'U' } else { 'D' }),
+            address: member.internode_address.ip().to_string(),
+            port: member.internode_address.port(),
+            native_address: member.cql_address.to_string(),
+            load: match is_local {
+                true => Some(store.load()),
+                false => endpoint_state.and_then(|node| node.load),
+            },
+            tokens: member.tokens.len(),
+            owns: ownership.share(&member.host_id),
+            effective: ownership.is_effective,
+            host_id: member.host_id.to_string(),
+            rack: member.rack.clone(),
+            corrupt_sstables: if is_local { store.engine.corrupt_sstables().len() } else { 0 },
+            disk_full: is_local && store.engine.disk_full().is_some(),
+            votes: member.voter,
         }
-        let replication = |keyspace: &Arc<Keyspace>| {
-            (keyspace.name.clone(), keyspace.options.replication.clone())
-        };
-        ClusterDescription {
-            name: self.config().cluster_name.clone(),
-            id: self.metadata().cluster_id().to_string(),
-            partitioner: PARTITIONER.to_owned(),
-            schema_versions,
-            database_versions,
-            members,
-            metadata_epoch: state.epoch,
-            term: raft_status.term,
-            leader: raft_status.leader.map(|host_id| host_id.to_string()),
-            feature_level: state.feature_level,
-            keyspaces: user_keyspaces(&state).map(replication).collect(),
-        }
-    }
+    };
+    Ok(members_by_address(&state).into_iter().map(status).collect())
+}
 
-    /// Returns all gossip endpoint states, including those of nodes that have left.
-    pub(super) fn gossip_info(&self) -> Vec<GossipInfo> {
-        let Some(reader) = self.shared.gossip_reader.get() else { return Vec::new() };
-        let (state, heartbeats) = (self.metadata().state(), reader.heartbeats());
-        let info = |node: &EndpointView| {
-            let heartbeat = heartbeats.iter().find(|heartbeat| heartbeat.host == node.host);
-            let states = application_states(node, &state).into_iter();
-            let silence = heartbeat.map_or(0, |heartbeat| heartbeat.silence.as_millis());
-            GossipInfo {
-                address: node.address.map(|address| address.to_string()).unwrap_or_default(),
-                host_id: node.host.to_string(),
-                up: node.up,
-                generation: node.generation.0,
-                heartbeat: heartbeat.map_or(0, |heartbeat| heartbeat.heartbeat),
-                phi: heartbeat.and_then(|heartbeat| heartbeat.phi),
-                silent_ms: u64::try_from(silence).unwrap_or(u64::MAX),
-                states: states
-                    .map(|entry| GossipState {
-                        name: entry.name,
-                        version: entry.version,
-                        value: entry.value,
-                    })
-                    .collect(),
+/// Returns all tokens in ring order, with their owners' share of the ring or of `keyspace`.
+pub(super) fn ring_tokens(
+    store: &LocalStore,
+    membership: &Membership,
+    keyspace: Option<&str>,
+) -> Result<Vec<RingToken>> {
+    let ring = membership.metadata.state().ring.clone();
+    let nodes = status(store, membership, keyspace)?;
+    let token = |range: TokenRange| {
+        let host_id = ring.member(range.owner)?.host_id.to_string();
+        let node = nodes.iter().find(|node| node.host_id == host_id)?;
+        Some(RingToken {
+            datacenter: node.datacenter.clone(),
+            address: node.address.clone(),
+            port: node.port,
+            rack: node.rack.clone(),
+            status: if node.status.starts_with('U') { "Up" } else { "Down" }.to_string(),
+            state: match node.status.chars().last() {
+                Some('D') => "Drained",
+                Some('J') => "Joining",
+                Some('L') => "Leaving",
+                _ => "Normal",
             }
+            .to_string(),
+            load: node.load,
+            owns: node.owns,
+            token: range.end,
+        })
+    };
+    Ok(ring.ranges().filter_map(token).collect())
+}
+
+pub(super) fn describe_cluster(
+    config: &Config,
+    membership: &Membership,
+    clock_skews: &ClockSkews,
+) -> ClusterDescription {
+    let (state, raft_status) = (membership.metadata.state(), membership.metadata.raft_status());
+    let local_id = membership.metadata.host_id();
+    let view = membership.gossip().map(|gossip| gossip.view());
+    let mut schema_versions: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let mut database_versions: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let mut members = Vec::new();
+    let skews = clock_skews.all();
+    for member in members_by_address(&state) {
+        let is_local = member.host_id == local_id;
+        let endpoint_state = view.as_ref().and_then(|view| view.get(member.host_id));
+        let up = membership.liveness.is_up(&member.host_id);
+        let version = match is_local {
+            true => Some(state.epoch),
+            false => endpoint_state.and_then(|node| node.metadata_epoch),
         };
-        let view = reader.view();
-        let mut nodes: Vec<&EndpointView> = view.nodes().collect();
-        nodes.sort_by_key(|node| node.address);
-        nodes.into_iter().map(info).collect()
+        let schema = match version {
+            Some(version) if up => schema_version_at(&state, version)
+                .unwrap_or_else(|| format!("metadata epoch {version}")),
+            _ => "UNREACHABLE".to_owned(),
+        };
+        let address = member.internode_address.to_string();
+        schema_versions.entry(schema).or_default().push(address.clone());
+        let release = match is_local {
+            true => Some(env!("CARGO_PKG_VERSION").to_owned()),
+            false => endpoint_state.and_then(|node| release_version(node, &state)),
+        };
+        let release = release.unwrap_or_else(|| "unknown".to_owned());
+        database_versions.entry(release).or_default().push(address.clone());
+        members.push(DescribedMember {
+            address,
+            host_id: member.host_id.to_string(),
+            datacenter: member.data_center.clone(),
+            up,
+            state: member.state.to_string(),
+            role: match member.voter {
+                _ if raft_status.leader == Some(member.host_id) => "leader",
+                true => "voter",
+                false => "learner",
+            }
+            .to_owned(),
+            metadata_epoch: version,
+            clock_skew_ms: skews.get(&member.host_id).map(|micros| micros / 1000),
+            feature_level: member.feature_level,
+        });
     }
+    let replication =
+        |keyspace: &Arc<Keyspace>| (keyspace.name.clone(), keyspace.options.replication.clone());
+    ClusterDescription {
+        name: config.cluster_name.clone(),
+        id: membership.metadata.cluster_id().to_string(),
+        partitioner: PARTITIONER.to_owned(),
+        schema_versions,
+        database_versions,
+        members,
+        metadata_epoch: state.epoch,
+        term: raft_status.term,
+        leader: raft_status.leader.map(|host_id| host_id.to_string()),
+        feature_level: state.feature_level,
+        keyspaces: user_keyspaces(&state).map(replication).collect(),
+    }
+}
+
+/// Returns all gossip endpoint states, including those of nodes that have left.
+pub(super) fn gossip_info(membership: &Membership) -> Vec<GossipInfo> {
+    let Some(reader) = membership.gossip().map(|gossip| gossip.reader()) else { return Vec::new() };
+    let (state, heartbeats) = (membership.metadata.state(), reader.heartbeats());
+    let info = |node: &EndpointView| {
+        let heartbeat = heartbeats.iter().find(|heartbeat| heartbeat.host == node.host);
+        let states = application_states(node, &state).into_iter();
+        let silence = heartbeat.map_or(0, |heartbeat| heartbeat.silence.as_millis());
+        GossipInfo {
+            address: node.address.map(|address| address.to_string()).unwrap_or_default(),
+            host_id: node.host.to_string(),
+            up: node.up,
+            generation: node.generation.0,
+            heartbeat: heartbeat.map_or(0, |heartbeat| heartbeat.heartbeat),
+            phi: heartbeat.and_then(|heartbeat| heartbeat.phi),
+            silent_ms: u64::try_from(silence).unwrap_or(u64::MAX),
+            states: states
+                .map(|entry| GossipState {
+                    name: entry.name,
+                    version: entry.version,
+                    value: entry.value,
+                })
+                .collect(),
+        }
+    };
+    let view = reader.view();
+    let mut nodes: Vec<&EndpointView> = view.nodes().collect();
+    nodes.sort_by_key(|node| node.address);
+    nodes.into_iter().map(info).collect()
 }
 
 fn release_version(node: &EndpointView, state: &ClusterState) -> Option<String> {

@@ -1,12 +1,13 @@
 //! The admin socket, which serves operator commands. Only the user that runs the node can connect.
 
-mod commands;
 mod compactions;
 mod endpoints;
+mod error;
 mod handoff;
 mod histograms;
 mod members;
 pub mod protocol;
+mod service;
 mod stats;
 #[cfg(test)]
 mod tests;
@@ -25,7 +26,7 @@ use bytes::BytesMut;
 use helenus_platform::net::{Listener, Stream, accept_until, write_all};
 use helenus_platform::stop::StopFlag;
 
-use super::Node;
+use super::{Node, Platform};
 pub(super) use compactions::compaction_type;
 pub use compactions::{ActiveCompaction, CompactionStats};
 pub use endpoints::Endpoint;
@@ -35,6 +36,7 @@ pub use members::{
     ClusterDescription, DescribedMember, GossipInfo, GossipState, NodeStatus, RingToken,
 };
 use protocol::{REQUEST_BYTES_MAX, Request, Response, VERSION};
+pub(crate) use service::AdminService;
 pub use stats::{CorruptSsTable, NodeInfo, TableStatsReport};
 pub use traffic::{NetStats, Percentiles, PoolStats, ProxyHistograms};
 
@@ -50,7 +52,8 @@ pub struct AdminSocket {
 }
 
 struct AdminState {
-    node: Node,
+    service: Arc<AdminService>,
+    platform: Platform,
     in_flight: AtomicUsize,
     stop: StopFlag,
 }
@@ -81,7 +84,8 @@ impl AdminSocket {
         }
         let listener = bind(&path)?;
         let shared = Arc::new(AdminState {
-            node: node.clone(),
+            service: node.shared.admin.clone(),
+            platform: node.platform().clone(),
             in_flight: AtomicUsize::new(0),
             stop: StopFlag::default(),
         });
@@ -94,12 +98,12 @@ impl Drop for AdminSocket {
     fn drop(&mut self) {
         self.shared.stop.trigger();
         // Errors are ignored: the next start removes a stale socket file.
-        drop(self.shared.node.platform().disk.remove(&self.path));
+        drop(self.shared.platform.disk.remove(&self.path));
     }
 }
 
 async fn accept(listener: Box<dyn Listener>, shared: Arc<AdminState>) {
-    let runtime = shared.node.platform().runtime.clone();
+    let runtime = shared.platform.runtime.clone();
     let on_accept = |stream, _| {
         let command = InFlightCommand::begin(&shared);
         runtime.spawn("admin-command", Box::pin(command.serve(stream)));
@@ -136,7 +140,7 @@ impl InFlightCommand {
         if self.is_over_limit {
             return Err(format!("too many concurrent admin commands (limit {COMMANDS_MAX})"));
         }
-        let mut timeout = self.shared.node.platform().runtime.sleep(REQUEST_TIMEOUT);
+        let mut timeout = self.shared.platform.runtime.sleep(REQUEST_TIMEOUT);
         let mut read = pin!(read_line(stream, REQUEST_BYTES_MAX));
         let line = poll_fn(|context| match timeout.as_mut().poll(context) {
             Poll::Ready(()) => Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
@@ -158,7 +162,7 @@ impl InFlightCommand {
     }
 
     async fn respond(&self, request: Request) -> Response {
-        match self.shared.node.execute_admin_command(request.command).await {
+        match self.shared.service.execute(request.command).await {
             Ok(result) => Response { version: VERSION, result: Some(result), error: None },
             Err(error) => error_response(error.to_string()),
         }

@@ -6,11 +6,12 @@ use helenus_platform::histogram::DecayedSnapshot;
 use helenus_storage::model::LogPosition;
 use serde::{Deserialize, Serialize};
 
-use crate::Node;
-use crate::cluster::local_state;
+use super::error::Result;
+use crate::cluster::Membership;
+use crate::store::LocalStore;
 use helenus_cluster::members::MemberState;
 use helenus_common::RELEASE_VERSION;
-use helenus_common::error::Result;
+use helenus_common::config::Config;
 use helenus_schema::Table;
 
 /// Node information (`nodetool info`).
@@ -125,122 +126,111 @@ fn mean_ms(recent: &DecayedSnapshot) -> Option<f64> {
     (recent.weights.count() > 0).then(|| recent.weights.mean() / 1e6)
 }
 
-impl Node {
-    fn corrupt_sstables(&self) -> Vec<CorruptSsTable> {
-        let schema = self.metadata().schema();
-        let corruptions = self.engine().corrupt_sstables().into_iter().map(|corruption| {
-            let table = schema.table_by_id(corruption.table);
-            CorruptSsTable {
-                keyspace: table.map_or(String::new(), |table| table.keyspace.clone()),
-                table: table.map_or(String::new(), |table| table.name.clone()),
-                file: corruption.path.display().to_string(),
-                unreadable: corruption.is_unreadable,
-                reason: corruption.cause,
-            }
-        });
-        corruptions.collect()
-    }
-
-    pub(crate) fn load(&self) -> u64 {
-        let engine = self.engine();
-        let stats = engine.tables().into_iter().filter_map(|table| engine.table_stats(table));
-        stats.map(|stats| stats.sstable_bytes).sum()
-    }
-
-    pub(super) fn info(&self) -> NodeInfo {
-        let (identity, config, engine) = (self.identity(), self.config(), self.engine());
-        let stats = engine.tables().into_iter().filter_map(|table| engine.table_stats(table));
-        let uptime = self.platform().clock.monotonic().saturating_sub(self.shared.opened_at);
-        let (state, raft_status) = (self.metadata().state(), self.metadata().raft_status());
-        let present = || state.members.active();
-        let mode = config.settings().find(|(name, _)| *name == "commit_log.mode");
-        NodeInfo {
-            id: identity.host_id.to_string(),
-            version: env!("CARGO_PKG_VERSION").to_string(),
-            release_version: RELEASE_VERSION.to_string(),
-            cluster_name: config.cluster_name.clone(),
-            cluster_id: identity.cluster_id.to_string(),
-            address: self.shared.addresses.internode.to_string(),
-            native_address: self.shared.addresses.clients.to_string(),
-            state: match engine.is_drained() {
-                true => "drained".to_owned(),
-                false => local_state(self).unwrap_or(MemberState::Registered).to_string(),
-            },
-            gossip_active: self.gossip().is_some(),
-            native_transport_active: !engine.is_drained(),
-            load: self.load(),
-            generation_no: identity.gossip_generation,
-            uptime_seconds: uptime.as_secs(),
-            memtable_bytes: engine.metrics().memtable_bytes_now.get(),
-            memtable_bytes_max: config.memtable_total_bytes as u64,
-            block_cache_bytes: engine.block_cache().used_bytes(),
-            block_cache_bytes_max: config.block_cache_bytes as u64,
-            members_up: present().filter(|member| self.liveness().is_up(&member.host_id)).count(),
-            members: present().count(),
-            metadata_epoch: state.epoch,
-            metadata_role: format!("{:?}", raft_status.role).to_lowercase(),
-            data_center: config.data_center.clone(),
-            rack: config.rack.clone(),
-            tokens: identity.tokens,
-            data_dir: self.shared.dir.display().to_string(),
-            commit_log_mode: mode.map_or(String::new(), |(_, mode)| mode),
-            pending_compactions: stats.map(|stats| stats.compactions_pending).sum(),
-            failure: engine.failure().map(|error| error.to_string()),
-            disk_full: engine.disk_full().map(|error| error.to_string()),
-            corrupt_sstables: self.corrupt_sstables(),
+fn corrupt_sstables(store: &LocalStore) -> Vec<CorruptSsTable> {
+    let schema = store.metadata.schema();
+    let corruptions = store.engine.corrupt_sstables().into_iter().map(|corruption| {
+        let table = schema.table_by_id(corruption.table);
+        CorruptSsTable {
+            keyspace: table.map_or(String::new(), |table| table.keyspace.clone()),
+            table: table.map_or(String::new(), |table| table.name.clone()),
+            file: corruption.path.display().to_string(),
+            unreadable: corruption.is_unreadable,
+            reason: corruption.cause,
         }
-    }
+    });
+    corruptions.collect()
+}
 
-    /// Blocks on disk I/O to read the snapshot manifests.
-    pub(super) fn table_stats_reports(
-        &self,
-        tables: &[Arc<Table>],
-    ) -> Result<Vec<TableStatsReport>> {
-        let engine = self.engine();
-        let snapshots = self.shared.snapshots.list()?;
-        let corrupt = self.corrupt_sstables();
-        let reports = tables.iter().filter_map(|table| {
-            let stats = engine.table_stats(table.id)?;
-            let table_snapshots = snapshots.iter().filter(|snapshot| {
-                snapshot.keyspace_name == table.keyspace
-                    && snapshot.column_family_name == table.name
-            });
-            let latencies = engine.table_latencies(table.id)?;
-            let sizes = engine.partition_sizes(table.id)?.bytes;
-            let is_flushed = engine.is_flushed(Some(table.id), LogPosition(u64::MAX));
-            Some(TableStatsReport {
-                keyspace: table.keyspace.clone(),
-                table: table.name.clone(),
-                sstable_count: stats.sstables,
-                space_used_live: stats.sstable_bytes,
-                space_used_by_snapshots_total: table_snapshots
-                    .map(|snapshot| snapshot.true_size)
-                    .sum(),
-                number_of_partitions_estimate: stats.partitions,
-                number_of_rows_estimate: stats.rows,
-                number_of_tombstones_estimate: stats.tombstones,
-                droppable_tombstone_ratio: stats.droppable_ratio,
-                bloom_filter_off_heap_memory_used: stats.filter_bytes,
-                index_summary_off_heap_memory_used: stats.index_bytes,
-                memtable_data_size: if is_flushed { 0 } else { stats.memtable_bytes },
-                memtable_count: stats.memtables,
-                pending_flushes: stats.memtables.saturating_sub(1),
-                pending_compactions: stats.compactions_pending,
-                local_read_count: stats.reads,
-                local_read_latency_ms: mean_ms(&latencies.read),
-                local_write_count: stats.writes,
-                local_write_latency_ms: mean_ms(&latencies.write),
-                compacted_partition_minimum_bytes: sizes.min(),
-                compacted_partition_maximum_bytes: stats.largest_partition_bytes,
-                compacted_partition_mean_bytes: sizes.mean() as u64,
-                corrupt_sstables: {
-                    let is_in_table = |file: &&CorruptSsTable| {
-                        file.keyspace == table.keyspace && file.table == table.name
-                    };
-                    corrupt.iter().filter(is_in_table).cloned().collect()
-                },
-            })
-        });
-        Ok(reports.collect())
+pub(super) fn info(config: &Config, store: &LocalStore, membership: &Membership) -> NodeInfo {
+    let (identity, engine) = (store.identity.get(), &store.engine);
+    let stats = engine.tables().into_iter().filter_map(|table| engine.table_stats(table));
+    let uptime = store.clock.monotonic().saturating_sub(store.opened_at);
+    let (state, raft_status) = (store.metadata.state(), store.metadata.raft_status());
+    let present = || state.members.active();
+    let mode = config.settings().find(|(name, _)| *name == "commit_log.mode");
+    NodeInfo {
+        id: identity.host_id.to_string(),
+        version: env!("CARGO_PKG_VERSION").to_string(),
+        release_version: RELEASE_VERSION.to_string(),
+        cluster_name: config.cluster_name.clone(),
+        cluster_id: identity.cluster_id.to_string(),
+        address: membership.addresses.internode.to_string(),
+        native_address: membership.addresses.clients.to_string(),
+        state: match engine.is_drained() {
+            true => "drained".to_owned(),
+            false => membership.local_state().unwrap_or(MemberState::Registered).to_string(),
+        },
+        gossip_active: membership.gossip().is_some(),
+        native_transport_active: !engine.is_drained(),
+        load: store.load(),
+        generation_no: identity.gossip_generation,
+        uptime_seconds: uptime.as_secs(),
+        memtable_bytes: engine.metrics().memtable_bytes_now.get(),
+        memtable_bytes_max: config.memtable_total_bytes as u64,
+        block_cache_bytes: engine.block_cache().used_bytes(),
+        block_cache_bytes_max: config.block_cache_bytes as u64,
+        members_up: present().filter(|member| membership.liveness.is_up(&member.host_id)).count(),
+        members: present().count(),
+        metadata_epoch: state.epoch,
+        metadata_role: format!("{:?}", raft_status.role).to_lowercase(),
+        data_center: config.data_center.clone(),
+        rack: config.rack.clone(),
+        tokens: identity.tokens,
+        data_dir: config.data_dir.display().to_string(),
+        commit_log_mode: mode.map_or(String::new(), |(_, mode)| mode),
+        pending_compactions: stats.map(|stats| stats.compactions_pending).sum(),
+        failure: engine.failure().map(|error| error.to_string()),
+        disk_full: engine.disk_full().map(|error| error.to_string()),
+        corrupt_sstables: corrupt_sstables(store),
     }
+}
+
+/// Blocks on disk I/O to read the snapshot manifests.
+pub(super) fn table_stats(
+    store: &LocalStore,
+    tables: &[Arc<Table>],
+) -> Result<Vec<TableStatsReport>> {
+    let engine = &store.engine;
+    let snapshots = store.snapshots.list()?;
+    let corrupt = corrupt_sstables(store);
+    let reports = tables.iter().filter_map(|table| {
+        let stats = engine.table_stats(table.id)?;
+        let table_snapshots = snapshots.iter().filter(|snapshot| {
+            snapshot.keyspace_name == table.keyspace && snapshot.column_family_name == table.name
+        });
+        let latencies = engine.table_latencies(table.id)?;
+        let sizes = engine.partition_sizes(table.id)?.bytes;
+        let is_flushed = engine.is_flushed(Some(table.id), LogPosition(u64::MAX));
+        Some(TableStatsReport {
+            keyspace: table.keyspace.clone(),
+            table: table.name.clone(),
+            sstable_count: stats.sstables,
+            space_used_live: stats.sstable_bytes,
+            space_used_by_snapshots_total: table_snapshots.map(|snapshot| snapshot.true_size).sum(),
+            number_of_partitions_estimate: stats.partitions,
+            number_of_rows_estimate: stats.rows,
+            number_of_tombstones_estimate: stats.tombstones,
+            droppable_tombstone_ratio: stats.droppable_ratio,
+            bloom_filter_off_heap_memory_used: stats.filter_bytes,
+            index_summary_off_heap_memory_used: stats.index_bytes,
+            memtable_data_size: if is_flushed { 0 } else { stats.memtable_bytes },
+            memtable_count: stats.memtables,
+            pending_flushes: stats.memtables.saturating_sub(1),
+            pending_compactions: stats.compactions_pending,
+            local_read_count: stats.reads,
+            local_read_latency_ms: mean_ms(&latencies.read),
+            local_write_count: stats.writes,
+            local_write_latency_ms: mean_ms(&latencies.write),
+            compacted_partition_minimum_bytes: sizes.min(),
+            compacted_partition_maximum_bytes: stats.largest_partition_bytes,
+            compacted_partition_mean_bytes: sizes.mean() as u64,
+            corrupt_sstables: {
+                let is_in_table = |file: &&CorruptSsTable| {
+                    file.keyspace == table.keyspace && file.table == table.name
+                };
+                corrupt.iter().filter(is_in_table).cloned().collect()
+            },
+        })
+    });
+    Ok(reports.collect())
 }

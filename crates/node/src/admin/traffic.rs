@@ -2,17 +2,25 @@
 //! `proxyhistograms`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::error::Result;
 use super::histograms::percentiles;
-use crate::Node;
-use crate::cluster::local_state;
-use helenus_common::error::Result;
-use helenus_internode::{Channel, ConnectionInfo, ConnectionState, Direction, VerbStats};
+use crate::cluster::Membership;
+use crate::replication::Replication;
+use crate::store::LocalStore;
+use helenus_cluster::state::ClusterState;
+use helenus_coordinator::Coordinator;
+use helenus_internode::{
+    Channel, ConnectionInfo, ConnectionState, Direction, Internode, VerbStats,
+};
 use helenus_schema::KeyspaceKind;
-use helenus_telemetry::OperationType;
+use helenus_telemetry::{OperationType, TableLatencies};
+use helenus_transport::ServerMetrics;
 
 /// Streaming, read repair and internode statistics (`nodetool netstats`).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -229,152 +237,166 @@ fn channels(connections: &[ConnectionStats]) -> Vec<ChannelStats> {
     Channel::ALL.map(stats).into()
 }
 
-impl Node {
-    pub(super) fn net_stats(&self) -> Result<NetStats> {
-        let snapshots = self.internode().map_or_else(Vec::new, |internode| internode.connections());
-        let mut connections: Vec<ConnectionStats> =
-            snapshots.into_iter().map(connection_stats).collect();
-        connections.sort_by(|a, b| {
-            (&a.address, &b.direction, &a.channel).cmp(&(&b.address, &a.direction, &b.channel))
-        });
-        let reads = self.services().coordinator.peers().map(|peers| peers.reads.metrics.clone());
-        let state = local_state(self).map(|state| state.to_string().to_uppercase());
-        Ok(NetStats {
-            mode: match state.as_deref() {
-                None => "JOINING".to_owned(),
-                Some("LEFT") => "DECOMMISSIONED".to_owned(),
-                Some(state) => state.to_owned(),
-            },
-            moves: self.range_movements()?,
-            receiving: self.stream_progress().map(|progress| InboundStreamStats {
-                ranges_total: progress.parts,
-                ranges_done: progress.done,
-                bytes: progress.bytes,
-                table: progress.table.map(|(keyspace, table)| format!("{keyspace}.{table}")),
-                blocked_on: progress.blocked_on,
-            }),
-            sending: self.sending(),
-            read_repair_blocking: reads.as_ref().map_or(0, |reads| reads.digest_mismatches.get()),
-            read_repair_mutations: reads.as_ref().map_or(0, |reads| reads.read_repairs.get()),
-            channels: channels(&connections),
-            connections,
-        })
-    }
+pub(super) fn net_stats(
+    membership: &Membership,
+    coordinator: &Coordinator,
+    replication: Option<&Replication>,
+) -> Result<NetStats> {
+    let snapshots =
+        membership.internode().map_or_else(Vec::new, |internode| internode.connections());
+    let mut connections: Vec<ConnectionStats> =
+        snapshots.into_iter().map(connection_stats).collect();
+    connections.sort_by(|a, b| {
+        (&a.address, &b.direction, &a.channel).cmp(&(&b.address, &a.direction, &b.channel))
+    });
+    let reads = coordinator.peers().map(|peers| peers.reads.metrics.clone());
+    let state = membership.metadata.state();
+    let progress = replication.and_then(|replication| replication.range_movements.progress());
+    let mode = membership.local_state().map(|state| state.to_string().to_uppercase());
+    Ok(NetStats {
+        mode: match mode.as_deref() {
+            None => "JOINING".to_owned(),
+            Some("LEFT") => "DECOMMISSIONED".to_owned(),
+            Some(state) => state.to_owned(),
+        },
+        moves: range_movements(coordinator, &state)?,
+        receiving: progress.map(|progress| InboundStreamStats {
+            ranges_total: progress.parts,
+            ranges_done: progress.done,
+            bytes: progress.bytes,
+            table: progress.table.map(|(keyspace, table)| format!("{keyspace}.{table}")),
+            blocked_on: progress.blocked_on,
+        }),
+        sending: replication.map_or_else(Vec::new, |replication| sending(replication, &state)),
+        read_repair_blocking: reads.as_ref().map_or(0, |reads| reads.digest_mismatches.get()),
+        read_repair_mutations: reads.as_ref().map_or(0, |reads| reads.read_repairs.get()),
+        channels: channels(&connections),
+        connections,
+    })
+}
 
-    fn sending(&self) -> Vec<OutboundStreamStats> {
-        let state = self.metadata().state();
-        let streams = self.bytes_streamed_by_peer().into_iter().filter_map(|(host, bytes)| {
+fn sending(replication: &Replication, state: &ClusterState) -> Vec<OutboundStreamStats> {
+    let streams = replication.outbound_streams.since(state.ring_epoch).into_iter().filter_map(
+        |(host, bytes)| {
             let to = state.members.get(&host)?.internode_address.to_string();
             Some(OutboundStreamStats { to, bytes })
+        },
+    );
+    streams.collect()
+}
+
+/// Returns all range movements in progress in the cluster.
+fn range_movements(
+    coordinator: &Coordinator,
+    state: &Arc<ClusterState>,
+) -> Result<Vec<RangeMovement>> {
+    let mut moves = Vec::new();
+    for keyspace in state.schema.keyspaces().values() {
+        if keyspace.kind != KeyspaceKind::User {
+            continue;
+        }
+        let placement = coordinator.placement(state, keyspace.id)?;
+        let mut targets: BTreeMap<u16, (usize, BTreeSet<u16>)> = BTreeMap::new();
+        for range in placement.ranges() {
+            for pending in range.replicas.receiving() {
+                let (ranges, from) = targets.entry(pending).or_default();
+                *ranges += 1;
+                from.extend(range.replicas.natural.iter().filter(|owner| **owner != pending));
+            }
+        }
+        let address = |number| Some(placement.node(number)?.target.address.to_string());
+        for (number, (ranges, from)) in targets {
+            let Some(node) = placement.node(number) else { continue };
+            let received = state.streamed_epochs.get(&node.host_id);
+            moves.push(RangeMovement {
+                keyspace: keyspace.name.clone(),
+                to: node.target.address.to_string(),
+                from: from.into_iter().filter_map(address).collect(),
+                ranges,
+                received: received.is_some_and(|version| *version >= state.ring_epoch),
+            });
+        }
+    }
+    Ok(moves)
+}
+
+pub(super) fn pool_stats(
+    store: &LocalStore,
+    server: Option<&ServerMetrics>,
+    replication: Option<&Replication>,
+    internode: Option<&Internode>,
+) -> PoolStats {
+    let engine = &store.engine;
+    let metrics = engine.metrics();
+    let tables = engine.tables();
+    let stats = || tables.iter().filter_map(|table| engine.table_stats(*table));
+    let compacting = tables.iter().filter(|table| engine.is_compacting(**table)).count() as u64;
+    let row = |pool: &str, active, pending, completed| PoolRow {
+        pool: pool.to_owned(),
+        active,
+        pending,
+        completed,
+        blocked: 0,
+        all_time_blocked: 0,
+    };
+    let mut pools = Vec::new();
+    if let Some(server) = server {
+        let server_stats = server.stats();
+        pools.push(PoolRow {
+            blocked: server_stats.paused,
+            all_time_blocked: server_stats.overloaded,
+            ..row("Native-Transport-Requests", server_stats.deferred, 0, server_stats.completed)
         });
-        streams.collect()
     }
-
-    /// Returns all range movements in progress in the cluster.
-    fn range_movements(&self) -> Result<Vec<RangeMovement>> {
-        let state = self.metadata().state();
-        let mut moves = Vec::new();
-        for keyspace in state.schema.keyspaces().values() {
-            if keyspace.kind != KeyspaceKind::User {
-                continue;
-            }
-            let placement = self.services().coordinator.placement(&state, keyspace.id)?;
-            let mut targets: BTreeMap<u16, (usize, BTreeSet<u16>)> = BTreeMap::new();
-            for range in placement.ranges() {
-                for pending in range.replicas.receiving() {
-                    let (ranges, from) = targets.entry(pending).or_default();
-                    *ranges += 1;
-                    from.extend(range.replicas.natural.iter().filter(|owner| **owner != pending));
-                }
-            }
-            let address = |number| Some(placement.node(number)?.target.address.to_string());
-            for (number, (ranges, from)) in targets {
-                let Some(node) = placement.node(number) else { continue };
-                let received = state.streamed_epochs.get(&node.host_id);
-                moves.push(RangeMovement {
-                    keyspace: keyspace.name.clone(),
-                    to: node.target.address.to_string(),
-                    from: from.into_iter().filter_map(address).collect(),
-                    ranges,
-                    received: received.is_some_and(|version| *version >= state.ring_epoch),
-                });
-            }
-        }
-        Ok(moves)
+    for (name, pool) in store.workers.stats() {
+        let name = if name == "disk" { "DiskReads" } else { "LongRequests" };
+        pools.push(PoolRow {
+            all_time_blocked: pool.rejected,
+            ..row(name, pool.active, pool.pending as u64, pool.completed)
+        });
     }
-
-    pub(crate) fn pool_stats(&self) -> PoolStats {
-        let engine = self.engine();
-        let metrics = engine.metrics();
-        let tables = engine.tables();
-        let stats = || tables.iter().filter_map(|table| engine.table_stats(*table));
-        let compacting = tables.iter().filter(|table| engine.is_compacting(**table)).count() as u64;
-        let row = |pool: &str, active, pending, completed| PoolRow {
-            pool: pool.to_owned(),
-            active,
-            pending,
-            completed,
-            blocked: 0,
-            all_time_blocked: 0,
-        };
-        let mut pools = Vec::new();
-        if let Some(serving) = self.shared.server_metrics.get() {
-            let server_stats = serving.stats();
-            pools.push(PoolRow {
-                blocked: server_stats.paused,
-                all_time_blocked: server_stats.overloaded,
-                ..row("Native-Transport-Requests", server_stats.deferred, 0, server_stats.completed)
-            });
-        }
-        for (name, pool) in self.workers().stats() {
-            let name = if name == "disk" { "DiskReads" } else { "LongRequests" };
-            pools.push(PoolRow {
-                all_time_blocked: pool.rejected,
-                ..row(name, pool.active, pool.pending as u64, pool.completed)
-            });
-        }
-        let flushes = stats().map(|stats| stats.memtables.saturating_sub(1)).sum();
-        pools.push(row("MemtableFlush", u64::from(flushes > 0), flushes, metrics.flushes.get()));
-        let waiting = stats().map(|stats| stats.compactions_pending).sum();
-        pools.push(row("Compaction", compacting, waiting, metrics.compactions.get()));
-        if let Some(hints) = self.hints() {
-            let pending = hints.backlog().values().map(|stored| stored.pending).sum();
-            let delivered = hints.stats().delivered.load(Relaxed);
-            let rejected = hints.stats().rejected.load(Relaxed);
-            let hints = row("HintedHandoff", hints.in_flight(), pending, delivered);
-            pools.push(PoolRow { all_time_blocked: rejected, ..hints });
-        }
-        if let Some(counts) = self.stream_counts() {
-            let progress = self.stream_progress().unwrap_or_default();
-            let remaining = (progress.parts - progress.done.min(progress.parts)) as u64;
-            let active = u64::from(remaining > 0);
-            pools.push(row("Streaming", active, remaining - active, counts.parts.load(Relaxed)));
-        }
-        let verbs = self.internode().map_or_else(Vec::new, |internode| internode.by_verb());
-        let name = |server_stats: &VerbStats| server_stats.verb.name().to_owned();
-        PoolStats {
-            pools,
-            dropped: verbs.iter().map(|verb| (name(verb), verb.dropped)).collect(),
-            queue_wait: verbs
-                .iter()
-                .map(|verb| (name(verb), percentiles(&verb.queue_time, 1e3)))
-                .collect(),
-        }
+    let flushes = stats().map(|stats| stats.memtables.saturating_sub(1)).sum();
+    pools.push(row("MemtableFlush", u64::from(flushes > 0), flushes, metrics.flushes.get()));
+    let waiting = stats().map(|stats| stats.compactions_pending).sum();
+    pools.push(row("Compaction", compacting, waiting, metrics.compactions.get()));
+    if let Some(Replication { hints, range_movements, .. }) = replication {
+        let pending = hints.backlog().values().map(|stored| stored.pending).sum();
+        let delivered = hints.stats().delivered.load(Relaxed);
+        let rejected = hints.stats().rejected.load(Relaxed);
+        let hints = row("HintedHandoff", hints.in_flight(), pending, delivered);
+        pools.push(PoolRow { all_time_blocked: rejected, ..hints });
+        let counts = range_movements.stats();
+        let progress = range_movements.progress().unwrap_or_default();
+        let remaining = (progress.parts - progress.done.min(progress.parts)) as u64;
+        let active = u64::from(remaining > 0);
+        pools.push(row("Streaming", active, remaining - active, counts.parts.load(Relaxed)));
     }
+    let verbs = internode.map_or_else(Vec::new, |internode| internode.by_verb());
+    let name = |stats: &VerbStats| stats.verb.name().to_owned();
+    PoolStats {
+        pools,
+        dropped: verbs.iter().map(|verb| (name(verb), verb.dropped)).collect(),
+        queue_wait: verbs
+            .iter()
+            .map(|verb| (name(verb), percentiles(&verb.queue_time, 1e3)))
+            .collect(),
+    }
+}
 
-    pub(super) fn proxy_histograms(&self) -> ProxyHistograms {
-        let now = self.platform().clock.monotonic();
-        let summarize = |work| {
-            let serving = self.shared.server_metrics.get();
-            let count = serving.map_or(0, |serving| serving.completed(work));
-            // A decaying histogram only preserves the distribution, so report the lifetime count.
-            let recent = self.shared.latencies.aggregate(work, now);
-            Percentiles { count, ..percentiles(&recent, 1e3) }
-        };
-        ProxyHistograms {
-            read: summarize(OperationType::Read),
-            range: summarize(OperationType::Range),
-            write: summarize(OperationType::Write),
-        }
+pub(super) fn proxy_histograms(
+    server: &ServerMetrics,
+    latencies: &TableLatencies,
+    now: Duration,
+) -> ProxyHistograms {
+    let summarize = |work| {
+        let count = server.completed(work);
+        // A decaying histogram only preserves the distribution, so report the lifetime count.
+        let recent = latencies.aggregate(work, now);
+        Percentiles { count, ..percentiles(&recent, 1e3) }
+    };
+    ProxyHistograms {
+        read: summarize(OperationType::Read),
+        range: summarize(OperationType::Range),
+        write: summarize(OperationType::Write),
     }
 }

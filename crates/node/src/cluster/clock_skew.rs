@@ -4,15 +4,17 @@
 //! writes. Skew is measured with pings, reported and logged.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_common::HostId;
+use helenus_platform::clock::Clock;
 use helenus_platform::codec::Reader;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
-use crate::Node;
-use helenus_cluster::wait::with_timeout;
-use helenus_internode::{Request, Target, Verb};
+use super::Membership;
+use crate::tasks::TaskTracker;
+use helenus_internode::{Internode, Request, Target, Verb};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(60);
 const INITIAL_DELAY: Duration = Duration::from_secs(5);
@@ -26,13 +28,48 @@ const WARN_THRESHOLD_MICROS: i64 = 500_000;
 pub(crate) struct ClockSkews(Mutex<BTreeMap<HostId, i64>>);
 
 impl ClockSkews {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<HostId, i64>> {
-        self.0.lock()
-    }
-
     /// Returns the latest measurement for each peer that responded.
     pub(crate) fn all(&self) -> BTreeMap<HostId, i64> {
-        self.lock().clone()
+        self.0.lock().clone()
+    }
+
+    /// Periodically measures the clock skew of every live member.
+    pub(crate) async fn monitor(
+        self: Arc<Self>,
+        membership: Arc<Membership>,
+        clock: Arc<dyn Clock>,
+        tasks: TaskTracker,
+    ) {
+        let Some(internode) = membership.internode() else { return };
+        let local_id = membership.metadata.host_id();
+        let mut warned = BTreeMap::new();
+        let mut delay = INITIAL_DELAY;
+        while !tasks.is_stopping() {
+            tasks.sleep(delay).await;
+            delay = PROBE_INTERVAL;
+            let state = membership.metadata.state();
+            let mut skews = BTreeMap::new();
+            for member in state.members.active().filter(|member| member.host_id != local_id) {
+                if tasks.is_stopping() {
+                    return;
+                }
+                let host_id = member.host_id;
+                let target = Target { address: member.internode_address, host_id: Some(host_id) };
+                if !membership.liveness.is_up(&host_id) {
+                    continue;
+                }
+                let Some(sample) = probe(internode, clock.as_ref(), &target).await else {
+                    continue;
+                };
+                skews.insert(host_id, sample.offset);
+                let is_skewed = sample.min_skew >= WARN_THRESHOLD_MICROS;
+                if is_skewed != warned.insert(host_id, is_skewed).unwrap_or(false) {
+                    log_skew_change(host_id, &target, sample, is_skewed);
+                }
+            }
+            warned.retain(|host_id, _| state.members.get(host_id).is_some());
+            *self.0.lock() = skews;
+        }
     }
 }
 
@@ -53,8 +90,7 @@ fn measure(sent: i64, peer_time: i64, round_trip: i64) -> SkewSample {
     SkewSample { offset, min_skew }
 }
 
-async fn probe(node: &Node, target: &Target) -> Option<SkewSample> {
-    let (internode, clock) = (node.internode()?, &node.platform().clock);
+async fn probe(internode: &Internode, clock: &dyn Clock, target: &Target) -> Option<SkewSample> {
     let deadline = internode.deadline(PING_TIMEOUT);
     let ping = Request { verb: Verb::Ping, payload: Vec::new().into(), deadline, trace: None };
     let (sent, started) = (clock.wall_micros(), clock.monotonic());
@@ -62,41 +98,6 @@ async fn probe(node: &Node, target: &Target) -> Option<SkewSample> {
     let round_trip = clock.monotonic().saturating_sub(started);
     let peer_time = Reader::new(&response).i64_be().ok()?;
     Some(measure(sent, peer_time, i64::try_from(round_trip.as_micros()).ok()?))
-}
-
-/// Periodically measures the clock skew of every live member.
-pub(super) async fn run(node: Node) {
-    let (runtime, local_id) = (node.platform().runtime.clone(), node.identity().host_id);
-    let mut warned = BTreeMap::new();
-    let mut delay = INITIAL_DELAY;
-    loop {
-        let stopped = node.shared.stopped.epoch();
-        if node.is_stopping() {
-            return;
-        }
-        with_timeout(&runtime, Some(delay), node.shared.stopped.wait_past(stopped)).await;
-        delay = PROBE_INTERVAL;
-        let state = node.metadata().state();
-        let mut skews = BTreeMap::new();
-        for member in state.members.active().filter(|member| member.host_id != local_id) {
-            if node.is_stopping() {
-                return;
-            }
-            let host_id = member.host_id;
-            let target = Target { address: member.internode_address, host_id: Some(host_id) };
-            if !node.liveness().is_up(&host_id) {
-                continue;
-            }
-            let Some(sample) = probe(&node, &target).await else { continue };
-            skews.insert(host_id, sample.offset);
-            let is_skewed = sample.min_skew >= WARN_THRESHOLD_MICROS;
-            if is_skewed != warned.insert(host_id, is_skewed).unwrap_or(false) {
-                log_skew_change(host_id, &target, sample, is_skewed);
-            }
-        }
-        warned.retain(|host_id, _| state.members.get(host_id).is_some());
-        *node.shared.clock_skews.lock() = skews;
-    }
 }
 
 fn log_skew_change(host_id: HostId, target: &Target, sample: SkewSample, is_skewed: bool) {

@@ -153,7 +153,7 @@ fn init_joined_directory(
     host_id: HostId,
     joined: JoinResponse,
 ) -> Result<DirectoryState, OpenError> {
-    let JoinResponse { cluster_id, epoch: version, member } = joined;
+    let JoinResponse { cluster_id, epoch, member } = joined;
     if cluster_id == ClusterId::NIL || member.host_id != host_id || member.tokens.is_empty() {
         let message = "malformed response to join request";
         return Err(OpenError::Cluster(message.to_owned()));
@@ -172,7 +172,7 @@ fn init_joined_directory(
         tokens: member.tokens,
         ..Identity::generate(platform.random.as_ref())
     };
-    tracing::info!(%cluster_id, version, "registered with the cluster");
+    tracing::info!(%cluster_id, epoch, "registered with the cluster");
     commit_identity(platform, config, identity, metadata.map_err(OpenError::Metadata)?)
 }
 

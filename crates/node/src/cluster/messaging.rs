@@ -3,10 +3,12 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use helenus_common::HostId;
 use helenus_gossip::ClusterId;
 use helenus_platform::net::Network;
+use helenus_platform::runtime::Runtime;
 
 use super::Addresses;
 use crate::{OpenError, Platform};
@@ -15,9 +17,13 @@ use helenus_cluster::internode_transport::InternodeTransport;
 use helenus_cluster::members::FEATURE_LEVEL;
 use helenus_common::config::Config;
 use helenus_internode::{
-    Internode, InternodeMetrics, Limits, NodeIdentity, RejectReason, Rejection, VerbRegistry,
+    ConnectionInfo, ConnectionState, Direction, Internode, InternodeMetrics, Limits, NodeIdentity,
+    RejectReason, Rejection, VerbRegistry,
 };
 use helenus_telemetry::Registry;
+
+const STALE_CONNECTION_POLLS: usize = 50;
+const STALE_CONNECTION_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The services that a node uses to communicate with its peers.
 pub(crate) struct Messaging {
@@ -25,8 +31,6 @@ pub(crate) struct Messaging {
     pub(crate) internode: Arc<Internode>,
     pub(crate) gossip: GossipService,
     pub(crate) verbs: Arc<VerbRegistry>,
-    /// Holds the internode metrics. The node registers its other metrics here later.
-    pub(crate) registry: Arc<Registry>,
 }
 
 impl Messaging {
@@ -39,8 +43,8 @@ impl Messaging {
         addresses: &Addresses,
         host_id: HostId,
         cluster_id: Option<ClusterId>,
+        registry: &Registry,
     ) -> Result<Messaging, OpenError> {
-        let registry = Arc::new(Registry::new());
         let internode_platform = helenus_internode::Platform {
             network: network.clone(),
             runtime: platform.runtime.clone(),
@@ -53,7 +57,7 @@ impl Messaging {
             address: addresses.internode,
             feature_level: FEATURE_LEVEL,
         };
-        let metrics = InternodeMetrics::new(&registry);
+        let metrics = InternodeMetrics::new(registry);
         let limits = Limits {
             compression: config.internode_compression,
             // There are four connections per peer, so one stalled peer uses at most half of the
@@ -85,7 +89,7 @@ impl Messaging {
         });
         let gossip = gossip.map_err(|error| OpenError::Cluster(error.to_string()))?;
         gossip.register_verbs(&verbs);
-        Ok(Messaging { network, internode, gossip, verbs, registry })
+        Ok(Messaging { network, internode, gossip, verbs })
     }
 
     /// Returns the handshake rejection message if a peer reports that another process uses this
@@ -97,6 +101,20 @@ impl Messaging {
             matches!(rejection.reason, Some(RejectReason::HostIdInUse | RejectReason::ClonedHostId))
         };
         rejections.find(is_conflict).map(|rejection| rejection.text)
+    }
+
+    /// Waits briefly for connections opened before the node became a member to close. Messages
+    /// written to them would be lost.
+    pub(super) async fn await_stale_connections_closed(&self, runtime: &dyn Runtime) {
+        let is_stale = |connection: &ConnectionInfo| {
+            connection.direction == Direction::Outbound && connection.state == ConnectionState::Up
+        };
+        for _ in 0..STALE_CONNECTION_POLLS {
+            if !self.internode.connections().iter().any(is_stale) {
+                return;
+            }
+            runtime.sleep(STALE_CONNECTION_POLL_INTERVAL).await;
+        }
     }
 
     /// Returns the transport for metadata log messages.

@@ -15,10 +15,10 @@ use helenus_platform::disk::Disk;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use helenus_common::error::{Error, Result};
+use super::error::{Result, SnapshotError, io};
 
 pub(super) const NAME: &str = "manifest.json";
-const VERSION: u32 = 1;
+pub(super) const VERSION: u32 = 1;
 /// Generously above the size needed to list all files of a node.
 const FILE_BYTES_MAX: u64 = 256 << 20;
 
@@ -86,7 +86,7 @@ impl Manifest {
     /// Writes the manifest atomically and durably.
     pub(super) fn store(&self, disk: &dyn Disk, dir: &Path) -> Result<()> {
         let body = serde_json::to_string_pretty(self)
-            .map_err(|error| Error::server(format!("snapshot {}: {error}", self.tag)))?;
+            .map_err(|error| io("cannot encode", &dir.join(NAME), error.into()))?;
         let crc = crc32(body.as_bytes());
         let text = format!("{{\"crc32\": \"{crc:08x}\", \"manifest\": {body}}}\n");
         let (path, temporary) = (dir.join(NAME), dir.join(format!("{NAME}.tmp")));
@@ -97,7 +97,7 @@ impl Manifest {
             disk.rename(&temporary, &path)?;
             disk.sync_dir(dir)
         };
-        write().map_err(|error| super::io("cannot write", &path, &error))
+        write().map_err(|error| io("cannot write", &path, error))
     }
 
     /// Reads the manifest of the snapshot in `dir`.
@@ -105,7 +105,7 @@ impl Manifest {
         let path = dir.join(NAME);
         let bytes = super::read(disk, &path, FILE_BYTES_MAX)?;
         let corrupt =
-            |detail: &str| Error::server(format!("{} is corrupt: {detail}", path.display()));
+            |detail: &str| SnapshotError::Corrupt { path: path.clone(), detail: detail.to_owned() };
         let envelope: Envelope<'_> =
             serde_json::from_slice(&bytes).map_err(|error| corrupt(&error.to_string()))?;
         let body = envelope.manifest.get();
@@ -115,12 +115,7 @@ impl Manifest {
         let manifest: Manifest =
             serde_json::from_str(body).map_err(|error| corrupt(&error.to_string()))?;
         if manifest.version > VERSION {
-            return Err(Error::server(format!(
-                "{} has format version {}, but this program reads up to {VERSION}: use a \
-                 newer version",
-                path.display(),
-                manifest.version
-            )));
+            return Err(SnapshotError::UnsupportedVersion { path, version: manifest.version });
         }
         let is_relative_path = |name: &str| {
             let mut parts = Path::new(name).components();

@@ -11,6 +11,7 @@
 //! A directory without a manifest is partly created or partly deleted, and is removed on the next
 //! start.
 
+mod error;
 pub(crate) mod manifest;
 mod restore;
 #[cfg(test)]
@@ -30,10 +31,11 @@ use helenus_platform::runtime::block_on;
 use helenus_storage::model::{LogPosition, TableId};
 use helenus_storage::{Engine, JobKind, SnapshotFile};
 
+pub use error::SnapshotError;
+use error::{Result, io};
 use helenus_cluster::identity::{Identity, IdentityFile};
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
-use helenus_common::error::{Error, Result};
 use helenus_schema::Table;
 use manifest::{Manifest, ManifestFile, ManifestTable};
 pub use restore::restore;
@@ -103,10 +105,6 @@ pub struct ListedSnapshot {
     pub creation_time: String,
 }
 
-fn io(operation: &str, path: &Path, error: &std::io::Error) -> Error {
-    Error::server(format!("snapshot: {operation} {}: {error}", path.display()))
-}
-
 fn read(disk: &dyn Disk, path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
     let read = || {
         let file = disk.open(path)?;
@@ -117,7 +115,7 @@ fn read(disk: &dyn Disk, path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
         let mut bytes = vec![0; usize::try_from(len).unwrap_or(0)];
         file.read_exact_at(0, &mut bytes).map(|()| bytes)
     };
-    read().map_err(|error| io("cannot read", path, &error))
+    read().map_err(|error| io("cannot read", path, error))
 }
 
 /// Checks that `tag` is a portable directory name.
@@ -128,10 +126,7 @@ fn check_tag(tag: &str) -> Result<()> {
         || tag.starts_with('.')
         || !tag.chars().all(is_allowed)
     {
-        return Err(Error::invalid(format!(
-            "invalid snapshot name '{tag}': use 1 to {TAG_CHARS_MAX} letters, digits, \
-             '_', '-' or '.', not starting with a dot"
-        )));
+        return Err(SnapshotError::InvalidTag(tag.to_owned()));
     }
     Ok(())
 }
@@ -152,8 +147,8 @@ impl Snapshots {
         check_tag(tag)?;
         let dir = self.root().join(tag);
         let disk = self.disk.as_ref();
-        if disk.exists(&dir).map_err(|error| io("cannot access", &dir, &error))? {
-            return Err(Error::invalid(format!("Snapshot {tag} already exists.")));
+        if disk.exists(&dir).map_err(|error| io("cannot access", &dir, error))? {
+            return Err(SnapshotError::AlreadyExists(tag.to_owned()));
         }
         let result = self.begin_in(state, tag, tables, &dir);
         if result.is_err() {
@@ -171,7 +166,7 @@ impl Snapshots {
     ) -> Result<PendingSnapshot> {
         let disk = self.disk.as_ref();
         let create_dir = |path: &Path| {
-            disk.create_dir_all(path).map_err(|error| io("cannot create", path, &error))
+            disk.create_dir_all(path).map_err(|error| io("cannot create", path, error))
         };
         create_dir(dir)?;
         let identity = self.identity.get();
@@ -188,7 +183,7 @@ impl Snapshots {
             // former peers from accepting it as the original member.
             identity.cluster_id = ClusterId(self.random.uuid_v4());
         }
-        identity.store(disk, dir).map_err(|error| Error::server(error.to_string()))?;
+        identity.store(disk, dir)?;
         let metadata = dir.join("metadata");
         create_dir(&metadata)?;
         let (cluster_id, host_id) = (identity.cluster_id, identity.host_id);
@@ -221,7 +216,7 @@ impl Snapshots {
             file.write_all_at(0, bytes)?;
             file.sync_data()
         };
-        write().map_err(|error| io("cannot write", path, &error))
+        write().map_err(|error| io("cannot write", path, error))
     }
 
     /// Waits for the flushes that a snapshot needs.
@@ -233,7 +228,7 @@ impl Snapshots {
         loop {
             let epoch = signal.epoch();
             if let Some(files) = pending.snapshot.poll() {
-                return files.map_err(Error::from);
+                return Ok(files?);
             }
             signal.wait_past(epoch).await;
         }
@@ -268,7 +263,7 @@ impl Snapshots {
         }
         parents.dedup();
         for path in &parents {
-            self.disk.sync_dir(path).map_err(|error| io("cannot sync", path, &error))?;
+            self.disk.sync_dir(path).map_err(|error| io("cannot sync", path, error))?;
         }
         manifest.store(self.disk.as_ref(), &dir)
     }
@@ -298,17 +293,9 @@ impl Snapshots {
             millis += 1;
         }
         let tag = format!("{operation}-{millis}-{name}");
-        let result = self.begin(state, &tag, &tables).and_then(|pending| {
-            let files = block_on(self.await_flushes(&pending));
-            self.finish(pending, files)
-        });
-        result.map_err(|error| {
-            Error::server(format!(
-                "nothing was changed: the automatic snapshot (snapshot.auto) failed: \
-                 {error}; fix the cause (if the disk is full, free space with `helenus \
-                 clearsnapshot`) or restart the node with --set snapshot.auto=false"
-            ))
-        })?;
+        let pending = self.begin(state, &tag, &tables)?;
+        let files = block_on(self.await_flushes(&pending));
+        self.finish(pending, files)?;
         tracing::info!(snapshot = tag, "automatic snapshot created");
         Ok(())
     }
@@ -336,7 +323,7 @@ impl Snapshots {
     /// Returns every snapshot directory and whether it is complete.
     fn dirs(&self) -> Result<Vec<(PathBuf, bool)>> {
         let (disk, root) = (self.disk.as_ref(), self.root());
-        let list_error = |error| io("cannot list", &root, &error);
+        let list_error = |error| io("cannot list", &root, error);
         if !disk.exists(&root).map_err(list_error)? {
             return Ok(Vec::new());
         }
@@ -394,13 +381,11 @@ impl Snapshots {
             let uncommitted = disk.remove(&manifest).and_then(|()| disk.sync_dir(&dir));
             uncommitted
                 .and_then(|()| disk.remove_dir_all(&dir))
-                .map_err(|error| io("cannot remove", &dir, &error))?;
+                .map_err(|error| io("cannot remove", &dir, error))?;
             cleared.push(name);
         }
         match tag {
-            Some(tag) if cleared.is_empty() => {
-                Err(Error::invalid(format!("Snapshot {tag} does not exist.")))
-            }
+            Some(tag) if cleared.is_empty() => Err(SnapshotError::NotFound(tag.to_owned())),
             _ => Ok(cleared),
         }
     }

@@ -9,11 +9,11 @@ use helenus_platform::disk::Disk;
 use helenus_platform::random::Random;
 use helenus_storage::model::{KeyspaceId, TableId};
 
+use super::error::{Result, SnapshotError, io};
 use super::manifest::{Manifest, ManifestTable};
-use super::{SCHEMA, io, read};
+use super::{SCHEMA, read};
 use helenus_cluster::identity::Identity;
 use helenus_cluster::metadata::Metadata;
-use helenus_common::error::{Error, Result};
 use helenus_schema::{Schema, TableSource};
 
 /// Larger than any metadata log file.
@@ -52,27 +52,22 @@ pub fn restore(
 ) -> Result<RestoreSummary> {
     let manifest = Manifest::load(disk.as_ref(), snapshot)?;
     check_complete(disk.as_ref(), snapshot, &manifest)?;
-    let identity = Identity::load(disk.as_ref(), snapshot)
-        .map_err(|error| Error::server(error.to_string()))?
-        .ok_or_else(|| Error::server(format!("{} has no IDENTITY", snapshot.display())))?;
-    disk.create_dir_all(data_dir).map_err(|error| io("cannot create", data_dir, &error))?;
-    let _lock = disk
-        .lock(&data_dir.join("LOCK"), "helenus restore")
-        .map_err(|error| Error::server(error.to_string()))?;
-    let entries = disk.list(data_dir).map_err(|error| io("cannot list", data_dir, &error))?;
+    let identity = Identity::load(disk.as_ref(), snapshot)?
+        .ok_or_else(|| SnapshotError::MissingIdentity(snapshot.to_owned()))?;
+    disk.create_dir_all(data_dir).map_err(|error| io("cannot create", data_dir, error))?;
+    let _lock = disk.lock(&data_dir.join("LOCK"), "helenus restore")?;
+    let entries = disk.list(data_dir).map_err(|error| io("cannot list", data_dir, error))?;
     if let Some(entry) = entries.iter().find(|entry| entry.name != "LOCK") {
-        return Err(Error::invalid(format!(
-            "{} is not empty, it contains '{}': restore into an empty directory, then \
-             replace the old one with it",
-            data_dir.display(),
-            entry.name
-        )));
+        return Err(SnapshotError::NotEmpty {
+            dir: data_dir.to_owned(),
+            entry: entry.name.clone(),
+        });
     }
     let schema = copy_metadata(disk, clock, snapshot, data_dir, &identity)?;
     let tables = tables(&schema, &manifest, snapshot)?;
     helenus_storage::restore(disk, random.clone(), &data_dir.join("engine"), &tables)?;
-    disk.sync_dir(data_dir).map_err(|error| io("cannot sync", data_dir, &error))?;
-    identity.store(disk.as_ref(), data_dir).map_err(|error| Error::server(error.to_string()))?;
+    disk.sync_dir(data_dir).map_err(|error| io("cannot sync", data_dir, error))?;
+    identity.store(disk.as_ref(), data_dir)?;
     let files: Vec<_> = manifest.tables.iter().flat_map(|table| &table.files).collect();
     Ok(RestoreSummary {
         tag: manifest.tag.clone(),
@@ -87,20 +82,18 @@ pub fn restore(
 fn check_complete(disk: &dyn Disk, snapshot: &Path, manifest: &Manifest) -> Result<()> {
     let schema = snapshot.join(SCHEMA);
     if crc32(&read(disk, &schema, SCHEMA_BYTES_MAX)?) != manifest.schema_crc32 {
-        let message = format!("{} is corrupt: checksum mismatch", schema.display());
-        return Err(Error::server(message));
+        return Err(SnapshotError::Corrupt {
+            path: schema,
+            detail: "checksum mismatch".to_owned(),
+        });
     }
     for table in &manifest.tables {
         for file in &table.files {
             let path = sstable_path(snapshot, table, &file.name);
             let len = disk.open(&path).and_then(|file| file.len());
-            let len = len.map_err(|error| io("cannot read", &path, &error))?;
+            let len = len.map_err(|error| io("cannot read", &path, error))?;
             if len != file.bytes {
-                return Err(Error::server(format!(
-                    "{} has {len} bytes, but the manifest records {}",
-                    path.display(),
-                    file.bytes
-                )));
+                return Err(SnapshotError::WrongLength { path, actual: len, expected: file.bytes });
             }
         }
     }
@@ -119,8 +112,8 @@ fn copy_metadata(
     identity: &Identity,
 ) -> Result<Arc<Schema>> {
     let (from, to) = (snapshot.join("metadata"), data_dir.join("metadata"));
-    disk.create_dir_all(&to).map_err(|error| io("cannot create", &to, &error))?;
-    for entry in disk.list(&from).map_err(|error| io("cannot list", &from, &error))? {
+    disk.create_dir_all(&to).map_err(|error| io("cannot create", &to, error))?;
+    for entry in disk.list(&from).map_err(|error| io("cannot list", &from, error))? {
         let bytes = read(disk.as_ref(), &from.join(&entry.name), METADATA_BYTES_MAX)?;
         let path = to.join(&entry.name);
         let write = || {
@@ -128,9 +121,9 @@ fn copy_metadata(
             file.write_all_at(0, &bytes)?;
             file.sync_data()
         };
-        write().map_err(|error| io("cannot write", &path, &error))?;
+        write().map_err(|error| io("cannot write", &path, error))?;
     }
-    disk.sync_dir(&to).map_err(|error| io("cannot sync", &to, &error))?;
+    disk.sync_dir(&to).map_err(|error| io("cannot sync", &to, error))?;
     Ok({
         let version = identity.metadata_epoch;
         let (cluster_id, host_id) = (identity.cluster_id, identity.host_id);
@@ -148,10 +141,8 @@ fn tables(
     if let Some(unknown) =
         manifest.tables.iter().find(|table| schema.table_by_id(TableId(table.id)).is_none())
     {
-        return Err(Error::server(format!(
-            "the snapshot has files for {}.{} (id {}), which is not in its schema",
-            unknown.keyspace, unknown.table, unknown.id
-        )));
+        let (keyspace, table) = (unknown.keyspace.clone(), unknown.table.clone());
+        return Err(SnapshotError::UnknownTable { keyspace, table, id: unknown.id });
     }
     let stored = schema.tables().values().filter(|table| table.source == TableSource::Stored);
     Ok(stored

@@ -9,7 +9,7 @@ use helenus_platform::disk::{Disk, FaultyDisk, PowerCutOptions};
 use helenus_platform::random::SeededRandom;
 use helenus_platform::runtime::SimRuntime;
 
-use crate::{Node, Platform};
+use crate::{Node, Platform, SnapshotError};
 use helenus_cluster::identity::Identity;
 use helenus_cluster::members::{Member, Members};
 use helenus_cluster::state::ClusterState;
@@ -27,10 +27,10 @@ fn open(disk: &FaultyDisk, runtime: &SimRuntime, clock: &Arc<ManualClock>) -> No
 }
 
 fn take_snapshot(node: &Node) -> Result<(), String> {
-    let snapshots = &node.shared.snapshots;
+    let snapshots = &node.shared.store.snapshots;
     let state = node.metadata().state();
     let pending = snapshots.begin(&state, "s", &[]).map_err(|error| error.to_string())?;
-    let files = pending.snapshot.poll().unwrap().map_err(helenus_common::error::Error::from);
+    let files = pending.snapshot.poll().unwrap().map_err(SnapshotError::from);
     snapshots.finish(pending, files).map_err(|error| error.to_string())
 }
 
@@ -62,14 +62,14 @@ fn snapshot_is_atomic_across_power_loss() {
         let runtime = SimRuntime::new(2, clock.clone());
         let node = open(&disk, &runtime, &clock);
         let exists = disk.for_process().exists(Path::new("/data/snapshots/s")).unwrap();
-        let finished = node.shared.snapshots.dirs().unwrap();
+        let finished = node.shared.store.snapshots.dirs().unwrap();
         assert_eq!(exists, !finished.is_empty(), "call {call}: incomplete snapshot remains");
         assert!(finished.iter().all(|(_, is_finished)| *is_finished), "call {call}");
         assert!(result.is_err() || exists, "call {call}: acknowledged snapshot was lost");
         // A complete snapshot is readable, and an incomplete one does not block the next attempt.
-        node.shared.snapshots.list().unwrap();
+        node.shared.store.snapshots.list().unwrap();
         if exists {
-            assert_eq!(node.shared.snapshots.clear(Some("s")).unwrap(), ["s"]);
+            assert_eq!(node.shared.store.snapshots.clear(Some("s")).unwrap(), ["s"]);
             complete += 1;
         }
         take_snapshot(&node).unwrap();
@@ -85,7 +85,7 @@ fn invalid_and_duplicate_tags_are_rejected() {
     let clock = Arc::new(ManualClock::new(1_700_000_000_000_000));
     let runtime = SimRuntime::new(1, clock.clone());
     let node = open(&disk, &runtime, &clock);
-    let snapshots = &node.shared.snapshots;
+    let snapshots = &node.shared.store.snapshots;
     let state = node.metadata().state();
     for tag in ["", ".", "..", "../x", "a/b", "a b", ".hidden"] {
         assert!(snapshots.begin(&state, tag, &[]).is_err(), "{tag}");
@@ -111,7 +111,7 @@ fn snapshot_of_multi_node_member_gets_new_cluster_id() {
     let two_nodes =
         single_node.with_members(Members::clone(&single_node.members).with_member(other)).unwrap();
     let snapshot_cluster_id = |state: &ClusterState, tag: &str| {
-        node.shared.snapshots.begin(state, tag, &[]).unwrap();
+        node.shared.store.snapshots.begin(state, tag, &[]).unwrap();
         let dir = Path::new("/data/snapshots").join(tag);
         Identity::load(&disk.for_process(), &dir).unwrap().unwrap().cluster_id
     };

@@ -77,10 +77,10 @@ fn snapshot(fixture: &Fixture, node: &Node, tag: &str) {
     let state = node.metadata().state();
     let tables: Vec<_> =
         TABLES.iter().filter_map(|table| state.schema.table("k", table).cloned()).collect();
-    let pending = node.shared.snapshots.begin(&state, tag, &tables).unwrap();
+    let pending = node.shared.store.snapshots.begin(&state, tag, &tables).unwrap();
     fixture.runtime.run_for(Duration::from_secs(1));
     let files = pending.poll().expect("flushes are complete").map_err(Into::into);
-    node.shared.snapshots.finish(pending, files).unwrap();
+    node.shared.store.snapshots.finish(pending, files).unwrap();
 }
 
 /// Builds a directory with data in SSTables, in the commit log and in both, a metadata log that

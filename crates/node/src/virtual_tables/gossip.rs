@@ -16,7 +16,7 @@ fn saturating_int(value: u64) -> Cell {
 
 impl NodeVirtualTables {
     pub(super) fn gossip_info(&self, table: &Table) -> Vec<Vec<Cell>> {
-        let Some(reader) = self.gossip_reader.get() else { return Vec::new() };
+        let Some(reader) = self.gossip.as_ref() else { return Vec::new() };
         let (state, heartbeats) = (self.metadata.state(), reader.heartbeats());
         let row = |node: &EndpointView| {
             let address = node.address?;

@@ -22,7 +22,7 @@ impl NodeVirtualTables {
         let owns_ranges = |member: &&Arc<Member>| {
             matches!(member.state, MemberState::Normal | MemberState::Leaving)
         };
-        let view = self.gossip_reader.get().map(GossipReader::view);
+        let view = self.gossip.as_ref().map(GossipReader::view);
         let generation = |member: &Member| {
             let entry = view.as_ref()?.get(member.host_id)?;
             Some(entry.generation)
@@ -43,7 +43,7 @@ impl NodeVirtualTables {
     /// members, so the local version is reported unless a peer stays behind, in which case it gets
     /// a synthetic version that matches no schema.
     fn peer_schema_version(&self, member: &Member, schema: &Schema) -> [u8; 16] {
-        let view = self.gossip_reader.get().map(GossipReader::view);
+        let view = self.gossip.as_ref().map(GossipReader::view);
         let endpoint_state = view.as_ref().and_then(|view| view.get(member.host_id));
         match endpoint_state.and_then(|endpoint_state| endpoint_state.metadata_epoch) {
             Some(version) if self.metadata.is_schema_behind(version) => {

@@ -171,7 +171,7 @@ impl Node {
             counter_id: Arc::new(LocalCounterId::new(counter_id)),
             address: ([127, 0, 0, 1], 7000).into(),
         };
-        let coordinator = Coordinator::new(local, Timeouts::default());
+        let coordinator = Coordinator::new(local, Timeouts::default(), None);
         let services = Services {
             metadata,
             coordinator: Arc::new(coordinator),

@@ -43,7 +43,7 @@ fn single_node() -> (Arc<ManualClock>, SimRuntime, Arc<RangeMovementDriver>) {
         counter_id: Arc::new(LocalCounterId::new(CounterId { host: [1; 16], generation: 1 })),
         address: ([127, 0, 0, 1], 7000).into(),
     };
-    let coordinator = Coordinator::new(services, Timeouts::default());
+    let coordinator = Coordinator::new(services, Timeouts::default(), None);
     let driver = RangeMovementDriver::new(Arc::new(coordinator), Arc::new(runtime.clone()), 1);
     (clock, runtime, Arc::new(driver))
 }

@@ -1,0 +1,54 @@
+//! Admin command errors.
+
+use helenus_cluster::identity::IdentityError;
+use helenus_cluster::ring::StrategyError;
+use helenus_platform::pool::PoolError;
+
+use crate::{MaintenanceError, MembershipError, NotReady, SnapshotError};
+
+pub(crate) type Result<T, E = AdminError> = std::result::Result<T, E>;
+
+/// The reason an admin command failed. The operator receives its message.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AdminError {
+    #[error(
+        "the node is still starting: run `helenus netstats` for streaming progress and \
+         `helenus ready` to check readiness"
+    )]
+    Starting,
+    #[error("Keyspace [{0}] does not exist.")]
+    UnknownKeyspace(String),
+    #[error("Unknown keyspace/cf pair ({keyspace}.{table})")]
+    UnknownTable { keyspace: String, table: String },
+    #[error("{0}")]
+    InvalidPartitionKey(String),
+    #[error("hinted handoff is unavailable: internode messaging is disabled on this node")]
+    HandoffUnavailable,
+    #[error(
+        "{} of {verified} SSTables are corrupt; restore them from a backup or remove them from \
+         service with `helenus quarantine`:\n{}",
+        details.len(),
+        details.join("\n")
+    )]
+    CorruptSsTables { verified: usize, details: Vec<String> },
+    #[error(transparent)]
+    NotReady(#[from] NotReady),
+    #[error(transparent)]
+    Maintenance(#[from] MaintenanceError),
+    #[error(transparent)]
+    Membership(#[from] MembershipError),
+    #[error(transparent)]
+    Snapshot(#[from] SnapshotError),
+    #[error(transparent)]
+    Engine(#[from] helenus_storage::Error),
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    #[error(transparent)]
+    Cluster(#[from] helenus_common::error::Error),
+    #[error(transparent)]
+    Strategy(#[from] StrategyError),
+    #[error(transparent)]
+    Pool(#[from] PoolError),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+}

@@ -1,0 +1,332 @@
+//! Admin command execution.
+
+use std::sync::Arc;
+
+use helenus_common::config::Config;
+use helenus_coordinator::Coordinator;
+use helenus_coordinator::hints::Hints;
+use helenus_schema::{Schema, Table, TableSource};
+use helenus_storage::model::LogPosition;
+use helenus_telemetry::TableLatencies;
+use helenus_topology::StreamingProgress;
+use helenus_transport::ServerMetrics;
+use serde_json::{Value, json};
+
+use super::error::{AdminError, Result};
+use super::protocol::{Command, TableSelection};
+use super::{PoolStats, compactions, endpoints, handoff, histograms, members, stats, traffic};
+use crate::cluster::{ClockSkews, Membership};
+use crate::maintenance::{MaintenanceError, StorageMaintenance};
+use crate::readiness::Readiness;
+use crate::replication::Replication;
+use crate::store::LocalStore;
+
+fn is_stored(table: &&Arc<Table>) -> bool {
+    table.source == TableSource::Stored
+}
+
+fn keyspace_tables(schema: &Schema, keyspace: &str) -> Result<Vec<Arc<Table>>> {
+    let definition = schema
+        .keyspace(keyspace)
+        .ok_or_else(|| AdminError::UnknownKeyspace(keyspace.to_owned()))?;
+    Ok(definition.tables.values().filter(is_stored).cloned().collect())
+}
+
+fn resolve_table(schema: &Schema, keyspace: &str, name: &str) -> Result<Arc<Table>> {
+    schema.keyspace(keyspace).ok_or_else(|| AdminError::UnknownKeyspace(keyspace.to_owned()))?;
+    let table = schema.table(keyspace, name).filter(is_stored).cloned();
+    table.ok_or_else(|| AdminError::UnknownTable {
+        keyspace: keyspace.to_owned(),
+        table: name.to_owned(),
+    })
+}
+
+/// Resolves keyspace and `keyspace.table` names to stored tables. An empty list selects all.
+fn resolve_names(schema: &Schema, names: &[String]) -> Result<Vec<Arc<Table>>> {
+    if names.is_empty() {
+        return Ok(schema.tables().values().filter(is_stored).cloned().collect());
+    }
+    let mut tables = Vec::new();
+    for name in names {
+        match name.split_once('.') {
+            Some((keyspace, table)) => tables.push(resolve_table(schema, keyspace, table)?),
+            None => tables.extend(keyspace_tables(schema, name)?),
+        }
+    }
+    tables.sort_by_key(|table| table.id);
+    tables.dedup_by_key(|table| table.id);
+    Ok(tables)
+}
+
+fn resolve_scope(schema: &Schema, scope: &TableSelection) -> Result<Vec<Arc<Table>>> {
+    match &scope.keyspace {
+        None => resolve_names(schema, &[]),
+        Some(keyspace) if scope.tables.is_empty() => keyspace_tables(schema, keyspace),
+        Some(keyspace) => {
+            scope.tables.iter().map(|table| resolve_table(schema, keyspace, table)).collect()
+        }
+    }
+}
+
+fn json(value: impl serde::Serialize) -> Result<Value> {
+    Ok(serde_json::to_value(value)?)
+}
+
+/// Executes operator commands against the node's services.
+pub(crate) struct AdminService {
+    pub(crate) config: Arc<Config>,
+    pub(crate) maintenance: Arc<StorageMaintenance>,
+    pub(crate) membership: Arc<Membership>,
+    pub(crate) clock_skews: Arc<ClockSkews>,
+    pub(crate) coordinator: Arc<Coordinator>,
+    /// `None` on a standalone node.
+    pub(crate) replication: Option<Arc<Replication>>,
+    pub(crate) readiness: Arc<Readiness>,
+    pub(crate) server_metrics: Arc<ServerMetrics>,
+    /// Per-table client request latencies.
+    pub(crate) latencies: Arc<TableLatencies>,
+    pub(crate) store: Arc<LocalStore>,
+}
+
+impl AdminService {
+    /// Executes an admin command. Long-running commands wait asynchronously.
+    #[expect(clippy::too_many_lines, reason = "one match arm per command")]
+    pub(super) async fn execute(&self, command: Command) -> Result<Value> {
+        if self.readiness.is_starting() && !command.is_read_only() {
+            return Err(AdminError::Starting);
+        }
+        let (store, membership, maintenance) = (&*self.store, &*self.membership, &self.maintenance);
+        let schema = store.metadata.schema();
+        match command {
+            Command::Status { keyspace } => {
+                json(members::status(store, membership, keyspace.as_deref())?)
+            }
+            Command::Ring { keyspace } => {
+                json(members::ring_tokens(store, membership, keyspace.as_deref())?)
+            }
+            Command::DescribeCluster => {
+                json(members::describe_cluster(&self.config, membership, &self.clock_skews))
+            }
+            Command::GossipInfo => json(members::gossip_info(membership)),
+            Command::GetEndpoints { keyspace, table, key } => {
+                let state = store.metadata.state();
+                let table = resolve_table(&state.schema, &keyspace, &table)?;
+                json(endpoints::endpoints(&self.coordinator, &state, &table, &key)?)
+            }
+            Command::NetStats => json(traffic::net_stats(
+                membership,
+                &self.coordinator,
+                self.replication.as_deref(),
+            )?),
+            Command::TpStats => json(self.pool_stats()),
+            Command::ProxyHistograms => {
+                let now = store.clock.monotonic();
+                json(traffic::proxy_histograms(&self.server_metrics, &self.latencies, now))
+            }
+            Command::StatusHandoff => json(self.handoff()?.is_enabled()),
+            Command::EnableHandoff | Command::DisableHandoff => {
+                handoff::set_enabled(self.handoff()?, command == Command::EnableHandoff);
+                Ok(Value::Null)
+            }
+            Command::ListPendingHints => json(handoff::pending_hints(self.handoff()?, membership)),
+            Command::TruncateHints { target } => {
+                let hints = self.handoff()?.clone();
+                let host_id =
+                    target.as_ref().map(|name| membership.resolve_member(name)).transpose()?;
+                self.run_blocking(move |_| Ok(hints.truncate(host_id)?)).await?;
+                tracing::warn!(
+                    peer = target.as_deref().unwrap_or("all"),
+                    "hints truncated by operator"
+                );
+                Ok(Value::Null)
+            }
+            Command::Ready => json(self.readiness.check()?),
+            Command::Info => json(stats::info(&self.config, store, membership)),
+            Command::Flush(scope) => {
+                for table in resolve_scope(&schema, &scope)? {
+                    maintenance.flush(Some(table.id)).await?;
+                }
+                Ok(Value::Null)
+            }
+            Command::Compact { scope, tokens } => {
+                for table in resolve_scope(&schema, &scope)? {
+                    maintenance.flush(Some(table.id)).await?;
+                    maintenance.compact(table.id, tokens).await?;
+                }
+                Ok(Value::Null)
+            }
+            Command::CompactFiles { files } => {
+                maintenance.compact_files(&files).await?;
+                Ok(Value::Null)
+            }
+            Command::CompactionStats => {
+                json(compactions::stats(&store.engine, &schema, maintenance.compactors))
+            }
+            Command::StopCompaction => {
+                let stopped = store.engine.stop_compactions(None)?;
+                tracing::warn!(stopped, "compactions stopped; resuming in one minute");
+                json(stopped)
+            }
+            Command::SetCompactionThroughput { bytes_per_second } => {
+                tracing::info!(bytes_per_second, "compaction throughput changed");
+                store.engine.set_compaction_rate(bytes_per_second);
+                Ok(Value::Null)
+            }
+            Command::Verify(scope) => {
+                json(self.verify_tables(&resolve_scope(&schema, &scope)?).await?)
+            }
+            Command::Drain => {
+                tracing::info!("draining; requests are rejected until restart");
+                self.drain().await?;
+                Ok(Value::Null)
+            }
+            Command::Decommission { force } => {
+                membership.decommission(force).await?;
+                Ok(Value::Null)
+            }
+            Command::RemoveNode { target } => {
+                membership.remove_node(&target).await?;
+                Ok(Value::Null)
+            }
+            Command::TableStats { names } => {
+                let tables = resolve_names(&schema, &names)?;
+                json(self.run_blocking(move |store| stats::table_stats(store, &tables)).await?)
+            }
+            Command::TableHistograms { names } => {
+                json(histograms::table_histograms(&store.engine, &resolve_names(&schema, &names)?))
+            }
+            Command::Quarantine { files } => {
+                json(self.run_blocking(move |store| quarantine(store, &files)).await?)
+            }
+            Command::Snapshot { tag, names } => {
+                let millis = store.clock.wall_micros() / 1000;
+                let tag = tag.unwrap_or_else(|| millis.to_string());
+                while !self.try_snapshot(&tag, names.clone()).await? {
+                    maintenance.check_running()?;
+                }
+                Ok(json!(tag))
+            }
+            Command::ListSnapshots => {
+                json(self.run_blocking(|store| Ok(store.snapshots.list()?)).await?)
+            }
+            Command::ClearSnapshot { tag } => {
+                let clear = move |store: &LocalStore| Ok(store.snapshots.clear(tag.as_deref())?);
+                json(self.run_blocking(clear).await?)
+            }
+        }
+    }
+
+    /// Runs blocking work on the disk pool.
+    async fn run_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&LocalStore) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let store = self.store.clone();
+        self.store.workers.disk().run(move || work(&store)).await?
+    }
+
+    pub(crate) fn hints(&self) -> Option<&Arc<Hints>> {
+        Some(&self.replication.as_ref()?.hints)
+    }
+
+    fn handoff(&self) -> Result<&Arc<Hints>> {
+        self.hints().ok_or(AdminError::HandoffUnavailable)
+    }
+
+    /// Returns the progress of inbound streaming, if any is in progress.
+    pub(crate) fn stream_progress(&self) -> Option<StreamingProgress> {
+        self.replication.as_ref()?.range_movements.progress()
+    }
+
+    pub(crate) fn pool_stats(&self) -> PoolStats {
+        let server = self.readiness.is_listening().then_some(&*self.server_metrics);
+        traffic::pool_stats(
+            &self.store,
+            server,
+            self.replication.as_deref(),
+            self.membership.internode(),
+        )
+    }
+
+    /// Verifies the tables' SSTables in full and returns their number.
+    async fn verify_tables(&self, tables: &[Arc<Table>]) -> Result<usize> {
+        let engine = &self.store.engine;
+        let mut files = 0;
+        for table in tables {
+            files += engine.table_files(table.id).len();
+            self.maintenance.verify(table.id).await?;
+        }
+        let corruptions = engine.corrupt_sstables().into_iter();
+        let relevant = corruptions
+            .filter(|corruption| tables.iter().any(|table| table.id == corruption.table));
+        let details: Vec<String> = relevant
+            .map(|corruption| format!("  {}: {}", corruption.path.display(), corruption.cause))
+            .collect();
+        if details.is_empty() {
+            return Ok(files);
+        }
+        Err(AdminError::CorruptSsTables { verified: files, details })
+    }
+
+    /// Rejects all further requests and flushes every memtable.
+    pub(crate) async fn drain(&self) -> Result<(), MaintenanceError> {
+        let engine = &self.store.engine;
+        engine.drain();
+        self.membership.withdraw_client_address();
+        // In-flight writes may still reach a memtable, so repeat until all are empty.
+        while !engine.is_flushed(None, LogPosition(u64::MAX)) {
+            self.maintenance.flush(None).await?;
+        }
+        tracing::info!("drained; all memtables flushed");
+        Ok(())
+    }
+
+    /// Takes a snapshot. Returns `false`, leaving nothing on disk, if a concurrent DROP or TRUNCATE
+    /// discarded a memtable that the snapshot needed.
+    async fn try_snapshot(&self, tag: &str, names: Vec<String>) -> Result<bool> {
+        let owned_tag = tag.to_string();
+        let begin = move |store: &LocalStore| {
+            // Hold the metadata so that the saved schema matches the set of tables in the snapshot.
+            store.metadata.with_apply_paused(|state| {
+                let tables = resolve_names(&state.schema, &names)?;
+                Ok((store.snapshots.begin(state, &owned_tag, &tables)?, tables, state.epoch))
+            })
+        };
+        let (snapshot, tables, version) = self.run_blocking(begin).await?;
+        let files = self.store.snapshots.await_flushes(&snapshot).await;
+        let finish = move |store: &LocalStore| {
+            let Err(error) = store.snapshots.finish(snapshot, files) else { return Ok(true) };
+            // The engine applies a change before it is published, so wait for the applier.
+            let interrupted = store.metadata.with_apply_paused(|state| {
+                tables.iter().any(|table| {
+                    state.schema.table_by_id(table.id).is_none()
+                        || state.truncated_at(table.id) > version
+                })
+            });
+            if interrupted { Ok(false) } else { Err(error.into()) }
+        };
+        let created = self.run_blocking(finish).await?;
+        if created {
+            tracing::info!(snapshot = tag, "snapshot created");
+        }
+        Ok(created)
+    }
+}
+
+/// Quarantines the given SSTables and returns their new paths. Blocks on disk I/O.
+fn quarantine(store: &LocalStore, files: &[String]) -> Result<Vec<String>> {
+    // Renew the counter id before any counter shards are lost.
+    store.renew_counter_id()?;
+    let mut paths = Vec::with_capacity(files.len());
+    for file in files {
+        let path = store.engine.quarantine(file)?.display().to_string();
+        tracing::warn!(
+            file,
+            moved_to = path,
+            "quarantined corrupt SSTable; data stored only in it is missing from the \
+                 table"
+        );
+        paths.push(path);
+    }
+    Ok(paths)
+}

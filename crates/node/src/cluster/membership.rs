@@ -1,0 +1,461 @@
+//! This node's membership in its cluster: announcement, bootstrap, decommission and the removal of
+//! dead nodes.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use helenus_cluster::gossip_service::{Announcement, GossipService};
+use helenus_cluster::identity::IdentityFile;
+use helenus_cluster::internode_transport::register_metadata_verbs;
+use helenus_cluster::members::{FEATURE_LEVEL, Member, MemberState};
+use helenus_cluster::metadata::Metadata;
+use helenus_cluster::ring::Strategy;
+use helenus_cluster::state::ClusterState;
+use helenus_cluster::transport::{AlwaysUp, Liveness, MetadataTransport, NoTransport};
+use helenus_cluster::wait::with_timeout;
+use helenus_common::HostId;
+use helenus_common::config::Config;
+use helenus_common::error::Error;
+use helenus_gossip::state::{Status, encode_address, encode_u64};
+use helenus_gossip::{StateKey, Value};
+use helenus_internode::Internode;
+use helenus_platform::signal::Signal;
+use helenus_schema::KeyspaceKind;
+use helenus_topology::StreamingProgress;
+
+use super::{Addresses, Messaging};
+use crate::OpenError;
+use crate::tasks::{TaskTracker, wait_any};
+
+/// Time to wait for the latest metadata before serving with the local copy.
+const METADATA_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time to wait for peers to be marked up before serving.
+const PEER_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
+const GOSSIP_RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// Time for which a decommissioned node keeps serving admin commands.
+const SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
+const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// Delay before retrying a failed state transition.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The reason a node must shut down.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ShutdownReason {
+    /// The node was decommissioned.
+    Left,
+    /// The node was removed, another process uses its host id, or its disk failed. Holds the error
+    /// message.
+    Failed(String),
+}
+
+/// The reason a membership operation failed.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum MembershipError {
+    #[error("cannot decommission a standalone node")]
+    Standalone,
+    #[error("decommission was aborted")]
+    Aborted,
+    #[error("the node is stopping; decommission resumes after restart")]
+    Stopping,
+    #[error("cannot remove the local node: use `helenus decommission`")]
+    LocalNode,
+    #[error("{0} is up: run `helenus decommission` on that node instead")]
+    NodeIsUp(String),
+    #[error("no member has the address or host id {0}; `helenus status` lists them")]
+    UnknownMember(String),
+    #[error("several members have the address {0}: add the port or use the host id")]
+    AmbiguousAddress(String),
+    /// The metadata log rejected the change or could not commit it.
+    #[error(transparent)]
+    Metadata(#[from] Error),
+}
+
+/// Manages this node's membership in its cluster, and its connection to the other members.
+pub(crate) struct Membership {
+    pub(crate) metadata: Arc<Metadata>,
+    /// The advertised addresses.
+    pub(crate) addresses: Addresses,
+    /// Without gossip, every node is considered up.
+    pub(crate) liveness: Arc<dyn Liveness>,
+    /// `None` on a standalone node.
+    messaging: Option<Messaging>,
+    tasks: TaskTracker,
+}
+
+impl Membership {
+    pub(crate) fn new(
+        metadata: Arc<Metadata>,
+        addresses: Addresses,
+        messaging: Option<Messaging>,
+        tasks: TaskTracker,
+    ) -> Membership {
+        let liveness = match &messaging {
+            Some(messaging) => messaging.gossip.liveness(),
+            None => Arc::new(AlwaysUp),
+        };
+        Membership { metadata, addresses, liveness, messaging, tasks }
+    }
+
+    pub(crate) fn messaging(&self) -> Option<&Messaging> {
+        self.messaging.as_ref()
+    }
+
+    pub(crate) fn gossip(&self) -> Option<&GossipService> {
+        Some(&self.messaging()?.gossip)
+    }
+
+    pub(crate) fn internode(&self) -> Option<&Internode> {
+        Some(&self.messaging()?.internode)
+    }
+
+    /// Returns the transport for metadata log messages.
+    pub(crate) fn transport(&self) -> Arc<dyn MetadataTransport> {
+        match &self.messaging {
+            Some(messaging) => messaging.transport(),
+            None => Arc::new(NoTransport),
+        }
+    }
+
+    /// Returns this node's member state according to its local metadata, or `None` if it is not in
+    /// the local metadata yet.
+    pub(crate) fn local_state(&self) -> Option<MemberState> {
+        if self.metadata.has_left() {
+            return Some(MemberState::Left);
+        }
+        self.metadata.state().members.get(&self.metadata.host_id()).map(|member| member.state)
+    }
+
+    /// Returns the gossip status for this node's member state.
+    pub(super) fn gossip_status(&self) -> Status {
+        match self.local_state() {
+            None | Some(MemberState::Registered | MemberState::Joining) => Status::Joining,
+            Some(MemberState::Normal) => Status::Normal,
+            Some(MemberState::Leaving | MemberState::LeftRing) => Status::Leaving,
+            Some(MemberState::Left) => Status::Left,
+        }
+    }
+
+    /// Resolves an address or host id to a member's host id.
+    pub(crate) fn resolve_member(&self, name: &str) -> Result<HostId, MembershipError> {
+        let state = self.metadata.state();
+        let is_match = |member: &&Arc<Member>| {
+            let address = member.internode_address;
+            name == member.host_id.to_string()
+                || name == address.to_string()
+                || name == address.ip().to_string()
+        };
+        let mut matches = state.members.active().filter(is_match);
+        match (matches.next(), matches.next()) {
+            (Some(member), None) => Ok(member.host_id),
+            (None, _) => Err(MembershipError::UnknownMember(name.to_owned())),
+            (Some(_), Some(_)) => Err(MembershipError::AmbiguousAddress(name.to_owned())),
+        }
+    }
+
+    /// Leaves shadow mode and starts gossiping with `seeds`.
+    pub(crate) async fn announce(
+        &self,
+        messaging: &Messaging,
+        identity_file: &IdentityFile,
+        config: &Config,
+        seeds: Vec<SocketAddr>,
+    ) -> Result<(), OpenError> {
+        let identity = identity_file.get();
+        if identity.announced_generation < identity.gossip_generation {
+            let announced = identity_file.update(|identity| {
+                identity.announced_generation = identity.gossip_generation;
+            });
+            announced.map_err(OpenError::Identity)?;
+        }
+        let announcement = Announcement {
+            cluster_id: identity.cluster_id,
+            generation: identity.gossip_generation,
+            seeds,
+            values: self.initial_application_states(config),
+        };
+        messaging.internode.set_cluster(identity.cluster_id);
+        messaging.await_stale_connections_closed(self.tasks.runtime().as_ref()).await;
+        register_metadata_verbs(&messaging.verbs, &self.metadata);
+        let announced = messaging.gossip.announce(announcement).await;
+        announced.map_err(|error| OpenError::Cluster(error.to_string()))?;
+        let (address, generation) = (self.addresses.internode, identity.gossip_generation);
+        tracing::info!(%address, generation, "started gossip");
+        Ok(())
+    }
+
+    fn initial_application_states(&self, config: &Config) -> Vec<(StateKey, Value)> {
+        let text = |text: &str| Value::from(text.as_bytes());
+        vec![
+            (StateKey::STATUS, self.gossip_status().to_value()),
+            (StateKey::DATA_CENTER, text(&config.data_center)),
+            (StateKey::RACK, text(&config.rack)),
+            (StateKey::FEATURE_LEVEL, encode_u64(u64::from(FEATURE_LEVEL))),
+            (StateKey::METADATA_EPOCH, encode_u64(self.metadata.state().epoch)),
+            (StateKey::REQUIRED_EPOCH, encode_u64(self.metadata.state().required_epoch())),
+            (StateKey::RELEASE_VERSION, text(env!("CARGO_PKG_VERSION"))),
+        ]
+    }
+
+    /// Waits until the node can serve requests, bootstrapping it if it owns no ranges yet.
+    pub(crate) async fn join(&self, streaming: impl Fn() -> Option<StreamingProgress>) {
+        if needs_bootstrap(self.local_state()) {
+            self.bootstrap(streaming).await;
+        } else if !peer_addresses(&self.metadata).is_empty() {
+            self.await_metadata_catch_up().await;
+        }
+        self.await_peers().await;
+    }
+
+    /// Waits until the node has the cluster metadata, and the range movement driver has streamed its
+    /// ranges and made it normal.
+    async fn bootstrap(&self, streaming: impl Fn() -> Option<StreamingProgress>) {
+        let (metadata, runtime) = (&self.metadata, self.tasks.runtime());
+        tracing::info!("JOINING: starting bootstrap");
+        loop {
+            let epoch = metadata.signal().epoch();
+            let state = self.local_state();
+            if !needs_bootstrap(state) {
+                return;
+            }
+            if state == Some(MemberState::Registered) {
+                // Writes wait for a joining node, so all coordinators must see it as up first.
+                self.await_peers().await;
+                let local_id = metadata.host_id();
+                if let Err(error) = metadata.set_member_state(local_id, MemberState::Joining).await
+                {
+                    tracing::info!(%error, "JOINING: cannot claim ranges yet, retrying");
+                    runtime.sleep(RETRY_DELAY).await;
+                }
+                continue;
+            }
+            let changed = metadata.signal().wait_past(epoch);
+            if with_timeout(runtime, Some(PROGRESS_LOG_INTERVAL), changed).await.is_some() {
+                continue;
+            }
+            match (state, streaming()) {
+                (None, _) => tracing::info!("JOINING: waiting for the schema and the ring"),
+                (_, Some(progress)) => tracing::info!(
+                    table = progress.table.map(|(keyspace, table)| format!("{keyspace}.{table}")),
+                    bytes = progress.bytes,
+                    blocked_on = progress.blocked_on,
+                    "JOINING: streamed {} of {} ranges",
+                    progress.done,
+                    progress.parts
+                ),
+                (_, None) => tracing::info!("JOINING: waiting for the cluster to commit the join"),
+            }
+        }
+    }
+
+    /// Waits, with a timeout, until this node and its peers see each other as up, so that no
+    /// coordinator reports replicas as unavailable merely because gossip has not converged.
+    async fn await_peers(&self) {
+        let Some(gossip) = self.gossip() else { return };
+        let (local_id, runtime) = (self.metadata.host_id(), self.tasks.runtime());
+        let wait = async {
+            loop {
+                let epoch = gossip.changed().epoch();
+                let state = self.metadata.state();
+                // A newly registered node contacts this one itself.
+                let has_joined = |state| state != MemberState::Registered;
+                let peers =
+                    state.members.active().filter(|m| m.host_id != local_id && has_joined(m.state));
+                let down = peers.filter(|member| !self.liveness.is_up(&member.host_id));
+                let down: Vec<SocketAddr> = down.map(|member| member.internode_address).collect();
+                if down.is_empty() {
+                    return;
+                }
+                gossip.greet(down);
+                with_timeout(
+                    runtime,
+                    Some(GOSSIP_RETRY_INTERVAL),
+                    gossip.changed().wait_past(epoch),
+                )
+                .await;
+            }
+        };
+        // Peers that are not up by the timeout are probably down.
+        with_timeout(runtime, Some(PEER_WAIT_TIMEOUT), wait).await;
+    }
+
+    /// Waits, with a timeout, until this node's metadata is as recent as its peers'. The local copy is
+    /// sufficient for reads and writes, and the peers may be down.
+    async fn await_metadata_catch_up(&self) {
+        let (metadata, runtime) = (&self.metadata, self.tasks.runtime());
+        let Some(gossip) = self.gossip() else { return };
+        let local_id = self.metadata.host_id();
+        let is_current = || {
+            let view = gossip.view();
+            let peers = view.nodes().filter(|other| other.up && other.host != local_id);
+            let epochs: Vec<u64> = peers.filter_map(|other| other.metadata_epoch).collect();
+            let newest = epochs.iter().max();
+            metadata.raft_status().leader.is_some()
+                && newest.is_some_and(|newest| metadata.state().epoch >= *newest)
+        };
+        let wait = async {
+            loop {
+                let (metadata_epoch, gossip_epoch) =
+                    (metadata.signal().epoch(), gossip.changed().epoch());
+                if is_current() {
+                    return;
+                }
+                wait_any([(metadata.signal(), metadata_epoch), (gossip.changed(), gossip_epoch)])
+                    .await;
+            }
+        };
+        if with_timeout(runtime, Some(METADATA_CATCH_UP_TIMEOUT), wait).await.is_none() {
+            tracing::warn!(
+                "no metadata quorum is reachable; serving with the local schema, schema \
+             changes will fail"
+            );
+        }
+    }
+
+    /// Publishes the native protocol address, so that peers announce this node to their drivers.
+    pub(crate) fn publish_client_address(&self) {
+        if let Some(gossip) = self.gossip() {
+            gossip.set_state(StateKey::CLIENT_ADDRESS, encode_address(self.addresses.clients));
+        }
+    }
+
+    /// Withdraws the native protocol address, so that drivers stop routing to this node.
+    pub(crate) fn withdraw_client_address(&self) {
+        if let Some(gossip) = self.gossip() {
+            gossip.set_state(StateKey::CLIENT_ADDRESS, Value::from(&b""[..]));
+        }
+    }
+
+    /// See [`Node::decommission`](crate::Node::decommission).
+    pub(crate) async fn decommission(&self, force: bool) -> Result<(), MembershipError> {
+        let (metadata, host) = (&self.metadata, self.metadata.host_id());
+        if self.messaging.is_none() {
+            return Err(MembershipError::Standalone);
+        }
+        let precondition = move |state: &ClusterState| {
+            let mut others = state.members.active().filter(|member| member.host_id != host);
+            if !others.any(|other| other.state == MemberState::Normal) {
+                return Err(Error::invalid(
+                    "cannot decommission the last normal node of a cluster: stop it instead",
+                ));
+            }
+            if force { Ok(()) } else { check_replicas(state, &host) }
+        };
+        metadata.set_member_state_if(host, MemberState::Leaving, precondition).await?;
+        tracing::info!("LEAVING: starting decommission");
+        loop {
+            let epoch = metadata.signal().epoch();
+            match self.local_state() {
+                None | Some(MemberState::Left) => return Ok(()),
+                Some(MemberState::Leaving | MemberState::LeftRing) => {}
+                Some(_) => return Err(MembershipError::Aborted),
+            }
+            if self.tasks.is_stopping() {
+                return Err(MembershipError::Stopping);
+            }
+            if !self.tasks.wait(PROGRESS_LOG_INTERVAL, [(metadata.signal(), epoch)]).await {
+                tracing::info!("LEAVING: waiting for peers to stream this node's ranges");
+            }
+        }
+    }
+
+    /// See [`Node::remove_node`](crate::Node::remove_node).
+    pub(crate) async fn remove_node(&self, name: &str) -> Result<(), MembershipError> {
+        let host = self.resolve_member(name)?;
+        if host == self.metadata.host_id() {
+            return Err(MembershipError::LocalNode);
+        }
+        if self.liveness.is_up(&host) {
+            return Err(MembershipError::NodeIsUp(name.to_owned()));
+        }
+        self.metadata.remove_dead_member(host).await?;
+        tracing::warn!(node = name, "dead node removed by operator");
+        Ok(())
+    }
+
+    /// Completes when the node has left or was removed from the cluster, or when `fault` returns a
+    /// fatal error. `fault_changed` signals the latter.
+    pub(crate) async fn await_shutdown_reason<'a>(
+        &self,
+        fault_changed: &Signal,
+        fault: impl Fn() -> Option<&'a str>,
+    ) -> ShutdownReason {
+        let (metadata, gossip) = (&self.metadata, self.gossip());
+        let gossip_changed = gossip.map_or(fault_changed, GossipService::changed);
+        loop {
+            let signals = [metadata.signal(), gossip_changed, fault_changed];
+            let signals = signals.map(|signal| (signal, signal.epoch()));
+            let is_removed = gossip.is_some_and(GossipService::is_removed);
+            let is_leaving =
+                matches!(self.local_state(), Some(MemberState::Leaving | MemberState::LeftRing));
+            if is_removed && is_leaving {
+                metadata.mark_left();
+            }
+            if self.local_state() == Some(MemberState::Left) {
+                // Let the decommission command send its response first.
+                self.tasks.runtime().sleep(SHUTDOWN_GRACE).await;
+                return ShutdownReason::Left;
+            }
+            if let Some(reason) = gossip.and_then(GossipService::fatal_error) {
+                return ShutdownReason::Failed(reason.to_owned());
+            }
+            if let Some(reason) = fault() {
+                return ShutdownReason::Failed(reason.to_owned());
+            }
+            wait_any(signals).await;
+        }
+    }
+
+    /// Announces shutdown through gossip and closes all internode connections.
+    pub(crate) async fn stop_messaging(&self) {
+        if let Some(messaging) = &self.messaging {
+            messaging.gossip.stop().await;
+            messaging.internode.close().await;
+        }
+    }
+}
+
+/// Returns the internode addresses of the other members.
+pub(super) fn peer_addresses(metadata: &Metadata) -> Vec<SocketAddr> {
+    let state = metadata.state();
+    let peers = state.members.active().filter(|member| member.host_id != metadata.host_id());
+    peers.map(|member| member.internode_address).collect()
+}
+
+/// Returns whether a member in `state` has yet to own ranges.
+fn needs_bootstrap(state: Option<MemberState>) -> bool {
+    matches!(state, None | Some(MemberState::Registered | MemberState::Joining))
+}
+
+/// Checks that every keyspace can still satisfy its replication factor without `host`.
+fn check_replicas(state: &ClusterState, host: &HostId) -> Result<(), Error> {
+    let remains =
+        |member: &&Arc<Member>| member.host_id != *host && member.state == MemberState::Normal;
+    let remaining: Vec<_> = state.members.active().filter(remains).collect();
+    for keyspace in state.schema.keyspaces().values() {
+        if keyspace.kind != KeyspaceKind::User {
+            continue;
+        }
+        let Ok(strategy) = Strategy::parse(&keyspace.options.replication) else { continue };
+        let shortfall = match &strategy {
+            Strategy::Simple { factor } if *factor > remaining.len() => {
+                Some((*factor, remaining.len()))
+            }
+            Strategy::NetworkTopology { factors } => factors.iter().find_map(|(name, factor)| {
+                let own = state.members.get(host).is_some_and(|own| own.data_center == *name);
+                let count = remaining.iter().filter(|member| member.data_center == *name).count();
+                (own && *factor > count).then_some((*factor, count))
+            }),
+            _ => None,
+        };
+        if let Some((factor, remaining)) = shortfall {
+            return Err(Error::invalid(format!(
+                "keyspace {} has replication factor {factor}, but only {remaining} nodes would \
+                 remain: lower the replication factor, add a node or use --force",
+                keyspace.name
+            )));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,413 @@
+//! Storage maintenance: commit log sync, flush, compaction, verification and timestamp ceiling
+//! renewal.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use helenus_cluster::wait::with_timeout;
+use helenus_common::config::{Config, DurabilityMode};
+use helenus_platform::signal::Signal;
+use helenus_storage::model::{TableId, Token};
+use helenus_storage::{Budget, Engine, ErrorKind, JobKind, JobStep};
+
+use crate::compaction_boost::CompactionPriorityBoost;
+use crate::store::LocalStore;
+use crate::tasks::TaskTracker;
+
+/// Work budget for one job step. Takes under a millisecond (`storage/tests/it/compaction_load.rs`).
+const STEP_UNITS: u64 = 1_000;
+/// Delay after a failed job, to avoid a busy loop on a full disk.
+const FAILED_JOB_BACKOFF: Duration = Duration::from_millis(500);
+/// Interval at which a persistent failure is logged again.
+const ERROR_LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// Time the disk must have had free space before recovery is logged.
+const DISK_RECOVERY_DELAY: Duration = Duration::from_secs(5);
+/// Tombstones become purgeable as time passes, so compaction is checked at least this often.
+const COMPACTION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// Used to size the compaction pool when `compaction.threads` is 0.
+const CORES_PER_COMPACTOR: usize = 4;
+const COMPACTORS_MAX: usize = 8;
+/// Interval at which a caller that waits for a job checks whether the commit log has failed.
+const FAILURE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const CEILING_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The reason an operation that waits for background jobs did not complete.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum MaintenanceError {
+    #[error("the node is stopping")]
+    Stopping,
+    #[error("flush failed and will be retried; see the node's log")]
+    FlushFailed,
+    #[error("compaction failed; see the node's log")]
+    CompactionFailed,
+    #[error("the compaction was stopped")]
+    CompactionStopped,
+    #[error(transparent)]
+    EngineFailed(Arc<helenus_storage::Error>),
+    #[error(transparent)]
+    Engine(#[from] helenus_storage::Error),
+}
+
+type Result<T> = std::result::Result<T, MaintenanceError>;
+
+/// Runs the storage engine's background jobs, and lets callers request jobs and wait for them.
+pub(crate) struct StorageMaintenance {
+    tasks: TaskTracker,
+    /// Number of compaction threads.
+    pub(crate) compactors: usize,
+    pub(crate) boost: CompactionPriorityBoost,
+    /// Notified when a flush, compaction or verification worker ends a job or finds none.
+    progress: Signal,
+    /// Keeps the data directory locked while any worker runs.
+    store: Arc<LocalStore>,
+}
+
+impl StorageMaintenance {
+    pub(crate) fn new(store: Arc<LocalStore>, config: &Config, tasks: TaskTracker) -> Arc<Self> {
+        let compactors = match config.compaction_threads {
+            0 => {
+                let cores = tasks.runtime().parallelism();
+                cores.div_ceil(CORES_PER_COMPACTOR).clamp(1, COMPACTORS_MAX)
+            }
+            threads => threads,
+        };
+        let (boost, progress) = Default::default();
+        Arc::new(StorageMaintenance { tasks, compactors, boost, progress, store })
+    }
+
+    /// Spawns the workers. Called once.
+    pub(crate) fn start(self: &Arc<Self>, config: &Config) {
+        self.engine().set_compaction_rate(config.compaction_bytes_per_second);
+        for _ in 0..self.compactors {
+            let this = self.clone();
+            let work = async move { this.catch_up_with_compactions().await };
+            self.tasks.spawn_worker("helenus-compact-boost", work);
+        }
+        let worker = |kind| {
+            let this = self.clone();
+            async move { this.run_jobs(kind).await }
+        };
+        self.tasks.spawn_worker("helenus-log", worker(JobKind::LogSync));
+        self.tasks.spawn_background("helenus-flush", worker(JobKind::Flush));
+        for _ in 0..self.compactors {
+            self.tasks.spawn_background("helenus-compact", worker(JobKind::Compaction));
+        }
+        self.tasks.spawn_background("helenus-verify", worker(JobKind::Verification));
+        if config.durability == DurabilityMode::Periodic {
+            // A periodic sync can be slow, so a second log task allocates the next segment meanwhile
+            // and writes the records that connections do not write themselves.
+            self.tasks.spawn_worker("helenus-log-2", worker(JobKind::LogSync));
+        }
+        let this = self.clone();
+        self.tasks
+            .spawn_worker("helenus-clock", async move { this.renew_timestamp_ceiling().await });
+    }
+
+    /// Wakes every worker, so that it notices that the node is stopping.
+    pub(crate) fn wake_workers(&self) {
+        for kind in JobKind::ALL {
+            self.engine().work_signal(kind).notify_all();
+        }
+    }
+
+    /// Flushes all previous writes to `table`, or to all tables if `None`.
+    pub(crate) async fn flush(&self, table: Option<TableId>) -> Result<()> {
+        let engine = self.engine();
+        let failures = engine.metrics().flush_failures.get();
+        let Some(position) = unless_dropped(engine.flush(table))? else { return Ok(()) };
+        self.wait_until(JobKind::Flush, || match engine.is_flushed(table, position) {
+            false
+                if engine.failure().is_none()
+                    && engine.metrics().flush_failures.get() > failures =>
+            {
+                Err(MaintenanceError::FlushFailed)
+            }
+            is_flushed => Ok(is_flushed),
+        })
+        .await
+    }
+
+    /// Runs a major compaction of `table`, optionally limited to a token range, and waits for it.
+    pub(crate) async fn compact(&self, table: TableId, tokens: Option<(i64, i64)>) -> Result<()> {
+        let engine = self.engine();
+        self.await_compactions(|| {
+            unless_dropped(match tokens {
+                None => engine.compact(table),
+                Some((after, to)) => engine.compact_tokens(table, Token(after), Token(to)),
+            })?;
+            Ok(vec![table])
+        })
+        .await
+    }
+
+    /// Compacts the given SSTables and waits for completion.
+    pub(crate) async fn compact_files(&self, files: &[String]) -> Result<()> {
+        self.await_compactions(|| Ok(self.engine().compact_files(files)?)).await
+    }
+
+    /// Calls `submit` and waits for the compactions of the tables that it returns.
+    async fn await_compactions(&self, submit: impl FnOnce() -> Result<Vec<TableId>>) -> Result<()> {
+        let engine = self.engine();
+        let before = engine.aborted_compactions();
+        let tables = submit()?;
+        self.wait_until(JobKind::Compaction, || {
+            let is_done = !tables.iter().any(|table| engine.is_compacting(*table));
+            let now = engine.aborted_compactions();
+            for (before, now) in tables.iter().filter_map(|id| before.get(id).zip(now.get(id))) {
+                if now.failed > before.failed {
+                    return Err(MaintenanceError::CompactionFailed);
+                }
+                if now.stopped > before.stopped {
+                    return Err(MaintenanceError::CompactionStopped);
+                }
+            }
+            Ok(is_done)
+        })
+        .await
+    }
+
+    /// Verifies the SSTables of `table` in full. The engine records the corrupt ones.
+    pub(crate) async fn verify(&self, table: TableId) -> Result<()> {
+        unless_dropped(self.engine().verify(table))?;
+        self.wait_until(JobKind::Verification, || Ok(!self.engine().is_verifying(table))).await
+    }
+
+    /// Waits until jobs of `kind` have made `is_done` true.
+    async fn wait_until(&self, kind: JobKind, is_done: impl Fn() -> Result<bool>) -> Result<()> {
+        let work = self.engine().work_signal(kind);
+        loop {
+            let signals = [(&self.progress, self.progress.epoch()), (work, work.epoch())];
+            if is_done()? {
+                return Ok(());
+            }
+            self.check_running()?;
+            self.tasks.wait(FAILURE_CHECK_INTERVAL, signals).await;
+        }
+    }
+
+    /// Fails if background jobs can no longer complete.
+    pub(crate) fn check_running(&self) -> Result<()> {
+        if self.tasks.is_stopping() {
+            return Err(MaintenanceError::Stopping);
+        }
+        self.engine().failure().map_or(Ok(()), |error| Err(MaintenanceError::EngineFailed(error)))
+    }
+
+    fn engine(&self) -> &Engine {
+        &self.store.engine
+    }
+
+    /// Runs compactions at request thread priority while compaction is behind, so that an
+    /// overloaded node slows down instead of filling its disk.
+    async fn catch_up_with_compactions(&self) {
+        let (engine, runtime) = (self.engine(), self.tasks.runtime());
+        let signal = engine.work_signal(JobKind::Compaction);
+        let (mut last_error, boost) = ((None, Duration::ZERO), &self.boost);
+        loop {
+            let epoch = signal.epoch();
+            if self.tasks.is_stopping() {
+                return;
+            }
+            let boosted = boost.take();
+            let is_behind = boosted.is_none() && engine.has_compaction_backlog();
+            let due = if is_behind { engine.next_job(JobKind::Compaction) } else { boosted };
+            if let Some(job) = due {
+                self.run_job(JobKind::Compaction, job, &mut last_error, None).await;
+                self.progress.notify_all();
+                continue;
+            }
+            if is_behind {
+                boost.request_job();
+            }
+            with_timeout(runtime, Some(COMPACTION_CHECK_INTERVAL), signal.wait_past(epoch)).await;
+        }
+    }
+
+    async fn run_jobs(&self, kind: JobKind) {
+        let engine = self.engine();
+        let runtime = self.tasks.runtime();
+        let signal = engine.work_signal(kind);
+        let mut last_error = (None, Duration::ZERO);
+        loop {
+            let mut epoch = signal.epoch();
+            if self.tasks.is_stopping() {
+                return;
+            }
+            let job = engine.next_job(kind);
+            let has_job = job.is_some();
+            if let Some(job) = job {
+                let boost_queue = (kind == JobKind::Compaction).then_some(&self.boost);
+                epoch = self.run_job(kind, job, &mut last_error, boost_queue).await;
+            }
+            if kind != JobKind::LogSync {
+                self.progress.notify_all();
+            }
+            // The log sync job is always available. When it finishes, there is nothing left to sync.
+            // A job may also have ended because of shutdown, which is signaled only once.
+            if (has_job && kind != JobKind::LogSync) || self.tasks.is_stopping() {
+                continue;
+            }
+            let timeout = (kind == JobKind::Compaction).then_some(COMPACTION_CHECK_INTERVAL);
+            with_timeout(runtime, timeout, signal.wait_past(epoch)).await;
+        }
+    }
+
+    /// Runs a job until it finishes or is handed to a boosted thread. Returns the work signal's
+    /// epoch from before the last step.
+    async fn run_job(
+        &self,
+        kind: JobKind,
+        mut job: helenus_storage::Job,
+        (last_message, logged_at): &mut (Option<String>, Duration),
+        boost_queue: Option<&CompactionPriorityBoost>,
+    ) -> u64 {
+        let runtime = self.tasks.runtime();
+        let signal = self.engine().work_signal(kind);
+        loop {
+            let epoch = signal.epoch();
+            if self.tasks.is_stopping() {
+                return epoch;
+            }
+            match job.step(&mut Budget::new(STEP_UNITS)) {
+                Ok(JobStep::Again) => {
+                    if let Some(boost) = boost_queue {
+                        let Some(retained) = boost.offer(job) else {
+                            signal.notify_all();
+                            return epoch;
+                        };
+                        job = retained;
+                    }
+                    yield_now().await;
+                }
+                Ok(JobStep::Done) => {
+                    self.log_done(kind);
+                    return epoch;
+                }
+                Ok(JobStep::WaitUntil(at)) => {
+                    let delay = at.saturating_sub(self.store.clock.monotonic());
+                    with_timeout(runtime, Some(delay), signal.wait_past(epoch)).await;
+                }
+                Err(error) => {
+                    // Normalize disk-full errors, since each attempt names a different file.
+                    let text = match error.kind() {
+                        ErrorKind::DiskFull => "disk full".to_owned(),
+                        _ => error.to_string(),
+                    };
+                    let is_new = last_message.as_ref() != Some(&text);
+                    let now = self.store.clock.monotonic();
+                    // Jobs are retried frequently, so log only the first failure and periodic
+                    // reminders.
+                    if is_new || now >= *logged_at + ERROR_LOG_INTERVAL {
+                        (*last_message, *logged_at) = (Some(text), now);
+                        log_job_error(kind, &error);
+                    }
+                    self.progress.notify_all();
+                    self.tasks.sleep(FAILED_JOB_BACKOFF).await;
+                    return epoch;
+                }
+            }
+        }
+    }
+
+    fn log_done(&self, kind: JobKind) {
+        let metrics = self.engine().metrics();
+        match kind {
+            JobKind::LogSync | JobKind::Verification => {}
+            JobKind::Flush => tracing::debug!(
+                flushes = metrics.flushes.get(),
+                total_bytes = metrics.flush_bytes.get(),
+                "flushed a memtable"
+            ),
+            JobKind::Compaction => tracing::debug!(
+                compactions = metrics.compactions.get(),
+                total_bytes_read = metrics.compaction_bytes_read.get(),
+                total_bytes_written = metrics.compaction_bytes_written.get(),
+                "compacted SSTables"
+            ),
+        }
+    }
+
+    async fn renew_timestamp_ceiling(&self) {
+        let (mut is_failing, mut disk_monitor) = (false, DiskFullMonitor::default());
+        while !self.tasks.is_stopping() {
+            disk_monitor.poll(self.engine(), self.store.clock.monotonic());
+            let renewed = self.store.renew_timestamp_ceiling();
+            if let Err(error) = &renewed
+                && !is_failing
+            {
+                tracing::warn!(%error, "failed to persist the timestamp ceiling");
+            }
+            is_failing = renewed.is_err();
+            self.tasks.sleep(CEILING_CHECK_INTERVAL).await;
+        }
+    }
+}
+
+/// Logs once when the disk fills up and once when it recovers.
+#[derive(Default)]
+struct DiskFullMonitor {
+    is_full: bool,
+    /// The time at which free space became available again.
+    recovered_at: Option<Duration>,
+}
+
+impl DiskFullMonitor {
+    fn poll(&mut self, engine: &Engine, now: Duration) {
+        match engine.disk_full() {
+            Some(error) if !self.is_full => {
+                tracing::error!(
+                    %error,
+                    "the disk is full: rejecting writes, which other replicas will hint; \
+                     free space, for example with `helenus clearsnapshot`"
+                );
+                (self.is_full, self.recovered_at) = (true, None);
+            }
+            Some(_) => self.recovered_at = None,
+            None if self.is_full
+                && now >= *self.recovered_at.get_or_insert(now) + DISK_RECOVERY_DELAY =>
+            {
+                tracing::info!("disk space recovered; accepting writes");
+                self.is_full = false;
+            }
+            None => {}
+        }
+    }
+}
+
+fn log_job_error(kind: JobKind, error: &helenus_storage::Error) {
+    match error.kind() {
+        // Logged by `DiskFullMonitor`.
+        ErrorKind::DiskFull if kind == JobKind::Flush => {}
+        ErrorKind::DiskFull => {
+            tracing::warn!(?kind, %error, "background job is waiting for disk space");
+        }
+        ErrorKind::Corrupt => tracing::error!(?kind, %error, "corrupt file detected"),
+        _ => tracing::error!(?kind, %error, "background job failed, retrying"),
+    }
+}
+
+/// Maps the engine's "no such table" to `None`: the table was dropped after the caller resolved
+/// its name, which leaves nothing to do.
+fn unless_dropped<T>(result: helenus_storage::Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => Ok(Some(result?)),
+    }
+}
+
+/// Yields to the executor. Only matters in simulation, where all tasks share one thread.
+async fn yield_now() {
+    let mut yielded = false;
+    poll_fn(|context| {
+        if yielded {
+            return Poll::Ready(());
+        }
+        yielded = true;
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}

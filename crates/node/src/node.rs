@@ -1,0 +1,526 @@
+//! The composition root: constructs a node's services in dependency order, then starts and stops
+//! them.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use helenus_cluster::identity::Identity;
+use helenus_cluster::metadata::{Metadata, MetadataContext, VOTER_DEMOTION_TIMEOUT};
+use helenus_cluster::raft::RaftTimeouts;
+use helenus_cluster::transport::Liveness;
+use helenus_common::config::Config;
+use helenus_coordinator::hints::Hints;
+use helenus_coordinator::{Coordinator, CoordinatorServices, Timestamps};
+use helenus_platform::net::Network;
+use helenus_platform::runtime::BoxFuture;
+use helenus_query::{Guardrails, Services};
+use helenus_storage::Engine;
+use helenus_telemetry::{Registry, TableLatencies, Traces};
+use helenus_transport::{Clients, EventHub, ServerMetrics};
+
+use crate::Platform;
+use crate::admin::AdminService;
+use crate::applier::EngineApplier;
+use crate::cluster::{
+    Addresses, ClockSkews, ClusterWatcher, Membership, MembershipError, Messaging, ShutdownReason,
+    open_member,
+};
+use crate::failure_policy::{DiskFailureWatcher, FailureState};
+use crate::handler::{RequestHandler, RequestState, StatementCache};
+use crate::maintenance::{MaintenanceError, StorageMaintenance};
+use crate::metrics::{MetricsService, NodeMetrics};
+use crate::open::{OpenError, explain_write_denied, local_member, open_standalone};
+use crate::queues::{QueueUsage, queue_usage};
+use crate::readiness::{NotReady, Readiness};
+use crate::replication::Replication;
+use crate::serve::{ClientServer, ServerHandle};
+use crate::serving::ServingStatus;
+use crate::store::LocalStore;
+use crate::tasks::TaskTracker;
+use crate::virtual_tables::NodeVirtualTables;
+
+/// A handle to an open node. Clones share the same state.
+#[derive(Clone)]
+pub struct Node {
+    pub(crate) shared: Arc<NodeServices>,
+}
+
+/// The services of a node. None of them refers back to the node.
+pub(crate) struct NodeServices {
+    platform: Platform,
+    config: Arc<Config>,
+    tasks: TaskTracker,
+    is_closing: AtomicBool,
+    pub(crate) faults: Arc<FailureState>,
+    pub(crate) maintenance: Arc<StorageMaintenance>,
+    membership: Arc<Membership>,
+    /// `None` on a standalone node.
+    replication: Option<Arc<Replication>>,
+    readiness: Arc<Readiness>,
+    server: ClientServer,
+    pub(crate) admin: Arc<AdminService>,
+    metrics: MetricsService,
+    /// Declared last, because dropping it unlocks the data directory.
+    pub(crate) store: Arc<LocalStore>,
+}
+
+impl std::fmt::Debug for Node {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("Node").field("dir", &self.config().data_dir).finish()
+    }
+}
+
+impl Node {
+    /// Opens the data directory as a standalone node and starts its background tasks.
+    ///
+    /// An empty directory is initialized as a single-node cluster. Use [`Node::start`] for a node
+    /// that communicates with peers. Blocks on disk I/O.
+    ///
+    /// # Errors
+    ///
+    /// Returns an [`OpenError`] that names the file and the remedy.
+    pub fn open(platform: Platform, config: Config) -> Result<Node, OpenError> {
+        let addresses = Addresses::from_config(&config, None);
+        let store = open_standalone(&platform, &config, &addresses)
+            .and_then(|(locked, directory)| LocalStore::open(&platform, &config, locked, directory))
+            .map_err(|error| explain_write_denied(&config.data_dir, error))?;
+        let node = Node::new(platform, config, addresses, store, None, Arc::default())?;
+        node.start_local_services();
+        node.shared.readiness.finish_starting();
+        Ok(node)
+    }
+
+    /// Opens the data directory like [`Node::open`] and joins the cluster.
+    ///
+    /// With an empty directory, the seeds determine whether the node initializes a cluster or joins
+    /// one. Completes when the node can serve requests. Waits for seeds indefinitely; drop the
+    /// future to cancel. Polling blocks on disk I/O, so do not run it on an executor thread.
+    ///
+    /// # Errors
+    ///
+    /// Returns an [`OpenError`] that names the file or address and the remedy.
+    pub fn start(
+        platform: Platform,
+        network: Arc<dyn Network>,
+        config: Config,
+    ) -> BoxFuture<'static, Result<Node, OpenError>> {
+        Node::start_with_callback(platform, network, config, |_| {})
+    }
+
+    /// Like [`Node::start`], but calls `on_open` as soon as the node can accept admin commands.
+    /// During bootstrap, that is long before it serves clients.
+    ///
+    /// # Errors
+    ///
+    /// See [`Node::start`].
+    pub fn start_with_callback(
+        platform: Platform,
+        network: Arc<dyn Network>,
+        config: Config,
+        on_open: impl FnOnce(&Node) + Send + 'static,
+    ) -> BoxFuture<'static, Result<Node, OpenError>> {
+        Box::pin(async move {
+            let dir = config.data_dir.clone();
+            let explain = |error| explain_write_denied(&dir, error);
+            let registry = Arc::<Registry>::default();
+            let opened = open_member(&platform, &network, &config, &registry).await;
+            let (store, addresses, cluster) = opened.map_err(explain)?;
+            let (messaging, seeds) = cluster.unzip();
+            let node = Node::new(platform, config, addresses, store.clone(), messaging, registry)
+                .inspect_err(|_| store.close_after_failed_start())
+                .map_err(explain)?;
+            if let Err(error) = node.start_services(seeds.unwrap_or_default()).await {
+                if let Err(error) = node.close().await {
+                    tracing::warn!(%error, "clean shutdown failed");
+                }
+                return Err(explain(error));
+            }
+            let shared = &node.shared;
+            shared.metrics.start(network.as_ref()).await;
+            on_open(&node);
+            if let Some(replication) = &shared.replication {
+                shared.membership.join(|| replication.range_movements.progress()).await;
+            }
+            shared.readiness.finish_starting();
+            Ok(node)
+        })
+    }
+
+    /// Constructs the services. No task runs until they are started.
+    #[expect(clippy::too_many_lines, reason = "constructs the services in dependency order")]
+    fn new(
+        platform: Platform,
+        config: Config,
+        addresses: Addresses,
+        store: Arc<LocalStore>,
+        messaging: Option<Messaging>,
+        registry: Arc<Registry>,
+    ) -> Result<Node, OpenError> {
+        let config = Arc::new(config);
+        let tasks = TaskTracker::new(platform.runtime.clone());
+        let faults = Arc::<FailureState>::default();
+        let maintenance = StorageMaintenance::new(store.clone(), &config, tasks.clone());
+        let membership =
+            Arc::new(Membership::new(store.metadata.clone(), addresses, messaging, tasks.clone()));
+        let gossip = membership.gossip().map(|gossip| gossip.reader());
+
+        let local = CoordinatorServices {
+            engine: store.engine.clone(),
+            metadata: store.metadata.clone(),
+            clock: platform.clock.clone(),
+            random: platform.random.clone(),
+            runtime: platform.runtime.clone(),
+            workers: store.workers.clone(),
+            timestamps: store.timestamps.clone(),
+            counter_id: store.counter_id.clone(),
+            address: addresses.internode,
+        };
+        let (coordinator, replication) = match membership.messaging() {
+            None => (Arc::new(Coordinator::new(local, config.timeouts, None)), None),
+            Some(messaging) => {
+                let replication =
+                    Replication::new(&platform, &config, &store, messaging, &registry, local)?;
+                (replication.coordinator.clone(), Some(Arc::new(replication)))
+            }
+        };
+
+        let requests = RequestState {
+            statements: Arc::new(StatementCache::new(config.prepared_statements_bytes)),
+            running: Arc::default(),
+            rejections: Arc::default(),
+            traces: Arc::new(Traces::new(platform.clock.clone())),
+        };
+        let (clients, latencies) = (Clients::new(), Arc::<TableLatencies>::default());
+        let virtual_tables = NodeVirtualTables {
+            config: config.clone(),
+            identity: store.identity.clone(),
+            addresses,
+            metadata: store.metadata.clone(),
+            engine: store.engine.clone(),
+            traces: requests.traces.clone(),
+            statements: requests.statements.clone(),
+            clients: clients.clone(),
+            gossip: gossip.clone(),
+            latencies: latencies.clone(),
+            running: requests.running.clone(),
+            clock: platform.clock.clone(),
+            workers: store.workers.clone(),
+        };
+        let services = Services {
+            metadata: store.metadata.clone(),
+            coordinator: coordinator.clone(),
+            clock: platform.clock.clone(),
+            random: platform.random.clone(),
+            timestamps: store.timestamps.clone(),
+            guardrails: Guardrails::new(config.guardrails.clone()),
+            page_bytes_max: config.page_bytes_max,
+            virtual_tables: Arc::new(virtual_tables),
+        };
+        let status = ServingStatus {
+            engine: store.engine.clone(),
+            metadata: store.metadata.clone(),
+            gossip,
+            faults: faults.clone(),
+        };
+        let handler = RequestHandler::new(
+            services,
+            store.workers.clone(),
+            platform.runtime.clone(),
+            status,
+            requests.clone(),
+            config.slow_query_threshold,
+        );
+
+        let readiness = Arc::new(Readiness::new(
+            store.engine.clone(),
+            membership.clone(),
+            faults.clone(),
+            tasks.clone(),
+            config.cluster_name.clone(),
+        ));
+        let server_metrics = Arc::new(ServerMetrics::new(&registry, latencies.clone()));
+        let admin = Arc::new(AdminService {
+            config: config.clone(),
+            store: store.clone(),
+            maintenance: maintenance.clone(),
+            membership: membership.clone(),
+            clock_skews: Arc::<ClockSkews>::default(),
+            coordinator,
+            replication: replication.clone(),
+            readiness: readiness.clone(),
+            server_metrics: server_metrics.clone(),
+            latencies: latencies.clone(),
+        });
+        let server = ClientServer {
+            handler,
+            events: EventHub::new(),
+            clients,
+            metrics: server_metrics,
+            registry: registry.clone(),
+        };
+        let sources = NodeMetrics { admin: admin.clone(), requests };
+        let metrics = MetricsService::new(registry, sources, &config, platform.runtime.clone());
+        let services = NodeServices {
+            platform,
+            config,
+            tasks,
+            is_closing: AtomicBool::new(false),
+            faults,
+            maintenance,
+            membership,
+            replication,
+            readiness,
+            server,
+            admin,
+            metrics,
+            store,
+        };
+        Ok(Node { shared: Arc::new(services) })
+    }
+
+    /// Announces the node to `seeds`, if it has internode messaging, and starts all services.
+    async fn start_services(&self, seeds: Vec<SocketAddr>) -> Result<(), OpenError> {
+        let NodeServices { tasks, membership, store, admin, .. } = &*self.shared;
+        let Some((messaging, replication)) =
+            membership.messaging().zip(self.shared.replication.as_ref())
+        else {
+            self.start_local_services();
+            return Ok(());
+        };
+        membership.announce(messaging, &store.identity, self.config(), seeds).await?;
+        self.start_local_services();
+        let watcher = ClusterWatcher {
+            membership: membership.clone(),
+            store: store.clone(),
+            events: self.events().clone(),
+            tasks: tasks.clone(),
+        };
+        tasks.spawn("cluster watch", watcher.run());
+        let skews = admin.clock_skews.clone();
+        tasks.spawn(
+            "clock skew",
+            skews.monitor(membership.clone(), store.clock.clone(), tasks.clone()),
+        );
+        replication.start(tasks, &messaging.verbs);
+        self.request_handler().register_verbs(&messaging.verbs);
+        let virtual_tables = self.services().virtual_tables.clone();
+        crate::remote_traces::register_verbs(
+            &messaging.verbs,
+            virtual_tables,
+            store.metadata.clone(),
+        );
+        messaging.verbs.finish_registration();
+        Ok(())
+    }
+
+    /// Starts the metadata service, storage maintenance and the disk failure policies.
+    fn start_local_services(&self) {
+        let NodeServices { platform, config, store, membership, .. } = &*self.shared;
+        let applier = Arc::new(EngineApplier {
+            engine: store.engine.clone(),
+            auto_snapshots: config.auto_snapshot.then(|| store.snapshots.clone()),
+            identity: store.identity.clone(),
+            events: self.events().clone(),
+            latencies: self.shared.admin.latencies.clone(),
+            counter_id: store.counter_id.clone(),
+            clock: platform.clock.clone(),
+            disk_full: AtomicBool::new(false),
+        });
+        store.metadata.start(MetadataContext {
+            runtime: platform.runtime.clone(),
+            random: platform.random.clone(),
+            applier,
+            transport: membership.transport(),
+            liveness: membership.liveness.clone(),
+            local_member: local_member(config, &self.identity(), &membership.addresses),
+            timing: RaftTimeouts::default(),
+            voter_demotion_timeout: VOTER_DEMOTION_TIMEOUT,
+        });
+        self.shared.maintenance.start(config);
+        let watcher = DiskFailureWatcher {
+            engine: store.engine.clone(),
+            config: config.clone(),
+            faults: self.shared.faults.clone(),
+            membership: membership.clone(),
+        };
+        watcher.start(&self.shared.tasks);
+    }
+
+    /// Starts serving clients on `address`, and the metrics endpoint if it is configured.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the listener cannot be bound, typically because the address is in use.
+    pub async fn serve(
+        &self,
+        network: &dyn Network,
+        address: SocketAddr,
+    ) -> io::Result<ServerHandle> {
+        let shared = &self.shared;
+        shared.metrics.start(network).await;
+        let server =
+            shared.server.start(&shared.platform, &shared.config, network, address).await?;
+        shared.readiness.set_listening();
+        shared.membership.publish_client_address();
+        Ok(server)
+    }
+
+    /// Completes when the node must shut down: it was decommissioned or removed, or its disk
+    /// failed.
+    pub async fn await_shutdown_reason(&self) -> ShutdownReason {
+        let faults = &self.shared.faults;
+        self.shared.membership.await_shutdown_reason(faults.changed(), || faults.fatal()).await
+    }
+
+    /// Announces shutdown through gossip and closes all internode connections. Call this after
+    /// clients have disconnected.
+    pub async fn stop_messaging(&self) {
+        self.shared.membership.stop_messaging().await;
+    }
+
+    /// Rejects all further requests and flushes every memtable.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a flush fails or the node is closed meanwhile.
+    pub async fn drain(&self) -> Result<(), MaintenanceError> {
+        self.shared.admin.drain().await
+    }
+
+    /// Stops background tasks, syncs the commit log, records a clean shutdown and unlocks the data
+    /// directory.
+    ///
+    /// The directory can be reopened immediately, even while clones of this node exist. Held
+    /// responses are safe to send once this returns.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the engine cannot be closed or the identity cannot be written. Acknowledged writes
+    /// remain safe: the next start replays the commit log.
+    pub async fn close(&self) -> Result<(), OpenError> {
+        let shared = &self.shared;
+        self.stop_messaging().await;
+        // Stop this before the flush task, which an in-flight schema change may be waiting for.
+        shared.store.metadata.stop().await;
+        if shared.is_closing.swap(true, Ordering::SeqCst) {
+            shared.tasks.wait_idle().await;
+            return Ok(());
+        }
+        shared.tasks.stop();
+        shared.maintenance.wake_workers();
+        shared.replication.as_ref().inspect(|replication| replication.stop());
+        shared.tasks.wait_idle().await;
+        shared.maintenance.boost.clear();
+        let result = shared.store.close();
+        shared.metrics.stop();
+        // No task of this node writes to the directory after this point.
+        shared.store.unlock();
+        result
+    }
+
+    /// Streams this node's ranges to their new replicas and leaves the cluster.
+    ///
+    /// Completes once the node has left, after which it shuts down.
+    ///
+    /// # Errors
+    ///
+    /// Fails if there is no other normal node or, unless `force` is set, if fewer nodes would
+    /// remain than a keyspace's replication factor.
+    pub async fn decommission(&self, force: bool) -> Result<(), MembershipError> {
+        self.shared.membership.decommission(force).await
+    }
+
+    /// Removes a dead node that was joining or leaving. Until it is removed, it can block writes
+    /// and other range movements.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the member is unknown, is up or owns ranges.
+    pub async fn remove_node(&self, name: &str) -> Result<(), MembershipError> {
+        self.shared.membership.remove_node(name).await
+    }
+
+    /// Returns a status message if the node serves clients as a normal cluster member.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason otherwise.
+    pub fn readiness(&self) -> Result<String, NotReady> {
+        self.shared.readiness.check()
+    }
+
+    /// Returns the usage of the memory, worker and internode queues.
+    #[must_use]
+    pub fn queues(&self) -> Vec<QueueUsage> {
+        let (workers, internode) = (&self.shared.store.workers, self.shared.membership.internode());
+        queue_usage(&self.services().coordinator, workers, internode)
+    }
+
+    /// Returns the node's configuration.
+    #[must_use]
+    pub fn config(&self) -> &Config {
+        &self.shared.config
+    }
+
+    /// Returns the platform that the node runs on.
+    #[must_use]
+    pub fn platform(&self) -> &Platform {
+        &self.shared.platform
+    }
+
+    /// Returns the handler that executes client requests.
+    #[must_use]
+    pub fn request_handler(&self) -> &RequestHandler {
+        &self.shared.server.handler
+    }
+
+    /// Returns the services that statements execute against.
+    #[must_use]
+    pub fn services(&self) -> &Arc<Services> {
+        self.request_handler().services()
+    }
+
+    /// Returns the storage engine.
+    #[must_use]
+    pub fn engine(&self) -> &Engine {
+        &self.shared.store.engine
+    }
+
+    /// Returns the cluster metadata service.
+    #[must_use]
+    pub fn metadata(&self) -> &Metadata {
+        &self.shared.store.metadata
+    }
+
+    /// Returns the node's persistent identity.
+    #[must_use]
+    pub fn identity(&self) -> Identity {
+        self.shared.store.identity.get()
+    }
+
+    /// Returns the generator of server-side write timestamps.
+    #[must_use]
+    pub fn timestamps(&self) -> &Timestamps {
+        &self.shared.store.timestamps
+    }
+
+    /// Returns the hub that publishes events to clients.
+    #[must_use]
+    pub fn events(&self) -> &Arc<EventHub> {
+        &self.shared.server.events
+    }
+
+    /// Returns the source of peer liveness. Without gossip, every node is considered up.
+    #[must_use]
+    pub fn liveness(&self) -> &Arc<dyn Liveness> {
+        &self.shared.membership.liveness
+    }
+
+    /// Returns the hint service, or `None` on a standalone node.
+    #[must_use]
+    pub fn hints(&self) -> Option<&Arc<Hints>> {
+        self.shared.replication.as_ref().map(|replication| &replication.hints)
+    }
+}

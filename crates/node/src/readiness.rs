@@ -1,0 +1,115 @@
+//! The readiness check.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use helenus_cluster::members::MemberState;
+use helenus_storage::Engine;
+
+use crate::cluster::Membership;
+use crate::failure_policy::FailureState;
+use crate::tasks::TaskTracker;
+
+/// The reason a node does not serve clients as a normal cluster member.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum NotReady {
+    #[error("not ready: the node is stopping")]
+    Stopping,
+    #[error("not ready: the node is shutting down: {0}")]
+    Fatal(String),
+    #[error("not ready: the node is joining its cluster")]
+    Joining,
+    #[error("not ready: the node is leaving its cluster")]
+    Leaving,
+    #[error("not ready: the node has left its cluster")]
+    Left,
+    #[error("not ready: the node stopped serving after a disk failure: {0}")]
+    DiskFailed(String),
+    #[error("not ready: the node is drained")]
+    Drained,
+    #[error("not ready: the node rejects writes: {0}")]
+    EngineFailed(Arc<helenus_storage::Error>),
+    #[error("not ready: the disk is full, and writes are rejected until space is freed: {0}")]
+    DiskFull(Arc<helenus_storage::Error>),
+    #[error("not ready: the node is not listening for clients yet")]
+    NotListening,
+}
+
+/// Tracks the progress of startup and reports whether the node is ready.
+pub(crate) struct Readiness {
+    engine: Engine,
+    membership: Arc<Membership>,
+    faults: Arc<FailureState>,
+    tasks: TaskTracker,
+    cluster_name: String,
+    is_starting: AtomicBool,
+    is_listening: AtomicBool,
+}
+
+impl Readiness {
+    pub(crate) fn new(
+        engine: Engine,
+        membership: Arc<Membership>,
+        faults: Arc<FailureState>,
+        tasks: TaskTracker,
+        cluster_name: String,
+    ) -> Readiness {
+        let (is_starting, is_listening) = (AtomicBool::new(true), AtomicBool::new(false));
+        Readiness { engine, membership, faults, tasks, cluster_name, is_starting, is_listening }
+    }
+
+    /// Returns whether the node is still joining or catching up. Only read-only admin commands are
+    /// allowed meanwhile.
+    pub(crate) fn is_starting(&self) -> bool {
+        self.is_starting.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn finish_starting(&self) {
+        self.is_starting.store(false, Ordering::SeqCst);
+    }
+
+    /// Returns whether the native protocol server has started.
+    pub(crate) fn is_listening(&self) -> bool {
+        self.is_listening.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn set_listening(&self) {
+        self.is_listening.store(true, Ordering::SeqCst);
+    }
+
+    /// Returns a status message if the node serves clients as a normal cluster member.
+    pub(crate) fn check(&self) -> Result<String, NotReady> {
+        if self.tasks.is_stopping() {
+            return Err(NotReady::Stopping);
+        }
+        if let Some(reason) = self.membership.gossip().and_then(|gossip| gossip.fatal_error()) {
+            return Err(NotReady::Fatal(reason.to_owned()));
+        }
+        match self.membership.local_state() {
+            None | Some(MemberState::Registered | MemberState::Joining) => {
+                return Err(NotReady::Joining);
+            }
+            Some(MemberState::Leaving | MemberState::LeftRing) => return Err(NotReady::Leaving),
+            Some(MemberState::Left) => return Err(NotReady::Left),
+            Some(MemberState::Normal) => {}
+        }
+        if let Some(reason) = self.faults.stopped() {
+            return Err(NotReady::DiskFailed(reason.to_owned()));
+        }
+        if self.engine.is_drained() {
+            return Err(NotReady::Drained);
+        }
+        if let Some(error) = self.engine.failure() {
+            return Err(NotReady::EngineFailed(error));
+        }
+        if let Some(error) = self.engine.disk_full() {
+            return Err(NotReady::DiskFull(error));
+        }
+        if !self.is_listening() {
+            return Err(NotReady::NotListening);
+        }
+        let (name, clients) = (&self.cluster_name, self.membership.addresses.clients);
+        Ok(format!("ready: a member of cluster {name}, serving clients on {clients}"))
+    }
+}

@@ -1,0 +1,269 @@
+//! The node's durable state: crash recovery when it is opened, and a clean close.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use helenus_cluster::identity::{Identity, IdentityError, IdentityFile};
+use helenus_cluster::metadata::Metadata;
+use helenus_common::config::{Config, DurabilityMode};
+use helenus_coordinator::{LocalCounterId, Timestamps};
+use helenus_platform::clock::Clock;
+use helenus_platform::disk::DiskLock;
+use helenus_replica::{Workers, batchlog};
+use helenus_storage::log::PERIODIC_WRITE_INTERVAL_DEFAULT;
+use helenus_storage::model::counter::CounterId;
+use helenus_storage::{Durability, Engine, ErrorKind, ErrorLocation, Options};
+use parking_lot::Mutex;
+
+use crate::Platform;
+use crate::applier::{cleanup_ranges, engine_tables, regained_table_ranges, renew_counter_id};
+use crate::open::{DirectoryState, LockedDirectory, OpenError};
+use crate::snapshots::Snapshots;
+
+/// Maximum number of tasks queued per worker pool before new ones are rejected.
+pub(super) const POOL_QUEUE_CAPACITY: usize = 4096;
+/// Distance of the timestamp ceiling from the latest timestamp, and the margin at which it is
+/// renewed.
+const CEILING_AHEAD_MICROS: i64 = 5_000_000;
+const CEILING_RENEW_MARGIN_MICROS: i64 = 2_500_000;
+
+/// An open, locked data directory, with the thread pools that read it.
+pub(crate) struct LocalStore {
+    pub(crate) engine: Engine,
+    pub(crate) metadata: Arc<Metadata>,
+    pub(crate) identity: Arc<IdentityFile>,
+    /// The id of this node's counter shards. Its generation is stored in the identity.
+    pub(crate) counter_id: Arc<LocalCounterId>,
+    /// Generates write timestamps above the previous run's ceiling, which is stored in the identity.
+    pub(crate) timestamps: Arc<Timestamps>,
+    pub(crate) snapshots: Arc<Snapshots>,
+    pub(crate) workers: Arc<Workers>,
+    pub(crate) clock: Arc<dyn Clock>,
+    /// Monotonic time at which opening started.
+    pub(crate) opened_at: Duration,
+    /// Released by `unlock`. Declared last so that it is otherwise dropped after all other fields.
+    lock: Mutex<Option<Box<dyn DiskLock>>>,
+}
+
+impl LocalStore {
+    /// Records the start of a run in the identity, then opens the engine. Blocks on disk I/O.
+    pub(crate) fn open(
+        platform: &Platform,
+        config: &Config,
+        locked: LockedDirectory,
+        directory: DirectoryState,
+    ) -> Result<Arc<LocalStore>, OpenError> {
+        let (disk, dir) = (platform.disk.clone(), config.data_dir.clone());
+        let DirectoryState { mut identity, metadata } = directory;
+        let stopped_cleanly = identity.stopped_cleanly;
+        let has_unapplied_ring_change = metadata.ring_epoch() > identity.metadata_epoch;
+        // Renew the counter id if local shards may have been lost (after a crash or skipped log
+        // records), or are about to be removed with regained ranges.
+        if !identity.stopped_cleanly || config.skip_corrupt_log || has_unapplied_ring_change {
+            identity.counter_generation = identity.counter_generation.saturating_add(1);
+        }
+        identity.stopped_cleanly = false;
+        let applied = std::mem::replace(&mut identity.metadata_epoch, metadata.epoch());
+        // Keep the old epoch until pending truncations and range cleanups have been applied.
+        let has_pending_cleanup =
+            has_unapplied_ring_change || metadata.state().truncations().any(|(_, at)| at > applied);
+        if has_pending_cleanup {
+            identity.metadata_epoch = applied;
+        }
+        let now = platform.clock.wall_micros();
+        identity.next_generation(now);
+        if config.seeds.is_empty() && metadata.state().members.active().count() == 1 {
+            // No peer can know a later generation. With peers, this is recorded after the shadow
+            // round.
+            identity.announced_generation = identity.gossip_generation;
+        }
+        let floor = identity.timestamp_ceiling;
+        identity.timestamp_ceiling = initial_ceiling(floor, now);
+        identity.store(disk.as_ref(), &dir).map_err(OpenError::Identity)?;
+
+        let engine = open_engine(platform, config, &identity, &metadata, applied)?;
+        if has_pending_cleanup {
+            identity.metadata_epoch = metadata.epoch();
+            identity.store(disk.as_ref(), &dir).map_err(OpenError::Identity)?;
+        }
+        let metadata = Arc::new(metadata);
+        let metrics = engine.metrics();
+        tracing::info!(
+            dir = %dir.display(),
+            host_id = %identity.host_id,
+            tables = engine.tables().len(),
+            stopped_cleanly,
+            replayed_records = metrics.replayed_records.get(),
+            orphans_removed = metrics.orphans_removed.get(),
+            took_ms = platform.clock.monotonic().saturating_sub(locked.started_at).as_secs_f64() * 1000.0,
+            "opened the data directory"
+        );
+
+        let runtime = platform.runtime.as_ref();
+        let workers = Arc::new(Workers::new(runtime, config.fetch_threads, POOL_QUEUE_CAPACITY));
+        let counter_id =
+            CounterId { host: identity.host_id.0, generation: identity.counter_generation };
+        let identity = Arc::new(IdentityFile::new(platform.disk.clone(), dir.clone(), identity));
+        let snapshots = Arc::new(Snapshots {
+            disk: platform.disk.clone(),
+            clock: platform.clock.clone(),
+            random: platform.random.clone(),
+            engine: engine.clone(),
+            identity: identity.clone(),
+            dir,
+        });
+        snapshots.remove_unfinished();
+        Ok(Arc::new(LocalStore {
+            engine,
+            metadata,
+            identity,
+            counter_id: Arc::new(LocalCounterId::new(counter_id)),
+            timestamps: Arc::new(Timestamps::new(platform.clock.clone(), floor)),
+            snapshots,
+            workers,
+            clock: platform.clock.clone(),
+            opened_at: locked.started_at,
+            lock: Mutex::new(Some(locked.lock)),
+        }))
+    }
+
+    /// Returns the total SSTable size in bytes.
+    pub(crate) fn load(&self) -> u64 {
+        let engine = &self.engine;
+        let stats = engine.tables().into_iter().filter_map(|table| engine.table_stats(table));
+        stats.map(|stats| stats.sstable_bytes).sum()
+    }
+
+    /// Switches to a new counter id, because some local counter shards are or will be lost. Blocks
+    /// on disk I/O.
+    pub(crate) fn renew_counter_id(&self) -> Result<(), IdentityError> {
+        renew_counter_id(&self.identity, &self.counter_id, self.clock.wall_micros())
+    }
+
+    /// Durably raises the upper bound for generated timestamps if they are close to it. Blocks on
+    /// disk I/O.
+    pub(crate) fn renew_timestamp_ceiling(&self) -> Result<(), IdentityError> {
+        let last = self.timestamps.last();
+        if self.identity.get().timestamp_ceiling.saturating_sub(last) >= CEILING_RENEW_MARGIN_MICROS
+        {
+            return Ok(());
+        }
+        self.identity.update(|identity| identity.timestamp_ceiling = last + CEILING_AHEAD_MICROS)
+    }
+
+    /// Syncs the commit log and records a clean shutdown. All background tasks must have exited.
+    pub(crate) fn close(&self) -> Result<(), OpenError> {
+        let result = self.engine.close().map_err(OpenError::Engine).and_then(|()| {
+            let stopped = self.identity.update(|identity| {
+                identity.timestamp_ceiling = self.timestamps.last();
+                identity.stopped_cleanly = true;
+            });
+            stopped.map_err(OpenError::Identity)
+        });
+        self.workers.close();
+        result
+    }
+
+    /// Unlocks the directory after [`LocalStore::close`].
+    pub(crate) fn unlock(&self) {
+        drop(self.lock.lock().take());
+    }
+
+    /// Closes and unlocks a store whose services were never started.
+    pub(crate) fn close_after_failed_start(&self) {
+        if let Err(error) = self.close() {
+            tracing::warn!(%error, "clean shutdown failed");
+        }
+        self.unlock();
+    }
+}
+
+/// Returns the timestamp ceiling to record at startup.
+///
+/// It exceeds the previous run's ceiling by only one second, so that a crash loop does not push
+/// timestamps far into the future.
+fn initial_ceiling(floor: i64, now: i64) -> i64 {
+    now.saturating_add(CEILING_AHEAD_MICROS).max(floor.saturating_add(1_000_000))
+}
+
+fn engine_error(error: helenus_storage::Error) -> OpenError {
+    let is_log = match error.location() {
+        ErrorLocation::File { path, .. } => {
+            path.parent().is_some_and(|dir| dir.ends_with("engine/log"))
+        }
+        _ => false,
+    };
+    if is_log && error.kind() == ErrorKind::Corrupt {
+        return OpenError::CommitLogCorrupt(error);
+    }
+    OpenError::Engine(error)
+}
+
+/// Opens the engine for the current schema and redoes the truncations and cleanups after epoch
+/// `applied`.
+fn open_engine(
+    platform: &Platform,
+    config: &Config,
+    identity: &Identity,
+    metadata: &Metadata,
+    applied: u64,
+) -> Result<Engine, OpenError> {
+    let options = engine_options(platform, config, identity);
+    let mut tables = engine_tables(&metadata.schema());
+    tables.push(batchlog::engine_table());
+    let (disk, clock, random) =
+        (platform.disk.clone(), platform.clock.clone(), platform.random.clone());
+    let engine = Engine::open(options, disk, clock, random, &tables).map_err(engine_error)?;
+    for (table, version) in metadata.state().truncations() {
+        // Skip tables that have since been dropped.
+        if tables.iter().any(|(id, ..)| *id == table) {
+            match version > applied {
+                // The node stopped, or ran out of disk space, before applying the truncation.
+                true => engine.truncate(table, version).map_err(engine_error)?,
+                false => engine.restore_truncation_time(table, version).map_err(engine_error)?,
+            }
+        }
+    }
+    if metadata.ring_epoch() > applied {
+        // The node may have stopped before cleaning up regained ranges.
+        let stale = regained_table_ranges(None, &metadata.state(), &identity.host_id, |_| true);
+        cleanup_ranges(&engine, &stale).map_err(engine_error)?;
+    }
+    for corruption in engine.log_corruption() {
+        tracing::error!(%corruption, "commit_log.skip_corrupt: acknowledged writes may be lost");
+    }
+    for corruption in engine.corrupt_sstables() {
+        tracing::error!(
+            file = %corruption.path.display(),
+            reason = corruption.cause,
+            "corrupt SSTable: reads that need it will fail; stop the node and restore the \
+             file from a backup, or run `helenus quarantine`"
+        );
+    }
+    Ok(engine)
+}
+
+fn engine_options(platform: &Platform, config: &Config, identity: &Identity) -> Options {
+    Options {
+        host_id: identity.host_id.0,
+        durability: match config.durability {
+            DurabilityMode::Group => Durability::GROUP,
+            DurabilityMode::Periodic => Durability::Periodic {
+                sync_every: config.sync_period,
+                interval: PERIODIC_WRITE_INTERVAL_DEFAULT,
+            },
+            DurabilityMode::Batch => Durability::Batch,
+        },
+        segment_bytes: config.segment_bytes,
+        log_bytes_max: config.log_bytes_max,
+        memtable_bytes_max: config.memtable_flush_bytes,
+        memtable_total_bytes_max: config.memtable_total_bytes,
+        block_cache_bytes: config.block_cache_bytes,
+        skip_corrupt_log: config.skip_corrupt_log,
+        fork: platform.runtime.clone(),
+        // The epoch in IDENTITY proves that the metadata log is complete, so a table missing from
+        // the schema was dropped, perhaps just before a crash.
+        drop_unlisted_tables: true,
+        ..Options::new(config.data_dir.join("engine"))
+    }
+}
