@@ -255,7 +255,7 @@ pub(crate) enum AdminCommand {
         tablestats`; reads that need them fail. If you have a backup, stop the node and \
         restore the file instead. After quarantine, data stored only in that file is missing \
         and rows that it deleted may reappear. The file is moved to \
-        DATA_DIR/engine/damaged.\n\nExamples:\n  helenus quarantine \
+        DATA_DIR/engine/quarantine.\n\nExamples:\n  helenus quarantine \
         helenus-data/engine/tables/00000400/c34d0bff901502800000000000000000.sst"
     )]
     Quarantine {

@@ -34,7 +34,6 @@ mod options;
 mod recovery;
 mod replay;
 mod segment;
-mod short;
 mod tail;
 mod worker;
 mod write_out;

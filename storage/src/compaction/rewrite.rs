@@ -21,7 +21,7 @@ use crate::sstable::BlockAccess;
 pub(crate) struct Rewriter {
     /// Set for a flush, which neither merges other sources nor purges.
     drain: Option<MemtableDrain>,
-    walk: PartitionScanner,
+    scanner: PartitionScanner,
     merge: RowMerger,
     pub(crate) output: ShardedWriter,
     current: Option<CurrentPartition>,
@@ -74,7 +74,7 @@ impl Rewriter {
     ) -> Rewriter {
         let mut rewrite = Rewriter::with_drain(None, output);
         rewrite.dropped_columns = dropped.purgeable();
-        rewrite.walk.begin_all(sources);
+        rewrite.scanner.begin_all(sources);
         rewrite
     }
 
@@ -95,7 +95,7 @@ impl Rewriter {
     fn with_drain(drain: Option<MemtableDrain>, output: ShardedWriter) -> Rewriter {
         Rewriter {
             drain,
-            walk: PartitionScanner::default(),
+            scanner: PartitionScanner::default(),
             merge: RowMerger::default(),
             output,
             current: None,
@@ -119,7 +119,7 @@ impl Rewriter {
             let mut missing = BlockList::default();
             let mut access = SourceAccess { blocks, missing: &mut missing };
             if self.current.is_some() {
-                let step = self.merge.step(&mut self.walk.sources, &mut access)?;
+                let step = self.merge.step(&mut self.scanner.sources, &mut access)?;
                 self.handle_step(step, purge_for, budget)?;
                 continue;
             }
@@ -135,15 +135,15 @@ impl Rewriter {
                     continue;
                 }
                 let head = partition.head()?;
-                self.walk.begin_only(Source::memtable_at(drain.memtable.clone(), partition)?);
+                self.scanner.begin_only(Source::memtable_at(drain.memtable.clone(), partition)?);
                 self.start_partition(head, purge_for)?;
                 continue;
             }
-            match self.walk.open_next(&self.bound, &PartitionBound::Max, &mut access)? {
+            match self.scanner.open_next(&self.bound, &PartitionBound::Max, &mut access)? {
                 ScanStatus::Found
                     if !self.cleanup_ranges.is_empty() && self.skip_cleaned_up()? => {}
                 ScanStatus::Found if self.try_copy_single_row(&mut access, budget)? => {}
-                ScanStatus::Found => self.start_partition(self.walk.head()?.clone(), purge_for)?,
+                ScanStatus::Found => self.start_partition(self.scanner.head()?.clone(), purge_for)?,
                 ScanStatus::End => return Ok(true),
                 ScanStatus::Missing => return Err(block_missing()),
             }
@@ -167,9 +167,9 @@ impl Rewriter {
     /// Excludes sources in which the current partition falls in a cleanup range. Returns `true` if
     /// no source remains.
     fn skip_cleaned_up(&mut self) -> Result<bool> {
-        let key = self.walk.head()?.key.clone();
+        let key = self.scanner.head()?.key.clone();
         let is_excluded = |source| in_cleanup_range(&self.cleanup_ranges, source, key.token);
-        let has_data = matches!(self.walk.exclude_sources(is_excluded)?, ScanStatus::Found);
+        let has_data = matches!(self.scanner.exclude_sources(is_excluded)?, ScanStatus::Found);
         if !has_data {
             self.bound = PartitionBound::AfterKey(key);
         }
@@ -183,10 +183,7 @@ impl Rewriter {
         access: &mut SourceAccess<'_>,
         budget: &mut Budget,
     ) -> Result<bool> {
-        if self.walk.participants.len() != 1 {
-            return Ok(false);
-        }
-        let source = self.walk.only_participant()?;
+        let Some(source) = self.scanner.only_participant() else { return Ok(false) };
         let is_plain =
             |head: &PartitionHeader| head.static_row.is_none() && head.deletion.is_none();
         // Take the header temporarily, because the row borrows from the source.
@@ -203,7 +200,7 @@ impl Rewriter {
         }
         source.partition = Some(head);
         if is_written {
-            self.walk.skip_partition();
+            self.scanner.skip_partition();
         }
         Ok(is_written)
     }
@@ -214,8 +211,8 @@ impl Rewriter {
         purge_for: &dyn Fn(&PartitionKey) -> PurgePolicy,
     ) -> Result<()> {
         self.merge.set_partition_deletion(head.deletion);
-        self.walk.start(&PositionRange::full(), false);
-        self.merge.begin(&self.walk.participants, false);
+        self.scanner.start(&PositionRange::full(), false);
+        self.merge.begin(&self.scanner.participants, false);
         let mut current =
             CurrentPartition { head, purge: None, is_started: false, open: Deletion::NONE };
         if current.head.static_row.is_some() || !current.head.deletion.is_none() {
@@ -312,7 +309,7 @@ impl Rewriter {
                 }
                 self.bound = PartitionBound::AfterKey(current.head.key.clone());
                 self.current = None;
-                self.walk.skip_partition();
+                self.scanner.skip_partition();
             }
         }
         Ok(())

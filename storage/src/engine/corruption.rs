@@ -8,7 +8,7 @@
 //! block fail. Compaction skips both kinds.
 //!
 //! To recover, either restore the file from a backup and reopen the directory, or quarantine it.
-//! Quarantine links the file into `damaged/`, removes it from the manifest, then unlinks the
+//! Quarantine links the file into `quarantine/`, removes it from the manifest, then unlinks the
 //! original.
 
 use std::collections::BTreeMap;

@@ -29,7 +29,6 @@ mod corruption;
 mod ddl;
 mod estimate;
 mod fault_injection;
-mod few;
 mod flush;
 mod flush_picker;
 mod health;
@@ -323,14 +322,14 @@ impl Engine {
         let Some(table) = tables.get(&command.table) else {
             return Err(shared.table(command.table).err().unwrap_or_else(table_not_found));
         };
-        if cursor.is_fresh() {
+        if !cursor.iterator.is_suspended() {
             command.check()?;
             shared.metrics.reads.add(1);
         }
         table.begin_read(&mut cursor.tracker, &command.partitions, &*shared.clock);
         let outcome = cursor.run(&table.view, command, sink, budget, &context);
-        if !matches!(outcome, Ok(ReadStatus::NeedsBlocks(_) | ReadStatus::Yield)) {
-            let sstables = cursor.sstables;
+        if !outcome.as_ref().is_ok_and(ReadStatus::is_suspended) {
+            let sstables = cursor.iterator.sstables();
             table.end_read(&mut cursor.tracker, &command.partitions, sstables, &*shared.clock);
         }
         self.record_read_outcome(outcome)
@@ -348,7 +347,7 @@ impl Engine {
             return Err(shared.table(id).err().unwrap_or_else(table_not_found));
         };
         let mut tracker = read.tracker;
-        if read.is_fresh() {
+        if !read.iterator.is_suspended() {
             read.command().read.check()?;
             if !tracker.is_counted() {
                 shared.metrics.reads.add(1);
@@ -356,10 +355,10 @@ impl Engine {
         }
         table.begin_read(&mut tracker, &read.command().read.partitions, &*shared.clock);
         let gc_grace = table.options.load().gc_grace_seconds;
-        let outcome = read.run(|| table.view.load_full(), gc_grace, budget, &context);
-        if !matches!(outcome, Ok(ReadStatus::NeedsBlocks(_) | ReadStatus::Yield)) {
+        let outcome = read.run(&table.view, gc_grace, budget, &context);
+        if !outcome.as_ref().is_ok_and(ReadStatus::is_suspended) {
             let partitions = &read.command().read.partitions;
-            table.end_read(&mut tracker, partitions, read.sstables, &*shared.clock);
+            table.end_read(&mut tracker, partitions, read.iterator.sstables(), &*shared.clock);
         }
         read.tracker = tracker;
         self.record_read_outcome(outcome)
@@ -379,7 +378,7 @@ impl Engine {
     /// Fetches blocks for a replica read. Blocks on disk I/O.
     pub fn fetch_replica(&self, blocks: BlockList, read: &mut ReplicaRead) -> Result<()> {
         self.shared.metrics.blocks_fetched.add(blocks.len() as u64);
-        let fetched = read.fetch(blocks, &self.shared.cache);
+        let fetched = read.iterator.fetch(blocks, &self.shared.cache);
         fetched.inspect_err(|error| self.shared.record_corruption(error))
     }
 
@@ -397,7 +396,7 @@ impl Engine {
     /// Fetches blocks for a read. Blocks on disk I/O.
     pub fn fetch(&self, blocks: BlockList, cursor: &mut Cursor) -> Result<()> {
         self.shared.metrics.blocks_fetched.add(blocks.len() as u64);
-        let fetched = cursor.fetch(blocks, &self.shared.cache);
+        let fetched = cursor.iterator.fetch(blocks, &self.shared.cache);
         fetched.inspect_err(|error| self.shared.record_corruption(error))
     }
 

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::few::Few;
+use smallvec::SmallVec;
+
 use super::memory::WriterGuard;
 use super::{EngineInner, Table};
 use crate::error::{Error, ErrorKind, Result};
@@ -24,6 +25,9 @@ pub enum WriteOutcome {
     /// Retry after a few milliseconds.
     Full,
 }
+
+/// A list with one entry per table or update. Nearly every write has only one.
+type PerTable<T> = SmallVec<[T; 1]>;
 
 /// One table's update from a mutation.
 struct PreparedUpdate<'a> {
@@ -51,18 +55,11 @@ impl EngineInner {
                 None => Ok(WriteOutcome::Full),
             };
         }
-        let mut tables = Few::new();
+        let mut tables = PerTable::new();
         let updates = self.prepare_updates(mutations, &mut tables)?;
-        let table_ids: Vec<TableId>;
-        let ids = match tables.get(0).filter(|_| tables.len() == 1) {
-            Some(only) => std::slice::from_ref(&only.id),
-            None => {
-                table_ids = tables.iter().map(|table| table.id).collect();
-                table_ids.as_slice()
-            }
-        };
-        let sample = tables.get(0).and_then(|table| table.writes.start_sample(&*self.clock));
-        let mut guards = Few::new();
+        let ids: PerTable<TableId> = tables.iter().map(|table| table.id).collect();
+        let sample = tables.first().and_then(|table| table.writes.start_sample(&*self.clock));
+        let mut guards = PerTable::new();
         // Lock order: only atomics are touched under the log's append lock.
         let enter = |end| {
             tables
@@ -71,7 +68,7 @@ impl EngineInner {
         };
         let is_current = |table: &Arc<Table>| table.truncated_at.load(Ordering::SeqCst) <= as_of;
         let precondition = || tables.iter().all(is_current);
-        let appended = match self.log.append_if(mutations, ids, precondition, enter, !deferred)? {
+        let appended = match self.log.append_if(mutations, &ids, precondition, enter, !deferred)? {
             AppendOutcome::Done(appended) => appended,
             AppendOutcome::Full => {
                 self.metrics.writes_full.add(1);
@@ -81,13 +78,13 @@ impl EngineInner {
                 return self.write_without_truncated(mutations, &tables, as_of, deferred);
             }
         };
-        for PreparedUpdate { key, update, summary, table } in updates.iter() {
+        for PreparedUpdate { key, update, summary, table } in &updates {
             if let Some(guard) = guards.get(*table) {
                 let memtable = &guard.generation().memtable;
                 memtable.apply_validated(*key, update, summary, appended.end)?;
             }
         }
-        for (table, guard) in tables.iter().zip(guards.into_iter()) {
+        for (table, guard) in tables.iter().zip(guards) {
             self.finish_write(table, guard);
         }
         if let Some(sample) = sample {
@@ -108,7 +105,7 @@ impl EngineInner {
     fn write_without_truncated(
         &self,
         mutations: &[&[u8]],
-        tables: &Few<Arc<Table>>,
+        tables: &[Arc<Table>],
         as_of: u64,
         deferred: bool,
     ) -> Result<WriteOutcome> {
@@ -132,12 +129,12 @@ impl EngineInner {
     fn prepare_updates<'a>(
         &self,
         mutations: &[&'a [u8]],
-        tables: &mut Few<Arc<Table>>,
-    ) -> Result<Few<PreparedUpdate<'a>>> {
+        tables: &mut PerTable<Arc<Table>>,
+    ) -> Result<PerTable<PreparedUpdate<'a>>> {
         if mutations.is_empty() {
             return Err(Error::invalid("write contains no mutations"));
         }
-        let mut updates = Few::new();
+        let mut updates = PerTable::new();
         for bytes in mutations {
             let mutation = MutationRef::parse(bytes)?;
             let key = mutation.key();

@@ -35,8 +35,8 @@
 
 use helenus_platform::checksum::{Crc32, crc32, crc32_salted};
 use helenus_platform::codec::{CodecError, Put, Reader, varint_len};
+use smallvec::SmallVec;
 
-use super::short::Short;
 use crate::model::TableId;
 
 /// First bytes of every segment.
@@ -135,19 +135,30 @@ pub(crate) struct GroupHeader {
     pub(crate) seal: bool,
 }
 
+/// Encoding buffer that holds a group header or a typical record prefix without allocating.
+#[derive(Default)]
+struct HeaderBuffer(SmallVec<[u8; 64]>);
+
+impl Put for HeaderBuffer {
+    #[inline]
+    fn put_bytes(&mut self, bytes: &[u8]) {
+        self.0.extend_from_slice(bytes);
+    }
+}
+
 impl GroupHeader {
     pub(crate) fn encode(&self, salt: u32) -> [u8; GROUP_HEADER_BYTES] {
-        let mut rest = Short::new();
+        let mut rest = HeaderBuffer::default();
         rest.put_u32_le(self.length);
         rest.put_u64_le(self.position);
         rest.put_u64_le(self.durable);
         rest.put_u32_le(self.records);
         rest.put_u32_le(if self.seal { FLAG_SEAL } else { 0 });
-        let mut all = Short::new();
-        all.put_u32_le(crc32_salted(salt, rest.as_bytes()));
-        all.put_bytes(rest.as_bytes());
+        let mut all = HeaderBuffer::default();
+        all.put_u32_le(crc32_salted(salt, &rest.0));
+        all.put_bytes(&rest.0);
         let mut out = [0; GROUP_HEADER_BYTES];
-        out.copy_from_slice(all.as_bytes());
+        out.copy_from_slice(&all.0);
         out
     }
 
@@ -189,7 +200,7 @@ impl GroupHeader {
 /// The checksum and lengths are computed here, outside the append lock.
 pub(crate) struct RecordPrefix {
     /// Bytes 4.. of the record up to the first mutation's length.
-    bytes: Short,
+    bytes: HeaderBuffer,
     crc: u32,
     /// Total record size in bytes.
     size: usize,
@@ -204,7 +215,7 @@ impl RecordPrefix {
             + varints(tables)
             + varint_len(mutations.len() as u64)
             + mutations.iter().map(framed).sum::<usize>();
-        let mut head = Short::new();
+        let mut head = HeaderBuffer::default();
         // The caller has checked the mutations against the maximum record size.
         head.put_u32_le(u32::try_from(length).unwrap_or(u32::MAX));
         head.put_varint(tables.len() as u64);
@@ -214,15 +225,15 @@ impl RecordPrefix {
         head.put_varint(mutations.len() as u64);
         let mut crc = Crc32::new();
         // Hash the first length in the same call as the preceding bytes.
-        let mut pending = Short::new();
-        pending.put_bytes(head.as_bytes());
+        let mut pending = HeaderBuffer::default();
+        pending.put_bytes(&head.0);
         for mutation in mutations {
             pending.put_varint(mutation.len() as u64);
-            crc.update(pending.as_bytes());
+            crc.update(&pending.0);
             crc.update(mutation);
-            pending = Short::new();
+            pending = HeaderBuffer::default();
         }
-        crc.update(pending.as_bytes());
+        crc.update(&pending.0);
         RecordPrefix { bytes: head, crc: crc.finish(), size: RECORD_HEADER_BYTES + length }
     }
 
@@ -234,7 +245,7 @@ impl RecordPrefix {
     /// Encodes the record for log position `position` in a segment with this salt.
     pub(crate) fn write(&self, mutations: &[&[u8]], salt: u32, position: u64, out: &mut Vec<u8>) {
         out.put_u32_le(self.crc ^ salt ^ position as u32);
-        out.put_bytes(self.bytes.as_bytes());
+        out.put_bytes(&self.bytes.0);
         for mutation in mutations {
             out.put_bytes_varint(mutation);
         }

@@ -1,7 +1,7 @@
 //! Segment file naming, creation and recycling.
 //!
 //! `segment-<hex base>.log` is a live segment. `spare-<hex base>.log` is a preallocated file kept
-//! for reuse. `damaged-<hex base>.log` is a corrupt segment preserved for diagnosis.
+//! for reuse. `corrupt-<hex base>.log` is a corrupt segment preserved for diagnosis.
 //!
 //! A segment starts as a spare. Its header is written and synced before the file is renamed and the
 //! directory synced, so a segment name never refers to another segment's header. Recycling reverses
@@ -23,7 +23,7 @@ use crate::error::{Error, Result};
 
 const SEGMENT_PREFIX: &str = "segment-";
 const SPARE_PREFIX: &str = "spare-";
-const CORRUPT_PREFIX: &str = "damaged-";
+const CORRUPT_PREFIX: &str = "corrupt-";
 const SUFFIX: &str = ".log";
 
 /// Returns the file name of the segment that starts at `base`.

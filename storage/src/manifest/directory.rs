@@ -7,7 +7,7 @@
 //! <dir>/manifest-0000000007     the active manifest
 //! <dir>/log/                    the commit log
 //! <dir>/tables/0000002a/        the SSTables of table 42
-//! <dir>/damaged/0000002a/       quarantined SSTables of table 42
+//! <dir>/quarantine/0000002a/    quarantined SSTables of table 42
 //! ```
 //!
 //! A directory without FORMAT is initialized only if it is empty. FORMAT is written first, via a
@@ -85,7 +85,7 @@ impl Directory {
 
     /// Returns the directory for a table's quarantined SSTables.
     pub(crate) fn quarantine(&self, table: TableId) -> PathBuf {
-        self.path.join("damaged").join(format!("{:08x}", table.0))
+        self.path.join("quarantine").join(format!("{:08x}", table.0))
     }
 
     fn initialize_or_check(&self) -> Result<()> {

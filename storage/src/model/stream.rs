@@ -43,8 +43,8 @@ impl Unfiltered {
     pub(crate) fn as_ref(&self) -> UnfilteredRef<'_> {
         match self {
             Unfiltered::Row { position, row } => UnfilteredRef::Row { position, row },
-            Unfiltered::Marker { before, after, .. } => {
-                UnfilteredRef::Marker { before: *before, after: *after }
+            Unfiltered::Marker { position, before, after } => {
+                UnfilteredRef::Marker { position, before: *before, after: *after }
             }
         }
     }
@@ -54,7 +54,7 @@ impl Unfiltered {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum UnfilteredRef<'a> {
     Row { position: &'a [u8], row: &'a [u8] },
-    Marker { before: Deletion, after: Deletion },
+    Marker { position: &'a [u8], before: Deletion, after: Deletion },
 }
 
 /// The partition-level data that precedes the rows.

@@ -4,7 +4,7 @@ pub use helenus_platform::budget::Budget;
 
 use super::blocks::BlockList;
 use crate::error::{Error, Result};
-use crate::model::{ColumnSet, PartitionBound, PartitionKey, PositionRange, RowRef, TableId};
+use crate::model::{ColumnSet, PartitionBound, PartitionKey, PositionRange, RowRef, Slice, TableId};
 
 /// A read of one table.
 #[derive(Clone, Debug)]
@@ -84,6 +84,43 @@ impl Partitions {
     }
 }
 
+/// The part of a partition that has been read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PartitionProgress {
+    /// Only the partition deletion and static row.
+    BeforeRows,
+    /// Everything before this position or, in a reversed read, everything at or after it.
+    UpTo(Slice),
+    /// Everything that the command selects.
+    Complete,
+}
+
+impl PartitionProgress {
+    /// Returns the progress just after the row at `position`, in read order.
+    pub(crate) fn after_row(position: &[u8], reversed: bool) -> PartitionProgress {
+        PartitionProgress::UpTo(match reversed {
+            true => Slice::copy(position),
+            // The smallest byte string greater than `position`.
+            false => Slice::from([position, &[0]].concat()),
+        })
+    }
+
+    /// Returns the unread part of a slice.
+    pub(crate) fn remaining_slice(&self, slice: &PositionRange, reversed: bool) -> PositionRange {
+        let PositionRange { start, end } = slice.clone();
+        match self {
+            PartitionProgress::BeforeRows => PositionRange { start, end },
+            PartitionProgress::UpTo(bound) if reversed => {
+                PositionRange { start, end: end.min(bound.clone()) }
+            }
+            PartitionProgress::UpTo(bound) => {
+                PositionRange { start: start.max(bound.clone()), end }
+            }
+            PartitionProgress::Complete => PositionRange { end: start.clone(), start },
+        }
+    }
+}
+
 /// Receives the results of a read, in order.
 pub trait Sink {
     /// Starts a partition that has a live static row or a live row. If a read resumes in the middle
@@ -137,4 +174,11 @@ pub enum ReadStatus {
     Yield,
     /// The read scanned more tombstones than the command allows.
     TombstoneLimit,
+}
+
+impl ReadStatus {
+    /// Returns whether the read is unfinished and retains its snapshot.
+    pub(crate) fn is_suspended(&self) -> bool {
+        matches!(self, ReadStatus::NeedsBlocks(_) | ReadStatus::Yield)
+    }
 }

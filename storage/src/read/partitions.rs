@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::command::ReadCommand;
+use super::selection::{SourceDecision, select_sstables};
 use super::source::{SeekStatus, Source, SourceAccess};
 use crate::engine::{TableView, UnreadableSsTable};
 use crate::error::{Error, Result};
@@ -43,35 +44,15 @@ pub(crate) enum ScanStatus {
 }
 
 impl PartitionScanner {
-    /// Selects the sources for one partition.
-    pub(crate) fn begin_one(
-        &mut self,
-        view: &TableView,
-        key: &PartitionKey,
-        command: &ReadCommand,
-        metrics: &Metrics,
-    ) -> Result<()> {
-        view.check_token(key.token)?;
-        self.sources.clear();
-        self.sources.extend(view.memtables().map(|memtable| Source::memtable(memtable.clone())));
-        for table in view.sstables() {
-            if !is_in_key_range(table, key) {
-                metrics.skipped_by_key.add(1);
-            } else if !table.may_contain(key) {
-                metrics.skipped_by_filter.add(1);
-            } else if !may_overlap_slices(table, command) {
-                metrics.skipped_by_position.add(1);
-            } else {
-                self.sources.push(Source::table(table));
-            }
-        }
+    /// Starts a lookup of one partition in `sources`, which must have been selected for its key.
+    pub(crate) fn begin_one(&mut self) {
         // Newest first, so that a partition deletion is found before the data it shadows.
         self.sources.sort_by_key(|source| {
             std::cmp::Reverse(source.sstable().map_or(i64::MAX, |t| t.stats().max_timestamp))
         });
         self.participants.clear();
-        self.to_seek = (0..self.sources.len()).collect();
-        Ok(())
+        self.to_seek.clear();
+        self.to_seek.extend(0..self.sources.len());
     }
 
     /// Starts a lookup of a partition that only `source` can contain.
@@ -147,16 +128,8 @@ impl PartitionScanner {
         self.sources.clear();
         self.sources.extend(view.memtables().map(|memtable| Source::memtable(memtable.clone())));
         self.pending_sstables.clear();
-        for table in view.sstables() {
-            let Some((first, last)) = &table.stats().keys else { continue };
-            if !start.is_before(last.as_ref()) || end.is_before(first.as_ref()) {
-                metrics.skipped_by_key.add(1);
-            } else if !may_overlap_slices(table, command) {
-                metrics.skipped_by_position.add(1);
-            } else {
-                self.pending_sstables.push(table.clone());
-            }
-        }
+        let decide = |table: &SsTable| SourceDecision::for_range(table, start, end, command);
+        select_sstables(view, metrics, decide, |table| self.pending_sstables.push(table.clone()));
         let unreadable = view.unreadable.iter().filter(|file| file.overlaps(start, end));
         self.unreadable = unreadable.cloned().collect();
         self.pending_sstables.sort_by(|a, b| first_key(b).cmp(&first_key(a)));
@@ -294,13 +267,18 @@ impl PartitionScanner {
         Ok(if self.participants.is_empty() { ScanStatus::End } else { ScanStatus::Found })
     }
 
-    /// Returns the only source of the current partition. Fails unless there is exactly one.
-    pub(crate) fn only_participant(&mut self) -> Result<&mut Source> {
-        let only = match self.participants.as_slice() {
-            [only] => self.sources.get_mut(*only),
-            _ => None,
-        };
-        only.ok_or_else(|| Error::invalid("partition does not have exactly one source"))
+    /// Returns the source of the current partition, if there is exactly one.
+    pub(crate) fn only_participant(&mut self) -> Option<&mut Source> {
+        let [only] = self.participants.as_slice() else { return None };
+        self.sources.get_mut(*only)
+    }
+
+    /// Returns the slot that holds [`PartitionScanner::head`].
+    pub(super) fn head_mut(&mut self) -> &mut Option<PartitionHeader> {
+        match self.participants.as_slice() {
+            [only] => &mut self.sources[*only].partition,
+            _ => &mut self.merged,
+        }
     }
 
     /// Returns the merged header of the current partition. Fails if there is none.
@@ -330,17 +308,6 @@ fn merge_headers<'a>(
     Ok(PartitionHeader { key: key.clone(), deletion, static_row })
 }
 
-/// Returns whether the SSTable may contain data for the command, based on its clustering range.
-/// Partition deletions and static rows are always relevant.
-pub(super) fn may_overlap_slices(table: &SsTable, command: &ReadCommand) -> bool {
-    let stats = table.stats();
-    if stats.partition_deletions > 0 || stats.static_rows > 0 {
-        return true;
-    }
-    let Some((lowest, highest)) = &stats.positions else { return false };
-    command.slices.iter().any(|slice| slice.start <= *highest && *lowest < slice.end)
-}
-
 /// Returns whether a partition deletion shadows everything that the SSTable could contain for the
 /// partition. Counter tombstones are never shadowed.
 fn is_fully_shadowed(table: &SsTable, deletion: Deletion) -> bool {
@@ -350,9 +317,4 @@ fn is_fully_shadowed(table: &SsTable, deletion: Deletion) -> bool {
 
 fn first_key(table: &SsTable) -> Option<&PartitionKey> {
     table.stats().keys.as_ref().map(|(first, _)| first)
-}
-
-/// Returns whether `key` lies within the SSTable's key range.
-pub(super) fn is_in_key_range(table: &SsTable, key: &PartitionKey) -> bool {
-    table.stats().keys.as_ref().is_some_and(|(first, last)| first <= key && key <= last)
 }

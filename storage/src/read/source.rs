@@ -9,7 +9,7 @@ use super::blocks::BlockList;
 use crate::error::Result;
 use crate::memtable::{MemIter, MemPartition, Memtable};
 use crate::model::{
-    Deletion, LogPosition, PartitionBound, PartitionHeader, PartitionKey, PositionRange, Slice,
+    Deletion, LogPosition, PartitionBound, PartitionHeader, PartitionKey, PositionRange,
     Unfiltered, UnfilteredRef,
 };
 use crate::sstable::{BlockAccess, ReadStop, SsTable, SsTableCursor};
@@ -148,26 +148,20 @@ impl Source {
         }
     }
 
-    /// Seeks to a partition. For an SSTable, the caller must already have checked `may_contain`.
+    /// Seeks to the partition for which the source was selected. A memtable source is already
+    /// positioned on it.
+    #[inline]
     pub(crate) fn seek(
         &mut self,
         key: &PartitionKey,
         access: &mut SourceAccess<'_>,
     ) -> Result<SeekStatus> {
-        let header = match &mut self.kind {
-            SourceKind::Memtable(source) => {
-                source.partition = source.memtable.partition(key);
-                source.partition.as_ref().map(MemPartition::head).transpose()?
-            }
-            SourceKind::Table(cursor) => {
-                let result = cursor.seek_unchecked(access.blocks, key);
-                match access.unwrap_or_record_miss(cursor, result)? {
-                    Some(header) => header,
-                    None => return Ok(SeekStatus::Missing),
-                }
-            }
-        };
-        Ok(self.set_partition(header))
+        let SourceKind::Table(cursor) = &mut self.kind else { return Ok(SeekStatus::Found) };
+        let result = cursor.seek_unchecked(access.blocks, key);
+        Ok(match access.unwrap_or_record_miss(cursor, result)? {
+            Some(header) => self.set_partition(header),
+            None => SeekStatus::Missing,
+        })
     }
 
     /// Advances to the next partition, or to the first after `start` if there is no current one.
@@ -255,14 +249,6 @@ impl Source {
             None => SourceItem::End,
         })
     }
-}
-
-/// Returns the smallest byte string greater than `position`.
-pub(crate) fn position_after(position: &[u8]) -> Slice {
-    let mut bytes = Vec::with_capacity(position.len() + 1);
-    bytes.extend_from_slice(position);
-    bytes.push(0);
-    Slice::from(bytes)
 }
 
 impl SourceAccess<'_> {

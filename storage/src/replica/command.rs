@@ -1,7 +1,7 @@
 //! Replica read commands and paging positions.
 
-use crate::model::{PartitionKey, PositionRange, Slice};
-use crate::read::{ReadCommand, position_after};
+use crate::model::{PartitionKey, Slice};
+use crate::read::{PartitionProgress, ReadCommand};
 
 /// A read sent to one replica.
 #[derive(Clone, Debug)]
@@ -52,37 +52,8 @@ impl PagingPosition {
     ) -> PagingPosition {
         let progress = match position {
             None => PartitionProgress::Complete,
-            Some(position) if reversed => PartitionProgress::UpTo(position.clone()),
-            Some(position) => PartitionProgress::UpTo(position_after(position)),
+            Some(position) => PartitionProgress::after_row(position, reversed),
         };
         PagingPosition { key, progress, rows }
-    }
-}
-
-/// The part of a partition that has been read.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PartitionProgress {
-    /// Only the partition deletion and static row.
-    BeforeRows,
-    /// Everything before this position or, in a reversed read, everything at or after it.
-    UpTo(Slice),
-    /// Everything that the command selects.
-    Complete,
-}
-
-impl PartitionProgress {
-    /// Returns the unread part of a slice.
-    pub(super) fn remaining_slice(&self, slice: &PositionRange, reversed: bool) -> PositionRange {
-        let PositionRange { start, end } = slice.clone();
-        match self {
-            PartitionProgress::BeforeRows => PositionRange { start, end },
-            PartitionProgress::UpTo(bound) if reversed => {
-                PositionRange { start, end: end.min(bound.clone()) }
-            }
-            PartitionProgress::UpTo(bound) => {
-                PositionRange { start: start.max(bound.clone()), end }
-            }
-            PartitionProgress::Complete => PositionRange { end: start.clone(), start },
-        }
     }
 }

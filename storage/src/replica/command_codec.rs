@@ -24,13 +24,13 @@
 
 use helenus_platform::codec::{Put, Reader};
 
-use super::command::{PagingPosition, PartitionProgress, ReplicaCommand};
+use super::command::{PagingPosition, ReplicaCommand};
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::{
     ColumnId, ColumnSet, MAX_KEY_BYTES, PartitionBound, PartitionKey, PositionRange, Slice,
     TableId, Token,
 };
-use crate::read::{Partitions, ReadCommand};
+use crate::read::{PartitionProgress, Partitions, ReadCommand};
 
 /// The current command format version.
 pub const COMMAND_VERSION: u8 = 1;

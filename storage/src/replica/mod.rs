@@ -19,7 +19,7 @@ mod run;
 mod stream;
 mod writer;
 
-pub use command::{PagingPosition, PartitionProgress, ReplicaCommand};
+pub use command::{PagingPosition, ReplicaCommand};
 pub use command_codec::{COMMAND_ITEMS_MAX, COMMAND_VERSION};
 pub use page::{PAGE_BYTES_MAX, PAGE_VERSION, digest};
 pub use read_repair::ReadRepair;
@@ -27,3 +27,5 @@ pub use reader::{PageEnd, PageItem, PageReader};
 pub use reconcile::{PageRequest, ReconcileStatus, Reconciliation};
 pub use run::ReplicaRead;
 pub use stream::page_mutations;
+
+pub use crate::read::PartitionProgress;

@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 
 use helenus_platform::codec::Reader;
 
-use super::command::{PagingPosition, PartitionProgress};
+use super::command::{PagingPosition};
 use super::page::{
     COMPLETE, PAGE_BYTES_MAX, PAGE_VERSION, PARTITION, PARTITION_BEFORE_ROWS, PARTITION_DELETION,
     PARTITION_END, PARTITION_STOPPED, RANGE, RANGE_END, REVERSED, ROW, STATIC_ROW, STOPPED,
@@ -16,7 +16,7 @@ use crate::model::{
     Deletion, MAX_KEY_BYTES, PartitionHeader, PartitionKey, PartitionKeyRef, PositionRange, RowRef,
     Slice, Token,
 };
-use crate::read::{Partitions, ReadCommand};
+use crate::read::{PartitionProgress, Partitions, ReadCommand};
 
 /// An item of a page.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,15 +3,15 @@
 
 use std::cmp::Ordering;
 
-use super::command::{PagingPosition, PartitionProgress, ReplicaCommand};
+use super::command::{PagingPosition, ReplicaCommand};
 use super::input::{NeededPage, Peek, ReplicaStream, StreamItem};
 use super::read_repair::{MutationBatcher, ReadRepair};
 use crate::error::{Error, Result};
 use crate::model::{
     ColumnSet, Deletion, DroppedColumns, KeyspaceId, PartitionHeader, PartitionKey, RowRef, Slice,
-    live_row, merge_rows,
+    merge_rows,
 };
-use crate::read::{Flow, Partitions, ReadCommand, Sink, position_after};
+use crate::read::{PartitionProgress, Flow, Partitions, ReadCommand, Sink, Consumer, LiveRowState, LiveRows, UnfilteredRow};
 
 /// The outcome of [`Reconciliation::run`].
 #[derive(Clone, Debug, PartialEq)]
@@ -68,19 +68,15 @@ pub struct Reconciliation {
     has_unfetched_differences: bool,
     is_finished: bool,
     merged: Vec<u8>,
-    live: Vec<u8>,
+    live: LiveRowState,
 }
 
 /// The partition being merged.
 struct CurrentPartition {
-    key: PartitionKey,
-    deletion: Deletion,
-    /// Newest open range deletion, unless shadowed by `deletion`.
+    /// The merged header.
+    head: PartitionHeader,
+    /// Newest open range deletion, unless shadowed by the partition deletion.
     open: Deletion,
-    /// Live part of the static row. Empty if there is none.
-    static_row: Vec<u8>,
-    is_started: bool,
-    rows: u32,
 }
 
 /// The next item in the current partition, across all replicas.
@@ -114,7 +110,7 @@ impl Reconciliation {
             has_unfetched_differences: false,
             is_finished: false,
             merged: Vec::new(),
-            live: Vec::new(),
+            live: LiveRowState::default(),
         }
     }
 
@@ -126,7 +122,7 @@ impl Reconciliation {
             let shared = shared.clone();
             self.streams.resize(self.replicas, shared);
         }
-        let current = self.current.as_ref().map(|current| (&current.key, current.rows));
+        let current = self.current.as_ref().map(|current| (&current.head.key, self.live.partition_rows));
         let Some(stream) = self.streams.get_mut(replica) else {
             return Err(Error::invalid(format!("replica {replica} is not part of this read")));
         };
@@ -138,7 +134,7 @@ impl Reconciliation {
     /// Adds one page for all replicas, which must all need the same page and be known to agree on
     /// it. Until a differing page is added, this costs the same as a single replica.
     pub fn add_for_all(&mut self, page: &Slice) -> Result<()> {
-        let current = self.current.as_ref().map(|current| (&current.key, current.rows));
+        let current = self.current.as_ref().map(|current| (&current.head.key, self.live.partition_rows));
         for (replica, stream) in self.streams.iter_mut().enumerate() {
             let added = stream.add(page.clone(), &self.command, current);
             added.map_err(|error| with_replica_context(replica, error))?;
@@ -235,69 +231,42 @@ impl Reconciliation {
             }
         }
         let from = self.from.take_if(|from| from.key == key);
-        let is_resumed = from.is_some();
-        let rows = from.map_or(0, |from| from.rows);
+        self.live.partition_rows = from.as_ref().map_or(0, |from| from.rows);
         let static_row = self.static_row(&key, deletion, heads)?;
-        let has_static = !static_row.is_empty();
-        let mut current = CurrentPartition {
-            key,
-            deletion,
-            open: Deletion::NONE,
-            static_row,
-            is_started: false,
-            rows,
-        };
-        if has_static && !is_resumed {
-            match start_partition(&mut current, sink)? {
-                Flow::Continue if self.command.distinct => {
-                    return self.finish_partition(current, None, sink);
-                }
-                Flow::Continue => {}
-                Flow::NextPartition => return self.finish_partition(current, None, sink),
-                Flow::Stop => return self.stop(current, None),
-            }
-        }
-        if current.rows >= self.command.rows_per_partition_max {
-            return self.finish_partition(current, None, sink);
-        }
-        self.current = Some(current);
-        Ok(None)
+        let head = PartitionHeader { key, deletion, static_row };
+        let flow = self.live_rows(sink).partition(&head, from.is_some())?;
+        self.apply_flow(flow, CurrentPartition { head, open: Deletion::NONE }, None, sink)
     }
 
-    /// Merges the static row and returns its live part, which is empty if it is not live.
+    /// Returns the consumer that filters merged data into `sink`.
+    fn live_rows<'a>(&'a mut self, sink: &'a mut dyn Sink) -> LiveRows<'a> {
+        let Reconciliation { live: state, command, output_columns: columns, .. } = self;
+        // Replicas omit the cells of dropped columns.
+        LiveRows { state, command, columns, dropped: const { &DroppedColumns::NONE }, sink }
+    }
+
+    /// Merges the versions of the static row and records their differences.
     fn static_row(
         &mut self,
         key: &PartitionKey,
         covering: Deletion,
         heads: &[Option<PartitionHeader>],
-    ) -> Result<Vec<u8>> {
+    ) -> Result<Option<Slice>> {
         let mut versions = Vec::with_capacity(heads.len());
         for head in heads {
             let row = head.as_ref().and_then(|head| head.static_row.as_ref());
             versions.push(row.map(|row| RowRef::parse(row)).transpose()?);
         }
         self.merged.clear();
-        let mut live = Vec::new();
         if !merge_versions(&versions, covering, &mut self.merged)? {
-            return Ok(live);
+            return Ok(None);
         }
         let merged = RowRef::parse(&self.merged)?;
         let columns = &self.command.columns;
         for (version, repairs) in versions.iter().zip(&mut self.repairs) {
             self.has_unfetched_differences |= repairs.static_row(key, merged, *version, columns)?;
         }
-        let stats = live_row(
-            merged,
-            covering,
-            self.command.now,
-            &self.output_columns,
-            &DroppedColumns::NONE,
-            &mut live,
-        )?;
-        if !stats.exists {
-            live.clear();
-        }
-        Ok(live)
+        Ok(Some(Slice::copy(&self.merged)))
     }
 
     fn step(
@@ -306,7 +275,7 @@ impl Reconciliation {
         sink: &mut dyn Sink,
     ) -> Result<Option<ReconcileStatus>> {
         match self.peek()? {
-            NextItem::End => self.finish_partition(current, None, sink),
+            NextItem::End => self.apply_flow(Flow::NextPartition, current, None, sink),
             NextItem::NeedsPage(replicas) => {
                 let requests = self.page_requests(&replicas, Some(&current));
                 self.current = Some(current);
@@ -362,7 +331,7 @@ impl Reconciliation {
         replicas: &[usize],
         current: Option<&CurrentPartition>,
     ) -> ReconcileStatus {
-        let current = current.map(|current| (&current.key, current.rows));
+        let current = current.map(|current| (&current.head.key, self.live.partition_rows));
         let requests_for = |&stream: &usize| {
             let NeededPage { from, only_partition } =
                 self.streams.get(stream)?.needed_page(current)?;
@@ -390,18 +359,18 @@ impl Reconciliation {
         }
         let newest = self.streams.iter().map(|stream| stream.open);
         let newest = newest.fold(Deletion::NONE, Deletion::newer);
-        let is_shadowed = current.deletion.deletes(newest.timestamp);
+        let is_shadowed = current.head.deletion.deletes(newest.timestamp);
         current.open = if is_shadowed { Deletion::NONE } else { newest };
         for (stream, repairs) in self.streams.iter().zip(&mut self.repairs) {
             let missing = if stream.open == current.open { Deletion::NONE } else { current.open };
-            repairs.range(&current.key, position, missing, self.command.reversed);
+            repairs.range(&current.head.key, position, missing, self.command.reversed);
         }
         Ok(())
     }
 
     fn row(
         &mut self,
-        mut current: CurrentPartition,
+        current: CurrentPartition,
         position: &Slice,
         sink: &mut dyn Sink,
     ) -> Result<Option<ReconcileStatus>> {
@@ -417,114 +386,58 @@ impl Reconciliation {
         for row in &rows {
             versions.push(row.as_ref().map(|row| RowRef::parse(row)).transpose()?);
         }
-        let covering = current.deletion.newer(current.open);
-        self.merged.clear();
-        self.live.clear();
-        if !merge_versions(&versions, covering, &mut self.merged)? {
-            self.current = Some(current);
-            return Ok(None);
+        let covering = current.head.deletion.newer(current.open);
+        let mut buffer = std::mem::take(&mut self.merged);
+        buffer.clear();
+        if !merge_versions(&versions, covering, &mut buffer)? {
+            self.merged = buffer;
+            return self.apply_flow(Flow::Continue, current, None, sink);
         }
-        let merged = RowRef::parse(&self.merged)?;
+        let merged = RowRef::parse(&buffer)?;
         let columns = &self.command.columns;
         for (version, repairs) in versions.iter().zip(&mut self.repairs) {
             if version.is_none_or(|local| local.bytes() != merged.bytes()) {
-                let row = repairs.row(&current.key, position, merged, *version, columns)?;
+                let row = repairs.row(&current.head.key, position, merged, *version, columns)?;
                 self.has_unfetched_differences |= row;
             }
         }
-        let stats = live_row(
-            merged,
-            covering,
-            self.command.now,
-            &self.output_columns,
-            &DroppedColumns::NONE,
-            &mut self.live,
-        )?;
-        if !stats.exists {
+        let row = UnfilteredRow { position, row: merged, covering, is_last: false };
+        let flow = self.live_rows(sink).row(&current.head, row)?;
+        self.merged = buffer;
+        self.apply_flow(flow, current, Some(position), sink)
+    }
+
+    /// Continues in the partition, or leaves it after `last_row` and completes its read repairs.
+    fn apply_flow(
+        &mut self,
+        flow: Flow,
+        current: CurrentPartition,
+        last_row: Option<&Slice>,
+        sink: &mut dyn Sink,
+    ) -> Result<Option<ReconcileStatus>> {
+        if flow == Flow::Continue {
             self.current = Some(current);
             return Ok(None);
         }
-        let emitted_to = match self.command.reversed {
-            true => position.clone(),
-            false => position_after(position),
-        };
-        if !current.is_started {
-            match start_partition(&mut current, sink)? {
-                Flow::Continue => {}
-                Flow::NextPartition => {
-                    return self.finish_partition(current, Some(&emitted_to), sink);
-                }
-                Flow::Stop => return self.stop(current, Some(&emitted_to)),
+        let reversed = self.command.reversed;
+        let merged_to = last_row.map(|position| PartitionProgress::after_row(position, reversed));
+        for repairs in &mut self.repairs {
+            if let Some(PartitionProgress::UpTo(bound)) = &merged_to {
+                repairs.range(&current.head.key, bound, Deletion::NONE, reversed);
             }
+            repairs.end_partition()?;
         }
-        if self.command.distinct {
-            return self.finish_partition(current, Some(&emitted_to), sink);
+        if flow == Flow::Stop {
+            return Ok(Some(ReconcileStatus::Stopped));
         }
-        current.rows = current.rows.saturating_add(1);
-        let is_limit_reached = current.rows >= self.command.rows_per_partition_max;
-        match sink.row(position, RowRef::parse(&self.live)?) {
-            Flow::Continue if !is_limit_reached => {
-                self.current = Some(current);
-                Ok(None)
-            }
-            Flow::Continue | Flow::NextPartition => {
-                self.finish_partition(current, Some(&emitted_to), sink)
-            }
-            Flow::Stop => self.stop(current, Some(&emitted_to)),
-        }
-    }
-
-    /// Finishes the partition, which has been merged up to `emitted_to`, or entirely.
-    fn finish_partition(
-        &mut self,
-        current: CurrentPartition,
-        emitted_to: Option<&Slice>,
-        sink: &mut dyn Sink,
-    ) -> Result<Option<ReconcileStatus>> {
-        self.end_repairs(&current, emitted_to)?;
         for (replica, stream) in self.streams.iter_mut().enumerate() {
             stream
                 .skip_partition(&self.command)
                 .map_err(|error| with_replica_context(replica, error))?;
         }
-        if current.is_started && sink.end_partition() == Flow::Stop {
-            return Ok(Some(ReconcileStatus::Stopped));
-        }
-        Ok(None)
+        let flow = self.live_rows(sink).end_partition(&current.head);
+        Ok((flow == Flow::Stop).then_some(ReconcileStatus::Stopped))
     }
-
-    fn stop(
-        &mut self,
-        current: CurrentPartition,
-        emitted_to: Option<&Slice>,
-    ) -> Result<Option<ReconcileStatus>> {
-        self.end_repairs(&current, emitted_to)?;
-        Ok(Some(ReconcileStatus::Stopped))
-    }
-
-    fn end_repairs(
-        &mut self,
-        current: &CurrentPartition,
-        emitted_to: Option<&Slice>,
-    ) -> Result<()> {
-        for repairs in &mut self.repairs {
-            if let Some(emitted_to) = emitted_to {
-                repairs.range(&current.key, emitted_to, Deletion::NONE, self.command.reversed);
-            }
-            repairs.end_partition()?;
-        }
-        Ok(())
-    }
-}
-
-/// Starts the partition in the sink.
-fn start_partition(current: &mut CurrentPartition, sink: &mut dyn Sink) -> Result<Flow> {
-    current.is_started = true;
-    let static_row = match current.static_row.as_slice() {
-        [] => None,
-        bytes => Some(RowRef::parse(bytes)?),
-    };
-    Ok(sink.partition(&current.key, static_row))
 }
 
 /// Appends the merge of the present versions and returns whether anything remains.

@@ -1,11 +1,11 @@
 //! Conversion of a page into mutations, for streaming.
 
-use super::command::{PagingPosition, PartitionProgress};
+use super::command::{PagingPosition};
 use super::read_repair::MutationBatcher;
 use super::reader::{PageItem, PageReader};
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::{ColumnSet, Deletion, KeyspaceId, PartitionKey, RowRef};
-use crate::read::ReadCommand;
+use crate::read::{PartitionProgress, ReadCommand};
 
 /// Converts a page into single-partition mutations of at most about `bytes_max` bytes each.
 ///

@@ -2,11 +2,12 @@
 
 use helenus_platform::codec::Put;
 
-use super::command::{PartitionProgress, ReplicaCommand};
+use super::command::{ReplicaCommand};
 use super::page::{
     COMPLETE, PAGE_VERSION, PARTITION, PARTITION_BEFORE_ROWS, PARTITION_DELETION, PARTITION_END,
     PARTITION_STOPPED, RANGE, RANGE_END, REVERSED, ROW, STATIC_ROW, STOPPED,
 };
+use crate::read::PartitionProgress;
 use crate::error::Result;
 use crate::model::mutation::put_deletion;
 use crate::model::{

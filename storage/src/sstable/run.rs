@@ -160,16 +160,14 @@ impl Run {
     pub(super) fn item_ref(&self, index: usize) -> Option<UnfilteredRef<'_>> {
         let item = self.get(index)?;
         let block = self.block.as_ref()?;
+        let position = match &item.position {
+            PositionRef::InBlock(range) => block.get(range.clone()),
+            PositionRef::InArena(range) => self.arena.get(range.clone()),
+        }?;
         Some(match &item.body {
-            EntryBody::Row(row) => {
-                let position = match &item.position {
-                    PositionRef::InBlock(range) => block.get(range.clone()),
-                    PositionRef::InArena(range) => self.arena.get(range.clone()),
-                };
-                UnfilteredRef::Row { position: position?, row: block.get(row.clone())? }
-            }
+            EntryBody::Row(row) => UnfilteredRef::Row { position, row: block.get(row.clone())? },
             EntryBody::Marker { before, after } => {
-                UnfilteredRef::Marker { before: *before, after: *after }
+                UnfilteredRef::Marker { position, before: *before, after: *after }
             }
         })
     }

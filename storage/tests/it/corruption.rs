@@ -334,7 +334,7 @@ fn quarantine_persists_across_restart() {
         assert_eq!(engine.quarantine(unknown).unwrap_err().kind(), ErrorKind::NotFound);
         // Accepts the full path, as shown in log messages.
         let quarantined = engine.quarantine(&low.display().to_string()).unwrap();
-        assert!(quarantined.starts_with(db.options.dir.join("damaged")), "{quarantined:?}");
+        assert!(quarantined.starts_with(db.options.dir.join("quarantine")), "{quarantined:?}");
         for _ in 0..2 {
             assert!(!db.disk.exists(&low).unwrap(), "{label}");
             assert_eq!(db.disk.exists(&quarantined).unwrap(), label != "removed", "{label}");
@@ -373,7 +373,7 @@ fn quarantine_survives_power_cut_at_any_call() {
         db.disk.power_cut(PowerCutOptions::default());
         db.drop_engine();
         db.open().unwrap_or_else(|error| panic!("cut at call {call}: {error}"));
-        let quarantined = db.options.dir.join("damaged/00000001").join(file_name(&low));
+        let quarantined = db.options.dir.join("quarantine/00000001").join(file_name(&low));
         let is_quarantined = db.disk.exists(&quarantined).unwrap();
         if db.engine().corrupt_sstables().is_empty() {
             completed += 1;

@@ -244,7 +244,7 @@ fn segment_with_corrupt_header_is_skipped_and_quarantined() {
     let last_file = LogPosition(4 * 2048);
     assert!(fixture.append(b"new", 1).start > last_file);
     let is_quarantined =
-        files(&disk).into_iter().any(|path| path.to_string_lossy().contains("damaged-"));
+        files(&disk).into_iter().any(|path| path.to_string_lossy().contains("corrupt-"));
     assert!(is_quarantined);
     drop(fixture);
     assert_eq!(replay_mutations(&disk, &options()).unwrap().len(), replayed.len());
@@ -264,7 +264,7 @@ fn corrupt_segment_is_quarantined_instead_of_recycled() {
     }
     assert_eq!(skipped, 1);
     assert!(fixture.log.recycle(&|_, _, _| true, &|_| Ok(())).unwrap() > 2);
-    let is_quarantined = |path: &std::path::PathBuf| path.to_string_lossy().contains("damaged-");
+    let is_quarantined = |path: &std::path::PathBuf| path.to_string_lossy().contains("corrupt-");
     assert_eq!(files(&disk).iter().filter(|path| is_quarantined(path)).count(), 1);
     drop(fixture);
     assert!(replay_mutations(&disk, &options()).unwrap().is_empty());

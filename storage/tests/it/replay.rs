@@ -187,7 +187,7 @@ fn skipped_corruption_is_not_reported_again() {
     db.crash();
     assert_eq!(all(&db), before);
     assert!(db.engine().log_corruption().is_empty());
-    let is_quarantined = |(path, _): &(PathBuf, u64)| path.to_string_lossy().contains("damaged-");
+    let is_quarantined = |(path, _): &(PathBuf, u64)| path.to_string_lossy().contains("corrupt-");
     assert!(db.files().iter().any(is_quarantined), "the corrupt segment was not quarantined");
 }
 

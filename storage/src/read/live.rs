@@ -1,0 +1,127 @@
+//! Filtering of unfiltered data into live rows, for local reads and for reconciled replica pages.
+
+use smallvec::SmallVec;
+
+use super::command::{Flow, ReadCommand, Sink};
+use super::unfiltered::{Consumer, UnfilteredRow};
+use crate::error::Result;
+use crate::model::{
+    ColumnSet, Deletion, DroppedColumns, LiveRowStats, PartitionHeader, RowRef, live_row_ref,
+};
+
+/// A [`Consumer`] that removes deleted and expired data, applies the column selection and the
+/// per-partition limits, and passes the result to a [`Sink`].
+pub(crate) struct LiveRows<'a> {
+    pub(crate) state: &'a mut LiveRowState,
+    pub(crate) command: &'a ReadCommand,
+    /// The columns to emit, which may be fewer than the command selects.
+    pub(crate) columns: &'a ColumnSet,
+    pub(crate) dropped: &'a DroppedColumns,
+    pub(crate) sink: &'a mut dyn Sink,
+}
+
+/// The state of [`LiveRows`] that is retained between calls.
+#[derive(Default)]
+pub(crate) struct LiveRowState {
+    /// Rows emitted from the current partition, including earlier pages.
+    pub(crate) partition_rows: u32,
+    /// Whether [`Sink::partition`] has been called for the current partition.
+    pub(super) is_partition_started: bool,
+    /// Position of the last row emitted from an unfinished partition. Empty if there is none.
+    pub(super) last_position: SmallVec<[u8; 32]>,
+    pub(super) rows_emitted: u64,
+    pub(super) tombstones: u64,
+    scratch: Vec<u8>,
+}
+
+/// Returns the live part of the static row, if it has one.
+#[inline]
+fn live_static_row<'a>(
+    head: &'a PartitionHeader,
+    now: i64,
+    columns: &ColumnSet,
+    dropped: &DroppedColumns,
+    scratch: &'a mut Vec<u8>,
+) -> Result<(LiveRowStats, Option<RowRef<'a>>)> {
+    let Some(row) = &head.static_row else { return Ok((LiveRowStats::default(), None)) };
+    live_row_ref(RowRef::parse(row)?, head.deletion, now, columns, dropped, scratch)
+}
+
+/// Ends the partition instead of continuing if `is_complete`.
+#[inline]
+fn next_partition_if(is_complete: bool, flow: Flow) -> Flow {
+    if flow == Flow::Continue && is_complete { Flow::NextPartition } else { flow }
+}
+
+impl Consumer for LiveRows<'_> {
+    #[inline]
+    fn partition(&mut self, head: &PartitionHeader, is_resumed: bool) -> Result<Flow> {
+        let LiveRows { state, command, columns, dropped, sink } = self;
+        let (stats, static_row) =
+            live_static_row(head, command.now, columns, dropped, &mut state.scratch)?;
+        state.tombstones += u64::from(!head.deletion.is_none()) + u64::from(stats.tombstones);
+        let mut flow = Flow::Continue;
+        // A resumed partition is started only if another row follows.
+        if !is_resumed {
+            state.partition_rows = 0;
+            if static_row.is_some() {
+                state.is_partition_started = true;
+                flow = next_partition_if(command.distinct, sink.partition(&head.key, static_row));
+            }
+        }
+        Ok(next_partition_if(state.partition_rows >= command.rows_per_partition_max, flow))
+    }
+
+    #[inline]
+    fn row(&mut self, head: &PartitionHeader, row: UnfilteredRow<'_>) -> Result<Flow> {
+        let LiveRows { state, command, columns, dropped, sink } = self;
+        let (stats, live) =
+            live_row_ref(row.row, row.covering, command.now, columns, dropped, &mut state.scratch)?;
+        state.tombstones += u64::from(stats.tombstones);
+        let Some(live) = live else { return Ok(Flow::Continue) };
+        if !state.is_partition_started {
+            let mut scratch = Vec::new();
+            let (_, static_row) =
+                live_static_row(head, command.now, columns, dropped, &mut scratch)?;
+            state.is_partition_started = true;
+            let flow = next_partition_if(command.distinct, sink.partition(&head.key, static_row));
+            if flow != Flow::Continue {
+                return Ok(flow);
+            }
+        }
+        state.rows_emitted += 1;
+        state.partition_rows = state.partition_rows.saturating_add(1);
+        let flow = sink.row(row.position, live);
+        // The last row's position is needed only if the read ends on it.
+        if !row.is_last || flow == Flow::Stop || state.tombstones > command.tombstones_max {
+            state.last_position.clear();
+            state.last_position.extend_from_slice(row.position);
+        }
+        Ok(next_partition_if(state.partition_rows >= command.rows_per_partition_max, flow))
+    }
+
+    fn marker(&mut self, _: &PartitionHeader, _: &[u8], _: Deletion) -> Flow {
+        self.state.tombstones += 1;
+        Flow::Continue
+    }
+
+    #[inline]
+    fn end_partition(&mut self, _: &PartitionHeader) -> Flow {
+        self.state.last_position.clear();
+        match std::mem::take(&mut self.state.is_partition_started) {
+            true => self.sink.end_partition(),
+            false => Flow::Continue,
+        }
+    }
+
+    #[inline]
+    fn tombstones(&self) -> u64 {
+        self.state.tombstones
+    }
+
+    /// Shadowed markers do not count towards the tombstone limit of a `distinct` read.
+    #[inline]
+    fn accepts_shadowed_markers(&self) -> bool {
+        !self.command.distinct
+    }
+}

@@ -1,0 +1,152 @@
+//! Selection of the memtables and SSTables that a read needs, without reading any block.
+
+use std::sync::Arc;
+
+use super::command::{Partitions, ReadCommand};
+use super::source::Source;
+use crate::engine::TableView;
+use crate::error::Result;
+use crate::metrics::Metrics;
+use crate::model::{PartitionBound, PartitionKey};
+use crate::sstable::SsTable;
+
+/// Maximum number of listed partitions that an explanation checks individually.
+const KEYS_MAX: usize = 16;
+
+/// Whether a read accesses an SSTable, or why it skips it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SourceDecision {
+    /// The SSTable is read.
+    Read,
+    /// The partition is outside its key range.
+    SkippedByKey,
+    /// Its Bloom filter excludes the partition.
+    SkippedByFilter,
+    /// Its clustering range does not overlap the slices.
+    SkippedByPosition,
+}
+
+/// The sources that a read would access, for tracing.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReadExplanation {
+    /// Number of memtables checked, including the active one.
+    pub memtables: usize,
+    /// The decision for each SSTable, by file name. A file is read if any of the partitions needs
+    /// it.
+    pub sstables: Vec<(String, SourceDecision)>,
+}
+
+impl ReadExplanation {
+    pub(crate) fn new(view: &TableView, command: &ReadCommand) -> ReadExplanation {
+        let decision = |table: &SsTable| match &command.partitions {
+            Partitions::Range { start, end } => SourceDecision::for_range(table, start, end, command),
+            partitions => {
+                let keys = partitions.keys().iter().take(KEYS_MAX);
+                let decisions = keys.map(|key| SourceDecision::for_key(table, key, command));
+                // Report the decision closest to a read.
+                decisions
+                    .min_by_key(|decision| rank(*decision))
+                    .unwrap_or(SourceDecision::SkippedByKey)
+            }
+        };
+        let name = |table: &SsTable| crate::sstable::file_name(table.id());
+        ReadExplanation {
+            memtables: view.memtables().count(),
+            sstables: view.sstables().iter().map(|table| (name(table), decision(table))).collect(),
+        }
+    }
+}
+
+impl SourceDecision {
+    #[inline]
+    fn for_key(table: &SsTable, key: &PartitionKey, command: &ReadCommand) -> SourceDecision {
+        if table.may_contain(key) {
+            return SourceDecision::for_slices(table, command);
+        }
+        match &table.stats().keys {
+            Some((first, last)) if first <= key && key <= last => SourceDecision::SkippedByFilter,
+            _ => SourceDecision::SkippedByKey,
+        }
+    }
+
+    pub(super) fn for_range(
+        table: &SsTable,
+        start: &PartitionBound,
+        end: &PartitionBound,
+        command: &ReadCommand,
+    ) -> SourceDecision {
+        match &table.stats().keys {
+            Some((first, last)) if start.is_before(last.as_ref()) && !end.is_before(first.as_ref()) => {
+                SourceDecision::for_slices(table, command)
+            }
+            _ => SourceDecision::SkippedByKey,
+        }
+    }
+
+    /// Decides by the SSTable's clustering range. Partition deletions and static rows are always
+    /// relevant.
+    fn for_slices(table: &SsTable, command: &ReadCommand) -> SourceDecision {
+        let stats = table.stats();
+        let is_relevant = stats.partition_deletions > 0
+            || stats.static_rows > 0
+            || stats.positions.as_ref().is_some_and(|(lowest, highest)| {
+                command.slices.iter().any(|slice| slice.start <= *highest && *lowest < slice.end)
+            });
+        if is_relevant { SourceDecision::Read } else { SourceDecision::SkippedByPosition }
+    }
+}
+
+/// Passes each source that may contain `key` to `add`.
+///
+/// # Errors
+///
+/// Fails if an unreadable SSTable may contain the key.
+#[inline]
+pub(super) fn sources_for_key(
+    view: &TableView,
+    key: &PartitionKey,
+    command: &ReadCommand,
+    metrics: &Metrics,
+    mut add: impl FnMut(Source),
+) -> Result<()> {
+    view.check_token(key.token)?;
+    for memtable in view.memtables() {
+        if let Some(partition) = memtable.partition(key) {
+            add(Source::memtable_at(memtable.clone(), partition)?);
+        }
+    }
+    let decide = |table: &SsTable| SourceDecision::for_key(table, key, command);
+    select_sstables(view, metrics, decide, |table| add(Source::table(table)));
+    Ok(())
+}
+
+/// Passes the SSTables to read to `add`, and counts the others in `metrics`.
+#[inline]
+pub(super) fn select_sstables(
+    view: &TableView,
+    metrics: &Metrics,
+    decide: impl Fn(&SsTable) -> SourceDecision,
+    mut add: impl FnMut(&Arc<SsTable>),
+) {
+    let (mut by_key, mut by_filter, mut by_position) = (0, 0, 0);
+    for table in view.sstables() {
+        match decide(table) {
+            SourceDecision::Read => add(table),
+            SourceDecision::SkippedByKey => by_key += 1,
+            SourceDecision::SkippedByFilter => by_filter += 1,
+            SourceDecision::SkippedByPosition => by_position += 1,
+        }
+    }
+    metrics.skipped_by_key.add(by_key);
+    metrics.skipped_by_filter.add(by_filter);
+    metrics.skipped_by_position.add(by_position);
+}
+
+fn rank(decision: SourceDecision) -> u8 {
+    match decision {
+        SourceDecision::Read => 0,
+        SourceDecision::SkippedByPosition => 1,
+        SourceDecision::SkippedByFilter => 2,
+        SourceDecision::SkippedByKey => 3,
+    }
+}

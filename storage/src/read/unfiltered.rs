@@ -1,0 +1,575 @@
+//! The storage iterator: a table's partitions, rows and range tombstone markers, merged across
+//! memtables and SSTables but not filtered.
+//!
+//! The iterator pushes borrowed items into a [`Consumer`]. It holds one row per source, however
+//! wide the partition is.
+//!
+//! Two optimizations serve the common case of a partition with a single source. Its rows bypass the
+//! merge, so they are neither copied nor reference counted. A read of only that partition also
+//! keeps the source on the stack, and allocates a [`Scan`] only if it has to suspend.
+
+use std::sync::Arc;
+
+use arc_swap::{ArcSwap, Guard};
+use smallvec::SmallVec;
+
+use super::blocks::{BlockList, PinnedAccess, PinnedBlocks};
+use super::command::{Budget, Flow, PartitionProgress, Partitions, ReadCommand, ReadStatus};
+use super::merge::{MergeStep, RowMerger};
+use super::partitions::{PartitionScanner, ScanStatus};
+use super::selection::sources_for_key;
+use super::source::{SeekStatus, Source, SourceAccess, SourceItem};
+use crate::engine::TableView;
+use crate::error::Result;
+use crate::metrics::Metrics;
+use crate::model::{
+    Deletion, LogPosition, PartitionBound, PartitionHeader, PartitionKey, PositionRange, RowRef,
+    UnfilteredRef,
+};
+use crate::sstable::BlockCache;
+
+/// Receives the items of an [`UnfilteredIterator`], in read order.
+///
+/// The consumer applies the command's column selection and row limits. Returning
+/// [`Flow::NextPartition`] leads to `end_partition`, while [`Flow::Stop`] ends the read at once.
+pub(crate) trait Consumer {
+    /// Starts a partition. `is_resumed` is set if an earlier page ended inside it.
+    fn partition(&mut self, head: &PartitionHeader, is_resumed: bool) -> Result<Flow>;
+
+    /// Receives a row with all its versions merged.
+    fn row(&mut self, head: &PartitionHeader, row: UnfilteredRow<'_>) -> Result<Flow>;
+
+    /// Receives a marker. `open` is the range deletion that follows it in read order.
+    fn marker(&mut self, head: &PartitionHeader, position: &[u8], open: Deletion) -> Flow;
+
+    /// Ends the partition.
+    fn end_partition(&mut self, head: &PartitionHeader) -> Flow;
+
+    /// Returns the number of tombstones that count towards the command's limit.
+    fn tombstones(&self) -> u64;
+
+    /// Returns whether markers that the partition deletion shadows may be passed. Only the merge
+    /// removes them, so `false` disables the single-source optimizations.
+    fn accepts_shadowed_markers(&self) -> bool {
+        true
+    }
+}
+
+/// A row that may contain tombstones, expired cells and shadowed cells.
+#[derive(Clone, Copy)]
+pub(crate) struct UnfilteredRow<'a> {
+    pub(crate) position: &'a [u8],
+    pub(crate) row: RowRef<'a>,
+    /// The newest range or partition deletion that covers the row.
+    pub(crate) covering: Deletion,
+    /// Whether the row is known to be the last selected item of its partition.
+    pub(crate) is_last: bool,
+}
+
+/// Engine resources used by a read.
+pub(crate) struct ReadContext<'a> {
+    pub(crate) cache: &'a BlockCache,
+    pub(crate) metrics: &'a Metrics,
+}
+
+/// A resumable, budgeted iterator over the data that a [`ReadCommand`] selects.
+#[derive(Default)]
+pub(crate) struct UnfilteredIterator {
+    progress: Progress,
+    pinned: PinnedBlocks,
+    /// Present while the iterator is suspended.
+    scan: Option<Box<Scan>>,
+}
+
+/// The state that outlives a [`Scan`], and from which the next one starts.
+#[derive(Default)]
+struct Progress {
+    /// The current or most recent partition.
+    key: Option<PartitionKey>,
+    /// The part of that partition to skip, or `None` to read it from the start.
+    consumed: Option<PartitionProgress>,
+    newest_log_position: LogPosition,
+    sstables: usize,
+}
+
+/// The open sources of one table snapshot.
+struct Scan {
+    view: Arc<TableView>,
+    partitions: PartitionScanner,
+    merger: RowMerger,
+    stage: Stage,
+    /// For listed keys, the index of the current one.
+    key_index: usize,
+    /// For a range, the bound at which the scan started.
+    start: PartitionBound,
+}
+
+enum Stage {
+    /// Selecting the sources of the key at `key_index`.
+    Selecting,
+    /// Positioning the sources on the next partition.
+    Seeking,
+    Reading(SliceCursor),
+}
+
+/// The position among the slices of a partition. The sources track the position within a slice.
+#[derive(Default)]
+struct SliceCursor {
+    is_header_consumed: bool,
+    /// Index of the current slice, in read order.
+    index: usize,
+    is_in_slice: bool,
+    /// The open range deletion.
+    open: Deletion,
+}
+
+impl UnfilteredIterator {
+    /// Creates an iterator that starts after the `consumed` part of the partition `key`.
+    pub(crate) fn resume(key: PartitionKey, consumed: PartitionProgress) -> UnfilteredIterator {
+        let progress = Progress { key: Some(key), consumed: Some(consumed), ..Progress::default() };
+        UnfilteredIterator { progress, ..UnfilteredIterator::default() }
+    }
+
+    /// Sets the part of the current partition that the next run skips. A run that ended inside a
+    /// partition otherwise repeats it.
+    pub(crate) fn skip(&mut self, consumed: PartitionProgress) {
+        debug_assert!(!self.is_suspended());
+        self.progress.consumed = Some(consumed);
+    }
+
+    /// Returns whether the last run yielded or needs blocks.
+    pub(crate) fn is_suspended(&self) -> bool {
+        self.scan.is_some()
+    }
+
+    /// Returns the current or most recent partition.
+    pub(crate) fn partition(&self) -> Option<&PartitionKey> {
+        self.progress.key.as_ref()
+    }
+
+    /// Returns the newest log position of any memtable partition visited.
+    pub(crate) fn newest_log_position(&self) -> LogPosition {
+        self.progress.newest_log_position
+    }
+
+    /// Returns the number of SSTables accessed.
+    pub(crate) fn sstables(&self) -> usize {
+        self.progress.sstables
+    }
+
+    /// Reads and pins the blocks that the iterator is waiting for. Blocks on disk I/O.
+    pub(crate) fn fetch(&mut self, list: BlockList, cache: &BlockCache) -> Result<()> {
+        self.pinned.fetch(list, cache)
+    }
+
+    /// Returns the snapshot for the next run: the retained one if suspended, else the current one.
+    ///
+    /// The current snapshot is borrowed, since all cores contend on its reference count.
+    #[inline]
+    pub(crate) fn view(&self, current: &ArcSwap<TableView>) -> Guard<Arc<TableView>> {
+        match &self.scan {
+            Some(scan) => Guard::from_inner(scan.view.clone()),
+            None => current.load(),
+        }
+    }
+
+    /// Feeds `consumer` until the budget is exhausted, blocks are missing, or the read ends. `view`
+    /// must come from [`UnfilteredIterator::view`].
+    pub(crate) fn run(
+        &mut self,
+        view: &Arc<TableView>,
+        command: &ReadCommand,
+        consumer: &mut impl Consumer,
+        budget: &mut Budget,
+        context: &ReadContext<'_>,
+    ) -> Result<ReadStatus> {
+        let blocks = PinnedAccess::new(&self.pinned, context.cache);
+        let mut missing = BlockList::default();
+        let mut driver = Driver {
+            command,
+            consumer,
+            budget,
+            metrics: context.metrics,
+            access: SourceAccess { blocks: &blocks, missing: &mut missing },
+            progress: &mut self.progress,
+            has_advanced: false,
+        };
+        let tombstones = driver.consumer.tombstones();
+        let outcome = match &mut self.scan {
+            Some(scan) => driver.scan(scan),
+            None => driver.start(view, &mut self.scan),
+        };
+        context.metrics.read_tombstones.add(driver.consumer.tombstones() - tombstones);
+        // A step may need several blocks at once, so they stay pinned until it succeeds.
+        if driver.has_advanced || !matches!(outcome, Ok(ReadStatus::NeedsBlocks(_))) {
+            self.pinned.clear();
+        }
+        if let Some(scan) = &self.scan {
+            self.progress.observe(scan.partitions.newest_log_position);
+            self.progress.sstables = scan.partitions.sstables();
+            if !outcome.as_ref().is_ok_and(ReadStatus::is_suspended) {
+                self.scan = None;
+            }
+        }
+        outcome
+    }
+}
+
+impl Progress {
+    /// Moves to `key`, preserving `consumed` if an earlier page ended in that partition.
+    #[inline]
+    fn enter(&mut self, key: &PartitionKey) {
+        match &mut self.key {
+            Some(current) if current == key => return,
+            Some(current) => current.clone_from(key),
+            None => self.key = Some(key.clone()),
+        }
+        self.consumed = None;
+    }
+
+    fn observe(&mut self, position: LogPosition) {
+        self.newest_log_position = self.newest_log_position.max(position);
+    }
+
+    fn is_partition_complete(&self) -> bool {
+        matches!(self.consumed, Some(PartitionProgress::Complete))
+    }
+
+    /// Returns the index of the first key to read. It is past the end if the most recent partition
+    /// is not listed.
+    fn first_key_index(&self, keys: &[PartitionKey]) -> usize {
+        let Some(current) = &self.key else { return 0 };
+        let index = keys.iter().position(|key| key == current);
+        index.map_or(keys.len(), |index| index + usize::from(self.is_partition_complete()))
+    }
+
+    /// Returns the first bound to read in a range that begins at `start`.
+    fn first_bound(&self, start: &PartitionBound) -> PartitionBound {
+        match &self.key {
+            None => start.clone(),
+            Some(key) if self.is_partition_complete() => PartitionBound::AfterKey(key.clone()),
+            Some(key) => PartitionBound::AtKey(key.clone()),
+        }
+    }
+}
+
+impl Scan {
+    fn new(view: &Arc<TableView>, stage: Stage) -> Box<Scan> {
+        Box::new(Scan {
+            view: view.clone(),
+            partitions: PartitionScanner::default(),
+            merger: RowMerger::default(),
+            stage,
+            key_index: 0,
+            start: PartitionBound::Min,
+        })
+    }
+}
+
+/// The borrowed state of one run.
+struct Driver<'a, C> {
+    command: &'a ReadCommand,
+    consumer: &'a mut C,
+    budget: &'a mut Budget,
+    metrics: &'a Metrics,
+    access: SourceAccess<'a>,
+    progress: &'a mut Progress,
+    /// Whether this run completed a step, and so no longer needs the pinned blocks.
+    has_advanced: bool,
+}
+
+impl<C: Consumer> Driver<'_, C> {
+    /// Starts reading, and stores the scan in `slot` if one is needed.
+    fn start(&mut self, view: &Arc<TableView>, slot: &mut Option<Box<Scan>>) -> Result<ReadStatus> {
+        let command = self.command;
+        let key_index = self.progress.first_key_index(command.partitions.keys());
+        let scan = match &command.partitions {
+            Partitions::One(key) if key_index == 0 => {
+                let mut sources = SmallVec::<[Source; 1]>::new();
+                sources_for_key(view, key, command, self.metrics, |source| sources.push(source))?;
+                if sources.len() <= 1 && self.consumer.accepts_shadowed_markers() {
+                    self.metrics.reads_fast.add(1);
+                    let Some(source) = sources.pop() else { return Ok(ReadStatus::Done) };
+                    return self.point_read(view, key, source, slot);
+                }
+                self.progress.enter(key);
+                let scan = slot.insert(Scan::new(view, Stage::Seeking));
+                scan.partitions.sources = sources.into_vec();
+                scan.partitions.begin_one();
+                scan
+            }
+            Partitions::One(_) | Partitions::Many(_) => {
+                let scan = slot.insert(Scan::new(view, Stage::Selecting));
+                scan.key_index = key_index;
+                scan
+            }
+            Partitions::Range { start, end } => {
+                let scan = slot.insert(Scan::new(view, Stage::Seeking));
+                scan.start = self.progress.first_bound(start);
+                scan.partitions.begin_range(view, &scan.start, end, command, self.metrics);
+                scan
+            }
+        };
+        self.scan(scan)
+    }
+
+    /// Reads a partition that only `source` may contain, creating a scan only to suspend.
+    #[inline]
+    fn point_read(
+        &mut self,
+        view: &Arc<TableView>,
+        key: &PartitionKey,
+        mut source: Source,
+        slot: &mut Option<Box<Scan>>,
+    ) -> Result<ReadStatus> {
+        self.progress.sstables = usize::from(source.sstable().is_some());
+        let (stage, status) = match source.seek(key, &mut self.access)? {
+            SeekStatus::Absent => return Ok(ReadStatus::Done),
+            SeekStatus::Missing => (Stage::Seeking, self.needs_blocks()),
+            SeekStatus::Found => {
+                self.budget.spend_row(0);
+                self.progress.enter(key);
+                self.progress.observe(source.newest_log_position());
+                let mut slices = SliceCursor::default();
+                match self.read_source(&mut source, &mut slices)? {
+                    Some(status) if status.is_suspended() => (Stage::Reading(slices), status),
+                    status => return Ok(status.unwrap_or(ReadStatus::Done)),
+                }
+            }
+        };
+        slot.insert(Scan::new(view, stage)).partitions.begin_only(source);
+        Ok(status)
+    }
+
+    fn scan(&mut self, scan: &mut Scan) -> Result<ReadStatus> {
+        let command = self.command;
+        loop {
+            match &mut scan.stage {
+                Stage::Selecting => {
+                    let Some(key) = command.partitions.keys().get(scan.key_index) else {
+                        return Ok(ReadStatus::Done);
+                    };
+                    let sources = &mut scan.partitions.sources;
+                    sources.clear();
+                    let add = |source| sources.push(source);
+                    sources_for_key(&scan.view, key, command, self.metrics, add)?;
+                    scan.partitions.begin_one();
+                    self.progress.enter(key);
+                    scan.stage = Stage::Seeking;
+                    continue;
+                }
+                Stage::Seeking => match self.seek(scan)? {
+                    ScanStatus::Missing => return Ok(self.needs_blocks()),
+                    ScanStatus::Found => {
+                        self.progress.enter(&scan.partitions.head()?.key);
+                        scan.stage = Stage::Reading(SliceCursor::default());
+                        continue;
+                    }
+                    ScanStatus::End => {
+                        self.progress.consumed = Some(PartitionProgress::Complete);
+                        if matches!(command.partitions, Partitions::Range { .. }) {
+                            return Ok(ReadStatus::Done);
+                        }
+                    }
+                },
+                Stage::Reading(slices) => {
+                    let status = match scan.partitions.only_participant() {
+                        Some(source) if self.consumer.accepts_shadowed_markers() => {
+                            self.read_source(source, slices)?
+                        }
+                        _ => self.read_merged(&mut scan.partitions, &mut scan.merger, slices)?,
+                    };
+                    if let Some(status) = status {
+                        return Ok(status);
+                    }
+                    scan.partitions.skip_partition();
+                }
+            }
+            // The partition is complete or absent.
+            self.has_advanced = true;
+            scan.key_index += 1;
+            scan.stage = match command.partitions {
+                Partitions::One(_) => return Ok(ReadStatus::Done),
+                Partitions::Many(_) => Stage::Selecting,
+                Partitions::Range { .. } => Stage::Seeking,
+            };
+            if self.budget.is_exhausted() {
+                return Ok(ReadStatus::Yield);
+            }
+        }
+    }
+
+    fn seek(&mut self, scan: &mut Scan) -> Result<ScanStatus> {
+        self.budget.spend_row(0);
+        match &self.command.partitions {
+            Partitions::Range { end, .. } => {
+                scan.partitions.open_next(&scan.start, end, &mut self.access)
+            }
+            partitions => match partitions.keys().get(scan.key_index) {
+                Some(key) => scan.partitions.open_one(key, &mut self.access, self.metrics),
+                None => Ok(ScanStatus::End),
+            },
+        }
+    }
+
+    #[inline]
+    fn read_source(
+        &mut self,
+        source: &mut Source,
+        slices: &mut SliceCursor,
+    ) -> Result<Option<ReadStatus>> {
+        // Take the header temporarily, because the rows borrow from the source.
+        let Some(head) = source.partition.take() else { return Ok(None) };
+        let status = self.read_partition(&head, source, slices);
+        source.partition = Some(head);
+        status
+    }
+
+    fn read_merged(
+        &mut self,
+        partitions: &mut PartitionScanner,
+        merger: &mut RowMerger,
+        slices: &mut SliceCursor,
+    ) -> Result<Option<ReadStatus>> {
+        let Some(head) = partitions.head_mut().take() else { return Ok(None) };
+        merger.set_partition_deletion(head.deletion);
+        let status = self.read_partition(&head, &mut MergedRows { partitions, merger }, slices);
+        *partitions.head_mut() = Some(head);
+        status
+    }
+
+    /// Feeds the rest of a partition to the consumer. Returns `None` if the read continues with the
+    /// next partition.
+    fn read_partition(
+        &mut self,
+        head: &PartitionHeader,
+        rows: &mut impl PartitionRows,
+        slices: &mut SliceCursor,
+    ) -> Result<Option<ReadStatus>> {
+        let mut flow = Flow::Continue;
+        if !std::mem::replace(&mut slices.is_header_consumed, true) {
+            self.has_advanced = true;
+            flow = self.consumer.partition(head, self.progress.consumed.is_some())?;
+            if flow == Flow::Continue && self.exceeds_tombstone_limit() {
+                return Ok(Some(ReadStatus::TombstoneLimit));
+            }
+        }
+        while flow == Flow::Continue && (slices.is_in_slice || self.begin_slice(rows, slices)) {
+            let (item, is_last) = match rows.next(&mut self.access)? {
+                SourceItem::Item(item) => (item, false),
+                SourceItem::Last(item) => (item, slices.index + 1 == self.command.slices.len()),
+                SourceItem::Missing => return Ok(Some(self.needs_blocks())),
+                SourceItem::End => {
+                    // Otherwise a run of empty slices would keep all their blocks pinned.
+                    self.has_advanced = true;
+                    (slices.index, slices.is_in_slice) = (slices.index + 1, false);
+                    continue;
+                }
+            };
+            self.has_advanced = true;
+            flow = match item {
+                UnfilteredRef::Row { position, row } => {
+                    self.budget.spend_row(row.len());
+                    let (row, covering) = (RowRef::parse(row)?, head.deletion.newer(slices.open));
+                    self.consumer.row(head, UnfilteredRow { position, row, covering, is_last })?
+                }
+                UnfilteredRef::Marker { position, before, after } => {
+                    self.budget.spend_row(0);
+                    slices.open = if self.command.reversed { before } else { after };
+                    self.consumer.marker(head, position, slices.open)
+                }
+            };
+            match flow {
+                Flow::NextPartition | Flow::Stop => break,
+                _ if self.exceeds_tombstone_limit() => return Ok(Some(ReadStatus::TombstoneLimit)),
+                _ if is_last => break,
+                _ if self.budget.is_exhausted() => return Ok(Some(ReadStatus::Yield)),
+                Flow::Continue => {}
+            }
+        }
+        if flow != Flow::Stop {
+            self.progress.consumed = Some(PartitionProgress::Complete);
+            flow = self.consumer.end_partition(head);
+        }
+        Ok(match flow {
+            Flow::Stop => Some(ReadStatus::Stopped),
+            _ => self.exceeds_tombstone_limit().then_some(ReadStatus::TombstoneLimit),
+        })
+    }
+
+    /// Starts the next slice that has an unread part. Returns `false` if there is none.
+    #[inline]
+    fn begin_slice(&self, rows: &mut impl PartitionRows, cursor: &mut SliceCursor) -> bool {
+        let ReadCommand { slices, reversed, .. } = self.command;
+        while cursor.index < slices.len() {
+            let at = if *reversed { slices.len() - 1 - cursor.index } else { cursor.index };
+            let consumed = self.progress.consumed.as_ref();
+            let unread = consumed.map(|consumed| consumed.remaining_slice(&slices[at], *reversed));
+            let range = unread.as_ref().unwrap_or(&slices[at]);
+            if !range.is_empty() {
+                rows.start(range, *reversed);
+                (cursor.is_in_slice, cursor.open) = (true, Deletion::NONE);
+                return true;
+            }
+            cursor.index += 1;
+        }
+        false
+    }
+
+    #[inline]
+    fn exceeds_tombstone_limit(&self) -> bool {
+        self.consumer.tombstones() > self.command.tombstones_max
+    }
+
+    fn needs_blocks(&mut self) -> ReadStatus {
+        ReadStatus::NeedsBlocks(std::mem::take(self.access.missing))
+    }
+}
+
+/// The rows and markers of one partition, from one source or merged from several.
+trait PartitionRows {
+    fn start(&mut self, range: &PositionRange, reversed: bool);
+
+    fn next(&mut self, access: &mut SourceAccess<'_>) -> Result<SourceItem<'_>>;
+}
+
+impl PartitionRows for Source {
+    #[inline]
+    fn start(&mut self, range: &PositionRange, reversed: bool) {
+        Source::start(self, range, reversed);
+    }
+
+    #[inline]
+    fn next(&mut self, access: &mut SourceAccess<'_>) -> Result<SourceItem<'_>> {
+        Source::next(self, access)
+    }
+}
+
+struct MergedRows<'a> {
+    partitions: &'a mut PartitionScanner,
+    merger: &'a mut RowMerger,
+}
+
+impl PartitionRows for MergedRows<'_> {
+    fn start(&mut self, range: &PositionRange, reversed: bool) {
+        self.partitions.start(range, reversed);
+        self.merger.begin(&self.partitions.participants, reversed);
+    }
+
+    #[inline]
+    fn next(&mut self, access: &mut SourceAccess<'_>) -> Result<SourceItem<'_>> {
+        let step = self.merger.step(&mut self.partitions.sources, access)?;
+        let position = self.merger.position();
+        Ok(match step {
+            MergeStep::Row => {
+                SourceItem::Item(UnfilteredRef::Row { position, row: self.merger.row() })
+            }
+            MergeStep::Marker => {
+                let (before, after) = self.merger.marker();
+                SourceItem::Item(UnfilteredRef::Marker { position, before, after })
+            }
+            MergeStep::End => SourceItem::End,
+            MergeStep::Missing => SourceItem::Missing,
+        })
+    }
+}
