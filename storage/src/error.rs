@@ -21,10 +21,9 @@ use std::error::Error as StdError;
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use helenus_platform::codec::CodecError;
-
-use crate::model::TableId;
 
 /// `Result` with this crate's [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -72,8 +71,6 @@ pub enum ErrorLocation {
         /// Byte offset from the start of the file.
         offset: Option<u64>,
     },
-    /// A table.
-    Table(TableId),
 }
 
 /// A failure of the storage engine.
@@ -83,6 +80,8 @@ struct Inner {
     kind: ErrorKind,
     message: Cow<'static, str>,
     location: ErrorLocation,
+    /// Display name of the affected table.
+    table: Option<Arc<str>>,
     source: Option<Box<dyn StdError + Send + Sync>>,
 }
 
@@ -93,6 +92,7 @@ impl Error {
             kind,
             message: message.into(),
             location: ErrorLocation::Unknown,
+            table: None,
             source: None,
         }))
     }
@@ -130,6 +130,13 @@ impl Error {
         self.at(ErrorLocation::File { path: path.to_owned(), offset })
     }
 
+    /// Names the affected table at the start of the message.
+    #[must_use]
+    pub(crate) fn in_table(mut self, name: Arc<str>) -> Error {
+        self.0.table = Some(name);
+        self
+    }
+
     /// Sets the source error.
     #[must_use]
     pub fn caused_by(mut self, source: impl Into<Box<dyn StdError + Send + Sync>>) -> Error {
@@ -164,13 +171,15 @@ impl fmt::Display for ErrorLocation {
             ErrorLocation::File { path, offset: Some(offset) } => {
                 write!(f, " in {} at byte {offset}", path.display())
             }
-            ErrorLocation::Table(table) => write!(f, " in table {}", table.0),
         }
     }
 }
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(table) = &self.0.table {
+            write!(f, "table {table}: ")?;
+        }
         write!(f, "{}{}", self.0.message, self.0.location)?;
         match &self.0.source {
             Some(source) => write!(f, ": {source}"),

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use helenus_platform::fork::{ForkJoin, Sequential};
 
 pub use crate::log::Durability;
-use crate::model::DroppedColumns;
+use crate::model::{DroppedColumns, TableId};
 pub use compaction::{
     CompactionOptions, OverlapInclusion, StrategyOptions, TimeWindowOptions, UnifiedOptions,
 };
@@ -113,6 +113,8 @@ pub enum InjectedFault {
 /// Per-table options. Can be changed with `alter_table`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TableOptions {
+    /// An opaque name for errors and reports, such as `keyspace.table`. Defaults to the table id.
+    pub name: Option<Arc<str>>,
     /// Time after a deletion before its tombstone may be purged.
     pub gc_grace_seconds: i64,
     /// Target false positive rate of SSTable Bloom filters. 1.0 disables the filter.
@@ -131,9 +133,16 @@ pub struct TableOptions {
     pub dropped_columns: DroppedColumns,
 }
 
+impl TableOptions {
+    pub(crate) fn display_name(&self, id: TableId) -> Arc<str> {
+        self.name.clone().unwrap_or_else(|| id.0.to_string().into())
+    }
+}
+
 impl Default for TableOptions {
     fn default() -> TableOptions {
         TableOptions {
+            name: None,
             gc_grace_seconds: 864_000,
             bloom_fp_chance: 0.01,
             compression: Compression::Lz4,

@@ -121,7 +121,8 @@ impl Table {
             is_readded: self.column_by_id(dropped.column.id).is_some(),
         });
         let dropped_columns = DroppedColumns::new(drops);
-        helenus_storage::TableOptions { dropped_columns, ..self.options.engine_options() }
+        let name = Some(format!("{}.{}", self.keyspace, self.name).into());
+        helenus_storage::TableOptions { name, dropped_columns, ..self.options.engine_options() }
     }
 
     fn columns_of_kind_mut(&mut self, kind: ColumnKind) -> &mut Vec<Column> {

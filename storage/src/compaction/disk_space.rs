@@ -4,47 +4,79 @@
 //! without enough space would fill the disk and starve flushes and the commit log.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::expiry::DataBounds;
 use super::strategy::{Plan, Reason};
-use crate::engine::EngineInner;
+use crate::engine::MemtablePool;
 use crate::error::{Error, ErrorKind, Result};
+use crate::manifest::Manifest;
 use crate::model::{SsTableId, TableId};
 use crate::sstable::SsTable;
 
-/// Removes the largest inputs from `plan` until the output fits on disk. Omitted inputs are left
-/// for a later compaction. `candidates` must contain all inputs.
-///
-/// # Errors
-///
-/// `ErrorKind::DiskFull` if no useful subset fits, or if a requested compaction does not fit
-/// entirely.
-pub(crate) fn fit_to_disk_space(
-    shared: &EngineInner,
-    table: TableId,
-    plan: &mut Plan,
-    candidates: &[&Arc<SsTable>],
-) -> Result<()> {
-    if plan.reason == Reason::Expired {
-        return Ok(());
+/// Accounts for the disk space that running work will need.
+pub(crate) struct DiskSpace {
+    manifest: Arc<Manifest>,
+    memory: Arc<MemtablePool>,
+    segment_bytes: u64,
+    /// Input bytes that running compactions have yet to process.
+    pub(super) compacting_bytes: Arc<AtomicU64>,
+}
+
+impl DiskSpace {
+    pub(crate) fn new(
+        manifest: Arc<Manifest>,
+        memory: Arc<MemtablePool>,
+        segment_bytes: u64,
+    ) -> DiskSpace {
+        DiskSpace { manifest, memory, segment_bytes, compacting_bytes: Arc::default() }
     }
-    let inputs = candidates.iter().filter(|file| plan.inputs.contains(&file.id()));
-    let files: Vec<_> =
-        inputs.map(|file| (file.id(), file.file_bytes(), DataBounds::from_sstable(file))).collect();
-    let needed: u64 = files.iter().map(|(_, bytes, _)| bytes).sum();
-    let available = available_bytes(shared);
-    let selected = select_fitting(files, available);
-    let is_all_or_nothing = matches!(plan.reason, Reason::Request | Reason::Split);
-    if selected.len() < plan.inputs.len() && is_all_or_nothing || selected.is_empty() {
-        let message = format!(
-            "not enough disk space for compaction: {needed} bytes needed, {available} available"
-        );
-        let directory = shared.manifest.directory().table(table);
-        return Err(Error::new(ErrorKind::DiskFull, message).at_file(&directory, None));
+
+    /// Removes the largest inputs from `plan` until the output fits on disk. Omitted inputs are left
+    /// for a later compaction. `candidates` must contain all inputs.
+    ///
+    /// # Errors
+    ///
+    /// `ErrorKind::DiskFull` if no useful subset fits, or if a requested compaction does not fit
+    /// entirely.
+    pub(super) fn fit(
+        &self,
+        table: TableId,
+        plan: &mut Plan,
+        candidates: &[&Arc<SsTable>],
+    ) -> Result<()> {
+        if plan.reason == Reason::Expired {
+            return Ok(());
+        }
+        let inputs = candidates.iter().filter(|file| plan.inputs.contains(&file.id()));
+        let files: Vec<_> = inputs
+            .map(|file| (file.id(), file.file_bytes(), DataBounds::from_sstable(file)))
+            .collect();
+        let needed: u64 = files.iter().map(|(_, bytes, _)| bytes).sum();
+        let available = self.available_bytes();
+        let selected = select_fitting(files, available);
+        let is_all_or_nothing = matches!(plan.reason, Reason::Request | Reason::Split);
+        if selected.len() < plan.inputs.len() && is_all_or_nothing || selected.is_empty() {
+            let message = format!(
+                "not enough disk space for compaction: {needed} bytes needed, {available} available"
+            );
+            let directory = self.manifest.directory().table(table);
+            return Err(Error::new(ErrorKind::DiskFull, message).at_file(&directory, None));
+        }
+        plan.inputs.retain(|id| selected.contains(id));
+        Ok(())
     }
-    plan.inputs.retain(|id| selected.contains(id));
-    Ok(())
+
+    /// Returns the free disk space, minus reservations for memtable flushes, one commit log segment and
+    /// running compactions.
+    fn available_bytes(&self) -> u64 {
+        let directory = self.manifest.directory();
+        // If free space is unknown, proceed and let the write fail on a full disk.
+        let free = directory.disk.free_bytes(&directory.path).unwrap_or(u64::MAX);
+        let compacting = self.compacting_bytes.load(Ordering::Relaxed);
+        let reserved = self.memory.bytes() as u64 + self.segment_bytes + compacting;
+        free.saturating_sub(reserved)
+    }
 }
 
 /// Selects all files if they fit. Otherwise selects the smallest overlapping pair and as many files
@@ -71,17 +103,6 @@ fn select_fitting(mut files: Vec<(SsTableId, u64, DataBounds)>, available: u64) 
         }
     }
     chosen.into_iter().map(|(id, ..)| *id).collect()
-}
-
-/// Returns the free disk space, minus reservations for memtable flushes, one commit log segment and
-/// running compactions.
-fn available_bytes(shared: &EngineInner) -> u64 {
-    let directory = shared.manifest.directory();
-    // If free space is unknown, proceed and let the write fail on a full disk.
-    let free = directory.disk.free_bytes(&directory.path).unwrap_or(u64::MAX);
-    let compacting = shared.compacting_bytes.load(Ordering::Relaxed);
-    let reserved = shared.memory.bytes() as u64 + shared.options.segment_bytes + compacting;
-    free.saturating_sub(reserved)
 }
 
 #[cfg(test)]

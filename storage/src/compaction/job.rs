@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::output::ShardedWriter;
+use super::planner::{CompactionPlanner, PlannedCompaction};
 use super::progress::CompactionProgress;
 use super::purge::{PurgePolicy, min_overlap_timestamp};
 use super::rewrite::Rewriter;
@@ -40,25 +41,23 @@ pub(crate) struct CompactionJob {
 }
 
 impl CompactionJob {
-    /// Creates a job and marks its inputs as busy. If `space_error` is set, the first step returns
-    /// it.
-    pub(crate) fn new(
+    /// Plans the table's next compaction and marks its inputs as busy.
+    pub(crate) fn plan(
         shared: &Arc<EngineInner>,
         table: &Arc<Table>,
         compactions: &mut CompactionState,
-        plan: Plan,
-        inputs: Vec<Arc<SsTable>>,
-        space_error: Option<Error>,
-    ) -> CompactionJob {
+    ) -> Option<CompactionJob> {
+        let PlannedCompaction { plan, inputs, space_error } =
+            CompactionPlanner::new(shared, table).next(compactions)?;
         compactions.busy.extend(&plan.inputs);
         let files = inputs.iter().map(Arc::as_ref);
-        let total_remaining = shared.compacting_bytes.clone();
+        let total_remaining = shared.disk_space.compacting_bytes.clone();
         let progress =
             Arc::new(CompactionProgress::new(&plan, files, &*shared.clock, total_remaining));
         compactions.running.push(progress.clone());
         let (shared, table) = (shared.clone(), table.clone());
         let (rewrite, cleanup_count, written) = (None, 0, 0);
-        CompactionJob {
+        Some(CompactionJob {
             shared,
             table,
             plan,
@@ -68,7 +67,7 @@ impl CompactionJob {
             rewrite,
             cleanup_count,
             written,
-        }
+        })
     }
 
     /// Performs up to `budget` of work.
@@ -78,11 +77,10 @@ impl CompactionJob {
         budget: &mut Budget,
     ) -> Result<JobStep> {
         let result = self.advance(shared, budget);
-        let result = self.table.cancel_if_dropped(result);
+        let result = self.table.finish_step(result);
         if let Err(error) = &result {
-            shared.record_corruption(error);
             shared.metrics.compaction_failures.add(1);
-            shared.postpone_compaction(self.table.id);
+            shared.compactions.postpone(self.table.id);
             let mut compactions = self.table.compactions();
             compactions.aborted.failed += 1;
             if error.kind() == ErrorKind::TooLarge {
@@ -106,7 +104,7 @@ impl CompactionJob {
         if let Some(error) = self.space_error.take() {
             return Err(error);
         }
-        if let Some(at) = shared.compaction_rate_limiter.wait_until(shared.clock.monotonic()) {
+        if let Some(at) = shared.compactions.rate_limiter.wait_until(shared.clock.monotonic()) {
             return Ok(JobStep::WaitUntil(at));
         }
         if self.plan.reason == Reason::Expired {
@@ -122,8 +120,11 @@ impl CompactionJob {
             let output = ShardedWriter::new(manifest, cache, options, self.plan.shards);
             self.cleanup_count = self.table.cleanup_count.load(Ordering::SeqCst);
             let sources = self.inputs.iter().map(Source::table).collect();
-            let cleanup_ranges =
-                self.inputs.iter().map(|file| shared.cleanup_ranges_for_sstable(&self.table, file));
+            let state = shared.manifest.state();
+            let cleanup_ranges = self
+                .inputs
+                .iter()
+                .map(|file| state.cleanup_ranges_in_sstable(self.table.id, file.id()));
             let dropped = self.table.options.load().dropped_columns.clone();
             Box::new(
                 Rewriter::new(sources, output, &dropped)
@@ -140,7 +141,8 @@ impl CompactionJob {
         }
         let written = rewrite.output.bytes_written();
         shared
-            .compaction_rate_limiter
+            .compactions
+            .rate_limiter
             .consume(written.saturating_sub(self.written), shared.clock.monotonic());
         self.written = written;
         if !is_finished {
@@ -188,7 +190,8 @@ impl CompactionJob {
         let table = &self.table;
         let change = table.lock_for_change();
         let is_input = |id| self.plan.inputs.contains(&id);
-        let droppable = shared.droppable(table, &table.view.load(), &is_input);
+        let droppable =
+            CompactionPlanner::new(shared, table).droppable(&table.view.load(), &is_input);
         if self.is_stale() || droppable.len() < self.plan.inputs.len() {
             return Ok(());
         }
@@ -219,7 +222,7 @@ impl CompactionJob {
         let mut compactions = table.compactions();
         if self.plan.reason == Reason::Tombstones || self.plan.reason == Reason::Request {
             for file in &files {
-                let ratio = shared.purgeable_ratio(table, file);
+                let ratio = CompactionPlanner::new(shared, table).purgeable_ratio(file);
                 compactions.tombstone_attempts.insert(file.id(), ratio);
             }
         }
@@ -246,8 +249,7 @@ impl Drop for CompactionJob {
         });
         compactions.running.retain(|other| !Arc::ptr_eq(other, &self.progress));
         drop(compactions);
-        self.table.needs_compaction.store(true, Ordering::Release);
-        self.shared.compaction_signal.notify_all();
+        self.shared.compactions.schedule(&self.table);
     }
 }
 

@@ -1,7 +1,9 @@
 //! Compaction: merges SSTables and purges obsolete data.
 //!
-//! A `Strategy` inspects a table's SSTables and produces a [`Plan`]. A `CompactionJob` executes the
-//! plan in budgeted steps, then replaces the inputs with the outputs in one atomic manifest update.
+//! The `CompactionPlanner` produces a [`Plan`] for a table, usually from its [`Strategy`]. A
+//! `CompactionJob` executes the plan in budgeted steps, then replaces the inputs with the outputs in
+//! one atomic manifest update.
+//!
 //! A crash before that update leaves only orphan files, which are removed on the next open.
 
 mod density;
@@ -12,6 +14,7 @@ mod fixtures;
 mod job;
 mod output;
 mod overlaps;
+mod planner;
 mod progress;
 mod purge;
 mod rate_limiter;
@@ -23,10 +26,11 @@ mod strategy;
 mod unified;
 mod window;
 
-pub(crate) use disk_space::fit_to_disk_space;
-pub(crate) use expiry::{DataBounds, ExpiredSsTable, droppable};
+pub(crate) use disk_space::DiskSpace;
+pub(crate) use expiry::DataBounds;
 pub(crate) use job::CompactionJob;
 pub(crate) use output::ShardedWriter;
+pub(crate) use planner::{CompactionPlanner, candidate};
 pub(crate) use progress::CompactionProgress;
 pub(crate) use purge::PurgePolicy;
 pub(crate) use rate_limiter::RateLimiter;

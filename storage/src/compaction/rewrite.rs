@@ -143,7 +143,9 @@ impl Rewriter {
                 ScanStatus::Found
                     if !self.cleanup_ranges.is_empty() && self.skip_cleaned_up()? => {}
                 ScanStatus::Found if self.try_copy_single_row(&mut access, budget)? => {}
-                ScanStatus::Found => self.start_partition(self.scanner.head()?.clone(), purge_for)?,
+                ScanStatus::Found => {
+                    self.start_partition(self.scanner.head()?.clone(), purge_for)?
+                }
                 ScanStatus::End => return Ok(true),
                 ScanStatus::Missing => return Err(block_missing()),
             }

@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 
 use super::{EngineInner, Table, TableView};
 use crate::error::{Error, ErrorKind, Result};
-use crate::manifest::{Edit, TableState, TokenRanges};
+use crate::manifest::Edit;
 use crate::memtable::Memtable;
 use crate::model::{LogPosition, PartitionBound, SsTableId, TableId, Token};
 use crate::read::{BlockList, Source, SourceAccess};
@@ -21,12 +21,12 @@ use crate::sstable::{BlockingAccess, SsTable};
 
 impl EngineInner {
     pub(super) fn cleanup(&self, id: TableId, tokens: &[(Token, Token)]) -> Result<()> {
-        let _close_guard = self.block_close();
-        self.check_open()?;
-        let table = self.table(id)?;
+        let _close_guard = self.lifecycle.block_close();
+        self.lifecycle.check_open()?;
+        let table = self.tables.get(id)?;
         let change = table.lock_for_change();
         let view = table.view.load_full();
-        let sstables = self.sstables_overlapping(&view, tokens);
+        let sstables = self.sstables_overlapping(&table, &view, tokens);
         let mut generations = view.flushing.iter().chain([&view.active]);
         let is_in_memory = generations.any(|generation| {
             !generation.is_quiescent() || memtable_overlaps(&generation.memtable, tokens)
@@ -37,7 +37,7 @@ impl EngineInner {
         // Switch memtables, so that existing data is flushed separately from later writes.
         let position = self.log.with_lock(|tail| {
             if !view.active.is_idle() {
-                table.switch(&change, self.new_generation(id, tail));
+                table.switch(&change, self.memory.new_generation(id, tail));
             }
             tail
         });
@@ -45,22 +45,26 @@ impl EngineInner {
         self.commit(vec![Edit::Cleanup { table: id, position, tokens, sstables }])?;
         table.cleanup_count.fetch_add(1, Ordering::SeqCst);
         drop(change);
-        table.needs_compaction.store(true, Ordering::Release);
-        self.flush_signal.notify_all();
-        self.compaction_signal.notify_all();
+        self.flushes.signal.notify_all();
+        self.compactions.schedule(&table);
         Ok(())
     }
 
     /// Returns the SSTables with partitions in these token ranges. Corrupt files that may have some
     /// are included.
-    fn sstables_overlapping(&self, view: &TableView, tokens: &[(Token, Token)]) -> Vec<SsTableId> {
+    fn sstables_overlapping(
+        &self,
+        table: &Table,
+        view: &TableView,
+        tokens: &[(Token, Token)],
+    ) -> Vec<SsTableId> {
         let contains_tokens = |file: &&Arc<SsTable>| {
             let Some((lowest, highest)) = &file.stats().keys else { return false };
             let overlaps =
                 |(first, last): &&(Token, Token)| *first <= highest.token && lowest.token <= *last;
             tokens.iter().filter(overlaps).any(|(first, last)| {
                 self.next_token(file, *first)
-                    .inspect_err(|error| self.record_corruption(error))
+                    .inspect_err(|error| table.corruption.record(error, view.sstables()))
                     .map_or(true, |next| next.is_some_and(|next| next <= *last))
             })
         };
@@ -82,35 +86,33 @@ impl EngineInner {
     }
 
     pub(super) fn has_pending_cleanup(&self, id: TableId) -> Result<bool> {
-        let _close_guard = self.block_close();
-        self.check_not_closed()?;
-        let table = self.table(id)?;
+        let _close_guard = self.lifecycle.block_close();
+        self.lifecycle.check_not_closed()?;
+        let table = self.tables.get(id)?;
         let _change = table.lock_for_change();
         let state = self.manifest.state();
         let table_state =
             state.tables.get(&id).filter(|table_state| !table_state.cleanups.is_empty());
         let Some(table_state) = table_state else { return Ok(false) };
         let (view, position) = (table.view.load(), table_state.last_cleanup_position());
-        if let Some(file) =
-            view.sstables().iter().find(|file| needs_cleanup(table_state, file.id()))
+        if let Some(file) = view.sstables().iter().find(|file| table_state.needs_cleanup(file.id()))
         {
-            if let Some((_, cause)) = table.corruptions().get(&file.id()) {
+            if let Some(cause) = table.corruption.cause(file.id()) {
                 let message = "cannot clean up a corrupt SSTable; quarantine it first";
                 let error = Error::new(ErrorKind::Corrupt, format!("{message}: {cause}"));
-                return Err(error.at_file(file.path(), None));
+                return Err(error.at_file(file.path(), None).in_table(table.name()));
             }
             return Ok(true);
         }
         // After a restart, replay has put the data into the active memtable.
         if view.active.may_contain_up_to(position) {
-            table.needs_flush.store(true, Ordering::Release);
-            self.flush_signal.notify_all();
+            self.flushes.request([&table]);
             return Ok(true);
         }
         if view.flushing.iter().any(|generation| generation.start < position) {
             return Ok(true);
         }
-        if view.unreadable.iter().any(|file| needs_cleanup(table_state, file.id)) {
+        if view.unreadable.iter().any(|file| table_state.needs_cleanup(file.id)) {
             // Keep the cleanup record, since the file may be restored with the stale partitions.
             return Ok(false);
         }
@@ -120,48 +122,6 @@ impl EngineInner {
         self.commit(vec![covered, Edit::CleanupComplete { table: id, position }])?;
         Ok(false)
     }
-
-    /// Returns the token ranges to remove from `file`.
-    pub(crate) fn cleanup_ranges_for_sstable(&self, table: &Table, file: &SsTable) -> TokenRanges {
-        let state = self.manifest.state();
-        let table_state = state.tables.get(&table.id);
-        table_state.map_or_else(Vec::new, |table_state| {
-            table_state.cleanup_ranges_in_sstable(file.id()).collect()
-        })
-    }
-
-    /// Returns the token ranges to remove from a memtable that ends at `end`.
-    pub(super) fn cleanup_ranges_for_memtable(
-        &self,
-        table: &Table,
-        end: LogPosition,
-    ) -> TokenRanges {
-        let state = self.manifest.state();
-        let table_state = state.tables.get(&table.id);
-        table_state
-            .map_or_else(Vec::new, |table_state| table_state.cleanup_ranges_in_log(end).collect())
-    }
-
-    /// Returns the files that still need cleanup, smallest first.
-    pub(super) fn sstables_needing_cleanup<'a>(
-        &self,
-        table: &Table,
-        files: &[&'a Arc<SsTable>],
-    ) -> Vec<&'a Arc<SsTable>> {
-        let state = self.manifest.state();
-        let table_state =
-            state.tables.get(&table.id).filter(|table_state| !table_state.cleanups.is_empty());
-        let Some(table_state) = table_state else { return Vec::new() };
-        let files_to_clean =
-            files.iter().copied().filter(|file| needs_cleanup(table_state, file.id()));
-        let mut files_to_clean: Vec<&Arc<SsTable>> = files_to_clean.collect();
-        files_to_clean.sort_by_key(|file| file.file_bytes());
-        files_to_clean
-    }
-}
-
-fn needs_cleanup(table_state: &TableState, file: SsTableId) -> bool {
-    table_state.cleanups.iter().any(|cleanup| cleanup.sstables.contains(&file))
 }
 
 fn memtable_overlaps(memtable: &Memtable, tokens: &[(Token, Token)]) -> bool {

@@ -1,21 +1,17 @@
 //! Operator controls for requesting, monitoring and stopping compactions.
 
-use std::collections::BTreeMap;
-use std::path::Path;
-use std::sync::atomic::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::compaction_picker::{BACKLOG_THRESHOLD, candidate};
-use super::open::parse_id;
-use super::{Engine, EngineInner};
+use super::Engine;
 use crate::compaction::{
-    Candidate, CompactionProgress, CompactionRequest, CompactionScope, Reason,
+    Candidate, CompactionPlanner, CompactionProgress, CompactionScope, Reason, candidate,
 };
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::Result;
 use crate::model::{TableId, Token};
 
-/// Delay before automatic compaction resumes after a failure or a stop.
-const RETRY_AFTER: Duration = Duration::from_secs(60);
+/// A table with more pending compactions than this has a backlog.
+const BACKLOG_THRESHOLD: usize = 2;
 /// Minimum progress required to estimate the remaining time.
 const ESTIMATE_PROGRESS_MIN: f64 = 0.001;
 
@@ -80,13 +76,13 @@ impl Engine {
     /// Requests a major compaction of a table into one sorted run. Background jobs process it one
     /// token range at a time.
     pub fn compact(&self, table: TableId) -> Result<()> {
-        self.shared.request_compaction(table, CompactionScope::All)
+        self.request_compaction(table, CompactionScope::All)
     }
 
     /// Requests a compaction of the SSTables that overlap the token range `(after, to]`. The range
     /// wraps around the ring if `to <= after`.
     pub fn compact_tokens(&self, table: TableId, after: Token, to: Token) -> Result<()> {
-        self.shared.request_compaction(table, CompactionScope::Tokens(after, to))
+        self.request_compaction(table, CompactionScope::Tokens(after, to))
     }
 
     /// Requests a compaction of the named SSTables, grouped by table, and returns the affected
@@ -98,30 +94,19 @@ impl Engine {
     pub fn compact_files(&self, files: &[String]) -> Result<Vec<TableId>> {
         let mut by_table = BTreeMap::<TableId, _>::new();
         for file in files {
-            let name = Path::new(file).file_name().and_then(|name| name.to_str()).unwrap_or(file);
-            let id = parse_id(name).ok_or_else(|| {
-                Error::invalid(format!("{file:?} is not a valid SSTable file name"))
-            })?;
-            let tables = self.shared.tables.load();
-            let table =
-                tables.values().find(|table| table.view.load().contains(id)).ok_or_else(|| {
-                    Error::new(
-                        ErrorKind::NotFound,
-                        format!("SSTable {name} not found in any table"),
-                    )
-                })?;
-            by_table.entry(table.id).or_insert_with(std::collections::BTreeSet::new).insert(id);
+            let (table, id) = self.shared.tables.find_sstable(file)?;
+            by_table.entry(table.id).or_insert_with(BTreeSet::new).insert(id);
         }
         let tables = by_table.keys().copied().collect();
         for (table, files) in by_table {
-            self.shared.request_compaction(table, CompactionScope::Files(files))?;
+            self.request_compaction(table, CompactionScope::Files(files))?;
         }
         Ok(tables)
     }
 
     /// Returns whether a compaction of the table is running or requested.
     pub fn is_compacting(&self, table: TableId) -> bool {
-        self.shared.table(table).is_ok_and(|table| {
+        self.shared.tables.get(table).is_ok_and(|table| {
             let compactions = table.compactions();
             !compactions.requested.is_empty() || !compactions.busy.is_empty()
         })
@@ -140,13 +125,14 @@ impl Engine {
         let now = self.shared.trusted_clock.now().now;
         self.shared.tables.load().values().any(|table| {
             let is_enabled = table.options.load().compaction.enabled;
-            if !is_enabled || self.shared.is_compaction_postponed(table.id) {
+            if !is_enabled || self.shared.compactions.is_postponed(table.id) {
                 return false;
             }
             let view = table.view.load();
             let files: Vec<Candidate> =
                 view.sstables().iter().map(|file| candidate(file)).collect();
-            self.shared.strategy(table).pending(&files, now) > BACKLOG_THRESHOLD
+            CompactionPlanner::new(&self.shared, table).strategy().pending(&files, now)
+                > BACKLOG_THRESHOLD
         })
     }
 
@@ -172,12 +158,12 @@ impl Engine {
     /// Automatic compaction resumes after a minute unless the table's options disable it. Returns
     /// the number of compactions that were running or pending.
     pub fn stop_compactions(&self, table: Option<TableId>) -> Result<usize> {
-        self.shared.check_not_closed()?;
+        self.shared.lifecycle.check_not_closed()?;
         let mut stopped = 0;
         let tables = self.shared.tables.load();
         for table in tables.values().filter(|entry| table.is_none_or(|id| entry.id == id)) {
             // Postpone first, so that no new compaction starts.
-            self.shared.postpone_compaction(table.id);
+            self.shared.compactions.postpone(table.id);
             let mut compactions = table.compactions();
             let waiting = compactions.requested.iter().filter(|entry| !entry.has_started()).count();
             let count = compactions.running.len() + waiting;
@@ -187,46 +173,25 @@ impl Engine {
             compactions.running.iter().for_each(|entry| entry.stop());
             stopped += count;
         }
-        self.shared.compaction_signal.notify_all();
+        self.shared.compactions.signal.notify_all();
         Ok(stopped)
     }
 
     /// Limits the combined write rate of all compactions. Zero means unlimited.
     pub fn set_compaction_rate(&self, bytes_per_second: u64) {
-        self.shared.compaction_rate_limiter.set_rate(bytes_per_second);
-        self.shared.compaction_signal.notify_all();
+        self.shared.compactions.rate_limiter.set_rate(bytes_per_second);
+        self.shared.compactions.signal.notify_all();
     }
 
     /// Returns the limit set by [`Engine::set_compaction_rate`].
     pub fn compaction_rate(&self) -> u64 {
-        self.shared.compaction_rate_limiter.rate()
+        self.shared.compactions.rate_limiter.rate()
     }
-}
 
-impl EngineInner {
     fn request_compaction(&self, table: TableId, scope: CompactionScope) -> Result<()> {
-        self.check_not_closed()?;
-        let table = self.table(table)?;
-        let mut compactions = table.compactions();
-        let is_waiting = |entry: &CompactionRequest| !entry.has_started() && entry.scope == scope;
-        if !compactions.requested.iter().any(is_waiting) {
-            compactions.requested.push_back(CompactionRequest::new(scope));
-        }
-        drop(compactions);
-        self.claims.lock().compaction_not_before.remove(&table.id);
-        table.needs_compaction.store(true, Ordering::Release);
-        self.compaction_signal.notify_all();
+        self.shared.lifecycle.check_not_closed()?;
+        let table = self.shared.tables.get(table)?;
+        self.shared.compactions.request(&table, scope);
         Ok(())
-    }
-
-    /// Suspends automatic compaction of the table for [`RETRY_AFTER`].
-    pub(crate) fn postpone_compaction(&self, table: TableId) {
-        let until = self.clock.monotonic() + RETRY_AFTER;
-        self.claims.lock().compaction_not_before.insert(table, until);
-    }
-
-    pub(super) fn is_compaction_postponed(&self, table: TableId) -> bool {
-        let not_before = self.claims.lock().compaction_not_before.get(&table).copied();
-        not_before.is_some_and(|not_before| self.clock.monotonic() < not_before)
     }
 }

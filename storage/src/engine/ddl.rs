@@ -1,6 +1,5 @@
 //! Creating, altering, dropping and truncating tables.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -19,9 +18,9 @@ impl EngineInner {
         keyspace: KeyspaceId,
         options: TableOptions,
     ) -> Result<()> {
-        let _close_guard = self.block_close();
-        self.check_open()?;
-        let _ddl_guard = self.ddl.lock();
+        let _close_guard = self.lifecycle.block_close();
+        self.lifecycle.check_open()?;
+        let ddl = self.tables.lock_for_ddl();
         if self.tables.load().contains_key(&id) {
             return self.alter_table(id, options);
         }
@@ -30,22 +29,19 @@ impl EngineInner {
             self.create_table_directory(id)?;
             self.commit(vec![Edit::CreateTable { table: id, keyspace, position }])?;
         } else {
-            let message = format!(
-                "table {} exists on disk but was not listed when the engine was opened; \
-                 reopen the engine with the table, or drop it",
-                id.0
-            );
-            return Err(Error::invalid(message));
+            let message = "the table exists on disk but was not listed when the engine was opened; \
+                           reopen the engine with the table, or drop it";
+            return Err(Error::invalid(message).in_table(options.display_name(id)));
         }
-        let active = self.new_generation(id, position);
+        let active = self.memory.new_generation(id, position);
         let table = Table::new(id, keyspace, options, active, Vec::new(), Vec::new());
-        self.update_tables(|tables| {
+        self.tables.update(&ddl, |tables| {
             tables.insert(id, table);
         });
         Ok(())
     }
 
-    pub(super) fn create_table_directory(&self, id: TableId) -> Result<()> {
+    fn create_table_directory(&self, id: TableId) -> Result<()> {
         let directory = self.manifest.directory();
         let path = directory.table(id);
         let io = |error| Error::io("creating a table's directory", &path, error);
@@ -55,18 +51,17 @@ impl EngineInner {
     }
 
     pub(super) fn alter_table(&self, id: TableId, options: TableOptions) -> Result<()> {
-        let table = self.table(id)?;
+        let table = self.tables.get(id)?;
         table.set_options(options);
         table.compactions().last_expired_check = None;
-        table.needs_compaction.store(true, Ordering::Release);
-        self.compaction_signal.notify_all();
+        self.compactions.schedule(&table);
         Ok(())
     }
 
     pub(super) fn drop_table(&self, id: TableId) -> Result<()> {
-        let _close_guard = self.block_close();
-        self.check_open()?;
-        let _ddl_guard = self.ddl.lock();
+        let _close_guard = self.lifecycle.block_close();
+        self.lifecycle.check_open()?;
+        let ddl = self.tables.lock_for_ddl();
         let table = self.tables.load().get(&id).cloned();
         if table.is_none() && !self.manifest.state().tables.contains_key(&id) {
             return Ok(());
@@ -77,15 +72,15 @@ impl EngineInner {
             self.commit(vec![Edit::DropTable { table: id, position }])?;
             table.is_dropped.store(true, Ordering::Release);
             table.abandon_pins();
-            self.flush_signal.notify_all();
-            let next = self.new_generation(id, position);
+            self.flushes.signal.notify_all();
+            let next = self.memory.new_generation(id, position);
             let view = self.log.with_lock(|_| table.clear(&change, next));
             view.sstables().iter().for_each(|file| self.cache.evict_table(file.handle()));
         } else {
             let position = self.log.with_lock(|tail| tail);
             self.commit(vec![Edit::DropTable { table: id, position }])?;
         }
-        self.update_tables(|tables| {
+        self.tables.update(&ddl, |tables| {
             tables.remove(&id);
         });
         self.remove_directory(id)?;
@@ -93,7 +88,7 @@ impl EngineInner {
     }
 
     /// Removes the directory of a table that the manifest records as dropped.
-    pub(super) fn remove_directory(&self, id: TableId) -> Result<()> {
+    fn remove_directory(&self, id: TableId) -> Result<()> {
         let directory = self.manifest.directory();
         let path = directory.table(id);
         if !directory.exists(&path)? {
@@ -106,9 +101,9 @@ impl EngineInner {
     }
 
     pub(super) fn truncate(&self, id: TableId, at: u64) -> Result<()> {
-        let _close_guard = self.block_close();
-        self.check_open()?;
-        let table = self.table(id)?;
+        let _close_guard = self.lifecycle.block_close();
+        self.lifecycle.check_open()?;
+        let table = self.tables.get(id)?;
         let change = table.lock_for_change();
         let truncation = |position, view: &TableView| {
             let open = view.sstables().iter().map(|file| file.id());
@@ -125,13 +120,14 @@ impl EngineInner {
             self.manifest.reserve(&truncation(LogPosition(u64::MAX), &table.view.load()))?;
         let (position, view) = self.log.with_lock(|tail| {
             table.truncated_at.fetch_max(at, Ordering::SeqCst);
-            (tail, table.clear(&change, self.new_generation(id, tail)))
+            (tail, table.clear(&change, self.memory.new_generation(id, tail)))
         });
         table.abandon_pins();
-        self.flush_signal.notify_all();
+        self.flushes.signal.notify_all();
         reserved.commit(&truncation(position, &view)).inspect_err(|error| {
             // Readers have already seen the empty table, but a restart may bring the data back.
-            self.health.fail(Arc::new(Error::invalid(format!("truncating failed: {error}"))));
+            let cause = Error::invalid(format!("truncating failed: {error}"));
+            self.lifecycle.fail(Arc::new(cause.in_table(table.name())));
         })?;
         self.propagate_manifest_failure();
         drop(change);
@@ -147,15 +143,8 @@ impl EngineInner {
     }
 
     pub(super) fn restore_truncation_time(&self, id: TableId, at: u64) -> Result<()> {
-        let table = self.table(id)?;
+        let table = self.tables.get(id)?;
         self.log.with_lock(|_| table.truncated_at.fetch_max(at, Ordering::SeqCst));
         Ok(())
-    }
-
-    /// Replaces the table map. The caller must hold `ddl`.
-    fn update_tables(&self, change: impl FnOnce(&mut BTreeMap<TableId, Arc<Table>>)) {
-        let mut tables = BTreeMap::clone(&self.tables.load());
-        change(&mut tables);
-        self.tables.store(Arc::new(tables));
     }
 }

@@ -8,28 +8,26 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::{EngineInner, FlushClaim, JobStep, MemtableGeneration, Table};
+use super::flush_scheduler::FlushClaim;
+use super::memory::MemtableGeneration;
+use super::{EngineInner, JobStep, Table};
 use crate::compaction::{PurgePolicy, Rewriter, ShardedWriter};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::Result;
 use crate::manifest::Edit;
 use crate::model::{LogPosition, TableId};
 use crate::read::Budget;
-use crate::sstable::{BlockingAccess, SsTable, WriterOptions};
+use crate::sstable::{BlockingAccess, SsTable};
 
 /// Poll interval while waiting for writers. They finish within microseconds, and the last one also
 /// notifies the flush signal.
 const WRITER_POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// Backoff after a failure, such as a full disk.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// A flush in progress.
 pub(super) struct FlushJob {
-    table: Arc<Table>,
-    not_before: Option<Duration>,
     /// For a memtable filled by replay, the log intervals contained in it or in SSTables.
     replayed: Option<Vec<LogInterval>>,
     stage: FlushStage,
-    _claim: FlushClaim,
+    claim: FlushClaim,
 }
 
 /// Start and end of a range of log positions.
@@ -51,22 +49,14 @@ struct FlushTarget {
 }
 
 impl FlushJob {
-    pub(super) fn new(
-        table: Arc<Table>,
-        claim: FlushClaim,
-        not_before: Option<Duration>,
-    ) -> FlushJob {
-        FlushJob { table, not_before, replayed: None, stage: FlushStage::Switch, _claim: claim }
+    pub(super) fn new(claim: FlushClaim) -> FlushJob {
+        FlushJob { replayed: None, stage: FlushStage::Switch, claim }
     }
 
     /// Creates the flush of a switched memtable that was filled by replay. `covered` lists the log
     /// intervals contained in it or in SSTables.
-    pub(super) fn for_replay(
-        table: Arc<Table>,
-        claim: FlushClaim,
-        covered: Vec<LogInterval>,
-    ) -> FlushJob {
-        FlushJob { replayed: Some(covered), ..FlushJob::new(table, claim, None) }
+    pub(super) fn for_replay(claim: FlushClaim, covered: Vec<LogInterval>) -> FlushJob {
+        FlushJob { replayed: Some(covered), ..FlushJob::new(claim) }
     }
 
     pub(super) fn step(
@@ -74,42 +64,31 @@ impl FlushJob {
         shared: &Arc<EngineInner>,
         budget: &mut Budget,
     ) -> Result<JobStep> {
-        if let Some(at) = self.not_before
+        if let Some(at) = self.claim.not_before
             && shared.clock.monotonic() < at
         {
             return Ok(JobStep::WaitUntil(at));
         }
         let result = self.advance(shared, budget);
-        let result = self.table.cancel_if_dropped(result);
-        let mut claims = shared.claims.lock();
+        let result = self.claim.table.finish_step(result);
         match &result {
-            Ok(JobStep::Done) => {
-                claims.flush_not_before.remove(&self.table.id);
-                claims.disk_full_errors.remove(&self.table.id);
-            }
+            Ok(JobStep::Done) => self.claim.record_success(),
             Ok(JobStep::Again | JobStep::WaitUntil(_)) => {}
             Err(error) => {
-                let retry_at = shared.clock.monotonic() + RETRY_AFTER;
-                claims.flush_not_before.insert(self.table.id, retry_at);
-                if error.kind() == ErrorKind::DiskFull {
-                    let cause = Error::new(ErrorKind::DiskFull, error.to_string());
-                    claims.disk_full_errors.insert(self.table.id, Arc::new(cause));
-                }
                 shared.metrics.flush_failures.add(1);
-                // Let waiters observe the failure.
-                shared.flush_signal.notify_all();
+                self.claim.record_failure(error);
             }
         }
         result
     }
 
     fn advance(&mut self, shared: &Arc<EngineInner>, budget: &mut Budget) -> Result<JobStep> {
-        if self.table.is_dropped() {
+        if self.claim.table.is_dropped() {
             return Ok(JobStep::Done);
         }
         match &mut self.stage {
             FlushStage::Switch => {
-                let Some(mut flushing) = switch(shared, &self.table) else {
+                let Some(mut flushing) = switch(shared, &self.claim.table) else {
                     return Ok(JobStep::Done);
                 };
                 if let Some(replayed) = self.replayed.take() {
@@ -128,8 +107,8 @@ impl FlushJob {
                     shared.log.sync()?;
                 }
                 let flushing = flushing.clone();
-                let cleanup_count = self.table.cleanup_count.load(Ordering::SeqCst);
-                let rewrite = start_rewrite(shared, &self.table, &flushing);
+                let cleanup_count = self.claim.table.cleanup_count.load(Ordering::SeqCst);
+                let rewrite = start_rewrite(shared, &self.claim.table, &flushing);
                 self.stage = FlushStage::Write(flushing, Box::new(rewrite), cleanup_count);
                 Ok(JobStep::Again)
             }
@@ -139,7 +118,7 @@ impl FlushJob {
                     return Ok(JobStep::Again);
                 }
                 let files = rewrite.output.finish()?;
-                if finish(shared, &self.table, flushing, files, *cleanup_count)? {
+                if finish(shared, &self.claim.table, flushing, files, *cleanup_count)? {
                     return Ok(JobStep::Done);
                 }
                 self.stage = FlushStage::AwaitWriters(flushing.clone());
@@ -159,7 +138,9 @@ fn switch(shared: &EngineInner, table: &Table) -> Option<FlushTarget> {
         if view.active.is_idle() {
             return None;
         }
-        shared.log.with_lock(|tail| table.switch(&change, shared.new_generation(table.id, tail)));
+        shared
+            .log
+            .with_lock(|tail| table.switch(&change, shared.memory.new_generation(table.id, tail)));
     }
     let view = table.view.load();
     let generation = view.flushing.first()?.clone();
@@ -176,7 +157,7 @@ fn start_rewrite(shared: &EngineInner, table: &Table, flushing: &FlushTarget) ->
     // A memtable filled by replay may end anywhere, but replay has already omitted cleaned-up
     // ranges.
     let end = flushing.covered.iter().map(|(_, end)| *end).max().unwrap_or(flushing.end);
-    let cleanup_ranges = shared.cleanup_ranges_for_memtable(table, end);
+    let cleanup_ranges = shared.manifest.state().cleanup_ranges_in_log(table.id, end);
     Rewriter::flush(flushing.generation.memtable.clone(), output)
         .with_cleanup_ranges(vec![cleanup_ranges])
 }
@@ -211,8 +192,7 @@ fn finish(
     drop(change);
     shared.metrics.flushes.add(1);
     shared.metrics.flush_bytes.add(files.iter().map(|file| file.file_bytes()).sum());
-    table.needs_compaction.store(true, Ordering::Release);
-    shared.compaction_signal.notify_all();
+    shared.compactions.schedule(table);
     shared.recycle_log().map(|()| true)
 }
 
@@ -229,76 +209,4 @@ pub(crate) fn sstable_added_edits(
         last: last.token,
     });
     std::iter::once(Edit::AddSsTable { table, id, file_bytes }).chain(tokens)
-}
-
-impl EngineInner {
-    /// Creates a memtable for log records from `start` onwards.
-    pub(super) fn new_generation(
-        &self,
-        table: TableId,
-        start: LogPosition,
-    ) -> Arc<MemtableGeneration> {
-        MemtableGeneration::new(table, self.options.memtable_shards, start, self.memory.clone())
-    }
-
-    pub(crate) fn writer_options(&self, table: &Table) -> WriterOptions {
-        let options = table.options.load();
-        WriterOptions {
-            compression: options.compression,
-            compression_level: options.compression_level,
-            compress_ratio_min: options.compress_ratio_min,
-            bloom_fp_chance: options.bloom_fp_chance,
-            block_bytes: options.block_bytes.unwrap_or(self.options.block_bytes),
-            origin: self.options.host_id,
-            written_at: u32::try_from(self.trusted_clock.now().now).unwrap_or(0),
-            ..WriterOptions::new(table.id)
-        }
-    }
-
-    /// Commits edits that add `files`, and deletes the files if the commit definitely did not take
-    /// effect.
-    pub(crate) fn commit_files(&self, edits: Vec<Edit>, files: &[Arc<SsTable>]) -> Result<()> {
-        let committed = self.commit(edits);
-        if committed.is_err() && self.manifest.failure().is_none() {
-            // The commit error is more informative than a removal error.
-            let _ = self.remove_files(files);
-        }
-        committed
-    }
-
-    /// Appends the trusted time and the durable log position to `edits`.
-    pub(super) fn with_clock_and_log_edits(&self, mut edits: Vec<Edit>) -> Vec<Edit> {
-        let time = self.trusted_clock.now();
-        if !time.is_suspended {
-            edits.push(Edit::Time { seconds: time.now });
-        }
-        edits.push(Edit::LogDurable { position: self.log.durable() });
-        edits
-    }
-
-    /// Commits `edits` along with the trusted time and the durable log position.
-    pub(crate) fn commit(&self, edits: Vec<Edit>) -> Result<()> {
-        let committed = self.manifest.commit(&self.with_clock_and_log_edits(edits));
-        self.propagate_manifest_failure();
-        committed
-    }
-
-    /// Fails the engine if the manifest has failed, which can happen even after a successful
-    /// commit.
-    pub(super) fn propagate_manifest_failure(&self) {
-        if let Some(cause) = self.manifest.failure() {
-            self.health.fail(cause);
-        }
-    }
-
-    /// Deletes SSTables that neither the engine nor the manifest references.
-    pub(crate) fn remove_files(&self, files: &[Arc<SsTable>]) -> Result<()> {
-        for file in files {
-            self.cache.evict_table(file.handle());
-            let disk = &self.manifest.directory().disk;
-            let removed = disk.remove(file.path());
-            removed.map_err(|e| Error::io("removing an SSTable", file.path(), e))?;
-        }
-        Ok(())
-    }
 }

@@ -43,8 +43,9 @@ pub enum JobStep {
 
 /// A background job in progress. It is safe to drop an unfinished job.
 pub struct Job {
-    shared: Arc<EngineInner>,
+    /// Declared first, so that partial output is deleted before the directory lock is released.
     work: JobState,
+    shared: Arc<EngineInner>,
 }
 
 /// Kind-specific job state.
@@ -62,8 +63,8 @@ impl Job {
 
     /// Runs one step of the job. An error ends the job, and its work is rescheduled later.
     pub fn step(&mut self, budget: &mut Budget) -> Result<JobStep> {
-        let _close_guard = self.shared.block_close();
-        if self.shared.is_closed() {
+        let _close_guard = self.shared.lifecycle.block_close();
+        if self.shared.lifecycle.is_closed() {
             return Ok(JobStep::Done);
         }
         match &mut self.work {
@@ -74,7 +75,7 @@ impl Job {
             }),
             JobState::Flush(job) => job.step(&self.shared, budget),
             JobState::Compaction(job) => job.step(&self.shared, budget),
-            JobState::Verification(job) => job.step(&self.shared),
+            JobState::Verification(job) => job.step(),
         }
     }
 }

@@ -5,17 +5,39 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use crate::memtable::Memtable;
 use crate::model::{LogPosition, TableId};
+use crate::options::Options;
 
-/// Tracks the total memory used by an engine's memtables.
+/// Creates an engine's memtables and tracks their total memory.
 #[derive(Debug)]
 pub(crate) struct MemtablePool {
+    shards: usize,
     bytes_max: usize,
     bytes: AtomicUsize,
 }
 
 impl MemtablePool {
-    pub(crate) fn new(bytes_max: usize) -> MemtablePool {
-        MemtablePool { bytes_max: bytes_max.max(1), bytes: AtomicUsize::new(0) }
+    pub(crate) fn new(options: &Options) -> Arc<MemtablePool> {
+        let (shards, bytes_max) =
+            (options.memtable_shards, options.memtable_total_bytes_max.max(1));
+        Arc::new(MemtablePool { shards, bytes_max, bytes: AtomicUsize::new(0) })
+    }
+
+    /// Creates a memtable for log records from `start` onwards.
+    pub(crate) fn new_generation(
+        self: &Arc<Self>,
+        table: TableId,
+        start: LogPosition,
+    ) -> Arc<MemtableGeneration> {
+        Arc::new(MemtableGeneration {
+            memtable: Arc::new(Memtable::new(table, self.shards, start)),
+            start,
+            min_position: AtomicU64::new(start.0),
+            has_had_writer: AtomicBool::new(false),
+            writers: AtomicUsize::new(0),
+            is_switched: AtomicBool::new(false),
+            accounted: AtomicUsize::new(0),
+            memory: self.clone(),
+        })
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -53,24 +75,6 @@ pub(crate) struct MemtableGeneration {
 }
 
 impl MemtableGeneration {
-    pub(crate) fn new(
-        table: TableId,
-        shards: usize,
-        start: LogPosition,
-        memory: Arc<MemtablePool>,
-    ) -> Arc<MemtableGeneration> {
-        Arc::new(MemtableGeneration {
-            memtable: Arc::new(Memtable::new(table, shards, start)),
-            start,
-            min_position: AtomicU64::new(start.0),
-            has_had_writer: AtomicBool::new(false),
-            writers: AtomicUsize::new(0),
-            is_switched: AtomicBool::new(false),
-            accounted: AtomicUsize::new(0),
-            memory,
-        })
-    }
-
     /// Registers a writer whose record ends at `end`. Called under the log's append lock, and
     /// therefore never after the switch.
     pub(crate) fn register_writer(self: &Arc<MemtableGeneration>, end: LogPosition) -> WriterGuard {

@@ -20,22 +20,22 @@
 //! Lock order: a table's change lock, the log's append lock, the manifest. Reads and writes never
 //! take the first or the last.
 
-mod claim;
 mod cleanup;
 mod clock;
-mod compaction_picker;
+mod compaction_scheduler;
 mod compactions;
 mod corruption;
 mod ddl;
-mod estimate;
 mod fault_injection;
 mod flush;
-mod flush_picker;
-mod health;
+mod flush_scheduler;
 mod job;
+mod lifecycle;
 mod memory;
 mod open;
 mod operations;
+mod quarantine;
+mod registry;
 mod replay;
 mod restore;
 mod snapshot;
@@ -44,17 +44,14 @@ mod table;
 mod verify;
 mod write;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use arc_swap::ArcSwap;
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
 use helenus_platform::random::Random;
 use helenus_platform::signal::Signal;
-use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 pub use compactions::{AbortedCompactions, RunningCompaction};
 pub use corruption::CorruptSsTable;
@@ -67,8 +64,8 @@ pub use stats::TableStats;
 pub(crate) use table::TableView;
 pub use write::WriteOutcome;
 
-use crate::compaction::RateLimiter;
-use crate::error::{Error, ErrorKind, Result};
+use crate::compaction::{CompactionJob, DiskSpace};
+use crate::error::{Error, Result};
 use crate::log::CommitLog;
 use crate::manifest::{Edit, Manifest};
 use crate::metrics::Metrics;
@@ -78,17 +75,19 @@ use crate::read::{
     BlockList, Budget, Cursor, ReadCommand, ReadContext, ReadExplanation, ReadStatus, Sink,
 };
 use crate::replica::ReplicaRead;
-use crate::sstable::BlockCache;
-pub(crate) use claim::{Claims, FlushClaim};
+use crate::sstable::{BlockCache, SsTable, WriterOptions};
 pub(crate) use clock::{PurgeTime, TrustedClock};
+use compaction_scheduler::CompactionScheduler;
 pub(crate) use corruption::UnreadableSsTable;
+use flush::FlushJob;
 pub(crate) use flush::sstable_added_edits;
-use health::Health;
+use flush_scheduler::FlushScheduler;
 use job::JobState;
-pub(crate) use memory::MemtableGeneration;
-use memory::MemtablePool;
+use lifecycle::Lifecycle;
+pub(crate) use memory::MemtablePool;
+use registry::{TableRegistry, table_not_found};
 pub(crate) use table::{CompactionState, Table};
-use verify::VerificationState;
+use verify::{VerificationState, VerifyJob};
 
 /// A handle to an open data directory. Cheap to clone.
 ///
@@ -99,7 +98,10 @@ pub struct Engine {
     shared: Arc<EngineInner>,
 }
 
-/// State shared by all [`Engine`] handles and jobs.
+/// The components shared by all [`Engine`] handles and jobs.
+///
+/// Each component owns and synchronizes its state. The methods of this type are the operations that
+/// must order changes across the commit log, the manifest and a table.
 pub(crate) struct EngineInner {
     // Immutable after open.
     pub(crate) options: Options,
@@ -112,73 +114,21 @@ pub(crate) struct EngineInner {
     pub(crate) memory: Arc<MemtablePool>,
     pub(crate) trusted_clock: TrustedClock,
     pub(crate) metrics: Metrics,
-    pub(crate) health: Health,
-    pub(crate) claims: Claims,
-    pub(crate) flush_signal: Signal,
-    pub(crate) compaction_signal: Signal,
-    pub(crate) compaction_rate_limiter: RateLimiter,
-    /// Input bytes that running compactions have yet to process.
-    pub(crate) compacting_bytes: Arc<AtomicU64>,
+    pub(crate) tables: TableRegistry,
+    pub(crate) compactions: CompactionScheduler,
+    pub(crate) disk_space: DiskSpace,
+    flushes: Arc<FlushScheduler>,
+    lifecycle: Lifecycle,
     verify_signal: Signal,
-    /// [`OPEN`], [`DRAINED`] or [`CLOSED`].
-    phase: AtomicU8,
-    /// Oldest log position still needed. Used only to compute the log's size.
-    log_start: AtomicU64,
     /// Set once log replay has finished.
     log_corruption: OnceLock<Vec<Error>>,
-    /// Copy-on-write; updated under `ddl`.
-    pub(crate) tables: ArcSwap<BTreeMap<TableId, Arc<Table>>>,
-
-    /// Serializes table creation and removal.
-    pub(crate) ddl: Mutex<()>,
-
-    /// Held for reading by anything that may write files. `close` takes it for writing, so nothing
-    /// is written after the directory lock is released.
-    close_lock: RwLock<()>,
 }
 
-/// Accepts writes.
-const OPEN: u8 = 0;
-/// Rejects writes; reads and background work continue.
-const DRAINED: u8 = 1;
-/// Rejects writes and runs no background work.
-const CLOSED: u8 = 2;
-
 impl EngineInner {
-    pub(crate) fn is_closed(&self) -> bool {
-        self.phase.load(Ordering::Acquire) == CLOSED
-    }
-
-    /// Returns a guard that must be held while writing files. Check `is_closed` only after
-    /// acquiring it.
-    pub(crate) fn block_close(&self) -> RwLockReadGuard<'_, ()> {
-        self.close_lock.read()
-    }
-
-    /// Fails if the engine is closed, drained or has failed.
-    pub(crate) fn check_open(&self) -> Result<()> {
-        match self.phase.load(Ordering::Acquire) {
-            OPEN => self.health.check(),
-            DRAINED => {
-                let message = "the node is drained and rejects writes until it is restarted";
-                Err(Error::new(ErrorKind::Closed, message))
-            }
-            _ => Err(Error::new(ErrorKind::Closed, "the engine is closed")),
-        }
-    }
-
-    /// Fails if the engine is closed or has failed. A drained engine passes, so background work
-    /// continues.
-    pub(crate) fn check_not_closed(&self) -> Result<()> {
-        if self.is_closed() { self.check_open() } else { self.health.check() }
-    }
-
-    pub(crate) fn table(&self, id: TableId) -> Result<Arc<Table>> {
-        let tables = self.tables.load();
-        tables.get(&id).cloned().ok_or_else(|| {
-            let message = format!("table with id {} not found", id.0);
-            Error::new(ErrorKind::NotFound, message)
-        })
+    /// Returns the disk-full error from the latest segment allocation or flush, if any. Both retry
+    /// every second.
+    fn disk_full(&self) -> Option<Arc<Error>> {
+        self.log.disk_full_error().or_else(|| self.flushes.disk_full_error(&self.tables))
     }
 
     /// Recycles commit log segments that are no longer needed.
@@ -193,7 +143,7 @@ impl EngineInner {
         };
         let covered = |id, start, end| state.covers(id, start, end) || is_flushed(id, end);
         self.log.recycle(&covered, &|gaps| self.commit_gaps(gaps))?;
-        self.update_log_start();
+        self.flushes.update_log_start(&self.log);
         Ok(())
     }
 
@@ -205,10 +155,65 @@ impl EngineInner {
         self.commit(vec![Edit::LogGaps { positions }])
     }
 
-    fn update_log_start(&self) {
-        let oldest = self.log.oldest_dirty().map(|(start, _)| start);
-        let start = oldest.unwrap_or_else(|| self.log.written());
-        self.log_start.store(start.0, Ordering::Relaxed);
+    pub(crate) fn writer_options(&self, table: &Table) -> WriterOptions {
+        let options = table.options.load();
+        WriterOptions {
+            compression: options.compression,
+            compression_level: options.compression_level,
+            compress_ratio_min: options.compress_ratio_min,
+            bloom_fp_chance: options.bloom_fp_chance,
+            block_bytes: options.block_bytes.unwrap_or(self.options.block_bytes),
+            origin: self.options.host_id,
+            written_at: u32::try_from(self.trusted_clock.now().now).unwrap_or(0),
+            ..WriterOptions::new(table.id)
+        }
+    }
+
+    /// Commits edits that add `files`, and deletes the files if the commit definitely did not take
+    /// effect.
+    pub(crate) fn commit_files(&self, edits: Vec<Edit>, files: &[Arc<SsTable>]) -> Result<()> {
+        let committed = self.commit(edits);
+        if committed.is_err() && self.manifest.failure().is_none() {
+            // The commit error is more informative than a removal error.
+            let _ = self.remove_files(files);
+        }
+        committed
+    }
+
+    /// Appends the trusted time and the durable log position to `edits`.
+    fn with_clock_and_log_edits(&self, mut edits: Vec<Edit>) -> Vec<Edit> {
+        let time = self.trusted_clock.now();
+        if !time.is_suspended {
+            edits.push(Edit::Time { seconds: time.now });
+        }
+        edits.push(Edit::LogDurable { position: self.log.durable() });
+        edits
+    }
+
+    /// Commits `edits` along with the trusted time and the durable log position.
+    pub(crate) fn commit(&self, edits: Vec<Edit>) -> Result<()> {
+        let committed = self.manifest.commit(&self.with_clock_and_log_edits(edits));
+        self.propagate_manifest_failure();
+        committed
+    }
+
+    /// Fails the engine if the manifest has failed, which can happen even after a successful
+    /// commit.
+    fn propagate_manifest_failure(&self) {
+        if let Some(cause) = self.manifest.failure() {
+            self.lifecycle.fail(cause);
+        }
+    }
+
+    /// Deletes SSTables that neither the engine nor the manifest references.
+    pub(crate) fn remove_files(&self, files: &[Arc<SsTable>]) -> Result<()> {
+        for file in files {
+            self.cache.evict_table(file.handle());
+            let disk = &self.manifest.directory().disk;
+            let removed = disk.remove(file.path());
+            removed.map_err(|e| Error::io("removing an SSTable", file.path(), e))?;
+        }
+        Ok(())
     }
 }
 
@@ -319,9 +324,7 @@ impl Engine {
         let shared = &self.shared;
         let context = ReadContext { cache: &shared.cache, metrics: &shared.metrics };
         let tables = shared.tables.load();
-        let Some(table) = tables.get(&command.table) else {
-            return Err(shared.table(command.table).err().unwrap_or_else(table_not_found));
-        };
+        let table = tables.get(&command.table).ok_or_else(|| table_not_found(command.table))?;
         if !cursor.iterator.is_suspended() {
             command.check()?;
             shared.metrics.reads.add(1);
@@ -332,7 +335,7 @@ impl Engine {
             let sstables = cursor.iterator.sstables();
             table.end_read(&mut cursor.tracker, &command.partitions, sstables, &*shared.clock);
         }
-        self.record_read_outcome(outcome)
+        self.record_read_outcome(table, outcome)
     }
 
     /// Resumes a replica read, like [`Engine::read`].
@@ -343,9 +346,7 @@ impl Engine {
         let context = ReadContext { cache: &shared.cache, metrics: &shared.metrics };
         let tables = shared.tables.load();
         let id = read.command().read.table;
-        let Some(table) = tables.get(&id) else {
-            return Err(shared.table(id).err().unwrap_or_else(table_not_found));
-        };
+        let table = tables.get(&id).ok_or_else(|| table_not_found(id))?;
         let mut tracker = read.tracker;
         if !read.iterator.is_suspended() {
             read.command().read.check()?;
@@ -361,12 +362,16 @@ impl Engine {
             table.end_read(&mut tracker, partitions, read.iterator.sstables(), &*shared.clock);
         }
         read.tracker = tracker;
-        self.record_read_outcome(outcome)
+        self.record_read_outcome(table, outcome)
     }
 
-    fn record_read_outcome(&self, outcome: Result<ReadStatus>) -> Result<ReadStatus> {
+    fn record_read_outcome(
+        &self,
+        table: &Table,
+        outcome: Result<ReadStatus>,
+    ) -> Result<ReadStatus> {
         let shared = &self.shared;
-        let read = outcome.inspect_err(|error| shared.record_corruption(error))?;
+        let read = outcome.map_err(|error| table.report_error(error))?;
         match &read {
             ReadStatus::NeedsBlocks(_) => shared.metrics.reads_waited.add(1),
             ReadStatus::TombstoneLimit => shared.metrics.reads_tombstone_limit.add(1),
@@ -379,7 +384,7 @@ impl Engine {
     pub fn fetch_replica(&self, blocks: BlockList, read: &mut ReplicaRead) -> Result<()> {
         self.shared.metrics.blocks_fetched.add(blocks.len() as u64);
         let fetched = read.iterator.fetch(blocks, &self.shared.cache);
-        fetched.inspect_err(|error| self.shared.record_corruption(error))
+        fetched.map_err(|error| self.shared.tables.report_error(error))
     }
 
     /// Returns the block cache shared by all tables.
@@ -389,7 +394,7 @@ impl Engine {
 
     /// Reports the sources that `command` would currently read, and why the others are skipped.
     pub fn explain_read(&self, command: &ReadCommand) -> Result<ReadExplanation> {
-        let table = self.shared.table(command.table)?;
+        let table = self.shared.tables.get(command.table)?;
         Ok(ReadExplanation::new(&table.view.load(), command))
     }
 
@@ -397,7 +402,7 @@ impl Engine {
     pub fn fetch(&self, blocks: BlockList, cursor: &mut Cursor) -> Result<()> {
         self.shared.metrics.blocks_fetched.add(blocks.len() as u64);
         let fetched = cursor.iterator.fetch(blocks, &self.shared.cache);
-        fetched.inspect_err(|error| self.shared.record_corruption(error))
+        fetched.map_err(|error| self.shared.tables.report_error(error))
     }
 
     /// Runs a read to completion, blocking on disk I/O as needed.
@@ -434,18 +439,22 @@ impl Engine {
 
     /// Returns the next job of the given kind, if one is due.
     pub fn next_job(&self, kind: JobKind) -> Option<Job> {
-        if self.shared.is_closed() {
+        let shared = &self.shared;
+        if shared.lifecycle.is_closed() {
             return None;
         }
         let work = match kind {
             JobKind::LogSync => Some(JobState::LogSync),
-            JobKind::Flush => self.shared.next_flush().map(|job| JobState::Flush(Box::new(job))),
-            JobKind::Compaction => {
-                self.shared.next_compaction().map(|job| JobState::Compaction(Box::new(job)))
+            JobKind::Flush => {
+                let claim = shared.flushes.claim_next(&shared.tables, &shared.log);
+                claim.map(|claim| JobState::Flush(Box::new(FlushJob::new(claim))))
             }
-            JobKind::Verification => {
-                self.shared.next_verification().map(|job| JobState::Verification(Box::new(job)))
-            }
+            JobKind::Compaction => shared.compactions.next_job(&shared.tables, |table, state| {
+                let job = CompactionJob::plan(shared, table, state)?;
+                Some(JobState::Compaction(Box::new(job)))
+            }),
+            JobKind::Verification => VerifyJob::claim_next(&shared.tables)
+                .map(|job| JobState::Verification(Box::new(job))),
         };
         work.map(|work| Job::new(&self.shared, work))
     }
@@ -454,8 +463,8 @@ impl Engine {
     pub fn work_signal(&self, kind: JobKind) -> &Signal {
         match kind {
             JobKind::LogSync => self.shared.log.work_signal(),
-            JobKind::Flush => &self.shared.flush_signal,
-            JobKind::Compaction => &self.shared.compaction_signal,
+            JobKind::Flush => &self.shared.flushes.signal,
+            JobKind::Compaction => &self.shared.compactions.signal,
             JobKind::Verification => &self.shared.verify_signal,
         }
     }
@@ -465,12 +474,23 @@ impl Engine {
     /// All earlier writes are in SSTables once `is_flushed` is true for the returned position.
     /// Recheck when `work_signal(JobKind::Flush)` is notified; the request need not be repeated.
     pub fn flush(&self, table: Option<TableId>) -> Result<LogPosition> {
-        self.shared.request_flush(table)
+        let shared = &self.shared;
+        shared.lifecycle.check_not_closed()?;
+        // Read the tail before the request. Otherwise a concurrent memtable switch could clear the
+        // request and leave later writes below the returned position unflushed.
+        let tail = shared.log.with_lock(|tail| tail);
+        match table {
+            Some(table) => shared.flushes.request([&shared.tables.get(table)?]),
+            None => shared.flushes.request(shared.tables.load().values()),
+        }
+        Ok(tail)
     }
 
     /// Returns whether all writes before `position` are in SSTables.
     pub fn is_flushed(&self, table: Option<TableId>, position: LogPosition) -> bool {
-        self.shared.is_flushed(table, position)
+        let tables = self.shared.tables.load();
+        let mut selected = tables.values().filter(|t| table.is_none_or(|table| table == t.id));
+        selected.all(|table| table.view.load().is_flushed(position))
     }
 
     /// Starts a snapshot of exactly the data written so far to the tables in `targets`.
@@ -487,13 +507,12 @@ impl Engine {
     /// Writes already in flight may still be applied, so keep flushing until `is_flushed` stays
     /// true.
     pub fn drain(&self) {
-        let phase = &self.shared.phase;
-        let _ = phase.compare_exchange(OPEN, DRAINED, Ordering::AcqRel, Ordering::Acquire);
+        self.shared.lifecycle.drain();
     }
 
     /// Whether [`Engine::drain`] has been called.
     pub fn is_drained(&self) -> bool {
-        self.shared.phase.load(Ordering::Acquire) == DRAINED
+        self.shared.lifecycle.is_drained()
     }
 
     /// Returns the SSTables known to be corrupt: those that could not be opened, and those in which
@@ -501,7 +520,7 @@ impl Engine {
     ///
     /// Only reads that need the corrupt data fail.
     pub fn corrupt_sstables(&self) -> Vec<CorruptSsTable> {
-        self.shared.corrupt_sstables()
+        self.shared.tables.load().values().flat_map(|table| table.corrupt_sstables()).collect()
     }
 
     /// Removes a corrupt SSTable from its table and returns the path where the file is preserved.
@@ -520,12 +539,19 @@ impl Engine {
     /// Requests background verification of every byte of a table's SSTables. Corruption is reported
     /// by [`Engine::corrupt_sstables`].
     pub fn verify(&self, table: TableId) -> Result<()> {
-        self.shared.request_verification(table)
+        self.shared.lifecycle.check_not_closed()?;
+        let table = self.shared.tables.get(table)?;
+        let state = &mut table.compactions().verification;
+        if *state == VerificationState::Idle {
+            *state = VerificationState::Requested;
+            self.shared.verify_signal.notify_all();
+        }
+        Ok(())
     }
 
     /// Returns whether verification of the table is pending or running.
     pub fn is_verifying(&self, table: TableId) -> bool {
-        let table = self.shared.table(table);
+        let table = self.shared.tables.get(table);
         table.is_ok_and(|table| table.compactions().verification != VerificationState::Idle)
     }
 
@@ -544,7 +570,7 @@ impl Engine {
         let shared = &self.shared;
         shared.metrics.memtable_bytes_now.set(shared.memory.bytes() as u64);
         let corrupt_count = |table: &Arc<Table>| {
-            (table.view.load().unreadable.len() + table.corruptions().len()) as u64
+            (table.view.load().unreadable.len() + table.corruption.count()) as u64
         };
         shared
             .metrics
@@ -562,7 +588,7 @@ impl Engine {
 
     /// Returns the fatal error, if any, that makes the engine reject writes until it is reopened.
     pub fn failure(&self) -> Option<Arc<Error>> {
-        self.shared.health.failure().or_else(|| self.shared.log.failed())
+        self.shared.lifecycle.failure().or_else(|| self.shared.log.failed())
     }
 
     /// Returns whether memtable space is exhausted until a flush completes.
@@ -583,13 +609,13 @@ impl Engine {
     /// threads.
     pub fn close(&self) -> Result<()> {
         let shared = &self.shared;
-        if shared.phase.swap(CLOSED, Ordering::AcqRel) == CLOSED {
+        if !shared.lifecycle.begin_close() {
             return Ok(());
         }
-        shared.flush_signal.notify_all();
-        shared.compaction_signal.notify_all();
+        shared.flushes.signal.notify_all();
+        shared.compactions.signal.notify_all();
         shared.verify_signal.notify_all();
-        let _exclusive = shared.close_lock.write();
+        let _exclusive = shared.lifecycle.exclude_writers();
         let closed = shared.log.close().and_then(|()| {
             // Record the segment list to detect files that go missing before the next open.
             let files = open::log_files(shared.manifest.directory())?;
@@ -598,8 +624,4 @@ impl Engine {
         shared.manifest.directory().release();
         closed
     }
-}
-
-fn table_not_found() -> Error {
-    Error::new(ErrorKind::NotFound, "table not found")
 }

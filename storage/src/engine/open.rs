@@ -12,33 +12,30 @@
 //! 6. Replay the log into memtables, skipping data that was flushed, truncated or dropped
 //!    (`replay`).
 
-use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::atomic::{AtomicU8, AtomicU64};
 use std::sync::{Arc, OnceLock};
 
-use arc_swap::ArcSwap;
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::{Disk, Entry};
 use helenus_platform::random::Random;
 use helenus_platform::signal::Signal;
-use parking_lot::{Mutex, RwLock};
 
+use super::compaction_scheduler::CompactionScheduler;
 use super::corruption::UnreadableSsTable;
-use super::health::Health;
-use super::memory::{MemtableGeneration, MemtablePool};
+use super::flush_scheduler::FlushScheduler;
+use super::lifecycle::Lifecycle;
+use super::memory::MemtablePool;
+use super::registry::{TableRegistry, Tables};
 use super::replay::replay;
-use super::{Claims, EngineInner, Table, TrustedClock, fault_injection};
-use crate::compaction::RateLimiter;
+use super::{EngineInner, Table, TrustedClock, fault_injection};
+use crate::compaction::DiskSpace;
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::{CommitLog, LogOptions, Replay};
 use crate::manifest::{Directory, Edit, Manifest, ManifestState, SsTableState};
 use crate::metrics::Metrics;
-use crate::model::{KeyspaceId, LogPosition, SsTableId, TableId};
+use crate::model::{KeyspaceId, LogPosition, TableId};
 use crate::options::{Options, TableOptions};
-use crate::sstable::{BlockCache, SsTable, UNFINISHED_SUFFIX, file_name};
-
-pub(super) type Tables = BTreeMap<TableId, Arc<Table>>;
+use crate::sstable::{BlockCache, SsTable, UNFINISHED_SUFFIX, file_name, parse_file_name};
 
 pub(super) fn open(
     options: Options,
@@ -54,12 +51,12 @@ pub(super) fn open(
     }
     let metrics = Metrics::default();
     let cache = BlockCache::new(options.block_cache_bytes as u64);
-    let memory = Arc::new(MemtablePool::new(options.memtable_total_bytes_max));
+    let memory = MemtablePool::new(&options);
     let mut tables = Tables::new();
     for (id, keyspace, table_options) in listed {
-        let (files, unreadable) = open_files(&manifest, *id, &cache)?;
-        let start = LogPosition::START;
-        let active = MemtableGeneration::new(*id, options.memtable_shards, start, memory.clone());
+        let (files, unreadable) = open_files(&manifest, *id, &cache)
+            .map_err(|error| error.in_table(table_options.display_name(*id)))?;
+        let active = memory.new_generation(*id, LogPosition::START);
         let table = Table::new(*id, *keyspace, table_options.clone(), active, files, unreadable);
         tables.insert(*id, table);
     }
@@ -68,6 +65,9 @@ pub(super) fn open(
     let state = manifest.state();
     let (gap, jump) = (options.clock_gap_max_seconds, options.clock_jump_max_seconds);
     let shared = Arc::new(EngineInner {
+        flushes: FlushScheduler::new(&options, clock.clone()),
+        compactions: CompactionScheduler::new(clock.clone()),
+        disk_space: DiskSpace::new(manifest.clone(), memory.clone(), options.segment_bytes),
         options,
         trusted_clock: TrustedClock::new(clock.clone(), state.time, gap, jump),
         clock,
@@ -76,19 +76,10 @@ pub(super) fn open(
         cache,
         memory,
         metrics,
-        health: Health::default(),
-        claims: Claims::default(),
-        flush_signal: Signal::new(),
-        compaction_signal: Signal::new(),
-        compaction_rate_limiter: RateLimiter::default(),
-        compacting_bytes: Arc::default(),
+        tables: TableRegistry::new(tables),
+        lifecycle: Lifecycle::default(),
         verify_signal: Signal::new(),
-        phase: AtomicU8::new(super::OPEN),
-        log_start: AtomicU64::new(0),
         log_corruption: OnceLock::new(),
-        tables: ArcSwap::from_pointee(tables),
-        ddl: Mutex::new(()),
-        close_lock: RwLock::new(()),
     });
     let corruption = replay(&shared, log_replay, &state)?;
     // Cannot fail: the engine is not shared yet.
@@ -115,9 +106,11 @@ fn create_new_tables(
     create_dir(&directory.tables())?;
     let position = state.last_position();
     let mut edits = Vec::new();
-    for (id, keyspace, _) in listed {
+    for (id, keyspace, options) in listed {
         if state.dropped.contains_key(id) {
-            return Err(Error::invalid(format!("table {} was already dropped", id.0)));
+            return Err(
+                Error::invalid("the table was already dropped").in_table(options.display_name(*id))
+            );
         }
         if !state.tables.contains_key(id) {
             create_dir(&directory.table(*id))?;
@@ -224,21 +217,10 @@ fn parse_table(entry: &Entry) -> Option<TableId> {
 /// Returns whether a file was written by this directory's engine but is not part of the table.
 fn is_orphan(state: &ManifestState, table: TableId, name: &str) -> bool {
     let finished = name.strip_suffix(UNFINISHED_SUFFIX).unwrap_or(name);
-    let Some(id) = parse_id(finished) else { return false };
+    let Some(id) = parse_file_name(finished) else { return false };
     let is_live = state.tables.get(&table).is_some_and(|t| t.sstables.contains_key(&id));
     let is_unfinished = finished.len() != name.len();
     state.is_own_id(&id) && (is_unfinished || !is_live)
-}
-
-/// Parses the id from an SSTable file name.
-pub(super) fn parse_id(name: &str) -> Option<SsTableId> {
-    let hex = name.get(..32)?;
-    let mut id = [0; 16];
-    for (index, byte) in id.iter_mut().enumerate() {
-        *byte = u8::from_str_radix(hex.get(index * 2..index * 2 + 2)?, 16).ok()?;
-    }
-    let id = SsTableId(id);
-    (file_name(id) == name).then_some(id)
 }
 
 fn open_log(

@@ -19,8 +19,8 @@ use helenus_platform::fork::ForkJob;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::flush::FlushJob;
-use super::open::Tables;
-use super::{EngineInner, FlushClaim, JobStep};
+use super::registry::Tables;
+use super::{EngineInner, JobStep};
 use crate::error::{Error, Result};
 use crate::log::{RecordView, Records, Replay, ReplaySegment};
 use crate::manifest::{IntervalSet, ManifestState};
@@ -250,11 +250,11 @@ impl Replayer<'_> {
             if table.view.load().active.memtable.is_empty() {
                 continue;
             }
-            let Some(claim) = FlushClaim::flush(self.shared, table.id) else { continue };
+            let Some(claim) = self.shared.flushes.claim(table) else { continue };
             let change = table.lock_for_change();
-            table.switch(&change, self.shared.new_generation(table.id, start));
+            table.switch(&change, self.shared.memory.new_generation(table.id, start));
             drop(change);
-            let mut job = FlushJob::for_replay(table.clone(), claim, covered.clone());
+            let mut job = FlushJob::for_replay(claim, covered.clone());
             while job.step(self.shared, &mut Budget::UNLIMITED.clone())? != JobStep::Done {}
             table.needs_flush.store(false, Ordering::Release);
         }

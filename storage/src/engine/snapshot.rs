@@ -56,10 +56,10 @@ impl EngineInner {
         self: &Arc<EngineInner>,
         targets: &[(TableId, PathBuf)],
     ) -> Result<Snapshot> {
-        self.check_not_closed()?;
+        self.lifecycle.check_not_closed()?;
         let mut tables = Vec::with_capacity(targets.len());
         for (id, dir) in targets {
-            tables.push((self.table(*id)?, dir.clone()));
+            tables.push((self.tables.get(*id)?, dir.clone()));
         }
         tables.sort_by_key(|(table, _)| table.id);
         tables.dedup_by_key(|(table, _)| table.id);
@@ -72,7 +72,7 @@ impl EngineInner {
                 // would receive later writes and be included in the snapshot along with them.
                 let would_wait = !view.flushing.is_empty() && view.active.start < tail;
                 if !view.active.is_idle() || would_wait {
-                    table.switch(change, self.new_generation(table.id, tail));
+                    table.switch(change, self.memory.new_generation(table.id, tail));
                 }
             }
             tail
@@ -85,7 +85,7 @@ impl EngineInner {
             table.link_pins(&change, self.manifest.directory().disk.as_ref());
             pins.push((table.clone(), pin));
         }
-        self.flush_signal.notify_all();
+        self.flushes.signal.notify_all();
         Ok(Snapshot { shared: self.clone(), position, pins })
     }
 }
@@ -109,15 +109,16 @@ impl Snapshot {
             match &*pin.linked() {
                 Some(Ok(linked)) => files.extend(linked.iter().cloned()),
                 Some(Err(error)) => {
-                    return Some(Err(Error::new(error.kind(), error.to_string())));
+                    return Some(Err(
+                        Error::new(error.kind(), error.to_string()).in_table(table.name())
+                    ));
                 }
-                None if self.shared.claims.lock().flush_not_before.contains_key(&table.id) => {
+                None if self.shared.flushes.has_failed(table.id) => {
                     let message = "snapshot failed because a required flush failed; see the log for the \
                         cause";
-                    let location = crate::error::ErrorLocation::Table(table.id);
-                    return Some(Err(Error::new(ErrorKind::Io, message).at(location)));
+                    return Some(Err(Error::new(ErrorKind::Io, message).in_table(table.name())));
                 }
-                None if self.shared.is_closed() => {
+                None if self.shared.lifecycle.is_closed() => {
                     return Some(Err(Error::new(ErrorKind::Closed, "the engine is closed")));
                 }
                 None => return None,
@@ -156,8 +157,7 @@ impl Table {
     pub(super) fn abandon_pins(&self) {
         for pin in self.pins().drain(..) {
             let message = "the table was truncated or dropped during the snapshot";
-            *pin.linked() =
-                Some(Err(Error::invalid(message).at(crate::error::ErrorLocation::Table(self.id))));
+            *pin.linked() = Some(Err(Error::invalid(message)));
         }
     }
 }

@@ -1,9 +1,9 @@
 //! Per-table stats.
 
-use super::compaction_picker::candidate;
 use super::{Engine, EngineInner, Table, TableLatencies};
+use crate::compaction::{CompactionPlanner, candidate};
 use crate::model::{TableId, Token};
-use crate::sstable::{PartitionSizes, SizeEstimate};
+use crate::sstable::{PartitionSizes, RowSketch, SizeEstimate};
 
 /// Size and activity stats for one table.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -50,7 +50,7 @@ pub struct TableStats {
 impl Engine {
     /// Returns the file names and sizes of a table's SSTables.
     pub fn table_files(&self, table: TableId) -> Vec<(String, u64)> {
-        let Ok(table) = self.shared.table(table) else { return Vec::new() };
+        let Ok(table) = self.shared.tables.get(table) else { return Vec::new() };
         let view = table.view.load();
         let open = view.sstables().iter().map(|file| (file.id(), file.file_bytes()));
         let unreadable = view.unreadable.iter().map(|file| (file.id, file.file_bytes));
@@ -60,67 +60,102 @@ impl Engine {
 
     /// Returns a table's stats, or `None` if it does not exist.
     pub fn table_stats(&self, table: TableId) -> Option<TableStats> {
-        self.shared.table(table).ok().map(|table| self.shared.table_stats(&table))
+        self.shared.tables.get(table).ok().map(|table| table_stats(&self.shared, &table))
     }
 
     /// Returns a table's recent operation latencies.
     pub fn table_latencies(&self, table: TableId) -> Option<TableLatencies> {
         let now = self.shared.clock.monotonic();
-        self.shared.table(table).ok().map(|table| TableLatencies::for_table(&table, now))
+        self.shared.tables.get(table).ok().map(|table| TableLatencies::for_table(&table, now))
     }
 
     /// Estimates the table's cumulative partition count and size up to each token, without disk
     /// I/O.
     pub fn extents(&self, table: TableId, tokens: &[Token]) -> Option<Vec<SizeEstimate>> {
-        self.shared.table(table).ok().map(|table| self.shared.extents(&table, tokens))
+        self.shared.tables.get(table).ok().map(|table| extents(&table, tokens))
     }
 
     /// Returns the table's partition size distribution. A partition counts once per SSTable that
     /// contains it.
     pub fn partition_sizes(&self, table: TableId) -> Option<PartitionSizes> {
-        self.shared.table(table).ok().map(|table| self.shared.partition_sizes(&table))
+        let view = self.shared.tables.get(table).ok()?.view.load();
+        let mut sizes = PartitionSizes::default();
+        view.sstables().iter().for_each(|sstable| sizes.merge(sstable.sizes()));
+        Some(sizes)
     }
 }
 
-impl EngineInner {
-    pub(super) fn table_stats(&self, table: &Table) -> TableStats {
-        let view = table.view.load();
-        let mut stats = TableStats {
-            sstables: (view.sstables().len() + view.unreadable.len()) as u64,
-            corrupt_sstables: table.corrupt_sstables().len() as u64,
-            sstable_bytes: view.unreadable.iter().map(|file| file.file_bytes).sum(),
-            reads: table.reads.count(),
-            scans: table.scans.count(),
-            writes: table.writes.count(),
-            ..TableStats::default()
-        };
-        for memtable in view.memtables() {
-            stats.memtables += 1;
-            stats.memtable_bytes += memtable.bytes() as u64;
+fn extents(table: &Table, tokens: &[Token]) -> Vec<SizeEstimate> {
+    let view = table.view.load();
+    let mut extents = vec![SizeEstimate::default(); tokens.len()];
+    // Overwritten rows appear in several files. The row sketches estimate the overlap.
+    let mut merged_sketch = RowSketch::default();
+    let mut total_rows = 0.0;
+    for sstable in view.sstables() {
+        for (extent, token) in extents.iter_mut().zip(tokens) {
+            let sstable_extent = sstable.estimate_up_to(*token);
+            extent.partitions += sstable_extent.partitions;
+            extent.bytes += sstable_extent.bytes;
         }
-        let mut candidates = Vec::new();
-        let mut droppable_bytes = 0.0;
-        for sstable in view.sstables() {
-            stats.sstable_bytes += sstable.file_bytes();
-            stats.partitions += sstable.stats().partitions;
-            stats.rows += sstable.stats().rows;
-            let largest = sstable.stats().largest_partition_bytes;
-            stats.largest_partition_bytes = stats.largest_partition_bytes.max(largest);
-            stats.tombstones += sstable.stats().tombstones();
-            let (heap_bytes, filter) = (sstable.heap_bytes() as u64, sstable.filter_bytes() as u64);
-            stats.filter_bytes += filter;
-            stats.index_bytes += heap_bytes - filter;
-            let ratio = self.purgeable_ratio(table, sstable);
-            droppable_bytes += ratio * sstable.file_bytes() as f64;
-            candidates.push(candidate(sstable));
-        }
-        stats.droppable_ratio = droppable_bytes / stats.sstable_bytes.max(1) as f64;
-        for progress in &table.compactions().running {
-            stats.compacting_bytes += progress.bytes;
-            stats.compacting_bytes_done += progress.done();
-        }
-        let now = self.trusted_clock.now().now;
-        stats.compactions_pending = self.strategy(table).pending(&candidates, now) as u64;
-        stats
+        total_rows += sstable.stats().row_sketch.count();
+        merged_sketch.merge(&sstable.stats().row_sketch);
     }
+    if view.sstables().len() > 1 && total_rows > 0.0 {
+        let distinct_ratio = (merged_sketch.count() / total_rows).min(1.0);
+        for extent in &mut extents {
+            extent.partitions *= distinct_ratio;
+            extent.bytes *= distinct_ratio;
+        }
+    }
+    for memtable in view.memtables().filter(|memtable| !memtable.is_empty()) {
+        let mean = memtable.bytes() as f64 / memtable.partitions().max(1) as f64;
+        for (extent, token) in extents.iter_mut().zip(tokens) {
+            let partitions = memtable.partitions_until(*token);
+            extent.partitions += partitions;
+            extent.bytes += partitions * mean;
+        }
+    }
+    extents
+}
+
+fn table_stats(shared: &EngineInner, table: &Table) -> TableStats {
+    let planner = CompactionPlanner::new(shared, table);
+    let view = table.view.load();
+    let mut stats = TableStats {
+        sstables: (view.sstables().len() + view.unreadable.len()) as u64,
+        corrupt_sstables: table.corrupt_sstables().len() as u64,
+        sstable_bytes: view.unreadable.iter().map(|file| file.file_bytes).sum(),
+        reads: table.reads.count(),
+        scans: table.scans.count(),
+        writes: table.writes.count(),
+        ..TableStats::default()
+    };
+    for memtable in view.memtables() {
+        stats.memtables += 1;
+        stats.memtable_bytes += memtable.bytes() as u64;
+    }
+    let mut candidates = Vec::new();
+    let mut droppable_bytes = 0.0;
+    for sstable in view.sstables() {
+        stats.sstable_bytes += sstable.file_bytes();
+        stats.partitions += sstable.stats().partitions;
+        stats.rows += sstable.stats().rows;
+        let largest = sstable.stats().largest_partition_bytes;
+        stats.largest_partition_bytes = stats.largest_partition_bytes.max(largest);
+        stats.tombstones += sstable.stats().tombstones();
+        let (heap_bytes, filter) = (sstable.heap_bytes() as u64, sstable.filter_bytes() as u64);
+        stats.filter_bytes += filter;
+        stats.index_bytes += heap_bytes - filter;
+        let ratio = planner.purgeable_ratio(sstable);
+        droppable_bytes += ratio * sstable.file_bytes() as f64;
+        candidates.push(candidate(sstable));
+    }
+    stats.droppable_ratio = droppable_bytes / stats.sstable_bytes.max(1) as f64;
+    for progress in &table.compactions().running {
+        stats.compacting_bytes += progress.bytes;
+        stats.compacting_bytes_done += progress.done();
+    }
+    let now = shared.trusted_clock.now().now;
+    stats.compactions_pending = planner.strategy().pending(&candidates, now) as u64;
+    stats
 }

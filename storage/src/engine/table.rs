@@ -10,13 +10,13 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::JobStep;
 use super::compactions::AbortedCompactions;
-use super::corruption::{CorruptionMap, UnreadableSsTable};
+use super::corruption::{CorruptSsTable, CorruptionTracker, UnreadableSsTable};
 use super::memory::MemtableGeneration;
 use super::operations::OperationStats;
 use super::snapshot::SnapshotPin;
 use super::verify::VerificationState;
 use crate::compaction::{CompactionProgress, CompactionRequest};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::memtable::Memtable;
 use crate::model::{DroppedColumns, KeyspaceId, LogPosition, SsTableId, TableId, Token};
 use crate::options::TableOptions;
@@ -65,6 +65,12 @@ impl TableView {
         }
     }
 
+    /// Returns whether all writes before `position` are in SSTables.
+    pub(super) fn is_flushed(&self, position: LogPosition) -> bool {
+        let mut generations = self.flushing.iter().chain(std::iter::once(&self.active));
+        !generations.any(|generation| generation.may_contain_up_to(position))
+    }
+
     /// Returns the start position of the oldest non-empty memtable.
     pub(crate) fn oldest_unflushed(&self) -> Option<LogPosition> {
         let mut generations = self.flushing.iter().chain(std::iter::once(&self.active));
@@ -100,12 +106,12 @@ pub(crate) struct Table {
     /// Range scans.
     pub(crate) scans: OperationStats,
     pub(crate) writes: OperationStats,
+    pub(crate) corruption: CorruptionTracker,
 
     /// Held while a change is committed to the manifest and then to `view`. Never taken by reads or
     /// writes.
     change_lock: Mutex<()>,
     compactions: Mutex<CompactionState>,
-    corruptions: Mutex<CorruptionMap>,
     /// Snapshots waiting for a flush of this table. Lock either alone or after `change_lock`.
     pins: Mutex<Vec<Arc<SnapshotPin>>>,
 }
@@ -159,7 +165,7 @@ impl Table {
             writes: OperationStats::default(),
             change_lock: Mutex::new(()),
             compactions: Mutex::new(CompactionState::default()),
-            corruptions: Mutex::new(CorruptionMap::new()),
+            corruption: CorruptionTracker::default(),
             pins: Mutex::new(Vec::new()),
         })
     }
@@ -173,9 +179,21 @@ impl Table {
         self.compactions.lock()
     }
 
-    /// Returns the corruption detected in open SSTables.
-    pub(crate) fn corruptions(&self) -> MutexGuard<'_, CorruptionMap> {
-        self.corruptions.lock()
+    /// Returns the name for messages.
+    pub(crate) fn name(&self) -> Arc<str> {
+        self.options.load().display_name(self.id)
+    }
+
+    /// Records any SSTable corruption that `error` reports, and adds the table's name to it.
+    #[cold]
+    pub(crate) fn report_error(&self, error: Error) -> Error {
+        self.corruption.record(&error, self.view.load().sstables());
+        error.in_table(self.name())
+    }
+
+    pub(super) fn corrupt_sstables(&self) -> Vec<CorruptSsTable> {
+        let view = self.view.load();
+        self.corruption.list(self.id, &self.name(), &view.unreadable, view.sstables())
     }
 
     pub(super) fn pins(&self) -> MutexGuard<'_, Vec<Arc<SnapshotPin>>> {
@@ -186,11 +204,15 @@ impl Table {
         self.is_dropped.load(Ordering::Acquire)
     }
 
-    /// Ends a job without an error if the table was dropped during its step.
+    /// Reports the error of a job step, or ends the job without one if the table was dropped.
     ///
     /// Dropping a table removes its directory without waiting for jobs that write to it.
-    pub(crate) fn cancel_if_dropped(&self, step: Result<JobStep>) -> Result<JobStep> {
-        if self.is_dropped() { Ok(JobStep::Done) } else { step }
+    pub(crate) fn finish_step(&self, step: Result<JobStep>) -> Result<JobStep> {
+        if self.is_dropped() {
+            Ok(JobStep::Done)
+        } else {
+            step.map_err(|error| self.report_error(error))
+        }
     }
 
     pub(crate) fn set_options(&self, options: TableOptions) {
@@ -234,7 +256,7 @@ impl Table {
     ) {
         let view = self.view.load_full();
         let sstables = replace_sstables(&view.sstables, removed, added);
-        self.corruptions().retain(|id, _| !removed.contains(id));
+        self.corruption.forget(|id| removed.contains(id));
         let remaining = view.unreadable.iter().filter(|file| !removed.contains(&file.id));
         let unreadable = remaining.cloned().collect();
         self.view.store(Arc::new(TableView { sstables, unreadable, ..TableView::clone(&view) }));
@@ -257,7 +279,7 @@ impl Table {
             unreadable,
             dropped_columns: view.dropped_columns.clone(),
         }));
-        self.corruptions().clear();
+        self.corruption.forget(|_| true);
         view
     }
 }

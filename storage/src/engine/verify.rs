@@ -3,7 +3,8 @@
 
 use std::sync::Arc;
 
-use super::{EngineInner, JobStep, Table};
+use super::registry::TableRegistry;
+use super::{JobStep, Table};
 use crate::error::{ErrorKind, Result};
 use crate::sstable::{SsTable, Verification};
 
@@ -25,8 +26,21 @@ pub(super) struct VerifyJob {
 }
 
 impl VerifyJob {
+    /// Claims the next requested verification.
+    pub(super) fn claim_next(tables: &TableRegistry) -> Option<VerifyJob> {
+        tables.load().values().find_map(|table| {
+            let state = &mut table.compactions().verification;
+            if *state != VerificationState::Requested {
+                return None;
+            }
+            *state = VerificationState::Running;
+            let remaining = table.view.load().sstables().to_vec();
+            Some(VerifyJob { table: table.clone(), remaining, progress: Verification::default() })
+        })
+    }
+
     /// Verifies the next chunk of the current SSTable.
-    pub(super) fn step(&mut self, shared: &EngineInner) -> Result<JobStep> {
+    pub(super) fn step(&mut self) -> Result<JobStep> {
         let Some(file) = self.remaining.last().filter(|_| !self.table.is_dropped()) else {
             return Ok(JobStep::Done);
         };
@@ -35,9 +49,9 @@ impl VerifyJob {
             Ok(false) => {}
             // Record the corruption and continue with the remaining files.
             Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::Io) => {
-                shared.record_corruption(&error);
+                self.table.corruption.record(&error, self.table.view.load().sstables());
             }
-            Err(error) => return Err(error),
+            Err(error) => return Err(error.in_table(self.table.name())),
         }
         self.remaining.pop();
         self.progress = Verification::default();
@@ -48,32 +62,5 @@ impl VerifyJob {
 impl Drop for VerifyJob {
     fn drop(&mut self) {
         self.table.compactions().verification = VerificationState::Idle;
-    }
-}
-
-impl EngineInner {
-    pub(super) fn request_verification(&self, table: crate::model::TableId) -> Result<()> {
-        self.check_not_closed()?;
-        let table = self.table(table)?;
-        let state = &mut table.compactions().verification;
-        if *state == VerificationState::Idle {
-            *state = VerificationState::Requested;
-            self.verify_signal.notify_all();
-        }
-        Ok(())
-    }
-
-    /// Claims the next requested verification.
-    pub(super) fn next_verification(&self) -> Option<VerifyJob> {
-        let tables = self.tables.load();
-        tables.values().find_map(|table| {
-            let state = &mut table.compactions().verification;
-            if *state != VerificationState::Requested {
-                return None;
-            }
-            *state = VerificationState::Running;
-            let remaining = table.view.load().sstables().to_vec();
-            Some(VerifyJob { table: table.clone(), remaining, progress: Verification::default() })
-        })
     }
 }

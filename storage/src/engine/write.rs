@@ -45,10 +45,10 @@ impl EngineInner {
         as_of: u64,
         deferred: bool,
     ) -> Result<WriteOutcome> {
-        self.check_open()?;
+        self.lifecycle.check_open()?;
         if self.memory.is_full() {
             self.metrics.writes_full.add(1);
-            self.wake_flush_worker();
+            self.flushes.signal_pressure();
             // Fail instead of waiting if a full disk prevents flushing.
             return match self.disk_full() {
                 Some(cause) => Err(memtables_full_error(&cause)),
@@ -93,8 +93,8 @@ impl EngineInner {
         }
         self.metrics.writes.add(1);
         self.metrics.write_bytes.add(mutations.iter().map(|bytes| bytes.len() as u64).sum());
-        if self.memory.is_half_full() || self.log_exceeds_limit(appended.end) {
-            self.wake_flush_worker();
+        if self.memory.is_half_full() || self.flushes.log_exceeds_limit(appended.end) {
+            self.flushes.signal_pressure();
         }
         Ok(WriteOutcome::Done { position: appended.end })
     }
@@ -146,7 +146,7 @@ impl EngineInner {
                 let table = match existing {
                     Some(index) => index,
                     None => {
-                        let table = self.table(update.table())?;
+                        let table = self.tables.get(update.table())?;
                         if table.keyspace != mutation.keyspace() {
                             let message = "mutation updates a table in another keyspace";
                             return Err(Error::invalid(message));
@@ -172,21 +172,8 @@ impl EngineInner {
         drop(guard);
         let is_large = bytes >= self.options.memtable_bytes_max && !is_awaited;
         if is_large && !table.needs_flush.swap(true, Ordering::AcqRel) || is_awaited {
-            self.flush_signal.notify_all();
+            self.flushes.signal.notify_all();
         }
-    }
-
-    /// Wakes the flush worker, at most once until it next polls.
-    pub(super) fn wake_flush_worker(&self) {
-        if !self.claims.flush_wakeup_pending.swap(true, Ordering::AcqRel) {
-            self.flush_signal.notify_all();
-        }
-    }
-
-    /// Returns whether the log ending at `tail` exceeds `log_bytes_max`.
-    pub(super) fn log_exceeds_limit(&self, tail: LogPosition) -> bool {
-        let start = self.log_start.load(Ordering::Relaxed);
-        tail.0.saturating_sub(start) > self.options.log_bytes_max
     }
 }
 

@@ -24,7 +24,7 @@ pub(crate) use directory::Directory;
 pub(crate) use edit::{Edit, TokenRanges};
 pub use inspect::{inspect, inspect_current, inspect_format};
 pub(crate) use intervals::IntervalSet;
-pub(crate) use state::{ManifestState, SsTableState, TableState};
+pub(crate) use state::{ManifestState, SsTableState};
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::SsTableId;

@@ -57,6 +57,11 @@ pub(crate) struct PendingCleanup {
 }
 
 impl TableState {
+    /// Returns whether a pending cleanup affects the SSTable.
+    pub(crate) fn needs_cleanup(&self, file: SsTableId) -> bool {
+        self.cleanups.iter().any(|cleanup| cleanup.sstables.contains(&file))
+    }
+
     /// Returns the token ranges to remove from records that end at or before `end`.
     pub(crate) fn cleanup_ranges_in_log(
         &self,
@@ -90,6 +95,18 @@ pub(crate) struct SsTableState {
 }
 
 impl ManifestState {
+    /// Returns the token ranges to remove from an SSTable.
+    pub(crate) fn cleanup_ranges_in_sstable(&self, table: TableId, file: SsTableId) -> TokenRanges {
+        let table = self.tables.get(&table);
+        table.map_or_else(Vec::new, |table| table.cleanup_ranges_in_sstable(file).collect())
+    }
+
+    /// Returns the token ranges to remove from a memtable that ends at `end`.
+    pub(crate) fn cleanup_ranges_in_log(&self, table: TableId, end: LogPosition) -> TokenRanges {
+        let table = self.tables.get(&table);
+        table.map_or_else(Vec::new, |table| table.cleanup_ranges_in_log(end).collect())
+    }
+
     /// Applies one edit. Fails with a description if it conflicts with the state.
     pub(crate) fn apply(&mut self, edit: &Edit) -> Result<(), &'static str> {
         match edit {

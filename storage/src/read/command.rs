@@ -4,7 +4,9 @@ pub use helenus_platform::budget::Budget;
 
 use super::blocks::BlockList;
 use crate::error::{Error, Result};
-use crate::model::{ColumnSet, PartitionBound, PartitionKey, PositionRange, RowRef, Slice, TableId};
+use crate::model::{
+    ColumnSet, PartitionBound, PartitionKey, PositionRange, RowRef, Slice, TableId,
+};
 
 /// A read of one table.
 #[derive(Clone, Debug)]

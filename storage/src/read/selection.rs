@@ -39,7 +39,9 @@ pub struct ReadExplanation {
 impl ReadExplanation {
     pub(crate) fn new(view: &TableView, command: &ReadCommand) -> ReadExplanation {
         let decision = |table: &SsTable| match &command.partitions {
-            Partitions::Range { start, end } => SourceDecision::for_range(table, start, end, command),
+            Partitions::Range { start, end } => {
+                SourceDecision::for_range(table, start, end, command)
+            }
             partitions => {
                 let keys = partitions.keys().iter().take(KEYS_MAX);
                 let decisions = keys.map(|key| SourceDecision::for_key(table, key, command));
@@ -76,7 +78,9 @@ impl SourceDecision {
         command: &ReadCommand,
     ) -> SourceDecision {
         match &table.stats().keys {
-            Some((first, last)) if start.is_before(last.as_ref()) && !end.is_before(first.as_ref()) => {
+            Some((first, last))
+                if start.is_before(last.as_ref()) && !end.is_before(first.as_ref()) =>
+            {
                 SourceDecision::for_slices(table, command)
             }
             _ => SourceDecision::SkippedByKey,

@@ -2,7 +2,7 @@
 //! The stream stalls at the end of a limited page and resumes when the next is added.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
-use super::command::{PagingPosition};
+use super::command::PagingPosition;
 use super::reader::{PageEnd, PageItem, PageReader};
 use crate::error::{Error, Result};
 use crate::model::{Deletion, PartitionHeader, PartitionKey, Slice};

@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 
 use helenus_platform::codec::Reader;
 
-use super::command::{PagingPosition};
+use super::command::PagingPosition;
 use super::page::{
     COMPLETE, PAGE_BYTES_MAX, PAGE_VERSION, PARTITION, PARTITION_BEFORE_ROWS, PARTITION_DELETION,
     PARTITION_END, PARTITION_STOPPED, RANGE, RANGE_END, REVERSED, ROW, STATIC_ROW, STOPPED,

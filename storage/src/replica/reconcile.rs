@@ -11,7 +11,10 @@ use crate::model::{
     ColumnSet, Deletion, DroppedColumns, KeyspaceId, PartitionHeader, PartitionKey, RowRef, Slice,
     merge_rows,
 };
-use crate::read::{PartitionProgress, Flow, Partitions, ReadCommand, Sink, Consumer, LiveRowState, LiveRows, UnfilteredRow};
+use crate::read::{
+    Consumer, Flow, LiveRowState, LiveRows, PartitionProgress, Partitions, ReadCommand, Sink,
+    UnfilteredRow,
+};
 
 /// The outcome of [`Reconciliation::run`].
 #[derive(Clone, Debug, PartialEq)]
@@ -122,7 +125,8 @@ impl Reconciliation {
             let shared = shared.clone();
             self.streams.resize(self.replicas, shared);
         }
-        let current = self.current.as_ref().map(|current| (&current.head.key, self.live.partition_rows));
+        let current =
+            self.current.as_ref().map(|current| (&current.head.key, self.live.partition_rows));
         let Some(stream) = self.streams.get_mut(replica) else {
             return Err(Error::invalid(format!("replica {replica} is not part of this read")));
         };
@@ -134,7 +138,8 @@ impl Reconciliation {
     /// Adds one page for all replicas, which must all need the same page and be known to agree on
     /// it. Until a differing page is added, this costs the same as a single replica.
     pub fn add_for_all(&mut self, page: &Slice) -> Result<()> {
-        let current = self.current.as_ref().map(|current| (&current.head.key, self.live.partition_rows));
+        let current =
+            self.current.as_ref().map(|current| (&current.head.key, self.live.partition_rows));
         for (replica, stream) in self.streams.iter_mut().enumerate() {
             let added = stream.add(page.clone(), &self.command, current);
             added.map_err(|error| with_replica_context(replica, error))?;

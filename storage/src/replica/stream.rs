@@ -1,6 +1,6 @@
 //! Conversion of a page into mutations, for streaming.
 
-use super::command::{PagingPosition};
+use super::command::PagingPosition;
 use super::read_repair::MutationBatcher;
 use super::reader::{PageItem, PageReader};
 use crate::error::{Error, ErrorKind, Result};

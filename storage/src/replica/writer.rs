@@ -2,18 +2,18 @@
 
 use helenus_platform::codec::Put;
 
-use super::command::{ReplicaCommand};
+use super::command::ReplicaCommand;
 use super::page::{
     COMPLETE, PAGE_VERSION, PARTITION, PARTITION_BEFORE_ROWS, PARTITION_DELETION, PARTITION_END,
     PARTITION_STOPPED, RANGE, RANGE_END, REVERSED, ROW, STATIC_ROW, STOPPED,
 };
-use crate::read::PartitionProgress;
 use crate::error::Result;
 use crate::model::mutation::put_deletion;
 use crate::model::{
     CanonicalRowStats, Deletion, DroppedColumns, PartitionHeader, PartitionKey, RowRef,
     canonical_row,
 };
+use crate::read::PartitionProgress;
 
 /// Builds a page item by item.
 pub(super) struct PageWriter {

@@ -47,3 +47,5 @@ pub use table::{SsTable, file_name};
 pub(crate) use verify::Verification;
 pub use verify::verify;
 pub use writer::{ROW_BYTES_MAX, SsTableWriter, UNFINISHED_SUFFIX};
+
+pub(crate) use table::parse_file_name;

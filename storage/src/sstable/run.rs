@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use helenus_platform::codec::CodecError;
+use smallvec::SmallVec;
 
 use super::format::data_block::{DataBlock, Entry, EntryBody};
 use crate::model::{Deletion, PositionRange, Slice, Unfiltered, UnfilteredRef};
@@ -10,9 +11,8 @@ use crate::model::{Deletion, PositionRange, Slice, Unfiltered, UnfilteredRef};
 /// The rows and markers of a run that fall within a position range.
 #[derive(Default)]
 pub(super) struct Run {
-    /// Stored inline, so that a single-row read does not allocate.
-    first: Option<Item>,
-    others: Vec<Item>,
+    /// One item is stored inline, so that a single-row read does not allocate.
+    items: SmallVec<[Item; 1]>,
     /// Block content that the positions and rows refer to.
     block: Option<Slice>,
     /// Concatenated positions reconstructed from prefix compression. Reused across runs.
@@ -55,8 +55,7 @@ impl Run {
         entries: Range<usize>,
         range: &PositionRange,
     ) -> Result<RunEdges, CodecError> {
-        self.first = None;
-        self.others.clear();
+        self.items.clear();
         self.arena.clear();
         self.shared_arena = None;
         let mut at = entries.start;
@@ -98,11 +97,7 @@ impl Run {
                 self.arena.extend_from_slice(position);
                 PositionRef::InArena(start..self.arena.len())
             };
-            let item = Item { position, body: entry.body };
-            match self.first {
-                None => self.first = Some(item),
-                Some(_) => self.others.push(item),
-            }
+            self.items.push(Item { position, body: entry.body });
         }
         self.retain_block(block);
         Ok(edges)
@@ -122,8 +117,10 @@ impl Run {
         }
         let in_range = range.contains(block.bytes(entry.rest.clone()));
         let item = Item { position: PositionRef::InBlock(entry.rest), body: entry.body };
-        self.first = in_range.then_some(item);
-        self.others.clear();
+        self.items.clear();
+        if in_range {
+            self.items.push(item);
+        }
         self.retain_block(block);
         true
     }
@@ -138,27 +135,19 @@ impl Run {
 
     /// Returns the number of items.
     pub(super) fn len(&self) -> usize {
-        usize::from(self.first.is_some()) + self.others.len()
-    }
-
-    #[inline]
-    fn get(&self, index: usize) -> Option<&Item> {
-        match index.checked_sub(1) {
-            None => self.first.as_ref(),
-            Some(index) => self.others.get(index),
-        }
+        self.items.len()
     }
 
     /// Returns whether the item is a row.
     #[inline]
     pub(super) fn is_row(&self, index: usize) -> bool {
-        self.get(index).is_some_and(|item| matches!(item.body, EntryBody::Row(_)))
+        self.items.get(index).is_some_and(|item| matches!(item.body, EntryBody::Row(_)))
     }
 
     /// Borrows an item.
     #[inline]
     pub(super) fn item_ref(&self, index: usize) -> Option<UnfilteredRef<'_>> {
-        let item = self.get(index)?;
+        let item = self.items.get(index)?;
         let block = self.block.as_ref()?;
         let position = match &item.position {
             PositionRef::InBlock(range) => block.get(range.clone()),
@@ -174,10 +163,7 @@ impl Run {
 
     /// Returns an item that shares the block's bytes.
     pub(super) fn item(&mut self, index: usize) -> Option<Unfiltered> {
-        let item = match index.checked_sub(1) {
-            None => self.first.as_ref(),
-            Some(index) => self.others.get(index),
-        }?;
+        let item = self.items.get(index)?;
         let block = self.block.as_ref()?;
         let position = match &item.position {
             PositionRef::InBlock(range) => block.sub(range.clone()),

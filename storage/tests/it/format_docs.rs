@@ -161,8 +161,8 @@ fn command_example_matches_codec() {
     let mut read = ReadCommand::new(TableId(12), Partitions::One(key.clone()), NOW);
     read.columns = ColumnSet::new([ColumnId(4), ColumnId(9)]);
     read.tombstones_max = 100_000;
-    let reach = PartitionProgress::UpTo(Slice::copy(b"\x30\x80\0\0\x07\x80\0"));
-    let from = Some(PagingPosition { key, progress: reach, rows: 1 });
+    let progress = PartitionProgress::UpTo(Slice::copy(b"\x30\x80\0\0\x07\x80\0"));
+    let from = Some(PagingPosition { key, progress, rows: 1 });
     let expected =
         ReplicaCommand { from, rows_max: 101, bytes_max: 1 << 20, ..ReplicaCommand::new(read) };
     assert_eq!(format!("{command:?}"), format!("{expected:?}"));

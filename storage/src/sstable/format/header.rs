@@ -7,7 +7,7 @@
 //! 16  16  globally unique SSTable id; the file name is its hexadecimal form
 //! 32  16  host that first wrote the data
 //! 48   4  table id, u32 LE
-//! 52   1  compression of the blocks: 0 none, 1 LZ4
+//! 52   1  configured codec: 0 none, 1 LZ4, 2 Snappy, 3 deflate, 4 Zstandard
 //! 53   3  shards, u24 LE: shard count that the file was written with; 0 if unknown
 //! 56   4  creation time, u32 LE: seconds since the epoch; 0 if unknown
 //! 60   8  repaired at, u64 LE: milliseconds since the epoch; 0 = not repaired

@@ -201,7 +201,7 @@ impl TestCluster {
 /// Returns the position at which the client's next page starts.
 fn next_page_position(collector: &Collector, command: &ReadCommand) -> PagingPosition {
     let (key, position, rows) = collector.end();
-    let reach = match position {
+    let progress = match position {
         None => PartitionProgress::Complete,
         Some(position) if command.reversed => PartitionProgress::UpTo(Slice::from(position)),
         Some(mut position) => {
@@ -209,5 +209,5 @@ fn next_page_position(collector: &Collector, command: &ReadCommand) -> PagingPos
             PartitionProgress::UpTo(Slice::from(position))
         }
     };
-    PagingPosition { key, progress: reach, rows }
+    PagingPosition { key, progress, rows }
 }

@@ -37,13 +37,12 @@ fn random_command(cluster: &TestCluster) -> ReplicaCommand {
     command.read.tombstones_max = random.below(u64::MAX);
     command.keeps_purgeable = random.next_bool(0.5);
     if let Some(key) = key_in_read(&command.read, cluster).filter(|_| random.next_bool(0.5)) {
-        let reach = match random.below(3) {
+        let progress = match random.below(3) {
             0 => PartitionProgress::BeforeRows,
             1 => PartitionProgress::UpTo(Slice::copy(&[0x30, random.below(256) as u8])),
             _ => PartitionProgress::Complete,
         };
-        command.from =
-            Some(PagingPosition { key, progress: reach, rows: random.below(1 << 32) as u32 });
+        command.from = Some(PagingPosition { key, progress, rows: random.below(1 << 32) as u32 });
     }
     command
 }

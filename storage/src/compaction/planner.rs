@@ -1,91 +1,78 @@
-//! Selection of the next compaction.
+//! Selection of a table's next compaction.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::table::CompactionState;
-use super::{EngineInner, Table, TableView};
-use crate::compaction::{
-    Candidate, CompactionJob, CompactionRequest, DataBounds, ExpiredSsTable, Plan, Reason,
-    Strategy, TimeWindowStrategy, UnifiedStrategy, droppable, fit_to_disk_space,
-};
+use helenus_platform::clock::Clock;
+
+use super::disk_space::DiskSpace;
+use super::expiry::{DataBounds, ExpiredSsTable, droppable};
+use super::request::CompactionRequest;
+use super::strategy::{Candidate, Plan, Reason, Strategy};
+use super::unified::UnifiedStrategy;
+use super::window::TimeWindowStrategy;
+use crate::engine::{CompactionState, EngineInner, Table, TableView, TrustedClock};
 use crate::error::Error;
+use crate::manifest::Manifest;
 use crate::model::{SsTableId, Token};
-use crate::options::StrategyOptions;
+use crate::options::{Options, StrategyOptions};
 use crate::sstable::SsTable;
 
-/// Interval at which tables are re-evaluated even if their SSTables have not changed.
-const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(60);
 /// Increase in the purgeable ratio required before a tombstone compaction of a file is retried.
 const TOMBSTONE_RETRY_DELTA: f64 = 0.25;
-/// A table with more pending compactions than this has a backlog.
-pub(super) const BACKLOG_THRESHOLD: usize = 2;
 /// Pending compactions above which regular work preempts the next part of a requested or
 /// space-saving compaction. With a lower value those would never finish under full load.
 const PREEMPTION_THRESHOLD: usize = 6;
 
-impl EngineInner {
-    /// Claims the most urgent compaction that is not already running.
-    pub(super) fn next_compaction(self: &Arc<EngineInner>) -> Option<CompactionJob> {
-        let now = self.clock.monotonic();
-        let scan_all_tables = {
-            let mut claims = self.claims.lock();
-            let last = claims.last_compaction_scan.get_or_insert(now);
-            let is_due = now >= *last + FULL_SCAN_INTERVAL;
-            if is_due {
-                *last = now;
-            }
-            is_due
-        };
-        let tables = self.tables.load_full();
-        for table in tables.values() {
-            let needs_compaction = table.needs_compaction.swap(false, Ordering::AcqRel);
-            if !needs_compaction && !scan_all_tables {
-                continue;
-            }
-            if let Some(job) = self.next_table_compaction(table) {
-                // The remaining files may allow another compaction.
-                table.needs_compaction.store(true, Ordering::Release);
-                return Some(job);
-            }
-        }
-        None
+/// Chooses among a table's cleanups, requested compactions, expired SSTables and strategy.
+pub(crate) struct CompactionPlanner<'a> {
+    table: &'a Table,
+    options: &'a Options,
+    clock: &'a dyn Clock,
+    trusted_clock: &'a TrustedClock,
+    manifest: &'a Manifest,
+    disk_space: &'a DiskSpace,
+}
+
+/// A plan with its input files.
+pub(super) struct PlannedCompaction {
+    pub(super) plan: Plan,
+    pub(super) inputs: Vec<Arc<SsTable>>,
+    /// Set if the plan does not fit on disk, and must fail.
+    pub(super) space_error: Option<Error>,
+}
+
+impl<'a> CompactionPlanner<'a> {
+    pub(crate) fn new(shared: &'a EngineInner, table: &'a Table) -> CompactionPlanner<'a> {
+        let EngineInner { options, clock, trusted_clock, manifest, disk_space, .. } = shared;
+        CompactionPlanner { table, options, clock: &**clock, trusted_clock, manifest, disk_space }
     }
 
-    fn next_table_compaction(self: &Arc<EngineInner>, table: &Arc<Table>) -> Option<CompactionJob> {
-        let mut compactions = table.compactions();
-        // Checked under the lock, so that no compaction starts after `stop_compactions`.
-        if self.is_compaction_postponed(table.id) {
-            table.needs_compaction.store(true, Ordering::Release);
-            return None;
-        }
+    /// Plans the most urgent compaction that is not already running.
+    pub(super) fn next(&self, compactions: &mut CompactionState) -> Option<PlannedCompaction> {
         // Loaded under the lock, because files replaced by a finished compaction are no longer
         // marked busy.
-        let view = table.view.load_full();
+        let view = self.table.view.load_full();
         let now = self.clock.monotonic();
         compactions.excluded_until.retain(|id, until| now < *until && view.contains(*id));
-        let available: Vec<&Arc<SsTable>> = {
-            let corruptions = table.corruptions();
-            let is_available = |sstable: &&Arc<SsTable>| {
-                let id = sstable.id();
-                let is_excluded = compactions.excluded_until.contains_key(&id)
-                    && self.cleanup_ranges_for_sstable(table, sstable).is_empty();
-                !compactions.busy.contains(&id) && !corruptions.contains_key(&id) && !is_excluded
-            };
-            view.sstables().iter().filter(is_available).collect()
+        let needs_cleanup =
+            |id| !self.manifest.state().cleanup_ranges_in_sstable(self.table.id, id).is_empty();
+        let is_available = |sstable: &&Arc<SsTable>| {
+            let id = sstable.id();
+            let is_excluded = compactions.excluded_until.contains_key(&id) && !needs_cleanup(id);
+            !compactions.busy.contains(&id) && !self.table.corruption.contains(id) && !is_excluded
         };
+        let available: Vec<&Arc<SsTable>> = view.sstables().iter().filter(is_available).collect();
         let mut rejected = None;
         let (plan, space_error) = loop {
             let is_low_on_space = rejected.is_some();
-            let Some(mut plan) =
-                self.choose_plan(table, &view, &available, &mut compactions, is_low_on_space)
+            let Some(mut plan) = self.choose_plan(&view, &available, compactions, is_low_on_space)
             else {
-                break rejected.or_else(|| self.cleanup_blocked_on_space(table, &available))?;
+                break rejected.or_else(|| self.cleanup_blocked_on_space(&available))?;
             };
             let planned = plan.inputs.clone();
-            let fit_result = fit_to_disk_space(self, table.id, &mut plan, &available);
+            let fit_result = self.disk_space.fit(self.table.id, &mut plan, &available);
             let others_running = !compactions.running.is_empty();
             let requested = compactions.requested.front_mut().filter(|entry| entry.is_planned());
             match (fit_result, requested) {
@@ -109,19 +96,28 @@ impl EngineInner {
         compactions
             .tombstone_attempts
             .retain(|id, _| view.sstables().iter().any(|t| t.id() == *id));
-        Some(CompactionJob::new(self, table, &mut compactions, plan, inputs, space_error))
+        Some(PlannedCompaction { plan, inputs, space_error })
+    }
+
+    /// Returns the files that still need cleanup, smallest first.
+    fn sstables_needing_cleanup<'f>(&self, files: &[&'f Arc<SsTable>]) -> Vec<&'f Arc<SsTable>> {
+        let state = self.manifest.state();
+        let Some(state) = state.tables.get(&self.table.id) else { return Vec::new() };
+        let mut files = files.to_vec();
+        files.retain(|file| state.needs_cleanup(file.id()));
+        files.sort_by_key(|file| file.file_bytes());
+        files
     }
 
     /// Returns the cleanup plan for the smallest affected file and its error, if it does not fit on
     /// disk.
     fn cleanup_blocked_on_space(
         &self,
-        table: &Table,
         available: &[&Arc<SsTable>],
     ) -> Option<(Plan, Option<Error>)> {
-        let smallest = self.sstables_needing_cleanup(table, available).into_iter().next()?;
+        let smallest = self.sstables_needing_cleanup(available).into_iter().next()?;
         let mut plan = Plan::new(&[&candidate(smallest)], 1, Reason::Cleanup);
-        let rejected = fit_to_disk_space(self, table.id, &mut plan, available).err()?;
+        let rejected = self.disk_space.fit(self.table.id, &mut plan, available).err()?;
         Some((plan, Some(rejected)))
     }
 
@@ -129,13 +125,12 @@ impl EngineInner {
     /// fit.
     fn choose_plan(
         &self,
-        table: &Table,
         view: &TableView,
         available: &[&Arc<SsTable>],
         compactions: &mut CompactionState,
         is_low_on_space: bool,
     ) -> Option<Plan> {
-        let is_enabled = table.options.load().compaction.enabled;
+        let is_enabled = self.table.options.load().compaction.enabled;
         let others = |compactions: &CompactionState| -> Vec<&Arc<SsTable>> {
             let requested = compactions.requested.front();
             let is_claimed = |id| requested.is_some_and(|entry| entry.claims(id));
@@ -143,7 +138,7 @@ impl EngineInner {
         };
         if is_enabled && compactions.requested.front().is_some_and(CompactionRequest::has_started) {
             // Do not let flushed SSTables pile up until all parts have finished.
-            let (strategy, now) = (self.strategy(table), self.trusted_clock.now().now);
+            let (strategy, now) = (self.strategy(), self.trusted_clock.now().now);
             let others: Vec<Candidate> =
                 others(compactions).into_iter().map(|file| candidate(file)).collect();
             if strategy.pending(&others, now) > PREEMPTION_THRESHOLD
@@ -154,31 +149,30 @@ impl EngineInner {
         }
         // Cleanup runs even if compaction is disabled, since a caller is waiting for it. If it does
         // not fit, other compactions may free space.
-        for file in self.sstables_needing_cleanup(table, &others(compactions)) {
+        for file in self.sstables_needing_cleanup(&others(compactions)) {
             let file = candidate(file);
-            let shards = self.strategy(table).shards(&[&file]);
+            let shards = self.strategy().shards(&[&file]);
             let mut plan = Plan::new(&[&file], shards, Reason::Cleanup);
-            if fit_to_disk_space(self, table.id, &mut plan, available).is_ok() {
+            if self.disk_space.fit(self.table.id, &mut plan, available).is_ok() {
                 return Some(plan);
             }
         }
-        match self.plan_requested(table, available, compactions) {
+        match self.plan_requested(available, compactions) {
             ControlFlow::Break(plan) => return plan,
             ControlFlow::Continue(()) if !is_enabled => return None,
             ControlFlow::Continue(()) => {}
         }
         let others = others(compactions);
         let no_pending_requests = compactions.requested.is_empty();
-        let expired = self.plan_expired(table, view, &others, compactions);
-        let plan = expired.or_else(|| {
-            self.plan_by_strategy(table, view, &others, compactions, is_low_on_space)
-        })?;
+        let expired = self.plan_expired(view, &others, compactions);
+        let plan = expired
+            .or_else(|| self.plan_by_strategy(view, &others, compactions, is_low_on_space))?;
         if plan.reason != Reason::Duplicates || plan.shards <= 1 || !no_pending_requests {
             return Some(plan);
         }
         // The plan may cover the whole table, so run it in parts.
         compactions.requested.push_back(CompactionRequest::from_plan(&plan));
-        match self.plan_requested(table, &others, compactions) {
+        match self.plan_requested(&others, compactions) {
             ControlFlow::Break(plan) => plan,
             ControlFlow::Continue(()) => None,
         }
@@ -188,7 +182,6 @@ impl EngineInner {
     /// Continues if automatic compactions may run.
     fn plan_requested(
         &self,
-        table: &Table,
         available: &[&Arc<SsTable>],
         compactions: &mut CompactionState,
     ) -> ControlFlow<Option<Plan>> {
@@ -203,7 +196,7 @@ impl EngineInner {
             if running.iter().any(|entry| entry.reason == Reason::Split) {
                 break;
             }
-            if let Some(plan) = first.plan(&candidates, self.strategy(table).as_ref()) {
+            if let Some(plan) = first.plan(&candidates, self.strategy().as_ref()) {
                 return ControlFlow::Break(Some(plan));
             }
             if !first.is_done() {
@@ -219,25 +212,24 @@ impl EngineInner {
     /// tombstones.
     fn plan_by_strategy(
         &self,
-        table: &Table,
         view: &TableView,
         available: &[&Arc<SsTable>],
         compactions: &CompactionState,
         is_low_on_space: bool,
     ) -> Option<Plan> {
         let purgeable =
-            |file: &Arc<SsTable>| self.tombstone_compaction_score(table, view, file, compactions);
+            |file: &Arc<SsTable>| self.tombstone_compaction_score(view, file, compactions);
         let candidates: Vec<Candidate> = available
             .iter()
             .map(|file| Candidate { purgeable: purgeable(file), ..candidate(file) })
             .collect();
-        let (strategy, now) = (self.strategy(table), self.trusted_clock.now().now);
+        let (strategy, now) = (self.strategy(), self.trusted_clock.now().now);
         let plan = match is_low_on_space {
             false => strategy.plan(&candidates, now),
             true => strategy.plan_levels(&candidates, now),
         };
         plan.or_else(|| {
-            let max = table.options.load().compaction.tombstone_ratio_max?;
+            let max = self.table.options.load().compaction.tombstone_ratio_max?;
             let over_threshold = candidates.iter().filter(|file| file.purgeable > max);
             let worst = over_threshold.max_by(|a, b| a.purgeable.total_cmp(&b.purgeable))?;
             Some(Plan::new(&[worst], strategy.shards(&[worst]), Reason::Tombstones))
@@ -247,31 +239,29 @@ impl EngineInner {
     /// Periodically checks for fully expired SSTables.
     fn plan_expired(
         &self,
-        table: &Table,
         view: &TableView,
         available: &[&Arc<SsTable>],
         compactions: &mut CompactionState,
     ) -> Option<Plan> {
-        let interval = table.options.load().compaction.expired_check_seconds.max(0).unsigned_abs();
+        let interval =
+            self.table.options.load().compaction.expired_check_seconds.max(0).unsigned_abs();
         let now = self.clock.monotonic();
         let last = compactions.last_expired_check;
         if last.is_some_and(|last| now < last + Duration::from_secs(interval)) {
             return None;
         }
         compactions.last_expired_check = Some(now);
-        let inputs =
-            self.droppable(table, view, &|id| available.iter().any(|file| file.id() == id));
+        let inputs = self.droppable(view, &|id| available.iter().any(|file| file.id() == id));
         (!inputs.is_empty()).then_some(Plan { inputs, shards: 1, reason: Reason::Expired })
     }
 
     /// Returns the eligible SSTables that are fully expired and can be dropped without a rewrite.
-    pub(crate) fn droppable(
+    pub(super) fn droppable(
         &self,
-        table: &Table,
         view: &TableView,
         is_eligible: &dyn Fn(SsTableId) -> bool,
     ) -> Vec<SsTableId> {
-        let Some(before) = self.gc_before(table) else { return Vec::new() };
+        let Some(before) = self.gc_before() else { return Vec::new() };
         let (mut expired, mut others) = (Vec::new(), Vec::new());
         for file in view.sstables() {
             let (extent, stats) = (DataBounds::from_sstable(file), file.stats());
@@ -283,7 +273,7 @@ impl EngineInner {
                 others.push(extent);
             }
         }
-        if expired.is_empty() || table.options.load().compaction.expired_ignores_overlaps {
+        if expired.is_empty() || self.table.options.load().compaction.expired_ignores_overlaps {
             return expired.iter().map(|file| file.id).collect();
         }
         // Be conservative: the contents of unreadable files are unknown, and finding a memtable's
@@ -300,8 +290,8 @@ impl EngineInner {
 
     /// Returns the time in seconds before which tombstones and expired cells may be purged, or
     /// `None` if purging is disabled or suspended.
-    fn gc_before(&self, table: &Table) -> Option<i64> {
-        let options = table.options.load();
+    fn gc_before(&self) -> Option<i64> {
+        let options = self.table.options.load();
         let time = self.trusted_clock.now();
         if time.is_suspended || options.compaction.only_purge_repaired {
             return None;
@@ -311,13 +301,13 @@ impl EngineInner {
     }
 
     /// Builds the compaction strategy from the table's current options.
-    pub(super) fn strategy(&self, table: &Table) -> Box<dyn Strategy> {
-        match &table.options.load().compaction.strategy {
+    pub(crate) fn strategy(&self) -> Box<dyn Strategy> {
+        match &self.table.options.load().compaction.strategy {
             StrategyOptions::Unified(options) => {
-                Box::new(UnifiedStrategy::new(options, &self.options))
+                Box::new(UnifiedStrategy::new(options, self.options))
             }
             StrategyOptions::TimeWindow(options) => {
-                Box::new(TimeWindowStrategy::new(options, &self.options))
+                Box::new(TimeWindowStrategy::new(options, self.options))
             }
         }
     }
@@ -326,19 +316,18 @@ impl EngineInner {
     /// file is not eligible.
     fn tombstone_compaction_score(
         &self,
-        table: &Table,
         view: &TableView,
         file: &Arc<SsTable>,
         compactions: &CompactionState,
     ) -> f64 {
-        let options = table.options.load();
+        let options = self.table.options.load();
         let compaction = &options.compaction;
         let written_at = i64::from(file.header().written_at);
         let age = self.trusted_clock.now().now.saturating_sub(written_at);
         if compaction.tombstone_ratio_max.is_none() || age < compaction.tombstone_interval_seconds {
             return 0.0;
         }
-        let ratio = self.purgeable_ratio(table, file);
+        let ratio = self.purgeable_ratio(file);
         let previous_ratio = compactions.tombstone_attempts.get(&file.id());
         if previous_ratio
             .is_some_and(|previous_ratio| ratio < previous_ratio + TOMBSTONE_RETRY_DELTA)
@@ -378,8 +367,8 @@ impl EngineInner {
     }
 
     /// Returns the fraction of a file's contents that are tombstones past the grace period.
-    pub(crate) fn purgeable_ratio(&self, table: &Table, sstable: &SsTable) -> f64 {
-        let Some(before) = self.gc_before(table) else { return 0.0 };
+    pub(crate) fn purgeable_ratio(&self, sstable: &SsTable) -> f64 {
+        let Some(before) = self.gc_before() else { return 0.0 };
         let stats = sstable.stats();
         let purgeable = stats.drop_times.count_before(before) as f64;
         let total = (stats.cells + stats.rows + stats.markers + stats.partitions).max(1) as f64;
@@ -388,7 +377,7 @@ impl EngineInner {
 }
 
 /// Describes an SSTable for a compaction strategy, leaving `purgeable` at zero.
-pub(super) fn candidate(sstable: &SsTable) -> Candidate {
+pub(crate) fn candidate(sstable: &SsTable) -> Candidate {
     let DataBounds { token_min, token_max, .. } = DataBounds::from_sstable(sstable);
     Candidate {
         id: sstable.id(),

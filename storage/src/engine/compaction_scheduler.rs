@@ -1,0 +1,109 @@
+//! Decides when each table is considered for compaction.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use helenus_platform::clock::Clock;
+use helenus_platform::signal::Signal;
+use parking_lot::Mutex;
+
+use super::registry::TableRegistry;
+use super::table::{CompactionState, Table};
+use crate::compaction::{CompactionRequest, CompactionScope, RateLimiter};
+use crate::model::TableId;
+
+/// Interval at which tables are re-evaluated even if their SSTables have not changed.
+const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(60);
+/// Delay before automatic compaction resumes after a failure or a stop.
+const RETRY_AFTER: Duration = Duration::from_secs(60);
+
+/// Wakes, postpones and throttles the compactions of all tables.
+pub(crate) struct CompactionScheduler {
+    clock: Arc<dyn Clock>,
+    /// Notified when a compaction may be available.
+    pub(super) signal: Signal,
+    pub(crate) rate_limiter: RateLimiter,
+    /// No other lock is acquired while this one is held.
+    state: Mutex<State>,
+}
+
+/// Times are on the monotonic clock.
+#[derive(Default)]
+struct State {
+    not_before: BTreeMap<TableId, Duration>,
+    last_full_scan: Option<Duration>,
+}
+
+impl CompactionScheduler {
+    pub(super) fn new(clock: Arc<dyn Clock>) -> CompactionScheduler {
+        let (signal, rate_limiter) = (Signal::new(), RateLimiter::default());
+        CompactionScheduler { clock, signal, rate_limiter, state: Mutex::default() }
+    }
+
+    /// Has the table re-evaluated, because its SSTables or options have changed.
+    pub(crate) fn schedule(&self, table: &Table) {
+        table.needs_compaction.store(true, Ordering::Release);
+        self.signal.notify_all();
+    }
+
+    /// Queues an operator's request, and ends any postponement of the table.
+    pub(super) fn request(&self, table: &Table, scope: CompactionScope) {
+        let mut compactions = table.compactions();
+        let is_waiting = |entry: &CompactionRequest| !entry.has_started() && entry.scope == scope;
+        if !compactions.requested.iter().any(is_waiting) {
+            compactions.requested.push_back(CompactionRequest::new(scope));
+        }
+        drop(compactions);
+        self.state.lock().not_before.remove(&table.id);
+        self.schedule(table);
+    }
+
+    /// Suspends automatic compaction of the table for [`RETRY_AFTER`].
+    pub(crate) fn postpone(&self, table: TableId) {
+        let until = self.clock.monotonic() + RETRY_AFTER;
+        self.state.lock().not_before.insert(table, until);
+    }
+
+    pub(super) fn is_postponed(&self, table: TableId) -> bool {
+        let not_before = self.state.lock().not_before.get(&table).copied();
+        not_before.is_some_and(|not_before| self.clock.monotonic() < not_before)
+    }
+
+    /// Offers each table that is due to `plan`, and returns the first job.
+    pub(super) fn next_job<J>(
+        &self,
+        tables: &TableRegistry,
+        plan: impl Fn(&Arc<Table>, &mut CompactionState) -> Option<J>,
+    ) -> Option<J> {
+        let is_full_scan = self.begin_full_scan();
+        for table in tables.load_full().values() {
+            if !table.needs_compaction.swap(false, Ordering::AcqRel) && !is_full_scan {
+                continue;
+            }
+            let mut compactions = table.compactions();
+            // Checked under the lock, so that no compaction starts after `stop_compactions`.
+            if self.is_postponed(table.id) {
+                table.needs_compaction.store(true, Ordering::Release);
+            } else if let Some(job) = plan(table, &mut compactions) {
+                // The remaining files may allow another compaction.
+                table.needs_compaction.store(true, Ordering::Release);
+                return Some(job);
+            }
+        }
+        None
+    }
+
+    /// Returns whether a scan of all tables is due, and restarts the interval if so.
+    fn begin_full_scan(&self) -> bool {
+        let now = self.clock.monotonic();
+        let mut state = self.state.lock();
+        let last = state.last_full_scan.get_or_insert(now);
+        let is_due = now >= *last + FULL_SCAN_INTERVAL;
+        if is_due {
+            *last = now;
+        }
+        is_due
+    }
+}

@@ -1,0 +1,85 @@
+//! The set of open tables.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use arc_swap::{ArcSwap, Guard};
+use parking_lot::{Mutex, MutexGuard};
+
+use super::table::Table;
+use crate::error::{Error, ErrorKind, ErrorLocation, Result};
+use crate::model::{SsTableId, TableId};
+use crate::sstable::parse_file_name;
+
+pub(super) type Tables = BTreeMap<TableId, Arc<Table>>;
+
+/// A copy-on-write map of an engine's tables.
+pub(crate) struct TableRegistry {
+    tables: ArcSwap<Tables>,
+    /// Serializes table creation and removal.
+    ddl: Mutex<()>,
+}
+
+impl TableRegistry {
+    pub(super) fn new(tables: Tables) -> TableRegistry {
+        TableRegistry { tables: ArcSwap::from_pointee(tables), ddl: Mutex::new(()) }
+    }
+
+    /// Borrows the current map, for short uses.
+    #[inline]
+    pub(super) fn load(&self) -> Guard<Arc<Tables>> {
+        self.tables.load()
+    }
+
+    pub(super) fn load_full(&self) -> Arc<Tables> {
+        self.tables.load_full()
+    }
+
+    #[inline]
+    pub(super) fn get(&self, id: TableId) -> Result<Arc<Table>> {
+        self.load().get(&id).cloned().ok_or_else(|| table_not_found(id))
+    }
+
+    pub(super) fn lock_for_ddl(&self) -> MutexGuard<'_, ()> {
+        self.ddl.lock()
+    }
+
+    /// Replaces the map. Requires the DDL lock.
+    pub(super) fn update(&self, _: &MutexGuard<'_, ()>, change: impl FnOnce(&mut Tables)) {
+        let mut tables = Tables::clone(&self.load());
+        change(&mut tables);
+        self.tables.store(Arc::new(tables));
+    }
+
+    /// Returns the table and id of the live SSTable with this path or file name.
+    pub(super) fn find_sstable(&self, file: &str) -> Result<(Arc<Table>, SsTableId)> {
+        let name = Path::new(file).file_name().and_then(|name| name.to_str()).unwrap_or(file);
+        let id = parse_file_name(name)
+            .ok_or_else(|| Error::invalid(format!("{file:?} is not a valid SSTable file name")))?;
+        match self.load().values().find(|table| table.view.load().contains(id)) {
+            Some(table) => Ok((table.clone(), id)),
+            None => {
+                let message = format!("SSTable {name} not found in any table");
+                Err(Error::new(ErrorKind::NotFound, message))
+            }
+        }
+    }
+
+    /// Reports `error` to the table that owns the SSTable it names, if any.
+    pub(super) fn report_error(&self, error: Error) -> Error {
+        let ErrorLocation::File { path, .. } = error.location() else { return error };
+        let owns_file = |table: &&Arc<Table>| {
+            table.view.load().sstables().iter().any(|file| file.path() == path)
+        };
+        match self.load().values().find(owns_file) {
+            Some(table) => table.report_error(error),
+            None => error,
+        }
+    }
+}
+
+#[cold]
+pub(super) fn table_not_found(id: TableId) -> Error {
+    Error::new(ErrorKind::NotFound, format!("table with id {} not found", id.0))
+}
