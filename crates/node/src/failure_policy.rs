@@ -107,7 +107,8 @@ impl DiskFailureWatcher {
         };
         let commit = commit_action.and_then(|action| Some((action, engine.failure()?.to_string())));
         let corruptions = engine.corrupt_sstables().into_iter().filter_map(|corruption| {
-            let reason = format!("{}: {}", corruption.path.display(), corruption.cause);
+            let (table, file) = (&corruption.table_name, corruption.path.display());
+            let reason = format!("table {table}: {file}: {}", corruption.cause);
             Some((corruption_action(corruption.kind)?, reason))
         });
         commit.into_iter().chain(corruptions).max_by_key(|(action, _)| *action)

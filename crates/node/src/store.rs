@@ -234,6 +234,7 @@ fn open_engine(
     }
     for corruption in engine.corrupt_sstables() {
         tracing::error!(
+            table = %corruption.table_name,
             file = %corruption.path.display(),
             reason = corruption.cause,
             "corrupt SSTable: reads that need it will fail; stop the node and restore the \

@@ -37,8 +37,9 @@ const REPLAY_BATCHES_MAX: usize = 128;
 
 /// Returns the ids and options with which the engine opens the batchlog table.
 pub fn engine_table() -> (TableId, KeyspaceId, TableOptions) {
+    let name = Some("system.batches".into());
     // The table is not replicated, so tombstones can be purged at once.
-    (TABLE, KEYSPACE, TableOptions { gc_grace_seconds: 0, ..TableOptions::default() })
+    (TABLE, KEYSPACE, TableOptions { name, gc_grace_seconds: 0, ..TableOptions::default() })
 }
 
 fn partition_key(id: &[u8]) -> PartitionKeyRef<'_> {

@@ -120,6 +120,21 @@ const CORRUPTIONS: [Corruption; 6] = [
 ];
 
 #[test]
+fn errors_and_reports_name_the_table() {
+    let (db, low, _) = db_with_two_sstables();
+    let options = TableOptions { name: Some("shop.orders".into()), ..table_options() };
+    db.engine().alter_table(TABLE, options).unwrap();
+    // The first data block follows the header.
+    db.disk.flip_bit(&low, 200 * 8).unwrap();
+    db.engine().compact(TABLE).unwrap();
+    let errors = [db.run_jobs(JobKind::Compaction).unwrap_err(), rows(&db, &all(&db)).unwrap_err()];
+    for error in errors {
+        assert!(error.to_string().starts_with("table shop.orders: "), "{error}");
+    }
+    assert_eq!(&*db.engine().corrupt_sstables()[0].table_name, "shop.orders");
+}
+
+#[test]
 fn corrupt_sstable_fails_only_affected_reads() {
     for (label, corrupt) in CORRUPTIONS {
         let (mut db, low, _) = db_with_two_sstables();
