@@ -17,8 +17,6 @@ use crate::model::{LogPosition, PartitionKey, Slice};
 pub struct Cursor {
     pub(crate) iterator: UnfilteredIterator,
     live: LiveRowState,
-    /// The row after which the first call resumes.
-    resume_after: Option<Slice>,
     pub(crate) tracker: ReadTracker,
 }
 
@@ -31,8 +29,16 @@ impl Cursor {
     /// Creates a cursor that resumes after a page: after the row at `position` in `key`, in read
     /// order, or after the whole partition if `position` is `None`.
     pub fn resume(key: PartitionKey, position: Option<Slice>) -> Cursor {
-        let iterator = UnfilteredIterator::resume(key, PartitionProgress::Complete);
-        Cursor { iterator, resume_after: position, ..Cursor::default() }
+        let mut live = LiveRowState::default();
+        let consumed = match position {
+            None => PartitionProgress::Complete,
+            Some(position) => {
+                // The first call skips to this row, once it knows the read order.
+                live.last_position.extend_from_slice(&position);
+                PartitionProgress::BeforeRows
+            }
+        };
+        Cursor { iterator: UnfilteredIterator::resume(key, consumed), live, ..Cursor::default() }
     }
 
     /// Counts the rows that earlier pages returned from the resumed partition towards
@@ -78,12 +84,10 @@ impl Cursor {
         budget: &mut Budget,
         context: &ReadContext<'_>,
     ) -> Result<ReadStatus> {
-        let Cursor { iterator, live: state, resume_after, .. } = self;
+        let Cursor { iterator, live: state, .. } = self;
         if !iterator.is_suspended() {
             state.is_partition_started = false;
-            if let Some(position) = resume_after.take() {
-                iterator.skip(PartitionProgress::after_row(&position, command.reversed));
-            } else if !state.last_position.is_empty() {
+            if !state.last_position.is_empty() {
                 iterator.skip(PartitionProgress::after_row(&state.last_position, command.reversed));
                 state.last_position.clear();
             }

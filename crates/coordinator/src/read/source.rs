@@ -59,6 +59,7 @@ pub struct Read {
     source: Source,
 }
 
+#[expect(clippy::large_enum_variant, reason = "a local read must not allocate")]
 enum Source {
     Local(Cursor),
     Replicas(Box<ReplicatedRead>),
