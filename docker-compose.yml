@@ -28,7 +28,7 @@ services:
     build: .
     environment:
       <<: *environment
-      HELENUS_CLUSTER_ADVERTISE_ADDRESS: 172.30.77.11
+      HELENUS_CLUSTER_BROADCAST_ADDRESS: 172.30.77.11
       HELENUS_RACK: rack1
     ports: ["127.0.0.1:${HELENUS_PORT1:-9042}:9042"]
     volumes: ["node1:/var/lib/helenus"]
@@ -39,7 +39,7 @@ services:
     <<: *node
     environment:
       <<: *environment
-      HELENUS_CLUSTER_ADVERTISE_ADDRESS: 172.30.77.12
+      HELENUS_CLUSTER_BROADCAST_ADDRESS: 172.30.77.12
       HELENUS_RACK: rack2
     ports: ["127.0.0.1:${HELENUS_PORT2:-9043}:9042"]
     volumes: ["node2:/var/lib/helenus"]
@@ -50,7 +50,7 @@ services:
     <<: *node
     environment:
       <<: *environment
-      HELENUS_CLUSTER_ADVERTISE_ADDRESS: 172.30.77.13
+      HELENUS_CLUSTER_BROADCAST_ADDRESS: 172.30.77.13
       HELENUS_RACK: rack3
     ports: ["127.0.0.1:${HELENUS_PORT3:-9044}:9042"]
     volumes: ["node3:/var/lib/helenus"]

@@ -65,8 +65,8 @@ def report(started, baseline, now):
 
 with tempfile.TemporaryDirectory(prefix="helenus-full-speed-") as directory:
     settings = {
-        "commit_log.mode": "periodic", "memtable.flush_bytes": "32MiB", "memtable.total_bytes": "128MiB",
-        "listen.internode_port": 0, "metrics.port": METRICS,
+        "commit_log.sync": "periodic", "memtable.flush_size": "32MiB", "memtable.heap_space": "128MiB",
+        "listen.storage_port": 0, "metrics.port": METRICS,
     }
     node = subprocess.Popen(
         [BINARY, "serve", "--data-dir", directory, "--cql-port", str(CQL)]

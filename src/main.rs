@@ -28,8 +28,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const SERVE_HELP: &str = "Prints one line when it is ready for clients. SIGTERM and Ctrl-C trigger a graceful \
     shutdown. Logs go to standard error, as text on a terminal and as JSON \
     otherwise.\n\nExamples:\n  helenus serve\n  helenus serve --data-dir /var/lib/helenus \
-    --listen 0.0.0.0\n  helenus serve --config helenus.toml --set commit_log.mode=periodic\n  \
-    HELENUS_CACHE_BLOCK_BYTES=1GiB helenus serve";
+    --listen 0.0.0.0\n  helenus serve --config helenus.toml --set commit_log.sync=periodic\n  \
+    HELENUS_CACHE_FILE_CACHE_SIZE=1GiB helenus serve";
 
 const BENCH_HELP: &str = "With --rate, latency is measured from each request's scheduled start time, which \
     corrects for coordinated omission. Progress is printed to standard error every \
@@ -44,7 +44,7 @@ const INSPECT_HELP: &str = "Detects the file type by magic bytes (SSTables, comm
     helenus inspect --rows helenus-data/engine/tables/*/*";
 
 const CONFIG_HELP: &str = "Examples:\n  helenus config > helenus.toml\n  \
-    helenus config --config helenus.toml --set commit_log.mode=batch";
+    helenus config --config helenus.toml --set commit_log.sync=batch";
 
 const RESTORE_HELP: &str = "All files are verified before the data directory becomes usable.\n\n\
     Examples:\n  helenus restore helenus-data/snapshots/before-upgrade --data-dir restored\n  \

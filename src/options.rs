@@ -46,7 +46,7 @@ impl ServeOptions {
         }
         for (option, key, value) in [
             ("--listen", "listen.address", &self.listen),
-            ("--cql-port", "listen.cql_port", &self.cql_port),
+            ("--cql-port", "listen.native_transport_port", &self.cql_port),
         ] {
             if let Some(value) = value {
                 config.set(key, value).map_err(|error| format!("{option}: {error}"))?;

@@ -130,8 +130,8 @@ fn check_open_files(config: &Config) {
         tracing::warn!(
             open_files_max,
             needed,
-            "open file limit is too low for limits.connections; raise it (systemd \
-             LimitNOFILE, ulimit -n) or lower limits.connections"
+            "open file limit is too low for limits.max_concurrent_connections; raise it (systemd \
+             LimitNOFILE, ulimit -n) or lower limits.max_concurrent_connections"
         );
     }
 }

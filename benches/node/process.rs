@@ -85,7 +85,7 @@ fn launch(binary: &Path, dir: &Path, mode: &str, port: u16) -> Child {
         .args(["serve", "--data-dir"])
         .arg(dir)
         .args(["--cql-port", &port.to_string(), "--set", "metrics.port=0"])
-        .args(["--set", &format!("commit_log.mode={mode}")])
+        .args(["--set", &format!("commit_log.sync={mode}")])
         .stdout(Stdio::null())
         .spawn()
         .unwrap()

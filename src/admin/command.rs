@@ -166,7 +166,7 @@ pub(crate) enum AdminCommand {
         operation: String,
     },
     /// Set the total compaction throughput limit until the next restart
-    #[command(after_help = "To persist the limit, configure compaction.bytes_per_second.\n\n\
+    #[command(after_help = "To persist the limit, configure compaction.throughput.\n\n\
                             Examples:\n  helenus setcompactionthroughput 64\n  \
                             helenus setcompactionthroughput 0")]
     Setcompactionthroughput {

@@ -40,7 +40,7 @@ class Member:
         self.process = subprocess.Popen(
             [
                 BINARY, "serve", "--data-dir", str(self.directory / "data"), "--listen", self.address,
-                "--cql-port", str(nodes.port), "--set", f"listen.internode_port={nodes.internode_port}",
+                "--cql-port", str(nodes.port), "--set", f"listen.storage_port={nodes.internode_port}",
                 "--set", f"cluster.seeds={','.join(seeds)}", "--set", "metrics.port=0",
                 *nodes.arguments, *arguments,
             ],

@@ -20,7 +20,7 @@ RF3 = "{'class': 'NetworkTopologyStrategy', 'datacenter1': 3}"
 # Small limits, so that preallocated space runs out quickly.
 SMALL = [
     argument
-    for setting in ("commit_log.segment_bytes=128KiB", "commit_log.total_bytes=4MiB", "memtable.flush_bytes=512KiB")
+    for setting in ("commit_log.segment_size=128KiB", "commit_log.total_space=4MiB", "memtable.flush_size=512KiB")
     for argument in ("--set", setting)
 ]
 

@@ -27,7 +27,7 @@ def counters(port, *names):
 def test_killed_at_random_moments(tmp_path, durability):
     metrics = free_port()
     node = Node(
-        tmp_path, "--set", f"commit_log.mode={durability}", "--set", "memtable.flush_bytes=64KiB",
+        tmp_path, "--set", f"commit_log.sync={durability}", "--set", "memtable.flush_size=64KiB",
         # The last metrics.port setting wins.
         "--set", f"metrics.port={metrics}",
     )

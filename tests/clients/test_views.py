@@ -75,7 +75,7 @@ def test_stats_tables_match_cassandra_columns(session):
     assert columns(session, "system_views", "sstable_tasks")["task_id"] == "timeuuid"
     assert session.execute("SELECT value FROM system_views.system_properties WHERE name = 'os.name'").one().value
     settings = {row.name: row.value for row in session.execute("SELECT * FROM system_views.settings")}
-    assert settings["commit_log.mode"] in ("group", "periodic", "batch")
+    assert settings["commit_log.sync"] in ("group", "periodic", "batch")
     row = session.execute(f"SELECT * FROM system_views.coordinator_write_latency WHERE {key}", [session.keyspace]).one()
     assert row.count >= 7 and 0 < row.p50th_ms <= row.p99th_ms <= row.max_ms and row.per_second > 0
     assert set(columns(session, "system_views", "queries")) == {"thread_id", "queued_micros", "running_micros", "task"}

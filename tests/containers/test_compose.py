@@ -120,7 +120,7 @@ def test_cluster_forms_by_name():
         for name in names:
             run("docker", "run", "-d", "--name", name, "--network", network,
                 "-e", f"HELENUS_CLUSTER_SEEDS={','.join(names)}",
-                "-e", f"HELENUS_CLUSTER_ADVERTISE_ADDRESS={name}", "helenus:test")
+                "-e", f"HELENUS_CLUSTER_BROADCAST_ADDRESS={name}", "helenus:test")
         deadline = time.monotonic() + 40
         status = ["docker", "exec", names[0], "/usr/local/bin/helenus", "status"]
         while subprocess.run(status, capture_output=True, text=True).stdout.count("\nUN ") != 2:

@@ -77,7 +77,7 @@ async fn hits(session: &Session) -> i64 {
 #[tokio::test]
 async fn restore_recovers_exactly_the_snapshot() {
     let dir = TempDir::new();
-    let node = Node::start(dir.path(), &["snapshot.auto=false"]);
+    let node = Node::start(dir.path(), &["snapshot.auto_snapshot=false"]);
     let shop = session(&node).await;
     create_schema(&shop).await;
     write(&shop, 0..60, "first").await;
@@ -392,7 +392,7 @@ fn churn_tables(mut client: RawClient) {
 fn commands_tolerate_concurrent_drop_and_truncate() {
     let dir = TempDir::new();
     // An automatic snapshot would flush each table before it is dropped.
-    let node = Node::start(dir.path(), &["snapshot.auto=false"]);
+    let node = Node::start(dir.path(), &["snapshot.auto_snapshot=false"]);
     let client = RawClient::open(node.address, ProtocolVersion::V5, false);
     let churn = std::thread::spawn(move || churn_tables(client));
     let reports = ["tablestats", "tablehistograms", "compactionstats", "listsnapshots", "info"];

@@ -127,7 +127,7 @@ fn stale_result_metadata_is_rejected_on_every_connection() {
 fn stale_result_metadata_is_rejected_after_eviction_and_restart() {
     for driver in [GOCQL, None] {
         let dir = TempDir::new();
-        let node = start(&dir, &["cache.prepared_statement_bytes=1048576"]);
+        let node = start(&dir, &["cache.prepared_statements_cache_size=1048576"]);
         let mut client = RawClient::open_as(node.address, driver);
         let mut other = RawClient::open(node.address, ProtocolVersion::V5, false);
         let stale = client.prepare(SELECT_ALL);

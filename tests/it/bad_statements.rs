@@ -262,7 +262,7 @@ fn keys_are_limited_to_64_kib() {
 #[test]
 fn oversized_mutation_error_names_the_setting() {
     let tables = [TEXT_KEY_TABLE, "CREATE TABLE k.l (k int PRIMARY KEY, v list<blob>)"];
-    let mut fixture = Fixture::with_tables(&["commit_log.segment_bytes=1_048_576"], &tables);
+    let mut fixture = Fixture::with_tables(&["commit_log.segment_size=1_048_576"], &tables);
     let client = &mut fixture.client;
     let assert_rejected = |response: Response, case: &str| {
         let error = expect_error(response, case);
@@ -270,7 +270,7 @@ fn oversized_mutation_error_names_the_setting() {
         let message = &error.message;
         assert!(message.starts_with("Rejected an oversized mutation ("), "{case}: {message}");
         assert!(message.contains("524288"), "{case}: {message}");
-        assert!(message.contains("half of commit_log.segment_bytes"), "{case}: {message}");
+        assert!(message.contains("half of commit_log.segment_size"), "{case}: {message}");
         error.message
     };
     let insert = client.prepare("INSERT INTO k.t (k, c, v) VALUES ('the key', 'c', ?)");
@@ -464,7 +464,7 @@ fn large_in_cartesian_product_is_rejected() {
 #[test]
 fn statement_of_100_mib_is_rejected() {
     for (settings, over_limit) in
-        [(&[][..], 16 << 20), (&["limits.frame_bytes=200_000_000"], 16 << 20)]
+        [(&[][..], 16 << 20), (&["limits.max_frame_size=200_000_000"], 16 << 20)]
     {
         let mut fixture = Fixture::new(settings);
         let text = format!("SELECT key FROM system.local{}", " ".repeat(100 << 20));

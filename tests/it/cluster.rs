@@ -38,7 +38,7 @@ impl TestCluster {
         let seeds: Vec<String> = self.ips.iter().map(ToString::to_string).collect();
         let seeds = format!("cluster.seeds={}", seeds.join(","));
         let rack = format!("rack=r{node}");
-        let mut settings = vec!["listen.internode_port=7000", seeds.as_str(), rack.as_str()];
+        let mut settings = vec!["listen.storage_port=7000", seeds.as_str(), rack.as_str()];
         settings.extend_from_slice(self.settings);
         let address = SocketAddr::new(self.ips[node], 9042);
         Node::spawn(self.dirs[node].path(), address, &settings)

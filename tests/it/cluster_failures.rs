@@ -23,9 +23,9 @@ const VICTIM: usize = 2;
 const CLIENTS: usize = 4;
 /// Small settings, so that preallocated disk space runs out quickly.
 const SMALL_BUFFERS: &[&str] = &[
-    "commit_log.segment_bytes=128KiB",
-    "commit_log.total_bytes=4MiB",
-    "memtable.flush_bytes=512KiB",
+    "commit_log.segment_size=128KiB",
+    "commit_log.total_space=4MiB",
+    "memtable.flush_size=512KiB",
 ];
 /// Maximum time without a successful request. The target is 2 s, relaxed for a debug build running
 /// alongside other tests.

@@ -10,7 +10,7 @@ use crate::scylla_driver::session;
 #[tokio::test]
 async fn compaction_can_be_monitored_stopped_and_restarted() {
     let dir = TempDir::new();
-    let node = Node::start(dir.path(), &["compaction.bytes_per_second=1KiB"]);
+    let node = Node::start(dir.path(), &["compaction.throughput=1KiB"]);
     let shop = session(&node).await;
     create_schema(&shop).await;
     let value = "some text that does not become much smaller".repeat(20);

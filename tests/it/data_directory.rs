@@ -140,7 +140,7 @@ fn uncreatable_directory_is_rejected_with_remedy() {
 
 /// Writes enough data to create SSTables, commit log segments and metadata, then stops the node.
 fn populate(dir: &Path) {
-    let node = Node::start(dir, &["memtable.flush_bytes=65536"]);
+    let node = Node::start(dir, &["memtable.flush_size=65536"]);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let session = session(&node).await;

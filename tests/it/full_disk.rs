@@ -66,7 +66,7 @@ fn full_disk_rejects_writes_serves_reads_and_loses_nothing() {
     let disk = SmallDisk::mount(&dir, 32);
     let ballast = disk.path().join("ballast");
     std::fs::write(&ballast, vec![1; 12 * MIB]).unwrap();
-    let settings = ["commit_log.segment_bytes=1MiB", "memtable.flush_bytes=512KiB"];
+    let settings = ["commit_log.segment_size=1MiB", "memtable.flush_size=512KiB"];
     let node = Node::start(disk.path(), &settings);
     let mut client = RawClient::open(node.address, ProtocolVersion::V5, false);
     client.run(
@@ -116,7 +116,7 @@ fn full_disk_rejects_writes_serves_reads_and_loses_nothing() {
             let message = &error.message;
             assert!(message.contains("nothing was changed"), "{message}");
             assert!(message.contains("free space"), "{message}");
-            assert!(message.contains("--set snapshot.auto=false"), "{message}");
+            assert!(message.contains("--set snapshot.auto_snapshot=false"), "{message}");
         }
         other => panic!("{other:?}"),
     }

@@ -71,7 +71,7 @@ fn unpaged_result_size_is_limited() {
     let dir = TempDir::new();
     // A page must fit four rows, which is half the threshold.
     let settings =
-        ["guardrails.coordinator_read_size_fail_threshold=4MiB", "limits.page_bytes=4MiB"];
+        ["guardrails.coordinator_read_size_fail_threshold=4MiB", "limits.max_page_size=4MiB"];
     let (node, mut client) = start(&dir, &settings);
     let insert = client.prepare("INSERT INTO k.t (k, c, v) VALUES (1, ?, ?)");
     let value = vec![7; 512 << 10];

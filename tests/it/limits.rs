@@ -10,7 +10,7 @@ const V4: ProtocolVersion = ProtocolVersion::V4;
 #[test]
 fn connections_beyond_per_address_limit_are_closed() {
     let dir = TempDir::new();
-    let node = Node::start(dir.path(), &["limits.connections_per_address=3"]);
+    let node = Node::start(dir.path(), &["limits.max_concurrent_connections_per_ip=3"]);
     let mut clients: Vec<_> = (0..3).map(|_| RawClient::open(node.address, V4, false)).collect();
     let mut fourth = RawClient::connect(node.address, V4, false);
     assert_eq!(fourth.receive(), Received::Closed);
@@ -30,7 +30,7 @@ fn connections_beyond_per_address_limit_are_closed() {
 #[test]
 fn configured_limits_are_reported() {
     let dir = TempDir::new();
-    let settings = ["limits.bytes_in_flight=300MiB", "limits.page_bytes=64KiB"];
+    let settings = ["limits.bytes_in_flight=300MiB", "limits.max_page_size=64KiB"];
     let node = Node::start(dir.path(), &settings);
     let mut client = RawClient::open(node.address, V4, false);
     for (name, value) in
@@ -52,7 +52,7 @@ fn writes_wait_for_flush_when_memtables_are_full() {
     const WRITERS: i32 = 4;
     const ROUNDS: i32 = 40;
     let dir = TempDir::new();
-    let settings = ["memtable.flush_bytes=256KiB", "memtable.total_bytes=256KiB"];
+    let settings = ["memtable.flush_size=256KiB", "memtable.heap_space=256KiB"];
     let node = Node::start(dir.path(), &settings);
     let mut client = RawClient::open(node.address, V4, false);
     client.run(

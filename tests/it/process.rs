@@ -48,7 +48,7 @@ fn command(dir: &Path, address: SocketAddr, settings: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_helenus"));
     command.args(["serve", "--data-dir"]).arg(dir.join("data"));
     command.args(["--cql-port", &address.port().to_string(), "--set", "metrics.port=0"]);
-    command.args(["--listen", &address.ip().to_string(), "--set", "listen.internode_port=0"]);
+    command.args(["--listen", &address.ip().to_string(), "--set", "listen.storage_port=0"]);
     for setting in settings {
         command.args(["--set", setting]);
     }
@@ -210,10 +210,10 @@ fn node_starts_promptly_and_stops_on_sigterm() {
 #[test]
 fn invalid_settings_are_rejected_with_suggestions() {
     let dir = TempDir::new();
-    let (code, message) = Node::start_failing(dir.path(), &["commit_log.mod=group"]);
+    let (code, message) = Node::start_failing(dir.path(), &["commit_log.snyc=group"]);
     assert_eq!(code, 2);
-    assert!(message.contains("the closest match is 'commit_log.mode'"), "{message}");
-    let (code, message) = Node::start_failing(dir.path(), &["commit_log.mode=sometimes"]);
+    assert!(message.contains("the closest match is 'commit_log.sync'"), "{message}");
+    let (code, message) = Node::start_failing(dir.path(), &["commit_log.sync=sometimes"]);
     assert_eq!(code, 2);
     assert!(message.contains("group, periodic, batch"), "{message}");
 }

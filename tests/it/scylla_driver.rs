@@ -84,7 +84,7 @@ async fn schema_prepared_statements_batches_and_paging() {
 #[tokio::test]
 async fn acknowledged_writes_survive_kill() {
     let dir = TempDir::new();
-    let settings = ["memtable.flush_bytes=65536"];
+    let settings = ["memtable.flush_size=65536"];
     let mut written = 0i32;
     for round in 0..3 {
         let node = Node::start(dir.path(), &settings);

@@ -95,7 +95,7 @@ fn load_average() -> String {
 
 /// Starts a node with a table of `rows` rows.
 fn node_with_rows(settings: &Settings, rows: u64) -> Node {
-    let node = Node::start(&settings.binary, &["commit_log.mode=periodic"]);
+    let node = Node::start(&settings.binary, &["commit_log.sync=periodic"]);
     let mut client = open(node.address);
     client.run(
         "CREATE KEYSPACE load WITH replication = {'class': 'SimpleStrategy', \

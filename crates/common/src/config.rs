@@ -206,7 +206,7 @@ impl Config {
             format!("{name} ({})", key.map(|key| key.show(self)).unwrap_or_default())
         };
         if self.memtable_flush_bytes > self.memtable_total_bytes {
-            let [flush, total] = ["memtable.flush_bytes", "memtable.total_bytes"].map(describe);
+            let [flush, total] = ["memtable.flush_size", "memtable.heap_space"].map(describe);
             return Err(format!("{flush} exceeds {total}"));
         }
         let reserved = self.connections_max.saturating_mul(CONNECTION_BYTES);
@@ -215,8 +215,8 @@ impl Config {
         if self.bytes_in_flight_max < required {
             let [in_flight, connections, frame, connection] = [
                 "limits.bytes_in_flight",
-                "limits.connections",
-                "limits.frame_bytes",
+                "limits.max_concurrent_connections",
+                "limits.max_frame_size",
                 "limits.bytes_in_flight_per_connection",
             ]
             .map(describe);
@@ -281,37 +281,37 @@ mod tests {
     #[test]
     fn options_and_environment_set_same_keys() {
         let mut config = Config::default();
-        config.set_option("memtable.flush_bytes=1_000_000").unwrap();
+        config.set_option("memtable.flush_size=1_000_000").unwrap();
         assert_eq!(config.memtable_flush_bytes, 1_000_000);
-        config.set_option("memtable.flush_bytes = 32 MiB").unwrap();
+        config.set_option("memtable.flush_size = 32 MiB").unwrap();
         assert_eq!(config.memtable_flush_bytes, 32 << 20);
-        assert!(config.set_option("memtable.flush_bytes").is_err());
-        let error = config.set_option("memtable.flush_byte=1MiB").unwrap_err().to_string();
-        assert!(error.contains("--set: unknown key 'memtable.flush_byte'"), "{error}");
-        assert!(error.ends_with("the closest match is 'memtable.flush_bytes'"), "{error}");
-        config.set_option("memtable.total_bytes=1MiB").unwrap();
+        assert!(config.set_option("memtable.flush_size").is_err());
+        let error = config.set_option("memtable.flush_siz=1MiB").unwrap_err().to_string();
+        assert!(error.contains("--set: unknown key 'memtable.flush_siz'"), "{error}");
+        assert!(error.ends_with("the closest match is 'memtable.flush_size'"), "{error}");
+        config.set_option("memtable.heap_space=1MiB").unwrap();
         assert!(config.check().unwrap_err().contains("(32MiB) exceeds"));
-        config.set_option("memtable.flush_bytes=1MiB").unwrap();
+        config.set_option("memtable.flush_size=1MiB").unwrap();
         config.check().unwrap();
-        config.set_option("limits.frame_bytes=200MiB").unwrap();
+        config.set_option("limits.max_frame_size=200MiB").unwrap();
         config.check().unwrap();
-        config.set_option("limits.frame_bytes=256MiB").unwrap();
+        config.set_option("limits.max_frame_size=256MiB").unwrap();
         assert_eq!(
             config.check().unwrap_err(),
             "limits.bytes_in_flight (512MiB) must be at least 513MiB: 16KiB for each of \
-             limits.connections (16384), plus the larger of limits.frame_bytes (256MiB) \
+             limits.max_concurrent_connections (16384), plus the larger of limits.max_frame_size (256MiB) \
              and limits.bytes_in_flight_per_connection (32MiB)"
         );
-        config.set_option("limits.frame_bytes=16MiB").unwrap();
-        config.set_option("limits.connections=100_000").unwrap();
-        assert!(config.check().unwrap_err().contains("limits.connections (100000)"));
-        let variables = [("HELENUS_CACHE_BLOCK_BYTES", "77"), ("PATH", "x")];
+        config.set_option("limits.max_frame_size=16MiB").unwrap();
+        config.set_option("limits.max_concurrent_connections=100_000").unwrap();
+        assert!(config.check().unwrap_err().contains("limits.max_concurrent_connections (100000)"));
+        let variables = [("HELENUS_CACHE_FILE_CACHE_SIZE", "77"), ("PATH", "x")];
         let variables = variables.map(|(k, v)| (k.to_string(), v.to_string()));
         config.set_environment(variables.into_iter()).unwrap();
         assert_eq!(config.block_cache_bytes, 77);
-        let misspelled = [("HELENUS_CACHE_BLOK_BYTES".to_string(), "77".to_string())];
+        let misspelled = [("HELENUS_CACHE_FILE_CACH_SIZE".to_string(), "77".to_string())];
         let error = config.set_environment(misspelled.into_iter()).unwrap_err();
-        assert!(error.to_string().contains("HELENUS_CACHE_BLOCK_BYTES"), "{error}");
+        assert!(error.to_string().contains("HELENUS_CACHE_FILE_CACHE_SIZE"), "{error}");
     }
 
     #[test]

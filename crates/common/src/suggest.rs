@@ -2,28 +2,7 @@
 
 /// Returns the case-insensitive edit distance, counting an adjacent transposition as one edit.
 pub fn distance(a: &str, b: &str) -> usize {
-    let a: Vec<char> = a.chars().flat_map(char::to_lowercase).collect();
-    let b: Vec<char> = b.chars().flat_map(char::to_lowercase).collect();
-    let mut two_rows_back: Vec<usize> = Vec::new();
-    let mut previous_row: Vec<usize> = (0..=b.len()).collect();
-    for (i, x) in a.iter().enumerate() {
-        let mut row = vec![i + 1];
-        for (j, y) in b.iter().enumerate() {
-            let at =
-                |row: &[usize], index: usize| row.get(index).copied().unwrap_or(usize::MAX / 2);
-            let mut best = (at(&previous_row, j) + usize::from(x != y))
-                .min(at(&previous_row, j + 1) + 1)
-                .min(at(&row, j) + 1);
-            let is_transposition =
-                i > 0 && j > 0 && a.get(i - 1) == Some(y) && b.get(j - 1) == Some(x);
-            if is_transposition {
-                best = best.min(at(&two_rows_back, j - 1) + 1);
-            }
-            row.push(best);
-        }
-        two_rows_back = std::mem::replace(&mut previous_row, row);
-    }
-    previous_row.last().copied().unwrap_or(0)
+    strsim::osa_distance(&a.to_lowercase(), &b.to_lowercase())
 }
 
 /// Returns the candidate closest to `name`, if it is close enough to be a likely typo.

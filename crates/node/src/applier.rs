@@ -24,7 +24,7 @@ use helenus_transport::EventHub;
 /// Creates, alters and drops the engine's tables.
 pub(super) struct EngineApplier {
     pub(super) engine: Engine,
-    /// Set if `snapshot.auto` is enabled: snapshots data before it is truncated or dropped.
+    /// Set if `snapshot.auto_snapshot` is enabled: snapshots data before it is truncated or dropped.
     pub(super) auto_snapshots: Option<Arc<Snapshots>>,
     pub(super) identity: Arc<IdentityFile>,
     /// Publishes schema change events to clients, whichever node coordinated the change.
@@ -62,9 +62,9 @@ impl Applier for EngineApplier {
                 tables.into_iter().filter(|table| table.source == TableSource::Stored).collect();
             snapshots.auto_snapshot(operation, state, name, &stored).map_err(|error| {
                 Error::server(format!(
-                    "nothing was changed: the automatic snapshot (snapshot.auto) failed: \
+                    "nothing was changed: the automatic snapshot (snapshot.auto_snapshot) failed: \
                  {error}; fix the cause (if the disk is full, free space with `helenus \
-                 clearsnapshot`) or restart the node with --set snapshot.auto=false"
+                 clearsnapshot`) or restart the node with --set snapshot.auto_snapshot=false"
                 ))
             })?;
         }

@@ -26,7 +26,7 @@ const ERROR_LOG_INTERVAL: Duration = Duration::from_secs(60);
 const DISK_RECOVERY_DELAY: Duration = Duration::from_secs(5);
 /// Tombstones become purgeable as time passes, so compaction is checked at least this often.
 const COMPACTION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// Used to size the compaction pool when `compaction.threads` is 0.
+/// Used to size the compaction pool when `compaction.concurrent_compactors` is 0.
 const CORES_PER_COMPACTOR: usize = 4;
 const COMPACTORS_MAX: usize = 8;
 /// Interval at which a caller that waits for a job checks whether the commit log has failed.

@@ -22,8 +22,8 @@ impl Rejection {
     /// Returns the configuration key of the exceeded limit.
     pub(super) fn config_key(self) -> &'static str {
         match self {
-            Rejection::NodeLimit => "limits.connections",
-            Rejection::AddressLimit => "limits.connections_per_address",
+            Rejection::NodeLimit => "limits.max_concurrent_connections",
+            Rejection::AddressLimit => "limits.max_concurrent_connections_per_ip",
         }
     }
 }

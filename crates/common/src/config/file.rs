@@ -130,7 +130,9 @@ mod tests {
         let mut config = Config::default();
         config.set("cluster_name", "it's \"quoted\" \\ here").unwrap();
         config.set("commit_log.sync_period", "1500ms").unwrap();
-        config.set("cache.block_bytes", "0").unwrap();
+        config.set("cache.file_cache_size", "0").unwrap();
+        config.set("compaction.throughput", "1025KiB/s").unwrap();
+        config.set("cluster.internode_compression", "all").unwrap();
         let mut reparsed = Config::default();
         reparsed.set_file("x", &config.document()).unwrap();
         assert!(config.settings().eq(reparsed.settings()));
@@ -140,16 +142,16 @@ mod tests {
     fn errors_report_file_and_line() {
         let error_for = |text| Config::default().set_file("a.toml", text).unwrap_err().to_string();
         assert_eq!(
-            error_for("[listen]\n\ncql_prt = 1\n"),
-            "a.toml:3: unknown key 'listen.cql_prt'; the closest match is 'listen.cql_port'"
+            error_for("[listen]\n\nnative_transport_prt = 1\n"),
+            "a.toml:3: unknown key 'listen.native_transport_prt'; the closest match is 'listen.native_transport_port'"
         );
         assert_eq!(
             error_for("\nlisten.cql_port = 70000\n"),
-            "a.toml:2: listen.cql_port: '70000' is not an integer from 0 to 65535"
+            "a.toml:2: listen.native_transport_port: '70000' is not an integer from 0 to 65535"
         );
         assert_eq!(
-            error_for("[cache]\nblock_bytes = '64MB'\n"),
-            "a.toml:2: cache.block_bytes: '64MB' is not a size from 0 to 256GiB \
+            error_for("[cache]\nfile_cache_size = '64MB'\n"),
+            "a.toml:2: cache.file_cache_size: '64MB' is not a size from 0 to 256GiB \
              (B, KiB, MiB, GiB, TiB)"
         );
         assert_eq!(
@@ -159,7 +161,10 @@ mod tests {
         );
         assert!(error_for("\n[listen\n").starts_with("a.toml:2: "), "{}", error_for("\n[listen\n"));
         assert!(error_for("rack = 'a'\nrack = 'b'\n").starts_with("a.toml:2: duplicate key"));
-        assert!(error_for("[listen.deep]\ncql_port = 1\n").contains("unknown key 'listen.deep'"));
+        assert!(
+            error_for("[listen.deep]\nnative_transport_port = 1\n")
+                .contains("unknown key 'listen.deep'")
+        );
         assert!(error_for("rack = ['a']\n").contains("rack: array is not 1 to 255"));
         assert!(error_for("[[rack]]\nx = 1\n").starts_with("a.toml:1: "));
     }

@@ -40,6 +40,8 @@ pub enum ValueRange {
     Number(u64, u64),
     /// A byte size in an inclusive range.
     Size(u64, u64),
+    /// Bytes per second in an inclusive range.
+    Rate(u64, u64),
     /// A duration in an inclusive range.
     Time(Duration, Duration),
     /// `true` or `false`.
@@ -68,6 +70,9 @@ impl std::fmt::Display for ValueRange {
             ValueRange::Size(min, max) => {
                 let (min, max) = (units::format_size(*min), units::format_size(*max));
                 write!(f, "a size from {min} to {max} (B, KiB, MiB, GiB, TiB)")
+            }
+            ValueRange::Rate(min, max) => {
+                write!(f, "a rate from {} to {}", format_rate(*min), format_rate(*max))
             }
             ValueRange::Time(min, max) => {
                 let (min, max) = (units::format_duration(*min), units::format_duration(*max));
@@ -125,6 +130,13 @@ fn size<T: TryFrom<u64>>(text: &str, min: u64, max: u64) -> Option<T> {
     T::try_from(bytes).ok()
 }
 
+fn format_rate(bytes_per_second: u64) -> String {
+    match bytes_per_second {
+        0 => "0".to_owned(),
+        bytes => format!("{}/s", units::format_size(bytes)),
+    }
+}
+
 fn name(text: &str) -> Option<String> {
     let is_name = !text.is_empty() && text.len() <= 255 && !text.chars().any(char::is_control);
     is_name.then(|| text.to_string())
@@ -161,13 +173,13 @@ macro_rules! address {
 }
 
 macro_rules! number {
-    ($name:literal, $field:ident, $least:expr, $most:expr, $help:literal) => {
+    ($name:literal, $field:ident, $min:expr, $max:expr, $help:literal) => {
         Key {
             name: $name,
             help: $help,
-            range: ValueRange::Number($least, $most),
+            range: ValueRange::Number($min, $max),
             set: |config, text| {
-                config.$field = number(text, $least, $most)?;
+                config.$field = number(text, $min, $max)?;
                 Some(())
             },
             show: |config| config.$field.to_string(),
@@ -191,13 +203,13 @@ macro_rules! switch {
 }
 
 macro_rules! size {
-    ($name:literal, $field:ident, $least:expr, $most:expr, $help:literal) => {
+    ($name:literal, $field:ident, $min:expr, $max:expr, $help:literal) => {
         Key {
             name: $name,
             help: $help,
-            range: ValueRange::Size($least, $most),
+            range: ValueRange::Size($min, $max),
             set: |config, text| {
-                config.$field = size(text, $least, $most)?;
+                config.$field = size(text, $min, $max)?;
                 Some(())
             },
             show: |config| units::format_size(config.$field as u64),
@@ -205,15 +217,31 @@ macro_rules! size {
     };
 }
 
-macro_rules! time {
-    ($name:literal, $field:ident, $least:expr, $most:expr, $help:literal) => {
+/// Defines a throughput key. The `/s` suffix is optional.
+macro_rules! rate {
+    ($name:literal, $field:ident, $min:expr, $max:expr, $help:literal) => {
         Key {
             name: $name,
             help: $help,
-            range: ValueRange::Time($least, $most),
+            range: ValueRange::Rate($min, $max),
+            set: |config, text| {
+                config.$field = size(text.strip_suffix("/s").unwrap_or(text), $min, $max)?;
+                Some(())
+            },
+            show: |config| format_rate(config.$field as u64),
+        }
+    };
+}
+
+macro_rules! time {
+    ($name:literal, $field:ident, $min:expr, $max:expr, $help:literal) => {
+        Key {
+            name: $name,
+            help: $help,
+            range: ValueRange::Time($min, $max),
             set: |config, text| {
                 let time = units::parse_duration(text)?;
-                config.$field = ($least..=$most).contains(&time).then_some(time)?;
+                config.$field = ($min..=$max).contains(&time).then_some(time)?;
                 Some(())
             },
             show: |config| units::format_duration(config.$field),
@@ -294,7 +322,7 @@ const NODE_KEYS: &[Key] = &[
         show: |config| config.seeds.join(", "),
     },
     Key {
-        name: "cluster.advertise_address",
+        name: "cluster.broadcast_address",
         help: "Address advertised to other nodes and drivers. Required when listening on \
             0.0.0.0 or behind NAT.",
         range: ValueRange::HostOr("the listen addresses"),
@@ -307,21 +335,26 @@ const NODE_KEYS: &[Key] = &[
         },
         show: |config| config.advertise_address.clone().unwrap_or_default(),
     },
-    size!(
+    rate!(
         "cluster.stream_throughput",
         stream_throughput,
         MIB,
         TIB,
-        "Maximum inbound streaming rate, in bytes per second, during bootstrap, \
+        "Maximum inbound streaming rate during bootstrap, \
          decommission and replication changes. Lower values leave more capacity for \
          client requests."
     ),
-    switch!(
-        "cluster.compression",
-        internode_compression,
-        "Compress internode traffic with LZ4 if both nodes enable it. Trades CPU time for \
-         bandwidth on slow or expensive links."
-    ),
+    Key {
+        name: "cluster.internode_compression",
+        help: "Compress internode traffic with LZ4 if both nodes set this to all. Trades CPU time \
+            for bandwidth on slow or expensive links.",
+        range: ValueRange::Choice(&["all", "none"]),
+        set: |config, text| {
+            config.internode_compression = text == "all";
+            matches!(text, "all" | "none").then_some(())
+        },
+        show: |config| if config.internode_compression { "all" } else { "none" }.to_owned(),
+    },
     size!(
         "cluster.send_queue",
         send_queue_bytes,
@@ -339,7 +372,7 @@ const NODE_KEYS: &[Key] = &[
         "IP address for client connections; 0.0.0.0 listens on all interfaces."
     ),
     number!(
-        "listen.cql_port",
+        "listen.native_transport_port",
         cql_port,
         0,
         65_535,
@@ -359,7 +392,7 @@ const NODE_KEYS: &[Key] = &[
         show: |config| config.internode_address.map(|a| a.to_string()).unwrap_or_default(),
     },
     number!(
-        "listen.internode_port",
+        "listen.storage_port",
         internode_port,
         0,
         65_535,
@@ -402,7 +435,7 @@ const NODE_KEYS: &[Key] = &[
         "Port of the Prometheus endpoint (GET /metrics); 0 disables it."
     ),
     Key {
-        name: "commit_log.mode",
+        name: "commit_log.sync",
         help: "When a write is acknowledged. group: after a sync shared with concurrent writes; \
             survives power loss. periodic: once written to the operating system, with a \
             sync every commit_log.sync_period; survives a process crash but not power loss. \
@@ -427,14 +460,14 @@ const NODE_KEYS: &[Key] = &[
         "Interval between syncs in periodic mode. Bounds the writes lost on power loss."
     ),
     size!(
-        "commit_log.segment_bytes",
+        "commit_log.segment_size",
         segment_bytes,
         64 * KIB,
         GIB,
         "Size of a commit log segment. A mutation is limited to half of this, and to 16 MiB."
     ),
     size!(
-        "commit_log.total_bytes",
+        "commit_log.total_space",
         log_bytes_max,
         MIB,
         TIB,
@@ -449,44 +482,44 @@ const NODE_KEYS: &[Key] = &[
          last resort, for one start only."
     ),
     size!(
-        "memtable.flush_bytes",
+        "memtable.flush_size",
         memtable_flush_bytes,
         64 * KIB,
         64 * GIB,
         "Size at which a table's memtable is flushed to an SSTable."
     ),
     size!(
-        "memtable.total_bytes",
+        "memtable.heap_space",
         memtable_total_bytes,
         256 * KIB,
         256 * GIB,
         "Total memory for all memtables. When it is exhausted, writes wait for a flush."
     ),
     number!(
-        "compaction.threads",
+        "compaction.concurrent_compactors",
         compaction_threads,
         0,
         64,
-        "Number of concurrent compactions (concurrent_compactors); 0 means one per four \
+        "Number of concurrent compactions; 0 means one per four \
          cores, up to 8."
     ),
-    size!(
-        "compaction.bytes_per_second",
+    rate!(
+        "compaction.throughput",
         compaction_bytes_per_second,
         0,
         TIB,
-        "Combined write rate limit for all compactions (compaction_throughput); 0 is \
+        "Combined write rate limit for all compactions; 0 is \
          unlimited. Too low a limit slows down reads and fills the disk."
     ),
     size!(
-        "cache.block_bytes",
+        "cache.file_cache_size",
         block_cache_bytes,
         0,
         256 * GIB,
         "Size of the SSTable block cache; 0 relies on the operating system's page cache."
     ),
     size!(
-        "cache.prepared_statement_bytes",
+        "cache.prepared_statements_cache_size",
         prepared_statements_bytes,
         64 * KIB,
         GIB,
@@ -494,15 +527,15 @@ const NODE_KEYS: &[Key] = &[
          drivers prepare them again."
     ),
     size!(
-        "limits.frame_bytes",
+        "limits.max_frame_size",
         frame_bytes_max,
         64 * KIB,
         256 * MIB,
-        "Maximum request size (Cassandra's native_transport_max_frame_size). Larger \
+        "Maximum request size. Larger \
          requests are rejected."
     ),
     size!(
-        "limits.statement_bytes",
+        "limits.max_statement_size",
         statement_bytes_max,
         KIB,
         256 * MIB,
@@ -510,7 +543,7 @@ const NODE_KEYS: &[Key] = &[
          rejected."
     ),
     size!(
-        "limits.page_bytes",
+        "limits.max_page_size",
         page_bytes_max,
         4 * KIB,
         128 * MIB,
@@ -518,21 +551,19 @@ const NODE_KEYS: &[Key] = &[
          may exceed it."
     ),
     number!(
-        "limits.connections",
+        "limits.max_concurrent_connections",
         connections_max,
         1,
         1 << 20,
-        "Maximum number of client connections \
-         (native_transport_max_concurrent_connections). Excess connections are closed."
+        "Maximum number of client connections. Excess connections are closed."
     ),
     number!(
-        "limits.connections_per_address",
+        "limits.max_concurrent_connections_per_ip",
         connections_per_address_max,
         0,
         1 << 20,
-        "Maximum number of client connections per IP address \
-         (native_transport_max_concurrent_connections_per_ip). Excess connections are \
-         closed. 0 means only limits.connections applies."
+        "Maximum number of client connections per IP address. Excess connections are \
+         closed. 0 means only limits.max_concurrent_connections applies."
     ),
     size!(
         "limits.bytes_in_flight",
@@ -541,7 +572,7 @@ const NODE_KEYS: &[Key] = &[
         TIB,
         "Total memory for client connections: partially read requests, and responses that \
          are being encoded, held for the commit log or not yet read by the client. 16 \
-         KiB are reserved for each of limits.connections so that light clients keep \
+         KiB are reserved for each of limits.max_concurrent_connections so that light clients keep \
          making progress; the rest is shared. When it is exhausted, clients wait. They \
          receive OVERLOADED instead if they set THROW_ON_OVERLOAD in STARTUP or if the \
          response cannot be buffered. This covers more than Cassandra's \
@@ -598,7 +629,7 @@ const NODE_KEYS: &[Key] = &[
          A second pool of the same size runs long, CPU-bound requests."
     ),
     time!(
-        "log.slow_query_threshold",
+        "log.slow_query_log_timeout",
         slow_query_threshold,
         Duration::ZERO,
         HOUR,
@@ -607,10 +638,10 @@ const NODE_KEYS: &[Key] = &[
          disables the slow query log."
     ),
     switch!(
-        "snapshot.auto",
+        "snapshot.auto_snapshot",
         auto_snapshot,
         "Whether TRUNCATE and DROP first snapshot the affected tables under \
-         <data_dir>/snapshots (Cassandra's auto_snapshot). The space is not freed until \
+         <data_dir>/snapshots. The space is not freed until \
          `helenus clearsnapshot` is run."
     ),
 ];

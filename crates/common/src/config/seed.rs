@@ -69,9 +69,10 @@ pub(super) fn check(config: &Config) -> Result<(), String> {
     if config.seeds.is_empty() {
         return Ok(());
     }
-    for (port, name) in
-        [(config.internode_port, "listen.internode_port"), (config.cql_port, "listen.cql_port")]
-    {
+    for (port, name) in [
+        (config.internode_port, "listen.storage_port"),
+        (config.cql_port, "listen.native_transport_port"),
+    ] {
         if port == 0 {
             return Err(format!(
                 "{name} is 0 but cluster.seeds is set: a cluster member needs a fixed port"
@@ -82,7 +83,7 @@ pub(super) fn check(config: &Config) -> Result<(), String> {
         [config.listen_address, config.internode_address.unwrap_or(config.listen_address)];
     if config.advertise_address.is_none() && listen_addresses.iter().any(IpAddr::is_unspecified) {
         return Err("cluster.seeds is set and the node listens on all interfaces: set \
-             cluster.advertise_address to the address or host name that peers and drivers \
+             cluster.broadcast_address to the address or host name that peers and drivers \
              should use"
             .to_owned());
     }
@@ -125,10 +126,10 @@ mod tests {
         config.set("listen.address", "0.0.0.0").unwrap();
         config.check().unwrap();
         config.set("cluster.seeds", "10.0.0.1").unwrap();
-        assert!(config.check().unwrap_err().contains("set cluster.advertise_address"));
-        config.set("cluster.advertise_address", "node1").unwrap();
+        assert!(config.check().unwrap_err().contains("set cluster.broadcast_address"));
+        config.set("cluster.broadcast_address", "node1").unwrap();
         config.check().unwrap();
-        config.set("listen.internode_port", "0").unwrap();
-        assert!(config.check().unwrap_err().contains("listen.internode_port is 0"));
+        config.set("listen.storage_port", "0").unwrap();
+        assert!(config.check().unwrap_err().contains("listen.storage_port is 0"));
     }
 }

@@ -1,6 +1,11 @@
 //! Parsing and formatting of sizes and durations such as `64MiB` and `10s`.
+//!
+//! Formatting does not use `bytesize` or `humantime`: one rounds, and the other prints compound
+//! values such as `1s 500ms`, which cassandra.yaml does not accept.
 
 use std::time::Duration;
+
+use bytesize::ByteSize;
 
 const SIZES: &[(&str, u64)] =
     &[("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
@@ -23,19 +28,6 @@ pub(super) fn parse_number(text: &str) -> Option<u64> {
     if is_plain { digits.parse().ok() } else { None }
 }
 
-/// Splits `64MiB` into its number and its unit.
-fn split(text: &str) -> Option<(u64, &str)> {
-    let end = text.find(|c: char| !c.is_ascii_digit() && c != '_').unwrap_or(text.len());
-    let (digits, unit) = text.split_at_checked(end)?;
-    Some((parse_number(digits)?, unit.trim_start()))
-}
-
-fn parse_with_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
-    let (number, unit) = split(text)?;
-    let (_, scale) = units.iter().find(|(name, _)| *name == unit)?;
-    number.checked_mul(*scale)
-}
-
 fn largest_unit(value: u64, units: &[(&str, u64)]) -> String {
     let divides = |(_, scale): &&(&str, u64)| value > 0 && value.is_multiple_of(*scale);
     match units.iter().find(divides) {
@@ -45,16 +37,21 @@ fn largest_unit(value: u64, units: &[(&str, u64)]) -> String {
 }
 
 /// Parses a size in bytes. The unit is optional.
+///
+/// Only binary units are accepted: `MB` means 2^20 bytes in Cassandra and 10^6 elsewhere.
 pub fn parse_size(text: &str) -> Option<u64> {
-    parse_number(text).or_else(|| parse_with_unit(text, SIZES))
+    let unit = text.trim_start_matches(|c: char| !c.is_ascii_alphabetic());
+    if !SIZES.iter().any(|(name, _)| *name == unit) {
+        return parse_number(text);
+    }
+    let bytes = text.replace('_', "").parse::<ByteSize>().ok()?.as_u64();
+    // `ByteSize` saturates on overflow.
+    (bytes < u64::MAX).then_some(bytes)
 }
 
 /// Parses a duration. The unit is required, except for `0`.
 pub fn parse_duration(text: &str) -> Option<Duration> {
-    if text == "0" {
-        return Some(Duration::ZERO);
-    }
-    parse_with_unit(text, TIMES).map(Duration::from_nanos)
+    humantime::parse_duration(&text.replace('_', "")).ok()
 }
 
 /// Formats a size in the largest unit that represents it exactly.
@@ -75,15 +72,17 @@ mod tests {
     fn parses_and_formats_sizes_and_durations() {
         assert_eq!(parse_size("64MiB"), Some(64 << 20));
         assert_eq!(parse_size("1_000 KiB"), Some(1000 << 10));
+        assert_eq!(parse_size("1.5GiB"), Some(3 << 29));
         assert_eq!(parse_size("65536"), Some(65536));
         assert_eq!(parse_size("99999999999999 TiB"), None);
-        for invalid in ["", "MiB", "1.5GiB", "64MB", "-1", "64mib", "0x10"] {
+        for invalid in ["", "MiB", "64MB", "-1", "-1MiB", "64mib", "0x10"] {
             assert_eq!(parse_size(invalid), None, "{invalid}");
         }
         assert_eq!(parse_duration("10s"), Some(Duration::from_secs(10)));
         assert_eq!(parse_duration("2d"), Some(Duration::from_secs(172_800)));
         assert_eq!(parse_duration("0"), Some(Duration::ZERO));
-        for invalid in ["10", "s", "10 sec", "1h30m"] {
+        assert_eq!(parse_duration("1h30m"), Some(Duration::from_secs(5400)));
+        for invalid in ["", "10", "s", "-1s", "10 ticks"] {
             assert_eq!(parse_duration(invalid), None, "{invalid}");
         }
         assert_eq!(format_size(64 << 20), "64MiB");
@@ -91,5 +90,18 @@ mod tests {
         assert_eq!(format_size(0), "0");
         assert_eq!(format_duration(Duration::from_millis(1500)), "1500ms");
         assert_eq!(format_duration(Duration::from_secs(60)), "1m");
+    }
+
+    #[test]
+    fn formatted_values_round_trip_exactly() {
+        for base in [0, 1, 7, 999, 1000, 1023, 1025, 123_456_789] {
+            for (_, scale) in SIZES.iter().filter(|(_, scale)| base <= (1 << 50) / scale) {
+                assert_eq!(parse_size(&format_size(base * scale)), Some(base * scale));
+            }
+            for nanos in TIMES.iter().filter_map(|(_, scale)| scale.checked_mul(base)) {
+                let duration = Duration::from_nanos(nanos);
+                assert_eq!(parse_duration(&format_duration(duration)), Some(duration));
+            }
+        }
     }
 }

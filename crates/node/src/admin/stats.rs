@@ -147,7 +147,7 @@ pub(super) fn info(config: &Config, store: &LocalStore, membership: &Membership)
     let uptime = store.clock.monotonic().saturating_sub(store.opened_at);
     let (state, raft_status) = (store.metadata.state(), store.metadata.raft_status());
     let present = || state.members.active();
-    let mode = config.settings().find(|(name, _)| *name == "commit_log.mode");
+    let mode = config.settings().find(|(name, _)| *name == "commit_log.sync");
     NodeInfo {
         id: identity.host_id.to_string(),
         version: env!("CARGO_PKG_VERSION").to_string(),

@@ -56,7 +56,7 @@ impl Addresses {
             Some(host) => {
                 let resolved = resolve(network, runtime, host).await.map_err(|error| {
                     OpenError::Cluster(format!(
-                        "cannot resolve cluster.advertise_address '{host}': {error}"
+                        "cannot resolve cluster.broadcast_address '{host}': {error}"
                     ))
                 })?;
                 choose(&resolved, internode)
@@ -146,7 +146,7 @@ mod tests {
         assert_eq!(effective(&config, None), ["127.0.0.1:7000", "127.0.0.1:9042"]);
         config.set("listen.internode_address", "10.0.0.1").unwrap();
         assert_eq!(effective(&config, None), ["10.0.0.1:7000", "127.0.0.1:9042"]);
-        config.set("cluster.advertise_address", "192.0.2.7").unwrap();
+        config.set("cluster.broadcast_address", "192.0.2.7").unwrap();
         assert_eq!(effective(&config, None), ["192.0.2.7:7000", "192.0.2.7:9042"]);
         let wildcard = Config {
             listen_address: "0.0.0.0".parse().unwrap(),

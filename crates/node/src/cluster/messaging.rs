@@ -126,7 +126,7 @@ impl Messaging {
 fn cannot_listen(address: SocketAddr, error: &io::Error) -> OpenError {
     OpenError::Cluster(format!(
         "cannot listen for internode connections on {address}: {error}; set \
-         listen.internode_address to a local address and listen.internode_port to a free \
+         listen.internode_address to a local address and listen.storage_port to a free \
          port"
     ))
 }

@@ -109,7 +109,7 @@ async fn rejoin(
     if config.internode_port == 0 {
         if !is_standalone {
             return Err(OpenError::Cluster(
-                "listen.internode_port is 0 but the node belongs to a multi-node cluster: \
+                "listen.storage_port is 0 but the node belongs to a multi-node cluster: \
                  set it to the port that its peers use"
                     .to_owned(),
             ));
@@ -228,8 +228,8 @@ async fn check_conflicts(
                 if responds_at_local_address(platform, addresses, messaging, *host).await =>
             {
                 return reject(format!(
-                    "another node, {host}, is up at {}: set cluster.advertise_address and \
-                     listen.internode_port to this node's own address",
+                    "another node, {host}, is up at {}: set cluster.broadcast_address and \
+                     listen.storage_port to this node's own address",
                     addresses.internode
                 ));
             }

@@ -28,7 +28,7 @@ pub(super) fn check_bytes(table: &Table, key: &[u8], bytes: usize, max: usize) -
 }
 
 /// Explains the origin of the mutation size limit.
-const SIZE_LIMIT_HINT: &str = "The maximum is half of commit_log.segment_bytes, and 16777216 for one \
+const SIZE_LIMIT_HINT: &str = "The maximum is half of commit_log.segment_size, and 16777216 for one \
     partition";
 const _: () = assert!(MAX_MUTATION_BYTES == 16_777_216);
 

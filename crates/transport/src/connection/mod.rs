@@ -593,7 +593,7 @@ impl Connection {
             return Ok(());
         }
         Err(ErrorBody::invalid(format!(
-            "Statement is too long: its text has {longest} bytes, and limits.statement_bytes \
+            "Statement is too long: its text has {longest} bytes, and limits.max_statement_size \
              allows {max}; bind values instead of writing them into the text"
         )))
     }

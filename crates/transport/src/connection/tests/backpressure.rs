@@ -280,7 +280,7 @@ fn statement_limit_excludes_bound_values() {
     let long = format!("void{}", " ".repeat(1000));
     assert!(
         message(&harness.query_one(&long))
-            .contains("1004 bytes, and limits.statement_bytes allows 1000")
+            .contains("1004 bytes, and limits.max_statement_size allows 1000")
     );
     harness.send(1, &Request::Prepare(Prepare { text: &long, keyspace: None }));
     let mut batch = BatchBuilder::new();
