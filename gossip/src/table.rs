@@ -64,16 +64,18 @@ pub(crate) struct EndpointState {
 }
 
 impl EndpointState {
-    /// Sets an application state and updates the derived fields.
+    /// Sets an application state and updates the derived fields. A rejected entry has no effect.
     pub(crate) fn set(&mut self, entry: VersionedValue) -> Result<(), crate::Error> {
-        match entry.key {
-            StateKey::STATUS => self.status = Status::from_value(&entry.value),
-            StateKey::ADDRESS => self.address = decode_address(&entry.value),
+        let (key, value) = (entry.key, entry.value.clone());
+        self.entries.set(entry)?;
+        match key {
+            StateKey::STATUS => self.status = Status::from_value(&value),
+            StateKey::ADDRESS => self.address = decode_address(&value),
             StateKey::SHUTDOWN => self.is_shut_down = true,
             _ => {}
         }
         self.view = None;
-        self.entries.set(entry)
+        Ok(())
     }
 }
 
@@ -97,7 +99,7 @@ impl EndpointTable {
         self.hosts.binary_search(&host).ok()
     }
 
-    /// Like [`EndpointTable::resolve`], but faster if the node is at or shortly after `hint`.
+    /// Like [`EndpointTable::find`], but faster if the node is at or shortly after `hint`.
     pub(crate) fn find_near(&self, host: HostId, hint: usize) -> Option<usize> {
         let rest = self.hosts.get(hint..).unwrap_or_default();
         let near = rest.get(..8).unwrap_or(rest);
@@ -151,5 +153,29 @@ impl EndpointTable {
         self.endpoints[index].set(entry)?;
         self.heartbeat_states[index].app_state_version = version;
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::{KEYS_MAX, encode_address, encode_u64};
+
+    #[test]
+    fn rejected_entry_leaves_derived_fields_unchanged() {
+        let mut endpoint = EndpointState::default();
+        for version in 1..=KEYS_MAX as u64 {
+            let key = StateKey(100 + version as u8);
+            endpoint.set(VersionedValue { version, key, value: encode_u64(0) }).unwrap();
+        }
+        for (key, value) in [
+            (StateKey::STATUS, Status::Left.to_value()),
+            (StateKey::ADDRESS, encode_address(([10, 0, 0, 1], 7000).into())),
+            (StateKey::SHUTDOWN, encode_u64(1)),
+        ] {
+            let result = endpoint.set(VersionedValue { version: 100, key, value });
+            assert_eq!(result, Err(crate::Error::TooManyKeys { key }));
+        }
+        assert_eq!((endpoint.status, endpoint.address, endpoint.is_shut_down), (None, None, false));
     }
 }
