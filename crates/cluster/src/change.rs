@@ -17,8 +17,8 @@ use helenus_common::HostId;
 use helenus_platform::codec::{Put, Reader};
 use helenus_storage::model::KeyspaceId;
 
+use super::error::StateError;
 use super::members::Member;
-use helenus_common::error::{Error, Result};
 use helenus_schema::CHANGE_VERSION;
 
 const PAYLOAD_VERSION: u8 = 2;
@@ -86,10 +86,10 @@ pub fn encode_payload(id: &ProposalId, changes: &[Change]) -> Vec<u8> {
 /// # Errors
 ///
 /// Fails if the payload is malformed or has an unsupported format version.
-pub fn decode_payload(bytes: &[u8]) -> Result<(ProposalId, Vec<Change>)> {
+pub fn decode_payload(bytes: &[u8]) -> Result<(ProposalId, Vec<Change>), StateError> {
     let mut reader = Reader::new(bytes);
     check_version(&mut reader, "entry", PAYLOAD_VERSION)?;
-    let id = ProposalId(reader.array().map_err(|error| decode_error(&error))?);
+    let id = ProposalId(reader.array()?);
     Ok((id, read_changes(&mut reader)?))
 }
 
@@ -129,68 +129,58 @@ pub(super) fn put_changes(changes: &[Change], out: &mut Vec<u8>) {
 }
 
 /// Decodes a list of changes, which must extend to the end of `reader`.
-pub(super) fn read_changes(reader: &mut Reader<'_>) -> Result<Vec<Change>> {
-    let count = reader.varint().map_err(|error| decode_error(&error))?;
+pub(super) fn read_changes(reader: &mut Reader<'_>) -> Result<Vec<Change>, StateError> {
+    let count = reader.varint()?;
     let mut changes = Vec::new();
     for _ in 0..count {
         changes.push(read_change(reader)?);
     }
     if !reader.is_empty() {
-        return Err(Error::server("metadata log: trailing bytes after entry"));
+        return Err(StateError::TrailingBytes);
     }
     Ok(changes)
 }
 
-fn read_change(reader: &mut Reader<'_>) -> Result<Change> {
+fn read_change(reader: &mut Reader<'_>) -> Result<Change, StateError> {
     let unknown_kind = reader.error("change kind");
-    let read = |reader: &mut Reader<'_>| match reader.u8()? {
-        SCHEMA => Ok(None),
+    match reader.u8()? {
+        SCHEMA => {
+            check_version(&mut reader.clone(), "schema change", CHANGE_VERSION)?;
+            Ok(Change::Schema(helenus_schema::Change::decode(reader)?))
+        }
         MEMBER => {
             let mut body = Reader::new(reader.bytes_varint(MEMBER_BYTES_MAX)?);
             let member = Member::decode(&mut body)?;
-            let end = body.is_empty().then_some(Some(Change::PutMember(member)));
-            end.ok_or_else(|| body.error("end of member"))
+            if !body.is_empty() {
+                return Err(body.error("end of member").into());
+            }
+            Ok(Change::PutMember(member))
         }
         FEATURE_LEVEL => {
             let error = reader.error("feature level");
-            let level = u32::try_from(reader.varint()?).map_err(|_| error)?;
-            Ok(Some(Change::FeatureLevel(level)))
+            Ok(Change::FeatureLevel(u32::try_from(reader.varint()?).map_err(|_| error)?))
         }
         STREAMING_COMPLETE => {
             let host = HostId(reader.array()?);
-            Ok(Some(Change::StreamingComplete { host, ring_epoch: reader.u64_le()? }))
+            Ok(Change::StreamingComplete { host, ring_epoch: reader.u64_le()? })
         }
         REPLICATION_CHANGE_COMPLETE => {
-            Ok(Some(Change::ReplicationChangeComplete { keyspace: KeyspaceId(reader.u32_le()?) }))
+            Ok(Change::ReplicationChangeComplete { keyspace: KeyspaceId(reader.u32_le()?) })
         }
-        TRANSITION_COMPLETE => {
-            Ok(Some(Change::TransitionComplete { start_epoch: reader.u64_le()? }))
-        }
-        _ => Err(unknown_kind),
-    };
-    match read(reader).map_err(|error| decode_error(&error))? {
-        Some(change) => Ok(change),
-        None => {
-            check_version(&mut reader.clone(), "schema change", CHANGE_VERSION)?;
-            let change =
-                helenus_schema::Change::decode(reader).map_err(|error| decode_error(&error))?;
-            Ok(Change::Schema(change))
-        }
+        TRANSITION_COMPLETE => Ok(Change::TransitionComplete { start_epoch: reader.u64_le()? }),
+        _ => Err(unknown_kind.into()),
     }
 }
 
-pub(super) fn decode_error(error: &dyn std::fmt::Display) -> Error {
-    Error::server(format!("metadata log: {error}"))
-}
-
 /// Reads a format version and rejects it unless it equals `supported`.
-pub(super) fn check_version(reader: &mut Reader<'_>, subject: &str, supported: u8) -> Result<()> {
-    let version = reader.u8().map_err(|error| decode_error(&error))?;
+pub(super) fn check_version(
+    reader: &mut Reader<'_>,
+    subject: &'static str,
+    supported: u8,
+) -> Result<(), StateError> {
+    let version = reader.u8()?;
     if version != supported {
-        return Err(Error::server(format!(
-            "metadata log: {subject} has format version {version}, but this build supports up to \
-             {supported}: use the release that wrote it"
-        )));
+        return Err(StateError::UnsupportedVersion { subject, version, supported });
     }
     Ok(())
 }

@@ -23,17 +23,16 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use helenus_gossip::{
     ClusterId, Config, Counters, Event, Generation, GossipView, Gossiper, HeartbeatStatus, HostId,
-    LocalNode, ShadowReport, StateKey, Value,
+    LocalNode, ShadowReport, StateKey, Status, Value,
 };
 use helenus_platform::channel::{self, Receiver, Sender};
 use helenus_platform::clock::Clock;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::Signal;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::transport::Liveness;
-use super::wait::with_timeout;
 use helenus_internode::{HandlerOutcome, Internode, Target, Verb, VerbRegistry};
 
 const INBOX_CAPACITY: usize = 512;
@@ -124,10 +123,6 @@ struct Shared {
     removed: Mutex<BTreeSet<HostId>>,
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
-}
-
 /// Handle to the running gossip service. Dropping it ends the task.
 pub struct GossipService {
     shared: Arc<Shared>,
@@ -148,6 +143,10 @@ struct GossipLiveness(Arc<Shared>);
 impl Liveness for GossipLiveness {
     fn is_up(&self, host_id: &HostId) -> bool {
         *host_id == self.0.local_id || self.0.view.load().get(*host_id).is_some_and(|node| node.up)
+    }
+
+    fn changed(&self) -> Option<&Signal> {
+        Some(&self.0.changed)
     }
 }
 
@@ -282,14 +281,14 @@ impl GossipService {
 
     /// Sets a local application state. It is published once the node has announced itself.
     pub fn set_state(&self, key: StateKey, value: Value) {
-        locked(&self.shared.pending_states).insert(key, value);
+        self.shared.pending_states.lock().insert(key, value);
         drop(self.inbox.try_send(Input::Wake));
     }
 
     /// Records that the metadata log has removed this member, so that gossip about it is ignored.
     pub fn mark_removed(&self, host_id: &HostId) {
         let host = *host_id;
-        if host != self.shared.local_id && locked(&self.shared.removed).insert(host) {
+        if host != self.shared.local_id && self.shared.removed.lock().insert(host) {
             drop(self.inbox.try_send(Input::Wake));
         }
     }
@@ -378,7 +377,7 @@ impl GossipTask {
     async fn run(mut self, mut inputs: Receiver<Input>) {
         loop {
             let remaining = self.next_tick.saturating_sub(self.now());
-            match with_timeout(&self.options.runtime, Some(remaining), inputs.recv()).await {
+            match self.options.runtime.timeout(remaining, inputs.recv()).await {
                 None => self.tick(),
                 Some(None) => return,
                 Some(Some(first)) => {
@@ -417,7 +416,7 @@ impl GossipTask {
             Input::Message(from, bytes) => {
                 let now = self.now();
                 if let Err(error) = self.machine.receive_bytes(now, from, &bytes) {
-                    tracing::debug!(%from, %error, "malformed gossip message");
+                    tracing::debug!(peer = %from, %error, "malformed gossip message");
                 }
             }
             Input::ShadowRound { seeds, generation, timeout, reply } => {
@@ -497,7 +496,7 @@ impl GossipTask {
     }
 
     fn apply_pending_states(&mut self) {
-        for (key, value) in std::mem::take(&mut *locked(&self.shared.pending_states)) {
+        for (key, value) in std::mem::take(&mut *self.shared.pending_states.lock()) {
             if let Err(error) = self.machine.set_local_state(key, value) {
                 tracing::warn!(%error, "failed to set local application state");
             }
@@ -506,7 +505,7 @@ impl GossipTask {
 
     /// Evicts each removed member from gossip once it is marked down.
     fn evict_removed(&mut self) {
-        let mut removed = locked(&self.shared.removed);
+        let mut removed = self.shared.removed.lock();
         let machine = &mut self.machine;
         removed.retain(|host| match machine.remove(*host) {
             Err(helenus_gossip::Error::NodeIsUp { .. }) => true,
@@ -536,10 +535,27 @@ impl GossipTask {
                 self.shared.changed.notify_all();
             }
             Event::ClusterNameMismatch { address, name } => self.log_name_mismatch(address, &name),
-            Event::Up(host) => tracing::info!(%host, "node is up"),
-            Event::Down(host) => tracing::info!(%host, "node is down"),
+            Event::Up(host) => tracing::info!(peer = %self.describe(host), %host, "node is up"),
+            Event::Down(host) => {
+                let (peer, view) = (self.describe(host), self.machine.view());
+                match view.get(host).and_then(|node| node.status) {
+                    Some(Status::Left | Status::Removed) => {
+                        tracing::info!(%peer, %host, "node has left the cluster");
+                    }
+                    _ => tracing::warn!(%peer, %host, "node is down"),
+                }
+            }
             _ => {}
         }
+    }
+
+    /// Returns the node's address for log messages.
+    fn describe(&mut self, host: HostId) -> String {
+        let address_in = |view: &GossipView| view.get(host)?.address;
+        // A removal erases the address, but the published view still has it.
+        let address =
+            address_in(&self.machine.view()).or_else(|| address_in(&self.shared.view.load()));
+        address.map_or_else(|| "unknown".to_owned(), |address| address.to_string())
     }
 
     fn log_name_mismatch(&mut self, address: SocketAddr, name: &str) {

@@ -7,11 +7,11 @@ use helenus_common::HostId;
 use helenus_platform::disk::Disk;
 
 use super::change::{Change, decode_payload};
+use super::error::StateError;
 use super::identity::{Identity, IdentityError};
 use super::metadata_log::{self, MetadataLogError};
 use super::raft::{Config, Snapshot};
 use super::state::snapshot_changes;
-use helenus_common::error::Error;
 use helenus_schema::Table;
 
 /// Describes the identity of the data directory `dir`.
@@ -83,7 +83,7 @@ fn describe_config(config: &Config, emit: &mut dyn FnMut(&str)) {
     }
 }
 
-fn describe(changes: Result<Vec<Change>, Error>, emit: &mut dyn FnMut(&str)) {
+fn describe(changes: Result<Vec<Change>, StateError>, emit: &mut dyn FnMut(&str)) {
     match changes {
         Ok(changes) => changes.iter().for_each(|change| describe_change(change, emit)),
         Err(error) => emit(&format!("    unreadable: {error}")),
@@ -94,8 +94,8 @@ fn describe_change(change: &Change, emit: &mut dyn FnMut(&str)) {
     match change {
         Change::Schema(change) => describe_schema_change(change, emit),
         Change::FeatureLevel(level) => emit(&format!("    feature level {level}")),
-        Change::StreamingComplete { host, ring_epoch: ring_version } => {
-            emit(&format!("    member {host} finished streaming for ring epoch {ring_version}"));
+        Change::StreamingComplete { host, ring_epoch } => {
+            emit(&format!("    member {host} finished streaming for ring epoch {ring_epoch}"));
         }
         Change::ReplicationChangeComplete { keyspace } => {
             emit(&format!("    keyspace {keyspace:?} completed its replication change"));

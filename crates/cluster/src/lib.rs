@@ -3,6 +3,7 @@
 
 pub mod change;
 pub mod cluster_init;
+pub mod error;
 #[cfg(feature = "fixtures")]
 pub mod fixtures;
 pub mod gossip_service;
@@ -18,4 +19,3 @@ pub mod raft;
 pub mod ring;
 pub mod state;
 pub mod transport;
-pub mod wait;

@@ -6,7 +6,7 @@
 //! Raft.
 //!
 //! ```text
-//! change (propose.rs)           plans, proposes to the leader, waits until all have applied it
+//! proposer (propose.rs)         plans, proposes to the leader, waits until all have applied it
 //!    | inputs
 //! driver (raft_driver.rs)       worker: Raft state machine, on-disk log, messaging
 //!    | committed entries
@@ -17,27 +17,26 @@
 //! The metadata is read-only until [`Metadata::start`].
 
 mod apply;
-mod handler;
 mod join;
 mod maintenance;
 mod propose;
 mod raft_driver;
 #[cfg(test)]
 mod simulation;
-mod stats;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use crate::change::ProposalId;
 use arc_swap::ArcSwap;
+use async_lock::Semaphore;
 use bytes::Bytes;
+use helenus_common::error::Error as ClientError;
 use helenus_common::{ClusterId, HostId};
 use helenus_platform::channel::{self, Sender};
 use helenus_platform::clock::Clock;
@@ -45,28 +44,29 @@ use helenus_platform::disk::Disk;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::{BoxFuture, Runtime};
 use helenus_platform::signal::Signal;
-use parking_lot::{Mutex, MutexGuard};
+use helenus_schema::Schema;
+use parking_lot::Mutex;
 
-use self::apply::ApplyTask;
+use self::apply::{ApplyTask, ApplyWorker};
+use self::propose::{AGREEMENT_TIMEOUT, COMMIT_TIMEOUT, Proposer};
 use self::raft_driver::{Input, RaftDriver};
-pub use self::stats::MetadataStats;
-use super::change::{Change, encode_payload};
-use super::members::{FEATURE_LEVEL, Member, Members};
-use super::metadata_log::{MetadataLog, MetadataLogError, Recovered};
+use super::change::{Change, ProposalId, encode_payload};
+use super::error::{MembershipError, MetadataError};
+use super::members::{FEATURE_LEVEL, Member, MemberState, Members};
+use super::metadata_log::{MetadataLog, Recovered};
 use super::raft::{Entry, HardState, RaftTimeouts, Role, Snapshot};
 use super::state::ClusterState;
 use super::transport::{
     Liveness, MemberAddress, MetadataTransport, Request, RequestBody, Response,
 };
-use super::wait::AsyncLock;
-use helenus_common::error::{Error, Result};
-use helenus_schema::Schema;
 
 pub use self::join::{JoinResponse, join, transition_member};
 pub use self::maintenance::VOTER_DEMOTION_TIMEOUT;
 pub use self::propose::ChangeOutcome;
 #[cfg(test)]
 pub(crate) use self::simulation::{InjectedFault, injected_fault};
+
+type Result<T, E = MetadataError> = std::result::Result<T, E>;
 
 const INBOX_CAPACITY: usize = 1024;
 
@@ -79,7 +79,11 @@ pub trait Applier: Send + Sync {
     ///
     /// An error aborts the proposal on the proposing node. Other nodes apply the changes
     /// regardless.
-    fn prepare(&self, _before: &ClusterState, _changes: &[helenus_schema::Change]) -> Result<()> {
+    fn prepare(
+        &self,
+        _before: &ClusterState,
+        _changes: &[helenus_schema::Change],
+    ) -> Result<(), ClientError> {
         Ok(())
     }
 
@@ -94,7 +98,7 @@ pub trait Applier: Send + Sync {
         before: &ClusterState,
         after: &ClusterState,
         changes: &[helenus_schema::Change],
-    ) -> Result<()>;
+    ) -> Result<(), ClientError>;
 
     /// Returns whether `apply` failed because the disk is full, in which case it is retried.
     fn is_disk_full(&self) -> bool {
@@ -141,7 +145,7 @@ struct Inner {
     // Set once.
     context: OnceLock<(MetadataContext, Sender<Input>)>,
     /// A fatal error. Once set, changes are rejected until the node restarts.
-    failure: OnceLock<Error>,
+    failure: OnceLock<MetadataError>,
     // Internally synchronized.
     state: ArcSwap<ClusterState>,
     /// Written by the Raft driver.
@@ -149,8 +153,9 @@ struct Inner {
     /// Notified when a state is published, the Raft status changes, a failure occurs or the node
     /// stops.
     changed: Signal,
-    /// Serializes local proposals, which would otherwise conflict with each other.
-    proposal_lock: AsyncLock,
+    /// Serializes local proposals, which would otherwise conflict with each other. Not an
+    /// `async_lock::Mutex`, whose fairness reads the system clock and so breaks simulation.
+    proposal_permit: Semaphore,
     stopping: AtomicBool,
     /// A peer reported that this node has left. The entry that records it is never replicated to
     /// this node.
@@ -160,7 +165,10 @@ struct Inner {
     apply_disk_full: AtomicBool,
     /// Number of workers and tasks still running.
     live_tasks: AtomicUsize,
-    counters: stats::Counters,
+    commit_timeouts: AtomicU64,
+    ack_timeouts: AtomicU64,
+    /// Monotonic time of the last schema change, in milliseconds.
+    schema_changed_at: AtomicU64,
     // Individually locked.
     /// Members whose current address differs from the one in the cluster state.
     address_overrides: Mutex<BTreeMap<HostId, SocketAddr>>,
@@ -181,6 +189,17 @@ pub struct RaftStatus {
     pub term: u64,
     /// The current leader, if known.
     pub leader: Option<HostId>,
+}
+
+/// A snapshot of the metadata service's statistics.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MetadataStats {
+    /// Messages, proposals and other inputs queued for the Raft driver.
+    pub pending: usize,
+    /// Local proposals that were not committed in time.
+    pub commit_timeouts: u64,
+    /// Number of times a live member did not acknowledge a local proposal in time.
+    pub ack_timeouts: u64,
 }
 
 impl std::fmt::Debug for Metadata {
@@ -214,8 +233,7 @@ impl Metadata {
             payload: encode_payload(&ProposalId(cluster_id.0), &changes).into(),
         };
         let vote = HardState { term: 1, voted_for: Some(host_id) };
-        MetadataLog::create(disk.as_ref(), dir, cluster_id, None, &vote, &[entry])
-            .map_err(|error| server_error(&error))?;
+        MetadataLog::create(disk.as_ref(), dir, cluster_id, None, &vote, &[entry])?;
         Self::open(disk, clock, dir, cluster_id, host_id, 1)
     }
 
@@ -232,8 +250,7 @@ impl Metadata {
         cluster_id: ClusterId,
         host_id: HostId,
     ) -> Result<Self> {
-        MetadataLog::create(disk.as_ref(), dir, cluster_id, None, &HardState::default(), &[])
-            .map_err(|error| server_error(&error))?;
+        MetadataLog::create(disk.as_ref(), dir, cluster_id, None, &HardState::default(), &[])?;
         Self::open(disk, clock, dir, cluster_id, host_id, 0)
     }
 
@@ -250,11 +267,10 @@ impl Metadata {
         host_id: HostId,
         committed: u64,
     ) -> Result<Self> {
-        let (log, mut recovered) = MetadataLog::open(disk, dir, cluster_id, committed)
-            .map_err(|error| server_error(&error))?;
+        let (log, mut recovered) = MetadataLog::open(disk, dir, cluster_id, committed)?;
         let (log_path, snapshot_path) = log.paths();
         let with_path =
-            |path: &Path, error: Error| Error::server(format!("{}: {error}", path.display()));
+            |path: &Path, source| MetadataError::Replay { path: path.to_owned(), source };
         let mut state = match &recovered.snapshot {
             Some(snapshot) => ClusterState::decode(&snapshot.state, snapshot.index)
                 .map_err(|error| with_path(&snapshot_path, error))?,
@@ -281,13 +297,15 @@ impl Metadata {
                 state: ArcSwap::from_pointee(state),
                 raft_status: ArcSwap::from_pointee(raft_status),
                 changed: Signal::new(),
-                proposal_lock: AsyncLock::default(),
+                proposal_permit: Semaphore::new(1),
                 stopping: AtomicBool::new(false),
                 removal_reported: AtomicBool::new(false),
                 log_disk_full: AtomicBool::new(false),
                 apply_disk_full: AtomicBool::new(false),
                 live_tasks: AtomicUsize::new(0),
-                counters: stats::Counters::default(),
+                commit_timeouts: AtomicU64::new(0),
+                ack_timeouts: AtomicU64::new(0),
+                schema_changed_at: AtomicU64::new(0),
                 address_overrides: Mutex::default(),
                 opened: Mutex::new(Some((log, recovered))),
                 apply_queue: Mutex::default(),
@@ -319,14 +337,14 @@ impl Metadata {
         let index = state.epoch;
         let snapshot = Snapshot { index, term: 1, config, state: state.encode() };
         let vote = HardState { term: 1, voted_for: Some(host_id) };
-        MetadataLog::create(disk.as_ref(), dir, cluster_id, Some(&snapshot), &vote, &[])
-            .map_err(|error| server_error(&error))
+        MetadataLog::create(disk.as_ref(), dir, cluster_id, Some(&snapshot), &vote, &[])?;
+        Ok(())
     }
 
     /// Starts participating in the Raft group, which enables changes. Call at most once.
     pub fn start(&self, context: MetadataContext) {
         let inner = &self.inner;
-        let Some((log, recovered)) = locked(&inner.opened).take() else { return };
+        let Some((log, recovered)) = inner.opened.lock().take() else { return };
         let (sender, inbox) = channel::bounded(INBOX_CAPACITY);
         if inner.context.set((context.clone(), sender.clone())).is_err() {
             return;
@@ -335,7 +353,7 @@ impl Metadata {
         let runtime = context.runtime.clone();
         inner.live_tasks.fetch_add(3, Ordering::SeqCst);
         runtime.spawn_worker("helenus-metadata", track_task(inner.clone(), driver.run()));
-        let applier = apply::run(inner.clone(), context.applier.clone());
+        let applier = ApplyWorker::new(inner.clone(), context.applier.clone()).run();
         runtime.spawn_worker("helenus-applier", track_task(inner.clone(), applier));
         let maintenance = maintenance::run(inner.clone(), context);
         runtime.spawn("metadata maintenance", track_task(inner.clone(), maintenance));
@@ -353,9 +371,103 @@ impl Metadata {
         }
     }
 
+    /// Plans changes against the latest state, commits them on a majority, and waits until this
+    /// node and every live member have applied them. An empty plan commits nothing. `plan` is
+    /// called again after every conflict.
+    ///
+    /// # Errors
+    ///
+    /// Returns errors from `plan`, and [`MetadataError`]s converted to the same type. After
+    /// [`MetadataError::CommitTimeout`] the change may still take effect.
+    pub async fn change<E: From<MetadataError>>(
+        &self,
+        plan: impl FnMut(&ClusterState) -> Result<Vec<Change>, E> + Send,
+    ) -> Result<ChangeOutcome, E> {
+        let proposer = Proposer::new(&self.inner)?;
+        proposer.change(plan, COMMIT_TIMEOUT, AGREEMENT_TIMEOUT).await
+    }
+
+    /// Like [`Metadata::change`] with a custom timeout, for changes that are slow to apply.
+    ///
+    /// # Errors
+    ///
+    /// See [`Metadata::change`].
+    pub async fn change_with_timeout<E: From<MetadataError>>(
+        &self,
+        timeout: Duration,
+        plan: impl FnMut(&ClusterState) -> Result<Vec<Change>, E> + Send,
+    ) -> Result<ChangeOutcome, E> {
+        let proposer = Proposer::new(&self.inner)?;
+        proposer.change(plan, timeout, timeout).await
+    }
+
+    /// Returns the members that confirm having applied `epoch`. This is recorded in their
+    /// `IDENTITY` file, so it survives a restart. Takes a few seconds if a member is unresponsive.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the metadata service is not running.
+    pub async fn applied_by(&self, epoch: u64) -> Result<BTreeSet<HostId>> {
+        let proposer = Proposer::new(&self.inner)?;
+        Ok(proposer.applied_by(epoch).await)
+    }
+
+    /// Moves a member to the lifecycle state `state`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the member is unknown or the transition is invalid, or as [`Metadata::change`]
+    /// does.
+    pub async fn set_member_state(
+        &self,
+        host: HostId,
+        state: MemberState,
+    ) -> Result<ChangeOutcome> {
+        self.set_member_state_if(host, state, |_| Ok(())).await
+    }
+
+    /// Like [`Metadata::set_member_state`], but first checks `precondition` against the state that
+    /// the change is planned on, since other members may change state concurrently.
+    pub async fn set_member_state_if<E: From<MetadataError>>(
+        &self,
+        host: HostId,
+        state: MemberState,
+        precondition: impl Fn(&ClusterState) -> Result<(), E> + Send,
+    ) -> Result<ChangeOutcome, E> {
+        self.change(move |current| {
+            let existing = current.members.get(&host).ok_or(MembershipError::UnknownMember);
+            let existing = existing.map_err(MetadataError::from)?;
+            if existing.state == state {
+                return Ok(Vec::new());
+            }
+            precondition(current)?;
+            let member =
+                transition_member(current, existing, state).map_err(MetadataError::from)?;
+            Ok(vec![Change::PutMember(member)])
+        })
+        .await
+    }
+
+    /// Removes a dead member that owns no ranges: it never finished bootstrap, or its ranges have
+    /// already moved.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the member is unknown or owns ranges, or as [`Metadata::change`] does.
+    pub async fn remove_dead_member(&self, host: HostId) -> Result<ChangeOutcome> {
+        let owns_no_ranges =
+            |current: &ClusterState| match current.members.get(&host).map(|member| member.state) {
+                Some(state @ (MemberState::Normal | MemberState::Leaving)) => {
+                    Err(MembershipError::OwnsRanges(state).into())
+                }
+                _ => Ok(()),
+            };
+        self.set_member_state_if(host, MemberState::Left, owns_no_ranges).await
+    }
+
     /// Runs `action` on the latest state while no change can be applied.
     pub fn with_apply_paused<T>(&self, action: impl FnOnce(&ClusterState) -> T) -> T {
-        let _applying = locked(&self.inner.apply_lock);
+        let _applying = self.inner.apply_lock.lock();
         action(&self.state())
     }
 
@@ -439,6 +551,28 @@ impl Metadata {
         self.inner.wait_for_epoch(epoch, timeout).await
     }
 
+    /// Returns whether a member last seen at `epoch` has missed a schema change. Returns `false`
+    /// until the agreement timeout has passed since the change, because the reported epoch may be
+    /// out of date.
+    #[must_use]
+    pub fn is_schema_behind(&self, epoch: u64) -> bool {
+        let inner = &self.inner;
+        let changed_at = Duration::from_millis(inner.schema_changed_at.load(Ordering::Relaxed));
+        epoch < inner.state.load().schema.version
+            && inner.clock.monotonic() > changed_at + AGREEMENT_TIMEOUT
+    }
+
+    /// Returns the current queue length and the timeout counts since startup.
+    #[must_use]
+    pub fn stats(&self) -> MetadataStats {
+        let inner = &self.inner;
+        MetadataStats {
+            pending: inner.context.get().map_or(0, |(_, inbox)| inbox.len()),
+            commit_timeouts: inner.commit_timeouts.load(Ordering::Relaxed),
+            ack_timeouts: inner.ack_timeouts.load(Ordering::Relaxed),
+        }
+    }
+
     /// Handles a request from another member. `peer` is the sender's host id as established by the
     /// transport, if known.
     pub fn handle(&self, peer: Option<HostId>, request: Bytes) -> BoxFuture<'static, Bytes> {
@@ -463,16 +597,14 @@ impl Drop for Metadata {
 impl Inner {
     fn context(&self) -> Result<&(MetadataContext, Sender<Input>)> {
         let stopped = self.stopping.load(Ordering::SeqCst);
-        self.context.get().filter(|_| !stopped).ok_or_else(|| {
-            Error::server("cannot change cluster metadata: the metadata service is not running")
-        })
+        self.context.get().filter(|_| !stopped).ok_or(MetadataError::NotRunning)
     }
 
     fn check_failure(&self) -> Result<()> {
         self.failure.get().map_or(Ok(()), |error| Err(error.clone()))
     }
 
-    fn fail(&self, error: Error) {
+    fn fail(&self, error: MetadataError) {
         tracing::error!(%error, "metadata failure, rejecting schema changes until restart");
         // Keep the first failure: it is the root cause.
         drop(self.failure.set(error));
@@ -489,6 +621,57 @@ impl Inner {
         }
         self.apply_signal.notify_all();
         self.changed.notify_all();
+    }
+
+    /// Queues work for the applier. The queue is bounded by the size of the log.
+    fn enqueue_apply(&self, task: ApplyTask) {
+        self.apply_queue.lock().push_back(task);
+        self.apply_signal.notify_all();
+    }
+
+    async fn handle_request(&self, peer: Option<HostId>, request: Request) -> Response {
+        let local_id = self.host_id;
+        let reject = |reason: &str| Response::Rejected(reason.to_owned());
+        if request.to != HostId::NIL && request.to != local_id {
+            return reject("this address now belongs to a different node");
+        }
+        if peer.is_some_and(|peer| peer != request.from) {
+            return reject("the sender's host id does not match its connection");
+        }
+        let is_join = matches!(request.body, RequestBody::Join(_));
+        if request.cluster_id != self.cluster_id && !is_join {
+            return reject("the sender belongs to another cluster");
+        }
+        let from = request.from;
+        self.update_address(from, request.from_address);
+        if self.state.load().members.has_left(&from) {
+            return Response::Left;
+        }
+        match request.body {
+            RequestBody::Join(member) => {
+                match join::register(self, request.cluster_id, member).await {
+                    Ok(reply) => reply,
+                    Err(error) => Response::Rejected(error.to_string()),
+                }
+            }
+            RequestBody::Raft(message) => {
+                if let Err(error) = apply::check_decodable(&message) {
+                    return Response::Rejected(error.to_string());
+                }
+                let input = |reply| Input::Message { from, message, reply: Some(reply) };
+                self.call_driver(input)
+                    .await
+                    .map_or_else(|| reject(&MetadataError::Stopping.to_string()), Response::Raft)
+            }
+            RequestBody::Propose { base, config, payload } => {
+                let input = |reply| Input::Propose { base, config, payload, reply };
+                // A stopped driver is not the leader: make the proposer look for the current one.
+                self.call_driver(input).await.unwrap_or(Response::NotLeader(None))
+            }
+            RequestBody::AwaitEpoch { epoch } => {
+                Response::Applied(self.wait_for_epoch(epoch, AGREEMENT_TIMEOUT).await)
+            }
+        }
     }
 
     fn has_left(&self) -> bool {
@@ -520,7 +703,7 @@ impl Inner {
             }
             let Ok((context, _)) = self.context() else { return applied };
             let changed = self.changed.wait_past(seen);
-            super::wait::with_timeout(&context.runtime, Some(deadline - now), changed).await;
+            context.runtime.timeout(deadline - now, changed).await;
         }
     }
 
@@ -543,7 +726,7 @@ impl Inner {
     fn update_address(&self, host: HostId, address: SocketAddr) {
         let state = self.state.load();
         let Some(member) = state.members.get(&host) else { return };
-        let mut address_overrides = locked(&self.address_overrides);
+        let mut address_overrides = self.address_overrides.lock();
         if member.internode_address == address {
             address_overrides.remove(&host);
         } else {
@@ -551,22 +734,17 @@ impl Inner {
         }
     }
 
+    /// Returns the member's address for log messages, or its host id if the address is unknown.
+    fn describe(&self, host: &HostId) -> String {
+        self.address_of(host).map_or_else(|| host.to_string(), |to| to.address.to_string())
+    }
+
     fn address_of(&self, host: &HostId) -> Option<MemberAddress> {
-        let overridden = locked(&self.address_overrides).get(host).copied();
+        let overridden = self.address_overrides.lock().get(host).copied();
         let committed = || self.state.load().members.get(host).map(|m| m.internode_address);
         let address = overridden.or_else(committed)?;
         Some(MemberAddress { host_id: Some(*host), address })
     }
-}
-
-const STOPPING_MESSAGE: &str = "the node is stopping";
-
-fn server_error(error: &MetadataLogError) -> Error {
-    Error::server(error.to_string())
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
 }
 
 /// Decrements `live_tasks` when a task ends for any reason.

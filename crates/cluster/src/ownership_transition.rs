@@ -14,8 +14,7 @@ use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_storage::model::KeyspaceId;
 
 use super::members::Members;
-use super::ring::{MEMBERS_MAX, Ring};
-use helenus_common::error::{Error, Result};
+use super::ring::{MEMBERS_MAX, Ring, RingError};
 
 /// Maximum length of a replication option's name or value, in bytes.
 const OPTION_BYTES_MAX: usize = 1 << 16;
@@ -65,7 +64,7 @@ pub(super) struct EncodedTransition {
 }
 
 impl EncodedTransition {
-    pub(super) fn read(reader: &mut Reader<'_>) -> DecodeResult<Option<EncodedTransition>> {
+    pub(super) fn read(reader: &mut Reader<'_>) -> Result<Option<EncodedTransition>, CodecError> {
         let error = reader.error("ownership transition flag");
         match reader.u8()? {
             0 => return Ok(None),
@@ -89,9 +88,9 @@ impl EncodedTransition {
         }))
     }
 
-    pub(super) fn resolve(self, members: &Members) -> Result<Arc<OwnershipTransition>> {
+    pub(super) fn resolve(self, members: &Members) -> Result<Arc<OwnershipTransition>, RingError> {
         let ring = members.ring_for_hosts(&self.owners);
-        let ring = Arc::new(ring.map_err(|error| Error::server(error.to_string()))?);
+        let ring = Arc::new(ring?);
         Ok(Arc::new(OwnershipTransition {
             start_epoch: self.start_epoch,
             ring,
@@ -99,8 +98,6 @@ impl EncodedTransition {
         }))
     }
 }
-
-type DecodeResult<T> = std::result::Result<T, CodecError>;
 
 pub(super) fn put_replications(
     replications: &BTreeMap<KeyspaceId, Replication>,
@@ -118,7 +115,7 @@ pub(super) fn put_replications(
 
 pub(super) fn read_replications(
     reader: &mut Reader<'_>,
-) -> DecodeResult<BTreeMap<KeyspaceId, Replication>> {
+) -> Result<BTreeMap<KeyspaceId, Replication>, CodecError> {
     let mut replications = BTreeMap::new();
     for _ in 0..reader.varint()? {
         let keyspace = KeyspaceId(reader.u32_le()?);
@@ -132,7 +129,7 @@ pub(super) fn read_replications(
     Ok(replications)
 }
 
-fn read_text(reader: &mut Reader<'_>) -> DecodeResult<String> {
+fn read_text(reader: &mut Reader<'_>) -> Result<String, CodecError> {
     let error = reader.error("replication option");
     let bytes = reader.bytes_varint(OPTION_BYTES_MAX)?;
     std::str::from_utf8(bytes).map(str::to_owned).map_err(|_| error)

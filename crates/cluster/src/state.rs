@@ -5,19 +5,17 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use helenus_common::HostId;
-use helenus_platform::codec::{CodecError, Put, Reader};
+use helenus_platform::codec::{Put, Reader};
 use helenus_storage::model::{KeyspaceId, TableId};
 
-use super::change::{
-    Change, ProposalId, check_version, decode_error, decode_payload, put_changes, read_changes,
-};
+use super::change::{Change, ProposalId, check_version, decode_payload, put_changes, read_changes};
+use super::error::StateError;
 use super::members::{Member, Members};
 use super::ownership_transition::{
     self, OwnershipTransition, Replication, put_replications, read_replications,
 };
 use super::raft::Entry;
 use super::ring::Ring;
-use helenus_common::error::{Error, Result};
 use helenus_schema::{Schema, Table, TableSource, system};
 
 const STATE_VERSION: u8 = 4;
@@ -66,9 +64,9 @@ impl ClusterState {
     /// # Errors
     ///
     /// Never fails in practice, since an empty ring is valid.
-    pub fn empty() -> Result<ClusterState> {
+    pub fn empty() -> Result<ClusterState, StateError> {
         let no_members = Members::default();
-        let ring = Arc::new(no_members.ring().map_err(|error| Error::server(error.to_string()))?);
+        let ring = Arc::new(no_members.ring()?);
         Ok(ClusterState {
             epoch: 0,
             schema: Arc::new(Schema::with_system_keyspaces(system::keyspaces())),
@@ -121,7 +119,7 @@ impl ClusterState {
     ///
     /// Fails if the entry is malformed or does not apply, which cannot happen for an entry planned
     /// against this state.
-    pub fn apply_entry(&self, entry: &Entry) -> Result<(ClusterState, Vec<Change>)> {
+    pub fn apply_entry(&self, entry: &Entry) -> Result<(ClusterState, Vec<Change>), StateError> {
         let epoch = entry.index;
         if entry.payload.is_empty() {
             return Ok((ClusterState { epoch, ..self.clone() }, Vec::new()));
@@ -140,7 +138,7 @@ impl ClusterState {
         epoch: u64,
         id: ProposalId,
         changes: &[Change],
-    ) -> Result<ClusterState> {
+    ) -> Result<ClusterState, StateError> {
         let mut after = self.apply_changes(epoch, changes)?;
         let mut recent_proposals = VecDeque::clone(&self.recent_proposals);
         recent_proposals.push_back((epoch, id));
@@ -151,7 +149,7 @@ impl ClusterState {
         Ok(after)
     }
 
-    fn apply_changes(&self, epoch: u64, changes: &[Change]) -> Result<ClusterState> {
+    fn apply_changes(&self, epoch: u64, changes: &[Change]) -> Result<ClusterState, StateError> {
         let mut after = ClusterState { epoch, ..self.clone() };
         let schema = schema_changes(changes);
         if !schema.is_empty() {
@@ -214,7 +212,7 @@ impl ClusterState {
         &self,
         after: &mut ClusterState,
         completed: BTreeMap<KeyspaceId, Replication>,
-    ) -> Result<()> {
+    ) -> Result<(), StateError> {
         let owners = |ring: &Ring| -> BTreeSet<HostId> {
             ring.members().iter().map(|member| member.host_id).collect()
         };
@@ -242,7 +240,7 @@ impl ClusterState {
         }
         // Omit members that have left.
         let ring = after.members.ring_for_hosts(&transition.owners());
-        transition.ring = Arc::new(ring.map_err(|error| Error::server(error.to_string()))?);
+        transition.ring = Arc::new(ring?);
         after.transition = Some(Arc::new(transition));
         Ok(())
     }
@@ -289,11 +287,10 @@ impl ClusterState {
         after.previous_replication = Arc::new(previous_replication);
     }
 
-    fn set_members(&mut self, members: Members) -> Result<()> {
-        let server_error = |error: super::ring::RingError| Error::server(error.to_string());
-        members.full_ring().map_err(server_error)?;
-        self.ring = Arc::new(members.ring().map_err(server_error)?);
-        self.pending_ring = Arc::new(members.pending_ring().map_err(server_error)?);
+    fn set_members(&mut self, members: Members) -> Result<(), StateError> {
+        members.full_ring()?;
+        self.ring = Arc::new(members.ring()?);
+        self.pending_ring = Arc::new(members.pending_ring()?);
         self.members = Arc::new(members);
         Ok(())
     }
@@ -303,7 +300,7 @@ impl ClusterState {
     /// # Errors
     ///
     /// Fails if the members do not form a valid ring.
-    pub fn with_members(&self, members: Members) -> Result<ClusterState> {
+    pub fn with_members(&self, members: Members) -> Result<ClusterState, StateError> {
         let mut state = self.clone();
         state.set_members(members)?;
         (state.previous_replication, state.streamed_epochs) = (Arc::default(), Arc::default());
@@ -386,7 +383,7 @@ impl ClusterState {
     /// # Errors
     ///
     /// Fails if the bytes are malformed or have an unsupported format version.
-    pub fn decode(bytes: &[u8], epoch: u64) -> Result<ClusterState> {
+    pub fn decode(bytes: &[u8], epoch: u64) -> Result<ClusterState, StateError> {
         let encoded = EncodedState::read(bytes)?;
         let mut state =
             ClusterState::empty()?.apply_changes(encoded.schema_version, &encoded.changes)?;
@@ -417,7 +414,7 @@ pub fn schema_changes(changes: &[Change]) -> Vec<helenus_schema::Change> {
 }
 
 /// Returns the changes that rebuild an encoded state from empty.
-pub(super) fn snapshot_changes(bytes: &[u8]) -> Result<Vec<Change>> {
+pub(super) fn snapshot_changes(bytes: &[u8]) -> Result<Vec<Change>, StateError> {
     EncodedState::read(bytes).map(|encoded| encoded.changes)
 }
 
@@ -437,23 +434,16 @@ struct EncodedState {
 }
 
 impl EncodedState {
-    fn read(bytes: &[u8]) -> Result<EncodedState> {
+    fn read(bytes: &[u8]) -> Result<EncodedState, StateError> {
         let mut reader = Reader::new(bytes);
         check_version(&mut reader, "snapshot state", STATE_VERSION)?;
-        let mut encoded =
-            EncodedState::read_fixed(&mut reader).map_err(|error| decode_error(&error))?;
-        encoded.changes = read_changes(&mut reader)?;
-        Ok(encoded)
-    }
-
-    fn read_fixed(reader: &mut Reader<'_>) -> std::result::Result<EncodedState, CodecError> {
         let schema_version = reader.u64_le()?;
         let next_keyspace_id = reader.u32_le()?;
         let next_table_id = reader.u32_le()?;
         let error = reader.error("number of tables");
         let count = reader.varint()?;
         if count > TABLES_MAX {
-            return Err(error);
+            return Err(error.into());
         }
         let mut truncated = BTreeMap::new();
         for _ in 0..count {
@@ -463,7 +453,7 @@ impl EncodedState {
         let error = reader.error("number of proposals");
         let count = reader.varint()?;
         if count > RECENT_PROPOSALS_MAX as u64 {
-            return Err(error);
+            return Err(error.into());
         }
         let mut recent_proposals = VecDeque::new();
         for _ in 0..count {
@@ -471,11 +461,11 @@ impl EncodedState {
             recent_proposals.push_back((epoch, ProposalId(reader.array()?)));
         }
         let ring_epoch = reader.u64_le()?;
-        let previous_replication = read_replications(reader)?;
-        let streamed_epochs = read_streamed_epochs(reader)?;
+        let previous_replication = read_replications(&mut reader)?;
+        let streamed_epochs = read_streamed_epochs(&mut reader)?;
         let ownership_epoch = reader.u64_le()?;
-        let transition = ownership_transition::EncodedTransition::read(reader)?;
-        let changes = Vec::new();
+        let transition = ownership_transition::EncodedTransition::read(&mut reader)?;
+        let changes = read_changes(&mut reader)?;
         Ok(EncodedState {
             schema_version,
             next_keyspace_id,
@@ -492,9 +482,7 @@ impl EncodedState {
     }
 }
 
-type DecodeResult<T> = std::result::Result<T, CodecError>;
-
-fn read_streamed_epochs(reader: &mut Reader<'_>) -> DecodeResult<BTreeMap<HostId, u64>> {
+fn read_streamed_epochs(reader: &mut Reader<'_>) -> Result<BTreeMap<HostId, u64>, StateError> {
     let mut streamed_epochs = BTreeMap::new();
     for _ in 0..reader.varint()? {
         let host = HostId(reader.array()?);

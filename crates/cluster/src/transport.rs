@@ -6,7 +6,7 @@
 //!   1 raft       a message (raft/message.rs)
 //!   2 propose    u64 LE base epoch | u8 1 and a config, or 0 | varint length | payload
 //!   3 await      u64 LE epoch
-//!   4 join       a member without tokens (cluster/members.rs); the cluster id is 0, unless the
+//!   4 join       a member without tokens (members.rs); the cluster id is 0, unless the
 //!                node has been in a cluster
 //! reply:    u8 version (1) | u8 kind | body
 //!   0 rejected   varint length | reason
@@ -28,6 +28,7 @@ use bytes::Bytes;
 use helenus_common::{ClusterId, HostId};
 use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_platform::runtime::BoxFuture;
+use helenus_platform::signal::Signal;
 
 use super::members::{Member, put_address, read_address};
 use super::raft::{Config, ENTRY_BYTES_MAX, Message};
@@ -81,6 +82,12 @@ impl MetadataTransport for NoTransport {
 pub trait Liveness: Send + Sync {
     /// Returns whether the member is up, in which case schema changes wait for it.
     fn is_up(&self, host_id: &HostId) -> bool;
+
+    /// Returns a signal that is notified after a member goes up or down, or `None` if that never
+    /// happens. Spurious notifications are possible.
+    fn changed(&self) -> Option<&Signal> {
+        None
+    }
 }
 
 /// Treats every member as up.

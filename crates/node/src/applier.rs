@@ -24,7 +24,7 @@ use helenus_transport::EventHub;
 /// Creates, alters and drops the engine's tables.
 pub(super) struct EngineApplier {
     pub(super) engine: Engine,
-    /// Set if `snapshot.auto_snapshot` is enabled: snapshots data before it is truncated or dropped.
+    /// Snapshots data before it is truncated or dropped, if `snapshot.auto_snapshot` is set.
     pub(super) auto_snapshots: Option<Arc<Snapshots>>,
     pub(super) identity: Arc<IdentityFile>,
     /// Publishes schema change events to clients, whichever node coordinated the change.

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use helenus_cluster::wait::with_timeout;
 use helenus_common::config::{Config, DurabilityMode};
 use helenus_platform::signal::Signal;
 use helenus_storage::model::{TableId, Token};
@@ -222,7 +221,7 @@ impl StorageMaintenance {
             if is_behind {
                 boost.request_job();
             }
-            with_timeout(runtime, Some(COMPACTION_CHECK_INTERVAL), signal.wait_past(epoch)).await;
+            runtime.timeout(COMPACTION_CHECK_INTERVAL, signal.wait_past(epoch)).await;
         }
     }
 
@@ -251,7 +250,10 @@ impl StorageMaintenance {
                 continue;
             }
             let timeout = (kind == JobKind::Compaction).then_some(COMPACTION_CHECK_INTERVAL);
-            with_timeout(runtime, timeout, signal.wait_past(epoch)).await;
+            match timeout {
+                Some(timeout) => _ = runtime.timeout(timeout, signal.wait_past(epoch)).await,
+                None => signal.wait_past(epoch).await,
+            }
         }
     }
 
@@ -288,7 +290,7 @@ impl StorageMaintenance {
                 }
                 Ok(JobStep::WaitUntil(at)) => {
                     let delay = at.saturating_sub(self.store.clock.monotonic());
-                    with_timeout(runtime, Some(delay), signal.wait_past(epoch)).await;
+                    runtime.timeout(delay, signal.wait_past(epoch)).await;
                 }
                 Err(error) => {
                     // Normalize disk-full errors, since each attempt names a different file.

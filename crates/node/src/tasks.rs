@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
-use helenus_cluster::wait::with_timeout;
 use helenus_platform::runtime::{BoxFuture, Runtime};
 use helenus_platform::signal::Signal;
 
@@ -120,7 +119,7 @@ impl TaskTracker {
             Poll::Ready(()) => Poll::Ready(()),
             Poll::Pending => Pin::new(&mut signaled).poll(context),
         });
-        with_timeout(&self.runtime, Some(timeout), either).await.is_some()
+        self.runtime.timeout(timeout, either).await.is_some()
     }
 }
 

@@ -6,8 +6,10 @@ pub mod real;
 pub mod simulated;
 
 use std::future::Future;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::time::Duration;
+
+use futures_util::future::{Either, select};
 
 use crate::fork::ForkJoin;
 
@@ -34,4 +36,16 @@ pub trait Runtime: ForkJoin {
     /// Returns a future that completes `duration` after this call. It works in both tasks and
     /// workers of this runtime.
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()>;
+}
+
+impl dyn Runtime {
+    /// Returns the output of `future`, or `None` if `duration` elapses first.
+    ///
+    /// The timer starts at the first poll. If both are ready, the output wins.
+    pub async fn timeout<F: Future>(&self, duration: Duration, future: F) -> Option<F::Output> {
+        match select(pin!(future), self.sleep(duration)).await {
+            Either::Left((output, _)) => Some(output),
+            Either::Right(_) => None,
+        }
+    }
 }

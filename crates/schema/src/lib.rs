@@ -7,6 +7,7 @@
 mod change;
 mod codec;
 mod column;
+mod error;
 #[cfg(any(test, feature = "fixtures"))]
 pub mod fixtures;
 mod keyspace;
@@ -26,11 +27,12 @@ use cql_lite::types::UdtType;
 use helenus_storage::model::{KeyspaceId, TableId};
 use md5::{Digest, Md5};
 
-use helenus_common::error::{Error, Result};
+use error::Result;
 
 pub use change::{Change, KeyspaceDefinition};
 pub use codec::VERSION as CHANGE_VERSION;
 pub use column::{Column, ColumnKind};
+pub use error::SchemaError;
 pub use keyspace::{Keyspace, KeyspaceKind, KeyspaceOptions};
 pub use options::{Caching, MAX_TTL_SECONDS, ReadRepair, RowsCached, TableOptions};
 pub use properties::{Properties, Property};
@@ -220,12 +222,8 @@ impl Schema {
     }
 
     fn keyspace_mut(&mut self, name: &str) -> Result<&mut Keyspace> {
-        match self.keyspaces.get_mut(name) {
-            Some(keyspace) => Ok(Arc::make_mut(keyspace)),
-            None => {
-                Err(Error::server(format!("schema change refers to unknown keyspace '{name}'")))
-            }
-        }
+        let keyspace = self.keyspaces.get_mut(name);
+        keyspace.map(Arc::make_mut).ok_or_else(|| SchemaError::UnknownKeyspace(name.to_owned()))
     }
 
     /// Returns the changes that rebuild this schema from that of a new node, in dependency order.

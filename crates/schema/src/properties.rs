@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use helenus_common::error::{Error, Result};
+use crate::error::{Result, SchemaError};
 
 /// The unparsed value of a property.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,7 +24,7 @@ impl Properties {
     pub fn add(&mut self, name: &str, value: Property) -> Result<()> {
         let name = name.to_lowercase();
         if self.0.contains_key(&name) {
-            return Err(Error::syntax(format!("Multiple definitions for property '{name}'")));
+            return Err(SchemaError::DuplicateProperty(name));
         }
         self.0.insert(name, value);
         Ok(())
@@ -53,7 +53,7 @@ impl Properties {
     /// Rejects any name that is not in `known`.
     pub fn check_names(&self, known: &[&str]) -> Result<()> {
         match self.names().find(|name| !known.contains(name)) {
-            Some(name) => Err(Error::syntax(format!("Unknown property '{name}'"))),
+            Some(name) => Err(SchemaError::UnknownProperty(name.to_owned())),
             None => Ok(()),
         }
     }
@@ -63,7 +63,7 @@ impl Properties {
         match self.0.get(name) {
             None => Ok(None),
             Some(Property::Text(text)) => Ok(Some(text)),
-            Some(Property::Map(_)) => Err(Error::syntax(format!(
+            Some(Property::Map(_)) => Err(SchemaError::MalformedProperty(format!(
                 "Invalid value for property '{name}'. It should be a string"
             ))),
         }
@@ -74,7 +74,7 @@ impl Properties {
         match self.0.get(name) {
             None => Ok(None),
             Some(Property::Map(map)) => Ok(Some(map)),
-            Some(Property::Text(_)) => Err(Error::syntax(format!(
+            Some(Property::Text(_)) => Err(SchemaError::MalformedProperty(format!(
                 "Invalid value for property '{name}'. It should be a map."
             ))),
         }
@@ -88,8 +88,9 @@ impl Properties {
     /// Returns a property as a 32-bit integer.
     pub fn int(&self, name: &str) -> Result<Option<i32>> {
         let parse = |text: &str| {
-            text.parse()
-                .map_err(|_| Error::syntax(format!("Invalid integer value {text} for '{name}'")))
+            text.parse().map_err(|_| {
+                SchemaError::MalformedProperty(format!("Invalid integer value {text} for '{name}'"))
+            })
         };
         self.text(name)?.map(parse).transpose()
     }
@@ -97,8 +98,9 @@ impl Properties {
     /// Returns a property as a floating-point number.
     pub fn double(&self, name: &str) -> Result<Option<f64>> {
         let parse = |text: &str| {
-            text.parse()
-                .map_err(|_| Error::syntax(format!("Invalid double value {text} for '{name}'")))
+            text.parse().map_err(|_| {
+                SchemaError::MalformedProperty(format!("Invalid double value {text} for '{name}'"))
+            })
         };
         self.text(name)?.map(parse).transpose()
     }
@@ -108,7 +110,7 @@ fn parse_boolean(name: &str, text: &str) -> Result<bool> {
     match text.to_lowercase().as_str() {
         "1" | "true" | "yes" => Ok(true),
         "0" | "false" | "no" => Ok(false),
-        _ => Err(Error::syntax(format!(
+        _ => Err(SchemaError::MalformedProperty(format!(
             "Invalid boolean value {text} for '{name}'. Positive values can be '1', 'true' or \
              'yes'. Negative values can be '0', 'false' or 'no'."
         ))),

@@ -90,7 +90,7 @@ fn option_errors_match_cassandra() {
     let with = |name: &str, value: &str| {
         let mut input = Properties::default();
         input.add(name, Property::Text(value.to_owned())).unwrap();
-        TableOptions::default().with(&input).map_err(|error| error.message)
+        TableOptions::default().with(&input).map_err(|error| error.to_string())
     };
     assert_eq!(with("gc_grace_seconds", "60").unwrap().gc_grace_seconds, 60);
     assert_eq!(with("colour", "red").unwrap_err(), "Unknown property 'colour'");

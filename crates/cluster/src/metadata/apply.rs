@@ -7,11 +7,11 @@ use std::sync::atomic::Ordering;
 use helenus_platform::channel::Sender;
 
 use super::raft_driver::{DISK_FULL_RETRY_INTERVAL, Input};
-use super::{Applier, Inner, locked};
+use super::{Applier, Inner, Result};
 use crate::change::{ProposalId, decode_payload};
+use crate::error::{MetadataError, StateError};
 use crate::raft::{Entry, Message, Snapshot};
 use crate::state::{ClusterState, schema_changes};
-use helenus_common::error::{Error, Result};
 
 /// A work item for the applier.
 pub(super) enum ApplyTask {
@@ -30,7 +30,7 @@ pub(super) enum ApplyTask {
 
 /// Checks that this build can decode the message's entries or snapshot. Undecodable data must never
 /// be persisted.
-pub(super) fn check_decodable(message: &Message) -> Result<()> {
+pub(super) fn check_decodable(message: &Message) -> Result<(), StateError> {
     match message {
         Message::AppendEntries { entries, .. } => {
             let payloads = entries.iter().filter(|entry| !entry.payload.is_empty());
@@ -45,61 +45,66 @@ pub(super) fn check_decodable(message: &Message) -> Result<()> {
     }
 }
 
-pub(super) async fn run(inner: Arc<Inner>, applier: Arc<dyn Applier>) {
-    // The proposal already prepared on this node. Only the latest local proposal matters.
-    let mut prepared = ProposalId::default();
-    loop {
-        let seen = inner.apply_signal.epoch();
-        if inner.is_stopping() {
-            return;
-        }
-        let next = locked(&inner.apply_queue).pop_front();
-        let result = match next {
-            None => {
-                inner.apply_signal.wait_past(seen).await;
-                continue;
-            }
-            Some(ApplyTask::Prepare { before, changes, id, reply }) => {
-                let result = applier.prepare(&before, &changes);
-                if result.is_ok() {
-                    prepared = id;
-                }
-                drop(reply.try_send(result));
-                continue;
-            }
-            Some(next) => inner.apply_with_retry(applier.as_ref(), &next, &prepared).await,
-        };
-        if let Err(error) = result {
-            // The entry is committed but not applied, so further changes would be planned against a
-            // stale state.
-            inner.fail(error);
-            return;
-        }
-        inner.changed.notify_all();
-        if let Ok((_, inbox)) = inner.context() {
-            // If the inbox is full, the driver wakes up anyway.
-            drop(inbox.try_send(Input::Applied));
-        }
-    }
+pub(super) struct ApplyWorker {
+    inner: Arc<Inner>,
+    applier: Arc<dyn Applier>,
+    /// The proposal already prepared on this node. Only the latest local proposal matters.
+    prepared: ProposalId,
 }
 
-impl Inner {
-    /// Applies a committed entry or snapshot, retrying while the disk is full.
-    async fn apply_with_retry(
-        &self,
-        applier: &dyn Applier,
-        next: &ApplyTask,
-        prepared: &ProposalId,
-    ) -> Result<()> {
+impl ApplyWorker {
+    pub(super) fn new(inner: Arc<Inner>, applier: Arc<dyn Applier>) -> ApplyWorker {
+        ApplyWorker { inner, applier, prepared: ProposalId::default() }
+    }
+
+    pub(super) async fn run(mut self) {
+        loop {
+            let seen = self.inner.apply_signal.epoch();
+            if self.inner.is_stopping() {
+                return;
+            }
+            let next = self.inner.apply_queue.lock().pop_front();
+            let result = match next {
+                None => {
+                    self.inner.apply_signal.wait_past(seen).await;
+                    continue;
+                }
+                Some(ApplyTask::Prepare { before, changes, id, reply }) => {
+                    let result = self.applier.prepare(&before, &changes);
+                    if result.is_ok() {
+                        self.prepared = id;
+                    }
+                    drop(reply.try_send(result.map_err(MetadataError::Applier)));
+                    continue;
+                }
+                Some(ApplyTask::Entry(entry)) => {
+                    self.retry_while_disk_full(|is_retry| self.apply_entry(&entry, is_retry)).await
+                }
+                Some(ApplyTask::Snapshot(snapshot)) => {
+                    self.retry_while_disk_full(|_| self.apply_snapshot(&snapshot)).await
+                }
+            };
+            if let Err(error) = result {
+                // The entry is committed but not applied, so further changes would be planned
+                // against a stale state.
+                self.inner.fail(error);
+                return;
+            }
+            self.inner.changed.notify_all();
+            if let Ok((_, inbox)) = self.inner.context() {
+                // If the inbox is full, the driver wakes up anyway.
+                drop(inbox.try_send(Input::Applied));
+            }
+        }
+    }
+
+    /// Calls `apply`, with `true` on every attempt after the first.
+    async fn retry_while_disk_full(&self, apply: impl Fn(bool) -> Result<()>) -> Result<()> {
         let mut is_retry = false;
         loop {
-            let result = match next {
-                ApplyTask::Entry(entry) => self.apply_entry(applier, entry, prepared, is_retry),
-                ApplyTask::Snapshot(snapshot) => self.apply_snapshot(applier, snapshot),
-                ApplyTask::Prepare { .. } => Ok(()),
-            };
-            let disk_full = result.is_err() && applier.is_disk_full();
-            self.apply_disk_full.store(disk_full, Ordering::Relaxed);
+            let result = apply(is_retry);
+            let disk_full = result.is_err() && self.applier.is_disk_full();
+            self.inner.apply_disk_full.store(disk_full, Ordering::Relaxed);
             let Err(error) = &result else { return result };
             if !disk_full {
                 return result;
@@ -108,57 +113,50 @@ impl Inner {
                 tracing::warn!(%error, "disk full, schema change is waiting for space");
             }
             // The node is stopping; the next start applies the change.
-            let Ok((context, _)) = self.context() else { return result };
+            let Ok((context, _)) = self.inner.context() else { return result };
             context.runtime.sleep(DISK_FULL_RETRY_INTERVAL).await;
         }
     }
 
-    fn apply_entry(
-        &self,
-        applier: &dyn Applier,
-        entry: &Entry,
-        prepared: &ProposalId,
-        is_retry: bool,
-    ) -> Result<()> {
-        let _applying = locked(&self.apply_lock);
-        let before = self.state.load_full();
+    fn apply_entry(&self, entry: &Entry, is_retry: bool) -> Result<()> {
+        let _applying = self.inner.apply_lock.lock();
+        let before = self.inner.state.load_full();
         if entry.index != before.epoch + 1 {
-            return Err(Error::server(format!(
-                "metadata log: entry {} does not follow epoch {}",
-                entry.index, before.epoch
-            )));
+            return Err(StateError::OutOfOrder { index: entry.index, epoch: before.epoch }.into());
         }
         let (after, changes) = before.apply_entry(entry)?;
         let schema_delta = schema_changes(&changes);
         if !schema_delta.is_empty()
             && !is_retry
-            && after.commit_epoch_of(prepared) != Some(entry.index)
-            && let Err(error) = applier.prepare(&before, &schema_delta)
+            && after.commit_epoch_of(&self.prepared) != Some(entry.index)
+            && let Err(error) = self.applier.prepare(&before, &schema_delta)
         {
             tracing::warn!(%error, "failed to prepare committed change");
         }
         if !changes.is_empty() {
-            applier.apply(&before, &after, &schema_delta)?;
+            self.applier.apply(&before, &after, &schema_delta).map_err(MetadataError::Applier)?;
         }
-        self.publish(applier, &before, after);
+        self.publish(&before, after);
         Ok(())
     }
 
-    fn apply_snapshot(&self, applier: &dyn Applier, snapshot: &Snapshot) -> Result<()> {
-        let _applying = locked(&self.apply_lock);
-        let before = self.state.load_full();
+    fn apply_snapshot(&self, snapshot: &Snapshot) -> Result<()> {
+        let _applying = self.inner.apply_lock.lock();
+        let before = self.inner.state.load_full();
         let after = ClusterState::decode(&snapshot.state, snapshot.index)?;
-        applier.apply(&before, &after, &after.schema_changes_since(&before))?;
-        self.publish(applier, &before, after);
+        let changes = after.schema_changes_since(&before);
+        self.applier.apply(&before, &after, &changes).map_err(MetadataError::Applier)?;
+        self.publish(&before, after);
         Ok(())
     }
 
-    fn publish(&self, applier: &dyn Applier, before: &ClusterState, after: ClusterState) {
+    fn publish(&self, before: &ClusterState, after: ClusterState) {
         if after.schema.version != before.schema.version {
-            self.counters.record_schema_change(self.clock.monotonic());
+            let now = u64::try_from(self.inner.clock.monotonic().as_millis()).unwrap_or(0);
+            self.inner.schema_changed_at.store(now, Ordering::Relaxed);
         }
         let after = Arc::new(after);
-        self.state.store(after.clone());
-        applier.on_published(before, &after);
+        self.inner.state.store(after.clone());
+        self.applier.on_published(before, &after);
     }
 }

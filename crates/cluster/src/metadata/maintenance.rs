@@ -6,29 +6,30 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::{Either, pending, select};
 use helenus_common::HostId;
 
-use super::propose::AckStatus;
-use super::{Inner, MetadataContext};
+use super::propose::{AckStatus, COMMIT_TIMEOUT, Proposer};
+use super::{Inner, MetadataContext, Result};
 use crate::change::Change;
 use crate::members::{Member, MemberState, VOTERS_MAX};
 use crate::raft::Role;
 use crate::state::ClusterState;
 use crate::transport::Liveness;
-use crate::wait::with_timeout;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Time allowed for a learner to prove that it is caught up before promotion.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval at which the leader checks voter liveness, when a voter can be spared.
-const LIVENESS_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Downtime after which a voter is demoted. Longer than a machine takes to reboot.
 pub const VOTER_DEMOTION_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 pub(super) async fn run(inner: Arc<Inner>, context: MetadataContext) {
+    let Ok(proposer) = Proposer::new(&inner) else { return };
     let mut down = DownVoters::default();
     loop {
         let seen = inner.changed.epoch();
+        let liveness_changed =
+            context.liveness.changed().map(|signal| signal.wait_past(signal.epoch()));
         if inner.is_stopping() || inner.failure.get().is_some() {
             return;
         }
@@ -40,25 +41,30 @@ pub(super) async fn run(inner: Arc<Inner>, context: MetadataContext) {
         let dead = down.down_longer_than(context.voter_demotion_timeout, current);
         let (action, should_retry) = match local_member_update(&state, &context, inner.host_id) {
             None if is_leader && !inner.has_left() => {
-                next_leader_action(&inner, &context, &state, dead).await
+                next_leader_action(&inner, &proposer, &state, dead).await
             }
             local => (local, false),
         };
         let Some(action) = action else {
-            let changed = inner.changed.wait_past(seen);
+            let liveness_changed = match liveness_changed.filter(|_| track_liveness) {
+                Some(changed) => Either::Left(changed),
+                None => Either::Right(pending()),
+            };
+            let changed = select(inner.changed.wait_past(seen), liveness_changed);
             // Retry actions that are needed but not yet possible.
-            let timeout = should_retry
-                .then_some(RETRY_INTERVAL)
-                .or(track_liveness.then_some(LIVENESS_POLL_INTERVAL));
-            with_timeout(&context.runtime, timeout, changed).await;
+            let retry = should_retry.then_some(RETRY_INTERVAL);
+            match retry.or(down.next_expiry(context.voter_demotion_timeout, current)) {
+                Some(timeout) => drop(context.runtime.timeout(timeout, changed).await),
+                None => drop(changed.await),
+            }
             continue;
         };
-        let plan = |current: &ClusterState| {
+        let plan = |current: &ClusterState| -> Result<_> {
             // If the state has changed, the action may be obsolete.
             let unchanged = current.epoch == state.epoch;
             Ok(if unchanged { vec![action.change()] } else { Vec::new() })
         };
-        if let Err(error) = inner.commit(plan).await {
+        if let Err(error) = proposer.commit(COMMIT_TIMEOUT, plan).await {
             tracing::warn!(%error, "membership maintenance failed, retrying");
             context.runtime.sleep(RETRY_INTERVAL).await;
         }
@@ -104,6 +110,12 @@ impl DownVoters {
         let is_dead = |since: Duration| now.saturating_sub(since) >= timeout;
         self.0.iter().find(|(_, since)| is_dead(**since)).map(|(host, _)| *host)
     }
+
+    /// Returns the time until the next voter will have been down for `timeout`.
+    fn next_expiry(&self, timeout: Duration, now: Duration) -> Option<Duration> {
+        let remaining = self.0.values().map(|since| (*since + timeout).saturating_sub(now));
+        remaining.filter(|remaining| !remaining.is_zero()).min()
+    }
 }
 
 /// Returns whether demoting a dead voter could help. With three voters, as with two, the quorum is
@@ -129,7 +141,7 @@ fn local_member_update(
 /// possible. `dead` is a voter that has exceeded the demotion timeout.
 async fn next_leader_action(
     inner: &Inner,
-    context: &MetadataContext,
+    proposer: &Proposer<'_>,
     state: &ClusterState,
     dead: Option<HostId>,
 ) -> (Option<Action>, bool) {
@@ -138,14 +150,14 @@ async fn next_leader_action(
     let voters = members.active().filter(|member| member.voter).count();
     let is_ready = |member: &&Arc<Member>| {
         let is_learner = member.state == MemberState::Normal && !member.voter;
-        is_learner && context.liveness.is_up(&member.host_id)
+        is_learner && proposer.context.liveness.is_up(&member.host_id)
     };
     let mut should_retry = false;
     if voters < VOTERS_MAX || dead.is_some() {
         for candidate in members.active().filter(is_ready) {
             // A lagging voter would be no more useful than a dead one.
             let until = inner.clock.monotonic() + CATCH_UP_TIMEOUT;
-            let status = inner.await_member(context, candidate.host_id, state.epoch, until).await;
+            let status = proposer.await_member(candidate.host_id, state.epoch, until).await;
             match (status == AckStatus::Applied, &dead) {
                 (false, _) => should_retry = true,
                 (true, Some(dead)) if voters >= VOTERS_MAX => {

@@ -12,12 +12,10 @@ use helenus_common::HostId;
 use helenus_platform::channel::{Receiver, Sender};
 
 use super::apply::ApplyTask;
-use super::{Inner, MetadataContext, RaftStatus, locked};
+use super::{Inner, MetadataContext, RaftStatus};
 use crate::metadata_log::{MetadataLog, MetadataLogError, Recovered};
 use crate::raft::{Config, Message, ProposeError, Raft, Role, Snapshot, Unpersisted};
 use crate::transport::{RequestBody, Response};
-use crate::wait::with_timeout;
-use helenus_common::error::Error;
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -93,9 +91,10 @@ impl RaftDriver {
         while !self.inner.is_stopping() {
             let now = self.inner.clock.monotonic();
             let wait = self.raft.next_tick().map(|at| at.saturating_sub(now));
-            let input = match self.deferred.pop_front() {
-                Some(input) => Some(Some(input)),
-                None => with_timeout(&self.context.runtime, wait, self.inbox.recv()).await,
+            let input = match (self.deferred.pop_front(), wait) {
+                (Some(input), _) => Some(Some(input)),
+                (None, Some(wait)) => self.context.runtime.timeout(wait, self.inbox.recv()).await,
+                (None, None) => Some(self.inbox.recv().await),
             };
             let response = match input {
                 None => {
@@ -107,7 +106,7 @@ impl RaftDriver {
             };
             if let Err(error) = self.persist().await {
                 self.publish_no_leader();
-                self.inner.fail(Error::server(error.to_string()));
+                self.inner.fail(error.into());
                 return;
             }
             self.publish_status();
@@ -180,7 +179,7 @@ impl RaftDriver {
         let deadline = self.inner.clock.monotonic() + DISK_FULL_RETRY_INTERVAL;
         loop {
             let remaining = deadline.saturating_sub(self.inner.clock.monotonic());
-            match with_timeout(&self.context.runtime, Some(remaining), self.inbox.recv()).await {
+            match self.context.runtime.timeout(remaining, self.inbox.recv()).await {
                 None | Some(None | Some(Input::Stop)) => return,
                 Some(Some(Input::Propose { .. } | Input::Message { reply: Some(_), .. })) => {}
                 Some(Some(input)) => self.deferred.push_back(input),
@@ -237,10 +236,21 @@ impl RaftDriver {
     fn publish_status(&self) {
         let raft = &self.raft;
         let status = RaftStatus { role: raft.role(), term: raft.term(), leader: raft.leader() };
-        if **self.inner.raft_status.load() != status {
-            self.inner.raft_status.store(Arc::new(status));
-            self.inner.changed.notify_all();
+        let previous = **self.inner.raft_status.load();
+        if previous == status {
+            return;
         }
+        // A sole member elects itself at every start.
+        if status.leader != previous.leader && raft.log().config().members().count() > 1 {
+            match status.leader.map(|leader| self.inner.describe(&leader)) {
+                Some(leader) => {
+                    tracing::info!(%leader, term = status.term, "metadata leader changed")
+                }
+                None => tracing::info!(term = status.term, "metadata leader lost"),
+            }
+        }
+        self.inner.raft_status.store(Arc::new(status));
+        self.inner.changed.notify_all();
     }
 
     fn dispatch_committed(&mut self) {
@@ -277,7 +287,7 @@ impl RaftDriver {
         let guard = super::TaskGuard(self.inner.clone());
         self.inner.live_tasks.fetch_add(1, Ordering::SeqCst);
         let rpc = async move {
-            let reply = with_timeout(&runtime, Some(RPC_TIMEOUT), call).await;
+            let reply = runtime.timeout(RPC_TIMEOUT, call).await;
             let reply = reply.and_then(Result::ok).and_then(|reply| Response::decode(&reply).ok());
             reply.iter().for_each(|reply| inner.check_for_removal(reply));
             let input = match reply {
@@ -291,14 +301,6 @@ impl RaftDriver {
             drop(guard);
         };
         self.context.runtime.spawn("metadata call", Box::pin(rpc));
-    }
-}
-
-impl Inner {
-    /// Queues work for the applier. The queue is bounded by the size of the log.
-    pub(super) fn enqueue_apply(&self, task: ApplyTask) {
-        locked(&self.apply_queue).push_back(task);
-        self.apply_signal.notify_all();
     }
 }
 

@@ -20,7 +20,6 @@ pub(crate) use self::chaos::{InjectedFault, injected_fault};
 use self::network::{Network, SimTransport};
 use super::*;
 use crate::identity::{Identity, IdentityFile};
-use crate::members::MemberState;
 use helenus_schema::{KeyspaceDefinition, KeyspaceKind, KeyspaceOptions, Table, TableSource};
 
 const DIR: &str = "/data";
@@ -61,15 +60,15 @@ impl Applier for RecordingApplier {
         before: &ClusterState,
         after: &ClusterState,
         changes: &[helenus_schema::Change],
-    ) -> Result<()> {
+    ) -> Result<(), ClientError> {
         let result = self.identity.update(|identity| identity.metadata_epoch = after.epoch);
-        result.map_err(|error| Error::server(error.to_string()))?;
-        let mut history = locked(&self.history);
+        result.map_err(|error| ClientError::server(error.to_string()))?;
+        let mut history = self.history.lock();
         if after.epoch <= before.epoch {
             history.violations.push(format!("epoch {} applied twice", after.epoch));
         }
         history.observe(self.node, after);
-        locked(&self.applied).extend(changes.iter().cloned());
+        self.applied.lock().extend(changes.iter().cloned());
         Ok(())
     }
 }
@@ -186,11 +185,11 @@ impl TestCluster {
             Ok(metadata) => Arc::new(metadata),
             Err(error) => {
                 let message = format!("member {node} failed to open: {error}");
-                locked(&self.history).violations.push(message);
+                self.history.lock().violations.push(message);
                 return;
             }
         };
-        locked(&self.history).observe(node, &metadata.state());
+        self.history.lock().observe(node, &metadata.state());
         let from = machine.member.internode_address;
         metadata.start(MetadataContext {
             runtime: Arc::new(self.runtime.clone()),
@@ -287,7 +286,7 @@ impl TestCluster {
             let request = self.join_request(*via, self.machines[*node].member.clone());
             Box::pin(request) as BoxFuture<'static, Result<JoinResponse>>
         });
-        let request = super::super::wait::join_all(request.collect());
+        let request = futures_util::future::join_all(request);
         let joined = self.runtime.block_on(POLLS_MAX, request).unwrap();
         let finish = |(node, joined): (usize, Result<JoinResponse>)| {
             joined.map(|joined| {
@@ -317,8 +316,8 @@ impl TestCluster {
     pub(super) fn change(
         &self,
         node: usize,
-        plan: impl FnMut(&ClusterState) -> Result<Vec<Change>> + Send + 'static,
-    ) -> Result<ChangeOutcome> {
+        plan: impl FnMut(&ClusterState) -> Result<Vec<Change>, ClientError> + Send + 'static,
+    ) -> Result<ChangeOutcome, ClientError> {
         let metadata = self.metadata(node);
         self.runtime.block_on(POLLS_MAX, async move { metadata.change(plan).await }).unwrap()
     }
@@ -376,11 +375,11 @@ impl TestCluster {
     }
 
     pub(super) fn applied(&self, node: usize) -> Vec<helenus_schema::Change> {
-        locked(&self.machines[node].applied).clone()
+        self.machines[node].applied.lock().clone()
     }
 
     pub(super) fn clear_applied(&self, node: usize) {
-        locked(&self.machines[node].applied).clear();
+        self.machines[node].applied.lock().clear();
     }
 
     pub(super) fn create_table(&self, node: usize, keyspace: &str, name: &str) -> TableId {

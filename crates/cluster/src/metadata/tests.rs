@@ -6,7 +6,6 @@ use helenus_platform::disk::MemoryDisk;
 
 use super::simulation::{TestCluster, initial_member, joining_member, keyspace};
 use super::*;
-use crate::members::MemberState;
 
 #[test]
 fn schema_survives_restarts_and_snapshots_without_id_reuse() {
@@ -59,7 +58,7 @@ fn put_keyspace(state: &ClusterState, name: &str) -> helenus_schema::Change {
 fn failed_plan_changes_nothing_and_unstarted_service_rejects_changes() {
     let mut cluster = TestCluster::new(2);
     let node = cluster.initialize();
-    assert!(cluster.change(node, |_| Err(Error::invalid("no"))).is_err());
+    assert!(cluster.change(node, |_| Err(ClientError::invalid("no"))).is_err());
     assert_eq!(cluster.state(node).epoch, 1);
     let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::new());
     let dir = Path::new("/m");
@@ -67,8 +66,9 @@ fn failed_plan_changes_nothing_and_unstarted_service_rejects_changes() {
     let clock: Arc<dyn Clock> = Arc::new(helenus_platform::clock::ManualClock::new(0));
     let metadata =
         Metadata::create(disk, clock, dir, ClusterId([1; 16]), initial_member(0)).unwrap();
-    let error = helenus_platform::runtime::block_on(metadata.change(|_| Ok(Vec::new())));
-    assert!(error.unwrap_err().message.contains("not running"));
+    let error =
+        helenus_platform::runtime::block_on(metadata.change::<MetadataError>(|_| Ok(Vec::new())));
+    assert!(error.unwrap_err().to_string().contains("not running"));
 }
 
 #[test]
@@ -105,8 +105,8 @@ fn change_without_majority_fails_with_reason() {
     cluster.run_until(|cluster| cluster.voters(first) == 2);
     cluster.crash(second);
     let error = cluster.change(first, |state| Ok(vec![keyspace(state, "k")])).unwrap_err();
-    assert!(error.message.contains("needs a majority"), "{error}");
-    assert!(error.message.contains("2 of 2"), "{error}");
+    assert!(error.to_string().contains("needs a majority"), "{error}");
+    assert!(error.to_string().contains("2 of 2"), "{error}");
     cluster.start(second);
     cluster.change(first, |state| Ok(vec![keyspace(state, "l")])).unwrap();
 }
@@ -126,7 +126,7 @@ fn voters_are_capped_at_five_and_replaced_on_leave() {
     cluster.run_until(|cluster| cluster.voters(first) == 5 && !cluster.is_voter(leaving));
     assert_eq!(cluster.state(first).ring.members().len(), 6);
     let error = cluster.join_as(first, joining_member(leaving)).unwrap_err();
-    assert!(error.message.contains("has left"), "{error}");
+    assert!(error.to_string().contains("has left"), "{error}");
 }
 
 #[test]
@@ -189,14 +189,14 @@ fn rejected_join_reports_reason() {
     let copy =
         Member { internode_address: ([10, 0, 0, 99], 7000).into(), ..joining_member(second) };
     let error = cluster.join_as(first, copy).unwrap_err();
-    assert!(error.message.contains("two nodes must not run from copies"), "{error}");
+    assert!(error.to_string().contains("two nodes must not run from copies"), "{error}");
     let address = joining_member(second).internode_address;
     let address_conflict = Member { internode_address: address, ..joining_member(50) };
     let error = cluster.join_as(first, address_conflict).unwrap_err();
-    assert!(error.message.contains("has the address"), "{error}");
+    assert!(error.to_string().contains("has the address"), "{error}");
     let outdated = Member { feature_level: 0, ..joining_member(51) };
     let error = cluster.join_as(first, outdated).unwrap_err();
-    assert!(error.message.contains("use a newer release"), "{error}");
+    assert!(error.to_string().contains("use a newer release"), "{error}");
 }
 
 #[test]

@@ -173,7 +173,11 @@ fn read_waits_for_newer_epoch() {
             changing.sleep(500).await;
             let moved = Member { rack: "rack2".to_owned(), ..member() };
             let change = |_: &_| Ok(vec![Change::PutMember(moved.clone())]);
-            changing.metadata.change(change).await.unwrap();
+            changing
+                .metadata
+                .change::<helenus_cluster::error::MetadataError>(change)
+                .await
+                .unwrap();
         };
         fixture.spawn(change);
         let started = fixture.now();

@@ -8,7 +8,6 @@ use helenus_platform::net::Network;
 use helenus_platform::runtime::Runtime;
 
 use crate::OpenError;
-use helenus_cluster::wait::with_timeout;
 use helenus_common::config::{Config, Seed};
 
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -75,8 +74,7 @@ async fn resolve(
     runtime: &Arc<dyn Runtime>,
     host: &str,
 ) -> Result<Vec<IpAddr>, String> {
-    let resolved =
-        with_timeout(runtime, Some(RESOLVE_TIMEOUT), network.resolve(host.to_owned())).await;
+    let resolved = runtime.timeout(RESOLVE_TIMEOUT, network.resolve(host.to_owned())).await;
     let resolved = resolved.ok_or("DNS lookup timed out")?.map_err(|error| error.to_string())?;
     if resolved.is_empty() { Err("no addresses found".to_owned()) } else { Ok(resolved) }
 }

@@ -140,7 +140,7 @@ async fn join_via_seeds(
     for seed in seeds {
         match join(&platform.runtime, transport.as_ref(), *seed, &member).await {
             Ok(joined) => return Ok(joined),
-            Err(error) => reason = error.message,
+            Err(error) => reason = error.to_string(),
         }
     }
     Err(reason)

@@ -13,7 +13,6 @@ use helenus_cluster::metadata::Metadata;
 use helenus_cluster::ring::Strategy;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::transport::{AlwaysUp, Liveness, MetadataTransport, NoTransport};
-use helenus_cluster::wait::with_timeout;
 use helenus_common::HostId;
 use helenus_common::config::Config;
 use helenus_common::error::Error;
@@ -231,7 +230,7 @@ impl Membership {
                 continue;
             }
             let changed = metadata.signal().wait_past(epoch);
-            if with_timeout(runtime, Some(PROGRESS_LOG_INTERVAL), changed).await.is_some() {
+            if runtime.timeout(PROGRESS_LOG_INTERVAL, changed).await.is_some() {
                 continue;
             }
             match (state, streaming()) {
@@ -268,16 +267,11 @@ impl Membership {
                     return;
                 }
                 gossip.greet(down);
-                with_timeout(
-                    runtime,
-                    Some(GOSSIP_RETRY_INTERVAL),
-                    gossip.changed().wait_past(epoch),
-                )
-                .await;
+                runtime.timeout(GOSSIP_RETRY_INTERVAL, gossip.changed().wait_past(epoch)).await;
             }
         };
         // Peers that are not up by the timeout are probably down.
-        with_timeout(runtime, Some(PEER_WAIT_TIMEOUT), wait).await;
+        runtime.timeout(PEER_WAIT_TIMEOUT, wait).await;
     }
 
     /// Waits, with a timeout, until this node's metadata is as recent as its peers'. The local copy is
@@ -305,7 +299,7 @@ impl Membership {
                     .await;
             }
         };
-        if with_timeout(runtime, Some(METADATA_CATCH_UP_TIMEOUT), wait).await.is_none() {
+        if runtime.timeout(METADATA_CATCH_UP_TIMEOUT, wait).await.is_none() {
             tracing::warn!(
                 "no metadata quorum is reachable; serving with the local schema, schema \
              changes will fail"

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use helenus_cluster::identity::Identity;
 use helenus_cluster::metadata::Metadata;
-use helenus_cluster::wait::with_timeout;
 use helenus_common::HostId;
 use helenus_common::config::Config;
 use helenus_gossip::{ClusterId, Conflict, ShadowReport};
@@ -265,7 +264,7 @@ async fn responds_at_local_address(
     let deadline = messaging.internode.deadline(PING_TIMEOUT);
     let ping = Request { verb: Verb::Ping, payload: Vec::new().into(), deadline, trace: None };
     let response = messaging.internode.request(&target, ping);
-    let response = with_timeout(&platform.runtime, Some(PING_TIMEOUT), response).await;
+    let response = platform.runtime.timeout(PING_TIMEOUT, response).await;
     matches!(response, Some(Ok(_)))
 }
 

@@ -8,7 +8,6 @@ use cql_lite::wire::{
 };
 
 use super::{PendingResponse, RequestHandler, Shared};
-use helenus_cluster::wait::with_timeout;
 use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 use helenus_coordinator::ConditionalRequest;
@@ -38,12 +37,11 @@ impl RequestHandler {
             // After the deadline the coordinator reports an unknown outcome. A request that is
             // still queued must not run later or delay others.
             let remaining = message.deadline.saturating_sub(handler.services().clock.monotonic());
-            let result = with_timeout(
-                &handler.shared.runtime,
-                Some(remaining),
-                handler.execute_forwarded_cas(message),
-            )
-            .await;
+            let result = handler
+                .shared
+                .runtime
+                .timeout(remaining, handler.execute_forwarded_cas(message))
+                .await;
             result.unwrap_or_else(|| {
                 failure_response(Failure::new(failure::ENGINE, "the request timed out"))
             })

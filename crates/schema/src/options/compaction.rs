@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 
 use super::parse::full_class;
+use crate::error::{Result, invalid_option};
 pub(crate) use engine::engine_options;
-use helenus_common::error::{Error, Result};
 
 const PACKAGE: &str = "org.apache.cassandra.db.compaction.";
 
@@ -82,12 +82,12 @@ pub(super) fn is_time_window(map: &BTreeMap<String, String>) -> bool {
 pub(super) fn normalize(input: &BTreeMap<String, String>) -> Result<BTreeMap<String, String>> {
     let mut map = input.clone();
     let Some(class) = map.remove("class") else {
-        return Err(Error::config("Missing sub-option 'class' for the 'compaction' option"));
+        return Err(invalid_option("Missing sub-option 'class' for the 'compaction' option"));
     };
     let names = STRATEGIES.map(|(name, _)| name);
     let Some(full) = full_class(&class, PACKAGE, &names) else {
         let name = if class.contains('.') { class } else { format!("{PACKAGE}{class}") };
-        return Err(Error::config(format!("Unable to find compaction strategy class '{name}'")));
+        return Err(invalid_option(format!("Unable to find compaction strategy class '{name}'")));
     };
     let (strategy, lists) =
         STRATEGIES.into_iter().find(|(name, _)| full.ends_with(name)).unwrap_or((UNIFIED, &[]));
@@ -99,7 +99,7 @@ pub(super) fn normalize(input: &BTreeMap<String, String>) -> Result<BTreeMap<Str
     let unknown: Vec<&str> =
         map.keys().filter(|name| !is_supported(name)).map(String::as_str).collect();
     if !unknown.is_empty() {
-        return Err(Error::config(format!(
+        return Err(invalid_option(format!(
             "Properties specified [{}] are not understood by {strategy}",
             unknown.join(", ")
         )));
@@ -111,7 +111,7 @@ pub(super) fn normalize(input: &BTreeMap<String, String>) -> Result<BTreeMap<Str
         map.entry("max_threshold".to_owned()).or_insert_with(|| "32".to_owned());
         check_thresholds(&map)?;
         if let Some(size) = number::<i64>(&map, "min_sstable_size")?.filter(|size| *size < 0) {
-            return Err(Error::config(format!("min_sstable_size must be non negative: {size}")));
+            return Err(invalid_option(format!("min_sstable_size must be non negative: {size}")));
         }
     }
     map.insert("class".to_owned(), full);
@@ -121,8 +121,9 @@ pub(super) fn normalize(input: &BTreeMap<String, String>) -> Result<BTreeMap<Str
 /// Parses the numeric sub-option `name`, if present.
 fn number<T: FromStr>(map: &BTreeMap<String, String>, name: &str) -> Result<Option<T>> {
     let parse = |text: &String| {
-        text.parse()
-            .map_err(|_| Error::config(format!("{text} is not a parsable int (base10) for {name}")))
+        text.parse().map_err(|_| {
+            invalid_option(format!("{text} is not a parsable int (base10) for {name}"))
+        })
     };
     map.get(name).map(parse).transpose()
 }
@@ -135,37 +136,37 @@ fn check_common(map: &BTreeMap<String, String>) -> Result<()> {
     if let Some(threshold) = number::<f32>(map, "tombstone_threshold")?
         && threshold < 0.0
     {
-        return Err(Error::config(format!(
+        return Err(invalid_option(format!(
             "tombstone_threshold must be greater than 0, but was {threshold:.6}"
         )));
     }
     if let Some(interval) = number::<i64>(map, "tombstone_compaction_interval")?
         && interval < 0
     {
-        return Err(Error::config(format!(
+        return Err(invalid_option(format!(
             "tombstone_compaction_interval must be greater than 0, but was {interval}"
         )));
     }
     let not_boolean = |name: &str| map.get(name).filter(|text| !is_boolean(text));
     if let Some(text) = not_boolean("unchecked_tombstone_compaction") {
-        return Err(Error::config(format!(
+        return Err(invalid_option(format!(
             "'unchecked_tombstone_compaction' should be either 'true' or 'false', not '{text}'"
         )));
     }
     if let Some(text) = not_boolean("log_all") {
-        return Err(Error::config(format!(
+        return Err(invalid_option(format!(
             "'log_all' should either be 'true' or 'false', not {text}"
         )));
     }
     if let Some(text) = not_boolean("enabled") {
-        return Err(Error::config(format!(
+        return Err(invalid_option(format!(
             "enabled should either be 'true' or 'false', not {text}"
         )));
     }
     if let Some(text) = map.get("provide_overlapping_tombstones") {
         let upper = text.to_uppercase();
         if !matches!(upper.as_str(), "NONE" | "ROW" | "CELL") {
-            return Err(Error::config(format!(
+            return Err(invalid_option(format!(
                 "Invalid value {upper} for 'provide_overlapping_tombstones' compaction sub-option \
                  - must be one of the following [NONE, ROW, CELL]."
             )));
@@ -179,7 +180,7 @@ fn check_strategy_options(map: &BTreeMap<String, String>) -> Result<()> {
     let low = number::<f64>(map, "bucket_low")?.unwrap_or(0.5);
     let high = number::<f64>(map, "bucket_high")?.unwrap_or(1.5);
     if high <= low {
-        return Err(Error::config(format!(
+        return Err(invalid_option(format!(
             "Bucket high value ({high:?}) is less than or equal bucket low value ({low:?})"
         )));
     }
@@ -190,25 +191,25 @@ fn check_strategy_options(map: &BTreeMap<String, String>) -> Result<()> {
         if let Some(text) = map.get(name)
             && !allowed.contains(&text.as_str())
         {
-            return Err(Error::config(format!("{text} is not valid for {name}")));
+            return Err(invalid_option(format!("{text} is not valid for {name}")));
         }
     }
     if let Some(size) = number::<i32>(map, "compaction_window_size")?
         && size < 1
     {
-        return Err(Error::config(format!(
+        return Err(invalid_option(format!(
             "{size} must be greater than 1 for compaction_window_size"
         )));
     }
     for name in ["unsafe_aggressive_sstable_expiration", "only_purge_repaired_tombstones"] {
         if let Some(text) = map.get(name).filter(|text| !is_boolean(text)) {
-            return Err(Error::config(format!(
+            return Err(invalid_option(format!(
                 "{name} should either be 'true' or 'false', not {text}"
             )));
         }
     }
     if engine::is_true(map, "unsafe_aggressive_sstable_expiration") {
-        return Err(Error::config(
+        return Err(invalid_option(
             "unsafe_aggressive_sstable_expiration is requested but not allowed: it could \
              resurrect data deleted by tombstones in expired SSTables",
         ));
@@ -216,21 +217,21 @@ fn check_strategy_options(map: &BTreeMap<String, String>) -> Result<()> {
     if let Some(seconds) = number::<i64>(map, "expired_sstable_check_frequency_seconds")?
         && seconds < 0
     {
-        return Err(Error::config(format!(
+        return Err(invalid_option(format!(
             "expired_sstable_check_frequency_seconds must not be negative, but was {seconds}"
         )));
     }
     if let Some(size) = number::<i32>(map, "sstable_size_in_mb")?
         && size < 1
     {
-        return Err(Error::config(format!(
+        return Err(invalid_option(format!(
             "sstable_size_in_mb must be larger than 0, but was {size}"
         )));
     }
     if let Some(fanout) = number::<i32>(map, "fanout_size")?
         && fanout < 1
     {
-        return Err(Error::config(format!("fanout_size must be larger than 0, but was {fanout}")));
+        return Err(invalid_option(format!("fanout_size must be larger than 0, but was {fanout}")));
     }
     Ok(())
 }
@@ -239,25 +240,25 @@ fn check_thresholds(map: &BTreeMap<String, String>) -> Result<()> {
     let parse = |name: &str| -> Result<i32> {
         let text = map.get(name).map_or("", String::as_str);
         text.parse().map_err(|_| {
-            Error::config(format!(
+            invalid_option(format!(
                 "Invalid value {text} for '{name}' compaction sub-option - must be an integer"
             ))
         })
     };
     let (min, max) = (parse("min_threshold")?, parse("max_threshold")?);
     if min <= 0 || max <= 0 {
-        return Err(Error::config(
+        return Err(invalid_option(
             "Disabling compaction by setting compaction thresholds to 0 has \
             been removed, set the compaction option 'enabled' to false instead.",
         ));
     }
     if min <= 1 {
-        return Err(Error::config(format!(
+        return Err(invalid_option(format!(
             "Min compaction threshold cannot be less than 2 (got {min})"
         )));
     }
     if min > max {
-        return Err(Error::config(format!(
+        return Err(invalid_option(format!(
             "Min compaction threshold (got {min}) cannot be greater than max compaction threshold \
              (got {max})"
         )));
@@ -336,9 +337,9 @@ mod tests {
                 "Min compaction threshold cannot be less than 2 (got 1)",
             ),
         ] {
-            assert_eq!(normalize(&map(input)).unwrap_err().message, message, "{input}");
+            assert_eq!(normalize(&map(input)).unwrap_err().to_string(), message, "{input}");
         }
         let scaling = normalize(&map("class=UnifiedCompactionStrategy scaling_parameters=T1"));
-        assert!(scaling.unwrap_err().message.contains("T1"));
+        assert!(scaling.unwrap_err().to_string().contains("T1"));
     }
 }

@@ -7,7 +7,7 @@ use cql_lite::types::text::java_double;
 use helenus_storage::{Compression, TableOptions};
 
 use super::parse::full_class;
-use helenus_common::error::{Error, Result};
+use crate::error::{Result, invalid_option};
 
 const PACKAGE: &str = "org.apache.cassandra.io.compress.";
 
@@ -35,7 +35,7 @@ pub(super) fn normalize(input: &BTreeMap<String, String>) -> Result<BTreeMap<Str
         if let Some(value) = map.remove(legacy)
             && map.insert(name.to_owned(), value).is_some()
         {
-            return Err(Error::config(format!(
+            return Err(invalid_option(format!(
                 "The compression options '{legacy}' and '{name}' cannot be used together"
             )));
         }
@@ -43,7 +43,7 @@ pub(super) fn normalize(input: &BTreeMap<String, String>) -> Result<BTreeMap<Str
     let disabled = BTreeMap::from([("enabled".to_owned(), "false".to_owned())]);
     let enabled = map.remove("enabled").is_none_or(|text| text.eq_ignore_ascii_case("true"));
     if !enabled && !map.is_empty() {
-        return Err(Error::config(
+        return Err(invalid_option(
             "If the 'enabled' option is set to false no other options must be specified",
         ));
     }
@@ -54,10 +54,10 @@ pub(super) fn normalize(input: &BTreeMap<String, String>) -> Result<BTreeMap<Str
         return Ok(disabled);
     }
     let Some(class) = map.remove("class") else {
-        return Err(Error::config("Missing sub-option 'class' for the 'compression' option."));
+        return Err(invalid_option("Missing sub-option 'class' for the 'compression' option."));
     };
     if class.is_empty() {
-        return Err(Error::config(
+        return Err(invalid_option(
             "The 'class' option must not be empty. To disable compression use 'enabled' : false",
         ));
     }
@@ -65,7 +65,7 @@ pub(super) fn normalize(input: &BTreeMap<String, String>) -> Result<BTreeMap<Str
     let ratio = min_ratio(map.remove("min_compress_ratio"))?;
     let (full, options) = find_compressor(&class)?;
     if let Some(unknown) = map.keys().find(|name| !options.contains(&name.as_str())) {
-        return Err(Error::config(format!("Unknown compression options {unknown}")));
+        return Err(invalid_option(format!("Unknown compression options {unknown}")));
     }
     check_compressor_options(&map)?;
     map.insert("class".to_owned(), full);
@@ -80,7 +80,7 @@ fn find_compressor(class: &str) -> Result<(String, &'static [&'static str])> {
     let names = COMPRESSORS.map(|(name, _)| name);
     let Some(full) = full_class(class, PACKAGE, &names) else {
         let name = if class.contains('.') { class.to_owned() } else { format!("{PACKAGE}{class}") };
-        return Err(Error::config(format!("Could not create Compression for type {name}")));
+        return Err(invalid_option(format!("Could not create Compression for type {name}")));
     };
     let options = COMPRESSORS.iter().find(|(name, _)| full.ends_with(name));
     Ok((full, options.map_or(&[], |(_, options)| *options)))
@@ -89,15 +89,15 @@ fn find_compressor(class: &str) -> Result<(String, &'static [&'static str])> {
 fn chunk_length(text: Option<String>) -> Result<i32> {
     let Some(text) = text else { return Ok(16) };
     let length: i32 =
-        text.parse().map_err(|_| Error::config("Invalid value for chunk_length_in_kb"))?;
+        text.parse().map_err(|_| invalid_option("Invalid value for chunk_length_in_kb"))?;
     if length > i32::MAX / 1024 {
-        return Err(Error::config(format!("Value of chunk_length_in_kb is too large ({length})")));
+        return Err(invalid_option(format!("Value of chunk_length_in_kb is too large ({length})")));
     }
     if length <= 0 {
-        return Err(Error::config("Invalid negative or null chunk_length_in_kb"));
+        return Err(invalid_option("Invalid negative or null chunk_length_in_kb"));
     }
     if length.count_ones() != 1 {
-        return Err(Error::config("chunk_length_in_kb must be a power of 2"));
+        return Err(invalid_option("chunk_length_in_kb must be a power of 2"));
     }
     Ok(length)
 }
@@ -105,11 +105,11 @@ fn chunk_length(text: Option<String>) -> Result<i32> {
 fn min_ratio(text: Option<String>) -> Result<f64> {
     let Some(text) = text else { return Ok(0.0) };
     match text.parse::<f64>() {
-        Err(_) => Err(Error::config(format!("Invalid value {text} for min_compress_ratio"))),
-        Ok(ratio) if ratio < 0.0 => Err(Error::config("Invalid negative min_compress_ratio")),
+        Err(_) => Err(invalid_option(format!("Invalid value {text} for min_compress_ratio"))),
+        Ok(ratio) if ratio < 0.0 => Err(invalid_option("Invalid negative min_compress_ratio")),
         Ok(ratio) if ratio == 0.0 || ratio >= 1.0 => Ok(ratio),
         Ok(_) => {
-            Err(Error::config("min_compress_ratio can either be 0 or greater than or equal to 1"))
+            Err(invalid_option("min_compress_ratio can either be 0 or greater than or equal to 1"))
         }
     }
 }
@@ -118,7 +118,7 @@ fn check_compressor_options(map: &BTreeMap<String, String>) -> Result<()> {
     if let Some(kind) = map.get("lz4_compressor_type")
         && !matches!(kind.as_str(), "fast" | "high")
     {
-        return Err(Error::config(format!(
+        return Err(invalid_option(format!(
             "Invalid compressor type '{kind}' specified for LZ4 parameter 'lz4_compressor_type'. \
              Valid options are [high, fast]."
         )));
@@ -126,7 +126,7 @@ fn check_compressor_options(map: &BTreeMap<String, String>) -> Result<()> {
     if let Some(level) = map.get("lz4_high_compressor_level")
         && !level.parse::<i32>().is_ok_and(|level| (1..=17).contains(&level))
     {
-        return Err(Error::config(format!(
+        return Err(invalid_option(format!(
             "Invalid value [{level}] for parameter 'lz4_high_compressor_level'. Value must be \
              between 1 and 17."
         )));
@@ -139,7 +139,7 @@ fn check_compressor_options(map: &BTreeMap<String, String>) -> Result<()> {
             }
             Err(_) => format!("java.lang.NumberFormatException For input string: \"{text}\""),
         };
-        return Err(Error::config(format!("ZstdCompressor.create() threw an error: {cause}")));
+        return Err(invalid_option(format!("ZstdCompressor.create() threw an error: {cause}")));
     }
     Ok(())
 }
@@ -266,7 +266,7 @@ mod tests {
                 "ZstdCompressor.create() threw an error: java.lang.IllegalArgumentException compression_level=99 is invalid",
             ),
         ] {
-            assert_eq!(normalize(&map(input)).unwrap_err().message, message, "{input}");
+            assert_eq!(normalize(&map(input)).unwrap_err().to_string(), message, "{input}");
         }
     }
 }

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use cql_lite::types::text::parse_hex;
 
 use super::{Caching, ReadRepair, RowsCached, TableOptions, compaction, compression, speculative};
+use crate::error::{Result, invalid_option};
 use crate::properties::Properties;
-use helenus_common::error::{Error, Result};
 
 /// The maximum TTL: 20 years, in seconds.
 pub const MAX_TTL_SECONDS: i32 = 20 * 365 * 24 * 3600;
@@ -75,7 +75,7 @@ impl TableOptions {
                 && let Some(text) = map.remove("crc_check_chance")
             {
                 self.crc_check_chance = text.parse().map_err(|_| {
-                    Error::config(format!("Invalid value {text} for crc_check_chance"))
+                    invalid_option(format!("Invalid value {text} for crc_check_chance"))
                 })?;
             }
             self.compression = compression::normalize(&map)?;
@@ -95,7 +95,7 @@ impl TableOptions {
         }
         if let Some(text) = properties.text("memtable")? {
             if !MEMTABLES.contains(&text) {
-                return Err(Error::config(format!(
+                return Err(invalid_option(format!(
                     "Memtable configuration '{text}' is not supported by Helenus"
                 )));
             }
@@ -124,7 +124,7 @@ impl TableOptions {
     fn check(&self) -> Result<()> {
         let fp = self.bloom_filter_fp_chance;
         if !(fp > BLOOM_FP_CHANCE_MIN && fp <= 1.0) {
-            return Err(Error::config(format!(
+            return Err(invalid_option(format!(
                 "bloom_filter_fp_chance must be larger than 6.71E-5 and less than or equal to 1.0 \
                  (got {fp:?})"
             )));
@@ -132,7 +132,7 @@ impl TableOptions {
         check_probability("crc_check_chance", self.crc_check_chance)?;
         at_least("default_time_to_live", self.default_time_to_live, 0)?;
         if self.default_time_to_live > MAX_TTL_SECONDS {
-            return Err(Error::config(format!(
+            return Err(invalid_option(format!(
                 "default_time_to_live must be less than or equal to {MAX_TTL_SECONDS} (got {})",
                 self.default_time_to_live
             )));
@@ -140,7 +140,7 @@ impl TableOptions {
         at_least("gc_grace_seconds", self.gc_grace_seconds, 0)?;
         at_least("min_index_interval", self.min_index_interval, 1)?;
         if self.max_index_interval < self.min_index_interval {
-            return Err(Error::config(format!(
+            return Err(invalid_option(format!(
                 "max_index_interval must be greater than or equal to min_index_interval ({}) \
                  (got {})",
                 self.min_index_interval, self.max_index_interval
@@ -224,13 +224,13 @@ fn set<T>(field: &mut T, value: Option<T>) {
 /// Parses an extension value: `0x` followed by hexadecimal digits.
 fn blob(name: &str, text: &str) -> Result<Vec<u8>> {
     text.strip_prefix("0x").and_then(parse_hex).ok_or_else(|| {
-        Error::config(format!("Invalid value '{text}' for extension '{name}': must be a blob"))
+        invalid_option(format!("Invalid value '{text}' for extension '{name}': must be a blob"))
     })
 }
 
 fn check_probability(name: &str, value: f64) -> Result<()> {
     if !(0.0..=1.0).contains(&value) {
-        return Err(Error::config(format!(
+        return Err(invalid_option(format!(
             "{name} must be larger than or equal to 0 and smaller than or equal to 1.0 \
              (got {value:?})"
         )));
@@ -240,7 +240,7 @@ fn check_probability(name: &str, value: f64) -> Result<()> {
 
 fn at_least(name: &str, value: i32, min: i32) -> Result<()> {
     if value < min {
-        return Err(Error::config(format!(
+        return Err(invalid_option(format!(
             "{name} must be greater than or equal to {min} (got {value})"
         )));
     }
@@ -254,7 +254,7 @@ fn caching(map: &BTreeMap<String, String>) -> Result<Caching> {
         .filter(|name| !["keys", "rows_per_partition"].contains(name))
         .collect();
     if !unknown.is_empty() {
-        return Err(Error::config(format!(
+        return Err(invalid_option(format!(
             "Invalid caching sub-options [{}]: only 'keys' and 'rows_per_partition' are allowed",
             unknown.join(", ")
         )));
@@ -264,7 +264,7 @@ fn caching(map: &BTreeMap<String, String>) -> Result<Caching> {
         Some(text) if text.eq_ignore_ascii_case("ALL") => true,
         Some(text) if text.eq_ignore_ascii_case("NONE") => false,
         Some(text) => {
-            return Err(Error::config(format!(
+            return Err(invalid_option(format!(
                 "Invalid value '{text}' for caching sub-option 'keys': only 'ALL' and 'NONE' are \
                  allowed"
             )));
@@ -278,7 +278,7 @@ fn caching(map: &BTreeMap<String, String>) -> Result<Caching> {
             Ok(0) => RowsCached::None,
             Ok(count) => RowsCached::Count(count),
             Err(_) => {
-                return Err(Error::config(format!(
+                return Err(invalid_option(format!(
                     "Invalid value '{text}' for caching sub-option 'rows_per_partition': only \
                      'ALL', 'NONE', and integer values are allowed"
                 )));
@@ -299,7 +299,7 @@ fn read_repair(text: &str) -> Result<ReadRepair> {
     match text.to_uppercase().as_str() {
         "BLOCKING" => Ok(ReadRepair::Blocking),
         "NONE" => Ok(ReadRepair::None),
-        _ => Err(Error::config(format!(
+        _ => Err(invalid_option(format!(
             "Invalid value {text} for option 'read_repair': must be BLOCKING or NONE"
         ))),
     }

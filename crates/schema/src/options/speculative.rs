@@ -1,11 +1,11 @@
 //! Normalizes `speculative_retry` and `additional_write_policy` values to Cassandra's form: `99p`,
 //! `50ms`, `ALWAYS`, `NEVER`, `MIN(99p,50ms)` or `MAX(…)`.
 
-use helenus_common::error::{Error, Result};
+use crate::error::{Result, invalid_option};
 
 /// Validates a policy and returns its normalized form.
 pub(super) fn normalize(text: &str) -> Result<String> {
-    let invalid = || Error::config(format!("Invalid value {text} for option 'speculative_retry'"));
+    let invalid = || invalid_option(format!("Invalid value {text} for option 'speculative_retry'"));
     let upper = text.trim().to_uppercase();
     for function in ["MIN", "MAX"] {
         let Some(rest) = upper.strip_prefix(function) else { continue };
@@ -15,7 +15,7 @@ pub(super) fn normalize(text: &str) -> Result<String> {
         let right = simple(right.trim()).ok_or_else(invalid)??;
         // Like Cassandra, reject two arguments of the same kind.
         if left.ends_with('p') == right.ends_with('p') {
-            return Err(Error::config(format!(
+            return Err(invalid_option(format!(
                 "Invalid value {text} for option 'speculative_retry': \
                 MIN and MAX need one percentile and one fixed delay"
             )));
@@ -36,7 +36,7 @@ fn simple(upper: &str) -> Option<Result<String>> {
     if let Some(number) = percentile {
         let value: f64 = number.trim().parse().ok()?;
         if !(value > 0.0 && value < 100.0) {
-            return Some(Err(Error::config(format!(
+            return Some(Err(invalid_option(format!(
                 "Invalid value {upper} for PERCENTILE option 'speculative_retry': must be between \
                  (0.0 and 100.0)"
             ))));
@@ -46,7 +46,7 @@ fn simple(upper: &str) -> Option<Result<String>> {
     }
     let value: f64 = upper.strip_suffix("MS")?.trim().parse().ok()?;
     if !value.is_finite() || value < 0.0 {
-        return Some(Err(Error::config(format!(
+        return Some(Err(invalid_option(format!(
             "Invalid value {upper} for option 'speculative_retry'"
         ))));
     }

@@ -9,7 +9,7 @@ use helenus_cluster::change::Change;
 use helenus_cluster::raft::Role;
 use helenus_cluster::state::ClusterState;
 use helenus_common::HostId;
-use helenus_common::error::Result;
+use helenus_common::error::{Error, Result};
 
 impl RangeMovementDriver {
     /// Completes ownership transitions while this node is the metadata leader, until stopped.
@@ -56,7 +56,7 @@ impl RangeMovementDriver {
         };
         let completion = Change::TransitionComplete { start_epoch: since };
         metadata
-            .change(|current| {
+            .change::<Error>(|current| {
                 Ok(if is_same_transition(current) { vec![completion.clone()] } else { Vec::new() })
             })
             .await?;

@@ -49,16 +49,16 @@ fn run(seed: u64, fault: InjectedFault, rounds: u64) -> (Vec<String>, u64) {
         }
         cluster.runtime.run_for(Duration::from_millis(200 + cluster.random.below(3_000)));
         crash_powered_off(&mut cluster);
-        if !locked(&cluster.history).violations.is_empty() {
+        if !cluster.history.lock().violations.is_empty() {
             break;
         }
     }
     INJECTED_FAULT.set(InjectedFault::None);
     heal(&mut cluster);
-    let mut violations = locked(&cluster.history).violations.clone();
+    let mut violations = cluster.history.lock().violations.clone();
     if violations.is_empty() {
         // Proposals still in flight are not checked.
-        let acknowledged = locked(&acknowledged).clone();
+        let acknowledged = acknowledged.lock().clone();
         check(&cluster, &acknowledged, &mut violations);
     }
     (violations, cluster.runtime.trace_hash())
@@ -151,11 +151,11 @@ fn propose(cluster: &TestCluster, name: String, acknowledged: Arc<Mutex<BTreeSet
         Box::pin(async move {
             let keyspace_name = name.clone();
             let plan = move |state: &ClusterState| match state.schema.keyspace(&keyspace_name) {
-                Some(_) => Err(Error::invalid("keyspace already exists")),
+                Some(_) => Err(ClientError::invalid("keyspace already exists")),
                 None => Ok(vec![keyspace(state, &keyspace_name)]),
             };
             if metadata.change(plan).await.is_ok() {
-                locked(&acknowledged).insert(name);
+                acknowledged.lock().insert(name);
             }
         }),
     );
@@ -198,7 +198,7 @@ fn check(cluster: &TestCluster, acknowledged: &BTreeSet<String>, violations: &mu
     }
     for node in &running {
         let state = cluster.state(*node);
-        locked(&cluster.history).observe(*node, &state);
+        cluster.history.lock().observe(*node, &state);
         for name in acknowledged {
             if state.schema.keyspace(name).is_none() {
                 violations.push(format!("member {node} lost keyspace {name}"));
@@ -213,7 +213,7 @@ fn check(cluster: &TestCluster, acknowledged: &BTreeSet<String>, violations: &mu
             ));
         }
     }
-    violations.append(&mut locked(&cluster.history).violations);
+    violations.append(&mut cluster.history.lock().violations);
 }
 
 #[test]

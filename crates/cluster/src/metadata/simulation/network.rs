@@ -11,9 +11,10 @@ use helenus_common::HostId;
 use helenus_platform::channel;
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::runtime::{BoxFuture, Runtime, SimRuntime};
+use helenus_platform::signal::Signal;
 use parking_lot::Mutex;
 
-use super::super::{Metadata, locked};
+use super::super::Metadata;
 use crate::transport::{Liveness, MemberAddress, MetadataTransport, TransportError};
 
 struct Endpoint {
@@ -34,37 +35,46 @@ pub(in super::super) struct Network {
     random: SeededRandom,
     runtime: SimRuntime,
     state: Mutex<State>,
+    liveness_changed: Signal,
 }
 
 impl Network {
     pub(super) fn new(seed: u64, runtime: SimRuntime) -> Network {
         let state = State { delay_max: Duration::from_millis(2), ..State::default() };
-        Network { random: SeededRandom::new(seed), runtime, state: Mutex::new(state) }
+        Network {
+            random: SeededRandom::new(seed),
+            runtime,
+            state: Mutex::new(state),
+            liveness_changed: Signal::new(),
+        }
     }
 
     pub(super) fn connect(&self, address: SocketAddr, host: HostId, metadata: Arc<Metadata>) {
-        locked(&self.state).endpoints.insert(address, Endpoint { host, metadata });
+        self.state.lock().endpoints.insert(address, Endpoint { host, metadata });
+        self.liveness_changed.notify_all();
     }
 
     pub(super) fn disconnect(&self, address: SocketAddr) {
-        let removed = locked(&self.state).endpoints.remove(&address);
+        let removed = self.state.lock().endpoints.remove(&address);
         drop(removed);
+        self.liveness_changed.notify_all();
     }
 
     /// Sets the loss probability and the maximum delay.
     pub(super) fn set_faults(&self, loss: f64, delay_max: Duration) {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         (state.loss, state.delay_max) = (loss, delay_max);
     }
 
     /// Partitions `isolated` from the other addresses.
     pub(super) fn partition(&self, isolated: BTreeSet<SocketAddr>) {
-        locked(&self.state).isolated = isolated;
+        self.state.lock().isolated = isolated;
+        self.liveness_changed.notify_all();
     }
 
     async fn transmit(&self) -> bool {
         let (lost, delay) = {
-            let state = locked(&self.state);
+            let state = self.state.lock();
             let micros = u64::try_from(state.delay_max.as_micros()).unwrap_or(1);
             (self.random.next_bool(state.loss), self.random.below(micros.max(1)))
         };
@@ -73,7 +83,7 @@ impl Network {
     }
 
     fn route(&self, from: SocketAddr, to: &MemberAddress) -> Option<Arc<Metadata>> {
-        let state = locked(&self.state);
+        let state = self.state.lock();
         let partitioned = state.isolated.contains(&from) != state.isolated.contains(&to.address);
         let endpoint = state.endpoints.get(&to.address).filter(|_| !partitioned)?;
         Some(endpoint.metadata.clone())
@@ -82,10 +92,14 @@ impl Network {
 
 impl Liveness for Network {
     fn is_up(&self, host: &HostId) -> bool {
-        let state = locked(&self.state);
+        let state = self.state.lock();
         let mut endpoints = state.endpoints.iter();
         endpoints
             .any(|(address, endpoint)| endpoint.host == *host && !state.isolated.contains(address))
+    }
+
+    fn changed(&self) -> Option<&Signal> {
+        Some(&self.liveness_changed)
     }
 }
 

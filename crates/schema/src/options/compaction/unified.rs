@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use helenus_storage::options::{OverlapInclusion, UnifiedOptions};
 
-use helenus_common::error::{Error, Result};
+use crate::error::{Result, invalid_option};
 
 const MEBIBYTE: u64 = 1 << 20;
 /// Default of `target_sstable_size`.
@@ -35,32 +35,32 @@ pub(super) fn parse(map: &BTreeMap<String, String>) -> Result<UnifiedOptions> {
 fn target_size(text: &str) -> Result<u64> {
     let name = "target_sstable_size";
     let bytes = size(text)
-        .ok_or_else(|| Error::config(format!("{name} {text} is not a valid size in bytes")))?;
+        .ok_or_else(|| invalid_option(format!("{name} {text} is not a valid size in bytes")))?;
     at_least_a_mebibyte(name, text, bytes)
 }
 
 fn flush_size(text: &str) -> Result<u64> {
     let name = "flush_size_override";
     let bytes = size(text)
-        .ok_or_else(|| Error::config(format!("{name} {text} is not a valid size in bytes")))?;
+        .ok_or_else(|| invalid_option(format!("{name} {text} is not a valid size in bytes")))?;
     at_least_a_mebibyte(name, text, bytes)
 }
 
 fn at_least_a_mebibyte(name: &str, text: &str, bytes: u64) -> Result<u64> {
     if bytes < MEBIBYTE {
         let message = format!("{name} {text} is not acceptable, size must be at least 1.000MiB");
-        return Err(Error::config(message));
+        return Err(invalid_option(message));
     }
     Ok(bytes)
 }
 
 fn min_size(text: &str, target_size: u64) -> Result<u64> {
     let bytes = size(text).ok_or_else(|| {
-        Error::config(format!("{text} is not a valid size in bytes for min_sstable_size"))
+        invalid_option(format!("{text} is not a valid size in bytes for min_sstable_size"))
     })?;
     let limit = (target_size as f64 * 0.5f64.sqrt()).ceil();
     if bytes as f64 >= limit {
-        return Err(Error::config(format!(
+        return Err(invalid_option(format!(
             "Invalid configuration, min_sstable_size ({text}) should be less than the target size \
              minimum: {:.3}MiB",
             limit / MEBIBYTE as f64
@@ -99,7 +99,7 @@ fn base_shards(text: &str) -> Result<u32> {
     u32::try_from(count).ok().filter(|count| *count > 0).ok_or_else(|| {
         let message =
             format!("Invalid configuration, base_shard_count should be positive: {count}");
-        Error::config(message)
+        invalid_option(message)
     })
 }
 
@@ -112,17 +112,17 @@ fn max_sstables(text: &str) -> Result<usize> {
 
 fn int(text: &str, name: &str) -> Result<i32> {
     text.parse()
-        .map_err(|_| Error::config(format!("{text} is not a parsable int (base10) for {name}")))
+        .map_err(|_| invalid_option(format!("{text} is not a parsable int (base10) for {name}")))
 }
 
 /// Parses a fraction such as `0.333` or `33.3%`.
 fn growth(text: &str) -> Result<f64> {
     let (digits, divisor) = text.strip_suffix('%').map_or((text, 1.0), |digits| (digits, 100.0));
     let invalid =
-        || Error::config(format!("sstable_growth {text} is not a valid number between 0 and 1"));
+        || invalid_option(format!("sstable_growth {text} is not a valid number between 0 and 1"));
     let growth = digits.trim().parse::<f64>().map_err(|_| invalid())? / divisor;
     if !(0.0..=1.0).contains(&growth) {
-        return Err(Error::config(format!("sstable_growth {text} must be between 0 and 1")));
+        return Err(invalid_option(format!("sstable_growth {text} must be between 0 and 1")));
     }
     Ok(growth)
 }
@@ -132,7 +132,7 @@ fn inclusion(text: &str) -> Result<OverlapInclusion> {
         "NONE" => Ok(OverlapInclusion::None),
         "SINGLE" => Ok(OverlapInclusion::Single),
         "TRANSITIVE" => Ok(OverlapInclusion::Transitive),
-        _ => Err(Error::config(format!(
+        _ => Err(invalid_option(format!(
             "Invalid overlap inclusion method {text}. The valid options are [NONE, SINGLE, \
              TRANSITIVE]."
         ))),
@@ -156,7 +156,7 @@ fn scaling_parameter(part: &str) -> Result<i32> {
         _ => part.parse().ok(),
     };
     scaling.ok_or_else(|| {
-        Error::config(format!(
+        invalid_option(format!(
             "Scaling parameter {part} must match N, Lm or Tn where m, n are integers >= 2, or be \
              an integer"
         ))
@@ -237,7 +237,7 @@ mod tests {
                  TRANSITIVE].",
             ),
         ] {
-            assert_eq!(parse(&map(input)).unwrap_err().message, message, "{input}");
+            assert_eq!(parse(&map(input)).unwrap_err().to_string(), message, "{input}");
         }
     }
 }

@@ -1,0 +1,199 @@
+//! Errors of the metadata service, and their mapping to native protocol errors.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use helenus_common::HostId;
+use helenus_common::error::Error as ClientError;
+use helenus_platform::codec::CodecError;
+use helenus_schema::SchemaError;
+
+use crate::members::MemberState;
+use crate::metadata_log::MetadataLogError;
+use crate::raft::ENTRY_BYTES_MAX;
+use crate::ring::RingError;
+
+/// An entry or snapshot cannot be decoded or applied. A retry with the same input always fails.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum StateError {
+    #[error("metadata log: {0}")]
+    Malformed(#[from] CodecError),
+    #[error("metadata log: trailing bytes after entry")]
+    TrailingBytes,
+    #[error(
+        "metadata log: {subject} has format version {version}, but this build supports \
+         {supported}: use the release that wrote it"
+    )]
+    UnsupportedVersion { subject: &'static str, version: u8, supported: u8 },
+    #[error("metadata log: entry {index} does not follow epoch {epoch}")]
+    OutOfOrder { index: u64, epoch: u64 },
+    #[error(transparent)]
+    Ring(#[from] RingError),
+    #[error(transparent)]
+    Schema(#[from] SchemaError),
+}
+
+/// A join request or member state transition is not allowed in the current cluster state.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum MembershipError {
+    #[error("no member has that host id")]
+    UnknownMember,
+    #[error("invalid member state transition from {from} to {to}")]
+    InvalidTransition { from: MemberState, to: MemberState },
+    #[error("the last member cannot leave")]
+    LastMember,
+    #[error("no other member is a metadata voter yet; retry shortly")]
+    LastVoter,
+    #[error(
+        "the node is {0} and owns ranges, and moving ranges away from a down node is not \
+         supported yet: restart the node and decommission it"
+    )]
+    OwnsRanges(MemberState),
+    #[error("the node belongs to another cluster; it can join with an empty data directory")]
+    ForeignCluster,
+    #[error("host {host} already has the address {address}")]
+    AddressInUse { host: HostId, address: SocketAddr },
+    #[error(
+        "the cluster is at feature level {cluster}, but the node supports only {node}: use a \
+         newer release"
+    )]
+    FeatureLevelTooLow { cluster: u32, node: u32 },
+    #[error("the cluster has reached the maximum number of members")]
+    TooManyMembers,
+    #[error(
+        "a node with this host id has left the cluster: it can rejoin with an empty data directory"
+    )]
+    HostIdRetired,
+    #[error(
+        "a node with this host id is up at {0}: two nodes must not run from copies of one data \
+         directory"
+    )]
+    HostIdInUse(SocketAddr),
+    #[error(
+        "a node with this host id is a member but has lost its data directory: join as a new \
+         node with an empty directory; `helenus removenode` removes the old member if it had \
+         not finished joining"
+    )]
+    DataDirectoryLost,
+}
+
+/// An error from opening or changing the cluster metadata.
+#[derive(Clone, Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum MetadataError {
+    #[error("cannot change cluster metadata: the metadata service is not running")]
+    NotRunning,
+    #[error("the node is stopping")]
+    Stopping,
+    #[error("this node has left the cluster")]
+    Left,
+    #[error(
+        "the change was not committed within {timeout:?}: it needs a majority of the metadata \
+         voters, {majority} of {voters}{}",
+        if *.may_commit { "; it may still take effect" } else { "" }
+    )]
+    CommitTimeout { timeout: Duration, majority: usize, voters: usize, may_commit: bool },
+    /// The leader rejected the proposal, for the given reason.
+    #[error("{0}")]
+    Rejected(String),
+    /// A seed was unreachable or rejected the join request.
+    #[error("cannot join the cluster through {seed}: {reason}")]
+    Join { seed: SocketAddr, reason: String },
+    #[error("the column types contain too many nested types")]
+    TypeTooComplex,
+    #[error("a name, option or type exceeds its size limit: {0}")]
+    FieldTooLarge(StateError),
+    #[error("a change of {0} bytes exceeds the limit of {ENTRY_BYTES_MAX} bytes")]
+    ChangeTooLarge(usize),
+    #[error(
+        "the schema and membership would take {bytes} bytes, exceeding the limit of {max}: drop \
+         unused schema objects"
+    )]
+    StateTooLarge { bytes: usize, max: usize },
+    #[error(transparent)]
+    Membership(#[from] MembershipError),
+    #[error(transparent)]
+    State(#[from] StateError),
+    /// A file passes its checksums, but its contents cannot be decoded or applied.
+    #[error("{path}: {source}")]
+    Replay { path: PathBuf, source: StateError },
+    #[error(transparent)]
+    Log(Arc<MetadataLogError>),
+    /// The [`Applier`](crate::metadata::Applier) failed. Its error reaches the client unchanged.
+    #[error(transparent)]
+    Applier(ClientError),
+}
+
+impl MetadataError {
+    /// Returns whether the same operation may succeed later on this node, without a restart or
+    /// operator action.
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::CommitTimeout { .. }
+            | Self::Rejected(_)
+            | Self::Join { .. }
+            | Self::Membership(MembershipError::LastVoter) => true,
+            Self::Log(error) => matches!(**error, MetadataLogError::DiskFull { .. }),
+            Self::Applier(error) => error.is_overload(),
+            _ => false,
+        }
+    }
+}
+
+impl From<MetadataLogError> for MetadataError {
+    fn from(error: MetadataLogError) -> MetadataError {
+        MetadataError::Log(Arc::new(error))
+    }
+}
+
+impl From<MetadataError> for ClientError {
+    fn from(error: MetadataError) -> ClientError {
+        match error {
+            MetadataError::Applier(error) => error,
+            MetadataError::TypeTooComplex
+            | MetadataError::FieldTooLarge(_)
+            | MetadataError::ChangeTooLarge(_)
+            | MetadataError::StateTooLarge { .. }
+            | MetadataError::Membership(_) => ClientError::invalid(error.to_string()),
+            _ => ClientError::server(error.to_string()),
+        }
+    }
+}
+
+impl From<StateError> for ClientError {
+    fn from(error: StateError) -> ClientError {
+        MetadataError::State(error).into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use helenus_common::error::ErrorKind;
+
+    use super::*;
+
+    #[test]
+    fn errors_map_to_protocol_codes_and_retryability() {
+        let timeout = Duration::from_secs(10);
+        let timed_out =
+            MetadataError::CommitTimeout { timeout, majority: 2, voters: 3, may_commit: true };
+        assert!(timed_out.to_string().ends_with("2 of 3; it may still take effect"));
+        for (error, kind, is_retryable) in [
+            (timed_out, ErrorKind::Server, true),
+            (MetadataError::Left, ErrorKind::Server, false),
+            (StateError::TrailingBytes.into(), ErrorKind::Server, false),
+            (MetadataError::ChangeTooLarge(1 << 30), ErrorKind::Invalid, false),
+            (MembershipError::LastMember.into(), ErrorKind::Invalid, false),
+            (MembershipError::LastVoter.into(), ErrorKind::Invalid, true),
+            (MetadataError::Applier(ClientError::overloaded("full")), ErrorKind::Overloaded, true),
+        ] {
+            assert_eq!(error.is_retryable(), is_retryable, "{error}");
+            let message = error.to_string();
+            assert_eq!(ClientError::from(error), ClientError::new(kind, message));
+        }
+    }
+}
