@@ -4,8 +4,8 @@
 //! payload:  u8 version (2) | 16 bytes proposal id | changes
 //! changes:  varint count | change…
 //! change:   u8 kind | body
-//!   1 schema                        a schema change (schema/codec.rs)
-//!   2 member                        varint length | a member (cluster/members.rs)
+//!   1 schema                        a schema change (codec.rs in helenus-schema)
+//!   2 member                        varint length | a member (members.rs)
 //!   3 feature level                 varint
 //!   4 streaming complete            16 bytes host id | u64 LE ring epoch
 //!   5 replication change complete   u32 LE keyspace id
