@@ -63,7 +63,7 @@ pub enum OpenError {
     Identity(IdentityError),
     /// The metadata log is corrupt, unreadable or has a newer format.
     #[error("{0}")]
-    Metadata(helenus_common::error::Error),
+    Metadata(helenus_cluster::error::MetadataError),
     /// The commit log is corrupt or incomplete.
     #[error(
         "{0}; restore the file from a backup, or start once with --set \

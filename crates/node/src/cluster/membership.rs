@@ -363,7 +363,7 @@ impl Membership {
         if self.liveness.is_up(&host) {
             return Err(MembershipError::NodeIsUp(name.to_owned()));
         }
-        self.metadata.remove_dead_member(host).await?;
+        self.metadata.remove_dead_member(host).await.map_err(Error::from)?;
         tracing::warn!(node = name, "dead node removed by operator");
         Ok(())
     }

@@ -50,7 +50,7 @@ pub enum SnapshotError {
     #[error(transparent)]
     Identity(#[from] IdentityError),
     #[error(transparent)]
-    Metadata(#[from] helenus_common::error::Error),
+    Metadata(#[from] helenus_cluster::error::MetadataError),
     #[error(transparent)]
     Engine(#[from] helenus_storage::Error),
 }
