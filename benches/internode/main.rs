@@ -1,30 +1,18 @@
-//! Internode round trips over loopback TCP: throughput and combined CPU time of both ends.
-//!
-//! ```text
-//! cargo bench --bench internode                     full size
-//! cargo bench --bench internode -- --in-flight 1    custom concurrency
-//! ```
+//! Internode round trips over loopback TCP.
 //!
 //! A fixed number of 200-byte echo requests is kept in flight on one connection; each response
-//! triggers the next request. Each end has a single-threaded runtime in this process, so the CPU
-//! time per round trip is the combined messaging cost of coordinator and replica.
+//! triggers the next request. Each end has a single-threaded runtime in this process.
+//!
+//! Run with `cargo bench --bench internode`.
 #![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
-#![expect(clippy::print_stdout, reason = "a benchmark prints its results")]
-#![expect(
-    clippy::disallowed_methods,
-    reason = "the load generator runs outside the platform traits"
-)]
-
-#[path = "../common/cpu.rs"]
-mod cpu;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
-use cpu::{print_cost, process_cpu_time};
+use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use helenus_common::{ClusterId, HostId};
 use helenus_internode::{
     Failure, HandlerOutcome, IncomingMessage, Internode, InternodeMetrics, Limits, MessageHandler,
@@ -41,6 +29,8 @@ use helenus_telemetry::Registry;
 use parking_lot::Mutex;
 
 const PAYLOAD_BYTES: usize = 200;
+/// Round trips per iteration.
+const REQUESTS: u64 = 5_000;
 
 /// Echoes the request payload.
 struct EchoHandler(Signal);
@@ -78,7 +68,6 @@ struct Load {
     payload: Bytes,
     remaining: AtomicU64,
     completed: AtomicU64,
-    count: u64,
     done: Signal,
     failed: Mutex<Option<RequestError>>,
     weak_self: std::sync::Weak<Load>,
@@ -106,10 +95,11 @@ impl ResponseCallback for Load {
         if let Err(error) = response {
             *self.failed.lock() = Some(error);
         }
-        if self.completed.fetch_add(1, Ordering::Relaxed) + 1 == self.count {
+        if self.completed.fetch_add(1, Ordering::Relaxed) + 1 == REQUESTS {
             self.done.notify_all();
+        } else {
+            self.next();
         }
-        self.next();
     }
 }
 
@@ -129,27 +119,18 @@ fn node(runtime: &Arc<TokioRuntime>, number: u8) -> Internode {
     Internode::new(platform, identity, Limits::default(), InternodeMetrics::new(&Registry::new()))
 }
 
-/// Runs the load and returns the CPU time and wall time.
-fn run(load: &Arc<Load>, runtime: &TokioRuntime, in_flight: u64) -> (Duration, Duration) {
-    let (cpu, start) = (process_cpu_time(std::process::id()), Instant::now());
+fn run(load: &Load, runtime: &TokioRuntime, in_flight: u64) {
+    load.completed.store(0, Ordering::SeqCst);
+    load.remaining.store(REQUESTS, Ordering::SeqCst);
     let epoch = load.done.epoch();
     for _ in 0..in_flight {
         load.next();
     }
     runtime.block_on(load.done.wait_past(epoch));
-    let elapsed = start.elapsed();
     assert_eq!(*load.failed.lock(), None);
-    (process_cpu_time(std::process::id()) - cpu, elapsed)
 }
 
-fn main() {
-    let arguments: Vec<String> = std::env::args().collect();
-    let full = arguments.iter().any(|argument| argument == "--bench");
-    let flag_value = |name: &str| {
-        let at = arguments.iter().position(|argument| argument == name)?;
-        arguments.get(at + 1)?.parse::<u64>().ok()
-    };
-    let concurrencies = flag_value("--in-flight").map_or(vec![1, 32, 256], |value| vec![value]);
+fn benches(criterion: &mut Criterion) {
     let (client_runtime, server_runtime) =
         (Arc::new(TokioRuntime::new(1).unwrap()), Arc::new(TokioRuntime::new(1).unwrap()));
     let replica = node(&server_runtime, 2);
@@ -158,28 +139,27 @@ fn main() {
     let address = server_runtime.block_on(replica.listen(local, handler)).unwrap();
     let target = Target { address, host_id: Some(HostId([2; 16])) };
     let internode = Arc::new(node(&client_runtime, 1));
-    for in_flight in concurrencies {
-        let count = if full { 40_000 * in_flight.min(50) } else { 500 };
-        for round in 0..2 {
-            let load = Arc::new_cyclic(|weak_self| Load {
-                internode: internode.clone(),
-                target,
-                payload: Bytes::from(vec![7; PAYLOAD_BYTES]),
-                remaining: AtomicU64::new(count),
-                completed: AtomicU64::new(0),
-                count,
-                done: Signal::new(),
-                failed: Mutex::new(None),
-                weak_self: weak_self.clone(),
-            });
-            let (cpu, elapsed) = run(&load, &client_runtime, in_flight);
-            // The first round is a warm-up.
-            if round == 1 {
-                let rate = count as f64 / elapsed.as_secs_f64();
-                print_cost(&format!("round trip, {in_flight} in flight"), count, cpu, rate);
-            }
-        }
+    let load = Arc::new_cyclic(|weak_self| Load {
+        internode: internode.clone(),
+        target,
+        payload: Bytes::from(vec![7; PAYLOAD_BYTES]),
+        remaining: AtomicU64::new(0),
+        completed: AtomicU64::new(0),
+        done: Signal::new(),
+        failed: Mutex::new(None),
+        weak_self: weak_self.clone(),
+    });
+    let mut group = criterion.benchmark_group("round trip");
+    group.throughput(Throughput::Elements(REQUESTS)).sample_size(20);
+    for in_flight in [1, 32, 256] {
+        group.bench_function(format!("{in_flight} in flight"), |bencher| {
+            bencher.iter(|| run(&load, &client_runtime, in_flight));
+        });
     }
+    group.finish();
     client_runtime.block_on(internode.close());
     server_runtime.block_on(replica.close());
 }
+
+criterion_group!(all, benches);
+criterion_main!(all);

@@ -21,7 +21,6 @@
     reason = "the load generator runs outside the platform traits"
 )]
 
-#[path = "../common/cpu.rs"]
 mod cpu;
 mod load;
 mod process;

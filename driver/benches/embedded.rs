@@ -1,32 +1,25 @@
-//! Measures the CPU cost of INSERT and SELECT on an embedded node, including value binding and
-//! result decoding.
+//! INSERT and SELECT on an embedded node, including value binding and result decoding.
 //!
-//! ```text
-//! cargo bench -p helenus-driver --bench embedded                    500,000 rows
-//! cargo bench -p helenus-driver --bench embedded -- --rows 2000000  a larger run
-//! ```
+//! Rows match the node benchmark: a 10-byte key and 5 columns of 34 bytes. Flushes and compactions
+//! run in the background.
 //!
-//! Rows match the node benchmark: a 10-byte key and 5 columns of 34 bytes. Flush and compaction
-//! costs are included. `cargo test --benches` runs a small smoke test.
-#![expect(clippy::unwrap_used, reason = "benchmarks report failure by panicking")]
-#![expect(clippy::print_stdout, reason = "benchmarks print their results")]
-#![expect(
-    clippy::disallowed_methods,
-    reason = "measures the node from outside the platform traits"
-)]
-
-#[path = "../../benches/common/cpu.rs"]
-mod cpu;
+//! Run with `cargo bench -p helenus-driver --bench embedded`.
+#![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::Poll;
-use std::time::{Duration, Instant};
 
-use cpu::{print_cost, process_cpu_time};
+use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use helenus_driver::{Config, DurabilityMode, Prepared, Session};
 use helenus_platform::runtime::block_on;
 
+/// Debug builds, such as `cargo test --benches`, only run a smoke test.
+const ROWS: u64 = if cfg!(debug_assertions) { 1_000 } else { 500_000 };
+/// The rows that are read. Few enough to stay in the memtable or the block cache.
+const HOT_ROWS: u64 = ROWS / 25;
+/// Inserts per iteration.
+const INSERTS: u64 = 256;
 const COLUMNS: usize = 5;
 const COLUMN_BYTES: usize = 34;
 
@@ -48,26 +41,6 @@ fn values(number: u64) -> [Vec<u8>; COLUMNS] {
         }
         value
     })
-}
-
-/// Waits until background work has finished.
-fn wait_until_idle() {
-    let (mut last, mut rounds) = (process_cpu_time(std::process::id()), 0);
-    while rounds < 4 {
-        std::thread::sleep(Duration::from_millis(100));
-        let now = process_cpu_time(std::process::id());
-        rounds = if now - last <= Duration::from_millis(10) { rounds + 1 } else { 0 };
-        last = now;
-    }
-}
-
-fn measure(name: &str, count: u64, work: impl FnOnce()) {
-    wait_until_idle();
-    let (cpu, start) = (process_cpu_time(std::process::id()), Instant::now());
-    work();
-    let rate = count as f64 / start.elapsed().as_secs_f64();
-    wait_until_idle();
-    print_cost(name, count, process_cpu_time(std::process::id()) - cpu, rate);
 }
 
 async fn insert(session: &Session, statement: &Prepared, number: u64) {
@@ -102,7 +75,7 @@ fn select(session: &Session, statement: &Prepared, number: u64) {
     assert_eq!(rows.len(), 1);
 }
 
-fn run(name: &str, mode: DurabilityMode, rows: u64) {
+fn run(criterion: &mut Criterion, mode: DurabilityMode) {
     let dir = std::env::temp_dir().join(format!("helenus-embedded-{}", std::process::id()));
     let config = Config { durability: mode, ..Config::default() };
     let session = block_on(Session::builder().config(config).open(&dir)).unwrap();
@@ -116,39 +89,36 @@ fn run(name: &str, mode: DurabilityMode, rows: u64) {
     let by_key = "SELECT a, b, c, d, e FROM bench.t WHERE k = ?";
     let by_key = block_on(session.prepare(by_key)).unwrap();
 
-    // Few enough rows to stay in the memtable.
-    let memtable_rows = rows.min(50_000);
-    block_on(insert_all(&session, &insert, 0, memtable_rows, 32));
-    let reads = memtable_rows * 4;
-    measure(&format!("embedded, {name}: SELECT, memtable"), reads, || {
-        (0..reads).for_each(|number| select(&session, &by_key, number % memtable_rows));
-    });
-    measure(&format!("embedded, {name}: INSERT, 32 in flight"), rows, || {
-        block_on(insert_all(&session, &insert, memtable_rows, memtable_rows + rows, 32));
-    });
-    let serial_inserts = (rows / 10).min(if name == "periodic" { rows } else { 5_000 });
-    measure(&format!("embedded, {name}: INSERT, one at a time"), serial_inserts, || {
-        let first = memtable_rows + rows;
-        block_on(insert_all(&session, &insert, first, first + serial_inserts, 1));
-    });
-    // The oldest rows have been flushed if the total exceeded the memtable size.
-    let hot = memtable_rows.min(20_000);
-    (0..hot).for_each(|number| select(&session, &by_key, number));
-    measure(&format!("embedded, {name}: SELECT, SSTable, cached"), reads, || {
-        (0..reads).for_each(|number| select(&session, &by_key, number % hot));
-    });
+    let mut written = 0;
+    let mut insert_rows = |rows: u64, in_flight: usize| {
+        block_on(insert_all(&session, &insert, written, written + rows, in_flight));
+        written += rows;
+    };
+    let mut group = criterion.benchmark_group(format!("embedded, {mode:?}"));
+    // The hot rows are written first, so the second batch pushes them out of the memtable.
+    for (source, rows) in [("memtable", HOT_ROWS), ("SSTable, cached", ROWS)] {
+        insert_rows(rows, 32);
+        let mut numbers = (0..HOT_ROWS).cycle();
+        group.throughput(Throughput::Elements(1));
+        group.bench_function(format!("SELECT, {source}"), |bencher| {
+            bencher.iter(|| select(&session, &by_key, numbers.next().unwrap()));
+        });
+    }
+    group.throughput(Throughput::Elements(INSERTS)).sample_size(20);
+    for in_flight in [32, 1] {
+        group.bench_function(format!("INSERT, {in_flight} in flight"), |bencher| {
+            bencher.iter(|| insert_rows(INSERTS, in_flight));
+        });
+    }
+    group.finish();
     block_on(session.close()).unwrap();
     std::fs::remove_dir_all(dir).unwrap();
 }
 
-fn main() {
-    let arguments: Vec<String> = std::env::args().collect();
-    let full = arguments.iter().any(|argument| argument == "--bench");
-    let flag_index = arguments.iter().position(|argument| argument == "--rows");
-    let rows =
-        flag_index.and_then(|index| arguments.get(index + 1)).map(|rows| rows.parse().unwrap());
-    let rows = rows.unwrap_or(if full { 500_000 } else { 1_000 });
-    println!("single run, {rows} rows");
-    run("periodic", DurabilityMode::Periodic, rows);
-    run("group", DurabilityMode::Group, rows);
+fn benches(criterion: &mut Criterion) {
+    run(criterion, DurabilityMode::Periodic);
+    run(criterion, DurabilityMode::Group);
 }
+
+criterion_group!(all, benches);
+criterion_main!(all);

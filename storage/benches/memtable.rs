@@ -1,20 +1,20 @@
-//! Memtable benchmark: CPU nanoseconds per write and read, and heap bytes per byte of data.
+//! Memtable writes and reads, and heap bytes per byte of data.
 //!
-//! `cargo bench -p helenus-storage --bench memtable` uses a million rows of each shape. `cargo test
-//! --benches` is a smoke test with a few thousand. Both print a hash of the rows read back.
-#![expect(clippy::disallowed_methods, reason = "reads memory and CPU usage from /proc")]
-#![expect(clippy::print_stdout, clippy::print_stderr, reason = "a benchmark prints its results")]
+//! Run with `cargo bench -p helenus-storage --bench memtable`.
+#![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
+#![expect(clippy::disallowed_methods, reason = "reads memory usage from /proc")]
+#![expect(clippy::print_stdout, reason = "prints the memory overhead")]
 
-use std::process::ExitCode;
+use std::cell::LazyCell;
+use std::hint::black_box;
 
-use helenus_platform::checksum::crc32;
-use helenus_platform::clock::{Clock, RealClock};
+use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use helenus_platform::codec::Put;
 use helenus_storage::error::Result;
 use helenus_storage::memtable::Memtable;
 use helenus_storage::model::{
     Cell, ColumnId, KeyspaceId, Liveness, LogPosition, MutationBuilder, MutationRef, PartitionKey,
-    PartitionKeyRef, PositionRange, RowBuilder, Slice, TableId, Token, Unfiltered, position,
+    PartitionKeyRef, PositionRange, RowBuilder, Slice, TableId, Token, position,
 };
 
 /// The same allocator as the node.
@@ -23,10 +23,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const TABLE: TableId = TableId(1);
 const SHARDS: usize = 16;
-const ROWS: u32 = 1_000_000;
-const ROWS_SMOKE: u32 = 4_000;
-/// Mutations are encoded in batches, outside the timed section.
-const BATCH: u32 = 1_000;
+/// Debug builds, such as `cargo test --benches`, only run a smoke test.
+const ROWS: u32 = if cfg!(debug_assertions) { 4_000 } else { 1_000_000 };
 /// Rows per slice read from a wide partition.
 const SLICE_ROWS: u32 = 100;
 
@@ -73,44 +71,55 @@ const SHAPES: [Shape; 4] = [
     },
 ];
 
-fn main() -> ExitCode {
-    let full = std::env::args().any(|argument| argument == "--bench");
-    let clock = RealClock::new();
-    // Keep every memtable alive, so that each allocates fresh memory and its resident size is
-    // measurable.
-    let mut memtables = Vec::new();
-    for shape in SHAPES {
-        let memtable = Memtable::new(TABLE, SHARDS, LogPosition::START);
-        let result = measure(&memtable, shape, if full { ROWS } else { ROWS_SMOKE }, &clock);
-        memtables.push(memtable);
-        match result {
-            Ok(is_within_limit) if is_within_limit || !full => {}
-            Ok(_) => return ExitCode::FAILURE,
-            Err(error) => {
-                eprintln!("{}: {error}", shape.name);
-                return ExitCode::FAILURE;
-            }
-        }
+fn benches(criterion: &mut Criterion) {
+    let mut group = criterion.benchmark_group("memtable");
+    group.sample_size(10);
+    // Reads run first and keep their memtables, so that each allocates fresh memory and its
+    // resident size is measurable.
+    let memtables = SHAPES.map(|shape| LazyCell::new(move || fill_and_measure_memory(shape)));
+    for (shape, memtable) in SHAPES.into_iter().zip(&memtables) {
+        group.throughput(Throughput::Elements(shape.partitions().into()));
+        group.bench_function(format!("read, {}", shape.name), |bencher| {
+            let memtable = &**memtable;
+            bencher.iter(|| read_all(memtable, shape));
+        });
     }
-    ExitCode::SUCCESS
+    drop(memtables);
+    group.throughput(Throughput::Elements(ROWS.into()));
+    for shape in SHAPES {
+        let mutations = LazyCell::new(|| shape.mutations().collect::<Vec<_>>());
+        group.bench_function(format!("apply, {}", shape.name), |bencher| {
+            let mutations = &*mutations;
+            bencher.iter_batched(|| mutations.iter(), fill, BatchSize::PerIteration);
+        });
+    }
+    group.finish();
 }
 
 impl Shape {
-    fn key_name(self, row: u32, partitions: u32) -> String {
-        format!("k{:09}", row % partitions)
+    fn partitions(self) -> u32 {
+        ROWS / self.rows_per_partition
     }
 
-    fn position(self, row: u32, partitions: u32) -> Vec<u8> {
+    fn mutations(self) -> impl Iterator<Item = Vec<u8>> {
+        (0..ROWS).map(move |row| self.mutation(row).unwrap())
+    }
+
+    fn key_name(self, row: u32) -> String {
+        format!("k{:09}", row % self.partitions())
+    }
+
+    fn position(self, row: u32) -> Vec<u8> {
         let mut position = Vec::new();
         if self.rows_per_partition > 1 {
             position.put_u8(0x30);
-            position.put_i64_be(i64::from(row / partitions) ^ i64::MIN);
+            position.put_i64_be(i64::from(row / self.partitions()) ^ i64::MIN);
         }
         position.put_u8(position::ROW);
         position
     }
 
-    fn mutation(self, row: u32, partitions: u32) -> Result<Vec<u8>> {
+    fn mutation(self, row: u32) -> Result<Vec<u8>> {
         let timestamp = 1_700_000_000_000_000 + i64::from(row);
         let value: Vec<u8> = (0..self.value_bytes).map(|byte| (byte as u32 ^ row) as u8).collect();
         let mut builder = RowBuilder::new();
@@ -118,10 +127,10 @@ impl Shape {
         for column in 1..=self.columns {
             builder.cell(Cell::live(ColumnId(column), timestamp, &value));
         }
-        let name = self.key_name(row, partitions);
+        let name = self.key_name(row);
         let key = PartitionKeyRef { token: token(&name), key: name.as_bytes() };
         let mut mutation = MutationBuilder::new(KeyspaceId(1), key);
-        mutation.table(TABLE).row(&self.position(row, partitions), &builder.finish()?);
+        mutation.table(TABLE).row(&self.position(row), &builder.finish()?);
         mutation.finish()
     }
 }
@@ -134,84 +143,43 @@ fn token(name: &str) -> Token {
     Token(hash.wrapping_mul(0x9E37_79B9_7F4A_7C15) as i64)
 }
 
-/// Benchmarks one shape. Returns whether its memory overhead is within the limit.
-fn measure(memtable: &Memtable, shape: Shape, rows: u32, clock: &RealClock) -> Result<bool> {
-    let partitions = (rows / shape.rows_per_partition).max(1);
-    let resident_before = resident_bytes();
-    let apply = apply_all(memtable, shape, rows, partitions, clock)?;
-    let resident = resident_bytes().saturating_sub(resident_before);
-    let (read, hash) = read_all(memtable, shape, rows, partitions, clock)?;
-    let raw = f64::from(rows * shape.columns) * shape.value_bytes as f64;
-    let accounted = memtable.bytes() as f64 / raw;
-    println!(
-        "{}: apply {apply:.0} ns, read {read:.0} ns, heap {accounted:.2} x, resident {:.2} x, \
-         hash {hash:016x}",
-        shape.name,
-        resident as f64 / raw,
-    );
-    Ok(accounted <= shape.overhead_max)
-}
-
-fn apply_all(
-    memtable: &Memtable,
-    shape: Shape,
-    rows: u32,
-    partitions: u32,
-    clock: &RealClock,
-) -> Result<f64> {
-    let mut nanos = 0;
-    for first in (0..rows).step_by(BATCH as usize) {
-        let batch = first..rows.min(first + BATCH);
-        let mutations: Vec<_> =
-            batch.map(|row| shape.mutation(row, partitions)).collect::<Result<_>>()?;
-        let start = thread_cpu_nanos(clock);
-        for (index, bytes) in mutations.iter().enumerate() {
-            let mutation = MutationRef::parse(bytes)?;
-            for update in mutation.tables() {
-                let position = LogPosition(u64::from(first) + index as u64);
-                memtable.apply(mutation.key(), &update?, position)?;
-            }
+fn fill(mutations: impl Iterator<Item = impl AsRef<[u8]>>) -> Memtable {
+    let memtable = Memtable::new(TABLE, SHARDS, LogPosition::START);
+    for (position, bytes) in (0..).zip(mutations) {
+        let mutation = MutationRef::parse(bytes.as_ref()).unwrap();
+        for update in mutation.tables() {
+            memtable.apply(mutation.key(), &update.unwrap(), LogPosition(position)).unwrap();
         }
-        nanos += thread_cpu_nanos(clock) - start;
     }
-    Ok(nanos as f64 / f64::from(rows))
+    memtable
 }
 
-/// Reads a row or slice from every partition. Returns nanoseconds per read and a hash of the rows.
-fn read_all(
-    memtable: &Memtable,
-    shape: Shape,
-    rows: u32,
-    partitions: u32,
-    clock: &RealClock,
-) -> Result<(f64, u64)> {
-    let mut hash = 0u64;
-    let start = thread_cpu_nanos(clock);
-    for number in 0..partitions {
-        // Read in an order unrelated to token order.
-        let name = shape.key_name(number, partitions);
+/// Fills a memtable, prints its memory overhead and checks it against the limit.
+fn fill_and_measure_memory(shape: Shape) -> Memtable {
+    let resident_before = resident_bytes();
+    let memtable = fill(shape.mutations());
+    let raw = f64::from(ROWS * shape.columns) * shape.value_bytes as f64;
+    let resident = resident_bytes().saturating_sub(resident_before) as f64 / raw;
+    let heap = memtable.bytes() as f64 / raw;
+    println!("{}: heap {heap:.2} x, resident {resident:.2} x", shape.name);
+    assert!(cfg!(debug_assertions) || heap <= shape.overhead_max, "overhead exceeds the limit");
+    memtable
+}
+
+/// Reads a row or slice from every partition, in an order unrelated to token order.
+fn read_all(memtable: &Memtable, shape: Shape) {
+    for number in 0..shape.partitions() {
+        let name = shape.key_name(number);
         let key = PartitionKey { token: token(&name), key: Slice::copy(name.as_bytes()) };
-        let Some(partition) = memtable.partition(&key) else { continue };
+        let partition = memtable.partition(&key).unwrap();
         let mut range = PositionRange::full();
         if shape.rows_per_partition > 1 {
-            let middle = (rows / partitions / 2) * partitions;
-            range.start = Slice::from(shape.position(middle, partitions));
+            range.start = Slice::from(shape.position(ROWS / 2));
         }
         for item in partition.iter(&range, number % 2 == 1).take(SLICE_ROWS as usize) {
-            if let Unfiltered::Row { row, .. } = item? {
-                hash = hash.rotate_left(5) ^ u64::from(crc32(&row));
-            }
+            black_box(item.unwrap());
         }
     }
-    let nanos = (thread_cpu_nanos(clock) - start) as f64;
-    Ok((nanos / f64::from(partitions), hash))
-}
-
-/// Returns this thread's CPU time, falling back to elapsed time if `/proc` is unavailable.
-fn thread_cpu_nanos(clock: &RealClock) -> u64 {
-    let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
-    let busy = text.split(' ').next().and_then(|nanos| nanos.parse().ok());
-    busy.unwrap_or_else(|| clock.monotonic().as_nanos() as u64)
 }
 
 /// Returns the resident set size, or 0 if `/proc` is unavailable.
@@ -221,3 +189,6 @@ fn resident_bytes() -> u64 {
     let pages = text.split(' ').nth(1).and_then(|pages| pages.parse::<u64>().ok());
     pages.unwrap_or_default() * PAGE_BYTES
 }
+
+criterion_group!(all, benches);
+criterion_main!(all);

@@ -1,23 +1,14 @@
-//! Read path overhead, in CPU nanoseconds per row: scans of single-row partitions, point reads, and
-//! reads of absent keys. All data is in memory.
+//! Read path overhead: scans, point reads, and reads of absent keys. All data is in memory, and
+//! throughput is in rows.
 //!
-//! ```text
-//! cargo bench -p helenus-storage --bench reads                          100,000 rows, 15 rounds
-//! cargo bench -p helenus-storage --bench reads -- --only scan --rounds 5
-//! ```
-//!
-//! Prints the median and range of the rounds. To compare two versions of the engine, keep both
-//! binaries and run them alternately. To count instructions instead of time:
-//! `valgrind --tool=callgrind --toggle-collect='*timed_read*' BINARY --bench --rounds 1`.
-//!
-//! `cargo test --benches` is a smoke test with a few hundred rows.
+//! Run with `cargo bench -p helenus-storage --bench reads`.
 #![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
-#![expect(clippy::print_stdout, reason = "a benchmark prints its results")]
-#![expect(clippy::disallowed_methods, reason = "reads CPU usage from /proc")]
 
+use std::cell::LazyCell;
 use std::sync::Arc;
 
-use helenus_platform::clock::{Clock, RealClock};
+use criterion::{Criterion, Throughput, criterion_group, criterion_main};
+use helenus_platform::clock::RealClock;
 use helenus_platform::disk::MemoryDisk;
 use helenus_platform::random::SeededRandom;
 use helenus_storage::model::{
@@ -36,6 +27,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const TABLE: TableId = TableId(1);
 const KEYSPACE: KeyspaceId = KeyspaceId(1);
+/// Debug builds, such as `cargo test --benches`, only run a smoke test.
+const ROWS: u64 = if cfg!(debug_assertions) { 1_000 } else { 100_000 };
 const ROW_BYTES: usize = 200;
 /// Rows per wide partition.
 const WIDE_ROWS: u64 = 1_000;
@@ -88,29 +81,27 @@ const CASES: [Case; 10] = [
     case("get, absent, several SSTables", Layout::Files, Workload::Absent),
 ];
 
-fn main() {
-    let arguments: Vec<String> = std::env::args().collect();
-    let full = arguments.iter().any(|argument| argument == "--bench");
-    let flag_value = |name: &str| {
-        let at = arguments.iter().position(|argument| argument == name)?;
-        arguments.get(at + 1)
-    };
-    let number = |name: &str| flag_value(name).map(|number| number.parse::<u64>().unwrap());
-    let rows = number("--rows").unwrap_or(if full { 100_000 } else { 300 });
-    let rounds = number("--rounds").unwrap_or(if full { 15 } else { 1 });
-    let only = flag_value("--only").map_or("", String::as_str);
-    for case in CASES.iter().filter(|case| case.name.contains(only)) {
-        let rows = rows.next_multiple_of(case.rows_per_partition);
-        let bench = Bench { engine: open(), clock: RealClock::new(), case, rows };
-        bench.fill();
-        // Warm the block cache.
-        bench.scan();
-        let mut nanos: Vec<f64> = (0..rounds).map(|_| bench.round() as f64 / rows as f64).collect();
-        nanos.sort_by(f64::total_cmp);
-        let (min, median, max) = (nanos[0], nanos[nanos.len() / 2], nanos[nanos.len() - 1]);
-        println!("{}: {median:.0} ns ({min:.0} to {max:.0})", case.name);
-        bench.engine.close().unwrap();
+fn benches(criterion: &mut Criterion) {
+    let mut group = criterion.benchmark_group("reads");
+    group.throughput(Throughput::Elements(ROWS)).sample_size(15);
+    for case in &CASES {
+        let bench = LazyCell::new(|| {
+            let bench = Bench { engine: open(), case };
+            bench.fill();
+            // Warm the block cache.
+            bench.scan();
+            bench
+        });
+        group.bench_function(case.name, |bencher| {
+            let bench = &*bench;
+            bencher.iter(|| match case.workload {
+                Workload::Scan => bench.scan(),
+                Workload::Gets => bench.gets(0, 1),
+                Workload::Absent => bench.gets(1, 0),
+            });
+        });
     }
+    group.finish();
 }
 
 fn open() -> Engine {
@@ -126,13 +117,6 @@ fn open() -> Engine {
     Engine::open(options, Arc::new(MemoryDisk::new()), clock, random, &tables).unwrap()
 }
 
-/// Returns this thread's CPU time, falling back to elapsed time if `/proc` is unavailable.
-fn thread_cpu_nanos(clock: &RealClock) -> u64 {
-    let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
-    let busy = text.split(' ').next().and_then(|nanos| nanos.parse().ok());
-    busy.unwrap_or_else(|| clock.monotonic().as_nanos() as u64)
-}
-
 /// Only even numbers are written; odd numbers give absent keys.
 fn key(number: u64) -> PartitionKey {
     let mixed = number.wrapping_mul(0x9E37_79B9_7F4A_7C15);
@@ -142,16 +126,14 @@ fn key(number: u64) -> PartitionKey {
 
 struct Bench<'a> {
     engine: Engine,
-    clock: RealClock,
     case: &'a Case,
-    rows: u64,
 }
 
 impl Bench<'_> {
     fn fill(&self) {
         let files = if self.case.layout == Layout::Files { FILES } else { 1 };
         for file in 0..files {
-            for number in 0..self.rows {
+            for number in 0..ROWS {
                 let partition = number / self.case.rows_per_partition;
                 let is_duplicated =
                     partition.is_multiple_of(10) && partition % files == (file + 1) % files;
@@ -169,7 +151,7 @@ impl Bench<'_> {
     }
 
     fn write(&self, number: u64, file: u64) {
-        let timestamp = NOW * 1_000_000 + (file * self.rows + number) as i64;
+        let timestamp = NOW * 1_000_000 + (file * ROWS + number) as i64;
         let mut builder = RowBuilder::new();
         builder.liveness(Liveness::new(timestamp));
         let value = vec![number as u8; ROW_BYTES / self.case.columns as usize];
@@ -199,37 +181,25 @@ impl Bench<'_> {
         }
     }
 
-    /// Runs one round of the workload and returns its CPU time.
-    fn round(&self) -> u64 {
-        let start = thread_cpu_nanos(&self.clock);
-        match self.case.workload {
-            Workload::Scan => self.scan(),
-            Workload::Gets => self.gets(0, 1),
-            Workload::Absent => self.gets(1, 0),
-        }
-        thread_cpu_nanos(&self.clock) - start
-    }
-
     fn scan(&self) {
         let all = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
         let command = ReadCommand::new(TABLE, all, NOW);
-        let counts = self.timed_read(&command);
-        assert_eq!(counts.rows, self.rows);
-        assert_eq!(counts.bytes, self.rows * ROW_BYTES as u64);
+        let counts = self.read(&command);
+        assert_eq!(counts.rows, ROWS);
+        assert_eq!(counts.bytes, ROWS * ROW_BYTES as u64);
     }
 
     /// Runs one point read per row, in scrambled order.
     fn gets(&self, parity: u64, expected: u64) {
-        for number in 0..self.rows {
-            let number = number * 7_919 % self.rows;
+        for number in 0..ROWS {
+            let number = number * 7_919 % ROWS;
             let partitions = Partitions::One(key(2 * number + parity));
-            let counts = self.timed_read(&ReadCommand::new(TABLE, partitions, NOW));
+            let counts = self.read(&ReadCommand::new(TABLE, partitions, NOW));
             assert_eq!(counts.rows, expected);
         }
     }
 
-    #[inline(never)]
-    fn timed_read(&self, command: &ReadCommand) -> CountingSink {
+    fn read(&self, command: &ReadCommand) -> CountingSink {
         let mut counts = CountingSink::default();
         let read = self.engine.read_blocking(command, &mut Cursor::new(command), &mut counts);
         assert!(matches!(read.unwrap(), ReadStatus::Done));
@@ -263,3 +233,6 @@ impl Sink for CountingSink {
         Flow::Continue
     }
 }
+
+criterion_group!(all, benches);
+criterion_main!(all);

@@ -1,21 +1,16 @@
-//! Commit log replay benchmark: throughput and CPU time of opening the engine.
+//! Commit log replay of single-row writes: on one thread, on all cores, and with a memory limit
+//! that forces flushes. The log is in the page cache, so the device is not measured. The design
+//! target is 200 MB/s on all cores.
 //!
-//! `cargo bench -p helenus-storage --bench replay` replays a million single-row writes that fit in
-//! memory, on one thread and on all cores, then again with a memory limit that forces flushes
-//! during replay. `cargo test --benches` is a smoke test with a few thousand rows. The log is in
-//! the page cache, so the device is not measured.
+//! Run with `cargo bench -p helenus-storage --bench replay`.
 #![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
-#![expect(clippy::print_stdout, reason = "a benchmark prints its results")]
-#![expect(
-    clippy::disallowed_methods,
-    reason = "uses a real directory and reads CPU usage from /proc"
-)]
+#![expect(clippy::disallowed_methods, reason = "uses a real directory")]
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
-use helenus_platform::clock::{Clock, RealClock};
+use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
+use helenus_platform::clock::RealClock;
 use helenus_platform::codec::Put;
 use helenus_platform::disk::RealDisk;
 use helenus_platform::fork::{ForkJoin, Sequential, Threads};
@@ -36,12 +31,9 @@ const TABLE: TableId = TableId(1);
 const KEYSPACE: KeyspaceId = KeyspaceId(1);
 const COLUMNS: u32 = 5;
 const VALUE_BYTES: usize = 34;
-const ROWS: u32 = 1_000_000;
-const ROWS_SMOKE: u32 = 4_000;
-/// Runs per case; the median is reported.
-const RUNS: usize = 3;
-/// Design target for replay throughput.
-const MB_PER_SECOND_MIN: f64 = 200.0;
+/// Debug builds, such as `cargo test --benches`, only run a smoke test.
+const ROWS: u32 = if cfg!(debug_assertions) { 4_000 } else { 1_000_000 };
+const AMPLE_MEMORY: usize = 4 << 30;
 
 struct Dir(PathBuf);
 
@@ -51,28 +43,30 @@ impl Drop for Dir {
     }
 }
 
-fn main() {
-    let full = std::env::args().any(|argument| argument == "--bench");
-    let rows = if full { ROWS } else { ROWS_SMOKE };
-    let dir = std::env::temp_dir().join(format!("helenus-replay-{}", std::process::id()));
-    let dir = Dir(dir);
-    std::fs::create_dir_all(&dir.0).unwrap();
-    let ample_memory = if full { 4 << 30 } else { 64 << 20 };
-    let log_bytes = fill(&dir.0, rows, ample_memory);
-    println!("{rows} rows of {COLUMNS} x {VALUE_BYTES} bytes, {} MB of log", log_bytes / 1_000_000);
+fn benches(criterion: &mut Criterion) {
+    let dir = Dir(std::env::temp_dir().join(format!("helenus-replay-{}", std::process::id())));
+    let log_bytes = fill(&dir.0);
     let serial: Arc<dyn ForkJoin> = Arc::new(Sequential);
     let threads: Arc<dyn ForkJoin> = Arc::new(Threads);
-    let mut bench = ReplayBench { dir: &dir.0, rows, log_bytes, memory: ample_memory, runs: RUNS };
-    bench.print("one thread", &serial);
-    let rate = bench.print(&format!("{} threads", threads.parallelism()), &threads);
-    if full {
-        let verdict = if rate >= MB_PER_SECOND_MIN { "meets" } else { "MISSES" };
-        println!("{verdict} {MB_PER_SECOND_MIN} MB/s");
+    let mut group = criterion.benchmark_group("replay");
+    group.throughput(Throughput::BytesDecimal(log_bytes)).sample_size(10);
+    for (name, fork, memory) in [
+        ("one thread", &serial, AMPLE_MEMORY),
+        ("all cores", &threads, AMPLE_MEMORY),
+        ("all cores, flushing", &threads, log_bytes as usize * 5 / 8),
+    ] {
+        // Flushing leaves SSTables and a shorter log behind.
+        let setup = || (memory < AMPLE_MEMORY).then(|| fill(&dir.0));
+        let replay = |_| {
+            let engine = open(&dir.0, memory, fork);
+            assert_eq!(engine.metrics().replayed_records.get(), u64::from(ROWS));
+            engine
+        };
+        group.bench_function(name, |bencher| {
+            bencher.iter_batched(setup, replay, BatchSize::PerIteration);
+        });
     }
-    // Runs last, because it leaves SSTables and a shorter log behind.
-    bench.memory = log_bytes as usize * 5 / 8;
-    bench.runs = 1;
-    bench.print("threads, flushing during replay", &threads);
+    group.finish();
 }
 
 fn options(dir: &Path, memory: usize, fork: &Arc<dyn ForkJoin>) -> Options {
@@ -95,11 +89,13 @@ fn open(dir: &Path, memory: usize, fork: &Arc<dyn ForkJoin>) -> Engine {
 }
 
 /// Writes the rows and leaves the directory as a killed process would. Returns the log size.
-fn fill(dir: &Path, rows: u32, memory: usize) -> u64 {
+fn fill(dir: &Path) -> u64 {
+    drop(std::fs::remove_dir_all(dir));
+    std::fs::create_dir_all(dir).unwrap();
     let fork: Arc<dyn ForkJoin> = Arc::new(Sequential);
-    let engine = open(dir, memory, &fork);
+    let engine = open(dir, AMPLE_MEMORY, &fork);
     let mut last = None;
-    for row in 0..rows {
+    for row in 0..ROWS {
         let mutation = mutation(row);
         loop {
             match engine.write(&[&mutation]).unwrap() {
@@ -142,45 +138,5 @@ fn mutation(row: u32) -> Vec<u8> {
     mutation.finish().unwrap()
 }
 
-/// A data directory that is opened repeatedly.
-struct ReplayBench<'a> {
-    dir: &'a Path,
-    rows: u32,
-    log_bytes: u64,
-    memory: usize,
-    runs: usize,
-}
-
-impl ReplayBench<'_> {
-    /// Prints the median run and returns its throughput in MB/s.
-    fn print(&self, name: &str, fork: &Arc<dyn ForkJoin>) -> f64 {
-        let clock = RealClock::new();
-        let mut runs = Vec::new();
-        for _ in 0..self.runs {
-            let (start, cpu) = (clock.monotonic(), cpu_time());
-            let engine = open(self.dir, self.memory, fork);
-            let (elapsed, cpu) = (clock.monotonic() - start, cpu_time() - cpu);
-            assert_eq!(engine.metrics().replayed_records.get(), u64::from(self.rows));
-            runs.push((elapsed, cpu, engine.metrics().flushes.get()));
-        }
-        runs.sort();
-        let (elapsed, cpu, flushes) = runs[self.runs / 2];
-        let seconds = elapsed.as_secs_f64();
-        let rate = self.log_bytes as f64 / 1e6 / seconds;
-        println!(
-            "{name:<30} {rate:5.0} MB/s  {seconds:.2} s, {:.2} s of CPU, {flushes} flushes",
-            cpu.as_secs_f64(),
-        );
-        rate
-    }
-}
-
-/// Returns this process's CPU time.
-fn cpu_time() -> Duration {
-    let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    let after_name = stat.rsplit(')').next().unwrap_or_default();
-    let fields: Vec<u64> =
-        after_name.split(' ').skip(12).take(2).map(|n| n.parse().unwrap()).collect();
-    // Clock ticks are 10 ms.
-    Duration::from_millis(fields.iter().sum::<u64>() * 10)
-}
+criterion_group!(all, benches);
+criterion_main!(all);

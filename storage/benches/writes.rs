@@ -1,25 +1,19 @@
-//! Write path benchmark: CPU time per write, including the flush and compaction it causes, and
-//! group commit efficiency with several threads.
+//! Write path: writes, the flushes and compactions they cause, and group commit with several
+//! threads. Throughput is in rows.
 //!
-//! ```text
-//! cargo bench -p helenus-storage --bench writes                  all parts
-//! cargo bench -p helenus-storage --bench writes -- --only cpu    one part: `cpu` or `synced`
-//! ```
-//!
-//! To compare two versions, keep both binaries and run them alternately. The `cpu` part is
-//! single-threaded, so `valgrind --tool=callgrind` gives reproducible instruction counts. `cargo
-//! test --benches` is a smoke test with a few thousand rows.
-#![expect(clippy::unwrap_used, reason = "a failed write ends the run")]
-#![expect(clippy::disallowed_methods, reason = "reads CPU usage from /proc")]
-#![expect(clippy::print_stdout, reason = "a benchmark prints its results")]
+//! Run with `cargo bench -p helenus-storage --bench writes`.
+#![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
+#![expect(clippy::disallowed_methods, reason = "uses a real directory")]
 
-use std::path::Path;
+use std::cell::LazyCell;
+use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::Duration;
 
+use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use helenus_platform::clock::{Clock, RealClock};
 use helenus_platform::disk::RealDisk;
 use helenus_platform::random::SeededRandom;
@@ -42,44 +36,29 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const TABLE: TableId = TableId(1);
 const KEYSPACE: KeyspaceId = KeyspaceId(1);
-const ROWS: u64 = 100_000;
-const ROWS_SMOKE: u64 = 2_000;
-/// Synced writes per thread.
-const SYNCED: u64 = 3_000;
-const SYNCED_SMOKE: u64 = 20;
+/// Debug builds, such as `cargo test --benches`, only run a smoke test.
+const ROWS: u64 = if cfg!(debug_assertions) { 1_000 } else { 100_000 };
+/// Synced writes per thread and iteration.
+const SYNCED: u64 = if cfg!(debug_assertions) { 10 } else { 200 };
 const VALUE_BYTES: usize = 200;
 /// Work budget per job step; the same as in the node.
 const STEP_UNITS: u64 = 1_000;
 const TIMESTAMP: i64 = 1_700_000_000_000_000;
 
-fn main() {
-    let arguments: Vec<String> = std::env::args().collect();
-    let full = arguments.iter().any(|argument| argument == "--bench");
-    let number = |name: &str, default| {
-        let at = arguments.iter().position(|argument| argument == name);
-        at.map_or(default, |at| arguments[at + 1].parse().unwrap())
-    };
-    let only = arguments.iter().position(|argument| argument == "--only");
-    let only = only.map(|at| arguments[at + 1].as_str());
-    let dir = std::env::temp_dir().join(format!("helenus-writes-{}", std::process::id()));
-    if only != Some("synced") {
-        cpu_per_write(&dir, number("--rows", if full { ROWS } else { ROWS_SMOKE }));
-    }
-    if only != Some("cpu") {
-        for threads in [1, 2, 16] {
-            synced(&dir, threads, number("--synced", if full { SYNCED } else { SYNCED_SMOKE }));
-        }
-    }
+fn dir() -> PathBuf {
+    std::env::temp_dir().join(format!("helenus-writes-{}", std::process::id()))
 }
 
-fn open(dir: &Path, durability: Durability, clock: &Arc<RealClock>) -> Engine {
-    std::fs::create_dir_all(dir).unwrap();
+/// Opens an engine in an empty directory.
+fn open(durability: Durability, clock: &Arc<RealClock>) -> Engine {
+    drop(std::fs::remove_dir_all(dir()));
+    std::fs::create_dir_all(dir()).unwrap();
     // Large limits, so that only explicit flushes happen.
     let options = Options {
         durability,
         memtable_bytes_max: 1 << 30,
         memtable_total_bytes_max: 4 << 30,
-        ..Options::new(dir)
+        ..Options::new(dir())
     };
     // Size the levels as for a node with 32 MiB memtables.
     let unified = UnifiedOptions { flush_bytes: Some(8 << 20), ..UnifiedOptions::default() };
@@ -120,42 +99,66 @@ fn mutation(key: u64, time: i64, is_deletion: bool) -> Vec<u8> {
     mutation.finish().unwrap()
 }
 
-/// Measures single-threaded CPU time per write in the write, flush and compaction phases.
-fn cpu_per_write(dir: &Path, rows: u64) {
-    let engine = open(dir, Durability::PERIODIC, &Arc::new(RealClock::new()));
-    println!("CPU ns per write         write   flush   compaction");
-    let random_key = |number| mix(number) % rows;
-    let mut time = 0;
-    let mut measure = |name: &str, rows: u64, flushes: bool, row: &dyn Fn(u64) -> (u64, bool)| {
-        let make_mutation = |number| {
-            let (key, is_deletion) = row(number);
-            mutation(key, time + number as i64, is_deletion)
+/// Consecutive workloads on one table. Each maps a row number to a key and whether it is deleted.
+type Phase = (&'static str, u64, fn(u64) -> (u64, bool));
+
+const PHASES: [Phase; 5] = [
+    ("new partitions", ROWS, |number| (number, false)),
+    ("memtable overwrites", ROWS, |number| (mix(number) % ROWS, false)),
+    ("SSTable overwrites", ROWS, |number| (mix(ROWS + number) % ROWS, false)),
+    ("deletes", ROWS / 2, |number| (number, true)),
+    ("more new partitions", ROWS, |number| (ROWS + number, false)),
+];
+
+#[derive(Clone, Copy, Debug)]
+enum Stage {
+    Write,
+    Flush,
+    Compact,
+}
+
+/// Measures each stage of each phase on one thread, after replaying all earlier stages.
+fn stages(criterion: &mut Criterion) {
+    let mutations = LazyCell::new(|| {
+        let phase = |(index, (_, rows, row)): (u64, Phase)| -> Vec<Vec<u8>> {
+            let time = |number| (index * ROWS + number) as i64;
+            (0..rows).map(|number| mutation(row(number).0, time(number), row(number).1)).collect()
         };
-        let mutations: Vec<Vec<u8>> = (0..rows).map(make_mutation).collect();
-        time += rows as i64;
-        let writing = cpu_nanos(|| mutations.iter().for_each(|mutation| write(&engine, mutation)));
-        let (mut flushing, mut compacting) = (0, 0);
-        if flushes {
-            flushing = cpu_nanos(|| {
-                engine.flush(None).unwrap();
-                run(&engine, JobKind::Flush);
-            });
-            compacting = cpu_nanos(|| run(&engine, JobKind::Compaction));
+        (0..).zip(PHASES).map(phase).collect::<Vec<_>>()
+    });
+    let run_stage = |engine: &Engine, (phase, stage): (usize, Stage)| match stage {
+        Stage::Write => mutations[phase].iter().for_each(|mutation| write(engine, mutation)),
+        Stage::Flush => {
+            engine.flush(None).unwrap();
+            run(engine, JobKind::Flush);
         }
-        let per_row = |nanos: u64| nanos / rows;
-        let (writing, flushing, compacting) =
-            (per_row(writing), per_row(flushing), per_row(compacting));
-        println!("{name:<22} {writing:>7} {flushing:>7} {compacting:>7}");
+        Stage::Compact => run(engine, JobKind::Compaction),
     };
-    measure("new partitions", rows, false, &|number| (number, false));
-    measure("memtable overwrites", rows, true, &|number| (random_key(number), false));
-    measure("SSTable overwrites", rows, true, &|number| (random_key(rows + number), false));
-    measure("deletes", rows / 2, true, &|number| (number, true));
-    measure("new partitions, flush", rows, true, &|number| (rows + number, false));
-    let stats = engine.table_stats(TABLE).unwrap();
-    assert!(stats.sstables > 0 && stats.partitions >= 2 * rows - rows / 2);
-    engine.close().unwrap();
-    std::fs::remove_dir_all(dir).unwrap();
+    // The first phase stays in the memtable.
+    let mut stages = vec![(0, Stage::Write)];
+    for phase in 1..PHASES.len() {
+        stages.extend([Stage::Write, Stage::Flush, Stage::Compact].map(|stage| (phase, stage)));
+    }
+    let mut group = criterion.benchmark_group("writes");
+    // Setup dominates and is not measured, so the default measurement time would take minutes.
+    let short = Duration::from_millis(100);
+    group.sample_size(10).warm_up_time(short).measurement_time(short);
+    for (index, &(phase, stage)) in stages.iter().enumerate() {
+        let (name, rows, _) = PHASES[phase];
+        group.throughput(Throughput::Elements(rows));
+        group.bench_function(format!("{name}, {stage:?}"), |bencher| {
+            LazyCell::force(&mutations);
+            let setup = || {
+                let engine = open(Durability::PERIODIC, &Arc::new(RealClock::new()));
+                stages[..index].iter().for_each(|earlier| run_stage(&engine, *earlier));
+                engine
+            };
+            let measured = |engine: &mut Engine| run_stage(engine, (phase, stage));
+            bencher.iter_batched_ref(setup, measured, BatchSize::PerIteration);
+        });
+    }
+    group.finish();
+    drop(std::fs::remove_dir_all(dir()));
 }
 
 fn write(engine: &Engine, mutation: &[u8]) {
@@ -183,74 +186,36 @@ fn run(engine: &Engine, kind: JobKind) {
     }
 }
 
-/// Returns this thread's user and system CPU time for `work`, in nanoseconds.
-fn cpu_nanos(work: impl FnOnce()) -> u64 {
-    let before = thread_nanos();
-    work();
-    thread_nanos() - before
-}
-
-fn thread_nanos() -> u64 {
-    // The kernel updates the counter when the thread is descheduled.
-    thread::sleep(Duration::from_micros(1));
-    let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
-    text.split(' ').next().unwrap().parse().unwrap()
-}
-
-/// Returns this thread's voluntary context switches.
-fn thread_waits() -> u64 {
-    let text = std::fs::read_to_string("/proc/thread-self/status").unwrap();
-    let line = text.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
-    line.unwrap().trim().parse().unwrap()
-}
-
-/// Returns the process's write system calls. Each group commit makes one write and one sync.
-fn write_calls() -> u64 {
-    let text = std::fs::read_to_string("/proc/self/io").unwrap();
-    let line = text.lines().find_map(|line| line.strip_prefix("syscw:"));
-    line.unwrap().trim().parse().unwrap()
-}
-
-/// Measures `threads` writers that each wait for durability before their next write.
-fn synced(dir: &Path, threads: u64, writes: u64) {
-    let clock = Arc::new(RealClock::new());
-    let (engine, clock) = (&open(dir, Durability::GROUP, &clock), &*clock);
-    let (start, calls_before) = (clock.monotonic(), write_calls());
-    let (writer_usage, worker_usage) = thread::scope(|scope| {
-        let worker = scope.spawn(move || {
-            sync_log(engine, clock);
-            (thread_nanos(), thread_waits())
-        });
-        let writer = |thread: u64| {
-            scope.spawn(move || {
-                for number in 0..writes {
+/// Measures writers that each wait for durability before their next write.
+fn group_commit(criterion: &mut Criterion) {
+    let mut group = criterion.benchmark_group("group commit");
+    group.sample_size(10);
+    for threads in [1, 2, 16] {
+        group.throughput(Throughput::Elements(threads * SYNCED));
+        group.bench_function(format!("{threads} threads"), |bencher| {
+            let clock = Arc::new(RealClock::new());
+            let engine = &open(Durability::GROUP, &clock);
+            let writer = |thread: u64| {
+                for number in 0..SYNCED {
                     write_and_wait(engine, &mutation(thread << 32 | number, 0, false));
                 }
-                (thread_nanos(), thread_waits())
-            })
-        };
-        let writers: Vec<_> = (0..threads).map(writer).collect();
-        let usages: Vec<(u64, u64)> =
-            writers.into_iter().map(|item| item.join().unwrap()).collect();
-        engine.close().unwrap();
-        engine.work_signal(JobKind::LogSync).notify_all();
-        let sum = |(nanos, waits): (u64, u64), item: (u64, u64)| (nanos + item.0, waits + item.1);
-        (usages.into_iter().fold((0, 0), sum), worker.join().unwrap())
-    });
-    let total_writes = (threads * writes) as f64;
-    let rate = total_writes / (clock.monotonic() - start).as_secs_f64();
-    let micros = |nanos: u64| nanos as f64 / 1e3 / total_writes;
-    println!(
-        "{threads:>2} threads, synced: {rate:.0} /s; CPU per write {:.1} µs in the writer \
-         and {:.1} in the worker; context switches {:.2} and {:.2}; {:.1} writes per \
-         sync",
-        micros(writer_usage.0),
-        micros(worker_usage.0),
-        writer_usage.1 as f64 / total_writes,
-        worker_usage.1 as f64 / total_writes,
-        total_writes / (write_calls() - calls_before) as f64,
-    );
-    std::fs::remove_dir_all(dir).unwrap();
+            };
+            thread::scope(|scope| {
+                scope.spawn(|| sync_log(engine, &clock));
+                bencher.iter(|| {
+                    thread::scope(|writers| {
+                        for thread in 0..threads {
+                            writers.spawn(move || writer(thread));
+                        }
+                    });
+                });
+                engine.close().unwrap();
+                engine.work_signal(JobKind::LogSync).notify_all();
+            });
+        });
+    }
+    group.finish();
+    drop(std::fs::remove_dir_all(dir()));
 }
 
 fn write_and_wait(engine: &Engine, mutation: &[u8]) {
@@ -297,3 +262,6 @@ fn sync_log(engine: &Engine, clock: &RealClock) {
         }
     }
 }
+
+criterion_group!(all, stages, group_commit);
+criterion_main!(all);
