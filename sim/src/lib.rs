@@ -9,6 +9,13 @@
 //! network. Neither checks performance or behavior outside the disk model (see
 //! `helenus_platform::disk::FaultyDisk`). [`SimCluster`] is the harness under [`cluster`], and is
 //! also used directly by tests that script a specific scenario.
+//!
+//! This command runs every seeded scenario variant on 200 fresh seeds. A failure names its seed,
+//! which `SIM_SEED` replays.
+//!
+//! ```sh
+//! SIM_FIRST=$(date +%s) SIM_SEEDS=200 cargo test -p helenus-sim --test it
+//! ```
 
 pub mod cluster;
 mod early_ack;

@@ -21,10 +21,6 @@ mod join;
 mod maintenance;
 mod propose;
 mod raft_driver;
-#[cfg(test)]
-mod simulation;
-#[cfg(test)]
-mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -61,10 +57,7 @@ use super::transport::{
 };
 
 pub use self::join::{JoinResponse, join, transition_member};
-pub use self::maintenance::VOTER_DEMOTION_TIMEOUT;
 pub use self::propose::ChangeOutcome;
-#[cfg(test)]
-pub(crate) use self::simulation::{InjectedFault, injected_fault};
 
 type Result<T, E = MetadataError> = std::result::Result<T, E>;
 
@@ -127,8 +120,6 @@ pub struct MetadataContext {
     pub local_member: Member,
     /// Raft timeouts.
     pub timing: RaftTimeouts,
-    /// Downtime after which a voter is demoted, if the group can spare it.
-    pub voter_demotion_timeout: Duration,
 }
 
 /// A node's handle to the cluster metadata; see the module documentation.
@@ -766,4 +757,34 @@ fn track_task(
         task.await;
         drop(guard);
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use helenus_platform::clock::ManualClock;
+    use helenus_platform::disk::MemoryDisk;
+    use helenus_platform::runtime::block_on;
+
+    use super::*;
+
+    #[test]
+    fn unstarted_service_rejects_changes() {
+        let (disk, dir) = (Arc::new(MemoryDisk::new()), Path::new("/m"));
+        disk.create_dir_all(dir).unwrap();
+        let member = Member {
+            host_id: HostId([1; 16]),
+            internode_address: ([10, 0, 0, 1], 7000).into(),
+            cql_address: ([10, 0, 0, 1], 9042).into(),
+            data_center: "dc".to_owned(),
+            rack: "rack".to_owned(),
+            tokens: vec![0],
+            state: MemberState::Normal,
+            feature_level: crate::members::FEATURE_LEVEL,
+            voter: true,
+        };
+        let clock = Arc::new(ManualClock::new(0));
+        let metadata = Metadata::create(disk, clock, dir, ClusterId([1; 16]), member).unwrap();
+        let error = block_on(metadata.change::<MetadataError>(|_| Ok(Vec::new()))).unwrap_err();
+        assert!(error.to_string().contains("not running"));
+    }
 }

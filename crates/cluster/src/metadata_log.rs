@@ -138,9 +138,6 @@ pub struct MetadataLog {
     path: PathBuf,
     end: u64,
     failed: bool,
-    /// Fault injection: acknowledges writes before they are durable.
-    #[cfg(test)]
-    pub(crate) skip_sync: bool,
 }
 
 fn io(operation: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> MetadataLogError {
@@ -260,9 +257,6 @@ impl MetadataLog {
             path,
             end,
             failed: false,
-            #[cfg(test)]
-            skip_sync: super::metadata::injected_fault()
-                == super::metadata::InjectedFault::SkipSync,
         };
         if !is_marked {
             log.write_marker(commit)?;
@@ -371,8 +365,8 @@ impl MetadataLog {
             self.file.set_len(self.end).map_err(io("truncating", &self.path))?;
             return Err(io_or_disk_full("writing", &self.path)(error));
         }
-        #[cfg(test)]
-        if self.skip_sync {
+        #[cfg(feature = "fault-injection")]
+        if helenus_common::fault_injection::InjectedFault::MetadataAckBeforeSync.is_active() {
             self.end += bytes.len() as u64;
             return Ok(());
         }

@@ -5,8 +5,9 @@
 //! affects all of its nodes and no concurrent test.
 
 use std::cell::Cell;
+use std::time::Duration;
 
-/// A bug that can be enabled in the request path.
+/// A bug that can be enabled in a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InjectedFault {
     /// A replica acknowledges a mutation before its commit log is synced.
@@ -21,10 +22,16 @@ pub enum InjectedFault {
     RejectReads,
     /// Coordinators reject every write with a retryable error.
     RejectWrites,
+    /// Raft votes and entries are acknowledged before they are durable.
+    MetadataAckBeforeSync,
+    /// A Raft entry is committed as soon as the leader has it.
+    CommitWithoutQuorum,
 }
 
 thread_local! {
     static ACTIVE: Cell<Option<InjectedFault>> = const { Cell::new(None) };
+    /// Overrides the downtime after which a Raft voter is demoted, so that short runs reach it.
+    pub static VOTER_DEMOTION_TIMEOUT: Cell<Option<Duration>> = const { Cell::new(None) };
 }
 
 impl InjectedFault {

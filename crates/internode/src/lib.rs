@@ -33,6 +33,8 @@
 //! address.
 
 mod error;
+#[cfg(feature = "fault-injection")]
+pub mod fault_injection;
 mod fragment;
 mod frame;
 mod handler;

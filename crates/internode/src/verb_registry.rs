@@ -104,6 +104,10 @@ impl MessageHandler for VerbRegistry {
         message: IncomingMessage,
         reply: &mut ResponseWriter<'_>,
     ) -> HandlerOutcome {
+        #[cfg(feature = "fault-injection")]
+        if let Some(outcome) = crate::fault_injection::intercept(&message, reply) {
+            return outcome;
+        }
         // Read this first, so that a verb registered in between is not reported as unknown.
         let is_complete = self.is_complete.load(Ordering::Acquire);
         let verb = message.verb;

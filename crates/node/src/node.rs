@@ -7,12 +7,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use helenus_cluster::identity::Identity;
-use helenus_cluster::metadata::{Metadata, MetadataContext, VOTER_DEMOTION_TIMEOUT};
+use helenus_cluster::metadata::{Metadata, MetadataContext};
 use helenus_cluster::raft::RaftTimeouts;
 use helenus_cluster::transport::Liveness;
 use helenus_common::config::Config;
 use helenus_coordinator::hints::Hints;
 use helenus_coordinator::{Coordinator, CoordinatorServices, Timestamps};
+use helenus_internode::Internode;
 use helenus_platform::net::Network;
 use helenus_platform::runtime::BoxFuture;
 use helenus_query::{Guardrails, Services};
@@ -336,7 +337,6 @@ impl Node {
             liveness: membership.liveness.clone(),
             local_member: local_member(config, &self.identity(), &membership.addresses),
             timing: RaftTimeouts::default(),
-            voter_demotion_timeout: VOTER_DEMOTION_TIMEOUT,
         });
         self.shared.maintenance.start(config);
         let watcher = DiskFailureWatcher {
@@ -516,6 +516,12 @@ impl Node {
     #[must_use]
     pub fn liveness(&self) -> &Arc<dyn Liveness> {
         &self.shared.membership.liveness
+    }
+
+    /// Returns the internode service, or `None` on a standalone node.
+    #[must_use]
+    pub fn internode(&self) -> Option<&Internode> {
+        self.shared.membership.internode()
     }
 
     /// Returns the hint service, or `None` on a standalone node.

@@ -282,8 +282,8 @@ impl Machine {
         self.disk_failed.load(Ordering::SeqCst)
     }
 
-    /// Enables or disables reordering of inbound internode messages.
-    pub(crate) fn set_reordering(&self, is_enabled: bool) {
+    /// Enables or disables reordering and duplication of inbound internode messages.
+    pub fn set_reordering(&self, is_enabled: bool) {
         self.reordering.store(is_enabled, Ordering::SeqCst);
     }
 
@@ -316,8 +316,8 @@ impl Machine {
     }
 
     /// Kills the process and discards unsynced writes. Peers see a connection reset.
-    pub(super) fn crash(&self) {
-        self.disk.power_cut(PowerCutOptions::default());
+    pub(super) fn crash(&self, options: PowerCutOptions) {
+        self.disk.power_cut(options);
         self.terminate();
     }
 

@@ -36,7 +36,7 @@ use helenus_node::Node;
 use helenus_node::admin::protocol::{Command, Request, Response, VERSION};
 use helenus_node::admin::{AdminSocket, read_line};
 use helenus_platform::clock::{Clock, ManualClock};
-use helenus_platform::disk::FaultyDisk;
+use helenus_platform::disk::{FaultyDisk, PowerCutOptions};
 use helenus_platform::net::{Latency, Network, SimNetwork, write_all};
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::runtime::{Runtime, SimRuntime};
@@ -169,7 +169,12 @@ impl SimCluster {
 
     /// Kills a node's process and discards its unsynced writes.
     pub fn crash(&self, node: usize) {
-        self.machines[node].crash();
+        self.crash_with(node, PowerCutOptions::default());
+    }
+
+    /// Like [`Self::crash`], but unsynced writes may survive in part, as `options` specifies.
+    pub fn crash_with(&self, node: usize, options: PowerCutOptions) {
+        self.machines[node].crash(options);
     }
 
     /// Crashes a node if it is running, starts it and waits until it serves clients.

@@ -1,9 +1,12 @@
-//! Single-node simulations: determinism, durability guarantees and detection of injected bugs.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! All simulations. This file has those of a single node: determinism, durability guarantees and
+//! detection of injected bugs.
+#![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 
 mod cluster;
 mod directed;
+mod metadata;
 mod node;
+mod reads;
 
 use helenus_common::config::DurabilityMode;
 use helenus_sim::{InjectedBug, Options, run};

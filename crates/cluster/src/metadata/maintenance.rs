@@ -21,7 +21,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Time allowed for a learner to prove that it is caught up before promotion.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Downtime after which a voter is demoted. Longer than a machine takes to reboot.
-pub const VOTER_DEMOTION_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+const VOTER_DEMOTION_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 pub(super) async fn run(inner: Arc<Inner>, context: MetadataContext) {
     let Ok(proposer) = Proposer::new(&inner) else { return };
@@ -38,7 +38,11 @@ pub(super) async fn run(inner: Arc<Inner>, context: MetadataContext) {
         let current = inner.clock.monotonic();
         let track_liveness = is_leader && can_spare_a_voter(&state);
         down.update(&state, track_liveness.then_some(&*context.liveness), current);
-        let dead = down.down_longer_than(context.voter_demotion_timeout, current);
+        let timeout = VOTER_DEMOTION_TIMEOUT;
+        #[cfg(feature = "fault-injection")]
+        let timeout =
+            helenus_common::fault_injection::VOTER_DEMOTION_TIMEOUT.get().unwrap_or(timeout);
+        let dead = down.down_longer_than(timeout, current);
         let (action, should_retry) = match local_member_update(&state, &context, inner.host_id) {
             None if is_leader && !inner.has_left() => {
                 next_leader_action(&inner, &proposer, &state, dead).await
@@ -53,8 +57,8 @@ pub(super) async fn run(inner: Arc<Inner>, context: MetadataContext) {
             let changed = select(inner.changed.wait_past(seen), liveness_changed);
             // Retry actions that are needed but not yet possible.
             let retry = should_retry.then_some(RETRY_INTERVAL);
-            match retry.or(down.next_expiry(context.voter_demotion_timeout, current)) {
-                Some(timeout) => drop(context.runtime.timeout(timeout, changed).await),
+            match retry.or(down.next_expiry(timeout, current)) {
+                Some(delay) => drop(context.runtime.timeout(delay, changed).await),
                 None => drop(changed.await),
             }
             continue;

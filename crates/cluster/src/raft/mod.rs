@@ -154,9 +154,6 @@ pub struct Raft {
     outbox: Vec<(HostId, Message)>,
     /// Peers whose next entry has been compacted.
     needs_snapshot: BTreeSet<HostId>,
-    /// Fault injection: commits entries before a majority has them.
-    #[cfg(test)]
-    pub(crate) commit_without_quorum: bool,
 }
 
 impl std::fmt::Debug for Raft {
@@ -205,9 +202,6 @@ impl Raft {
             deadline: Duration::ZERO,
             outbox: Vec::new(),
             needs_snapshot: BTreeSet::new(),
-            #[cfg(test)]
-            commit_without_quorum: super::metadata::injected_fault()
-                == super::metadata::InjectedFault::CommitWithoutQuorum,
         };
         raft.reset_election_timer(now);
         if raft.is_sole_voter() {

@@ -180,8 +180,9 @@ impl Raft {
             };
             let acks: BTreeSet<HostId> = config.voters.iter().copied().filter(has_entry).collect();
             let has_quorum = config.is_majority(&acks);
-            #[cfg(test)]
-            let has_quorum = has_quorum || self.commit_without_quorum;
+            #[cfg(feature = "fault-injection")]
+            let has_quorum = has_quorum
+                || helenus_common::fault_injection::InjectedFault::CommitWithoutQuorum.is_active();
             if has_quorum {
                 break;
             }

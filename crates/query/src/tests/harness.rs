@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use crate::source::{VirtualRow, VirtualTableProvider};
 use crate::{DeferredOutput, Execution, Guardrails, Prepared, Request, Services, execute, prepare};
 use helenus_cluster::members::{FEATURE_LEVEL, Member, MemberState};
-use helenus_cluster::metadata::{Applier, Metadata, MetadataContext, VOTER_DEMOTION_TIMEOUT};
+use helenus_cluster::metadata::{Applier, Metadata, MetadataContext};
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::transport::{AlwaysUp, NoTransport};
 use helenus_common::config::Timeouts;
@@ -155,7 +155,6 @@ impl Node {
             liveness: Arc::new(AlwaysUp),
             local_member: member,
             timing: Default::default(),
-            voter_demotion_timeout: VOTER_DEMOTION_TIMEOUT,
         });
         let metadata = Arc::new(metadata);
         let timestamps = Arc::new(Timestamps::new(shared.clone(), 0));

@@ -41,7 +41,7 @@ fn two_dc_cluster(seed: u64, local_nodes: usize, replicas: [usize; 2]) -> SimClu
 }
 
 /// Returns the serialized mutation that inserts `row` into `k.t`.
-fn insert_mutation(node: &Node, row: i32) -> Vec<u8> {
+pub(crate) fn insert_mutation(node: &Node, row: i32) -> Vec<u8> {
     let (schema, key) = (node.metadata().schema(), row.to_be_bytes());
     let key = PartitionKeyRef { token: Token(murmur3::token(&key)), key: &key };
     let mut row = RowBuilder::new();

@@ -1,0 +1,181 @@
+//! Replicas that hang, fail or drop writes during a read.
+
+use std::time::Duration;
+
+use cql_lite::wire::Consistency::{All, NodeLocal, One, Quorum};
+use cql_lite::wire::ErrorKind;
+use helenus_platform::random::Random;
+use helenus_replica::read_message::ReadKind;
+
+use super::Behavior::{DropWrites, FailReads, Flaky, Hang, HangReads, Healthy, RejectWrites};
+use super::{RANKING_TTL, READ_TIMEOUT, ReadCluster};
+use crate::seeds;
+
+/// Writes a row that no random write can overwrite or delete.
+fn write_marker(cluster: &ReadCluster, nodes: &[usize], row: u32) {
+    let cql = format!("INSERT INTO TABLE (p, a, b) VALUES (100, {row}, 0)");
+    cluster.write_statement(nodes, &cql);
+}
+
+/// With five data nodes, a query is split into parts with different replicas.
+#[test]
+fn quorum_read_tolerates_one_faulty_replica() {
+    let (mut hung, mut failed) = (0, 0);
+    for seed in seeds(12) {
+        println!("seed {seed}");
+        let cluster = ReadCluster::new(seed, if seed % 2 == 0 { 3 } else { 5 }, 3);
+        (0..40).for_each(|_| cluster.write_to_majority());
+        for _ in 0..60 {
+            if cluster.random.next_bool(0.5) {
+                cluster.write_to_majority();
+            }
+            if cluster.random.next_bool(0.1) {
+                cluster.flush_or_compact();
+            }
+            let query = cluster.random_query();
+            // Adjacent ranges are merged while a quorum of replicas is common to them, which may
+            // leave a range read without a spare.
+            let has_spare = cluster.outsider == 3 || query.cql.contains("WHERE p ");
+            let behavior = if has_spare { Flaky } else { Healthy };
+            cluster.set_behavior(&[cluster.below(cluster.outsider)], behavior);
+            let coordinator = cluster.below(cluster.machines.len());
+            cluster.assert_reads_all_writes(coordinator, &query, Quorum);
+        }
+        for replica in cluster.replicas.iter() {
+            hung += replica.hung_reads.get();
+            failed += replica.failed_reads.get();
+        }
+    }
+    // Each hung read required a speculative retry, and each failed one a retry.
+    let minimum = 4 * seeds(12).count() as u64;
+    assert!(hung > minimum && failed > minimum, "only {hung} reads hung and {failed} failed");
+}
+
+#[test]
+fn hung_replica_costs_one_speculation_delay() {
+    let cluster = ReadCluster::new(7, 3, 3);
+    (0..60).for_each(|_| cluster.write_to_majority());
+    let (coordinator, query) = (cluster.outsider, cluster.full_scan());
+    cluster.assert_reads_all_writes(coordinator, &query, All);
+    let expected = cluster.expected(&query);
+    // Returns the latency of a successful read and the replicas that it contacted.
+    let read = || {
+        cluster.take_contacted();
+        let (rows, latency) = cluster.timed(|| cluster.read(coordinator, &query, Quorum));
+        assert_eq!(rows.unwrap(), expected);
+        (latency, cluster.take_contacted())
+    };
+    cluster.run_for(RANKING_TTL);
+    let (healthy, contacted) = read();
+    assert_eq!(contacted.len(), 2);
+
+    let hung = contacted[0];
+    cluster.set_behavior(&[hung], HangReads);
+    let (delay, (silent, _)) = (Duration::from_millis(20), read());
+    assert!(silent >= delay && silent < healthy + delay * 2, "{silent:?}, {healthy:?} before");
+    assert!(!read().1.contains(&hung), "the hung replica must rank last");
+
+    cluster.ddl("ALTER TABLE k.t WITH speculative_retry = 'NEVER'");
+    cluster.run_for(RANKING_TTL);
+    let error = cluster.read(coordinator, &query, Quorum).unwrap_err();
+    assert!(describe(&error.kind).starts_with("timeout 1/2"), "{error:?}");
+}
+
+fn describe(error: &ErrorKind) -> String {
+    let data = |is_present: &bool| if *is_present { "data" } else { "no data" };
+    match error {
+        ErrorKind::ReadTimeout { counts, data_present } => {
+            format!("timeout {}/{} {}", counts.received, counts.block_for, data(data_present))
+        }
+        ErrorKind::ReadFailure { counts, failures, data_present } => {
+            let (received, required, data) =
+                (counts.received, counts.block_for, data(data_present));
+            format!("failure {received}/{required} {data} of {}", failures.count)
+        }
+        other => format!("{other:?}"),
+    }
+}
+
+#[test]
+fn errors_report_response_counts() {
+    // The coordinator reads the data locally if it is a replica.
+    let cases: [&[(&[_], _, _, _)]; 3] = [
+        &[
+            (&[Healthy, HangReads, HangReads], 0, Quorum, "timeout 1/2 data"),
+            (&[Healthy, HangReads, HangReads], 0, All, "timeout 1/3 data"),
+            (&[Healthy, FailReads, FailReads], 0, Quorum, "failure 1/2 data of 2"),
+            (&[Healthy, FailReads, HangReads], 0, All, "failure 1/3 data of 1"),
+        ],
+        &[
+            (&[Hang(ReadKind::Page); 2], 2, All, "timeout 1/2 no data"),
+            (&[Hang(ReadKind::Digest); 2], 2, All, "timeout 1/2 data"),
+            (&[FailReads, HangReads], 2, All, "failure 0/2 no data of 1"),
+            (&[Healthy, DropWrites], 0, All, "timeout 1/2 data"),
+        ],
+        &[(&[FailReads], 1, One, "failure 0/1 no data of 1")],
+    ];
+    for (replicas, cases) in [3, 2, 1].into_iter().zip(cases) {
+        let cluster = ReadCluster::new(8, replicas, replicas);
+        write_marker(&cluster, &[0], 0);
+        for (behaviors, coordinator, consistency, expected) in cases {
+            cluster.run_for(RANKING_TTL);
+            for (replica, behavior) in cluster.replicas.iter().zip(*behaviors) {
+                replica.behavior.set(*behavior);
+            }
+            let (result, elapsed) =
+                cluster.timed(|| cluster.read(*coordinator, &cluster.full_scan(), *consistency));
+            assert_eq!(describe(&result.unwrap_err().kind), *expected, "{behaviors:?}");
+            match expected.starts_with("timeout") {
+                true => assert!(elapsed >= READ_TIMEOUT, "{behaviors:?}: {elapsed:?}"),
+                false => assert!(elapsed < READ_TIMEOUT / 4, "{behaviors:?}: {elapsed:?}"),
+            }
+        }
+    }
+}
+
+/// A rejected read repair goes to the spare, which keeps later quorum reads monotonic.
+#[test]
+fn read_repair_uses_spare_when_replica_disk_is_full() {
+    for seed in seeds(4) {
+        let cluster = ReadCluster::new(seed, 3, 3);
+        for _ in 0..60 {
+            // Node 2 has no write that the others lack.
+            cluster.write([&[0][..], &[1], &[0, 1], &[0, 1, 2]][cluster.below(4)]);
+        }
+        write_marker(&cluster, &[0], 0);
+        cluster.rank_last(0, &[2]);
+        cluster.set_behavior(&[1], RejectWrites);
+        let query = cluster.full_scan();
+        cluster.assert_reads_all_writes(0, &query, Quorum);
+        assert_eq!(cluster.take_contacted(), [1], "seed {seed}");
+        assert!(cluster.read_repairs(0) > 0, "seed {seed}");
+        // Every quorum now has the data: those with node 0, and the one without it.
+        cluster.assert_reads_all_writes(0, &query, NodeLocal);
+        cluster.set_behavior(&[0], FailReads);
+        cluster.assert_reads_all_writes(2, &query, Quorum);
+
+        // Without a spare, the read fails rather than return data that a later read could miss.
+        write_marker(&cluster, &[0], 1);
+        cluster.set_behavior(&[1], RejectWrites);
+        let error = cluster.read(0, &query, All).unwrap_err();
+        assert!(matches!(error.kind, ErrorKind::ReadTimeout { .. }), "seed {seed}: {error:?}");
+    }
+}
+
+/// Each rejecting replica needs its own spare, or the result would be on too few replicas.
+#[test]
+fn read_repair_uses_distinct_spares_for_two_full_disks() {
+    for seed in seeds(2) {
+        let cluster = ReadCluster::new(seed, 5, 5);
+        (0..20).for_each(|_| cluster.write(&[0]));
+        write_marker(&cluster, &[0], 0);
+        cluster.rank_last(0, &[3, 4]);
+        cluster.set_behavior(&[1, 2], RejectWrites);
+        let query = cluster.full_scan();
+        cluster.assert_reads_all_writes(0, &query, Quorum);
+        assert_eq!(cluster.take_contacted(), [1, 2], "seed {seed}");
+        for spare in [3, 4] {
+            cluster.assert_reads_all_writes(spare, &query, NodeLocal);
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! Latency and request counts of scans over many ranges spread across three nodes.
+
+use std::time::Duration;
+
+use cql_lite::wire::{Consistency, QueryOptions};
+use helenus_node::admin::RingToken;
+use helenus_node::admin::protocol::Command;
+use helenus_platform::net::Latency;
+use helenus_sim::SimCluster;
+
+use crate::node::messages_sent;
+
+/// Returns three nodes with one replica each of `keys` partitions of `rows` rows.
+fn populated(seed: u64, keys: u32, rows: u32) -> SimCluster {
+    let cluster = SimCluster::new(seed, 3).started();
+    cluster.create_keyspace("k", 1);
+    cluster.ddl("CREATE TABLE k.t (p int, c int, PRIMARY KEY (p, c))");
+    for (p, c) in (0..keys).flat_map(|p| (0..rows).map(move |c| (p, c))) {
+        let cql = format!("INSERT INTO k.t (p, c) VALUES ({p}, {c})");
+        cluster.execute(0, &cql, Consistency::One).unwrap();
+    }
+    cluster
+}
+
+/// Returns the number of requests that node 0 needs to scan up to `token`: one for each run of
+/// adjacent ranges on a peer.
+fn requests_needed(cluster: &SimCluster, token: i64) -> u64 {
+    let ring = cluster.admin(0, Command::Ring { keyspace: Some("k".to_owned()) }).unwrap();
+    let ring: Vec<RingToken> = serde_json::from_value(ring).unwrap();
+    let mut ends: Vec<(i64, &str)> =
+        ring.iter().map(|end| (end.token.to_string().parse().unwrap(), &*end.address)).collect();
+    ends.sort_unstable();
+    // The first range wraps around.
+    ends.push((i64::MAX, ends[0].1));
+    let count = ends.partition_point(|(end, _)| *end < token) + 1;
+    let mut owners: Vec<&str> = ends[..count].iter().map(|(_, owner)| *owner).collect();
+    owners.dedup();
+    owners.iter().filter(|owner| **owner != cluster.ip(0).to_string()).count() as u64
+}
+
+/// Reads one page and returns its rows' tokens, its latency and the number of remote requests.
+fn scan(cluster: &SimCluster, page_size: i32) -> (Vec<i64>, Duration, u64) {
+    let (consistency, page_size) = (Consistency::One, Some(page_size));
+    let options = QueryOptions { consistency, page_size, ..QueryOptions::default() };
+    let before = messages_sent(cluster);
+    let (rows, latency) =
+        cluster.timed(|| cluster.execute_with(0, "SELECT token(p) FROM k.t", options).unwrap());
+    let tokens = rows.iter().map(|row| i64::from_be_bytes(row[0].unwrap().try_into().unwrap()));
+    (tokens.collect(), latency, messages_sent(cluster) - before)
+}
+
+#[test]
+fn sparse_scan_reads_ranges_concurrently() {
+    let cluster = populated(31, 20, 1);
+    let delay = Duration::from_millis(5);
+    for peer in [1, 2] {
+        cluster.set_latency(0, peer, Latency { min: delay, max: delay, ..Latency::default() });
+    }
+    let needed = requests_needed(&cluster, i64::MAX);
+    assert!(needed >= 16, "too few ranges to be meaningful: {needed}");
+    let (tokens, latency, requests) = scan(&cluster, 1000);
+    assert_eq!((tokens.len(), requests), (20, needed));
+    assert!(latency >= delay * 2 && latency < delay * 2 * 4, "{latency:?} for {requests} requests");
+}
+
+#[test]
+fn dense_scan_prefetches_little() {
+    // About ten rows in each range.
+    let cluster = populated(32, 240, 2);
+    for page_size in [5, 50, 100] {
+        let (tokens, _, requests) = scan(&cluster, page_size);
+        assert_eq!(tokens.len(), page_size as usize);
+        let needed = requests_needed(&cluster, *tokens.last().unwrap());
+        assert!(requests <= needed + 2, "{page_size} rows: {requests} requests, {needed} needed");
+    }
+}
