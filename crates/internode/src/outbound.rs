@@ -449,11 +449,6 @@ impl OutboundConnection {
         Duration::from_nanos(nanos + self.shared.random.below(nanos.saturating_add(1)))
     }
 
-    /// Returns the number of failures since the last stable connection.
-    fn failures(&self) -> u32 {
-        self.lock().failures
-    }
-
     /// Allows an immediate reconnect, because the peer is known to be up.
     pub(super) fn reset_backoff(&self) {
         self.lock().retry_at = Duration::ZERO;

@@ -84,9 +84,7 @@ fn log_close(connection: &OutboundConnection, close_reason: &CloseReason) {
     let (peer, channel) = (connection.target.address, connection.channel.name());
     match close_reason {
         CloseReason::Idle | CloseReason::Stopped => {}
-        CloseReason::Failed(message) if connection.failures() == 0 => {
-            tracing::info!(%peer, channel, "outbound connection failed, will reconnect on demand: {message}");
-        }
+        // Routine whenever a peer joins or restarts. Gossip logs the peers that go down.
         CloseReason::Failed(message) => {
             tracing::debug!(%peer, channel, "outbound connection failed: {message}")
         }
