@@ -146,7 +146,7 @@ mod tests {
             "a.toml:3: unknown key 'listen.native_transport_prt'; the closest match is 'listen.native_transport_port'"
         );
         assert_eq!(
-            error_for("\nlisten.cql_port = 70000\n"),
+            error_for("\nlisten.native_transport_port = 70000\n"),
             "a.toml:2: listen.native_transport_port: '70000' is not an integer from 0 to 65535"
         );
         assert_eq!(
