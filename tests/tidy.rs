@@ -135,6 +135,20 @@ fn crates_depend_on_lower_layers_only() {
 }
 
 #[test]
+fn only_the_replica_accesses_the_engines_data() {
+    let calls = [".write_as_of(", ".write_deferred(", ".read_replica(", ".read_blocking("];
+    let generic = ["engine.write(", "engine().write(", "engine.read(", "engine().read("];
+    let mut problems = Vec::new();
+    for (name, text) in files("rs") {
+        if name.starts_with("crates/") && !name.contains("/replica/") && !name.contains("/tests") {
+            let found = calls.iter().chain(&generic).filter(|call| text.contains(**call));
+            problems.extend(found.map(|call| format!("{name}: `{call}` bypasses LocalReplica")));
+        }
+    }
+    report(&problems);
+}
+
+#[test]
 fn links_in_the_documentation_resolve() {
     let mut problems = Vec::new();
     for (name, text) in files("md") {

@@ -276,7 +276,8 @@ impl CommitLog {
         if self.durability.acknowledges_after_sync() { self.durable() } else { self.written() }
     }
 
-    /// Returns the signal notified when a watermark advances or the log fails.
+    /// Returns the signal notified when a watermark advances, a segment is allocated or the log
+    /// fails.
     #[must_use]
     pub fn signal(&self) -> &Signal {
         &self.watermark_signal

@@ -219,3 +219,58 @@ async fn conditional_writes_are_forwarded_to_the_replica() {
     }
     assert!(succeeded > 0 && unavailable > 0, "{succeeded} succeeded, {unavailable} unavailable");
 }
+
+/// Runs a traced statement at ALL and returns its session id.
+async fn run_traced(session: &Session, text: &str) -> String {
+    let mut statement = scylla::statement::Statement::new(text);
+    statement.set_consistency(scylla::statement::Consistency::All);
+    statement.set_tracing(true);
+    session.query_unpaged(statement, ()).await.unwrap().tracing_id().unwrap().to_string()
+}
+
+/// Returns the activities that `source` recorded for a trace, as read through `session`.
+async fn activities(session: &Session, id: &str, source: &Node) -> Vec<String> {
+    let select =
+        format!("SELECT source, activity FROM system_traces.events WHERE session_id = {id}");
+    let result = session.query_unpaged(select, ()).await.unwrap().into_rows_result().unwrap();
+    let rows = result.rows::<(IpAddr, String)>().unwrap().map(Result::unwrap);
+    rows.filter(|(ip, _)| *ip == source.address.ip()).map(|(_, activity)| activity).collect()
+}
+
+#[tokio::test]
+async fn traces_include_replica_events_and_survive_a_down_replica() {
+    let cluster = TestCluster::new(&[]);
+    let mut nodes = cluster.start([0, 1, 2], Duration::ZERO);
+    (0..NODES).for_each(|node| await_status(&cluster, node, NODES, 0));
+    let (first, second) = (session(&nodes[0]).await, session(&nodes[1]).await);
+    let replication = "{'class': 'SimpleStrategy', 'replication_factor': 3}";
+    run(&first, &format!("CREATE KEYSPACE app WITH replication = {replication}")).await;
+    run(&first, "CREATE TABLE app.t (k int PRIMARY KEY)").await;
+    let write = run_traced(&first, "INSERT INTO app.t (k) VALUES (1)").await;
+    let read = run_traced(&first, "SELECT * FROM app.t WHERE k = 1").await;
+    let coordinator = format!("/{}:7000", nodes[0].address.ip());
+    let cases = [
+        (&write, "MUTATION", "Appending to commitlog"),
+        (&read, "READ", "Read 1 live rows and 0 tombstone cells"),
+    ];
+    for session in [&first, &second] {
+        for (id, verb, step) in cases {
+            assert!(activities(session, id, &nodes[0]).await[0].starts_with("Parsing"));
+            for replica in &nodes[1..] {
+                let steps = activities(session, id, replica).await;
+                assert_eq!(steps[0], format!("{verb} message received from {coordinator}"));
+                assert!(steps.iter().any(|activity| activity == step), "{steps:?}");
+                assert_eq!(steps.last().unwrap(), &format!("Enqueuing response to {coordinator}"));
+            }
+        }
+    }
+    for (filter, count) in [(String::new(), 0), (format!("WHERE session_id = {write}"), 1)] {
+        let select = format!("SELECT * FROM system_traces.sessions {filter}");
+        let result = second.query_unpaged(select, ()).await.unwrap();
+        assert_eq!(result.into_rows_result().unwrap().rows_num(), count);
+    }
+    nodes.remove(2).kill();
+    for source in &nodes {
+        assert!(!activities(&second, &write, source).await.is_empty());
+    }
+}

@@ -38,8 +38,8 @@ use helenus_cluster::state::ClusterState;
 use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 use helenus_internode::{Failure, IncomingMessage, RequestError, Verb};
+use helenus_replica::ReplicaError;
 use helenus_replica::failure;
-use helenus_replica::write::{catch_up, stale_ring};
 
 const VERSION: u8 = 1;
 const HEADER_LEN: usize = 25;
@@ -149,7 +149,7 @@ impl Coordinator {
     ) -> Result<CasStart<U>> {
         if let Some((keyspace, key)) = selection.partitions().next() {
             let state = self.metadata.state();
-            let placement = self.placement(&state, keyspace)?;
+            let placement = self.locator.placement(&state, keyspace)?;
             // Each evaluation of such a key yields a different one, usually on a different node.
             if !placement.is_local_only() && !request.is_key_deterministic(key)? {
                 return Err(Error::unsupported(
@@ -236,7 +236,7 @@ impl Coordinator {
         consistency_levels: [Consistency; 2],
     ) -> Result<ReplicaNode> {
         let [serial_consistency, commit_consistency] = consistency_levels;
-        let placement = self.placement(state, request.keyspace)?;
+        let placement = self.locator.placement(state, request.keyspace)?;
         let replicas = placement.replicas(request.token.0);
         let number = match (&*replicas.natural, &*replicas.pending) {
             ([number], []) => number,
@@ -264,7 +264,7 @@ impl Coordinator {
             {
                 Err(unavailable(serial_consistency, "the partition is in another data center"))
             }
-            Some(node) if self.is_member_up(&node.host_id) => Ok(node.clone()),
+            Some(node) if self.locator.is_member_up(&node.host_id) => Ok(node.clone()),
             _ => Err(unavailable(serial_consistency, "the partition's replica is down")),
         }
     }
@@ -296,12 +296,13 @@ impl Coordinator {
             ConditionalRequest::decode(&message.payload).map_err(malformed)?;
         let remaining = message.deadline.saturating_sub(self.clock.monotonic());
         // Use only half the remaining time, so that the sender can still retry.
-        catch_up(&self.metadata, placement_epoch, remaining / 2).await?;
-        let placement = self.placement(&self.metadata.state(), request.keyspace);
+        self.replica.catch_up(placement_epoch, remaining / 2).await?;
+        let placement = self.locator.placement(&self.metadata.state(), request.keyspace);
         if placement.is_ok_and(|placement| placement.is_sole_replica(request.token)) {
             return Ok(request);
         }
-        Err(stale_ring(placement_epoch, self.metadata.ring_epoch()))
+        let changed = self.metadata.ring_epoch();
+        Err(ReplicaError::StaleRing { planned: placement_epoch, changed }.into())
     }
 }
 

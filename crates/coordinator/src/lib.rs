@@ -5,12 +5,14 @@
 //! [`Coordinator::cas`] and [`Coordinator::update_counters`]. None of them blocks: each works inline
 //! as far as it can and returns what remains to be awaited.
 
-pub mod batchlog;
+mod batchlog;
+mod batchlog_replay;
 mod conditional;
 mod consistency_level;
 pub mod counters;
-mod dispatch;
+mod error;
 pub mod hints;
+mod locator;
 mod locks;
 mod placement;
 pub mod quorums;
@@ -22,10 +24,13 @@ mod truncate;
 mod update;
 mod write;
 
+pub use batchlog::Batchlog;
+pub use batchlog_replay::BatchlogReplayer;
 pub use conditional::{CasStart, ConditionalRequest, ForwardableCas};
 pub use consistency_level::BlockFor;
 pub use counters::{CounterLeader, CounterUpdate, LocalCounterId, unassigned_counter_id};
-pub use dispatch::Replica;
+pub use error::CoordinatorError;
+pub use locator::ReplicaLocator;
 pub use placement::{
     NodeNumber, PlacedRange, Placement, PlacementProvider, ReplicaNode, Replicas,
     ReplicationFactors,

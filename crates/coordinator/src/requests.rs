@@ -1,4 +1,4 @@
-//! The [`Coordinator`]: replica placement, liveness and internode access for client requests.
+//! The [`Coordinator`]: the services and state that client requests share.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -6,29 +6,24 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
-use helenus_common::HostId;
 use helenus_platform::clock::Clock;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::Runtime;
-use helenus_storage::Engine;
-use helenus_storage::model::KeyspaceId;
 
 use super::counters::LocalCounterId;
+use super::error::CoordinatorError;
 use super::hints::Hints;
+use super::locator::ReplicaLocator;
 use super::locks::PartitionLocks;
-use super::placement::{NodeNumber, Placement, PlacementProvider};
-use super::quorums;
 use super::read::ReadServices;
 use super::timestamps::Timestamps;
 use super::write::SlowForwarders;
 use helenus_cluster::metadata::Metadata;
-use helenus_cluster::state::ClusterState;
 use helenus_cluster::transport::Liveness;
 use helenus_common::config::Timeouts;
 use helenus_common::context::RequestContext;
-use helenus_common::error::{Error, Result};
 use helenus_internode::{Internode, Request, Verb};
-use helenus_replica::{Workers, WriteWaitQueue};
+use helenus_replica::{LocalReplica, Workers, WriteWaitQueue};
 
 /// Services that a node needs to work with peers.
 #[derive(Clone)]
@@ -45,10 +40,10 @@ pub struct Peers {
 
 /// The local services that a [`Coordinator`] depends on.
 pub struct CoordinatorServices {
-    /// Local storage engine.
-    pub engine: Engine,
-    /// Cluster metadata.
-    pub metadata: Arc<Metadata>,
+    /// The local replica.
+    pub replica: LocalReplica,
+    /// Replica placement and liveness.
+    pub locator: Arc<ReplicaLocator>,
     /// Clock. Deadlines use its monotonic time.
     pub clock: Arc<dyn Clock>,
     /// Randomness for replica selection and batch ids.
@@ -67,8 +62,8 @@ pub struct CoordinatorServices {
 
 /// Executes client requests against their replicas.
 pub struct Coordinator {
-    /// Local storage engine.
-    pub engine: Engine,
+    /// The local replica.
+    pub replica: LocalReplica,
     /// Cluster metadata.
     pub metadata: Arc<Metadata>,
     /// Clock.
@@ -81,9 +76,11 @@ pub struct Coordinator {
     pub counter_id: Arc<LocalCounterId>,
     pub(super) address: SocketAddr,
     pub(super) locks: PartitionLocks,
-    placements: PlacementProvider,
+    /// Replica placement and liveness.
+    pub locator: Arc<ReplicaLocator>,
     pub(super) late_forwarders: Arc<SlowForwarders>,
-    pub(super) write_queue: WriteWaitQueue,
+    /// Client writes that wait for memtable space.
+    pub write_queue: WriteWaitQueue,
     /// Whether a replicated write has a local commit log record whose write-out is still deferred.
     pub(super) has_deferred: AtomicBool,
     /// Set when the node is leaving the cluster. Clients must send writes to another node.
@@ -105,11 +102,11 @@ impl Coordinator {
         timeouts: Timeouts,
         peers: Option<Peers>,
     ) -> Coordinator {
-        let CoordinatorServices { engine, metadata, clock, random, runtime, .. } = services;
-        let placements = PlacementProvider::new(metadata.host_id());
-        let write_queue = WriteWaitQueue::for_clients(engine.clone(), clock.clone(), runtime);
+        let CoordinatorServices { replica, locator, clock, random, runtime, .. } = services;
+        let metadata = replica.metadata().clone();
+        let write_queue = WriteWaitQueue::for_clients(replica.clone(), clock.clone(), runtime);
         Coordinator {
-            engine,
+            replica,
             metadata,
             clock,
             random,
@@ -119,7 +116,7 @@ impl Coordinator {
             counter_id: services.counter_id,
             address: services.address,
             locks: PartitionLocks::new(),
-            placements,
+            locator,
             late_forwarders: Arc::default(),
             write_queue,
             has_deferred: AtomicBool::new(false),
@@ -136,12 +133,21 @@ impl Coordinator {
     /// Returns the maximum combined size in bytes of one request's mutations.
     #[inline]
     pub fn write_bytes_max(&self) -> usize {
-        self.engine.write_bytes_max()
+        self.replica.engine().write_bytes_max()
     }
 
     /// Returns the peer services, or `None` on a standalone node.
     pub fn peers(&self) -> Option<&Peers> {
         self.peers.as_ref()
+    }
+
+    /// Returns the peer services.
+    ///
+    /// # Errors
+    ///
+    /// Fails on a standalone node.
+    pub fn require_peers(&self) -> Result<&Peers, CoordinatorError> {
+        self.peers().ok_or(CoordinatorError::Standalone)
     }
 
     /// Builds an internode request that expires after `timeout`, or with the client request if that
@@ -155,50 +161,5 @@ impl Coordinator {
     ) -> Request {
         let deadline = context.deadline.min(self.clock.monotonic() + timeout);
         Request { verb, payload, deadline, trace: context.trace_id() }
-    }
-
-    /// Returns the replica placement of a keyspace.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the keyspace has been dropped.
-    pub fn placement(
-        &self,
-        state: &Arc<ClusterState>,
-        keyspace: KeyspaceId,
-    ) -> Result<Arc<Placement>> {
-        let dropped = || Error::invalid("the keyspace no longer exists");
-        self.placements.get(state, keyspace).ok_or_else(dropped)
-    }
-
-    /// Returns whether `host` is this node or a peer that is considered up.
-    pub fn is_member_up(&self, host: &HostId) -> bool {
-        let known_up = |peers: &Peers| peers.liveness.is_up(host);
-        *host == self.metadata.host_id() || self.peers.as_ref().is_some_and(known_up)
-    }
-
-    /// Checks that `is_available` holds for a majority of each range's replicas, and thus for at
-    /// least one member of every quorum.
-    ///
-    /// # Errors
-    ///
-    /// Returns Unavailable with the required and available counts of the first range that fails.
-    pub fn check_majorities(
-        &self,
-        state: &Arc<ClusterState>,
-        keyspace: KeyspaceId,
-        is_available: impl Fn(&HostId) -> bool,
-    ) -> Result<()> {
-        quorums::check_majorities(&*self.placement(state, keyspace)?, is_available)
-    }
-
-    /// Returns whether the member is considered up.
-    pub(super) fn is_up(&self, placement: &Placement, number: NodeNumber) -> bool {
-        placement.node(number).is_some_and(|node| self.is_member_up(&node.host_id))
-    }
-
-    /// Returns the live subset of `numbers`.
-    pub fn alive(&self, placement: &Placement, numbers: &[NodeNumber]) -> Vec<NodeNumber> {
-        numbers.iter().copied().filter(|number| self.is_up(placement, *number)).collect()
     }
 }

@@ -30,7 +30,8 @@ impl Coordinator {
     ) -> Result<ChangeOutcome> {
         let before = self.metadata.state();
         if let Some(keyspace) = before.schema.keyspace(&table.keyspace) {
-            self.check_majorities(&before, keyspace.id, |host| self.is_member_up(host))?;
+            self.locator
+                .check_majorities(&before, keyspace.id, |host| self.locator.is_member_up(host))?;
         }
         let changed = self.metadata.change_with_timeout(self.timeouts.truncate, plan).await;
         let changed = changed.map_err(to_truncate_error)?;
@@ -39,7 +40,7 @@ impl Coordinator {
         };
         let has_applied =
             |host: &HostId| !changed.lagging.contains(host) && !changed.down.contains(host);
-        let mut confirmed = self.check_majorities(&changed.state, keyspace.id, has_applied);
+        let mut confirmed = self.locator.check_majorities(&changed.state, keyspace.id, has_applied);
         if let Some(before) = changed.state.before_transition() {
             // Nodes that have not seen the ownership change still read from the previous replicas.
             let placement = Placement::new(&before, keyspace, &self.metadata.host_id());

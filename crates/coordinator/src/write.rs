@@ -18,11 +18,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType};
 use helenus_platform::runtime::BoxFuture;
+use helenus_replica::{ReplicaError, WriteOrigin};
 use helenus_storage::model::{LogPosition, MutationRef};
-use helenus_storage::{ErrorKind as StorageErrorKind, WriteOutcome};
 use parking_lot::Mutex;
 
-use super::batchlog;
+use super::batchlog::Batchlog;
+use super::error::CoordinatorError;
 use super::hints::Hints;
 use super::locks::PartitionGuard;
 use super::placement::{NodeNumber, Placement, Replicas};
@@ -58,7 +59,7 @@ pub struct WriteOptions {
     /// Creation time in microseconds since the Unix epoch, or `None` for now. Hints inherit it.
     pub created_micros: Option<i64>,
     /// Whether the caller batches I/O at the end of its connection turn. It must then call
-    /// `Engine::submit_deferred_writes` for a local write, or [`Coordinator::end_turn`] otherwise. Valid only
+    /// `LocalReplica::submit` for a local write, or [`Coordinator::end_turn`] otherwise. Valid only
     /// for blind writes.
     pub deferred: bool,
 }
@@ -344,7 +345,25 @@ impl Coordinator {
         self.write_to_replicas(context, records, write_epoch, options)
     }
 
-    /// Writes a multi-partition logged batch.
+    /// Returns this node's interface to the batchlog.
+    ///
+    /// # Errors
+    ///
+    /// Fails on a standalone node.
+    pub fn batchlog(&self) -> std::result::Result<Batchlog<'_>, CoordinatorError> {
+        let Peers { internode, liveness, .. } = self.require_peers()?;
+        Ok(Batchlog {
+            replica: &self.replica,
+            write_queue: &self.write_queue,
+            internode,
+            liveness: &**liveness,
+            clock: &*self.clock,
+            random: &*self.random,
+            timeout: self.timeouts.write,
+        })
+    }
+
+    /// Writes a multi-partition logged batch. Holds `locks` until the local mutations are applied.
     fn write_logged(
         self: &Arc<Self>,
         context: &RequestContext,
@@ -353,8 +372,32 @@ impl Coordinator {
         options: WriteOptions,
         locks: Option<PartitionGuard>,
     ) -> impl Future<Output = Result<Option<LogPosition>>> + Send + use<> {
-        let records = records.iter().map(|record| Bytes::copy_from_slice(record)).collect();
-        batchlog::write(self.clone(), context.clone(), records, write_epoch, options, locks)
+        let records: Vec<Bytes> = records.iter().map(|r| Bytes::copy_from_slice(r)).collect();
+        let (coordinator, context) = (self.clone(), context.clone());
+        async move {
+            let (batchlog, state) = (coordinator.batchlog()?, coordinator.metadata.state());
+            let records: Vec<&[u8]> = records.iter().map(|record| &**record).collect();
+            let WriteOptions { consistency, kind, .. } = options;
+            // Check availability first: a batch rejected as unavailable must never be replayed.
+            let progress = coordinator.check_replicas(&state, &records, consistency)?;
+            let logged =
+                batchlog.store(&context, &state, &records, write_epoch, consistency).await?;
+            let write = || coordinator.write_to_replicas(&context, &records, write_epoch, options);
+            let written = coordinator.await_memtable_space(&records, kind, write).await;
+            drop(locks);
+            // The batchlog replicas replay the batch regardless of any failure from here on.
+            let position = match written.map_err(|error| to_indeterminate(error, kind, progress))? {
+                WriteStart::Local(position) => Some(position),
+                WriteStart::Pending(write) => write.outcome().await?,
+            };
+            if let Some(position) = position {
+                // Wait for the commit log before removing the entry: losing the local part to a
+                // power failure would leave the batch partially applied.
+                coordinator.replica.wait_until_logged(position).await?;
+            }
+            batchlog.remove(logged);
+            Ok(position)
+        }
     }
 
     /// Returns whether the ring is unchanged since `state`. Otherwise a new replica may have
@@ -373,7 +416,7 @@ impl Coordinator {
     ) -> Result<bool> {
         for record in records {
             let mutation = MutationRef::parse(record)?;
-            let placement = self.placement(state, mutation.keyspace())?;
+            let placement = self.locator.placement(state, mutation.keyspace())?;
             if !placement.is_sole_replica(mutation.key().token)
                 || placement.block_for(consistency).total() > 1
             {
@@ -383,7 +426,7 @@ impl Coordinator {
         Ok(true)
     }
 
-    pub(super) fn write_to_replicas(
+    fn write_to_replicas(
         self: &Arc<Self>,
         context: &RequestContext,
         records: &[&[u8]],
@@ -424,12 +467,7 @@ impl Coordinator {
             });
             replica_sets.push(replicas);
         }
-        let Some(peers) = self.peers() else {
-            return Err(Error::server(
-                "this write needs other nodes, but the node was opened without a network: \
-                 serve its data directory with `helenus serve`",
-            ));
-        };
+        let peers = self.require_peers()?;
         // Write locally first, so that full memtables reject the write before any replica has it.
         let position = match local_records.as_slice() {
             [] => None,
@@ -485,12 +523,13 @@ impl Coordinator {
         records: &[&[u8]],
         write_epoch: u64,
         deferred: bool,
-    ) -> helenus_storage::Result<LogPosition> {
+    ) -> std::result::Result<LogPosition, ReplicaError> {
         context.trace_event(|| {
             let bytes: usize = records.iter().map(|record| record.len()).sum();
             format!("Appending to commitlog: {} mutations, {bytes} bytes", records.len())
         });
-        let position = log_position(self.engine.write_as_of(records, write_epoch, deferred)?)?;
+        let position =
+            self.replica.apply(records, write_epoch, WriteOrigin::Coordinator { deferred })?;
         context.trace_event(|| format!("Added to memtable at log position {}", position.0));
         Ok(position)
     }
@@ -501,7 +540,7 @@ impl Coordinator {
         records: &[&[u8]],
         write_epoch: u64,
         options: WriteOptions,
-    ) -> helenus_storage::Result<LogPosition> {
+    ) -> std::result::Result<LogPosition, ReplicaError> {
         let result = self.append(context, records, write_epoch, options.deferred)?;
         if options.deferred {
             self.has_deferred.store(true, Ordering::SeqCst);
@@ -519,7 +558,7 @@ impl Coordinator {
             && self.has_deferred.swap(false, Ordering::SeqCst)
         {
             // Write out all deferred records, including those of other turns.
-            self.engine.submit_deferred_writes(LogPosition(u64::MAX));
+            self.replica.submit(LogPosition(u64::MAX));
         }
     }
 
@@ -605,25 +644,10 @@ impl Coordinator {
         }
     }
 
-    /// Returns whether clients with requests in flight should be throttled.
-    pub fn needs_backpressure(&self) -> bool {
-        self.write_queue.is_congested()
-    }
-
-    /// Returns the bytes of client writes waiting for memtable space.
-    pub fn waiting_bytes(&self) -> usize {
-        self.write_queue.bytes()
-    }
-
-    /// Returns the limit on waiting bytes, above which writes are rejected.
-    pub fn waiting_bytes_max(&self) -> usize {
-        self.write_queue.bytes_max()
-    }
-
     /// Writes once memtable space is available, holding `locks` until the local mutations are
     /// applied.
     #[cold]
-    pub(super) fn write_with_backpressure(
+    fn write_with_backpressure(
         self: &Arc<Self>,
         context: &RequestContext,
         records: &[&[u8]],
@@ -650,7 +674,7 @@ impl Coordinator {
     }
 
     /// Retries `write` until memtable space is available or the write timeout expires.
-    pub(crate) async fn await_memtable_space<T>(
+    async fn await_memtable_space<T>(
         &self,
         records: &[&[u8]],
         kind: WriteType,
@@ -700,12 +724,12 @@ pub(super) fn indeterminate_error(
 /// If the disk is full and the remote replicas suffice, this node is marked as a failed replica, so
 /// clients need not switch coordinators.
 fn try_skip_local_replica(
-    error: &helenus_storage::Error,
+    error: &ReplicaError,
     kind: WriteType,
     parts: &mut [MutationState],
 ) -> bool {
     // A counter leader must store its own shard.
-    let is_skippable = error.kind() == StorageErrorKind::DiskFull && kind != WriteType::Counter;
+    let is_skippable = error.is_disk_full() && kind != WriteType::Counter;
     let has_enough_replicas =
         |part: &MutationState| part.placement.is_satisfied(&part.block_for, &part.waiting);
     if !is_skippable || !parts.iter().all(has_enough_replicas) {
@@ -713,17 +737,6 @@ fn try_skip_local_replica(
     }
     parts.iter_mut().for_each(MutationState::mark_local_failed);
     true
-}
-
-/// Returns the commit log position that the response must wait for.
-fn log_position(write: WriteOutcome) -> helenus_storage::Result<LogPosition> {
-    match write {
-        WriteOutcome::Done { position, .. } => Ok(position),
-        WriteOutcome::Full => Err(helenus_storage::Error::new(
-            StorageErrorKind::Full,
-            "memtable space is exhausted until a flush completes; try again later",
-        )),
-    }
 }
 
 #[cfg(test)]

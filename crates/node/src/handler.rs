@@ -228,7 +228,7 @@ impl Handler for RequestHandler {
 
     fn is_backlogged(&self) -> bool {
         self.workers().is_backlogged(WORKER_BACKLOG_MAX)
-            || self.services().coordinator.needs_backpressure()
+            || self.services().coordinator.write_queue.is_congested()
     }
 
     fn failure(&self) -> Option<ErrorBody> {
@@ -412,7 +412,7 @@ impl RequestHandler {
     }
 
     fn engine(&self) -> &Engine {
-        &self.shared.services.coordinator.engine
+        self.shared.services.coordinator.replica.engine()
     }
 
     fn metadata(&self) -> &Metadata {

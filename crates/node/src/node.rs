@@ -12,11 +12,12 @@ use helenus_cluster::raft::RaftTimeouts;
 use helenus_cluster::transport::Liveness;
 use helenus_common::config::Config;
 use helenus_coordinator::hints::Hints;
-use helenus_coordinator::{Coordinator, CoordinatorServices, Timestamps};
+use helenus_coordinator::{Coordinator, CoordinatorServices, ReplicaLocator, Timestamps};
 use helenus_internode::Internode;
 use helenus_platform::net::Network;
 use helenus_platform::runtime::BoxFuture;
 use helenus_query::{Guardrails, Services};
+use helenus_replica::LocalReplica;
 use helenus_storage::Engine;
 use helenus_telemetry::{Registry, TableLatencies, Traces};
 use helenus_transport::{Clients, EventHub, ServerMetrics};
@@ -167,9 +168,11 @@ impl Node {
             Arc::new(Membership::new(store.metadata.clone(), addresses, messaging, tasks.clone()));
         let gossip = membership.gossip().map(|gossip| gossip.reader());
 
+        let traces = Arc::new(Traces::new(platform.clock.clone()));
+        let liveness = membership.gossip().map(|gossip| gossip.liveness());
         let local = CoordinatorServices {
-            engine: store.engine.clone(),
-            metadata: store.metadata.clone(),
+            replica: LocalReplica::new(store.engine.clone(), store.metadata.clone()),
+            locator: ReplicaLocator::new(store.metadata.host_id(), liveness),
             clock: platform.clock.clone(),
             random: platform.random.clone(),
             runtime: platform.runtime.clone(),
@@ -181,8 +184,9 @@ impl Node {
         let (coordinator, replication) = match membership.messaging() {
             None => (Arc::new(Coordinator::new(local, config.timeouts, None)), None),
             Some(messaging) => {
-                let replication =
-                    Replication::new(&platform, &config, &store, messaging, &registry, local)?;
+                let replication = Replication::new(
+                    &platform, &config, &store, messaging, &registry, local, &traces,
+                )?;
                 (replication.coordinator.clone(), Some(Arc::new(replication)))
             }
         };
@@ -191,7 +195,7 @@ impl Node {
             statements: Arc::new(StatementCache::new(config.prepared_statements_bytes)),
             running: Arc::default(),
             rejections: Arc::default(),
-            traces: Arc::new(Traces::new(platform.clock.clone())),
+            traces,
         };
         let (clients, latencies) = (Clients::new(), Arc::<TableLatencies>::default());
         let virtual_tables = NodeVirtualTables {

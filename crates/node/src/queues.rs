@@ -27,8 +27,8 @@ pub(crate) fn queue_usage(
 ) -> Vec<QueueUsage> {
     let mut queues = vec![QueueUsage {
         name: "client write bytes waiting for memory",
-        size: coordinator.waiting_bytes(),
-        limit: coordinator.waiting_bytes_max(),
+        size: coordinator.write_queue.bytes(),
+        limit: coordinator.write_queue.bytes_max(),
     }];
     let pools = workers.stats();
     queues.extend(pools.map(|(pool_name, pool)| QueueUsage {

@@ -1,11 +1,14 @@
-//! Reads a query trace from the node that coordinated the traced request.
+//! Collects a query trace from the nodes that recorded it.
 //!
-//! A trace is stored only on its coordinator, and its session id ends with the last bytes of that
-//! node's host id. docs/format/internode.md specifies the payloads of [`Verb::TraceRead`].
+//! A session is stored on its coordinator, and its id ends with the last bytes of that node's host
+//! id. Every node stores its own events. docs/format/internode.md specifies the payloads of
+//! [`Verb::TraceRead`].
 #![cfg_attr(not(test), deny(clippy::indexing_slicing))]
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use bytes::Bytes;
 use cql_lite::types::frames::put_framed;
 use cql_lite::types::functions::time::timeuuid_at;
 use cql_lite::types::text::print_uuid;
@@ -25,8 +28,10 @@ use helenus_schema::{Schema, Table};
 
 const VERSION: u8 = 1;
 const KEYSPACE: &str = "system_traces";
-/// Limit on the remote rows of one query. The events of one trace take under 150 KiB.
+/// Limit on the remote rows of one query. One node's events of a trace take under 150 KiB.
 const FETCHED_BYTES_MAX: usize = 4 << 20;
+/// Wait for a replica's events. Drivers allow about two seconds for fetching a whole trace.
+const REPLICA_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns a version 1 UUID that identifies `host_id` as the trace's coordinator.
 pub(super) fn session_id(ticks: i64, random: [u8; 16], host_id: HostId) -> [u8; 16] {
@@ -34,9 +39,10 @@ pub(super) fn session_id(ticks: i64, random: [u8; 16], host_id: HostId) -> [u8; 
     timeuuid_at(ticks, [a, b, c, d, e, f, g, h])
 }
 
-/// Fetches the rows of the sessions in `keys` from their coordinators.
+/// Fetches the rows of the sessions in `keys` from peers.
 ///
-/// Returns `None` if `table` holds no traces or no peer coordinated any of the sessions.
+/// The result fails if a session's coordinator does not respond. The events of any other peer that
+/// does not respond are omitted. Returns `None` if no peer can have rows.
 pub(super) fn fetch(
     metadata: &Metadata,
     coordinator: &Coordinator,
@@ -45,47 +51,68 @@ pub(super) fn fetch(
 ) -> Option<RemoteRows> {
     let peers = coordinator.peers().filter(|_| table.keyspace == KEYSPACE)?.clone();
     let (state, local) = (metadata.state(), metadata.host_id());
-    let mut sessions = Vec::new();
-    for id in keys.iter().filter_map(|key| <[u8; 16]>::try_from(&*key.key).ok()) {
-        // Several host ids may share a suffix, so query every match.
-        let matches = state.members.active().filter(|member| {
-            member.host_id != local && member.host_id.0.last_chunk::<4>() == id.last_chunk()
-        });
-        sessions.extend(matches.map(|member| (id, Arc::clone(member))));
-    }
-    if sessions.is_empty() {
+    let ids: Vec<[u8; 16]> = keys.iter().filter_map(|key| (*key.key).try_into().ok()).collect();
+    // Several host ids may share a suffix, so every match counts as the coordinator.
+    let coordinates = |host: HostId, id: &[u8; 16]| host.0.last_chunk::<4>() == id.last_chunk();
+    let has_events = table.name == "events";
+    let has_rows = move |host, id: &[u8; 16]| has_events || coordinates(host, id);
+    let mut members: Vec<_> = state.members.active().cloned().collect();
+    members.retain(|m| m.host_id != local && ids.iter().any(|id| has_rows(m.host_id, id)));
+    if members.is_empty() {
         return None;
     }
     let deadline = peers.internode.deadline(coordinator.timeouts().read);
     let table = Arc::clone(table);
     Some(Box::pin(async move {
-        let (mut rows, mut fetched_bytes) = (Vec::new(), 0);
-        for (id, member) in sessions {
-            let address = member.internode_address;
-            let unavailable = |cause: &dyn std::fmt::Display| {
-                let (id, consistency) = (print_uuid(&id), Consistency::One);
-                Error::new(
-                    ErrorKind::Unavailable { consistency, required: 1, alive: 0 },
-                    format!("cannot read trace {id} from its coordinator {address}: {cause}"),
-                )
-            };
-            if !peers.liveness.is_up(&member.host_id) {
-                return Err(unavailable(&"the node is down"));
+        let (mut rows, mut fetched_bytes, mut failed) = (Vec::new(), 0, Vec::new());
+        for id in ids {
+            let payload = Bytes::from([[VERSION].as_slice(), &id, table.name.as_bytes()].concat());
+            let mut requests = Vec::new();
+            for member in members.iter().filter(|member| has_rows(member.host_id, &id)) {
+                let (host, address) = (member.host_id, member.internode_address);
+                let deadline = match coordinates(host, &id) {
+                    true => deadline,
+                    false if failed.contains(&host) => continue,
+                    false => deadline.min(peers.internode.deadline(REPLICA_TIMEOUT)),
+                };
+                let (verb, payload) = (Verb::TraceRead, payload.clone());
+                let request = Request { verb, payload, deadline, trace: None };
+                let target = Target { address, host_id: Some(host) };
+                let is_up = peers.liveness.is_up(&host);
+                let response = is_up.then(|| peers.internode.request(&target, request));
+                requests.push((host, address, response));
             }
-            let payload = [[VERSION].as_slice(), &id, table.name.as_bytes()].concat().into();
-            let request = Request { verb: Verb::TraceRead, payload, deadline, trace: None };
-            let target = Target { address, host_id: Some(member.host_id) };
-            let response = peers.internode.request(&target, request).await;
-            let response = response.map_err(|error| unavailable(&error))?;
-            fetched_bytes += response.len();
-            if fetched_bytes > FETCHED_BYTES_MAX {
-                return Err(Error::invalid(format!(
-                    "the requested traces exceed {FETCHED_BYTES_MAX} bytes: select fewer sessions"
-                )));
+            for (host, address, response) in requests {
+                let response = match response {
+                    Some(response) => response.await.map_err(|error| error.to_string()),
+                    None => Err("the node is down".to_owned()),
+                };
+                let response = match response {
+                    Ok(response) => response,
+                    Err(cause) if coordinates(host, &id) => {
+                        let (id, consistency) = (print_uuid(&id), Consistency::One);
+                        return Err(Error::new(
+                            ErrorKind::Unavailable { consistency, required: 1, alive: 0 },
+                            format!(
+                                "cannot read trace {id} from its coordinator {address}: {cause}"
+                            ),
+                        ));
+                    }
+                    Err(_) => {
+                        failed.push(host);
+                        continue;
+                    }
+                };
+                fetched_bytes += response.len();
+                if fetched_bytes > FETCHED_BYTES_MAX {
+                    return Err(Error::invalid(format!(
+                        "the requested traces exceed {FETCHED_BYTES_MAX} bytes: select fewer sessions"
+                    )));
+                }
+                rows.extend(decode_rows(&response, table.columns().count()).map_err(|error| {
+                    Error::server(format!("malformed trace response from {address}: {error}"))
+                })?);
             }
-            rows.extend(decode_rows(&response, table.columns().count()).map_err(|error| {
-                Error::server(format!("malformed trace response from {address}: {error}"))
-            })?);
         }
         Ok(rows)
     }))

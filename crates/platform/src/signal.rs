@@ -126,6 +126,18 @@ impl Signal {
     }
 }
 
+/// Returns a future that completes once any of `signals` is notified after this call. Call it
+/// before checking the guarded state.
+pub fn any_notified<const N: usize>(
+    signals: [&Signal; N],
+) -> impl Future<Output = ()> + Unpin + use<'_, N> {
+    let mut waits = signals.map(|signal| signal.wait_past(signal.epoch()));
+    std::future::poll_fn(move |context| {
+        let is_notified = waits.iter_mut().any(|wait| Pin::new(wait).poll(context).is_ready());
+        if is_notified { Poll::Ready(()) } else { Poll::Pending }
+    })
+}
+
 /// The future returned by [`Signal::wait_past`]. Dropping it unregisters the waiter.
 #[derive(Debug)]
 pub struct WaitPast<'a> {

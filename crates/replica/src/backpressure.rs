@@ -6,9 +6,9 @@ use std::time::Duration;
 use helenus_platform::clock::Clock;
 use helenus_platform::memory::MemoryPool;
 use helenus_platform::runtime::Runtime;
-use helenus_storage::Engine;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+use crate::local::LocalReplica;
+
 /// Minimum size charged for a waiting write.
 const WRITE_BYTES_MIN: usize = 4 << 10;
 /// Byte limits for waiting writes from clients and from peers. The peer limit is low because a
@@ -18,7 +18,7 @@ const PEERS_BYTES_MAX: usize = 2 << 20;
 
 /// A byte-limited set of writes waiting for memtable space.
 pub struct WriteWaitQueue {
-    engine: Engine,
+    replica: LocalReplica,
     clock: Arc<dyn Clock>,
     runtime: Arc<dyn Runtime>,
     memory: Arc<MemoryPool>,
@@ -27,20 +27,20 @@ pub struct WriteWaitQueue {
 impl WriteWaitQueue {
     /// Creates the queue for client writes.
     pub fn for_clients(
-        engine: Engine,
+        replica: LocalReplica,
         clock: Arc<dyn Clock>,
         runtime: Arc<dyn Runtime>,
     ) -> WriteWaitQueue {
-        WriteWaitQueue { engine, clock, runtime, memory: MemoryPool::new(CLIENTS_BYTES_MAX) }
+        WriteWaitQueue { replica, clock, runtime, memory: MemoryPool::new(CLIENTS_BYTES_MAX) }
     }
 
     /// Creates the queue for writes from remote coordinators.
-    pub fn for_peers(
-        engine: Engine,
+    pub(crate) fn for_peers(
+        replica: LocalReplica,
         clock: Arc<dyn Clock>,
         runtime: Arc<dyn Runtime>,
     ) -> WriteWaitQueue {
-        WriteWaitQueue { engine, clock, runtime, memory: MemoryPool::new(PEERS_BYTES_MAX) }
+        WriteWaitQueue { replica, clock, runtime, memory: MemoryPool::new(PEERS_BYTES_MAX) }
     }
 
     /// Returns the bytes of waiting writes.
@@ -70,6 +70,7 @@ impl WriteWaitQueue {
         let is_expired = || self.clock.monotonic() >= deadline;
         let mut permit = None;
         loop {
+            let mut space_freed = self.replica.space_freed();
             let rejection = match write() {
                 Err(error) if is_full(&error) && !is_expired() => error,
                 result => return result,
@@ -80,9 +81,14 @@ impl WriteWaitQueue {
             if permit.is_none() {
                 return Err(rejection);
             }
-            self.runtime.sleep(POLL_INTERVAL).await;
-            while self.engine.is_memory_full() && !is_expired() {
-                self.runtime.sleep(POLL_INTERVAL).await;
+            // A retry replans and encodes the write, so skip it while it is certain to fail.
+            loop {
+                let remaining = deadline.saturating_sub(self.clock.monotonic());
+                self.runtime.timeout(remaining, space_freed).await;
+                space_freed = self.replica.space_freed();
+                if !self.replica.engine().is_memory_full() || is_expired() {
+                    break;
+                }
             }
         }
     }

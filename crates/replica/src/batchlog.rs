@@ -14,16 +14,16 @@
 use helenus_cluster::members::MemberState;
 use helenus_cluster::state::ClusterState;
 use helenus_common::HostId;
-use helenus_common::error::{Error, Result};
 use helenus_platform::codec::{Put, Reader};
 use helenus_platform::murmur3;
 use helenus_storage::model::{
-    Cell, ColumnId, Deletion, Entry, KeyspaceId, Liveness, MutationBuilder, MutationRef,
-    PartitionBound, PartitionKey, PartitionKeyRef, RowBuilder, RowRef, TableId, Token,
+    Cell, ColumnId, Deletion, Entry, KeyspaceId, Liveness, LogPosition, MutationBuilder,
+    MutationRef, PartitionBound, PartitionKey, PartitionKeyRef, RowBuilder, RowRef, TableId, Token,
 };
-use helenus_storage::{
-    Cursor, Engine, Flow, Partitions, ReadCommand, ReadStatus, Sink, TableOptions, WriteOutcome,
-};
+use helenus_storage::{Cursor, Flow, Partitions, ReadCommand, ReadStatus, Sink, TableOptions};
+
+use crate::error::ReplicaError;
+use crate::local::{LocalReplica, WriteOrigin};
 
 /// Id of the batchlog table. The schema never allocates it.
 pub const TABLE: TableId = TableId(u32::MAX - 1);
@@ -32,8 +32,10 @@ pub const KEYSPACE: KeyspaceId = KeyspaceId(u32::MAX - 1);
 const COLUMN: ColumnId = ColumnId(1);
 const VERSION: u8 = 2;
 const ID_BYTES: usize = 16;
-/// Maximum number of batches per replay pass.
-const REPLAY_BATCHES_MAX: usize = 128;
+/// Write epoch of batchlog updates. The table is never truncated.
+const WRITE_EPOCH: u64 = u64::MAX;
+/// Maximum number of batches per scan.
+const SCAN_BATCHES_MAX: usize = 128;
 
 /// Returns the ids and options with which the engine opens the batchlog table.
 pub fn engine_table() -> (TableId, KeyspaceId, TableOptions) {
@@ -68,7 +70,7 @@ pub fn encode(created_micros: i64, write_epoch: u64, records: &[&[u8]]) -> Vec<u
 }
 
 /// Decodes a batchlog entry.
-pub fn decode(value: &[u8]) -> Result<Batch<'_>> {
+pub fn decode(value: &[u8]) -> Result<Batch<'_>, ReplicaError> {
     let read = || {
         let mut reader = Reader::new(value);
         let bad_version = reader.error("batchlog entry version 2");
@@ -83,52 +85,61 @@ pub fn decode(value: &[u8]) -> Result<Batch<'_>> {
         }
         Ok(Batch { created_micros, write_epoch, records })
     };
-    read().map_err(|error| Error::server(format!("malformed batchlog entry: {error}")))
+    read().map_err(|error| ReplicaError::malformed("batchlog entry", error))
 }
 
-/// Stores the batch in a `BatchStore` payload.
+/// Stores the batch in a `BatchStore` payload. The commit log write is deferred.
 ///
 /// # Errors
 ///
 /// Fails if the payload is malformed or the engine rejects the write.
-pub fn store(engine: &Engine, payload: &[u8]) -> Result<WriteOutcome> {
-    let split = payload.split_at_checked(ID_BYTES);
-    let (id, value) =
-        split.ok_or_else(|| Error::server("batchlog message has no valid batch id"))?;
+pub fn store(replica: &LocalReplica, payload: &[u8]) -> Result<LogPosition, ReplicaError> {
+    let (id, value) = payload.split_at_checked(ID_BYTES).ok_or_else(invalid_id)?;
     let Batch { created_micros, records, .. } = decode(value)?;
-    for record in records {
-        MutationRef::parse(record)?.validate()?;
-    }
-    let mut row = RowBuilder::new();
-    row.liveness(Liveness::new(created_micros)).cell(Cell::live(COLUMN, created_micros, value));
-    let mut mutation = MutationBuilder::new(KEYSPACE, partition_key(id));
-    mutation.table(TABLE).static_row(&row.finish()?)?;
-    Ok(engine.write_deferred(&[&mutation.finish()?])?)
+    let build = || {
+        for record in records {
+            MutationRef::parse(record)?.validate()?;
+        }
+        let mut row = RowBuilder::new();
+        row.liveness(Liveness::new(created_micros)).cell(Cell::live(COLUMN, created_micros, value));
+        let mut mutation = MutationBuilder::new(KEYSPACE, partition_key(id));
+        mutation.table(TABLE).static_row(&row.finish()?)?;
+        mutation.finish()
+    };
+    let mutation = build().map_err(ReplicaError::Write)?;
+    replica.apply(&[&mutation], WRITE_EPOCH, WriteOrigin::Batchlog { deferred: true })
+}
+
+fn invalid_id() -> ReplicaError {
+    ReplicaError::malformed("batchlog message", "invalid batch id")
 }
 
 /// Removes a batch from the batchlog.
 ///
 /// # Errors
 ///
-/// Fails if `id` is malformed or the engine rejects the write.
-pub fn remove(engine: &Engine, id: &[u8], now_micros: i64) -> Result<()> {
+/// Fails if `id` is malformed or the engine rejects the write. The batch is then replayed, which is
+/// idempotent.
+pub fn remove(replica: &LocalReplica, id: &[u8], now_micros: i64) -> Result<(), ReplicaError> {
     if id.len() != ID_BYTES {
-        return Err(Error::server("batchlog message has no valid batch id"));
+        return Err(invalid_id());
     }
     let mut mutation = MutationBuilder::new(KEYSPACE, partition_key(id));
     // Use a maximal timestamp so that the deletion wins regardless of clock skew.
     let deletion = Deletion::new(i64::MAX - 1, now_micros.div_euclid(1_000_000).max(0));
     mutation.table(TABLE).partition_deletion(deletion);
-    // If the memtables are full the entry stays and is replayed, which is idempotent.
-    let _ = engine.write(&[&mutation.finish()?])?;
-    Ok(())
+    let mutation = mutation.finish().map_err(ReplicaError::Write)?;
+    replica.apply(&[&mutation], WRITE_EPOCH, WriteOrigin::Batchlog { deferred: false }).map(drop)
 }
+
+/// The id and encoded entry of a batch.
+pub type StoredBatch = (Vec<u8>, Vec<u8>);
 
 /// Collects batches created before a cutoff, so that in-flight batches do not crowd out abandoned
 /// ones.
 struct BatchCollector {
     before_micros: i64,
-    batches: Vec<(Vec<u8>, Vec<u8>)>,
+    batches: Vec<StoredBatch>,
 }
 
 impl Sink for BatchCollector {
@@ -145,7 +156,7 @@ impl Sink for BatchCollector {
         if let Some(value) = cells.last().filter(is_old) {
             self.batches.push((key.key.to_vec(), value));
         }
-        if self.batches.len() >= REPLAY_BATCHES_MAX { Flow::Stop } else { Flow::Continue }
+        if self.batches.len() >= SCAN_BATCHES_MAX { Flow::Stop } else { Flow::Continue }
     }
 
     fn row(&mut self, _: &[u8], _: RowRef<'_>) -> Flow {
@@ -166,18 +177,23 @@ pub fn is_closed(state: &ClusterState, host: &HostId) -> bool {
     }
 }
 
-/// Returns up to `REPLAY_BATCHES_MAX` batches created before `before_micros`.
+/// Returns up to 128 batches created before `before_micros`. Blocks on disk I/O.
+///
+/// # Errors
+///
+/// Fails if the table cannot be read.
 pub fn stored_batches(
-    engine: &Engine,
-    now: i64,
+    replica: &LocalReplica,
+    now_micros: i64,
     before_micros: i64,
-) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
+) -> Result<Vec<StoredBatch>, ReplicaError> {
     let all = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
-    let command = ReadCommand::new(TABLE, all, now.div_euclid(1_000_000));
+    let command = ReadCommand::new(TABLE, all, now_micros.div_euclid(1_000_000));
     let mut collector = BatchCollector { before_micros, batches: Vec::new() };
-    match engine.read_blocking(&command, &mut Cursor::new(&command), &mut collector)? {
+    let (engine, mut cursor) = (replica.engine(), Cursor::new(&command));
+    match engine.read_blocking(&command, &mut cursor, &mut collector).map_err(ReplicaError::Read)? {
         ReadStatus::Done | ReadStatus::Stopped => Ok(collector.batches),
-        outcome => Err(Error::server(format!("batchlog scan ended unexpectedly: {outcome:?}"))),
+        status => Err(ReplicaError::malformed("batchlog", format!("scan ended with {status:?}"))),
     }
 }
 
@@ -185,11 +201,6 @@ pub fn stored_batches(
 mod tests {
     use super::*;
     use helenus_cluster::change::ProposalId;
-    use helenus_platform::clock::ManualClock;
-    use helenus_platform::disk::MemoryDisk;
-    use helenus_platform::random::SeededRandom;
-    use helenus_storage::Options;
-    use std::sync::Arc;
 
     #[test]
     fn leaving_node_accepts_batches_until_transfer_completes() {
@@ -214,22 +225,13 @@ mod tests {
         assert!(!is_closed(&received(leaving.ring_epoch - 1), &host));
     }
 
-    fn batches(engine: &Engine, before: i64) -> Vec<(Vec<u8>, Vec<u8>)> {
-        let all = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
-        let command = ReadCommand::new(TABLE, all, 5);
-        let mut collector = BatchCollector { before_micros: before, batches: Vec::new() };
-        let _ = engine.read_blocking(&command, &mut Cursor::new(&command), &mut collector).unwrap();
-        collector.batches
+    fn batches(replica: &LocalReplica, before: i64) -> Vec<StoredBatch> {
+        stored_batches(replica, 5_000_000, before).unwrap()
     }
 
     #[test]
     fn batch_is_stored_until_removed_and_malformed_payloads_are_rejected() {
-        let (disk, clock) =
-            (Arc::new(MemoryDisk::default()), Arc::new(ManualClock::new(5_000_000)));
-        let random = Arc::new(SeededRandom::new(1));
-        let table = engine_table();
-        let options = Options::new("/engine");
-        let engine = Engine::open(options, disk, clock, random, &[table]).unwrap();
+        let replica = crate::tests::Fixture::new(&[engine_table()]).replica;
         let mut row = RowBuilder::new();
         row.liveness(Liveness::new(7));
         let mut mutation = MutationBuilder::new(KeyspaceId(3), partition_key(b"key"));
@@ -237,18 +239,18 @@ mod tests {
         let record = mutation.finish().unwrap();
         let value = encode(5_000_000, 12, &[&record, &record]);
         let payload = [&[9; ID_BYTES][..], &value].concat();
-        assert!(matches!(store(&engine, &payload).unwrap(), WriteOutcome::Done { .. }));
-        assert!(batches(&engine, 5_000_000).is_empty(), "batch is still in flight");
-        let stored = batches(&engine, 5_000_001);
+        store(&replica, &payload).unwrap();
+        assert!(batches(&replica, 5_000_000).is_empty(), "batch is still in flight");
+        let stored = batches(&replica, 5_000_001);
         assert_eq!(stored, [(vec![9; ID_BYTES], value)]);
         let records = vec![&record[..], &record[..]];
         let batch = Batch { created_micros: 5_000_000, write_epoch: 12, records };
         assert_eq!(decode(&stored[0].1).unwrap(), batch);
         for end in [0, 10, 20, payload.len() - 1] {
-            assert!(store(&engine, &payload[..end]).is_err(), "truncated at {end}");
+            assert!(store(&replica, &payload[..end]).is_err(), "truncated at {end}");
         }
-        remove(&engine, &[9; ID_BYTES], 6_000_000).unwrap();
-        assert!(batches(&engine, i64::MAX).is_empty());
-        assert!(remove(&engine, b"no id", 6_000_000).is_err());
+        remove(&replica, &[9; ID_BYTES], 6_000_000).unwrap();
+        assert!(batches(&replica, i64::MAX).is_empty());
+        assert!(remove(&replica, b"no id", 6_000_000).is_err());
     }
 }

@@ -34,9 +34,9 @@ pub const TRUNCATED: u16 = Failure::FIRST_VERB_CODE + 9;
 /// Address of a failed replica and its native protocol failure reason.
 pub type ReplicaFailure = (SocketAddr, u16);
 
-/// Maps a replica failure to a native protocol failure reason.
-pub fn reason(failure: &Failure) -> u16 {
-    match failure.code {
+/// Maps a failure code to a native protocol failure reason.
+pub fn reason(code: u16) -> u16 {
+    match code {
         TOMBSTONES => failure_reason::READ_TOO_MANY_TOMBSTONES,
         UNKNOWN_TABLE => failure_reason::INCOMPATIBLE_SCHEMA,
         _ => failure_reason::UNKNOWN,

@@ -1,16 +1,24 @@
 //! The replica role of a node: applies mutations to the local storage engine and serves reads from
 //! it.
+//!
+//! [`LocalReplica`] is the only way to a node's data. Every mutation goes through
+//! [`LocalReplica::apply`], whose [`WriteOrigin`] selects the checks. [`ReplicaVerbHandler`] serves
+//! the requests of remote coordinators on top of it.
 
 mod backpressure;
 pub mod batchlog;
+mod error;
 pub mod failure;
+mod local;
 pub mod mutation_message;
-pub mod read;
 pub mod read_message;
+#[cfg(test)]
+mod tests;
+mod verb_handler;
 mod workers;
-pub mod write;
 
 pub use backpressure::WriteWaitQueue;
-pub use read::ReplicaReader;
+pub use error::ReplicaError;
+pub use local::{LocalReplica, WriteOrigin};
+pub use verb_handler::{ReplicaVerbHandler, request_context};
 pub use workers::Workers;
-pub use write::ReplicaWrites;

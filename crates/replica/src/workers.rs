@@ -3,6 +3,7 @@
 use helenus_platform::cpu::yield_cpu;
 use helenus_platform::pool::{BlockingPool, PoolStats};
 use helenus_platform::runtime::Runtime;
+use helenus_storage::ReadStatus;
 
 /// Work units that a request may run on a worker before it is requeued.
 const ROUND_UNITS: u64 = 100_000;
@@ -32,6 +33,11 @@ impl Workers {
     /// Returns the pool for long-running work that starts from data in memory.
     pub fn compute(&self) -> &BlockingPool {
         &self.compute
+    }
+
+    /// Returns the pool that continues a read after `status`.
+    pub fn for_read(&self, status: &ReadStatus) -> &BlockingPool {
+        if matches!(status, ReadStatus::NeedsBlocks(_)) { &self.disk } else { &self.compute }
     }
 
     /// Runs one round of work on the calling thread, yielding the CPU between slices.

@@ -8,7 +8,8 @@ use std::time::Duration;
 use helenus_platform::clock::Clock;
 use parking_lot::Mutex;
 
-/// Maximum number of traces. The oldest is evicted first.
+/// Maximum number of traces kept as a coordinator, and again as a replica. The oldest is evicted
+/// first.
 const SESSIONS_MAX: usize = 512;
 /// Maximum number of events per trace. Later ones are only counted.
 const EVENTS_MAX: usize = 128;
@@ -120,6 +121,8 @@ fn truncated(mut text: String) -> String {
 pub struct Traces {
     clock: Arc<dyn Clock>,
     sessions: Mutex<VecDeque<Arc<Trace>>>,
+    /// This node's events for sessions that peers coordinate.
+    joined: Mutex<VecDeque<Arc<Trace>>>,
 }
 
 impl std::fmt::Debug for Traces {
@@ -131,13 +134,32 @@ impl std::fmt::Debug for Traces {
 impl Traces {
     /// Creates an empty trace store.
     pub fn new(clock: Arc<dyn Clock>) -> Self {
-        Traces { clock, sessions: Mutex::default() }
+        Traces { clock, sessions: Mutex::default(), joined: Mutex::default() }
     }
 
     /// Starts a trace, which is immediately visible to readers.
     pub fn begin(&self, mut start: TraceStart) -> Arc<Trace> {
         let truncate = |(name, value)| (truncated(name), truncated(value));
         start.parameters = start.parameters.into_iter().map(truncate).collect();
+        self.insert(&mut self.sessions.lock(), start)
+    }
+
+    /// Returns the trace that records this node's events for session `id`, on behalf of a request
+    /// from `peer`. Elapsed times count from the session's first request to this node.
+    pub fn join(&self, id: [u8; 16], peer: IpAddr) -> Arc<Trace> {
+        let find = |traces: &VecDeque<Arc<Trace>>| {
+            traces.iter().rev().find(|trace| trace.start.id == id).cloned()
+        };
+        let coordinated = find(&self.sessions.lock());
+        let mut joined = self.joined.lock();
+        coordinated.or_else(|| find(&joined)).unwrap_or_else(|| {
+            let parameters = BTreeMap::new();
+            let start = TraceStart { id, command: "", request: "", parameters, client: peer };
+            self.insert(&mut joined, start)
+        })
+    }
+
+    fn insert(&self, traces: &mut VecDeque<Arc<Trace>>, start: TraceStart) -> Arc<Trace> {
         let trace = Arc::new(Trace {
             start,
             started_at: self.clock.wall_micros(),
@@ -145,15 +167,20 @@ impl Traces {
             clock: self.clock.clone(),
             progress: Mutex::default(),
         });
-        let mut sessions = self.sessions.lock();
-        if sessions.len() >= SESSIONS_MAX {
-            sessions.pop_front();
+        if traces.len() >= SESSIONS_MAX {
+            traces.pop_front();
         }
-        sessions.push_back(trace.clone());
+        traces.push_back(trace.clone());
         trace
     }
 
-    /// Returns all retained traces, oldest first.
+    /// Returns the retained traces of sessions that peers coordinate, oldest first. Only their ids
+    /// and events are meaningful.
+    pub fn joined(&self) -> Vec<Arc<Trace>> {
+        self.joined.lock().iter().cloned().collect()
+    }
+
+    /// Returns the retained traces of sessions that this node coordinates, oldest first.
     pub fn all(&self) -> Vec<Arc<Trace>> {
         let sessions = self.sessions.lock();
         sessions.iter().cloned().collect()
@@ -210,5 +237,14 @@ mod tests {
         trace.finish();
         assert_eq!(trace.events()[0].elapsed, Duration::from_micros(250));
         assert_eq!(trace.duration(), Some(Duration::from_micros(300)));
+    }
+
+    #[test]
+    fn joined_traces_are_reused_bounded_and_not_listed_as_sessions() {
+        let traces = Traces::new(Arc::new(helenus_platform::clock::ManualClock::new(0)));
+        let join = |id: usize| traces.join((id as u128).to_be_bytes(), [10, 0, 0, 1].into());
+        assert!(Arc::ptr_eq(&join(0), &join(0)));
+        (1..=SESSIONS_MAX).for_each(|id| drop(join(id)));
+        assert_eq!((traces.all().len(), traces.joined().len()), (0, SESSIONS_MAX));
     }
 }

@@ -8,17 +8,18 @@
 use std::sync::Arc;
 
 use crate::coverage::is_covered;
+use crate::error::Result;
 use helenus_cluster::change::Change;
 use helenus_cluster::change::ProposalId;
+use helenus_cluster::error::MetadataError;
 use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::metadata::transition_member;
 use helenus_cluster::state::ClusterState;
 use helenus_common::HostId;
-use helenus_common::error::Result;
 
 /// Returns the changes that complete this node's movement or, on the metadata leader, a replication
 /// change. Empty while streaming is outstanding.
-pub(super) fn completion_changes(
+pub(crate) fn completion_changes(
     state: &ClusterState,
     local_change: &HostId,
     is_leader: bool,
@@ -73,7 +74,9 @@ fn member_completion(state: &ClusterState, member: &Member) -> Option<Change> {
 }
 
 fn can_complete(state: &ClusterState, changes: &[Change]) -> Result<bool> {
-    let after = state.with_changes(state.epoch + 1, ProposalId([0; 16]), changes)?;
+    let after = state
+        .with_changes(state.epoch + 1, ProposalId([0; 16]), changes)
+        .map_err(MetadataError::State)?;
     Ok(is_covered(state, &after, |host| state.has_finished_streaming(host)))
 }
 

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use helenus_common::HostId;
 use helenus_storage::model::{KeyspaceId, Token};
 
+use crate::error::{Result, TopologyError};
 use helenus_cluster::state::ClusterState;
-use helenus_common::error::{Error, Result};
 use helenus_coordinator::quorums::{quorum, stale_replicas};
 use helenus_coordinator::{NodeNumber, Placement, ReplicaNode, Replicas, ReplicationFactors};
 use helenus_schema::{Keyspace, KeyspaceKind};
@@ -60,7 +60,7 @@ fn is_replaced(
 /// # Errors
 ///
 /// Fails if too few replicas are up.
-pub(super) fn check_sources(
+pub(crate) fn check_sources(
     placement: &Placement,
     replicas: &Replicas,
     is_up: impl Fn(&HostId) -> bool,
@@ -73,10 +73,7 @@ pub(super) fn check_sources(
         if all == 0 || are_enough(up, all, scope, rest_replaced) {
             return Ok(());
         }
-        Err(Error::server(format!(
-            "cannot stream range: {up} of {all} replicas{location} are up, and a majority is \
-             required"
-        )))
+        Err(TopologyError::TooFewSources { up, all, location: location.to_owned() })
     };
     let owners = placement.resolve_nodes(&replicas.natural);
     check(&owners, Scope::All, "")?;
@@ -99,7 +96,7 @@ pub(super) fn check_sources(
 
 /// Returns whether every replica in `after` is either an up-to-date replica in `before` or has
 /// finished streaming the range.
-pub(super) fn is_covered(
+pub(crate) fn is_covered(
     before: &ClusterState,
     after: &ClusterState,
     has_received: impl Fn(&HostId) -> bool,
@@ -183,7 +180,7 @@ pub fn regained_ranges(
 /// This requires enough of each range's replicas (also in each affected data center, if replication
 /// is per data center) and all live former replicas. An unreachable former replica keeps serving
 /// its own reads at ONE until it reconnects to a peer.
-pub(super) fn is_transition_complete(
+pub(crate) fn is_transition_complete(
     state: &ClusterState,
     has_acknowledged: impl Fn(&HostId) -> bool,
     is_up: impl Fn(&HostId) -> bool,

@@ -2,8 +2,15 @@
 //! require.
 
 mod completion;
+mod context;
 mod coverage;
+mod error;
+mod progress_barrier;
 mod range_movement;
+mod streaming;
+#[cfg(test)]
+mod tests;
 
 pub use coverage::regained_ranges;
-pub use range_movement::{RangeMovementDriver, StreamingProgress, StreamingStats};
+pub use range_movement::RangeMovementDriver;
+pub use streaming::{StreamingProgress, StreamingStats};

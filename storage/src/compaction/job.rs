@@ -250,6 +250,7 @@ impl Drop for CompactionJob {
         compactions.running.retain(|other| !Arc::ptr_eq(other, &self.progress));
         drop(compactions);
         self.shared.compactions.schedule(&self.table);
+        self.shared.memory.progress_signal.notify_all();
     }
 }
 

@@ -79,6 +79,9 @@ impl FlushJob {
                 self.claim.record_failure(error);
             }
         }
+        if matches!(result, Ok(JobStep::Done) | Err(_)) {
+            shared.memory.progress_signal.notify_all();
+        }
         result
     }
 

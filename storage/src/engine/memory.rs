@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
+use helenus_platform::signal::Signal;
+
 use crate::memtable::Memtable;
 use crate::model::{LogPosition, TableId};
 use crate::options::Options;
@@ -13,13 +15,20 @@ pub(crate) struct MemtablePool {
     shards: usize,
     bytes_max: usize,
     bytes: AtomicUsize,
+    /// See [`Engine::progress_signal`](super::Engine::progress_signal).
+    pub(crate) progress_signal: Signal,
 }
 
 impl MemtablePool {
     pub(crate) fn new(options: &Options) -> Arc<MemtablePool> {
         let (shards, bytes_max) =
             (options.memtable_shards, options.memtable_total_bytes_max.max(1));
-        Arc::new(MemtablePool { shards, bytes_max, bytes: AtomicUsize::new(0) })
+        Arc::new(MemtablePool {
+            shards,
+            bytes_max,
+            bytes: AtomicUsize::new(0),
+            progress_signal: Signal::new(),
+        })
     }
 
     /// Creates a memtable for log records from `start` onwards.
@@ -125,6 +134,7 @@ impl MemtableGeneration {
 impl Drop for MemtableGeneration {
     fn drop(&mut self) {
         self.memory.bytes.fetch_sub(*self.accounted.get_mut(), Ordering::Relaxed);
+        self.memory.progress_signal.notify_all();
     }
 }
 

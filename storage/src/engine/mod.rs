@@ -432,7 +432,8 @@ impl Engine {
         self.shared.log.durable()
     }
 
-    /// Returns the signal notified when `acknowledged_position` advances or the engine fails.
+    /// Returns the signal notified when the acknowledged or durable position advances, the commit
+    /// log gains space, or it fails.
     pub fn watermark_signal(&self) -> &Signal {
         self.shared.log.signal()
     }
@@ -596,6 +597,12 @@ impl Engine {
         self.shared.memory.is_full()
     }
 
+    /// Returns the signal notified when memtable space is freed, a flush or compaction ends or
+    /// fails, or the engine closes.
+    pub fn progress_signal(&self) -> &Signal {
+        &self.shared.memory.progress_signal
+    }
+
     /// Returns the disk-full error if writes are being rejected, or soon will be, for lack of disk
     /// space. Writes resume automatically once space is available.
     pub fn disk_full(&self) -> Option<Arc<Error>> {
@@ -615,6 +622,7 @@ impl Engine {
         shared.flushes.signal.notify_all();
         shared.compactions.signal.notify_all();
         shared.verify_signal.notify_all();
+        shared.memory.progress_signal.notify_all();
         let _exclusive = shared.lifecycle.exclude_writers();
         let closed = shared.log.close().and_then(|()| {
             // Record the segment list to detect files that go missing before the next open.

@@ -22,7 +22,7 @@ pub enum WriteOutcome {
         position: LogPosition,
     },
     /// Nothing was applied, because memtable space or the log buffer is temporarily exhausted.
-    /// Retry after a few milliseconds.
+    /// Retry when `Engine::progress_signal` or `Engine::watermark_signal` is notified.
     Full,
 }
 

@@ -335,6 +335,8 @@ impl CommitLog {
             }
             Err(error) => return Err(error),
         }
+        // Wake writers that were rejected for lack of a segment.
+        self.watermark_signal.notify_all();
         Ok(())
     }
 

@@ -33,6 +33,7 @@ enum PageState {
 /// The counts that determine where a page ends.
 #[derive(Default)]
 struct PageProgress {
+    live_rows: u64,
     tombstones: u64,
     /// Live rows in the current partition, including earlier pages.
     partition_rows: u32,
@@ -73,6 +74,11 @@ impl ReplicaRead {
     /// until the engine's acknowledged position reaches it.
     pub fn newest_log_position(&self) -> LogPosition {
         self.iterator.newest_log_position()
+    }
+
+    /// Returns the number of live rows in the page so far.
+    pub fn live_rows(&self) -> u64 {
+        self.progress.live_rows
     }
 
     /// Returns the number of tombstones scanned so far.
@@ -119,9 +125,10 @@ impl ReplicaRead {
             return Err(Error::invalid("replica read resumed after it ended"));
         };
         let read_to = PartitionProgress::Complete;
-        let mut consumer = PageConsumer { command, writer, progress, read_to, live_rows: 0 };
+        let rows_before = progress.live_rows;
+        let mut consumer = PageConsumer { command, writer, progress, read_to };
         let outcome = iterator.run(&view, &command.read, &mut consumer, budget, context);
-        context.metrics.read_rows.add(consumer.live_rows);
+        context.metrics.read_rows.add(consumer.progress.live_rows - rows_before);
         match &outcome {
             Ok(ReadStatus::NeedsBlocks(_) | ReadStatus::Yield) => {}
             Ok(ReadStatus::Done) => *page = PageState::Finished(writer.finish(true)),
@@ -139,8 +146,6 @@ struct PageConsumer<'a> {
     progress: &'a mut PageProgress,
     /// How far the current partition has been read when it ends.
     read_to: PartitionProgress,
-    /// Live rows written in this call.
-    live_rows: u64,
 }
 
 impl PageConsumer<'_> {
@@ -174,7 +179,7 @@ impl Consumer for PageConsumer<'_> {
             progress.partition_rows = progress.partition_rows.saturating_add(1);
             progress.is_static_only = false;
             self.writer.rows += 1;
-            self.live_rows += 1;
+            progress.live_rows += 1;
         }
         let is_limit_reached = stats.exists
             && (read.distinct || progress.partition_rows >= read.rows_per_partition_max);

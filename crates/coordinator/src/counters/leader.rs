@@ -14,6 +14,7 @@ use helenus_storage::model::{
 
 use super::local_id::LocalCounterId;
 use super::message::{CounterMutation, encode_error, unassigned_counter_id};
+use crate::error::CoordinatorError;
 use crate::read::SMALL_BUDGET_UNITS;
 use crate::requests::Coordinator;
 use crate::selection::{PartitionRows, ReadSelection, SelectedRows};
@@ -21,9 +22,10 @@ use crate::update::{Update, UpdateParams, UpdateStart};
 use crate::write::WriteStart;
 use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
-use helenus_internode::{Failure, HandlerOutcome, IncomingMessage, Response};
-use helenus_replica::failure;
-use helenus_replica::write::{catch_up, stale_ring};
+use helenus_internode::{Failure, HandlerOutcome, IncomingMessage, Response, Verb, VerbRegistry};
+use helenus_platform::clock::Clock;
+use helenus_replica::{ReplicaError, request_context};
+use helenus_telemetry::Traces;
 
 /// Handles counter updates that peers forward to this node as their leader.
 pub struct CounterLeader {
@@ -31,6 +33,10 @@ pub struct CounterLeader {
     pub tombstones_max: u64,
     /// Applies the updates. Weak because the coordinator owns internode messaging, which owns this.
     pub coordinator: Weak<Coordinator>,
+    /// Timestamps requests.
+    pub clock: Arc<dyn Clock>,
+    /// Records the events of traced requests.
+    pub traces: Arc<Traces>,
 }
 
 impl std::fmt::Debug for CounterLeader {
@@ -47,9 +53,9 @@ enum LeaderError {
     Client(Error),
 }
 
-impl From<Failure> for LeaderError {
-    fn from(failure: Failure) -> LeaderError {
-        LeaderError::Failure(failure)
+impl From<ReplicaError> for LeaderError {
+    fn from(error: ReplicaError) -> LeaderError {
+        LeaderError::Failure(error.into())
     }
 }
 
@@ -60,13 +66,21 @@ impl From<Error> for LeaderError {
 }
 
 impl CounterLeader {
-    /// Handles a `Verb::CounterMutation` message.
-    pub fn receive(self: &Arc<Self>, message: &IncomingMessage) -> HandlerOutcome {
-        HandlerOutcome::Pending(Box::pin(self.clone().respond(message.clone())))
+    /// Registers the handler for [`Verb::CounterMutation`].
+    pub fn register_verbs(self: &Arc<Self>, verbs: &VerbRegistry) {
+        let leader = self.clone();
+        verbs.register(Verb::CounterMutation, move |from, message, _| {
+            let context = request_context(from, &message, &*leader.clock, &leader.traces);
+            HandlerOutcome::Pending(Box::pin(leader.clone().respond(context, message)))
+        });
     }
 
-    async fn respond(self: Arc<Self>, message: IncomingMessage) -> Response {
-        let result = match self.apply_message(&message).await {
+    async fn respond(
+        self: Arc<Self>,
+        context: RequestContext,
+        message: IncomingMessage,
+    ) -> Response {
+        let result = match self.apply_message(context, &message).await {
             Ok(position) => {
                 let hold_until = position.map(|position| position.0);
                 return Response { result: Ok(Bytes::new()), hold_until };
@@ -79,30 +93,31 @@ impl CounterLeader {
 
     async fn apply_message(
         &self,
+        context: RequestContext,
         message: &IncomingMessage,
     ) -> std::result::Result<Option<LogPosition>, LeaderError> {
-        let malformed = |error: &dyn std::fmt::Display| {
-            Failure::new(failure::MALFORMED, format!("malformed counter mutation: {error}"))
-        };
+        let malformed =
+            |error: &dyn std::fmt::Display| ReplicaError::malformed("counter mutation", error);
         let request =
             CounterMutation::decode(&message.payload).map_err(|error| malformed(&error))?;
         let mutation = MutationRef::parse(request.mutation);
         let mutation = mutation.map_err(|error| malformed(&error))?;
         mutation.validate().map_err(|error| malformed(&error))?;
         let coordinator = self.coordinator.upgrade();
-        let coordinator = coordinator.ok_or_else(|| Error::server("the node is closed"))?;
-        let Coordinator { clock, metadata, .. } = &*coordinator;
+        let coordinator = coordinator.ok_or_else(|| Error::from(CoordinatorError::Stopping))?;
+        let Coordinator { clock, metadata, replica, .. } = &*coordinator;
         let remaining = message.deadline.saturating_sub(clock.monotonic());
-        catch_up(metadata, request.placement_epoch, remaining).await?;
-        let ring_version = metadata.ring_epoch();
+        replica.catch_up(request.placement_epoch, remaining).await?;
+        let (planned, changed) = (request.placement_epoch, metadata.ring_epoch());
         if !coordinator.is_counter_leader(mutation.keyspace(), mutation.key().token)? {
             // The sender used an outdated ring, or the local disk is full. Another replica must
             // lead.
-            return Err(stale_ring(request.placement_epoch, ring_version).into());
+            return Err(ReplicaError::StaleRing { planned, changed }.into());
         }
         // The message's deadline does not apply: once the local shard is written, replicating it
         // is useful even if the sender has stopped waiting.
-        let context = RequestContext::new(clock.wall_micros());
+        let context =
+            RequestContext { trace: context.trace, ..RequestContext::new(clock.wall_micros()) };
         let params = UpdateParams {
             consistency: request.consistency,
             write_type: WriteType::Counter,

@@ -63,11 +63,11 @@ impl Coordinator {
     /// A replica leads unless its disk is full and another replica is up.
     fn is_counter_leader(&self, keyspace: KeyspaceId, token: Token) -> Result<bool> {
         let state = self.metadata.state();
-        let placement = self.placement(&state, keyspace)?;
+        let placement = self.locator.placement(&state, keyspace)?;
         let natural = &placement.replicas(token.0).natural;
         let is_replica = placement.local_number().is_some_and(|own| natural.contains(&own));
-        let is_full = || self.engine.disk_full().is_some();
-        Ok(is_replica && !(is_full() && self.alive(&placement, natural).len() > 1))
+        let is_full = || self.replica.engine().disk_full().is_some();
+        Ok(is_replica && !(is_full() && self.locator.alive(&placement, natural).len() > 1))
     }
 
     fn forward_to_counter_leaders(
@@ -100,7 +100,7 @@ impl Coordinator {
         let mutation = MutationRef::parse(record)?;
         for _ in 0..REPLAN_ATTEMPTS_MAX {
             let state = self.metadata.state();
-            let placement = self.placement(&state, mutation.keyspace())?;
+            let placement = self.locator.placement(&state, mutation.keyspace())?;
             let request = CounterMutation {
                 placement_epoch: state.required_epoch(),
                 consistency,
@@ -142,7 +142,7 @@ impl Coordinator {
 
     /// Returns live remote replicas in the order to try: local data center first, otherwise random.
     fn leader_candidates(&self, placement: &Placement, token: Token) -> Vec<ReplicaNode> {
-        let alive = self.alive(placement, &placement.replicas(token.0).natural);
+        let alive = self.locator.alive(placement, &placement.replicas(token.0).natural);
         let nodes = alive.into_iter().filter_map(|number| placement.node(number));
         let nodes = nodes.filter(|node| !node.is_self);
         let mut nodes: Vec<(bool, u64, &ReplicaNode)> =
@@ -203,7 +203,7 @@ fn to_client_error(
     let progress = ResponseCounts { consistency, received: 0, block_for };
     let write_type = WriteType::Counter;
     if let RequestError::Failed(remote_failure) = error {
-        let failed = [(leader.target.address, failure::reason(remote_failure))];
+        let failed = [(leader.target.address, failure::reason(remote_failure.code))];
         let (failures, message) = failure::describe_failures(0, &failed);
         let kind = ErrorKind::WriteFailure { counts: progress, failures, write_type };
         return Error::new(kind, format!("{message} ({})", remote_failure.text));

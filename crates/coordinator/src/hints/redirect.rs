@@ -10,15 +10,14 @@ use bytes::Bytes;
 use helenus_common::HostId;
 use helenus_storage::model::{LogPosition, MutationRef};
 
-use super::service::{Hints, InFlightBatch, encode_delivery};
+use super::service::{Hints, InFlightBatch, without_dropped};
 use super::store::Hint;
-use crate::batchlog;
+use crate::error::CoordinatorError;
+use crate::locator::ReplicaLocator;
 use crate::placement::ReplicaNode;
-use crate::requests::Coordinator;
 use helenus_cluster::state::ClusterState;
-use helenus_common::error::{Error, Result};
-use helenus_internode::{Failure, RequestError, ResponseCallback};
-use helenus_replica::{failure, write};
+use helenus_internode::{RequestError, ResponseCallback};
+use helenus_replica::{LocalReplica, ReplicaError, WriteOrigin, failure};
 
 /// Delay before retrying after a failed flush or a full store.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -26,7 +25,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Returns the hint's current replicas if `target` is no longer one of them. The list is empty if
 /// the keyspace was dropped.
 pub(super) fn redirect_targets(
-    coordinator: &Coordinator,
+    locator: &ReplicaLocator,
     state: &Arc<ClusterState>,
     target: HostId,
     hint: &Hint,
@@ -38,7 +37,7 @@ pub(super) fn redirect_targets(
     let Ok(mutation) = MutationRef::parse(&hint.mutation) else {
         return state.members.has_left(&target).then(Vec::new);
     };
-    let Ok(placement) = coordinator.placement(state, mutation.keyspace()) else {
+    let Ok(placement) = locator.placement(state, mutation.keyspace()) else {
         return Some(Vec::new());
     };
     let replicas = placement.replicas(mutation.key().token.0);
@@ -61,12 +60,11 @@ pub(super) fn ownership_version(state: &ClusterState) -> OwnershipVersion {
 /// Redirects hints to their replicas in `state`, then completes them in `batch`.
 pub(super) async fn redirect_hints(
     hints: Arc<Hints>,
-    coordinator: Arc<Coordinator>,
     redirected: Vec<RedirectedHint>,
     batch: Arc<InFlightBatch>,
     state: Arc<ClusterState>,
 ) {
-    let result = store_all(&hints, &coordinator, &redirected, batch.target, &state).await;
+    let result = store_all(&hints, &redirected, batch.target, &state).await;
     match &result {
         Ok(()) => hints.mark_redirected(&batch, ownership_version(&state)),
         Err(error) => {
@@ -84,19 +82,18 @@ pub(super) async fn redirect_hints(
 /// Once any hint is stored, this fails only on shutdown, because a retry would store duplicates.
 async fn store_all(
     hints: &Hints,
-    coordinator: &Coordinator,
     redirected: &[RedirectedHint],
     target: HostId,
     state: &ClusterState,
-) -> Result<()> {
+) -> Result<(), CoordinatorError> {
     let mut newest = None;
     for (hint, _) in
         redirected.iter().filter(|(_, replicas)| replicas.iter().any(|node| node.is_self))
     {
-        newest = newest.max(apply_locally(coordinator, state, hint)?);
+        newest = newest.max(apply_locally(&hints.context.replica, state, hint)?);
     }
     if let Some(position) = newest {
-        batchlog::wait_until_logged(&coordinator.engine, position).await?;
+        hints.context.replica.wait_until_logged(position).await?;
     }
     for (hint, replicas) in redirected {
         for node in replicas.iter().filter(|node| !node.is_self) {
@@ -112,7 +109,7 @@ async fn store_all(
                 }
                 hints.context.runtime.sleep(RETRY_INTERVAL).await;
                 if hints.is_stopping() {
-                    return Err(Error::server("this node is stopping"));
+                    return Err(CoordinatorError::Stopping);
                 }
             }
         }
@@ -121,7 +118,7 @@ async fn store_all(
 }
 
 /// Waits for a successful flush, retrying until shutdown.
-async fn flush_with_retry(hints: &Hints) -> Result<()> {
+async fn flush_with_retry(hints: &Hints) -> Result<(), CoordinatorError> {
     while let Err(error) = hints.wait_for_flush().await {
         if hints.is_stopping() {
             return Err(error);
@@ -136,13 +133,16 @@ async fn flush_with_retry(hints: &Hints) -> Result<()> {
 /// Uses the ring that selected the replicas, so the write is rejected if a newer stream from this
 /// node may already have passed its token.
 fn apply_locally(
-    coordinator: &Coordinator,
+    replica: &LocalReplica,
     state: &ClusterState,
     hint: &Hint,
-) -> Result<Option<LogPosition>> {
-    match write::apply(&coordinator.engine, &coordinator.metadata, &encode_delivery(state, hint)) {
-        Ok(position) => Ok(Some(position)),
-        Err(Failure { code: failure::UNKNOWN_TABLE | failure::MALFORMED, .. }) => Ok(None),
-        Err(failure) => Err(Error::server(failure.text)),
+) -> Result<Option<LogPosition>, ReplicaError> {
+    let filtered = without_dropped(state, hint);
+    let origin = WriteOrigin::Hint { placement_epoch: state.required_epoch() };
+    match replica.apply(&[filtered.as_ref().unwrap_or(&hint.mutation)], hint.write_epoch, origin) {
+        Err(error) if matches!(error.code(), failure::UNKNOWN_TABLE | failure::MALFORMED) => {
+            Ok(None)
+        }
+        result => result.map(Some),
     }
 }

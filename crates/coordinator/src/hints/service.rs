@@ -2,18 +2,15 @@
 //! live targets.
 
 use std::collections::BTreeMap;
-use std::future::poll_fn;
-use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
-use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
 use helenus_common::HostId;
 use helenus_platform::clock::Clock;
 use helenus_platform::runtime::Runtime;
-use helenus_platform::signal::Signal;
+use helenus_platform::signal::{Signal, any_notified};
 use helenus_storage::model::MutationRef;
 use parking_lot::Mutex;
 
@@ -21,18 +18,18 @@ use super::dispatch::{DispatchOptions, HintDispatch};
 use super::flushes::FlushTracker;
 use super::hint_window::DowntimeTracker;
 use super::store::{
-    AcceptResult, GcGraceLookup, Hint, HintBacklog, HintCursor, HintStore, NewHint,
+    AcceptResult, GcGraceLookup, Hint, HintBacklog, HintCursor, HintError, HintStore, NewHint,
 };
 use super::{redirect, transfer};
-use crate::requests::Coordinator;
+use crate::error::CoordinatorError;
+use crate::locator::ReplicaLocator;
 use helenus_cluster::members::MemberState;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::transport::Liveness;
-use helenus_common::error::{Error, Result};
 use helenus_internode::{Internode, Request, RequestError, ResponseCallback, Target, Verb};
 use helenus_replica::mutation_message::{self, MutationMessage};
-use helenus_replica::{batchlog, failure};
+use helenus_replica::{LocalReplica, batchlog, failure};
 use helenus_schema::Schema;
 
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
@@ -51,9 +48,10 @@ pub struct HintsContext {
     pub liveness: Arc<dyn Liveness>,
     /// Internode messaging.
     pub internode: Arc<Internode>,
-    /// Resolves replicas and applies redirected hints locally. Weak because the coordinator owns
-    /// this service.
-    pub coordinator: Weak<Coordinator>,
+    /// Resolves the current replicas of redirected hints.
+    pub locator: Arc<ReplicaLocator>,
+    /// Applies hints that are redirected to this node.
+    pub replica: LocalReplica,
 }
 
 /// Accepts, stores and delivers a node's hints.
@@ -70,6 +68,8 @@ pub struct Hints {
     flush_requested: AtomicBool,
     flushes: FlushTracker,
     flush_ended: Signal,
+    /// Notified when the worker may have reduced the backlog, and when it stops.
+    pub(super) round_ended: Signal,
     stats: HintStats,
     downtime: DowntimeTracker,
     delivery_results: Mutex<Vec<DeliveryResult>>,
@@ -115,7 +115,7 @@ pub(super) struct InFlightBatch {
 }
 
 impl ResponseCallback for InFlightBatch {
-    fn respond(&self, _tag: u32, response: std::result::Result<Bytes, RequestError>) {
+    fn respond(&self, _tag: u32, response: Result<Bytes, RequestError>) {
         let needs_retry = match &response {
             Ok(_) => false,
             // The table was dropped on the target, so there is nothing to deliver.
@@ -192,6 +192,7 @@ impl Hints {
             flush_requested: AtomicBool::new(false),
             flushes: FlushTracker::default(),
             flush_ended: Signal::new(),
+            round_ended: Signal::new(),
             stats: HintStats::default(),
             downtime,
             delivery_results: Mutex::default(),
@@ -262,17 +263,15 @@ impl Hints {
     /// # Errors
     ///
     /// Fails if the flush fails or the service is stopping.
-    pub async fn wait_for_flush(&self) -> Result<()> {
+    pub async fn wait_for_flush(&self) -> Result<(), CoordinatorError> {
         let awaited = self.flushes.next();
         loop {
             let epoch = self.flush_ended.epoch();
             match self.flushes.has_succeeded(awaited) {
                 Some(true) => return Ok(()),
-                None if !self.is_stopping() => {}
-                _ => {
-                    let message = "failed to write a hint; see the log for details";
-                    return Err(Error::server(message));
-                }
+                Some(false) => return Err(CoordinatorError::HintFlush),
+                None if self.is_stopping() => return Err(CoordinatorError::Stopping),
+                None => {}
             }
             self.flush_soon();
             self.flush_ended.wait_past(epoch).await;
@@ -280,7 +279,7 @@ impl Hints {
     }
 
     /// Wakes the worker to flush.
-    pub(super) fn flush_soon(&self) {
+    fn flush_soon(&self) {
         self.flush_requested.store(true, Ordering::SeqCst);
         self.work.notify_all();
     }
@@ -309,9 +308,8 @@ impl Hints {
     /// # Errors
     ///
     /// Fails if a hint file cannot be removed.
-    pub fn truncate(&self, target: Option<HostId>) -> Result<()> {
-        let result = self.store.truncate(target);
-        result.map_err(|error| Error::server(format!("cannot remove hints: {error}")))
+    pub fn truncate(&self, target: Option<HostId>) -> Result<(), HintError> {
+        self.store.truncate(target)
     }
 
     /// Stops the worker after a final flush.
@@ -331,7 +329,8 @@ impl Hints {
         let mut next_flush = self.context.clock.monotonic() + FLUSH_INTERVAL;
         let mut error_logged = false;
         loop {
-            let epoch = self.work.epoch();
+            let liveness_changed = self.context.liveness.changed().unwrap_or(&self.work);
+            let notified = any_notified([&self.work, liveness_changed]);
             let now = self.context.clock.monotonic();
             let is_final = self.is_stopping();
             let state = self.context.metadata.state();
@@ -341,21 +340,16 @@ impl Hints {
                 next_flush = now + FLUSH_INTERVAL;
             }
             if is_final {
-                return;
+                return self.round_ended.notify_all();
             }
             self.process_delivery_results(&mut dispatch, now);
             for send in dispatch.next(now) {
                 self.send(&mut dispatch, send.target, send.bytes_max, now);
             }
+            self.round_ended.notify_all();
             let until = dispatch.wake_at().map_or(next_flush, |at| at.min(next_flush));
             let pause = until.saturating_sub(now).max(Duration::from_millis(1));
-            let mut sleep = self.context.runtime.sleep(pause);
-            let mut notified = pin!(self.work.wait_past(epoch));
-            poll_fn(|cx| match notified.as_mut().poll(cx) {
-                Poll::Ready(()) => Poll::Ready(()),
-                Poll::Pending => sleep.as_mut().poll(cx),
-            })
-            .await;
+            self.context.runtime.timeout(pause, notified).await;
         }
     }
 
@@ -474,14 +468,14 @@ impl Hints {
         self.in_flight.fetch_add(count, Ordering::Relaxed);
         let address = Target { address: member.internode_address, host_id: Some(member.host_id) };
         let deadline = self.context.internode.deadline(DELIVERY_TIMEOUT);
-        let coordinator = self.context.coordinator.upgrade().filter(|_| !is_transfer);
         let already_redirected =
             self.is_redirected(&in_flight_batch, redirect::ownership_version(&state));
         let mut redirected = Vec::new();
         for hint in batch.hints {
-            let new_replicas = coordinator.as_ref().and_then(|coordinator| {
-                redirect::redirect_targets(coordinator, &state, target, &hint)
-            });
+            let new_replicas = match is_transfer {
+                true => None,
+                false => redirect::redirect_targets(&self.context.locator, &state, target, &hint),
+            };
             if let Some(replicas) = new_replicas {
                 match already_redirected {
                     true => in_flight_batch.respond(0, Ok(Bytes::new())),
@@ -504,10 +498,9 @@ impl Hints {
                 in_flight_batch.respond(0, Err(error));
             }
         }
-        if let Some(coordinator) = coordinator.filter(|_| !redirected.is_empty()) {
+        if !redirected.is_empty() {
             let batch = in_flight_batch.clone();
-            let redirect_task =
-                redirect::redirect_hints(self.clone(), coordinator, redirected, batch, state);
+            let redirect_task = redirect::redirect_hints(self.clone(), redirected, batch, state);
             self.context.runtime.spawn("redirect hints", Box::pin(redirect_task));
         }
         dispatch.sent(target, bytes, now);
@@ -516,7 +509,7 @@ impl Hints {
 }
 
 /// Encodes the payload that delivers a hint, with the current placement epoch.
-pub(super) fn encode_delivery(state: &ClusterState, hint: &Hint) -> Bytes {
+fn encode_delivery(state: &ClusterState, hint: &Hint) -> Bytes {
     let filtered = without_dropped(state, hint);
     mutation_message::encode(&MutationMessage {
         placement_epoch: state.required_epoch(),
@@ -527,7 +520,7 @@ pub(super) fn encode_delivery(state: &ClusterState, hint: &Hint) -> Bytes {
 
 /// Returns the mutation without updates to dropped tables, if it has both those and others. A
 /// replica applies a mutation atomically and would reject all of it.
-fn without_dropped(state: &ClusterState, hint: &Hint) -> Option<Vec<u8>> {
+pub(super) fn without_dropped(state: &ClusterState, hint: &Hint) -> Option<Vec<u8>> {
     let is_dropped = |table| state.schema.table_by_id(table).is_none();
     let mutation = MutationRef::parse(&hint.mutation).ok()?;
     let mut tables = mutation.tables().flatten();

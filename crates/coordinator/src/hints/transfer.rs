@@ -24,13 +24,14 @@ use helenus_platform::codec::{CodecError, Put, Reader};
 
 use super::service::Hints;
 use super::store::{AcceptResult, NewHint};
+use crate::error::CoordinatorError;
 use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::state::ClusterState;
-use helenus_common::error::{Error, Result};
 use helenus_internode::{
     Failure, HandlerOutcome, Request, RequestError, Response, ResponseCallback, ResponseWriter,
-    Target, Verb,
+    Target, Verb, VerbRegistry,
 };
+use helenus_platform::signal::any_notified;
 use helenus_replica::failure;
 
 const VERSION: u8 = 1;
@@ -38,7 +39,6 @@ const VERSION: u8 = 1;
 const ATTEMPTS_MAX: u32 = 3;
 /// Timeout per attempt.
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
-const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Hints are abandoned if no peer accepts any for this long.
 const TRANSFER_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -53,7 +53,7 @@ pub(super) fn encode(target: HostId, hint: &NewHint<'_>) -> Bytes {
     payload.freeze()
 }
 
-fn decode(payload: &[u8]) -> std::result::Result<(HostId, NewHint<'_>), CodecError> {
+fn decode(payload: &[u8]) -> Result<(HostId, NewHint<'_>), CodecError> {
     let mut reader = Reader::new(payload);
     let invalid = reader.error("hint transfer version 1");
     if reader.u8()? != VERSION {
@@ -108,16 +108,18 @@ impl Hints {
     /// # Errors
     ///
     /// Fails if the node is stopping.
-    pub async fn wait_for_transfer(&self) -> Result<()> {
+    pub async fn wait_for_transfer(&self) -> Result<(), CoordinatorError> {
         let mut delivered = 0;
         let mut give_up_at = Duration::ZERO;
+        let mut can_flush = true;
         loop {
+            let round_ended = any_notified([&self.round_ended]);
             let stored = self.backlog();
             if stored.is_empty() {
                 return Ok(());
             }
             if self.is_stopping() {
-                return Err(Error::server("this node is stopping"));
+                return Err(CoordinatorError::Stopping);
             }
             let (now, count) = (self.now(), self.stats().delivered.load(Ordering::Relaxed));
             if give_up_at.is_zero() || count != delivered {
@@ -135,13 +137,24 @@ impl Hints {
                 );
                 return Ok(());
             }
-            self.flush_soon();
-            self.context.runtime.sleep(TRANSFER_POLL_INTERVAL).await;
+            // After a failed flush, leave the retries to the worker's schedule.
+            if can_flush && stored.values().any(|stored| stored.pending_bytes > 0) {
+                can_flush = self.wait_for_flush().await.is_ok();
+            }
+            round_ended.await;
         }
     }
 
-    /// Handles `HintStore` from a peer that is decommissioning or storing a hint for itself.
-    pub fn receive(
+    /// Registers the handler for [`Verb::HintStore`].
+    pub fn register_verbs(self: &Arc<Self>, verbs: &VerbRegistry) {
+        let hints = self.clone();
+        verbs.register(Verb::HintStore, move |_, message, reply| {
+            hints.receive(&message.payload, reply)
+        });
+    }
+
+    /// Stores a hint for a peer that is decommissioning or storing a hint for itself.
+    fn receive(
         self: &Arc<Self>,
         payload: &Bytes,
         reply: &mut ResponseWriter<'_>,
@@ -171,7 +184,7 @@ impl Hints {
         HandlerOutcome::Pending(Box::pin(async move {
             let flushed = hints.wait_for_flush().await;
             let result = flushed.map(|()| Bytes::new());
-            let result = result.map_err(|error| Failure::new(failure::ENGINE, error.message));
+            let result = result.map_err(|error| Failure::new(failure::ENGINE, error.to_string()));
             Response { result, hold_until: None }
         }))
     }
@@ -209,7 +222,7 @@ impl HintTransfer {
 }
 
 impl ResponseCallback for HintTransfer {
-    fn respond(&self, _tag: u32, response: std::result::Result<Bytes, RequestError>) {
+    fn respond(&self, _tag: u32, response: Result<Bytes, RequestError>) {
         let Some(hints) = self.hints.upgrade() else { return };
         match response {
             Ok(_) => drop(hints.stats().accepted.fetch_add(1, Ordering::Relaxed)),

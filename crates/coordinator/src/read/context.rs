@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use helenus_common::HostId;
+use helenus_storage::ReadTracker;
 use helenus_storage::model::{KeyspaceId, LogPosition, MutationRef};
-use helenus_storage::{Error, ErrorKind, ReadTracker, WriteOutcome};
 
 use super::response_queue::{ReplicaResponse, ResponseQueue};
 use super::{Contact, Planner, ReadOptions, ReadServices, Speculation};
 use helenus_common::context::RequestContext;
 use helenus_internode::{Request, RequestError, Verb};
-use helenus_replica::failure;
 use helenus_replica::mutation_message::{self, MutationMessage};
+use helenus_replica::{ReplicaError, WriteOrigin, failure};
 
 /// The read pauses while more than this many bytes of read repair are unacknowledged.
 const READ_REPAIR_BYTES_IN_FLIGHT_MAX: usize = 4 << 20;
@@ -184,7 +184,7 @@ impl ReadContext {
         contact: &Contact,
         mutation: &[u8],
         spares: Vec<Contact>,
-    ) -> Result<(), Error> {
+    ) -> Result<(), ReplicaError> {
         self.services.metrics.read_repairs.increment();
         // Use the read's epoch: the data may predate a truncation that the replica has already
         // applied.
@@ -201,22 +201,21 @@ impl ReadContext {
             self.send_read_repair(contact, read_repair);
             return Ok(());
         }
-        match self.services.engine.write_as_of(&[mutation], self.placement_epoch, false) {
-            Ok(WriteOutcome::Done { position, .. }) => {
-                self.hold_until = self.hold_until.max(position);
-                Ok(())
-            }
-            Ok(WriteOutcome::Full) => {
-                let message = "memtable space is exhausted until a flush completes";
-                Err(Error::new(ErrorKind::Full, message))
-            }
-            Err(error) if error.kind() == ErrorKind::DiskFull => {
+        match self.apply_read_repair(mutation) {
+            Err(error) if error.is_disk_full() => {
                 let read_repair =
                     ReadRepair { payload: payload(), replica: recipient, recipient, spares };
                 if self.redirect_read_repair(read_repair) { Ok(()) } else { Err(error) }
             }
-            Err(error) => Err(error),
+            result => result,
         }
+    }
+
+    fn apply_read_repair(&mut self, mutation: &[u8]) -> Result<(), ReplicaError> {
+        let (replica, origin) = (&self.services.replica, WriteOrigin::ReadRepair);
+        let position = replica.apply(&[mutation], self.placement_epoch, origin)?;
+        self.hold_until = self.hold_until.max(position);
+        Ok(())
     }
 
     /// Sends the read repair to pending replicas, possibly including this node, which may already
@@ -231,11 +230,7 @@ impl ReadContext {
                 drop(self.services.internode.send(&replica.target, Verb::Mutation, payload()));
                 continue;
             }
-            let engine = &self.services.engine;
-            let written = engine.write_as_of(&[mutation], self.placement_epoch, false);
-            if let Ok(WriteOutcome::Done { position }) = written {
-                self.hold_until = self.hold_until.max(position);
-            }
+            drop(self.apply_read_repair(mutation));
         }
     }
 

@@ -3,6 +3,7 @@
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts};
 
 use helenus_common::error::Error;
+use helenus_replica::ReplicaError;
 use helenus_replica::failure::{self, ReplicaFailure};
 
 /// Reason a replicated read failed. Counts follow Cassandra's conventions.
@@ -30,13 +31,21 @@ pub enum ReadError {
     },
     /// The ring changed and replanning failed.
     ReplanFailed(Error),
-    /// The local engine failed, or a replica sent a malformed page.
+    /// The local replica failed.
+    Local(ReplicaError),
+    /// A replica sent a malformed page.
     Engine(helenus_storage::Error),
 }
 
 impl From<helenus_storage::Error> for ReadError {
     fn from(error: helenus_storage::Error) -> ReadError {
         ReadError::Engine(error)
+    }
+}
+
+impl From<ReplicaError> for ReadError {
+    fn from(error: ReplicaError) -> ReadError {
+        ReadError::Local(error)
     }
 }
 
@@ -62,6 +71,7 @@ impl ReadError {
                 )
             }
             ReadError::ReplanFailed(error) => error,
+            ReadError::Local(error) => error.into(),
             ReadError::Engine(error) => error.into(),
         }
     }

@@ -9,7 +9,7 @@ use helenus_storage::model::{ColumnSet, RowRef, Slice};
 use helenus_storage::replica::{
     PageRequest, PagingPosition, ReconcileStatus, Reconciliation, ReplicaCommand, ReplicaRead,
 };
-use helenus_storage::{Budget, ErrorKind, Flow, ReadCommand, ReadStatus, Sink};
+use helenus_storage::{Budget, Flow, ReadCommand, ReadStatus, Sink};
 
 use super::context::ReadContext;
 use super::local::{LocalRead, trace_local_sources};
@@ -17,8 +17,8 @@ use super::response_queue::RemoteResult;
 use super::round::{ReplicaPageRequest, RequestState, Round, RoundStatus};
 use super::{Contact, Contacts, ReadError, ReadPart};
 use helenus_internode::{RequestError, Verb};
-use helenus_replica::failure::{ReplicaFailure, is_outdated, reason};
-use helenus_replica::read::read_failure;
+use helenus_replica::ReplicaError;
+use helenus_replica::failure::{OVERLOADED, ReplicaFailure, is_outdated, reason};
 use helenus_replica::read_message::{PAGE_BYTES_MAX, ReadKind, ReadRequest};
 
 /// Approximate maximum size of a read repair mutation.
@@ -42,7 +42,7 @@ pub(super) struct ReadExecutor {
     /// The local read, unless it is on a worker pool.
     local: Option<LocalRead>,
     failures: Vec<ReplicaFailure>,
-    local_error: Option<helenus_storage::Error>,
+    local_error: Option<ReplicaError>,
     /// Whether replicas have confirmed ownership by responding. Later pages skip the check.
     is_confirmed: bool,
     /// Whether a replica rejected the plan as stale.
@@ -70,8 +70,8 @@ impl ReadExecutor {
     ) -> ReadExecutor {
         let ReadPart { command, contacts } = part;
         let block_for = contacts.block_for.max(1);
-        let mutation_bytes_max =
-            READ_REPAIR_MUTATION_BYTES_MAX.min(context.services.engine.write_bytes_max() / 2);
+        let mutation_bytes_max = READ_REPAIR_MUTATION_BYTES_MAX
+            .min(context.services.replica.engine().write_bytes_max() / 2);
         let merge = Reconciliation::new(
             command.clone(),
             from,
@@ -344,7 +344,7 @@ impl ReadExecutor {
             state: RequestState::Pending,
         });
         if replica.is_self {
-            trace_local_sources(&context.request, &context.services.engine, &command.read);
+            trace_local_sources(&context.request, context.services.replica.engine(), &command.read);
             let limit = &mut command.read.tombstones_max;
             *limit = limit.saturating_sub(context.tombstones);
             let read =
@@ -430,7 +430,7 @@ impl ReadExecutor {
                 let (input, is_timeout) = (request.input, error == RequestError::Timeout);
                 if let RequestError::Failed(failure) = error {
                     self.is_outdated |= is_outdated(&failure);
-                    self.failures.push((contact.target.address, reason(&failure)));
+                    self.failures.push((contact.target.address, reason(failure.code)));
                 }
                 // The request may have timed out on an earlier page's deadline.
                 let has_time = !is_timeout || now < context.request.deadline;
@@ -445,7 +445,7 @@ impl ReadExecutor {
     pub(super) fn on_local_result(
         &mut self,
         tag: u32,
-        result: Result<LocalRead, helenus_storage::Error>,
+        result: Result<LocalRead, ReplicaError>,
         context: &mut ReadContext,
     ) {
         match result {
@@ -464,7 +464,7 @@ impl ReadExecutor {
         let is_from_pool = local.pool_result.is_some();
         let outcome = match local.pool_result.take() {
             Some(result) => Ok(result),
-            None => context.services.engine.read_replica(&mut local.read, budget),
+            None => context.services.replica.read_page(&mut local.read, budget),
         };
         let tombstones = local.read.tombstones() - local.tombstones_reported;
         local.tombstones_reported += tombstones;
@@ -505,12 +505,7 @@ impl ReadExecutor {
         None
     }
 
-    fn on_local_failure(
-        &mut self,
-        tag: u32,
-        error: helenus_storage::Error,
-        context: &mut ReadContext,
-    ) {
+    fn on_local_failure(&mut self, tag: u32, error: ReplicaError, context: &mut ReadContext) {
         let Some(round) = &mut self.round else { return };
         let Some(request) = round.requests.iter_mut().find(|request| request.tag == tag) else {
             return;
@@ -518,9 +513,9 @@ impl ReadExecutor {
         request.state = RequestState::Failed;
         let (input, contact) = (request.input, request.contact);
         if let Some(contact) = self.contacts.replicas.get(contact) {
-            self.failures.push((contact.target.address, reason(&read_failure(&error))));
+            self.failures.push((contact.target.address, reason(error.code())));
         }
-        let is_overloaded = error.kind() == ErrorKind::Overloaded;
+        let is_overloaded = error.code() == OVERLOADED;
         self.local_error = Some(error);
         if self.speculative_retry(input, context) {
             context.services.metrics.retries.increment();
@@ -579,10 +574,9 @@ impl ReadExecutor {
             // Report the local error if it is the only failure, or if it is overload, which the
             // client can retry on another node.
             Some(error)
-                if error.kind() == ErrorKind::Overloaded
-                    || block_for == 1 && self.failures.len() == 1 =>
+                if error.code() == OVERLOADED || block_for == 1 && self.failures.len() == 1 =>
             {
-                ReadError::Engine(error)
+                ReadError::Local(error)
             }
             _ if self.failures.is_empty() => {
                 ReadError::Timeout { received, block_for, data_present }

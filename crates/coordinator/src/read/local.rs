@@ -11,11 +11,11 @@ use helenus_common::HostId;
 use helenus_common::context::RequestContext;
 use helenus_platform::pool::PoolError;
 use helenus_storage::replica::ReplicaRead;
-use helenus_storage::{Engine, Error, ReadCommand, ReadStatus, SourceDecision};
+use helenus_storage::{Engine, ReadCommand, ReadStatus, SourceDecision};
 
 use super::ReadServices;
 use super::response_queue::{ReplicaResponse, ResponseQueue};
-use helenus_replica::read::{pool_error, step};
+use helenus_replica::ReplicaError;
 
 /// Pool queue length at which a read goes straight to another replica, if there is one. Each queued
 /// page holds memory and would finish too late anyway.
@@ -49,17 +49,13 @@ impl LocalRead {
         services: &Arc<ReadServices>,
         queue: &Arc<ResponseQueue>,
         can_shed: bool,
-    ) -> Result<(), Error> {
-        let workers = &services.workers;
-        let pool = match next {
-            ReadStatus::NeedsBlocks(_) => workers.disk(),
-            _ => workers.compute(),
-        };
+    ) -> Result<(), ReplicaError> {
+        let pool = services.workers.for_read(&next);
         if can_shed && pool.pending() >= POOL_BACKLOG_MAX {
-            return Err(pool_error(PoolError::Full));
+            return Err(ReplicaError::Pool(PoolError::Full));
         }
         let (services, queue) = (services.clone(), queue.clone());
-        pool.submit(move || self.run_on_pool(next, &services, queue)).map_err(pool_error)
+        pool.submit(move || self.run_on_pool(next, &services, queue)).map_err(ReplicaError::Pool)
     }
 
     fn run_on_pool(mut self, next: ReadStatus, services: &ReadServices, queue: Arc<ResponseQueue>) {
@@ -67,7 +63,7 @@ impl LocalRead {
             return self.record_abandoned(services);
         }
         let mut guard = CompletionGuard { queue, tag: self.tag, result: None };
-        let pool_result = step(&services.engine, &mut self.read, next);
+        let pool_result = services.replica.resume_page(&mut self.read, next);
         if guard.queue.is_closed() {
             self.record_abandoned(services);
         }
@@ -86,12 +82,13 @@ impl LocalRead {
 struct CompletionGuard {
     queue: Arc<ResponseQueue>,
     tag: u32,
-    result: Option<Result<LocalRead, Error>>,
+    result: Option<Result<LocalRead, ReplicaError>>,
 }
 
 impl Drop for CompletionGuard {
     fn drop(&mut self) {
-        let result = self.result.take().unwrap_or_else(|| Err(pool_error(PoolError::Panicked)));
+        let result =
+            self.result.take().unwrap_or_else(|| Err(ReplicaError::Pool(PoolError::Panicked)));
         self.queue.push(self.tag, ReplicaResponse::Local(result));
     }
 }

@@ -53,11 +53,11 @@ use helenus_platform::clock::Clock;
 use helenus_platform::runtime::Runtime;
 use helenus_storage::model::{KeyspaceId, Token};
 use helenus_storage::replica::PagingPosition;
-use helenus_storage::{Engine, ReadCommand, ReadTracker};
+use helenus_storage::{ReadCommand, ReadTracker};
 
 use helenus_common::context::RequestContext;
 use helenus_internode::{Internode, Target};
-use helenus_replica::Workers;
+use helenus_replica::{LocalReplica, Workers};
 
 pub use error::ReadError;
 pub use latency::{Latencies, Speculation};
@@ -69,8 +69,8 @@ pub use task::{ReadTask, RequestMonitor, SMALL_BUDGET_UNITS, is_finished};
 /// Node services used by replicated reads.
 #[derive(Clone)]
 pub struct ReadServices {
-    /// Local storage engine.
-    pub engine: Engine,
+    /// The local replica.
+    pub replica: LocalReplica,
     /// Internode messaging.
     pub internode: Arc<Internode>,
     /// Clock. Deadlines use its monotonic time.

@@ -45,7 +45,7 @@ impl Coordinator {
         params: &ReadParams<'_>,
     ) -> Result<Option<ReadPlan>> {
         let state = self.metadata.state();
-        let placement = self.placement(&state, keyspace)?;
+        let placement = self.locator.placement(&state, keyspace)?;
         if placement.is_local_only()
             || self.peers().is_none()
             || matches!(command.partitions, Partitions::Range { .. })
@@ -68,7 +68,7 @@ impl Coordinator {
         params: &ReadParams<'_>,
     ) -> Result<Option<ReadPlan>> {
         let state = self.metadata.state();
-        let placement = self.placement(&state, keyspace)?;
+        let placement = self.locator.placement(&state, keyspace)?;
         let consistency = params.consistency;
         let always_local = is_speculation_disabled(params.speculative_retry)
             || consistency == Consistency::NodeLocal;
@@ -170,10 +170,10 @@ impl Coordinator {
         let mut groups: Vec<ReplicaGroup> = Vec::new();
         for key in keys {
             let replicas = placement.replicas(key.token.0);
-            let mut nodes = self.alive(placement, &replicas.natural);
+            let mut nodes = self.locator.alive(placement, &replicas.natural);
             #[cfg(feature = "fault-injection")]
             if InjectedFault::PartitionReadFromPendingReplica.is_active() {
-                nodes.extend(self.alive(placement, &replicas.pending));
+                nodes.extend(self.locator.alive(placement, &replicas.pending));
             }
             placement.ensure_available(consistency, block_for, &nodes)?;
             nodes.sort_unstable();
@@ -210,10 +210,10 @@ impl Coordinator {
         let mut groups: Vec<ReplicaGroup> = Vec::new();
         for range in ranges {
             let Some((start, end)) = intersect(&range, start, end) else { continue };
-            let mut nodes = self.alive(placement, &range.replicas.natural);
+            let mut nodes = self.locator.alive(placement, &range.replicas.natural);
             #[cfg(feature = "fault-injection")]
             if InjectedFault::RangeReadFromPendingReplica.is_active() {
-                nodes.extend(self.alive(placement, &range.replicas.pending));
+                nodes.extend(self.locator.alive(placement, &range.replicas.pending));
             }
             placement.ensure_available(consistency, block_for, &nodes)?;
             nodes.sort_unstable();
@@ -244,11 +244,11 @@ impl Planner for Coordinator {
     }
 
     fn pending_replicas(&self, keyspace: KeyspaceId, token: Token) -> Vec<Contact> {
-        let Ok(placement) = self.placement(&self.metadata.state(), keyspace) else {
+        let Ok(placement) = self.locator.placement(&self.metadata.state(), keyspace) else {
             return Vec::new();
         };
         let receiving: Vec<NodeNumber> = placement.replicas(token.0).receiving().collect();
-        let alive = self.alive(&placement, &receiving);
+        let alive = self.locator.alive(&placement, &receiving);
         let contact = |node: &ReplicaNode| Contact {
             host_id: node.host_id,
             target: node.target,
@@ -264,7 +264,7 @@ impl Planner for Coordinator {
         commands: Vec<ReadCommand>,
     ) -> Result<(Vec<ReadPart>, u64)> {
         let state = self.metadata.state();
-        let placement = self.placement(&state, keyspace)?;
+        let placement = self.locator.placement(&state, keyspace)?;
         let mut parts = Vec::new();
         for command in &commands {
             parts.extend(self.plan_parts(&placement, consistency, command, false)?);

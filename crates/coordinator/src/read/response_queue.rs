@@ -18,7 +18,7 @@ pub(super) enum ReplicaResponse {
     /// A peer's response.
     Remote(RemoteResult),
     /// Result of a local read that ran on a worker pool.
-    Local(Result<LocalRead, helenus_storage::Error>),
+    Local(Result<LocalRead, helenus_replica::ReplicaError>),
 }
 
 /// Queues the responses to all requests of a read, at most one per request.

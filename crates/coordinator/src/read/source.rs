@@ -85,9 +85,12 @@ impl Read {
         budget: &mut Budget,
     ) -> Result<Poll<ReadStatus>> {
         match &mut self.source {
-            Source::Local(cursor) => {
-                Ok(Poll::Ready(coordinator.engine.read(&self.command, cursor, sink, budget)?))
-            }
+            Source::Local(cursor) => Ok(Poll::Ready(coordinator.replica.read_rows(
+                &self.command,
+                cursor,
+                sink,
+                budget,
+            )?)),
             Source::Replicas(read) => {
                 read.try_read(sink, budget).map_err(|error| error.into_error(self.consistency))
             }
@@ -104,7 +107,7 @@ impl Read {
     /// Loads the blocks that a local read requested. Blocks on disk I/O.
     pub(super) fn fetch(&mut self, coordinator: &Coordinator, blocks: BlockList) -> Result<()> {
         if let Source::Local(cursor) = &mut self.source {
-            coordinator.engine.fetch(blocks, cursor)?;
+            coordinator.replica.fetch(blocks, cursor)?;
         }
         Ok(())
     }
@@ -168,7 +171,7 @@ impl Coordinator {
                 self.replica_source(context, &command, params, plan, ReadTracker::default())?
             }
             None => {
-                trace_local_sources(context, &self.engine, &command);
+                trace_local_sources(context, self.replica.engine(), &command);
                 Source::Local(match params.after {
                     None => Cursor::new(&command),
                     Some(after) => Cursor::resume(after.key.clone(), after.position.cloned())
@@ -212,12 +215,7 @@ impl Coordinator {
         plan: ReadPlan,
         accounting: ReadTracker,
     ) -> Result<Source> {
-        let Some(peers) = self.peers() else {
-            return Err(Error::server(
-                "this read needs other nodes, but the node was opened without a network: \
-                 serve its data directory with `helenus serve`",
-            ));
-        };
+        let peers = self.require_peers()?;
         let timeout = match &command.partitions {
             Partitions::Range { .. } => self.timeouts.range,
             Partitions::One(_) | Partitions::Many(_) => self.timeouts.read,

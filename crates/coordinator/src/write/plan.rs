@@ -39,10 +39,10 @@ impl Coordinator {
         consistency: Consistency,
     ) -> Result<WritePlan> {
         let mutation = MutationRef::parse(record)?;
-        let placement = self.placement(state, mutation.keyspace())?;
+        let placement = self.locator.placement(state, mutation.keyspace())?;
         let replicas = placement.replicas(mutation.key().token.0).clone();
-        let mut alive = self.alive(&placement, &replicas.natural);
-        alive.extend(self.alive(&placement, &replicas.pending));
+        let mut alive = self.locator.alive(&placement, &replicas.natural);
+        alive.extend(self.locator.alive(&placement, &replicas.pending));
         let block_for = placement.block_for_write(consistency, &replicas, &alive);
         Ok(WritePlan { placement, replicas, alive, block_for })
     }

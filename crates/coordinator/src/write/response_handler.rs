@@ -194,7 +194,7 @@ impl WriteResponseHandler {
                     let address = mutation.placement.node(number).map(|node| node.target.address);
                     mutation
                         .failures
-                        .extend(address.map(|address| (address, failure::reason(failure))));
+                        .extend(address.map(|address| (address, failure::reason(failure.code))));
                 }
                 if !is_truncated && !failure::is_permanent(&error) {
                     self.store_hint(mutation, number);

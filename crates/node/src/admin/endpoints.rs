@@ -83,7 +83,7 @@ pub(super) fn endpoints(
     let token = murmur3::token(&parse_partition_key(table, key)?);
     let keyspace = state.schema.keyspace(&table.keyspace);
     let id = keyspace.ok_or_else(|| AdminError::UnknownKeyspace(table.keyspace.clone()))?.id;
-    let placement = coordinator.placement(state, id)?;
+    let placement = coordinator.locator.placement(state, id)?;
     let replicas = placement.replicas(token);
     let natural = replicas.natural.iter().map(|index| (index, false));
     let is_pending = |index: &u16| !replicas.natural.contains(index);

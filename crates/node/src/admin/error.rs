@@ -31,6 +31,8 @@ pub(crate) enum AdminError {
         details.join("\n")
     )]
     CorruptSsTables { verified: usize, details: Vec<String> },
+    #[error("cannot remove hints: {0}")]
+    Hints(#[from] helenus_coordinator::hints::HintError),
     #[error(transparent)]
     NotReady(#[from] NotReady),
     #[error(transparent)]

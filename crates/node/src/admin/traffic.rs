@@ -295,7 +295,7 @@ fn range_movements(
         if keyspace.kind != KeyspaceKind::User {
             continue;
         }
-        let placement = coordinator.placement(state, keyspace.id)?;
+        let placement = coordinator.locator.placement(state, keyspace.id)?;
         let mut targets: BTreeMap<u16, (usize, BTreeSet<u16>)> = BTreeMap::new();
         for range in placement.ranges() {
             for pending in range.replicas.receiving() {

@@ -12,9 +12,11 @@ use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 use helenus_coordinator::ConditionalRequest;
 use helenus_coordinator::read::SMALL_BUDGET_UNITS;
-use helenus_internode::{Failure, HandlerOutcome, IncomingMessage, Response, Verb, VerbRegistry};
+use helenus_internode::{
+    Failure, HandlerOutcome, IncomingMessage, Peer, Response, Verb, VerbRegistry,
+};
 use helenus_query::{Execution, Prepared, execute, execute_batch, prepare};
-use helenus_replica::failure;
+use helenus_replica::{failure, request_context};
 use helenus_storage::Budget;
 use helenus_transport::DeferredResponse;
 
@@ -23,15 +25,23 @@ impl RequestHandler {
     pub(crate) fn register_verbs(&self, verbs: &VerbRegistry) {
         // A strong reference would form a cycle through the coordinator and internode messaging.
         let shared = Arc::downgrade(&self.shared);
-        verbs.register(Verb::Conditional, move |_, message, _| {
-            Self::receive_forwarded_cas(&shared, message)
+        verbs.register(Verb::Conditional, move |from, message, _| {
+            Self::receive_forwarded_cas(&shared, from, message)
         });
     }
 
-    fn receive_forwarded_cas(shared: &Weak<Shared>, message: IncomingMessage) -> HandlerOutcome {
-        let handler = shared.upgrade().map(|shared| RequestHandler { shared });
+    fn receive_forwarded_cas(
+        shared: &Weak<Shared>,
+        from: &Peer,
+        message: IncomingMessage,
+    ) -> HandlerOutcome {
+        let received = shared.upgrade().map(|shared| {
+            let context =
+                request_context(from, &message, &*shared.services.clock, &shared.state.traces);
+            (RequestHandler { shared }, context)
+        });
         HandlerOutcome::Pending(Box::pin(async move {
-            let Some(handler) = handler else {
+            let Some((handler, context)) = received else {
                 return failure_response(Failure::new(failure::STOPPING, "the node is closed"));
             };
             // After the deadline the coordinator reports an unknown outcome. A request that is
@@ -40,7 +50,7 @@ impl RequestHandler {
             let result = handler
                 .shared
                 .runtime
-                .timeout(remaining, handler.execute_forwarded_cas(message))
+                .timeout(remaining, handler.execute_forwarded_cas(context, message))
                 .await;
             result.unwrap_or_else(|| {
                 failure_response(Failure::new(failure::ENGINE, "the request timed out"))
@@ -48,7 +58,11 @@ impl RequestHandler {
         }))
     }
 
-    async fn execute_forwarded_cas(&self, message: IncomingMessage) -> Response {
+    async fn execute_forwarded_cas(
+        &self,
+        context: RequestContext,
+        message: IncomingMessage,
+    ) -> Response {
         if !self.shared.status.is_serving() {
             return failure_response(Failure::new(
                 failure::STOPPING,
@@ -60,8 +74,9 @@ impl RequestHandler {
             Ok(request) => request,
             Err(failure) => return failure_response(failure),
         };
-        let context =
-            RequestContext::new(self.services().clock.wall_micros()).until(message.deadline);
+        // The request may have waited for its epoch.
+        let timestamp_micros = self.services().clock.wall_micros();
+        let context = RequestContext { timestamp_micros, origin: None, ..context };
         let mut response = DetachedResponse::new(request.protocol, 0);
         let started = response.with(|out| self.begin_forwarded_cas(&context, &request, out));
         // Both are slices of a larger buffer, which must not stay allocated while the execution

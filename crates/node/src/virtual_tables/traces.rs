@@ -11,15 +11,6 @@ use helenus_schema::system::values::{Cell, bigint, inet, int, map, text, uuid};
 use helenus_telemetry::Trace;
 
 impl NodeVirtualTables {
-    /// Returns the traces with the given session ids, or all of them.
-    fn traces(&self, keys: Option<&[PartitionKey]>) -> Vec<Arc<Trace>> {
-        let mut traces = self.traces.all();
-        if let Some(keys) = keys {
-            traces.retain(|trace| keys.iter().any(|key| key.key[..] == trace.start.id));
-        }
-        traces
-    }
-
     pub(super) fn trace_sessions(&self, keys: Option<&[PartitionKey]>) -> Vec<Vec<Cell>> {
         let row = |trace: Arc<Trace>| {
             let start = &trace.start;
@@ -35,12 +26,14 @@ impl NodeVirtualTables {
                 bigint(trace.started_at.div_euclid(1000)),
             ]
         };
-        self.traces(keys).into_iter().map(row).collect()
+        select(self.traces.all(), keys).into_iter().map(row).collect()
     }
 
     pub(super) fn trace_events(&self, keys: Option<&[PartitionKey]>) -> Vec<Vec<Cell>> {
         let mut rows = Vec::new();
-        for trace in self.traces(keys) {
+        // Event ids must also differ between nodes.
+        let [_, _, _, _, _, _, _, _, node @ ..] = self.metadata.host_id().0;
+        for trace in select([self.traces.all(), self.traces.joined()].concat(), keys) {
             let mut last = i64::MIN;
             for event in trace.events() {
                 let elapsed = micros(event.elapsed);
@@ -50,7 +43,7 @@ impl NodeVirtualTables {
                 last = ticks;
                 rows.push(vec![
                     uuid(trace.start.id),
-                    uuid(timeuuid_at(ticks, [0; 8])),
+                    uuid(timeuuid_at(ticks, node)),
                     text(event.activity),
                     inet(self.addresses.internode.ip()),
                     int(elapsed),
@@ -61,6 +54,14 @@ impl NodeVirtualTables {
         }
         rows
     }
+}
+
+/// Returns the traces with the given session ids, or all of them.
+fn select(mut traces: Vec<Arc<Trace>>, keys: Option<&[PartitionKey]>) -> Vec<Arc<Trace>> {
+    if let Some(keys) = keys {
+        traces.retain(|trace| keys.iter().any(|key| key.key[..] == trace.start.id));
+    }
+    traces
 }
 
 fn micros(duration: Duration) -> i32 {

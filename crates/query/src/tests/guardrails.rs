@@ -102,7 +102,7 @@ fn tombstone_failure_stops_the_read_immediately() {
     for c in 0..2000 {
         node.run(&format!("DELETE FROM t WHERE k = 1 AND c = {c}")).unwrap();
     }
-    let scanned = || node.services.coordinator.engine.metrics().read_tombstones.get();
+    let scanned = || node.services.coordinator.replica.engine().metrics().read_tombstones.get();
     let before = scanned();
     node.run("SELECT * FROM t WHERE k = 1").unwrap_err();
     assert!(scanned() - before <= 42, "{} tombstones", scanned() - before);

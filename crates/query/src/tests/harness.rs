@@ -160,8 +160,8 @@ impl Node {
         let timestamps = Arc::new(Timestamps::new(shared.clone(), 0));
         let counter_id = CounterId { host: [9; 16], generation: 1 };
         let local = CoordinatorServices {
-            engine,
-            metadata: metadata.clone(),
+            replica: helenus_replica::LocalReplica::new(engine, metadata.clone()),
+            locator: helenus_coordinator::ReplicaLocator::new(metadata.host_id(), None),
             clock: shared.clone(),
             random: random.clone(),
             runtime: Arc::new(runtime.clone()),

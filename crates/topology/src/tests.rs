@@ -1,26 +1,33 @@
-//! Tests for draining in-flight writes during decommission.
+//! Tests for shutdown during a range movement and for its retry policy.
 
 use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
 
 use helenus_common::ClusterId;
 use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::disk::{Disk, MemoryDisk};
 use helenus_platform::random::SeededRandom;
-use helenus_platform::runtime::SimRuntime;
+use helenus_platform::runtime::{Runtime, SimRuntime};
 use helenus_storage::{Engine, Options};
 
-use super::*;
+use crate::context::TopologyContext;
+use crate::error::TopologyError;
+use crate::range_movement::{Backoff, drain_writes};
 use helenus_cluster::fixtures::member;
+use helenus_cluster::members::MemberState;
 use helenus_cluster::metadata::Metadata;
 use helenus_common::config::Timeouts;
+use helenus_coordinator::Coordinator;
 use helenus_coordinator::{CoordinatorServices, LocalCounterId, Timestamps};
+use helenus_internode::RequestError;
 use helenus_replica::Workers;
 use helenus_storage::model::counter::CounterId;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Returns a single node's driver and its simulated clock, whose monotonic time starts at zero.
-fn single_node() -> (Arc<ManualClock>, SimRuntime, Arc<RangeMovementDriver>) {
+/// Returns a single node's context and its simulated clock, whose monotonic time starts at zero.
+fn single_node() -> (Arc<ManualClock>, SimRuntime, Arc<TopologyContext>) {
     let clock = Arc::new(ManualClock::new(1_700_000_000_000_000));
     let runtime = SimRuntime::new(1, clock.clone());
     let (disk, random) = (Arc::new(MemoryDisk::default()), Arc::new(SeededRandom::new(1)));
@@ -33,8 +40,8 @@ fn single_node() -> (Arc<ManualClock>, SimRuntime, Arc<RangeMovementDriver>) {
     let options = Options::new("/engine");
     let engine = Engine::open(options, disk, clock.clone(), random.clone(), &[]).unwrap();
     let services = CoordinatorServices {
-        engine,
-        metadata: Arc::new(metadata),
+        locator: helenus_coordinator::ReplicaLocator::new(metadata.host_id(), None),
+        replica: helenus_replica::LocalReplica::new(engine, Arc::new(metadata)),
         clock: clock.clone(),
         random,
         runtime: Arc::new(runtime.clone()),
@@ -44,32 +51,42 @@ fn single_node() -> (Arc<ManualClock>, SimRuntime, Arc<RangeMovementDriver>) {
         address: ([127, 0, 0, 1], 7000).into(),
     };
     let coordinator = Coordinator::new(services, Timeouts::default(), None);
-    let driver = RangeMovementDriver::new(Arc::new(coordinator), Arc::new(runtime.clone()), 1);
-    (clock, runtime, Arc::new(driver))
+    let context = TopologyContext::new(Arc::new(coordinator), Arc::new(runtime.clone()));
+    (clock, runtime, Arc::new(context))
 }
 
 #[test]
 fn stop_interrupts_drain_at_any_point() {
-    let (clock, runtime, driver) = single_node();
-    let (stopper, sleep) = (driver.clone(), runtime.sleep(SECOND));
+    let (clock, runtime, context) = single_node();
+    let (stopper, sleep) = (context.clone(), runtime.sleep(SECOND));
     let stop = async move {
         sleep.await;
         stopper.stop();
     };
     runtime.spawn("stop", Box::pin(stop));
-    runtime.block_on(1_000, async move { driver.drain_writes().await }).unwrap();
+    runtime.block_on(1_000, async move { drain_writes(&context).await }).unwrap().unwrap_err();
     assert_eq!(clock.monotonic().as_secs(), 1);
 
-    // Stop immediately after the condition is checked.
-    let (clock, runtime, driver) = single_node();
+    // Stop immediately after the flag is checked.
+    let (clock, runtime, context) = single_node();
     let wait = async move {
-        let is_stopping = || {
-            let was_stopping = driver.is_stopping();
-            driver.stop();
-            was_stopping
+        let stop = async {
+            context.stop();
+            std::future::pending::<()>().await;
         };
-        driver.wait_until(is_stopping, SECOND).await;
+        context.wait(stop, Some(SECOND)).await
     };
-    runtime.block_on(1_000, wait).unwrap();
+    runtime.block_on(1_000, wait).unwrap().unwrap_err();
     assert_eq!(clock.monotonic().as_secs(), 0, "the stop signal was missed until the timeout");
+}
+
+#[test]
+fn transient_failures_back_off_exponentially_and_permanent_ones_at_once() {
+    let peer = ([10, 0, 0, 2], 7000).into();
+    let transient = TopologyError::Fetch { peer, source: RequestError::Timeout };
+    let mut backoff = Backoff::default();
+    let delays = [(); 5].map(|()| backoff.on_failure(&transient, None).as_secs());
+    assert_eq!(delays, [1, 2, 4, 8, 8]);
+    let permanent = TopologyError::InvalidPage { peer, reason: "no progress".to_owned() };
+    assert_eq!(Backoff::default().on_failure(&permanent, None), 30 * SECOND);
 }

@@ -1,71 +1,64 @@
 //! Ends ownership transitions. The metadata leader polls members until enough of the previous
 //! replicas have observed the new owners.
 
-use std::sync::Arc;
+use std::time::Duration;
 
-use super::{LIVENESS_POLL_INTERVAL, RETRY_INTERVAL, RangeMovementDriver};
-use crate::coverage::is_transition_complete;
 use helenus_cluster::change::Change;
 use helenus_cluster::raft::Role;
 use helenus_cluster::state::ClusterState;
 use helenus_common::HostId;
-use helenus_common::error::{Error, Result};
+use helenus_platform::signal::any_notified;
 
-impl RangeMovementDriver {
-    /// Completes ownership transitions while this node is the metadata leader, until stopped.
-    ///
-    /// Runs separately from [`RangeMovementDriver::run`], which may be busy streaming for a long
-    /// time.
-    pub async fn run_progress_barrier(self: Arc<Self>) {
-        loop {
-            let epochs = self.epochs();
-            if self.is_stopping() {
-                return;
-            }
-            let pause = match self.try_complete_transition().await {
-                Ok(true) => continue,
-                Ok(false) => match self.coordinator.metadata.state().transition {
-                    Some(_) => RETRY_INTERVAL,
-                    None => LIVENESS_POLL_INTERVAL,
-                },
-                Err(error) => {
-                    tracing::debug!(%error, "cannot complete ownership transition, retrying");
-                    RETRY_INTERVAL
-                }
-            };
-            self.wait_for_change(epochs, pause).await;
-        }
-    }
+use crate::context::TopologyContext;
+use crate::coverage::is_transition_complete;
+use crate::error::Result;
 
-    /// Returns whether this call completed a transition.
-    async fn try_complete_transition(&self) -> Result<bool> {
-        let metadata = &self.coordinator.metadata;
+/// Members do not announce the epochs that they apply, so the leader requests them at this interval
+/// during a transition.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Completes ownership transitions while this node is the metadata leader, until stopped.
+pub(crate) async fn run(context: &TopologyContext) {
+    let metadata = context.metadata();
+    loop {
+        // Also notified when the leadership changes.
+        let changed = any_notified([metadata.signal()]);
         let (state, is_leader) = (metadata.state(), metadata.raft_status().role == Role::Leader);
-        let Some(transition) = state.transition.as_ref().filter(|_| is_leader) else {
-            return Ok(false);
-        };
-        let since = transition.start_epoch;
-        let acknowledged_by = metadata.applied_by(since).await?;
-        let liveness = self.coordinator.peers().map(|peers| &peers.liveness);
-        let is_up = |host: &HostId| liveness.is_some_and(|liveness| liveness.is_up(host));
-        if !is_transition_complete(&state, |host| acknowledged_by.contains(host), is_up) {
-            return Ok(false);
+        let transition = state.transition.as_ref().filter(|_| is_leader);
+        if let Some(transition) = transition
+            && !context.is_stopping()
+            && let Err(error) = try_complete(context, &state, transition.start_epoch).await
+        {
+            tracing::debug!(%error, "cannot complete ownership transition, retrying");
         }
-        let is_same_transition = |current: &ClusterState| {
-            current.transition.as_ref().is_some_and(|h| h.start_epoch == since)
-        };
-        let completion = Change::TransitionComplete { start_epoch: since };
-        metadata
-            .change::<Error>(|current| {
-                Ok(if is_same_transition(current) { vec![completion.clone()] } else { Vec::new() })
-            })
-            .await?;
-        Ok(true)
+        if context.wait(changed, transition.map(|_| POLL_INTERVAL)).await.is_err() {
+            return;
+        }
     }
+}
+
+async fn try_complete(
+    context: &TopologyContext,
+    state: &ClusterState,
+    start_epoch: u64,
+) -> Result<()> {
+    let metadata = context.metadata();
+    let acknowledged_by = metadata.applied_by(start_epoch).await?;
+    let is_up = |host: &HostId| context.coordinator.locator.is_member_up(host);
+    if is_transition_complete(state, |host| acknowledged_by.contains(host), is_up) {
+        let plan = |current: &ClusterState| -> Result<Vec<Change>> {
+            let transition = current.transition.iter().filter(|t| t.start_epoch == start_epoch);
+            Ok(transition.map(|_| Change::TransitionComplete { start_epoch }).collect())
+        };
+        metadata.change(plan).await?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
     use cql_lite::wire::Consistency;
     use helenus_cluster::change::ProposalId;

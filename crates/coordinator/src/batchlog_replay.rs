@@ -1,0 +1,196 @@
+//! Replays logged batches that their coordinators abandoned.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cql_lite::wire::{Consistency, WriteType};
+use helenus_cluster::state::ClusterState;
+use helenus_common::context::RequestContext;
+use helenus_common::error::Result;
+use helenus_replica::batchlog::{Batch, decode, remove, stored_batches};
+use helenus_storage::model::MutationRef;
+use helenus_telemetry::{Counter, Gauge, Registry};
+
+use crate::hints::{GcGraceLookup, SchemaGcGrace};
+use crate::requests::Coordinator;
+use crate::write::{WriteOptions, WriteStart};
+
+/// A batch is replayed once it is older than this many write timeouts.
+const REPLAY_AGE_IN_TIMEOUTS: u32 = 2;
+
+/// Replays the abandoned batches in this node's batchlog.
+#[derive(Debug)]
+pub struct BatchlogReplayer {
+    coordinator: Arc<Coordinator>,
+    replayed: Arc<Counter>,
+    failed: Arc<Counter>,
+    abandoned: Arc<Gauge>,
+}
+
+impl BatchlogReplayer {
+    /// Time between rounds.
+    pub const INTERVAL: Duration = Duration::from_secs(10);
+
+    /// Creates the replayer and registers its metrics.
+    pub fn new(coordinator: Arc<Coordinator>, registry: &Registry) -> BatchlogReplayer {
+        let counter = |name, help| registry.counter(name, help, Vec::new());
+        BatchlogReplayer {
+            coordinator,
+            replayed: counter(
+                "helenus_batches_replayed_total",
+                "Abandoned logged batches replayed from the batchlog.",
+            ),
+            failed: counter(
+                "helenus_batch_replays_failed_total",
+                "Batchlog replay rounds that failed and will be retried.",
+            ),
+            abandoned: registry.gauge(
+                "helenus_batches_abandoned",
+                "Abandoned logged batches found by the last batchlog scan, up to 128.",
+                Vec::new(),
+            ),
+        }
+    }
+
+    /// Replays the batches found by one scan of the batchlog. Blocks on disk I/O.
+    pub async fn run_round(&self) {
+        if let Err(error) = self.replay_abandoned().await {
+            self.failed.increment();
+            tracing::warn!(%error, "batchlog replay failed, retrying");
+        }
+    }
+
+    /// Returns the last error, if any. A batch that fails does not block the others.
+    async fn replay_abandoned(&self) -> Result<()> {
+        let Coordinator { replica, clock, timeouts, .. } = &*self.coordinator;
+        let age = timeouts.write * REPLAY_AGE_IN_TIMEOUTS;
+        let (now, age) = (clock.wall_micros(), i64::try_from(age.as_micros()).unwrap_or(i64::MAX));
+        let batches = stored_batches(replica, now, now.saturating_sub(age))?;
+        self.abandoned.set(batches.len() as i64);
+        let (mut count, mut result) = (0, Ok(()));
+        for (id, entry) in batches {
+            match self.replay(&id, &entry).await {
+                Ok(is_replayed) => count += u64::from(is_replayed),
+                Err(error) => result = Err(error),
+            }
+        }
+        if count > 0 {
+            self.replayed.add(count);
+            tracing::info!(count, "replayed abandoned batches");
+        }
+        result
+    }
+
+    /// Returns whether the batch was replayed, rather than dropped or postponed.
+    async fn replay(&self, id: &[u8], entry: &[u8]) -> Result<bool> {
+        let Coordinator { replica, metadata, clock, .. } = &*self.coordinator;
+        let state = metadata.state();
+        let is_replayed = match decode(entry) {
+            Err(error) => {
+                tracing::error!(%error, "dropping malformed batchlog entry during replay");
+                false
+            }
+            // The batch may reference tables that this node does not know yet.
+            Ok(batch) if state.epoch < batch.write_epoch => return Ok(false),
+            Ok(batch) => {
+                let created_at = batch.created_micros;
+                let remaining = replayable_mutations(&state, &batch, clock.wall_micros());
+                if let Some(remaining) = &remaining {
+                    let records: Vec<&[u8]> = remaining.iter().map(Vec::as_slice).collect();
+                    replay_mutations(&self.coordinator, &records, state.epoch, created_at).await?;
+                } else {
+                    tracing::warn!(created_at, "dropping logged batch older than gc_grace_seconds");
+                }
+                remaining.is_some()
+            }
+        };
+        // On a full disk the removal fails and the batch is replayed again, which is idempotent.
+        remove(replica, id, clock.wall_micros())?;
+        Ok(is_replayed)
+    }
+}
+
+/// Returns the batch's mutations without updates to tables that were since dropped or truncated.
+///
+/// Returns `None` if the batch has reached the smallest `gc_grace_seconds` of its tables, because
+/// tombstones that shadow it may have been purged.
+fn replayable_mutations(
+    state: &ClusterState,
+    batch: &Batch<'_>,
+    now_micros: i64,
+) -> Option<Vec<Vec<u8>>> {
+    let graces = SchemaGcGrace(state.schema.clone());
+    let graces = batch.records.iter().filter_map(|record| graces.smallest_grace_seconds(record));
+    let age_seconds = now_micros.saturating_sub(batch.created_micros) / 1_000_000;
+    if graces.min().is_some_and(|grace| age_seconds >= grace) {
+        return None;
+    }
+    let is_excluded = |table| {
+        let is_dropped = state.schema.table_by_id(table).is_none();
+        is_dropped || state.truncated_at(table) > batch.write_epoch
+    };
+    let remaining = |record: &&[u8]| MutationRef::parse(record).ok()?.without(is_excluded).ok()?;
+    Some(batch.records.iter().filter_map(remaining).collect())
+}
+
+/// Writes mutations at ANY, so each reaches a replica or is hinted.
+async fn replay_mutations(
+    coordinator: &Arc<Coordinator>,
+    records: &[&[u8]],
+    write_epoch: u64,
+    created_micros: i64,
+) -> Result<()> {
+    if records.is_empty() {
+        return Ok(());
+    }
+    let (consistency, kind) = (Consistency::Any, WriteType::UnloggedBatch);
+    let options =
+        WriteOptions { consistency, kind, created_micros: Some(created_micros), deferred: false };
+    let context = RequestContext::new(created_micros);
+    match coordinator.write(&context, records, write_epoch, options)? {
+        WriteStart::Local(_) => Ok(()),
+        WriteStart::Pending(write) => write.outcome().await.map(drop),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use helenus_cluster::change::ProposalId;
+    use helenus_storage::model::{
+        Deletion, KeyspaceId, MutationBuilder, PartitionKeyRef, TableId, Token,
+    };
+
+    #[test]
+    fn replay_skips_dropped_tables_and_expired_batches() {
+        use helenus_cluster::change::Change;
+        use helenus_cluster::fixtures::{simple, state};
+        use helenus_schema::fixtures::sample_table;
+        let empty = state(&simple(1), Vec::new());
+        let table = |id, gc_grace_seconds| {
+            let mut table = helenus_schema::Table { id, name: id.0.to_string(), ..sample_table() };
+            table.options.gc_grace_seconds = gc_grace_seconds;
+            Change::Schema(helenus_schema::Change::PutTable(Arc::new(table)))
+        };
+        let first = empty.schema.next_table_id();
+        let (short, long, dropped) = (first, TableId(first.0 + 1), TableId(first.0 + 2));
+        let state = empty
+            .with_changes(2, ProposalId([2; 16]), &[table(short, 60), table(long, 3600)])
+            .unwrap();
+        let mut mutation =
+            MutationBuilder::new(KeyspaceId(3), PartitionKeyRef { token: Token(1), key: b"key" });
+        for table in [short, long, dropped] {
+            mutation.table(table).partition_deletion(Deletion::new(1, 1));
+        }
+        let record = mutation.finish().unwrap();
+        let batch = Batch { created_micros: 0, write_epoch: 2, records: vec![&record] };
+        let remaining = |seconds: i64| {
+            let remaining = replayable_mutations(&state, &batch, seconds * 1_000_000)?;
+            let tables = MutationRef::parse(&remaining[0]).unwrap();
+            let tables: Vec<TableId> = tables.tables().map(|t| t.unwrap().table()).collect();
+            Some(tables)
+        };
+        assert_eq!(remaining(59), Some(vec![short, long]));
+        assert_eq!(remaining(60), None);
+    }
+}

@@ -1,0 +1,61 @@
+//! Failures of the coordinator's own services, and their mapping to client errors.
+//!
+//! The outcomes of a consistency level (Unavailable, timeouts and replica failures) are defined by
+//! the native protocol and are built as client errors directly.
+
+use std::net::SocketAddr;
+
+use helenus_common::error::Error;
+use helenus_internode::RequestError;
+use helenus_replica::ReplicaError;
+
+/// The reason that a write, hint or batchlog operation failed on this node.
+#[derive(Debug, thiserror::Error)]
+pub enum CoordinatorError {
+    /// The request needs peers, but the node has no internode messaging.
+    #[error(
+        "this request needs other nodes, but the node was opened without a network: serve its data \
+         directory with `helenus serve`"
+    )]
+    Standalone,
+    /// The node is shutting down.
+    #[error("this node is stopping")]
+    Stopping,
+    /// Accepted hints are not durable. They stay in memory, and the flush is retried.
+    #[error("failed to write a hint; see the log for details")]
+    HintFlush,
+    /// No peer is up to take over a batchlog entry.
+    #[error("cannot transfer a batchlog entry: no other node is up")]
+    NoBatchlogPeer,
+    /// No peer accepted a batchlog entry.
+    #[error("cannot transfer a batchlog entry to {peer}: {source}")]
+    BatchTransfer {
+        /// The last peer that was tried.
+        peer: SocketAddr,
+        /// The reason that it failed.
+        source: RequestError,
+    },
+    /// The local replica failed.
+    #[error(transparent)]
+    Replica(#[from] ReplicaError),
+}
+
+impl CoordinatorError {
+    /// Returns whether the operation may succeed later, without a restart or repair.
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::Standalone | Self::Stopping => false,
+            Self::HintFlush | Self::NoBatchlogPeer | Self::BatchTransfer { .. } => true,
+            Self::Replica(error) => error.is_retryable(),
+        }
+    }
+}
+
+impl From<CoordinatorError> for Error {
+    fn from(error: CoordinatorError) -> Error {
+        match error {
+            CoordinatorError::Replica(error) => error.into(),
+            error => Error::server(error.to_string()),
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! The [`ReplicaLocator`]: finds the replicas of a keyspace and which of them are up.
+
+use std::sync::Arc;
+
+use helenus_cluster::state::ClusterState;
+use helenus_cluster::transport::Liveness;
+use helenus_common::HostId;
+use helenus_common::error::{Error, Result};
+use helenus_storage::model::KeyspaceId;
+
+use crate::placement::{NodeNumber, Placement, PlacementProvider};
+use crate::quorums;
+
+/// Combines replica placement with peer liveness.
+pub struct ReplicaLocator {
+    local_host: HostId,
+    placements: PlacementProvider,
+    liveness: Option<Arc<dyn Liveness>>,
+}
+
+impl ReplicaLocator {
+    /// Creates the locator of node `local_host`. Without `liveness`, every peer is considered down.
+    pub fn new(local_host: HostId, liveness: Option<Arc<dyn Liveness>>) -> Arc<ReplicaLocator> {
+        let placements = PlacementProvider::new(local_host);
+        Arc::new(ReplicaLocator { local_host, placements, liveness })
+    }
+
+    /// Returns the replica placement of a keyspace.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the keyspace has been dropped.
+    pub fn placement(
+        &self,
+        state: &Arc<ClusterState>,
+        keyspace: KeyspaceId,
+    ) -> Result<Arc<Placement>> {
+        let dropped = || Error::invalid("the keyspace no longer exists");
+        self.placements.get(state, keyspace).ok_or_else(dropped)
+    }
+
+    /// Returns whether `host` is this node or a peer that is considered up.
+    pub fn is_member_up(&self, host: &HostId) -> bool {
+        *host == self.local_host || self.liveness.as_ref().is_some_and(|l| l.is_up(host))
+    }
+
+    /// Checks that `is_available` holds for a majority of each range's replicas, and thus for at
+    /// least one member of every quorum.
+    ///
+    /// # Errors
+    ///
+    /// Returns Unavailable with the required and available counts of the first range that fails.
+    pub(crate) fn check_majorities(
+        &self,
+        state: &Arc<ClusterState>,
+        keyspace: KeyspaceId,
+        is_available: impl Fn(&HostId) -> bool,
+    ) -> Result<()> {
+        quorums::check_majorities(&*self.placement(state, keyspace)?, is_available)
+    }
+
+    /// Returns whether the member is considered up.
+    fn is_up(&self, placement: &Placement, number: NodeNumber) -> bool {
+        placement.node(number).is_some_and(|node| self.is_member_up(&node.host_id))
+    }
+
+    /// Returns the live subset of `numbers`.
+    pub(crate) fn alive(&self, placement: &Placement, numbers: &[NodeNumber]) -> Vec<NodeNumber> {
+        numbers.iter().copied().filter(|number| self.is_up(placement, *number)).collect()
+    }
+}

@@ -1,0 +1,156 @@
+//! The replica's error type and its mapping to internode failures and client errors.
+
+use std::sync::Arc;
+
+use helenus_common::error::Error;
+use helenus_internode::Failure;
+use helenus_platform::pool::PoolError;
+use helenus_storage::{ErrorKind, ErrorLocation};
+
+use crate::failure;
+
+/// The reason that the local replica did not complete a request.
+#[derive(Debug, thiserror::Error)]
+pub enum ReplicaError {
+    /// Nothing was applied, because the memtables or the commit log buffer are full.
+    #[error("memtable space is exhausted until a flush completes; try again later")]
+    MemtablesFull,
+    /// The engine rejected a mutation.
+    #[error(transparent)]
+    Write(helenus_storage::Error),
+    /// The engine failed a read.
+    #[error(transparent)]
+    Read(helenus_storage::Error),
+    /// A mutation was applied but cannot become durable.
+    #[error("the commit log has failed: {0}")]
+    CommitLog(Arc<helenus_storage::Error>),
+    /// A message or a batchlog entry cannot be decoded.
+    #[error("malformed {what}: {reason}")]
+    Malformed {
+        /// The kind of message or entry.
+        what: &'static str,
+        /// The decoder's error.
+        reason: String,
+    },
+    /// The sender planned the request on an outdated ring.
+    #[error("request was planned at epoch {planned}, but the ring changed at epoch {changed}")]
+    StaleRing {
+        /// The request's placement epoch.
+        planned: u64,
+        /// The epoch of the ring change.
+        changed: u64,
+    },
+    /// This node did not reach the request's epoch in time.
+    #[error("replica is at metadata epoch {reached}, but the request requires epoch {required}")]
+    EpochBehind {
+        /// This node's epoch.
+        reached: u64,
+        /// The request's placement epoch.
+        required: u64,
+    },
+    /// The table was truncated after the given epoch, at which the request was created.
+    #[error("table was truncated after epoch {0}")]
+    Truncated(u64),
+    /// A read exceeded the tombstone limit.
+    #[error("the read scanned {scanned} tombstones, exceeding the limit of {limit}")]
+    TooManyTombstones {
+        /// Tombstones scanned.
+        scanned: u64,
+        /// The command's limit.
+        limit: u64,
+    },
+    /// The sender has stopped waiting for a read.
+    #[error("the read exceeded its deadline")]
+    DeadlineExceeded,
+    /// A worker pool did not run a read.
+    #[error("{0}")]
+    Pool(PoolError),
+    /// This node has transferred its batchlog to peers.
+    #[error("this node is leaving the cluster and no longer accepts batchlog entries")]
+    Leaving,
+}
+
+impl ReplicaError {
+    /// Creates the error for a `what` that cannot be decoded.
+    pub fn malformed(what: &'static str, reason: impl std::fmt::Display) -> ReplicaError {
+        ReplicaError::Malformed { what, reason: reason.to_string() }
+    }
+
+    /// Returns whether the request may succeed on this node later, without a restart or repair. It
+    /// may have to be replanned on current metadata first.
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::Write(error) | Self::Read(error) => {
+                matches!(
+                    error.kind(),
+                    ErrorKind::Full | ErrorKind::Overloaded | ErrorKind::DiskFull
+                )
+            }
+            Self::Pool(error) => *error == PoolError::Full,
+            Self::MemtablesFull
+            | Self::StaleRing { .. }
+            | Self::EpochBehind { .. }
+            | Self::Truncated(_)
+            | Self::DeadlineExceeded => true,
+            Self::CommitLog(_)
+            | Self::Malformed { .. }
+            | Self::TooManyTombstones { .. }
+            | Self::Leaving => false,
+        }
+    }
+
+    /// Returns whether the write may succeed once memtable space is available.
+    pub fn is_full(&self) -> bool {
+        matches!(self, Self::MemtablesFull)
+    }
+
+    /// Returns whether a write was rejected for lack of disk space.
+    pub fn is_disk_full(&self) -> bool {
+        matches!(self, Self::Write(error) if error.kind() == ErrorKind::DiskFull)
+    }
+
+    /// Returns the [`failure`] code that reports this error to a remote coordinator.
+    pub fn code(&self) -> u16 {
+        match self {
+            Self::Write(error) | Self::Read(error) => {
+                let is_write = matches!(self, Self::Write(_));
+                let is_file = matches!(error.location(), ErrorLocation::File { .. });
+                match error.kind() {
+                    ErrorKind::NotFound if !is_file => failure::UNKNOWN_TABLE,
+                    ErrorKind::Full | ErrorKind::Overloaded => failure::OVERLOADED,
+                    ErrorKind::Invalid => failure::MALFORMED,
+                    // A write only decodes the sender's bytes, whereas a read decodes local files.
+                    ErrorKind::Corrupt | ErrorKind::TooLarge if is_write => failure::MALFORMED,
+                    ErrorKind::Closed => failure::STOPPING,
+                    _ => failure::ENGINE,
+                }
+            }
+            Self::MemtablesFull | Self::Pool(PoolError::Full) => failure::OVERLOADED,
+            Self::Leaving | Self::Pool(PoolError::Closed) => failure::STOPPING,
+            Self::Malformed { .. } => failure::MALFORMED,
+            Self::StaleRing { .. } => failure::STALE_RING,
+            Self::EpochBehind { .. } => failure::EPOCH_BEHIND,
+            Self::Truncated(_) => failure::TRUNCATED,
+            Self::TooManyTombstones { .. } => failure::TOMBSTONES,
+            Self::CommitLog(_) | Self::DeadlineExceeded | Self::Pool(PoolError::Panicked) => {
+                failure::ENGINE
+            }
+        }
+    }
+}
+
+impl From<ReplicaError> for Failure {
+    fn from(error: ReplicaError) -> Failure {
+        Failure::new(error.code(), error.to_string())
+    }
+}
+
+impl From<ReplicaError> for Error {
+    fn from(error: ReplicaError) -> Error {
+        match error {
+            ReplicaError::Write(error) | ReplicaError::Read(error) => error.into(),
+            _ if error.code() == failure::OVERLOADED => Error::overloaded(error.to_string()),
+            _ => Error::server(error.to_string()),
+        }
+    }
+}

@@ -1,0 +1,332 @@
+//! The [`LocalReplica`]: the single path by which mutations and reads reach the storage engine.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use helenus_cluster::metadata::Metadata;
+use helenus_internode::{CommitLog, Failure, Position};
+use helenus_platform::signal::{Signal, any_notified};
+use helenus_storage::model::{LogPosition, MutationRef};
+use helenus_storage::replica::ReplicaRead;
+use helenus_storage::{
+    BlockList, Budget, Cursor, Engine, ErrorKind, ReadCommand, ReadStatus, Sink, WriteOutcome,
+};
+
+use crate::error::ReplicaError;
+use crate::failure;
+use crate::workers::Workers;
+
+/// The source of a mutation, which determines how it is checked and submitted.
+///
+/// | Origin        | Outdated ring | Dropped table | Truncated table | Commit log write |
+/// |---------------|---------------|---------------|-----------------|------------------|
+/// | `Coordinator` | caller checks | error         | skipped         | as requested     |
+/// | `Peer`        | error         | skipped       | error           | deferred         |
+/// | `Hint`        | error         | skipped       | skipped         | deferred         |
+/// | `ReadRepair`  | ignored       | error         | skipped         | immediate        |
+/// | `Streaming`   | ignored       | error         | skipped         | immediate        |
+/// | `Batchlog`    | ignored       | n/a           | n/a             | as requested     |
+///
+/// After a deferred write, the caller must pass its position to [`LocalReplica::submit`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WriteOrigin {
+    /// A write that this node coordinates: a client's mutation, a counter shard or a replayed
+    /// batch.
+    Coordinator {
+        /// Whether to defer the commit log write.
+        deferred: bool,
+    },
+    /// A write or read repair that a remote coordinator is waiting for.
+    Peer {
+        /// Metadata epoch whose ring selected this replica.
+        placement_epoch: u64,
+    },
+    /// A hint, delivered by a peer or redirected by this node.
+    Hint {
+        /// Metadata epoch whose ring selected this replica.
+        placement_epoch: u64,
+    },
+    /// A read repair for a read that this node coordinates.
+    ReadRepair,
+    /// Data streamed from another replica during a range movement.
+    Streaming,
+    /// An update of the local batchlog table.
+    Batchlog {
+        /// Whether to defer the commit log write.
+        deferred: bool,
+    },
+}
+
+impl WriteOrigin {
+    /// Returns the epoch of the ring that selected this replica, if the replica must validate it.
+    fn placement_epoch(self) -> Option<u64> {
+        match self {
+            Self::Peer { placement_epoch } | Self::Hint { placement_epoch } => {
+                Some(placement_epoch)
+            }
+            _ => None,
+        }
+    }
+
+    fn is_deferred(self) -> bool {
+        match self {
+            Self::Coordinator { deferred } | Self::Batchlog { deferred } => deferred,
+            Self::Peer { .. } | Self::Hint { .. } => true,
+            Self::ReadRepair | Self::Streaming => false,
+        }
+    }
+
+    /// Returns whether updates to tables that this node has dropped are skipped, so that they do
+    /// not block the other updates of a mutation that was created under an older schema.
+    fn skips_dropped_tables(self) -> bool {
+        matches!(self, Self::Peer { .. } | Self::Hint { .. })
+    }
+
+    /// Returns whether a write that a truncation discarded fails instead of being acknowledged, so
+    /// that its coordinator can order it after the truncation.
+    fn reports_truncation(self) -> bool {
+        matches!(self, Self::Peer { .. })
+    }
+}
+
+/// This node's copy of its token ranges. Clones share state.
+#[derive(Clone)]
+pub struct LocalReplica {
+    engine: Engine,
+    metadata: Arc<Metadata>,
+}
+
+impl std::fmt::Debug for LocalReplica {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("LocalReplica")
+    }
+}
+
+impl LocalReplica {
+    /// Creates the replica that stores its data in `engine`.
+    pub fn new(engine: Engine, metadata: Arc<Metadata>) -> LocalReplica {
+        LocalReplica { engine, metadata }
+    }
+
+    /// Returns the storage engine, for its limits and status.
+    pub fn engine(&self) -> &Engine {
+        &self.engine
+    }
+
+    /// Returns the cluster metadata against which requests are validated.
+    pub fn metadata(&self) -> &Arc<Metadata> {
+        &self.metadata
+    }
+
+    /// Atomically applies mutations created at `write_epoch`, and returns the commit log position
+    /// that an acknowledgement must wait for. Never blocks.
+    ///
+    /// Updates to tables truncated after `write_epoch` are discarded.
+    ///
+    /// # Errors
+    ///
+    /// After [`ReplicaError::StaleRing`] and [`ReplicaError::Truncated`] the mutations may have
+    /// been applied. After [`ReplicaError::MemtablesFull`] they have not; see
+    /// [`LocalReplica::space_freed`].
+    #[inline]
+    pub fn apply(
+        &self,
+        mutations: &[&[u8]],
+        write_epoch: u64,
+        origin: WriteOrigin,
+    ) -> Result<LogPosition, ReplicaError> {
+        self.check_ring(origin)?;
+        let write = |mutations: &[&[u8]]| {
+            self.engine.write_as_of(mutations, write_epoch, origin.is_deferred())
+        };
+        let written = write(mutations).or_else(|error| {
+            if error.kind() != ErrorKind::NotFound || !origin.skips_dropped_tables() {
+                return Err(error);
+            }
+            match self.without_dropped_tables(mutations).as_slice() {
+                [] => Err(error),
+                rest => write(&rest.iter().map(Vec::as_slice).collect::<Vec<_>>()),
+            }
+        });
+        let WriteOutcome::Done { position } = written.map_err(ReplicaError::Write)? else {
+            return Err(ReplicaError::MemtablesFull);
+        };
+        // If the ring changed during the write, a stream may already have passed this token.
+        self.check_ring(origin).inspect_err(|_| self.submit(position))?;
+        if origin.reports_truncation() && self.is_truncated(mutations, write_epoch) {
+            self.submit(position);
+            return Err(ReplicaError::Truncated(write_epoch));
+        }
+        Ok(position)
+    }
+
+    /// Rejects a write planned on an outdated ring, whose sender may not know of a pending replica.
+    ///
+    /// This guarantees that a later stream from this node includes every write that was sent only
+    /// to the old replicas.
+    #[inline]
+    fn check_ring(&self, origin: WriteOrigin) -> Result<(), ReplicaError> {
+        let Some(planned) = origin.placement_epoch() else { return Ok(()) };
+        match self.metadata.ring_epoch() {
+            changed if planned < changed => Err(ReplicaError::StaleRing { planned, changed }),
+            _ => Ok(()),
+        }
+    }
+
+    #[cold]
+    fn without_dropped_tables(&self, mutations: &[&[u8]]) -> Vec<Vec<u8>> {
+        let known = self.engine.tables();
+        let parsed = mutations.iter().filter_map(|mutation| MutationRef::parse(mutation).ok());
+        parsed.filter_map(|m| m.without(|table| !known.contains(&table)).ok()?).collect()
+    }
+
+    /// Returns whether any of the mutations' tables was truncated after `write_epoch`.
+    fn is_truncated(&self, mutations: &[&[u8]], write_epoch: u64) -> bool {
+        if write_epoch >= self.metadata.epoch() {
+            return false;
+        }
+        let state = self.metadata.state();
+        let mut parsed = mutations.iter().filter_map(|mutation| MutationRef::parse(mutation).ok());
+        parsed.any(|mutation| {
+            mutation.tables().flatten().any(|u| state.truncated_at(u.table()) > write_epoch)
+        })
+    }
+
+    /// Submits deferred writes up to `position` to the commit log.
+    #[inline]
+    pub fn submit(&self, position: LogPosition) {
+        self.engine.submit_deferred_writes(position);
+    }
+
+    /// Returns a future that completes when a write that fails with
+    /// [`ReplicaError::MemtablesFull`] after this call is worth retrying.
+    pub fn space_freed(&self) -> impl Future<Output = ()> + Unpin + '_ {
+        any_notified([self.engine.progress_signal(), self.engine.watermark_signal()])
+    }
+
+    /// Waits until writes up to `position` may be acknowledged in the commit log's mode.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the commit log has failed.
+    pub async fn wait_until_logged(&self, position: LogPosition) -> Result<(), ReplicaError> {
+        self.wait_for_log(position, Engine::acknowledged_position).await
+    }
+
+    /// Waits until writes up to `position` survive a power loss, in any commit log mode.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the commit log has failed.
+    pub async fn wait_until_durable(&self, position: LogPosition) -> Result<(), ReplicaError> {
+        self.wait_for_log(position, Engine::durable_position).await
+    }
+
+    async fn wait_for_log(
+        &self,
+        position: LogPosition,
+        watermark: fn(&Engine) -> LogPosition,
+    ) -> Result<(), ReplicaError> {
+        self.submit(position);
+        loop {
+            let advanced = any_notified([self.engine.watermark_signal()]);
+            if watermark(&self.engine) >= position {
+                return Ok(());
+            }
+            if let Some(error) = self.engine.failure() {
+                return Err(ReplicaError::CommitLog(error));
+            }
+            advanced.await;
+        }
+    }
+
+    /// Waits until this node has reached metadata epoch `required`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `timeout` elapses first.
+    pub async fn catch_up(&self, required: u64, timeout: Duration) -> Result<(), ReplicaError> {
+        match self.metadata.wait_for_epoch(required, timeout).await {
+            reached if reached < required => Err(ReplicaError::EpochBehind { reached, required }),
+            _ => Ok(()),
+        }
+    }
+
+    /// Continues a read of live rows into `sink` until it completes, needs blocks or exhausts
+    /// `budget`. Never blocks.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the table does not exist or its data is corrupt.
+    #[inline]
+    pub fn read_rows(
+        &self,
+        command: &ReadCommand,
+        cursor: &mut Cursor,
+        sink: &mut dyn Sink,
+        budget: &mut Budget,
+    ) -> Result<ReadStatus, ReplicaError> {
+        self.engine.read(command, cursor, sink, budget).map_err(ReplicaError::Read)
+    }
+
+    /// Loads the blocks that [`LocalReplica::read_rows`] requested. Blocks on disk I/O.
+    ///
+    /// # Errors
+    ///
+    /// Fails on I/O errors and corruption.
+    pub fn fetch(&self, blocks: BlockList, cursor: &mut Cursor) -> Result<(), ReplicaError> {
+        self.engine.fetch(blocks, cursor).map_err(ReplicaError::Read)
+    }
+
+    /// Continues a page read until it completes, needs blocks or exhausts `budget`. Never blocks.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the table does not exist or its data is corrupt.
+    #[inline]
+    pub fn read_page(
+        &self,
+        read: &mut ReplicaRead,
+        budget: &mut Budget,
+    ) -> Result<ReadStatus, ReplicaError> {
+        self.engine.read_replica(read, budget).map_err(ReplicaError::Read)
+    }
+
+    /// Continues a page read that last returned `previous` for one round on a worker. Blocks on
+    /// disk I/O.
+    ///
+    /// # Errors
+    ///
+    /// Like [`LocalReplica::read_page`], and on I/O errors.
+    pub fn resume_page(
+        &self,
+        read: &mut ReplicaRead,
+        previous: ReadStatus,
+    ) -> Result<ReadStatus, ReplicaError> {
+        if let ReadStatus::NeedsBlocks(blocks) = previous {
+            self.engine.fetch_replica(blocks, read).map_err(ReplicaError::Read)?;
+        }
+        let run_slice = |units| self.read_page(read, &mut Budget::new(units));
+        Workers::run_in_slices(run_slice, |status| matches!(status, Ok(ReadStatus::Yield)))
+    }
+}
+
+impl CommitLog for LocalReplica {
+    fn watermark(&self) -> Position {
+        self.engine.acknowledged_position().0
+    }
+
+    fn write_out(&self, position: Position) {
+        self.submit(LogPosition(position));
+    }
+
+    fn watermark_signal(&self) -> &Signal {
+        self.engine.watermark_signal()
+    }
+
+    fn failure(&self) -> Option<Failure> {
+        let cause = self.engine.failure()?;
+        let text = format!("the node rejects writes until it is restarted: {cause}");
+        Some(Failure::new(failure::ENGINE, text))
+    }
+}

@@ -1,0 +1,354 @@
+//! Serves the mutations, reads and batchlog requests of remote coordinators.
+//!
+//! A request runs inline on its connection's task. It is deferred if it was planned at a newer
+//! epoch, finds the memtables full, needs disk I/O or exceeds the turn's budget. A response is held
+//! until the commit log has reached everything that it acknowledges or returns.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use helenus_common::context::RequestContext;
+#[cfg(feature = "fault-injection")]
+use helenus_common::fault_injection::InjectedFault;
+use helenus_internode::{
+    HandlerOutcome, IncomingMessage, Peer, Response, ResponseWriter, Verb, VerbRegistry,
+};
+use helenus_platform::clock::Clock;
+use helenus_platform::codec::Put;
+use helenus_platform::pool::PoolError;
+use helenus_platform::runtime::Runtime;
+use helenus_storage::model::LogPosition;
+use helenus_storage::replica::{ReplicaRead, digest};
+use helenus_storage::{Budget, ReadStatus};
+use helenus_telemetry::Traces;
+
+use crate::backpressure::WriteWaitQueue;
+use crate::error::ReplicaError;
+use crate::local::{LocalReplica, WriteOrigin};
+use crate::read_message::{ReadKind, ReadRequest, put_digest, put_page};
+use crate::workers::Workers;
+use crate::{batchlog, mutation_message};
+
+/// Work budget for an inline read: tens of microseconds.
+const TURN_UNITS: u64 = 256;
+/// Pool queue length at which reads that need a worker are rejected. Each queued read may hold a
+/// page.
+const POOL_BACKLOG_MAX: usize = 256;
+
+/// Creates the context of a request from a peer. If the request is traced, joins its session and
+/// records the receipt.
+#[inline]
+pub fn request_context(
+    from: &Peer,
+    message: &IncomingMessage,
+    clock: &dyn Clock,
+    traces: &Traces,
+) -> RequestContext {
+    let context = RequestContext {
+        deadline: message.deadline,
+        timestamp_micros: clock.wall_micros(),
+        origin: Some(from.address),
+        trace: message.trace.map(|id| traces.join(id, from.address.ip())),
+    };
+    context.trace_event(|| {
+        format!("{} message received from /{}", message.verb.name().to_uppercase(), from.address)
+    });
+    context
+}
+
+/// Handles the verbs that remote coordinators send to a replica.
+pub struct ReplicaVerbHandler {
+    replica: LocalReplica,
+    workers: Arc<Workers>,
+    clock: Arc<dyn Clock>,
+    traces: Arc<Traces>,
+    write_queue: WriteWaitQueue,
+}
+
+impl std::fmt::Debug for ReplicaVerbHandler {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("ReplicaVerbHandler")
+    }
+}
+
+impl ReplicaVerbHandler {
+    /// Creates a handler that offloads long reads to `workers`.
+    pub fn new(
+        replica: LocalReplica,
+        workers: Arc<Workers>,
+        clock: Arc<dyn Clock>,
+        runtime: Arc<dyn Runtime>,
+        traces: Arc<Traces>,
+    ) -> Arc<ReplicaVerbHandler> {
+        let write_queue = WriteWaitQueue::for_peers(replica.clone(), clock.clone(), runtime);
+        Arc::new(ReplicaVerbHandler { replica, workers, clock, traces, write_queue })
+    }
+
+    /// Registers the commit log and the mutation, read and batchlog verbs.
+    pub fn register_verbs(self: &Arc<Self>, verbs: &VerbRegistry) {
+        verbs.set_commit_log(self.replica.clone());
+        for verb in [Verb::Mutation, Verb::HintedMutation, Verb::BatchStore] {
+            let handler = self.clone();
+            verbs.register(verb, move |from, message, reply| handler.write(from, message, reply));
+        }
+        let handler = self.clone();
+        verbs.register(Verb::Read, move |from, message, reply| handler.read(from, &message, reply));
+        let handler = self.clone();
+        verbs.register(Verb::BatchRemove, move |from, message, _| {
+            let now = handler.clock.wall_micros();
+            if let Err(error) = batchlog::remove(&handler.replica, &message.payload, now)
+                && !error.is_full()
+            {
+                let peer = from.address;
+                tracing::warn!(%peer, %error, "failed to remove completed batch from batchlog");
+            }
+            HandlerOutcome::NoResponse
+        });
+    }
+
+    fn write(
+        self: &Arc<Self>,
+        from: &Peer,
+        message: IncomingMessage,
+        reply: &mut ResponseWriter<'_>,
+    ) -> HandlerOutcome {
+        let context = request_context(from, &message, &*self.clock, &self.traces);
+        match self.try_write(&context, &message) {
+            #[cfg(feature = "fault-injection")]
+            Ok(position) if InjectedFault::RemoteAckBeforeCommitLog.is_active() => {
+                self.replica.submit(position);
+                HandlerOutcome::RESPONDED
+            }
+            Err(error @ (ReplicaError::MemtablesFull | ReplicaError::EpochBehind { .. })) => {
+                context.trace_event(|| format!("Deferring the write: {error}"));
+                let handler = self.clone();
+                HandlerOutcome::Pending(Box::pin(async move {
+                    let result = handler.write_deferred(&context, &message, error).await;
+                    handler.deferred_response(&context, result, Bytes::new())
+                }))
+            }
+            result => respond(&context, result, reply),
+        }
+    }
+
+    fn try_write(
+        &self,
+        context: &RequestContext,
+        message: &IncomingMessage,
+    ) -> Result<LogPosition, ReplicaError> {
+        let metadata = self.replica.metadata();
+        if message.verb == Verb::BatchStore {
+            context.trace_event(|| "Appending to batchlog".to_owned());
+            let stored = batchlog::store(&self.replica, &message.payload);
+            // Check after storing, so that the batchlog transfer sees every acknowledged batch.
+            let is_closed = batchlog::is_closed(&metadata.state(), &metadata.host_id());
+            return if is_closed { Err(ReplicaError::Leaving) } else { stored };
+        }
+        let decoded = mutation_message::decode(&message.payload)
+            .map_err(|error| ReplicaError::malformed("mutation message", error))?;
+        let (placement_epoch, reached) = (decoded.placement_epoch, metadata.epoch());
+        if reached < placement_epoch {
+            // The missing epochs may create the table.
+            return Err(ReplicaError::EpochBehind { reached, required: placement_epoch });
+        }
+        let origin = match message.verb {
+            Verb::HintedMutation => WriteOrigin::Hint { placement_epoch },
+            _ => WriteOrigin::Peer { placement_epoch },
+        };
+        context.trace_event(|| "Appending to commitlog".to_owned());
+        let position = self.replica.apply(&[decoded.mutation], decoded.write_epoch, origin)?;
+        context.trace_event(|| format!("Added to memtable at log position {}", position.0));
+        Ok(position)
+    }
+
+    /// Applies a write once this node has reached its epoch and has memtable space.
+    async fn write_deferred(
+        &self,
+        context: &RequestContext,
+        message: &IncomingMessage,
+        cause: ReplicaError,
+    ) -> Result<LogPosition, ReplicaError> {
+        if let ReplicaError::EpochBehind { required, .. } = cause {
+            self.catch_up(context, required).await?;
+        }
+        let write = || self.try_write(context, message);
+        let bytes = message.payload.len();
+        self.write_queue.retry(bytes, context.deadline, ReplicaError::is_full, write).await
+    }
+
+    /// Handles [`Verb::Read`] or [`Verb::StreamRange`].
+    pub fn read(
+        self: &Arc<Self>,
+        from: &Peer,
+        message: &IncomingMessage,
+        reply: &mut ResponseWriter<'_>,
+    ) -> HandlerOutcome {
+        let context = request_context(from, message, &*self.clock, &self.traces);
+        let request = match ReadRequest::decode(&message.payload) {
+            Ok(request) => request,
+            Err(error) => {
+                let error = ReplicaError::malformed("read request", error);
+                return respond(&context, Err(error), reply);
+            }
+        };
+        let kind = request.kind;
+        let (read, status) = match self.validate(&request) {
+            Ok(()) => {
+                let mut read = ReplicaRead::new(request.command);
+                let status = self.replica.read_page(&mut read, &mut Budget::new(TURN_UNITS));
+                (read, status)
+            }
+            Err(ReplicaError::EpochBehind { required, .. }) => {
+                let handler = self.clone();
+                return HandlerOutcome::Pending(Box::pin(async move {
+                    let caught_up = handler.catch_up(&context, required).await;
+                    if let Err(error) = caught_up.and_then(|()| handler.validate(&request)) {
+                        return handler.deferred_response(&context, Err(error), Bytes::new());
+                    }
+                    let read = ReplicaRead::new(request.command);
+                    handler.read_deferred(context, kind, read, ReadStatus::Yield).await
+                }));
+            }
+            Err(error) => return respond(&context, Err(error), reply),
+        };
+        match status {
+            Ok(status) if is_unfinished(&status) => {
+                let response = self.clone().read_deferred(context, kind, read, status);
+                HandlerOutcome::Pending(Box::pin(response))
+            }
+            status => {
+                let result = status.and_then(|s| finish_read(&context, kind, &read, s, reply));
+                respond(&context, result, reply)
+            }
+        }
+    }
+
+    /// Rejects a read planned before an ownership change, since the old replicas may lack newer
+    /// writes, or before a truncation, since replicas that have not seen it still return the rows.
+    fn validate(&self, request: &ReadRequest) -> Result<(), ReplicaError> {
+        let (state, planned) = (self.replica.metadata().state(), request.placement_epoch);
+        if planned > state.epoch {
+            Err(ReplicaError::EpochBehind { reached: state.epoch, required: planned })
+        } else if request.is_initial && planned < state.ownership_epoch {
+            Err(ReplicaError::StaleRing { planned, changed: state.ownership_epoch })
+        } else if request.is_initial && planned < state.truncated_at(request.command.read.table) {
+            Err(ReplicaError::Truncated(planned))
+        } else {
+            Ok(())
+        }
+    }
+
+    async fn read_deferred(
+        self: Arc<Self>,
+        context: RequestContext,
+        kind: ReadKind,
+        read: ReplicaRead,
+        status: ReadStatus,
+    ) -> Response {
+        let mut out = Vec::new();
+        let result = (self.run_on_workers(&context, read, status).await)
+            .and_then(|(read, status)| finish_read(&context, kind, &read, status, &mut out));
+        self.deferred_response(&context, result, out.into())
+    }
+
+    async fn run_on_workers(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        mut read: ReplicaRead,
+        mut status: ReadStatus,
+    ) -> Result<(ReplicaRead, ReadStatus), ReplicaError> {
+        let deadline = context.deadline;
+        while is_unfinished(&status) {
+            let pool = self.workers.for_read(&status);
+            if pool.pending() >= POOL_BACKLOG_MAX {
+                return Err(ReplicaError::Pool(PoolError::Full));
+            }
+            let handler = self.clone();
+            let round = pool.run(move || {
+                if handler.clock.monotonic() >= deadline {
+                    return Err(ReplicaError::DeadlineExceeded);
+                }
+                let status = handler.replica.resume_page(&mut read, status)?;
+                Ok((read, status))
+            });
+            (read, status) = round.await.map_err(ReplicaError::Pool)??;
+        }
+        Ok((read, status))
+    }
+
+    async fn catch_up(&self, context: &RequestContext, epoch: u64) -> Result<(), ReplicaError> {
+        context.trace_event(|| format!("Waiting for metadata epoch {epoch}"));
+        self.replica.catch_up(epoch, context.deadline.saturating_sub(self.clock.monotonic())).await
+    }
+
+    fn deferred_response(
+        &self,
+        context: &RequestContext,
+        result: Result<LogPosition, ReplicaError>,
+        payload: Bytes,
+    ) -> Response {
+        trace_response(context, &result);
+        match result {
+            Ok(position) => {
+                // No connection turn submits the commit log for a deferred response.
+                self.replica.submit(position);
+                Response { result: Ok(payload), hold_until: Some(position.0) }
+            }
+            Err(error) => Response { result: Err(error.into()), hold_until: None },
+        }
+    }
+}
+
+fn is_unfinished(status: &ReadStatus) -> bool {
+    matches!(status, ReadStatus::NeedsBlocks(_) | ReadStatus::Yield)
+}
+
+/// Encodes the response to a read that ended with `status`, and returns the commit log position
+/// that it must wait for.
+fn finish_read(
+    context: &RequestContext,
+    kind: ReadKind,
+    read: &ReplicaRead,
+    status: ReadStatus,
+    out: &mut impl Put,
+) -> Result<LogPosition, ReplicaError> {
+    let scanned = read.tombstones();
+    if matches!(status, ReadStatus::TombstoneLimit) {
+        let limit = read.command().read.tombstones_max;
+        return Err(ReplicaError::TooManyTombstones { scanned, limit });
+    }
+    context.trace_event(|| {
+        format!("Read {} live rows and {scanned} tombstone cells", read.live_rows())
+    });
+    let page = read.page().unwrap_or_default();
+    match kind {
+        ReadKind::Page => put_page(out, page),
+        ReadKind::Digest => put_digest(out, digest(page)),
+    }
+    Ok(read.newest_log_position())
+}
+
+#[inline]
+fn respond(
+    context: &RequestContext,
+    result: Result<LogPosition, ReplicaError>,
+    reply: &mut ResponseWriter<'_>,
+) -> HandlerOutcome {
+    trace_response(context, &result);
+    match result {
+        Ok(position) => HandlerOutcome::Responded { hold_until: Some(position.0) },
+        Err(error) => {
+            reply.fail(&error.into());
+            HandlerOutcome::RESPONDED
+        }
+    }
+}
+
+#[inline]
+fn trace_response(context: &RequestContext, result: &Result<LogPosition, ReplicaError>) {
+    let Some(peer) = context.origin else { return };
+    context.trace_event(|| match result {
+        Ok(_) => format!("Enqueuing response to /{peer}"),
+        Err(error) => format!("Enqueuing failure response to /{peer}: {error}"),
+    });
+}

@@ -1,0 +1,68 @@
+//! The services and the stop flag that the tasks of a range movement share.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures_util::future::{Either, select};
+use helenus_cluster::metadata::Metadata;
+use helenus_coordinator::Coordinator;
+use helenus_platform::runtime::Runtime;
+use helenus_platform::signal::{Signal, any_notified};
+
+use crate::error::{Result, TopologyError};
+
+pub(crate) struct TopologyContext {
+    pub(crate) coordinator: Arc<Coordinator>,
+    runtime: Arc<dyn Runtime>,
+    stopping: AtomicBool,
+    stop_signal: Signal,
+}
+
+impl TopologyContext {
+    pub(crate) fn new(coordinator: Arc<Coordinator>, runtime: Arc<dyn Runtime>) -> TopologyContext {
+        let (stopping, stop_signal) = (AtomicBool::new(false), Signal::new());
+        TopologyContext { coordinator, runtime, stopping, stop_signal }
+    }
+
+    pub(crate) fn metadata(&self) -> &Metadata {
+        &self.coordinator.metadata
+    }
+
+    pub(crate) fn stop(&self) {
+        self.stopping.store(true, Ordering::SeqCst);
+        self.stop_signal.notify_all();
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.stopping.load(Ordering::SeqCst)
+    }
+
+    /// Awaits `future`, or fails as soon as the node is stopping.
+    pub(crate) async fn unless_stopped<T>(&self, future: impl Future<Output = T>) -> Result<T> {
+        let stopped = any_notified([&self.stop_signal]);
+        if self.is_stopping() {
+            return Err(TopologyError::Stopping);
+        }
+        match select(pin!(future), stopped).await {
+            Either::Left((output, _)) => Ok(output),
+            Either::Right(_) => Err(TopologyError::Stopping),
+        }
+    }
+
+    /// Waits until `event` occurs or `timeout` elapses. Fails as soon as the node is stopping.
+    pub(crate) async fn wait(&self, event: impl Future, timeout: Option<Duration>) -> Result<()> {
+        match timeout {
+            Some(timeout) => {
+                self.unless_stopped(self.runtime.timeout(timeout, event)).await.map(drop)
+            }
+            None => self.unless_stopped(event).await.map(drop),
+        }
+    }
+
+    /// Waits for `duration`. Fails as soon as the node is stopping.
+    pub(crate) async fn sleep(&self, duration: Duration) -> Result<()> {
+        self.unless_stopped(self.runtime.sleep(duration)).await
+    }
+}

@@ -1,0 +1,49 @@
+//! The reasons that a range movement cannot proceed, and how each is retried.
+
+use std::net::SocketAddr;
+
+use helenus_cluster::error::MetadataError;
+use helenus_coordinator::CoordinatorError;
+use helenus_internode::RequestError;
+use helenus_replica::{ReplicaError, failure};
+
+pub(crate) type Result<T> = std::result::Result<T, TopologyError>;
+
+/// A failed step of a range movement.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TopologyError {
+    #[error("this node is stopping")]
+    Stopping,
+    #[error(
+        "cannot stream range: {up} of {all} replicas{location} are up, and a majority is required"
+    )]
+    TooFewSources { up: usize, all: usize, location: String },
+    #[error("failed to stream range from {peer}: {source}")]
+    Fetch { peer: SocketAddr, source: RequestError },
+    #[error("invalid streaming response from {peer}: {reason}")]
+    InvalidPage { peer: SocketAddr, reason: String },
+    #[error(transparent)]
+    Replica(#[from] ReplicaError),
+    #[error(transparent)]
+    Coordinator(#[from] CoordinatorError),
+    #[error(transparent)]
+    Metadata(#[from] MetadataError),
+}
+
+impl TopologyError {
+    /// Returns whether the step may succeed later without a restart, an upgrade or a repair.
+    pub(crate) fn is_retryable(&self) -> bool {
+        // An unknown table is being dropped, and the next attempt no longer streams it.
+        match self {
+            Self::TooFewSources { .. } => true,
+            Self::Metadata(error) => error.is_retryable(),
+            Self::Stopping | Self::InvalidPage { .. } => false,
+            Self::Fetch { source: RequestError::Failed(cause), .. } => {
+                cause.code != failure::MALFORMED
+            }
+            Self::Fetch { source, .. } => !failure::is_permanent(source),
+            Self::Replica(error) => error.is_retryable() || error.code() == failure::UNKNOWN_TABLE,
+            Self::Coordinator(error) => error.is_retryable(),
+        }
+    }
+}
