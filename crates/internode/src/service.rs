@@ -249,7 +249,8 @@ impl Internode {
         shared.tasks_done.unregister(&mut slot);
     }
 
-    fn stop(&self) {
+    /// Begins the shutdown like [`Self::close`], without waiting for it.
+    pub fn stop(&self) {
         self.shared.stop.trigger();
         self.shared.work.notify_all();
     }

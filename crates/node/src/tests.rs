@@ -362,3 +362,22 @@ fn initialization_survives_power_loss_at_any_point() {
         fixture.close(node);
     }
 }
+
+#[test]
+fn failed_start_releases_the_internode_port() {
+    let fixture = Fixture::new();
+    let network = Arc::new(helenus_platform::net::MemoryNetwork::new());
+    let start = || {
+        let config =
+            Config { data_dir: "/data".into(), segment_bytes: 1 << 16, ..Config::default() };
+        wait_for(Node::start(fixture.platform(), network.clone(), config))
+    };
+    fixture.close(fixture.open().unwrap());
+    // A file in place of the hints directory fails the start after the node has begun listening.
+    let hints = Path::new("/data/hints");
+    fixture.disk.create(hints).unwrap();
+    start().unwrap_err();
+    fixture.disk.remove(hints).unwrap();
+    wait_for(fixture.runtime.sleep(Duration::from_secs(1)));
+    assert!(start().unwrap().internode().is_some(), "the port is still bound");
+}

@@ -51,6 +51,11 @@ pub fn parse_size(text: &str) -> Option<u64> {
 
 /// Parses a duration. The unit is required, except for `0`.
 pub fn parse_duration(text: &str) -> Option<Duration> {
+    // `humantime` also accepts months (`5M`) and years, and panics on some sums of huge values.
+    let mut units = text.split(|c: char| !c.is_alphabetic()).filter(|unit| !unit.is_empty());
+    if text.len() > 20 || !units.all(|unit| TIMES.iter().any(|(name, _)| *name == unit)) {
+        return None;
+    }
     humantime::parse_duration(&text.replace('_', "")).ok()
 }
 
@@ -81,6 +86,8 @@ mod tests {
         assert_eq!(parse_duration("10s"), Some(Duration::from_secs(10)));
         assert_eq!(parse_duration("2d"), Some(Duration::from_secs(172_800)));
         assert_eq!(parse_duration("0"), Some(Duration::ZERO));
+        assert_eq!(parse_duration("5M"), None);
+        assert_eq!(parse_duration("18446744073709551615s 1000ms"), None);
         assert_eq!(parse_duration("1h30m"), Some(Duration::from_secs(5400)));
         for invalid in ["", "10", "s", "-1s", "10 ticks"] {
             assert_eq!(parse_duration(invalid), None, "{invalid}");

@@ -33,6 +33,14 @@ pub(crate) struct Messaging {
     pub(crate) verbs: Arc<VerbRegistry>,
 }
 
+impl Drop for Messaging {
+    fn drop(&mut self) {
+        // The listener and the gossip task keep each other alive, so a failed start would leave
+        // the port bound.
+        self.internode.stop();
+    }
+}
+
 impl Messaging {
     /// Starts listening with gossip in shadow mode, in which it reveals only the cluster id, if
     /// there is one.

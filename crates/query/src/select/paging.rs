@@ -101,6 +101,9 @@ impl PagingState {
             0 => None,
             _ => Some(reader.bytes_varint(POSITION_BYTES_MAX)?.to_vec()),
         };
+        if position.as_ref().is_some_and(Vec::is_empty) {
+            return Err(reader.error("a clustering position"));
+        }
         let remaining_limit = if flags & HAS_LIMIT == 0 { None } else { Some(reader.varint()?) };
         let rows_returned = u32::try_from(reader.varint()?).map_err(|_| reader.error("a count"))?;
         if !reader.is_empty() || flags & !(HAS_POSITION | HAS_LIMIT) != 0 {
@@ -133,6 +136,8 @@ mod tests {
         assert_eq!(PagingState::decode(&bytes, state.table, state.fingerprint).unwrap(), state);
         assert!(PagingState::decode(&bytes, TableId(1), state.fingerprint).is_err());
         assert!(PagingState::decode(&bytes, state.table, 5).is_err());
+        let empty = PagingState { position: Some(Vec::new()), ..sample() }.encode();
+        assert!(PagingState::decode(&empty, state.table, state.fingerprint).is_err());
         let bare = PagingState { position: None, remaining_limit: None, ..sample() };
         assert_eq!(
             PagingState::decode(&bare.encode(), bare.table, bare.fingerprint).unwrap(),
